@@ -34,7 +34,8 @@ pub(super) const GROUPS: [(&str, &[&str]); 4] = [
     ),
     ("Operations", &[]),
 ];
-const DESCRIBED: usize = 2;
+/// Number of groups whose commands `-h` describes.
+const DESCRIBED_GROUPS: usize = 2;
 /// The help width when stdout is not a terminal, and the minimum width of an option's description.
 pub(super) const WIDTH: usize = 100;
 const TEXT_WIDTH_MIN: usize = 40;
@@ -136,51 +137,59 @@ the HTTP API, with `type`, `detail` and `outcome`.";
 
 /// Adapts the clap definition for interactive use: adds aliases, the start page, and short pages
 /// for `-h`.
-pub(super) fn human_readable(all: Command) -> Command {
-    let options = options(&all);
+pub(super) fn human_readable(root: Command) -> Command {
+    let options_page = options(&root);
+    let short_start_page = start_page(&root, DESCRIBED_GROUPS);
+    let long_start_page = start_page(&root, GROUPS.len());
     let width = Screen::of_stdout().map_or(WIDTH, |screen| screen.width);
-    let [short, long] = [DESCRIBED, GROUPS.len()].map(|described| start_page(&all, described));
-    with_aliases(all)
+
+    // The template omits clap's own lists of commands and options, which the start page replaces.
+    with_aliases(root)
         .mut_subcommands(|command| with_pages(command, width))
         .mut_subcommand("run", |run| {
             with_common_options(run)
                 .after_help(format!("More options: oarlock run --help\n{SHARED_OPTIONS}"))
         })
-        .mut_subcommand("options", |page| page.override_help(options))
+        .mut_subcommand("options", |page| page.override_help(options_page))
         .mut_subcommand("exit-codes", |page| page.override_help(EXIT_CODES))
         .mut_args(|option| option.hide_short_help(true))
         .help_template("{about}\n\n{usage-heading} {usage}{after-help}")
-        .after_help(short)
-        .after_long_help(long)
+        .after_help(short_start_page)
+        .after_long_help(long_start_page)
 }
 
 /// Adapts the clap definition for the manual page and completion scripts: keeps all options and
 /// omits hidden commands.
-pub(super) fn complete(all: &Command) -> Command {
-    let shown = all.get_subcommands().filter(|command| !command.is_hide_set());
-    let root = Command::new("oarlock")
-        .about(all.get_about().cloned().unwrap_or_default())
+pub(super) fn complete(root: &Command) -> Command {
+    let visible_commands = root.get_subcommands().filter(|command| !command.is_hide_set());
+    let visible_root = Command::new("oarlock")
+        .about(root.get_about().cloned().unwrap_or_default())
         .version(env!("CARGO_PKG_VERSION"))
-        .args(all.get_arguments().cloned())
-        .subcommands(shown.cloned())
+        .args(root.get_arguments().cloned())
+        .subcommands(visible_commands.cloned())
         .mut_subcommand("run", with_common_options)
         .subcommand_required(true)
         .after_long_help(format!("{EXIT_CODES}\n\n{EXAMPLES}"));
-    with_aliases(root)
+    with_aliases(visible_root)
 }
 
 /// Renders the page for `oarlock help options`.
-pub(super) fn options(all: &Command) -> StyledStr {
-    let bare = Command::new("oarlock").args(all.get_arguments().cloned()).disable_help_flag(true);
-    let page = bare.mut_args(|option| with_first_sentence(option, WIDTH));
-    page.help_template("{all-args}").render_long_help()
+pub(super) fn options(root: &Command) -> StyledStr {
+    Command::new("oarlock")
+        .args(root.get_arguments().cloned())
+        .disable_help_flag(true)
+        .mut_args(|option| with_first_sentence(option, WIDTH))
+        .help_template("{all-args}")
+        .render_long_help()
 }
 
 fn with_aliases(parent: Command) -> Command {
     parent.mut_subcommands(|command| {
-        let aliases = ALIASES.iter().find(|(name, _)| *name == command.get_name());
-        with_aliases(command)
-            .visible_aliases(aliases.map_or(&[][..], |(_, all)| all).iter().copied())
+        let aliases = match ALIASES.iter().find(|(name, _)| *name == command.get_name()) {
+            Some((_, aliases)) => *aliases,
+            None => &[],
+        };
+        with_aliases(command).visible_aliases(aliases.iter().copied())
     })
 }
 
@@ -188,6 +197,7 @@ fn with_aliases(parent: Command) -> Command {
 pub(super) fn description(command: &Command) -> (Vec<String>, Vec<String>) {
     let about = command.get_long_about().or(command.get_about());
     let text = about.map(ToString::to_string).unwrap_or_default();
+
     let mut paragraphs = Vec::new();
     let mut examples = Vec::new();
     for paragraph in text.split("\n\n") {
@@ -203,23 +213,30 @@ pub(super) fn description(command: &Command) -> (Vec<String>, Vec<String>) {
 /// sentence of each option. The text after the options appears only in `--help`.
 fn with_pages(command: Command, width: usize) -> Command {
     let (mut paragraphs, examples) = description(&command);
-    for paragraph in paragraphs.iter_mut().filter(|it| !it.contains('\n')) {
-        *paragraph = wrap(paragraph, width.min(WIDTH), "\n");
+    for paragraph in &mut paragraphs {
+        // A paragraph with line breaks is already laid out.
+        if !paragraph.contains('\n') {
+            *paragraph = wrap(paragraph, width.min(WIDTH), "\n");
+        }
     }
     if !examples.is_empty() {
         let style = command.get_styles().get_header();
         paragraphs.push(format!("{style}Examples:{style:#}\n  {}", examples.join("\n  ")));
     }
-    let after = command.get_after_long_help().or(command.get_after_help());
-    let below = after.cloned().unwrap_or_default();
-    let left = command.get_arguments().map(name_width).max().unwrap_or(0);
-    let available = width.saturating_sub(left).max(TEXT_WIDTH_MIN);
+
+    let footer = command.get_after_long_help().or(command.get_after_help());
+    let footer = footer.cloned().unwrap_or_default();
+
+    // The descriptions of the options start to the right of the longest name.
+    let names_width = command.get_arguments().map(name_width).max().unwrap_or(0);
+    let text_width = width.saturating_sub(names_width).max(TEXT_WIDTH_MIN);
+
     command
         .long_about(paragraphs.join("\n\n"))
-        .mut_subcommands(|inner| with_pages(inner, width))
-        .mut_args(|option| with_first_sentence(option, available))
+        .mut_subcommands(|subcommand| with_pages(subcommand, width))
+        .mut_args(|option| with_first_sentence(option, text_width))
         .after_help(SHARED_OPTIONS)
-        .after_long_help(below)
+        .after_long_help(footer)
 }
 
 /// Moves the common options of `run` into the first section, and hides the others from `-h`.
@@ -227,40 +244,51 @@ fn with_common_options(run: Command) -> Command {
     run.mut_args(|option| match option.get_long() {
         Some(name) if COMMON_RUN_OPTIONS.contains(&name) => option.help_heading(None),
         Some(_) => option.hide_short_help(true),
+        // Positional arguments are always shown.
         None => option,
     })
 }
 
 /// Returns the width of the column before an option's description, such as `  -w, --wait <TIME>  `.
 fn name_width(option: &Arg) -> usize {
-    let value = option.get_value_names().and_then(<[_]>::first).map_or(0, |name| name.len());
-    option.get_long().map_or(0, str::len) + value + "  -w, -- <>  ".len()
+    let name = option.get_long().unwrap_or_default();
+    let value_name = match option.get_value_names() {
+        Some([first, ..]) => first.as_str(),
+        Some([]) | None => "",
+    };
+    name.len() + value_name.len() + "  -w, -- <>  ".len()
 }
 
-fn with_first_sentence(option: Arg, available: usize) -> Arg {
-    let Some(whole) = option.get_help().map(ToString::to_string) else { return option };
-    let first = whole.split(". ").next().unwrap_or_default();
-    let long = option.get_long_help().cloned().unwrap_or_else(|| wrap(&whole, 70, "\n").into());
-    option.help(wrap(first, available, "\n")).long_help(long)
+/// Shortens the text of an option in `-h` to its first sentence, and keeps all of it for `--help`.
+fn with_first_sentence(option: Arg, width: usize) -> Arg {
+    let Some(help) = option.get_help().map(ToString::to_string) else { return option };
+
+    let first_sentence = help.split(". ").next().unwrap_or_default();
+    let long_help = match option.get_long_help() {
+        Some(long_help) => long_help.clone(),
+        None => wrap(&help, 70, "\n").into(),
+    };
+    option.help(wrap(first_sentence, width, "\n")).long_help(long_help)
 }
 
-fn wrap(text: &str, width: usize, between: &str) -> String {
-    wrapped(text, width, usize::MAX).join(between)
+fn wrap(text: &str, width: usize, line_separator: &str) -> String {
+    wrapped(text, width, usize::MAX).join(line_separator)
 }
 
-/// Renders the commands by group. The first `described` groups get one line per command.
-fn start_page(all: &Command, described: usize) -> StyledStr {
-    let bold = all.get_styles().get_literal();
+/// Renders the commands by group. The first `described_groups` get one line per command.
+fn start_page(root: &Command, described_groups: usize) -> StyledStr {
+    let bold = root.get_styles().get_literal();
+    let header = root.get_styles().get_header();
+
     let mut page = StyledStr::new();
-    for (at, (heading, names)) in GROUPS.iter().enumerate() {
-        let style = all.get_styles().get_header();
-        let _ = writeln!(page, "{style}{heading}:{style:#}");
-        let commands = group_commands(all, names);
-        if at < described {
+    for (index, (heading, names)) in GROUPS.iter().enumerate() {
+        let _ = writeln!(page, "{header}{heading}:{header:#}");
+        let commands = group_commands(root, names);
+        if index < described_groups {
             for command in commands {
                 let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-                let first = about.split([':', ';']).next().unwrap_or_default();
-                let _ = writeln!(page, "  {bold}{:<13}{bold:#}  {first}", command.get_name());
+                let summary = about.split([':', ';']).next().unwrap_or_default();
+                let _ = writeln!(page, "  {bold}{:<13}{bold:#}  {summary}", command.get_name());
             }
         } else {
             let names: Vec<&str> = commands.iter().map(|command| command.get_name()).collect();
@@ -268,42 +296,57 @@ fn start_page(all: &Command, described: usize) -> StyledStr {
         }
         page.push_str("\n");
     }
+
     let _ = write!(page, "{EXAMPLES}\n\n{MORE}");
     page
 }
 
 /// Returns the named commands or, if `names` is empty, all visible commands that are in no group.
-pub(super) fn group_commands<'a>(all: &'a Command, names: &[&str]) -> Vec<&'a Command> {
+pub(super) fn group_commands<'a>(root: &'a Command, names: &[&str]) -> Vec<&'a Command> {
     if !names.is_empty() {
-        return names.iter().filter_map(|name| all.find_subcommand(name)).collect();
+        return names.iter().filter_map(|name| root.find_subcommand(name)).collect();
     }
-    let has_group = |name: &str| GROUPS.iter().any(|(_, names)| names.contains(&name));
-    all.get_subcommands().filter(|it| !it.is_hide_set() && !has_group(it.get_name())).collect()
+    root.get_subcommands().filter(|command| !command.is_hide_set() && !has_group(command)).collect()
+}
+
+fn has_group(command: &Command) -> bool {
+    GROUPS.iter().any(|(_, names)| names.contains(&command.get_name()))
 }
 
 /// Returns true if the command line is still valid with `words` added to its own options.
 pub(super) fn accepts(arguments: &[OsString], words: &str) -> bool {
-    let end = arguments.iter().position(|word| word == "--").unwrap_or(arguments.len());
-    let mut line = arguments.to_vec();
-    line.splice(end..end, words.split(' ').map(OsString::from));
-    with_aliases(Arguments::command()).try_get_matches_from(line).is_ok()
+    // Arguments after `--` belong to the child command.
+    let own_end = arguments.iter().position(|word| word == "--").unwrap_or(arguments.len());
+    let mut extended = arguments.to_vec();
+    extended.splice(own_end..own_end, words.split(' ').map(OsString::from));
+
+    with_aliases(Arguments::command()).try_get_matches_from(extended).is_ok()
 }
 
 /// Rejects `oarlock lock NAME -- COMMAND`, which is how etcdctl runs a command under a lock.
 ///
 /// The same form of `acquire` is valid, because it takes multiple lock names. It gets a warning.
 pub(super) fn reject_command_after_lock(arguments: &[OsString]) -> Result<(), CliError> {
-    let mut parts = arguments.splitn(2, |word| word == "--");
-    let (Some(own), Some([_, ..])) = (parts.next(), parts.next()) else { return Ok(()) };
-    if !own.iter().any(|word| word == "lock" || word == "acquire") {
+    let Some(separator) = arguments.iter().position(|word| word == "--") else { return Ok(()) };
+    let own_arguments = &arguments[..separator];
+    let has_command = separator + 1 < arguments.len();
+
+    // Most command lines need no additional parse.
+    let may_be_affected = own_arguments.iter().any(|word| word == "lock" || word == "acquire");
+    if !has_command || !may_be_affected {
         return Ok(());
     }
-    let parsed = Arguments::command().ignore_errors(true).try_get_matches_from(own);
-    match parsed.as_ref().ok().and_then(|all| all.subcommand()) {
-        Some(("lock", given)) if given.contains_id("name") => {
+
+    // Other errors, such as a missing `--for`, are left to the real parse.
+    let parser = Arguments::command().ignore_errors(true);
+    let Ok(matches) = parser.try_get_matches_from(own_arguments) else { return Ok(()) };
+
+    // Without a lock name before it, `--` only protects a name that starts with a hyphen.
+    match matches.subcommand() {
+        Some(("lock", lock)) if lock.contains_id("name") => {
             Err(CliError::usage(format!("`oarlock lock` does not run a command; {USE_RUN}")))
         }
-        Some(("acquire", given)) if given.contains_id("names") => {
+        Some(("acquire", acquire)) if acquire.contains_id("names") => {
             note(&format!("oarlock: warning: each word after `--` is a lock name; {USE_RUN}"));
             Ok(())
         }
@@ -311,39 +354,55 @@ pub(super) fn reject_command_after_lock(arguments: &[OsString]) -> Result<(), Cl
     }
 }
 
-/// Replaces clap's spelling-based suggestion for an unknown command with a hint from [`ADVICE`], if
-/// there is one.
+/// Replaces clap's spelling-based suggestions with a hint for the mistakes that users are likely to
+/// make, such as the unknown commands in [`ADVICE`].
 pub(super) fn advise(error: &mut clap::Error) {
-    let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
-    let is_first_word = context(ContextKind::Usage).split_whitespace().all(|word| {
-        !word.starts_with(|c: char| c.is_ascii_lowercase()) || word.starts_with("oarlock")
+    // The usage line is the only sign of which command was being parsed.
+    let usage = error_context(error, ContextKind::Usage);
+    let unknown_command = error_context(error, ContextKind::InvalidSubcommand);
+    let unknown_argument = error_context(error, ContextKind::InvalidArg);
+
+    // The hints are about top-level commands, and would mislead after `oarlock members`.
+    let names_subcommand = usage.split_whitespace().any(|word| {
+        word.starts_with(|c: char| c.is_ascii_lowercase()) && !word.starts_with("oarlock")
     });
-    let word = context(ContextKind::InvalidSubcommand);
-    let advice = ADVICE.iter().find(|(words, _)| words.contains(&word.as_str()));
-    if let (ErrorKind::InvalidSubcommand, true, Some((_, advice))) =
-        (error.kind(), is_first_word, advice)
+    let hint = ADVICE.iter().find(|(commands, _)| commands.contains(&unknown_command.as_str()));
+    if error.kind() == ErrorKind::InvalidSubcommand
+        && !names_subcommand
+        && let Some((_, hint)) = hint
     {
         error.remove(ContextKind::SuggestedSubcommand);
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![(*advice).into()]));
+        set_hint(error, *hint);
     }
-    let extra = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
-    let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
-    if error.kind() == ErrorKind::UnknownArgument
-        && !extra.starts_with('-')
-        && usage.contains(" lock ")
-    {
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![USE_RUN.into()]));
+
+    // An extra word after `oarlock lock NAME` is probably a command to run.
+    let is_extra_word =
+        error.kind() == ErrorKind::UnknownArgument && !unknown_argument.starts_with('-');
+    if is_extra_word && usage.contains(" lock ") {
+        set_hint(error, USE_RUN);
     }
-    if usage.contains(" tokens create ") && EDIT_ONLY_QUOTAS.contains(&extra.as_str()) {
-        let advice = format!("create the token, then run `oarlock tokens edit NAME {extra} N`");
+
+    if usage.contains(" tokens create ") && EDIT_ONLY_QUOTAS.contains(&unknown_argument.as_str()) {
+        let hint =
+            format!("create the token, then run `oarlock tokens edit NAME {unknown_argument} N`");
         error.remove(ContextKind::SuggestedArg);
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![advice.into()]));
+        set_hint(error, hint);
     }
+
     // clap lists all similar commands, with the best match last.
     if let Some(ContextValue::Strings(similar)) = error.get(ContextKind::SuggestedSubcommand) {
-        let best = similar.iter().rev().take(2).cloned().collect();
-        error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(best));
+        let best_two = similar.iter().rev().take(2).cloned().collect();
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(best_two));
     }
+}
+
+/// Returns one part of a clap error as text, or an empty string if the error has no such part.
+fn error_context(error: &clap::Error, kind: ContextKind) -> String {
+    error.get(kind).map(ToString::to_string).unwrap_or_default()
+}
+
+fn set_hint(error: &mut clap::Error, hint: impl Into<StyledStr>) {
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![hint.into()]));
 }
 
 #[cfg(test)]
@@ -381,7 +440,7 @@ mod tests {
         assert!(run.contains("oarlock help options"), "{run}");
         let whole = output_of("oarlock run --help");
         assert!(
-            ["Exit codes", "--cert", "OARLOCK_CERT"].iter().all(|it| whole.contains(it)),
+            ["Exit codes", "--cert", "OARLOCK_CERT"].iter().all(|text| whole.contains(text)),
             "{whole}"
         );
         assert!(output_of("oarlock help options").contains("--cert"));

@@ -40,8 +40,8 @@ pub(super) trait Handler: Send + Sync + 'static {
 }
 
 /// Parses the address on which to listen.
-pub(super) fn address(given: &str) -> Result<SocketAddr, String> {
-    let parsed = text::value(given).replace("localhost", "127.0.0.1").parse();
+pub(super) fn address(input: &str) -> Result<SocketAddr, String> {
+    let parsed = text::value(input).replace("localhost", "127.0.0.1").parse();
     parsed.map_err(|_| {
         "expected IP:PORT, such as [::]:8081 for Kubernetes or 127.0.0.1:8081 for local \
          checks"
@@ -65,12 +65,16 @@ pub(super) async fn start(
 async fn accept(listener: TcpListener, handler: Arc<impl Handler>) {
     let mut connections = JoinSet::new();
     loop {
+        // Finished connections count toward the limit until they are collected.
         while connections.try_join_next().is_some() {}
         if connections.len() >= CONNECTIONS_MAX {
             connections.join_next().await;
         }
+
         match listener.accept().await {
-            Ok((stream, _)) => drop(connections.spawn(serve(stream, Arc::clone(&handler)))),
+            Ok((stream, _)) => {
+                connections.spawn(serve(stream, Arc::clone(&handler)));
+            }
             Err(_) => sleep(ACCEPT_BACKOFF).await,
         }
     }
@@ -81,15 +85,17 @@ async fn serve(stream: TcpStream, handler: Arc<impl Handler>) {
         let (status, body) = handler.respond(request).await;
         let mut response = Response::new(Full::<Bytes>::from(body));
         *response.status_mut() = status;
+
         // Prometheus 3 rejects metrics without a content type.
-        let plain = HeaderValue::from_static("text/plain; charset=utf-8");
-        response.headers_mut().insert(CONTENT_TYPE, plain);
+        let content_type = HeaderValue::from_static("text/plain; charset=utf-8");
+        response.headers_mut().insert(CONTENT_TYPE, content_type);
         Ok::<_, Infallible>(response)
     });
     let serving = http1::Builder::new()
         .keep_alive(false)
         .half_close(true)
         .serve_connection(TokioIo::new(stream), service);
+
     // Errors are ignored: the client treats a missing response as a failure.
     let _ = timeout(CONNECTION_DEADLINE, serving).await;
 }

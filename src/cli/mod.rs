@@ -204,42 +204,54 @@ enum CliCommand {
 /// Parses the arguments and runs the command.
 pub fn main() -> ExitCode {
     let arguments = flags::acquire_options::join_any_count(std::env::args_os().collect());
-    if let Err(failure) = help::reject_command_after_lock(&arguments) {
-        return failure.report(wants_json(&arguments));
+    if let Err(error) = help::reject_command_after_lock(&arguments) {
+        return error.report(wants_json(&arguments));
     }
-    let parsed = help::human_readable(Arguments::command()).try_get_matches_from(&arguments);
-    let Arguments { globals, command } =
-        match parsed.and_then(|it| Arguments::from_arg_matches(&it)) {
-            Ok(arguments) => arguments,
-            Err(error) => return report_usage_error(error, wants_json(&arguments)),
-        };
+    let Arguments { globals, command } = match parse(&arguments) {
+        Ok(parsed) => parsed,
+        Err(error) => return report_usage_error(error, wants_json(&arguments)),
+    };
+
     let is_json = globals.is_json();
-    let ended = run(globals, command).and_then(|()| check_stdout());
+    let result = run(globals, command).and_then(|()| check_stdout());
     stderr::finish();
-    match ended {
+
+    match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            advice::add(failure, |words| help::accepts(&arguments, words)).report(is_json)
+        Err(error) => {
+            let error = advice::add(error, |words| help::accepts(&arguments, words));
+            error.report(is_json)
         }
     }
+}
+
+fn parse(arguments: &[OsString]) -> Result<Arguments, clap::Error> {
+    let matches = help::human_readable(Arguments::command()).try_get_matches_from(arguments)?;
+    Arguments::from_arg_matches(&matches)
 }
 
 /// Prints a clap error, which may also be a requested help page. With `--output json`, a usage
 /// error is also printed as a problem object.
 fn report_usage_error(mut error: clap::Error, wants_json: bool) -> ExitCode {
     help::advise(&mut error);
+
+    // clap quotes the offending argument, which may be a JWT.
     let unmasked = error.to_string();
     let text = jwt::mask(&unmasked);
-    let first = text.split("\n\n").next().unwrap_or_default();
+    let first_paragraph = text.split("\n\n").next().unwrap_or_default();
+
+    // A help page goes to stdout, and is not a problem.
     if error.use_stderr() && wants_json {
-        let why = first.trim_start_matches("error: ");
-        print(&format!("{}\n", CliError::usage(why).as_json()));
+        let message = first_paragraph.trim_start_matches("error: ");
+        print(&format!("{}\n", CliError::usage(message).as_json()));
     }
+
     // The reader may have closed its pipe.
     let _ = if error.kind() == ErrorKind::ValueValidation {
         // The value parsers describe the expected format, so the usage text would add nothing.
-        writeln!(io::stderr(), "{first}")
+        writeln!(io::stderr(), "{first_paragraph}")
     } else if text != unmasked {
+        // clap's own output has colours, but would show the JWT.
         write!(io::stderr(), "{text}")
     } else {
         error.print()
@@ -250,10 +262,15 @@ fn report_usage_error(mut error: clap::Error, wants_json: bool) -> ExitCode {
 /// Detects `--output json` in arguments that clap could not parse. Arguments after `--` belong to
 /// the child command.
 fn wants_json(arguments: &[OsString]) -> bool {
-    let own = arguments.split(|word| word == "--").next().unwrap_or_default();
-    let is_among = |word: &OsString, all: &[&str]| all.iter().any(|it| word == it);
-    own.windows(2).any(|pair| is_among(&pair[0], &["--output", "-o"]) && pair[1] == "json")
-        || own.iter().any(|word| is_among(word, &["--output=json", "-o=json", "-ojson"]))
+    let own_arguments = arguments.split(|word| word == "--").next().unwrap_or_default();
+
+    let as_two_words = own_arguments
+        .windows(2)
+        .any(|pair| matches!(pair[0].to_str(), Some("--output" | "-o")) && pair[1] == "json");
+    let as_one_word = own_arguments
+        .iter()
+        .any(|word| matches!(word.to_str(), Some("--output=json" | "-o=json" | "-ojson")));
+    as_two_words || as_one_word
 }
 
 impl CliCommand {
@@ -283,8 +300,9 @@ impl CliCommand {
     }
 }
 
+/// Loads the endpoints and credentials that the command needs, and runs it.
 fn run(globals: GlobalArgs, command: CliCommand) -> Result<(), CliError> {
-    let globals = &match &command {
+    let globals = match &command {
         CliCommand::Tokens(tokens::TokensCommand::Init { config: Some(config), .. }) => {
             globals.for_local_node(config)?
         }
@@ -298,35 +316,39 @@ fn run(globals: GlobalArgs, command: CliCommand) -> Result<(), CliError> {
         command if command.needs_cluster() => globals.with_credentials()?,
         _ => globals,
     };
+
+    // `id-token` needs no cluster, but reads the same variables.
     if command.needs_cluster() || matches!(command, CliCommand::IdToken) {
         globals.warn_of_ignored_token();
     }
-    dispatch(globals, command)
+    dispatch(&globals, command)
 }
 
 fn dispatch(globals: &GlobalArgs, command: CliCommand) -> Result<(), CliError> {
-    let all = Arguments::command;
+    let root = Arguments::command;
     let printed = |text: &str| {
         print(text);
         Ok(())
     };
+
     match command {
+        // These commands need no cluster, or handle nodes that do not respond themselves.
         CliCommand::Serve(args) => run_node(args),
         CliCommand::Dev(dev) => on_runtime(1, dev::run(dev)),
         CliCommand::Pki(args) => pki::run(&args),
         CliCommand::Audit(args) => audit::run(globals, &args),
         CliCommand::Restore(args) => restore::restore(globals, &args),
         CliCommand::Completions(args) => {
-            printed(&completions::script(&args, help::complete(&all())))
+            printed(&completions::script(&args, help::complete(&root())))
         }
         CliCommand::IdToken => id_token::run(globals),
-        CliCommand::Man => completions::man(help::complete(&all())),
+        CliCommand::Man => completions::man(help::complete(&root())),
         CliCommand::CompleteNames(args) => {
-            on_runtime(1, completions::names::run(args, help::human_readable(all())))
+            on_runtime(1, completions::names::run(args, help::human_readable(root())))
         }
-        CliCommand::Options => printed(&help::options(&all()).to_string()),
+        CliCommand::Options => printed(&help::options(&root()).to_string()),
         CliCommand::ExitCodes => printed(&format!("{}\n", help::EXIT_CODES)),
-        CliCommand::Version => printed(&all().render_version()),
+        CliCommand::Version => printed(&root().render_version()),
         CliCommand::Tokens(tokens::TokensCommand::BreakGlass) => tokens::break_glass(),
         CliCommand::Ready(args) => on_runtime(1, ready::run(args)),
         CliCommand::UpdatePods(args) => on_runtime(1, update_pods::run(args)),
@@ -334,9 +356,12 @@ fn dispatch(globals: &GlobalArgs, command: CliCommand) -> Result<(), CliError> {
         CliCommand::Status(_) => on_runtime(1, status::status(globals)),
         CliCommand::Run(run) => on_runtime(1, run::run(globals, *run)),
         CliCommand::RunGuard => on_runtime(1, run::run_watchdog()),
-        // The load generators use all cores. One thread is enough for other client commands.
+
+        // The load generators use all cores.
         CliCommand::Bench(bench) => as_client(0, globals, bench::run(globals, bench)),
         CliCommand::Prove(prove) => as_client(0, globals, guarantee_check::run(globals, prove)),
+
+        // One thread is enough for other client commands.
         CliCommand::Acquire(args) => acquire_as_client(globals, args),
         CliCommand::HandOver(args) => as_client(1, globals, hand_over::hand_over(globals, args)),
         CliCommand::Freeze(args) => as_client(1, globals, freezes::freeze(globals, args)),
@@ -374,9 +399,11 @@ fn dispatch(globals: &GlobalArgs, command: CliCommand) -> Result<(), CliError> {
 }
 
 fn acquire_as_client(globals: &GlobalArgs, args: acquire::AcquireArgs) -> Result<(), CliError> {
-    as_client(1, globals, acquire::acquire(globals, args))
+    match as_client(1, globals, acquire::acquire(globals, args)) {
         // The session cannot come back, so retrying the same request never succeeds.
-        .map_err(|it| if it.kind() == Some("session-gone") { it.permanent() } else { it })
+        Err(error) if error.kind() == Some("session-gone") => Err(error.permanent()),
+        result => result,
+    }
 }
 
 fn run_node(args: serve::ServeArgs) -> Result<(), CliError> {
@@ -417,8 +444,8 @@ static STDOUT_ERROR: OnceLock<io::Error> = OnceLock::new();
 
 /// Writes to stdout without escaping. A write error is recorded and reported at exit.
 pub(crate) fn print(text: &str) {
-    let mut out = io::stdout();
-    if let Err(error) = out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+    let mut stdout = io::stdout();
+    if let Err(error) = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
         // The first error is kept.
         let _ = STDOUT_ERROR.set(error);
     }
@@ -432,13 +459,14 @@ fn is_stdout_broken() -> bool {
 /// Fails if output was lost. A broken pipe is not an error, because readers such as `head` close it
 /// on purpose.
 fn check_stdout() -> Result<(), CliError> {
-    match STDOUT_ERROR.get() {
-        Some(error) if error.kind() != IoErrorKind::BrokenPipe => Err(CliError::unknown(format!(
-            "the operation succeeded, but writing its output failed: {error}"
-        ))
-        .with_result()),
-        _ => Ok(()),
+    let Some(error) = STDOUT_ERROR.get() else { return Ok(()) };
+    if error.kind() == IoErrorKind::BrokenPipe {
+        return Ok(());
     }
+
+    // A JSON problem could not be written either.
+    let message = format!("the operation succeeded, but writing its output failed: {error}");
+    Err(CliError::unknown(message).with_result())
 }
 
 /// Prints a line to stderr in a single write, so that it does not interleave with the output of
@@ -447,17 +475,16 @@ pub(crate) fn note(text: &str) {
     let _ = stderr::Log.write_all(format!("{}\n", escape_text(&jwt::mask(text))).as_bytes());
 }
 
-/// Completes on SIGINT or SIGTERM.
+/// Completes on SIGINT or SIGTERM. Never completes if the handlers cannot be installed.
 pub(crate) async fn stop_signal() {
     let interrupt = signal(SignalKind::interrupt());
     let terminate = signal(SignalKind::terminate());
-    match (interrupt, terminate) {
-        (Ok(mut interrupt), Ok(mut terminate)) => {
-            tokio::select! {
-                _ = interrupt.recv() => {}
-                _ = terminate.recv() => {}
-            }
-        }
-        _ => std::future::pending().await,
+    let (Ok(mut interrupt), Ok(mut terminate)) = (interrupt, terminate) else {
+        return std::future::pending().await;
+    };
+
+    tokio::select! {
+        _ = interrupt.recv() => {}
+        _ = terminate.recv() => {}
     }
 }

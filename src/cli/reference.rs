@@ -52,7 +52,8 @@ fn add_command(page: &mut String, command: &Command, level: usize) {
     for paragraph in &paragraphs {
         let _ = write!(page, "{}\n\n", wrap(&sentence(&markdown(paragraph)), "\n"));
     }
-    let aliases: Vec<String> = command.get_visible_aliases().map(|it| format!("`{it}`")).collect();
+    let aliases: Vec<String> =
+        command.get_visible_aliases().map(|alias| format!("`{alias}`")).collect();
     if !aliases.is_empty() {
         let _ = write!(page, "Aliases: {}.\n\n", aliases.join(", "));
     }
@@ -71,9 +72,13 @@ fn add_command(page: &mut String, command: &Command, level: usize) {
 
 /// Lists the arguments and options of a command under their headings, in the order of `--help`.
 fn add_options(page: &mut String, command: &Command) {
-    let is_own = |it: &&Arg| !it.is_global_set() && !it.is_hide_set() && it.get_id() != "help";
     let mut sections = vec![("Arguments", Vec::new()), ("Options", Vec::new())];
-    for option in command.get_arguments().filter(is_own) {
+    for option in command.get_arguments() {
+        // The global options have a section of their own.
+        if option.is_global_set() || option.is_hide_set() || option.get_id() == "help" {
+            continue;
+        }
+
         let default = if option.is_positional() { "Arguments" } else { "Options" };
         let heading = option.get_help_heading().unwrap_or(default);
         match sections.iter_mut().find(|(known, _)| *known == heading) {
@@ -100,8 +105,8 @@ fn list_item(option: &Arg) -> String {
         if !values.is_empty() && !option.is_hide_possible_values_set() {
             let _ = write!(text, " Values: {}.", described.collect::<Vec<_>>().join(", "));
         }
-        if let ([default], false) =
-            (option.get_default_values(), option.is_hide_default_value_set())
+        if let [default] = option.get_default_values()
+            && !option.is_hide_default_value_set()
         {
             let _ = write!(text, " Default: `{}`.", default.display());
         }
@@ -116,25 +121,39 @@ fn list_item(option: &Arg) -> String {
 /// Converts a help text to Markdown. Options become code, and the notes `[env: …]` and
 /// `[default: …]` become sentences.
 fn markdown(text: &str) -> String {
-    let notes = [(" [env: ", "Environment"), (" [default: ", "Default")];
-    let first = notes.into_iter().filter_map(|it| Some((text.find(it.0)?, it))).min();
-    if let Some((_, (note, label))) = first
-        && let Some((before, rest)) = text.split_once(note)
+    // Convert the first note, and recurse for the others.
+    let first_note = [(" [env: ", "Environment"), (" [default: ", "Default")]
+        .into_iter()
+        .filter_map(|(opening, label)| Some((text.find(opening)?, opening, label)))
+        .min();
+    if let Some((_, opening, label)) = first_note
+        && let Some((before, rest)) = text.split_once(opening)
         && let Some((value, after)) = rest.split_once(']')
     {
         return markdown(&format!("{} {label}: {value}.{after}", sentence(before)));
     }
-    let word = |word: &str| match word.find("--") {
-        Some(at) if word[..at].chars().all(|c| c == '(') => {
+
+    // Every second part is between backticks, and is already code.
+    let mut parts = Vec::new();
+    for (index, part) in text.split('`').enumerate() {
+        if index % 2 == 0 {
+            parts.push(part.split(' ').map(markdown_word).collect::<Vec<_>>().join(" "));
+        } else {
+            parts.push(part.to_owned());
+        }
+    }
+    parts.join("`")
+}
+
+/// Puts an option into backticks, without the punctuation around it, and escapes any other word.
+fn markdown_word(word: &str) -> String {
+    match word.find("--") {
+        Some(start) if word[..start].chars().all(|c| c == '(') => {
             let end = word.trim_end_matches(['.', ',', ':', ';', ')']).len();
-            format!("{}`{}`{}", &word[..at], &word[at..end], &word[end..])
+            format!("{}`{}`{}", &word[..start], &word[start..end], &word[end..])
         }
         _ => word.replace('<', "\\<").replace('*', "\\*"),
-    };
-    let prose = |part: &str| part.split(' ').map(word).collect::<Vec<_>>().join(" ");
-    let parts = text.split('`').enumerate();
-    let converted = parts.map(|(at, part)| if at % 2 == 0 { prose(part) } else { part.to_owned() });
-    converted.collect::<Vec<_>>().join("`")
+    }
 }
 
 fn sentence(text: &str) -> String {

@@ -7,12 +7,16 @@ use hyper::header::RETRY_AFTER;
 
 use crate::cli::output::time_format::now_ms;
 
-/// Returns the backoff that a response requests, as a number of seconds or as a date.
+/// Returns the backoff that a response requests, as a number of seconds or as a date. Returns
+/// `None` if the header is missing or invalid.
 pub(super) fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let value = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     if let Ok(seconds) = value.parse() {
         return Some(Duration::from_secs(seconds));
     }
-    let date = httpdate::parse_http_date(value).ok()?.duration_since(UNIX_EPOCH).ok()?;
-    Some(date.saturating_sub(Duration::from_millis(now_ms())))
+
+    // A date in the past means no backoff.
+    let date = httpdate::parse_http_date(value).ok()?;
+    let since_epoch = date.duration_since(UNIX_EPOCH).ok()?;
+    Some(since_epoch.saturating_sub(Duration::from_millis(now_ms())))
 }

@@ -6,7 +6,7 @@ use std::task::Poll;
 
 use oarlock_platform::platform;
 use rustix::process::{Signal, getpid};
-use tokio::signal::unix::{self, SignalKind, signal};
+use tokio::signal::unix::{self, SignalKind};
 
 pub(super) const TERMINATION_SIGNALS: [Signal; 4] =
     [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
@@ -22,17 +22,26 @@ impl Signals {
     /// or in a script's background job, stays ignored in this process and its children.
     pub(super) fn register(signals: &[Signal]) -> Self {
         let ignored = platform().ignored_signals();
-        let handled = signals.iter().filter(|it| !ignored.contains(it.as_raw()));
-        let stream = |it: &Signal| Some((*it, signal(SignalKind::from_raw(it.as_raw())).ok()?));
-        Self(handled.filter_map(stream).collect())
+        let mut streams = Vec::new();
+        for &signal in signals {
+            if !ignored.contains(signal.as_raw())
+                && let Ok(stream) = unix::signal(SignalKind::from_raw(signal.as_raw()))
+            {
+                streams.push((signal, stream));
+            }
+        }
+        Self(streams)
     }
 
+    /// Waits for the next signal. Of several pending ones, returns the one registered first.
     pub(super) async fn next(&mut self) -> Signal {
         poll_fn(|context| {
-            let came = self.0.iter_mut().find_map(|(signal, stream)| {
-                stream.poll_recv(context).is_ready().then_some(*signal)
-            });
-            came.map_or(Poll::Pending, Poll::Ready)
+            for (signal, stream) in &mut self.0 {
+                if stream.poll_recv(context).is_ready() {
+                    return Poll::Ready(*signal);
+                }
+            }
+            Poll::Pending
         })
         .await
     }
@@ -54,6 +63,7 @@ pub(super) fn exit_by_signal(signal: Signal) {
     if getpid().is_init() {
         return;
     }
+
     // SIGQUIT dumps core. Only the command's core dump is useful.
     platform().disable_core_dump();
     let _ = signal_hook::low_level::emulate_default_handler(signal.as_raw());
