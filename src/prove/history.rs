@@ -145,9 +145,10 @@ pub struct Rejection {
 impl Rejection {
     /// Whether the rejection means that the lease, session or token is no longer held.
     pub fn is_gone(&self) -> bool {
-        let gone =
-            ["lease-gone", "lease-unknown", "session-gone", "session-unknown", "token-stale"];
-        gone.contains(&self.kind.as_str())
+        matches!(
+            self.kind.as_str(),
+            "lease-gone" | "lease-unknown" | "session-gone" | "session-unknown" | "token-stale"
+        )
     }
 }
 
@@ -157,6 +158,20 @@ pub enum Outcome {
     Ok(Response),
     Failed(Rejection),
     Unknown(String),
+}
+
+impl Outcome {
+    pub(crate) fn is_ok(&self) -> bool {
+        matches!(self, Self::Ok(_))
+    }
+
+    pub(crate) fn is_failed(&self) -> bool {
+        matches!(self, Self::Failed(_))
+    }
+
+    pub(crate) fn is_unknown(&self) -> bool {
+        matches!(self, Self::Unknown(_))
+    }
 }
 
 /// One request of one client, with its invocation time, return time and outcome.
@@ -218,7 +233,7 @@ pub struct History {
     records: Mutex<Records>,
     grants: AtomicUsize,
     unknown: AtomicUsize,
-    left: AtomicUsize,
+    abandoned: AtomicUsize,
 }
 
 impl History {
@@ -227,7 +242,7 @@ impl History {
         self.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn operation(&self, operation: Operation) {
+    pub(crate) fn record_operation(&self, operation: Operation) {
         match &operation.outcome {
             Outcome::Ok(Response::Granted { .. }) => self.grants.fetch_add(1, Ordering::Relaxed),
             Outcome::Unknown(_) => self.unknown.fetch_add(1, Ordering::Relaxed),
@@ -237,20 +252,21 @@ impl History {
     }
 
     /// Counts a grant that its client abandons, so that it expires.
-    pub fn left(&self) {
-        self.left.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn record_abandoned_grant(&self) {
+        self.abandoned.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub fn fenced_writes(&self, fenced_writes: FencedWrite) {
-        self.records().fenced_writes.push(fenced_writes);
+    pub(crate) fn record_fenced_write(&self, write: FencedWrite) {
+        self.records().fenced_writes.push(write);
     }
 
-    pub fn wrote(&self, is_accepted: bool) {
-        let writes = &mut self.records().writes;
+    /// Counts a write to the fenced resource.
+    pub(crate) fn record_write(&self, is_accepted: bool) {
+        let (accepted, rejected) = &mut self.records().writes;
         if is_accepted {
-            writes.0 += 1;
+            *accepted += 1;
         } else {
-            writes.1 += 1;
+            *rejected += 1;
         }
     }
 
@@ -258,7 +274,7 @@ impl History {
         self.records().faults.push(fault);
     }
 
-    pub fn stops(&self, at: Duration) {
+    pub(crate) fn record_stop(&self, at: Duration) {
         self.records().stopped_at = Some(at);
     }
 
@@ -271,7 +287,7 @@ impl History {
             operations: self.records().operations.len(),
             grants: self.granted(),
             unknown: self.unknown.load(Ordering::Relaxed),
-            left: self.left.load(Ordering::Relaxed),
+            left: self.abandoned.load(Ordering::Relaxed),
         }
     }
 
@@ -290,6 +306,10 @@ impl History {
 impl Operation {
     pub fn is_grant(&self) -> bool {
         matches!(self.outcome, Outcome::Ok(Response::Granted { .. }))
+    }
+
+    pub(crate) fn latency(&self) -> Duration {
+        self.returned_at.saturating_sub(self.called_at)
     }
 
     /// The name of the operation's kind, one of [`KINDS`].
@@ -316,8 +336,7 @@ impl Records {
     }
 
     pub fn unknown(&self) -> usize {
-        let unknown = |operation: &&Operation| matches!(operation.outcome, Outcome::Unknown(_));
-        self.operations.iter().filter(unknown).count()
+        self.operations.iter().filter(|operation| operation.outcome.is_unknown()).count()
     }
 
     pub fn reads(&self) -> usize {
@@ -326,13 +345,28 @@ impl Records {
 
     /// The longest time without a grant, between the first grant and the stop of the workload.
     pub fn longest_gap(&self) -> Duration {
+        // Clients start no new work after the stop, so a later grant is treated as one at the stop.
+        let stopped_at = self.stopped_at.unwrap_or(Duration::MAX);
         let grants = self.operations.iter().filter(|operation| operation.is_grant());
-        let end = self.stopped_at.unwrap_or(Duration::MAX);
-        let mut granted_at: Vec<Duration> = grants.map(|it| it.returned_at.min(end)).collect();
+        let mut times: Vec<Duration> =
+            grants.map(|grant| grant.returned_at.min(stopped_at)).collect();
+
         // Count the interval between the last grant and the stop as a gap too.
-        granted_at.extend(self.stopped_at);
-        granted_at.sort_unstable();
-        let gaps = granted_at.iter().zip(granted_at.iter().skip(1));
-        gaps.map(|(before, after)| after.saturating_sub(*before)).max().unwrap_or_default()
+        times.extend(self.stopped_at);
+        times.sort_unstable();
+
+        times.windows(2).map(|pair| pair[1].saturating_sub(pair[0])).max().unwrap_or_default()
+    }
+
+    /// The time from the start of the workload until its last operation returned.
+    pub(crate) fn duration(&self) -> Duration {
+        self.operations.iter().map(|operation| operation.returned_at).max().unwrap_or_default()
+    }
+
+    /// The operations in the order of their invocation.
+    pub(crate) fn operations_by_invocation(&self) -> Vec<&Operation> {
+        let mut operations: Vec<&Operation> = self.operations.iter().collect();
+        operations.sort_by_key(|operation| operation.called_at);
+        operations
     }
 }

@@ -23,8 +23,8 @@ pub enum CleanupError {
 
 impl std::fmt::Display for CleanupError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (Self::Held(why) | Self::Unreachable(why)) = self;
-        f.write_str(why)
+        let (Self::Held(reason) | Self::Unreachable(reason)) = self;
+        f.write_str(reason)
     }
 }
 
@@ -37,24 +37,25 @@ pub async fn every_lock_is_acquirable(plan: &Plan) -> Result<(), CleanupError> {
     };
     let client = Client::new(options);
     for name in plan.locks.names() {
-        clear(&client, &name).await?;
+        clean_up_lock(&client, &name).await?;
     }
     Ok(())
 }
 
 /// Cleans up one lock. Retries, because the cleanup's own lease may expire during an outage.
-async fn clear(client: &Client, name: &str) -> Result<(), CleanupError> {
-    let mut why = String::new();
+async fn clean_up_lock(client: &Client, name: &str) -> Result<(), CleanupError> {
+    let mut last_error = String::new();
     for _ in 0..ATTEMPTS_MAX {
-        match take_and_release(client, name).await {
+        match acquire_and_delete_value(client, name).await {
             Ok(()) => return Ok(()),
+            // The wait exceeds every TTL of the workload, so a retry would not help.
             Err(ClientError::Refused(problem)) if is_held(&problem.kind) => {
                 return Err(CleanupError::Held(format!("{name} is stuck: {}", problem.detail)));
             }
-            Err(error) => why = format!("{name}: {error}"),
+            Err(error) => last_error = format!("{name}: {error}"),
         }
     }
-    Err(CleanupError::Unreachable(why))
+    Err(CleanupError::Unreachable(last_error))
 }
 
 /// Whether a rejection means that another client holds the lock.
@@ -62,7 +63,8 @@ fn is_held(kind: &str) -> bool {
     kind == "wait-timeout" || kind == "lock-held"
 }
 
-async fn take_and_release(client: &Client, name: &str) -> Result<(), ClientError> {
+/// Deletes a lock's value, which only a holder may do, and releases the lock again.
+async fn acquire_and_delete_value(client: &Client, name: &str) -> Result<(), ClientError> {
     let request = AcquireRequest {
         owner: Some("who clears up".to_owned()),
         ttl_ms: TtlMs::Ms(10_000),

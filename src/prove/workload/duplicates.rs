@@ -15,9 +15,11 @@ pub(super) async fn run(mut worker: Worker) {
         // The request must wait. An acquire that is rejected without waiting is not recorded for
         // deduplication, so the second copy could be granted after the first was rejected.
         spec.wait_ms = WAIT_MS;
-        let responses = tokio::join!(worker.acquire(0, &spec), worker.acquire(1, &spec));
-        // If both succeed, they return the same lease.
-        let Some(held) = responses.0.or(responses.1) else { continue };
+
+        // If both copies succeed, they return the same lease.
+        let (first, second) = tokio::join!(worker.acquire(0, &spec), worker.acquire(1, &spec));
+        let Some(held) = first.or(second) else { continue };
+
         worker.sleep_below(40).await;
         if worker.once_in(4) {
             // Send another duplicate while the lock is held.

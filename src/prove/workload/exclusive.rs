@@ -10,6 +10,7 @@ pub(super) async fn run(mut worker: Worker) {
         let lock_request = worker.locks.exclusive(&mut worker.rng);
         let spec = worker.acquire_spec(vec![lock_request]);
         let Some(mut held) = worker.acquire(0, &spec).await else { continue };
+
         for _ in 0..worker.rng.below(4) {
             worker.sleep_below(60).await;
             if held.is_valid() {
@@ -19,6 +20,7 @@ pub(super) async fn run(mut worker: Worker) {
                 worker.renew(&mut held).await;
             }
         }
+
         worker.release_or_abandon(held).await;
     }
 }
@@ -31,7 +33,7 @@ impl Worker {
             request: self.next_number(),
             lock_requests,
             wait_ms,
-            lifetime: Lifetime::TtlMs(self.some_ttl_ms()),
+            lifetime: Lifetime::TtlMs(self.random_ttl_ms()),
             sets_request_id: false,
         }
     }
@@ -39,7 +41,7 @@ impl Worker {
     /// Releases the leases, or abandons them so that they expire.
     pub(super) async fn release_or_abandon(&mut self, held: HeldLeases) {
         if self.once_in(6) {
-            self.history.left();
+            self.history.record_abandoned_grant();
             return;
         }
         self.release(held).await;

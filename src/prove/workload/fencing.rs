@@ -14,15 +14,19 @@ pub(super) async fn run(mut worker: Worker) {
         let spec = worker.acquire_spec(vec![lock_request]);
         let Some(held) = worker.acquire(0, &spec).await else { continue };
         let Some(lease) = held.leases.first().cloned() else { continue };
+
         worker.fence(&lease).await;
         worker.write(&held);
+
+        // Sleep past the local deadline, and then act as if the lease were still held.
         if worker.once_in(3) {
-            worker.history.left();
-            let late = Duration::from_millis(worker.rng.below(400));
-            tokio::time::sleep(held.trust.left().unwrap_or_default() + late).await;
+            worker.history.record_abandoned_grant();
+            let overrun = Duration::from_millis(worker.rng.below(400));
+            tokio::time::sleep(held.time_left() + overrun).await;
             worker.fence(&lease).await;
             worker.write(&held);
         }
+
         worker.release(held).await;
     }
 }

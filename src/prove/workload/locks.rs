@@ -31,10 +31,12 @@ impl Locks {
     }
 
     pub fn names(&self) -> Vec<String> {
-        let of = |kind: &str, count: u64| -> Vec<String> {
-            (0..count).map(|number| self.name(kind, number)).collect()
-        };
-        [of("lock", self.plain), of("permits", self.permits), of("queue", self.queues)].concat()
+        let groups = [("lock", self.plain), ("permits", self.permits), ("queue", self.queues)];
+        let mut names = Vec::new();
+        for (kind, count) in groups {
+            names.extend((0..count).map(|number| self.name(kind, number)));
+        }
+        names
     }
 
     pub fn prefix(&self) -> &str {
@@ -65,7 +67,7 @@ impl Locks {
 
     pub(super) fn any(&self, rng: &mut Rng) -> String {
         let names = self.names();
-        let at = usize::try_from(rng.below(names.len() as u64)).unwrap_or(0);
-        names.into_iter().nth(at).unwrap_or_default()
+        let index = usize::try_from(rng.below(names.len() as u64)).unwrap_or(0);
+        names.into_iter().nth(index).unwrap_or_default()
     }
 }

@@ -139,7 +139,7 @@ impl Plan {
 /// A running workload: the handle with which its workers are stopped.
 pub struct Workload {
     stop: Arc<AtomicBool>,
-    clients: JoinSet<()>,
+    workers: JoinSet<()>,
     origin: Instant,
     history: Arc<History>,
 }
@@ -175,7 +175,7 @@ impl Worker {
         (self.number + 1) << 32 | self.counter.fetch_add(1, Ordering::Relaxed)
     }
 
-    fn some_ttl_ms(&mut self) -> u64 {
+    fn random_ttl_ms(&mut self) -> u64 {
         1_000 + 500 * self.rng.below(9)
     }
 
@@ -185,36 +185,39 @@ impl Worker {
     }
 
     async fn sleep_below(&mut self, ms: u64) {
-        let pause = Duration::from_millis(self.rng.below(ms));
-        tokio::time::sleep(pause).await;
+        let delay = Duration::from_millis(self.rng.below(ms));
+        tokio::time::sleep(delay).await;
     }
 
     /// Waits until the rate limit allows the next request.
     async fn throttle(&self) {
         if let Some(rate_limiter) = &self.rate_limiter {
-            sleep_until(rate_limiter.slot()).await;
+            sleep_until(rate_limiter.reserve_slot()).await;
         }
     }
 
     /// Charges the rate limit for a request that must not be delayed, such as a release.
-    fn count(&self) {
+    fn charge_rate_limit(&self) {
         if let Some(rate_limiter) = &self.rate_limiter {
-            let _taken = rate_limiter.slot();
+            let _slot = rate_limiter.reserve_slot();
         }
     }
 }
 
 impl Workload {
+    /// Spawns the workers, which record their operations in `history` until they are stopped.
     pub fn start(plan: &Plan, history: &Arc<History>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let resource = Arc::new(Resource::default());
         let rate_limiter = plan.rate.map(|rate| Arc::new(RateLimiter::new(rate)));
         let origin = Instant::now();
-        let mut clients = JoinSet::new();
+
+        let mut workers = JoinSet::new();
         for number in 0..u64::from(plan.clients) {
             let worker = Worker {
                 clients: clients_of(plan, number),
                 locks: plan.locks.clone(),
+                // Each worker makes its own sequence of choices.
                 rng: Rng::new(plan.seed ^ (number + 1) << 32),
                 origin,
                 history: Arc::clone(history),
@@ -225,14 +228,16 @@ impl Workload {
                 number,
                 counter: AtomicU64::new(1),
             };
-            let kind = KINDS[usize::try_from(number).unwrap_or(0) % KINDS.len()];
-            if !plan.redis.is_empty() && number % REDIS_EVERY == REDIS_EVERY - 1 {
-                clients.spawn(redis::run(worker, plan.redis.clone()));
+
+            let uses_redis = !plan.redis.is_empty() && number % REDIS_EVERY == REDIS_EVERY - 1;
+            if uses_redis {
+                workers.spawn(redis::run(worker, plan.redis.clone()));
             } else {
-                clients.spawn(work(kind, worker));
+                let kind = KINDS[usize::try_from(number).unwrap_or(0) % KINDS.len()];
+                workers.spawn(work(kind, worker));
             }
         }
-        Self { stop, clients, origin, history: Arc::clone(history) }
+        Self { stop, workers, origin, history: Arc::clone(history) }
     }
 
     /// Time since the start, as the history records it.
@@ -244,15 +249,20 @@ impl Workload {
     /// finish.
     pub async fn stop(mut self, time_limit: Duration) -> Result<(), String> {
         self.stop.store(true, Ordering::Relaxed);
-        self.history.stops(self.now());
-        let ends = async {
-            while let Some(ended) = self.clients.join_next().await {
-                ended.map_err(|error| format!("a client of the harness failed: {error}"))?;
-            }
-            Ok(())
+        self.history.record_stop(self.now());
+
+        let Ok(result) = timeout(time_limit, self.join_workers()).await else {
+            return Err(format!("a client did not end within {time_limit:?}"));
         };
-        let late = |_| Err(format!("a client did not end within {time_limit:?}"));
-        timeout(time_limit, ends).await.unwrap_or_else(late)
+        result
+    }
+
+    /// Waits for all workers, and fails as soon as one has panicked.
+    async fn join_workers(&mut self) -> Result<(), String> {
+        while let Some(joined) = self.workers.join_next().await {
+            joined.map_err(|error| format!("a client of the harness failed: {error}"))?;
+        }
+        Ok(())
     }
 }
 
@@ -277,14 +287,14 @@ fn clients_of(plan: &Plan, number: u64) -> Vec<Client> {
     let has_short_deadline = number % 3 == 2;
     let deadline =
         if has_short_deadline { plan.deadline.min(SHORT_DEADLINE) } else { plan.deadline };
-    let first = usize::try_from(number).unwrap_or(0);
-    (first..first + 2)
-        .map(|shift| {
-            let mut endpoints = plan.endpoints.clone();
-            let shift = shift % endpoints.len().max(1);
-            endpoints.rotate_left(shift);
-            let identity = plan.identity.clone();
-            Client::new(Options { endpoints, deadline, identity })
-        })
-        .collect()
+
+    // A client prefers its first endpoint, so rotating the list spreads the clients over the nodes.
+    let first_node = usize::try_from(number).unwrap_or(0);
+    let mut clients = Vec::new();
+    for node in first_node..first_node + 2 {
+        let mut endpoints = plan.endpoints.clone();
+        endpoints.rotate_left(node % plan.endpoints.len().max(1));
+        clients.push(Client::new(Options { endpoints, deadline, identity: plan.identity.clone() }));
+    }
+    clients
 }

@@ -6,23 +6,32 @@ use crate::history::LockRequest;
 
 pub(super) async fn run(mut worker: Worker) {
     while worker.is_running() {
-        let mut lock_requests: Vec<LockRequest> = Vec::new();
-        for _ in 0..2 + worker.rng.below(2) {
-            let lock_request = match worker.rng.below(4) {
-                0 => worker.locks.permits(&mut worker.rng),
-                1 => worker.locks.shared(&mut worker.rng),
-                _ => worker.locks.exclusive(&mut worker.rng),
-            };
-            if lock_requests.iter().all(|other| other.lock != lock_request.lock) {
-                lock_requests.push(lock_request);
-            }
-        }
+        let lock_requests = choose_locks(&mut worker);
         let spec = worker.acquire_spec(lock_requests);
         let Some(mut held) = worker.acquire(0, &spec).await else { continue };
+
         worker.sleep_below(60).await;
         if worker.once_in(4) {
             worker.renew(&mut held).await;
         }
         worker.release_or_abandon(held).await;
     }
+}
+
+/// Chooses up to three different locks, in random modes.
+fn choose_locks(worker: &mut Worker) -> Vec<LockRequest> {
+    let mut lock_requests: Vec<LockRequest> = Vec::new();
+    for _ in 0..2 + worker.rng.below(2) {
+        let lock_request = match worker.rng.below(4) {
+            0 => worker.locks.permits(&mut worker.rng),
+            1 => worker.locks.shared(&mut worker.rng),
+            _ => worker.locks.exclusive(&mut worker.rng),
+        };
+
+        // The service rejects a request that has the same lock twice.
+        if lock_requests.iter().all(|other| other.lock != lock_request.lock) {
+            lock_requests.push(lock_request);
+        }
+    }
+    lock_requests
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use oarlock_client::wire::{self, AcquireManyRequest, AcquireRequest, ClaimRequest, Lease, TtlMs};
-use oarlock_client::{ClientError, Trust};
+use oarlock_client::{Client, ClientError, Trust};
 
 use super::Worker;
 use crate::history::{
@@ -36,12 +36,18 @@ pub(super) enum Lifetime {
 pub(super) struct HeldLeases {
     pub(super) request: u64,
     pub(super) leases: Vec<Lease>,
-    pub(super) trust: Trust,
+    pub(super) deadline: Trust,
 }
 
 impl HeldLeases {
+    /// Whether the local deadline has not passed yet.
     pub(super) fn is_valid(&self) -> bool {
-        self.trust.left().is_none_or(|left| !left.is_zero())
+        self.deadline.left().is_none_or(|left| !left.is_zero())
+    }
+
+    /// The time until the local deadline.
+    pub(super) fn time_left(&self) -> Duration {
+        self.deadline.left().unwrap_or_default()
     }
 }
 
@@ -54,25 +60,18 @@ impl Worker {
         spec: &AcquireSpec,
     ) -> Option<HeldLeases> {
         self.throttle().await;
-        let client = &self.clients[client_index];
         let called_at = self.now();
-        let result = if let [lock_request] = spec.lock_requests.as_slice() {
-            let granted = client
-                .acquire(&lock_request.lock, self.single_lock_request(spec, lock_request))
-                .await;
-            granted.map(|(lease, trust)| (vec![lease], trust))
-        } else {
-            let granted = client.acquire_many(self.multi_lock_request(spec)).await;
-            granted.map(|(granted, trust)| (granted.leases, trust))
-        };
+        let result = self.send_acquire(&self.clients[client_index], spec).await;
         let returned_at = self.now();
+
         let outcome = match &result {
-            Ok((leases, trust)) => Outcome::Ok(Response::Granted {
-                tokens: leases.iter().map(|lease| lease.token).collect(),
-                waited_ms: leases.first().map_or(0, |lease| lease.waited_ms),
-                local_deadline: self.local_deadline(returned_at, trust),
+            Ok(held) => Outcome::Ok(Response::Granted {
+                tokens: held.leases.iter().map(|lease| lease.token).collect(),
+                // All locks of a request are granted in one step, after the same wait.
+                waited_ms: held.leases.first().map_or(0, |lease| lease.waited_ms),
+                local_deadline: self.local_deadline(returned_at, &held.deadline),
             }),
-            Err(error) => failed(error),
+            Err(error) => error_outcome(error),
         };
         let (ttl_ms, session) = match &spec.lifetime {
             Lifetime::TtlMs(ms) => (Some(*ms), None),
@@ -86,11 +85,29 @@ impl Worker {
             session,
         };
         self.record(client_index, (called_at, returned_at), call, outcome);
-        result.ok().map(|(leases, trust)| HeldLeases { request: spec.request, leases, trust })
+
+        result.ok()
     }
 
-    fn local_deadline(&self, returned_at: Duration, trust: &Trust) -> Duration {
-        local_deadline(returned_at, self.now(), trust.left())
+    /// Sends a single-lock or multi-lock request, depending on the number of locks.
+    async fn send_acquire(
+        &self,
+        client: &Client,
+        spec: &AcquireSpec,
+    ) -> Result<HeldLeases, ClientError> {
+        if let [lock_request] = spec.lock_requests.as_slice() {
+            let request = self.single_lock_request(spec, lock_request);
+            let (lease, deadline) = client.acquire(&lock_request.lock, request).await?;
+            return Ok(HeldLeases { request: spec.request, leases: vec![lease], deadline });
+        }
+
+        let (granted, deadline) = client.acquire_many(self.multi_lock_request(spec)).await?;
+        Ok(HeldLeases { request: spec.request, leases: granted.leases, deadline })
+    }
+
+    /// Converts the client library's lease deadline to the time of the history.
+    fn local_deadline(&self, returned_at: Duration, deadline: &Trust) -> Duration {
+        local_deadline(returned_at, self.now(), deadline.left())
     }
 
     fn single_lock_request(
@@ -98,7 +115,7 @@ impl Worker {
         spec: &AcquireSpec,
         lock_request: &LockRequest,
     ) -> AcquireRequest {
-        let (mode, permits, limit) = mode_of(lock_request.mode);
+        let (mode, permits, limit) = wire_mode(lock_request.mode);
         AcquireRequest {
             owner: Some(owner(spec.request)),
             ttl_ms: ttl(&spec.lifetime),
@@ -113,13 +130,8 @@ impl Worker {
     }
 
     fn multi_lock_request(&self, spec: &AcquireSpec) -> AcquireManyRequest {
-        let claim = |lock_request: &LockRequest| {
-            let (mode, permits, limit) = mode_of(lock_request.mode);
-            let name = lock_request.lock.clone();
-            ClaimRequest { name, mode: Some(mode), permits, limit, ..ClaimRequest::default() }
-        };
         AcquireManyRequest {
-            locks: spec.lock_requests.iter().map(claim).collect(),
+            locks: spec.lock_requests.iter().map(claim_request).collect(),
             owner: Some(owner(spec.request)),
             ttl_ms: ttl(&spec.lifetime),
             session_id: session_id(&spec.lifetime),
@@ -135,56 +147,69 @@ impl Worker {
         format!("{:08x}-0000-4000-8000-{:012x}", seed & 0xffff_ffff, request & 0xffff_ffff_ffff)
     }
 
+    /// Renews each lease with a separate request.
     pub(super) async fn renew(&self, held: &mut HeldLeases) {
         self.throttle().await;
         for lease in &held.leases {
             let called_at = self.now();
             let result = self.clients[0].renew(&lease.lease_id).await;
             let returned_at = self.now();
+
+            // The checker uses the TTL only if the renewal succeeded.
             let (outcome, ttl_ms) = match &result {
-                Ok((renewed, trust)) => {
-                    let local_deadline = self.local_deadline(returned_at, trust);
-                    (Outcome::Ok(Response::Renewed { local_deadline }), renewed.ttl_ms)
+                Ok((renewed, deadline)) => {
+                    let local_deadline = self.local_deadline(returned_at, deadline);
+                    (Outcome::Ok(Response::Renewed { local_deadline }), renewed.ttl_ms.unwrap_or(0))
                 }
-                Err(error) => (failed(error), None),
+                Err(error) => (error_outcome(error), 0),
             };
-            let lock = lease.lock.clone();
-            let call = Call::Renew { request: held.request, lock, ttl_ms: ttl_ms.unwrap_or(0) };
+            let call = Call::Renew { request: held.request, lock: lease.lock.clone(), ttl_ms };
             self.record(0, (called_at, returned_at), call, outcome);
-            if let Ok((_, trust)) = result
+
+            // `held` has one deadline for all its leases, so renewing one of several cannot extend
+            // that deadline.
+            if let Ok((_, deadline)) = result
                 && held.leases.len() == 1
             {
-                held.trust = trust;
+                held.deadline = deadline;
             }
         }
     }
 
+    /// Releases each lease with a separate request. Returns whether all releases were acknowledged.
     pub(super) async fn release(&self, held: HeldLeases) -> bool {
-        let mut all = true;
+        let mut all_released = true;
         for lease in held.leases {
-            self.count();
+            self.charge_rate_limit();
             let called_at = self.now();
             let result = self.clients[0].release(&lease.lease_id).await;
-            let outcome = outcome(&result, |_| Response::Done);
+
             let call = Call::Release { request: held.request, lock: lease.lock };
-            self.record(0, (called_at, self.now()), call, outcome);
-            all &= result.is_ok();
+            self.record(0, (called_at, self.now()), call, outcome_of(&result));
+            all_released &= result.is_ok();
         }
-        all
+        all_released
     }
 
+    /// Performs a linearizable read of a lock's holders and waiters.
     pub(super) async fn read(&self, client_index: usize, lock: &str) {
         self.throttle().await;
         let called_at = self.now();
         let result = self.clients[client_index].inspect(lock, false).await;
-        let outcome = outcome(&result, |lock| {
-            Response::LockState(LockState {
-                holders: lock.holders.iter().map(|it| (it.token, request_of(&it.owner))).collect(),
-                complete: lock.holders.len() as u64 == lock.holder_count,
-                waiters: lock.waiters.iter().map(|waiter| request_of(&waiter.owner)).collect(),
-                token_ceiling: lock.token_ceiling,
-            })
-        });
+
+        let outcome = match &result {
+            Ok(view) => Outcome::Ok(Response::LockState(LockState {
+                holders: view
+                    .holders
+                    .iter()
+                    .map(|holder| (holder.token, request_of(&holder.owner)))
+                    .collect(),
+                complete: view.holders.len() as u64 == view.holder_count,
+                waiters: view.waiters.iter().map(|waiter| request_of(&waiter.owner)).collect(),
+                token_ceiling: view.token_ceiling,
+            })),
+            Err(error) => error_outcome(error),
+        };
         let call = Call::Read { lock: lock.to_owned() };
         self.record(client_index, (called_at, self.now()), call, outcome);
     }
@@ -194,34 +219,41 @@ impl Worker {
         self.throttle().await;
         let called_at = self.now();
         let result = self.clients[1].fence(&lease.lock, lease.token).await;
+
         let call = Call::Fence { lock: lease.lock.clone(), token: lease.token };
-        let outcome = outcome(&result, |_| Response::Done);
-        self.record(1, (called_at, self.now()), call, outcome);
+        self.record(1, (called_at, self.now()), call, outcome_of(&result));
         result.is_ok()
     }
 
+    /// Writes the value of the first lock in `held`.
     pub(super) async fn set_value(&self, held: &HeldLeases, value: u64) {
         self.throttle().await;
         let Some(lease) = held.leases.first() else { return };
         let called_at = self.now();
-        let (client, text) = (&self.clients[0], value.to_string());
-        let result = client.set_value(&lease.lock, &lease.lease_id, &text).await;
+        let text = value.to_string();
+        let result = self.clients[0].set_value(&lease.lock, &lease.lease_id, &text).await;
+
         let call = Call::SetValue { request: held.request, lock: lease.lock.clone(), value };
-        self.record(0, (called_at, self.now()), call, outcome(&result, |_| Response::Done));
+        self.record(0, (called_at, self.now()), call, outcome_of(&result));
     }
 
     pub(super) async fn get_value(&self, client_index: usize, lock: &str) {
         self.throttle().await;
         let called_at = self.now();
         let result = self.clients[client_index].value(lock).await;
+
         let outcome = match &result {
-            // Text that is not a number becomes 0, which no client writes, so the checker reports
-            // it.
-            Ok(it) => Outcome::Ok(Response::Value(Some((it.value.parse().unwrap_or(0), it.token)))),
+            Ok(stored) => {
+                // Text that is not a number becomes 0, which no client writes, so the checker
+                // reports it.
+                let value = stored.value.parse().unwrap_or(0);
+                Outcome::Ok(Response::Value(Some((value, stored.token))))
+            }
+            // For the checker, the absence of a value is the result of a successful read.
             Err(ClientError::Refused(problem)) if problem.kind == "no-value" => {
                 Outcome::Ok(Response::Value(None))
             }
-            Err(error) => failed(error),
+            Err(error) => error_outcome(error),
         };
         let call = Call::GetValue { lock: lock.to_owned() };
         self.record(client_index, (called_at, self.now()), call, outcome);
@@ -232,10 +264,11 @@ impl Worker {
     pub(super) fn write(&self, held: &HeldLeases) {
         let was_valid = held.is_valid();
         for lease in &held.leases {
-            let rejected = self.resource.write(&lease.lock, lease.token).err();
-            self.history.wrote(rejected.is_none());
+            let result = self.resource.write(&lease.lock, lease.token);
+            self.history.record_write(result.is_ok());
+
             // Check the deadline again, because it may have passed just before the write.
-            if let Some(highest) = rejected
+            if let Err(highest) = result
                 && was_valid
                 && held.is_valid()
             {
@@ -247,7 +280,7 @@ impl Worker {
     /// Records that the resource rejected a write under a lease that should still have been valid.
     pub(super) fn record_fenced_write(&self, lock: &str, token: u64, highest: u64) {
         let (lock, at) = (lock.to_owned(), self.now());
-        self.history.fenced_writes(FencedWrite { lock, token, highest, at });
+        self.history.record_fenced_write(FencedWrite { lock, token, highest, at });
     }
 
     pub(super) fn record(
@@ -257,22 +290,22 @@ impl Worker {
         call: Call,
         outcome: Outcome,
     ) {
+        // A worker's two clients can have requests in flight concurrently, so each has a number.
         let client = 2 * self.number + client_index as u64;
-        self.history.operation(Operation { client, call, called_at, returned_at, outcome });
+        self.history.record_operation(Operation { client, call, called_at, returned_at, outcome });
     }
 }
 
-pub(super) fn outcome<T>(
-    result: &Result<T, ClientError>,
-    response: impl FnOnce(&T) -> Response,
-) -> Outcome {
+/// The outcome of an operation whose response has no fields that the checker needs.
+pub(super) fn outcome_of<T>(result: &Result<T, ClientError>) -> Outcome {
     match result {
-        Ok(value) => Outcome::Ok(response(value)),
-        Err(error) => failed(error),
+        Ok(_) => Outcome::Ok(Response::Done),
+        Err(error) => error_outcome(error),
     }
 }
 
-fn failed(error: &ClientError) -> Outcome {
+/// Classifies an error by whether the request may have been applied.
+fn error_outcome(error: &ClientError) -> Outcome {
     match error {
         ClientError::Refused(problem) if problem.outcome == wire::Fate::Unknown => {
             Outcome::Unknown(problem.detail.clone())
@@ -284,8 +317,10 @@ fn failed(error: &ClientError) -> Outcome {
         ClientError::Unreachable(_) | ClientError::Insecure(_) => {
             Outcome::Failed(Rejection { kind: "unreachable".to_owned(), holders: Vec::new() })
         }
-        ClientError::Unknown(why) => Outcome::Unknown(why.clone()),
-        ClientError::Protocol(why) => Outcome::Unknown(format!("{UNPARSABLE_RESPONSE}: {why}")),
+        ClientError::Unknown(reason) => Outcome::Unknown(reason.clone()),
+        ClientError::Protocol(reason) => {
+            Outcome::Unknown(format!("{UNPARSABLE_RESPONSE}: {reason}"))
+        }
     }
 }
 
@@ -294,13 +329,22 @@ pub(super) fn owner(request: u64) -> String {
     format!("request-{request:x}")
 }
 
+/// Decodes the request number from an owner name. Returns 0 for a client outside this workload.
 fn request_of(owner: &str) -> u64 {
     // For Redis clients, the server appends the client's address to the owner name.
-    let number = owner.split(' ').next().and_then(|name| name.strip_prefix("request-"));
-    number.and_then(|hex| u64::from_str_radix(hex, 16).ok()).unwrap_or(0)
+    let name = owner.split(' ').next().unwrap_or(owner);
+    let Some(hex) = name.strip_prefix("request-") else { return 0 };
+    u64::from_str_radix(hex, 16).unwrap_or(0)
 }
 
-fn mode_of(mode: Mode) -> (wire::Mode, Option<u64>, Option<u64>) {
+fn claim_request(lock_request: &LockRequest) -> ClaimRequest {
+    let (mode, permits, limit) = wire_mode(lock_request.mode);
+    let name = lock_request.lock.clone();
+    ClaimRequest { name, mode: Some(mode), permits, limit, ..ClaimRequest::default() }
+}
+
+/// The fields `mode`, `permits` and `limit` of a request.
+fn wire_mode(mode: Mode) -> (wire::Mode, Option<u64>, Option<u64>) {
     match mode {
         Mode::Exclusive => (wire::Mode::Exclusive, None, None),
         Mode::Shared => (wire::Mode::Shared, None, None),
@@ -327,7 +371,10 @@ fn session_id(lifetime: &Lifetime) -> Option<String> {
 /// Computes the local lease deadline from the time `left` at `now`. If no time is left, the result
 /// is `returned_at`, which means that the client never relied on the lease.
 fn local_deadline(returned_at: Duration, now: Duration, left: Option<Duration>) -> Duration {
-    left.filter(|left| !left.is_zero()).map_or(returned_at, |left| now + left)
+    match left {
+        Some(left) if !left.is_zero() => now + left,
+        Some(_) | None => returned_at,
+    }
 }
 
 #[cfg(test)]

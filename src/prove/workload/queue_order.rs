@@ -7,15 +7,19 @@ pub(super) async fn run(mut worker: Worker) {
     while worker.is_running() {
         let lock_request = worker.locks.queue(&mut worker.rng);
         let lock = lock_request.lock.clone();
+
+        // The waiters that this read shows must be granted before the request that follows it.
         worker.read(1, &lock).await;
         let mut spec = worker.acquire_spec(vec![lock_request]);
         spec.wait_ms = WAIT_MS;
         let Some(held) = worker.acquire(0, &spec).await else { continue };
-        worker.sleep_below(30).await;
+
         // The other clients are in the queue while this one holds the lock.
+        worker.sleep_below(30).await;
         worker.read(1, &lock).await;
+
         if worker.once_in(16) {
-            worker.history.left();
+            worker.history.record_abandoned_grant();
         } else {
             worker.release(held).await;
         }

@@ -6,75 +6,104 @@ use std::time::Duration;
 use oarlock_client::wire::SessionRequest;
 
 use super::Worker;
-use super::operations::{Lifetime, outcome};
-use crate::history::{Call, Response};
+use super::operations::{Lifetime, outcome_of};
+use crate::history::Call;
+
+/// A session that a worker has opened.
+struct Session {
+    /// Identifies the session in the history.
+    number: u64,
+    /// Identifies the session in the cluster.
+    id: String,
+    ttl_ms: u64,
+}
 
 pub(super) async fn run(mut worker: Worker) {
     while worker.is_running() {
-        let (session, ttl_ms) = (worker.next_number(), worker.some_ttl_ms());
-        let Some(session_id) = worker.open(session, ttl_ms).await else { continue };
+        let number = worker.next_number();
+        let ttl_ms = worker.random_ttl_ms();
+        let Some(session) = worker.open_session(number, ttl_ms).await else { continue };
+
         for _ in 0..=worker.rng.below(3) {
-            let is_clear = hold(&mut worker, session, ttl_ms, &session_id).await;
             // A session that still holds the lock would get it again with the old token.
-            if !is_clear || !worker.renew_session(session, ttl_ms, &session_id).await {
+            let holds_no_lock = hold_one_lock(&mut worker, &session).await;
+            if !holds_no_lock {
+                break;
+            }
+
+            // After a failed renewal, the session may have expired.
+            if !worker.renew_session(&session).await {
                 break;
             }
         }
+
+        // The other half of the sessions expire.
         if worker.once_in(2) {
-            worker.close(session, &session_id).await;
+            worker.close_session(&session).await;
         }
     }
 }
 
 /// Acquires one lock in the session, and either releases it or leaves it held. Returns true if the
 /// session certainly holds no lock afterwards.
-async fn hold(worker: &mut Worker, session: u64, ttl_ms: u64, session_id: &str) -> bool {
+async fn hold_one_lock(worker: &mut Worker, session: &Session) -> bool {
     let lock_request = worker.locks.exclusive(&mut worker.rng);
     let mut spec = worker.acquire_spec(vec![lock_request]);
+    // Nothing renews the session during the wait, so the wait is shorter than any TTL.
     spec.wait_ms = 500;
-    spec.lifetime = Lifetime::Session(session, session_id.to_owned());
+    spec.lifetime = Lifetime::Session(session.number, session.id.clone());
+
+    // An acquire with an unknown outcome may have been granted.
     let Some(held) = worker.acquire(0, &spec).await else { return false };
+
     if worker.once_in(2) {
-        worker.renew_session(session, ttl_ms, session_id).await;
+        worker.renew_session(session).await;
     }
-    let pause = Duration::from_millis(worker.rng.below(80));
-    tokio::time::sleep(pause.min(held.trust.left().unwrap_or_default())).await;
+    let hold_time = Duration::from_millis(worker.rng.below(80));
+    tokio::time::sleep(hold_time.min(held.time_left())).await;
     if held.is_valid() {
         worker.write(&held);
     }
+
+    // An abandoned lease ends with its session.
     if worker.once_in(4) {
-        worker.history.left();
+        worker.history.record_abandoned_grant();
         return false;
     }
     worker.release(held).await
 }
 
 impl Worker {
-    async fn open(&self, session: u64, ttl_ms: u64) -> Option<String> {
+    /// Returns `None` unless the cluster acknowledged the session.
+    async fn open_session(&self, number: u64, ttl_ms: u64) -> Option<Session> {
         self.throttle().await;
         let owner = format!("session of {}", self.number);
         let request = SessionRequest { owner, ttl_ms, request_id: None, metadata: None };
         let called_at = self.now();
         let result = self.clients[0].open_session(request).await;
-        let call = Call::OpenSession { session, ttl_ms };
-        self.record(0, (called_at, self.now()), call, outcome(&result, |_| Response::Done));
-        result.ok().map(|session| session.session_id)
+
+        let call = Call::OpenSession { session: number, ttl_ms };
+        self.record(0, (called_at, self.now()), call, outcome_of(&result));
+        result.ok().map(|opened| Session { number, id: opened.session_id, ttl_ms })
     }
 
-    async fn renew_session(&self, session: u64, ttl_ms: u64, session_id: &str) -> bool {
+    /// Returns whether the cluster acknowledged the renewal.
+    async fn renew_session(&self, session: &Session) -> bool {
         self.throttle().await;
         let called_at = self.now();
-        let result = self.clients[0].renew_session(session_id).await;
-        let call = Call::RenewSession { session, ttl_ms };
-        self.record(0, (called_at, self.now()), call, outcome(&result, |_| Response::Done));
+        let result = self.clients[0].renew_session(&session.id).await;
+
+        let call = Call::RenewSession { session: session.number, ttl_ms: session.ttl_ms };
+        self.record(0, (called_at, self.now()), call, outcome_of(&result));
         result.is_ok()
     }
 
-    async fn close(&self, session: u64, session_id: &str) {
-        self.count();
+    async fn close_session(&self, session: &Session) {
+        self.charge_rate_limit();
         let called_at = self.now();
-        let result = self.clients[0].close_session(session_id).await;
-        let call = Call::CloseSession { session };
-        self.record(0, (called_at, self.now()), call, outcome(&result, |_| Response::Done));
+        let result = self.clients[0].close_session(&session.id).await;
+
+        let call = Call::CloseSession { session: session.number };
+        self.record(0, (called_at, self.now()), call, outcome_of(&result));
     }
 }

@@ -11,19 +11,27 @@ pub(super) async fn run(mut worker: Worker) {
         let lock = lock_request.lock.clone();
         let spec = worker.acquire_spec(vec![lock_request]);
         let Some(held) = worker.acquire(0, &spec).await else {
+            // Reading a value needs no lease.
             worker.get_value(1, &lock).await;
             continue;
         };
+
+        // Each value is unique, so that the checker can match a read with its write. The read goes
+        // through the worker's other client, which prefers another node.
         for _ in 0..=worker.rng.below(2) {
             worker.set_value(&held, worker.next_number()).await;
             worker.get_value(1, &lock).await;
         }
+
+        // Sleep past the local deadline, and write anyway. The cluster must reject the write if the
+        // lease has expired.
         if worker.once_in(8) {
-            worker.history.left();
-            let late = Duration::from_millis(worker.rng.below(200));
-            tokio::time::sleep(held.trust.left().unwrap_or_default() + late).await;
+            worker.history.record_abandoned_grant();
+            let overrun = Duration::from_millis(worker.rng.below(200));
+            tokio::time::sleep(held.time_left() + overrun).await;
             worker.set_value(&held, worker.next_number()).await;
         }
+
         worker.release(held).await;
     }
 }
