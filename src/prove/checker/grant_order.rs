@@ -19,29 +19,37 @@ pub(super) fn check_grant_order(grants: &[&GrantFacts]) -> Result<(), String> {
     // Possible holders, each with the earliest time at which its lease may have ended. Sorted with
     // the earliest last.
     let mut holders: Vec<(Duration, &GrantFacts)> = Vec::new();
+    // The earliest time by which all grants so far can have taken effect.
     let mut clock = Duration::ZERO;
+
     for grant in grants {
+        // A grant cannot take effect before it was requested.
         clock = clock.max(grant.called_at);
         holders.retain(|(earliest_end, _)| *earliest_end > clock);
-        let mut last = None;
+
+        // While the grant conflicts, wait for the holder whose lease can end first.
+        let mut previous_holder = None;
         while !is_compatible(grant.mode, holders.iter().map(|(_, holder)| holder.mode)) {
-            // Remove the holder that can finish first, and advance the clock to that time.
-            let next = holders.pop();
-            clock = next.map_or(clock, |(earliest_end, _)| clock.max(earliest_end));
-            last = next.or(last);
-            if next.is_none() {
+            let Some((earliest_end, holder)) = holders.pop() else {
+                // The grant conflicts without any holder: it has more permits than the limit.
                 return Err(format!("granted beyond the lock's capacity: {grant:?}"));
-            }
+            };
+            clock = clock.max(earliest_end);
+            previous_holder = Some(holder);
         }
+
+        // A client observed the grant before it can have taken effect.
         if clock > grant.held_by {
-            let last = last.map(|(_, holder)| holder);
             return Err(format!(
-                "granted before the previous holder could have ended: {grant:?}, after {last:?}"
+                "granted before the previous holder could have ended: {grant:?}, after \
+                 {previous_holder:?}"
             ));
         }
+
+        // The lease cannot end before it is granted.
         let earliest_end = grant.earliest_end().max(clock);
-        let at = holders.partition_point(|(other, _)| *other > earliest_end);
-        holders.insert(at, (earliest_end, grant));
+        let position = holders.partition_point(|(other_end, _)| *other_end > earliest_end);
+        holders.insert(position, (earliest_end, grant));
     }
     Ok(())
 }
@@ -50,9 +58,11 @@ pub(super) fn check_grant_order(grants: &[&GrantFacts]) -> Result<(), String> {
 /// it was reported gone.
 pub(super) fn check_lease_ends(grants: &[&GrantFacts]) -> Result<(), String> {
     for grant in grants {
+        // No response reported this lease as gone.
         let Some(ended_by) = grant.ended_by else { continue };
-        let may_exit = grant.expires_from.min(grant.released_at.unwrap_or(Duration::MAX));
-        if ended_by < may_exit {
+
+        let may_end_from = grant.expires_from.min(grant.released_at.unwrap_or(Duration::MAX));
+        if ended_by < may_end_from {
             return Err(format!("ended too early, by {ended_by:?}: {grant:?}"));
         }
         if grant.held_at > ended_by {

@@ -8,19 +8,22 @@ use crate::grant_facts::GrantFacts;
 
 /// Checks the grants of one lock.
 pub(super) fn check_no_overlap(grants: &[&GrantFacts]) -> Result<(), String> {
-    let is_valid = |grant: &&&GrantFacts| grant.local_deadline > grant.returned_at;
-    let mut grants: Vec<&GrantFacts> = grants.iter().filter(is_valid).copied().collect();
+    // A client never relied on a grant that arrived after its local deadline.
+    let mut grants = grants.to_vec();
+    grants.retain(|grant| grant.local_deadline > grant.returned_at);
     grants.sort_by_key(|grant| grant.returned_at);
-    let mut valid: Vec<&GrantFacts> = Vec::new();
+
+    // An overlap can only start when a client receives a grant, so only those times are checked.
+    let mut valid_grants: Vec<&GrantFacts> = Vec::new();
     for grant in grants {
-        valid.retain(|other| other.local_deadline > grant.returned_at);
-        if !is_compatible(grant.mode, valid.iter().map(|other| other.mode)) {
+        valid_grants.retain(|other| other.local_deadline > grant.returned_at);
+        if !is_compatible(grant.mode, valid_grants.iter().map(|other| other.mode)) {
             let lock = &grant.lock;
             return Err(format!(
-                "too many clients had a valid lease on {lock}: {valid:?}, {grant:?}"
+                "too many clients had a valid lease on {lock}: {valid_grants:?}, {grant:?}"
             ));
         }
-        valid.push(grant);
+        valid_grants.push(grant);
     }
     Ok(())
 }

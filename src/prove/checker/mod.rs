@@ -28,6 +28,7 @@ mod queue_order;
 mod reads;
 mod rejections;
 mod search;
+mod token_index;
 mod tokens;
 mod values;
 
@@ -60,121 +61,140 @@ pub struct Verdict {
 
 impl Verdict {
     pub fn violation(&self) -> Option<&str> {
-        self.rules.iter().find_map(|(_, found)| match found {
-            RuleResult::Violation(why) => Some(why.as_str()),
+        self.rules.iter().find_map(|(_, result)| match result {
+            RuleResult::Violation(reason) => Some(reason.as_str()),
             RuleResult::Passed(_) | RuleResult::Unknown(_) => None,
         })
     }
 
     pub fn unknown(&self) -> Option<&str> {
-        self.rules.iter().find_map(|(_, found)| match found {
-            RuleResult::Unknown(why) => Some(why.as_str()),
+        self.rules.iter().find_map(|(_, result)| match result {
+            RuleResult::Unknown(reason) => Some(reason.as_str()),
             RuleResult::Passed(_) | RuleResult::Violation(_) => None,
         })
     }
 
     /// Fails with the first violation, or else with the first inconclusive rule.
     pub fn as_result(&self) -> Result<(), String> {
-        let problem = self.violation().or_else(|| self.unknown());
-        problem.map_or(Ok(()), |why| Err(why.to_owned()))
+        match self.violation().or_else(|| self.unknown()) {
+            Some(reason) => Err(reason.to_owned()),
+            None => Ok(()),
+        }
     }
 }
 
 /// Checks a history against all rules.
 pub fn check(records: &Records) -> Verdict {
-    let grants = grant_facts::of(records);
     let operations = &records.operations;
-    let by_lock = by_lock(&grants);
-    let summary = format!("{} grants of {} locks", grants.len(), by_lock.len());
-    let each = |rule: fn(&[&GrantFacts]) -> Result<(), String>| {
-        by_lock.values().try_for_each(|grants| rule(grants))
-    };
-    let mut rules = vec![
-        ("at least one lock was granted", some_grants(grants.len())),
+    let grants = grant_facts::of(records);
+    let by_lock = group_by_lock(&grants);
+
+    // A rule that passes reports how much it checked, which shows if it passed for lack of input.
+    let grant_summary = format!("{} grants of {} locks", grants.len(), by_lock.len());
+    let (accepted_writes, rejected_writes) = records.writes;
+    let write_summary = format!("{accepted_writes} writes, {rejected_writes} rejected as stale");
+    let read_summary = summarize_kind(records, "look");
+    let value_summary = summarize_kind(records, "get-value");
+    let multi_lock_summary = summarize_kind(records, "acquire-many");
+
+    let rules = vec![
+        ("at least one lock was granted", check_any_grant(grants.len())),
         (
             "A one order of grants explains all responses",
-            found(each(grant_order::check_grant_order), &summary),
+            rule_result(check_each_lock(&by_lock, grant_order::check_grant_order), &grant_summary),
         ),
         (
             "A leases end on time, and only once",
-            found(each(grant_order::check_lease_ends), &summary),
+            rule_result(check_each_lock(&by_lock, grant_order::check_lease_ends), &grant_summary),
         ),
-        ("B fencing tokens are unique", found(tokens::check_unique(operations), &summary)),
+        (
+            "B fencing tokens are unique",
+            rule_result(tokens::check_unique(operations), &grant_summary),
+        ),
         (
             "B fencing tokens increase in real time",
-            found(each(tokens::check_real_time_order), &summary),
+            rule_result(check_each_lock(&by_lock, tokens::check_real_time_order), &grant_summary),
         ),
         (
             "B a fenced resource rejects no valid holder",
-            found(fenced_writes(records), &writes(records)),
+            rule_result(check_fenced_writes(records), &write_summary),
         ),
         (
             "C conflicting leases never overlap",
-            found(each(lease_validity::check_no_overlap), &summary),
+            rule_result(
+                check_each_lock(&by_lock, lease_validity::check_no_overlap),
+                &grant_summary,
+            ),
         ),
-        ("C reads are fresh", found(reads::check_reads(operations, &grants), &reads(records))),
+        ("C reads are fresh", rule_result(reads::check_reads(operations, &grants), &read_summary)),
         (
             "C reads return the latest value",
-            found(values::check_values(operations, &grants), &kind(records, "get-value")),
+            rule_result(values::check_values(operations, &grants), &value_summary),
         ),
         (
             "D waiters are served in order",
-            found(queue_order::check_fifo(operations, &grants), &reads(records)),
+            rule_result(queue_order::check_fifo(operations, &grants), &read_summary),
         ),
         (
             "D multi-lock requests are atomic",
-            found(multi_lock::check_atomic_grants(operations), &kind(records, "acquire-many")),
+            rule_result(multi_lock::check_atomic_grants(operations), &multi_lock_summary),
         ),
         (
             "D rejected requests have no effect",
-            found(rejections::check_no_effect(operations), &reads(records)),
+            rule_result(rejections::check_no_effect(operations), &read_summary),
         ),
+        ("A the history is linearizable", check_linearizable(records, &grants)),
     ];
-    rules.push(("A the history is linearizable", searched(records, &grants)));
     Verdict { rules }
 }
 
-fn found(result: Result<(), String>, what: &str) -> RuleResult {
-    result.map_or_else(RuleResult::Violation, |()| RuleResult::Passed(what.to_owned()))
+fn rule_result(result: Result<(), String>, summary: &str) -> RuleResult {
+    match result {
+        Ok(()) => RuleResult::Passed(summary.to_owned()),
+        Err(reason) => RuleResult::Violation(reason),
+    }
 }
 
-fn some_grants(count: usize) -> RuleResult {
-    if count == 0 {
+/// Applies a rule to the grants of each lock, and fails with the first violation.
+fn check_each_lock(
+    by_lock: &BTreeMap<&str, Vec<&GrantFacts>>,
+    rule: fn(&[&GrantFacts]) -> Result<(), String>,
+) -> Result<(), String> {
+    by_lock.values().try_for_each(|grants| rule(grants))
+}
+
+fn check_any_grant(grant_count: usize) -> RuleResult {
+    if grant_count == 0 {
         return RuleResult::Unknown("nothing was granted: the history proves nothing".to_owned());
     }
-    RuleResult::Passed(format!("{count} grants"))
+    RuleResult::Passed(format!("{grant_count} grants"))
 }
 
-fn searched(records: &Records, grants: &GrantMap<'_>) -> RuleResult {
+fn check_linearizable(records: &Records, grants: &GrantMap<'_>) -> RuleResult {
     match search::linearize(records, grants) {
-        Ok(searched) => {
-            RuleResult::Passed(format!("{} requests on {} locks", searched.calls, searched.locks))
+        Ok(stats) => {
+            RuleResult::Passed(format!("{} requests on {} locks", stats.steps, stats.locks))
         }
-        Err(search::SearchError::NoLinearization(why)) => RuleResult::Violation(why),
-        Err(search::SearchError::Unknown(why)) => RuleResult::Unknown(why),
+        Err(search::SearchError::NoLinearization(reason)) => RuleResult::Violation(reason),
+        Err(search::SearchError::Unknown(reason)) => RuleResult::Unknown(reason),
     }
 }
 
-fn fenced_writes(records: &Records) -> Result<(), String> {
-    let first = records.fenced_writes.first();
-    first.map_or(Ok(()), |it| Err(format!("another client wrote in between: {it:?}")))
+fn check_fenced_writes(records: &Records) -> Result<(), String> {
+    match records.fenced_writes.first() {
+        Some(write) => Err(format!("another client wrote in between: {write:?}")),
+        None => Ok(()),
+    }
 }
 
-fn writes(records: &Records) -> String {
-    format!("{} writes, {} rejected as stale", records.writes.0, records.writes.1)
-}
-
-fn reads(records: &Records) -> String {
-    kind(records, "look")
-}
-
-fn kind(records: &Records, kind: &str) -> String {
+/// Describes how many operations of one kind the history has.
+fn summarize_kind(records: &Records, kind: &str) -> String {
     let count = records.operations.iter().filter(|operation| operation.kind() == kind).count();
     format!("{count} of {kind}")
 }
 
 /// The grants of each lock in token order.
-fn by_lock<'a>(grants: &'a GrantMap<'_>) -> BTreeMap<&'a str, Vec<&'a GrantFacts>> {
+fn group_by_lock<'a>(grants: &'a GrantMap<'_>) -> BTreeMap<&'a str, Vec<&'a GrantFacts>> {
     let mut by_lock: BTreeMap<&str, Vec<&GrantFacts>> = BTreeMap::new();
     for grant in grants.values() {
         by_lock.entry(&grant.lock).or_default().push(grant);
@@ -191,11 +211,17 @@ fn is_compatible(mode: Mode, mut holders: impl Iterator<Item = Mode>) -> bool {
         Mode::Exclusive => holders.next().is_none(),
         Mode::Shared => holders.all(|holder| holder == Mode::Shared),
         Mode::Permits { count, limit } => {
-            let taken = holders.try_fold(count, |taken, holder| match holder {
-                Mode::Permits { count, limit: same } if same == limit => Some(taken + count),
-                Mode::Permits { .. } | Mode::Exclusive | Mode::Shared => None,
-            });
-            taken.is_some_and(|taken| taken <= limit)
+            let mut total_permits = count;
+            for holder in holders {
+                // Permits coexist only with permits of the same limit.
+                match holder {
+                    Mode::Permits { count: held, limit: holder_limit } if holder_limit == limit => {
+                        total_permits += held;
+                    }
+                    Mode::Permits { .. } | Mode::Exclusive | Mode::Shared => return false,
+                }
+            }
+            total_permits <= limit
         }
     }
 }

@@ -10,39 +10,45 @@ use std::time::Duration;
 use crate::history::{Call, Operation, Outcome, Response};
 
 pub(super) fn check_atomic_grants(operations: &[Operation]) -> Result<(), String> {
-    // The earliest time at which each request was observed holding a lock.
-    let mut holds: BTreeMap<u64, Duration> = BTreeMap::new();
+    // Check the tokens, and find the earliest time at which each request was observed holding a
+    // lock.
+    let mut held_by: BTreeMap<u64, Duration> = BTreeMap::new();
     for operation in operations {
         match (&operation.call, &operation.outcome) {
             (Call::Acquire { request, .. }, Outcome::Ok(Response::Granted { tokens, .. })) => {
-                if tokens.windows(2).any(|pair| pair[0] + 1 != pair[1]) {
+                let are_consecutive = tokens.windows(2).all(|pair| pair[0] + 1 == pair[1]);
+                if !are_consecutive {
                     return Err(format!("granted in more than one step: {operation:?}"));
                 }
-                first(&mut holds, *request, operation.returned_at);
+                record_held(&mut held_by, *request, operation.returned_at);
             }
-            (_, Outcome::Ok(Response::LockState(seen))) => {
-                let requests = seen.holders.iter().map(|(_, request)| *request);
-                requests.for_each(|it| first(&mut holds, it, operation.returned_at));
+            (_, Outcome::Ok(Response::LockState(state))) => {
+                for (_, request) in &state.holders {
+                    record_held(&mut held_by, *request, operation.returned_at);
+                }
             }
             (_, _) => {}
         }
     }
+
+    // From that time on, the request must have left the queues of all its locks.
     for operation in operations {
-        let Outcome::Ok(Response::LockState(seen)) = &operation.outcome else { continue };
-        let waits = seen.waiters.iter().find(|request| {
-            holds.get(request).is_some_and(|held_by| *held_by < operation.called_at)
-        });
-        if let Some(request) = waits {
-            return Err(format!("request {request} waits though it held before: {operation:?}"));
+        let Outcome::Ok(Response::LockState(state)) = &operation.outcome else { continue };
+        for request in &state.waiters {
+            if held_by.get(request).is_some_and(|at| *at < operation.called_at) {
+                return Err(format!(
+                    "request {request} waits though it held before: {operation:?}"
+                ));
+            }
         }
     }
     Ok(())
 }
 
-fn first(holds: &mut BTreeMap<u64, Duration>, request: u64, at: Duration) {
-    // Request number 0 denotes a client outside this workload.
+fn record_held(held_by: &mut BTreeMap<u64, Duration>, request: u64, observed_at: Duration) {
+    // All clients outside this workload share the request number 0.
     if request != 0 {
-        let known = holds.entry(request).or_insert(at);
-        *known = (*known).min(at);
+        let earliest = held_by.entry(request).or_insert(observed_at);
+        *earliest = (*earliest).min(observed_at);
     }
 }

@@ -5,59 +5,52 @@
 //! after that read returned.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
+use super::token_index::LowestGrantIndex;
 use crate::grant_facts::{GrantFacts, GrantMap};
-use crate::history::{Call, LockState, Operation, Outcome, Response};
+use crate::history::{Call, Operation, Outcome, Response};
 
 pub(super) fn check_fifo(operations: &[Operation], grants: &GrantMap<'_>) -> Result<(), String> {
-    let requested = lowest_requested_later(grants);
+    let grants_by_lock = index_by_lock(grants);
+
     for operation in operations {
-        let (Call::Read { lock }, Outcome::Ok(Response::LockState(seen))) =
-            (&operation.call, &operation.outcome)
-        else {
-            continue;
-        };
-        let waiters = granted(lock, seen, grants);
-        let mut pairs = waiters.iter().zip(waiters.iter().skip(1));
-        if let Some((before, behind)) = pairs.find(|(before, behind)| before.token > behind.token) {
-            return Err(format!(
-                "{behind:?} was served before {before:?}, which was ahead of it: {operation:?}"
-            ));
+        let Call::Read { lock } = &operation.call else { continue };
+        let Outcome::Ok(Response::LockState(state)) = &operation.outcome else { continue };
+
+        // Only the waiters that eventually received a grant have tokens to compare.
+        let waiter_grants: Vec<&GrantFacts> = state
+            .waiters
+            .iter()
+            .filter_map(|request| grants.get(&(*request, lock.as_str())))
+            .collect();
+        for pair in waiter_grants.windows(2) {
+            let (ahead, behind) = (pair[0], pair[1]);
+            if ahead.token > behind.token {
+                return Err(format!(
+                    "{behind:?} was served before {ahead:?}, which was ahead of it: {operation:?}"
+                ));
+            }
         }
-        let Some(last) = waiters.last() else { continue };
-        let Some(requested) = requested.get(lock.as_str()) else { continue };
-        let later = requested.partition_point(|(at, _)| *at <= operation.returned_at);
-        if let Some((_, overtaker)) = requested.get(later)
-            && overtaker.token < last.token
+
+        // The last waiter has the highest token, so a request that overtook any waiter also
+        // overtook the last one.
+        if let Some(last_waiter) = waiter_grants.last()
+            && let Some(lock_grants) = grants_by_lock.get(lock.as_str())
+            && let Some(later_grant) = lock_grants.lowest_requested_after(operation.returned_at)
+            && later_grant.token < last_waiter.token
         {
-            return Err(format!("{overtaker:?} overtook {last:?}, which waited: {operation:?}"));
+            return Err(format!(
+                "{later_grant:?} overtook {last_waiter:?}, which waited: {operation:?}"
+            ));
         }
     }
     Ok(())
 }
 
-/// The grants that the waiters in a read eventually received, in queue order.
-fn granted<'a>(lock: &'a str, seen: &LockState, grants: &'a GrantMap<'_>) -> Vec<&'a GrantFacts> {
-    seen.waiters.iter().filter_map(|request| grants.get(&(*request, lock))).collect()
-}
-
-/// For each lock, lists the request times of its grants in order, each with the lowest-token grant
-/// that was requested at that time or later.
-fn lowest_requested_later<'a>(
-    grants: &'a GrantMap<'_>,
-) -> BTreeMap<&'a str, Vec<(Duration, &'a GrantFacts)>> {
-    let mut requested: BTreeMap<&str, Vec<(Duration, &GrantFacts)>> = BTreeMap::new();
+fn index_by_lock<'a>(grants: &'a GrantMap<'_>) -> BTreeMap<&'a str, LowestGrantIndex<'a>> {
+    let mut by_lock: BTreeMap<&str, Vec<&GrantFacts>> = BTreeMap::new();
     for grant in grants.values() {
-        requested.entry(&grant.lock).or_default().push((grant.called_at, grant));
+        by_lock.entry(&grant.lock).or_default().push(grant);
     }
-    for of_lock in requested.values_mut() {
-        of_lock.sort_by_key(|(called_at, _)| *called_at);
-        let mut lowest: Option<&GrantFacts> = None;
-        for (_, grant) in of_lock.iter_mut().rev() {
-            lowest = lowest.filter(|lowest| lowest.token < grant.token).or(Some(*grant));
-            *grant = lowest.unwrap_or(*grant);
-        }
-    }
-    requested
+    by_lock.into_iter().map(|(lock, grants)| (lock, LowestGrantIndex::new(grants))).collect()
 }

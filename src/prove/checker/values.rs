@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::token_index::HighestTokenIndex;
 use crate::grant_facts::GrantMap;
 use crate::history::{Call, Mode, Operation, Outcome, Response};
 
@@ -16,100 +17,135 @@ struct Write<'a> {
 }
 
 impl Write<'_> {
-    fn done_at(&self) -> Option<Duration> {
-        matches!(self.operation.outcome, Outcome::Ok(_)).then_some(self.operation.returned_at)
+    fn is_acknowledged_before(&self, time: Duration) -> bool {
+        self.operation.outcome.is_ok() && self.operation.returned_at < time
     }
 }
 
 /// All writes to the value of one lock, indexed for checking reads.
 #[derive(Default)]
-struct Writes<'a> {
+struct LockWrites<'a> {
     by_value: BTreeMap<u64, Write<'a>>,
     /// The values written under each lease, keyed by request number, in the order of the writes.
     by_request: BTreeMap<u64, Vec<u64>>,
-    /// The acknowledgement times of writes by exclusive holders in order, each with the highest
-    /// token that had written by then.
-    known: Vec<(Duration, u64)>,
-    first_done_at: Option<Duration>,
+    /// The tokens of the acknowledged writes by exclusive holders.
+    exclusive_tokens: HighestTokenIndex,
+    first_acknowledged_at: Option<Duration>,
 }
 
 pub(super) fn check_values(operations: &[Operation], grants: &GrantMap<'_>) -> Result<(), String> {
-    let writes = writes(operations, grants);
-    let none = Writes::default();
+    let writes_by_lock = index_writes(operations, grants);
+    let no_writes = LockWrites::default();
+
     for operation in operations {
-        if let (Call::GetValue { lock }, Outcome::Ok(Response::Value(read))) =
-            (&operation.call, &operation.outcome)
-        {
-            let of_lock = writes.get(lock.as_str()).unwrap_or(&none);
-            of_lock
-                .explain(operation, *read, (lock, grants))
-                .map_err(|why| format!("a read of a value {why}: {operation:?}"))?;
+        let Call::GetValue { lock } = &operation.call else { continue };
+        let Outcome::Ok(Response::Value(value)) = &operation.outcome else { continue };
+
+        let writes = writes_by_lock.get(lock.as_str()).unwrap_or(&no_writes);
+        if let Err(reason) = writes.check_read(operation, lock, *value, grants) {
+            return Err(format!("a read of a value {reason}: {operation:?}"));
         }
     }
     Ok(())
 }
 
-fn writes<'a>(operations: &'a [Operation], grants: &GrantMap<'_>) -> BTreeMap<&'a str, Writes<'a>> {
-    let mut writes: BTreeMap<&str, Writes<'_>> = BTreeMap::new();
+fn index_writes<'a>(
+    operations: &'a [Operation],
+    grants: &GrantMap<'_>,
+) -> BTreeMap<&'a str, LockWrites<'a>> {
+    let mut by_lock: BTreeMap<&str, Vec<Write<'_>>> = BTreeMap::new();
     for operation in operations {
-        let Call::SetValue { request, lock, value } = &operation.call else { continue };
-        let of_lock = writes.entry(lock).or_default();
-        let write = Write { request: *request, value: *value, operation };
-        let first = of_lock.first_done_at.into_iter().chain(write.done_at()).min();
-        of_lock.first_done_at = first;
-        if let (Some(at), Some(grant)) = (write.done_at(), grants.get(&(*request, lock.as_str()))) {
-            // Holders that share a lock may write in any order.
-            if grant.mode == Mode::Exclusive {
-                of_lock.known.push((at, grant.token));
-            }
-        }
-        of_lock.by_request.entry(*request).or_default().push(*value);
-        of_lock.by_value.insert(*value, write);
-    }
-    for of_lock in writes.values_mut() {
-        of_lock.known.sort_unstable();
-        let mut highest = 0;
-        for (_, token) in &mut of_lock.known {
-            highest = highest.max(*token);
-            *token = highest;
+        if let Call::SetValue { request, lock, value } = &operation.call {
+            let write = Write { request: *request, value: *value, operation };
+            by_lock.entry(lock).or_default().push(write);
         }
     }
-    writes
+    by_lock
+        .into_iter()
+        .map(|(lock, writes)| (lock, LockWrites::new(lock, writes, grants)))
+        .collect()
 }
 
-impl Writes<'_> {
-    fn explain(
+impl<'a> LockWrites<'a> {
+    fn new(lock: &str, writes: Vec<Write<'a>>, grants: &GrantMap<'_>) -> Self {
+        // A read must reflect only the writes that were acknowledged.
+        let mut acknowledged_at = Vec::new();
+        let mut exclusive_tokens = Vec::new();
+        for write in writes.iter().filter(|write| write.operation.outcome.is_ok()) {
+            acknowledged_at.push(write.operation.returned_at);
+
+            // Holders that share a lock may write in any order, so their tokens prove nothing.
+            if let Some(grant) = grants.get(&(write.request, lock))
+                && grant.mode == Mode::Exclusive
+            {
+                exclusive_tokens.push((write.operation.returned_at, grant.token));
+            }
+        }
+
+        // A read may also return a write that was not acknowledged.
+        let mut by_request: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
+        let mut by_value = BTreeMap::new();
+        for write in writes {
+            by_request.entry(write.request).or_default().push(write.value);
+            by_value.insert(write.value, write);
+        }
+
+        Self {
+            by_value,
+            by_request,
+            exclusive_tokens: HighestTokenIndex::new(exclusive_tokens),
+            first_acknowledged_at: acknowledged_at.into_iter().min(),
+        }
+    }
+
+    /// Checks a read of `lock` that returned `value_and_token`. The error completes the sentence
+    /// "a read of a value".
+    fn check_read(
         &self,
         read: &Operation,
-        shown: Option<(u64, u64)>,
-        (lock, grants): (&str, &GrantMap<'_>),
+        lock: &str,
+        value_and_token: Option<(u64, u64)>,
+        grants: &GrantMap<'_>,
     ) -> Result<(), String> {
-        let before = self.known.partition_point(|(at, _)| *at < read.called_at);
-        let highest = before.checked_sub(1).and_then(|at| self.known.get(at)).map_or(0, |it| it.1);
-        let Some((value, token)) = shown else {
-            // No client in this test deletes values.
-            let missed = self.first_done_at.is_some_and(|at| at < read.called_at);
-            return if missed { Err("missed every write".to_owned()) } else { Ok(()) };
+        let Some((value, token)) = value_and_token else {
+            // No client of the workload deletes values, so a lock has one after the first write.
+            if self.first_acknowledged_at.is_some_and(|at| at < read.called_at) {
+                return Err("missed every write".to_owned());
+            }
+            return Ok(());
         };
-        if token < highest {
-            return Err(format!("missed a write under token {highest}"));
+
+        // A write by a later exclusive holder replaces all values of earlier holders.
+        let highest_token = self.exclusive_tokens.highest_before(read.called_at);
+        if token < highest_token {
+            return Err(format!("missed a write under token {highest_token}"));
         }
-        let write = self.by_value.get(&value);
-        let Some(write) = write.filter(|it| it.operation.called_at <= read.returned_at) else {
-            return Err("shows what no client had written".to_owned());
+
+        // Each value is written only once, so it identifies its write.
+        let write = match self.by_value.get(&value) {
+            Some(write) if write.operation.called_at <= read.returned_at => write,
+            Some(_) | None => return Err("shows what no client had written".to_owned()),
         };
-        let writer = grants.get(&(write.request, lock));
-        if writer.is_some_and(|grant| grant.token != token) {
+        let writer_grant = grants.get(&(write.request, lock));
+        if writer_grant.is_some_and(|grant| grant.token != token) {
             return Err("shows another token than its writer's".to_owned());
         }
-        // Only the client that holds the token writes under it.
-        let of_writer = self.by_request.get(&write.request).into_iter().flatten();
-        let mut others = of_writer.filter_map(|value| self.by_value.get(value));
-        let missed = others.any(|other| {
+
+        if self.is_overwritten_before(write, read.called_at) {
+            return Err("shows what had been overwritten".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Whether the same holder certainly replaced `write` before `time`. Only the client that holds
+    /// a token writes under it, so its writes are all under one request number.
+    fn is_overwritten_before(&self, write: &Write<'_>, time: Duration) -> bool {
+        let Some(holder_values) = self.by_request.get(&write.request) else { return false };
+        let mut holder_writes = holder_values.iter().filter_map(|value| self.by_value.get(value));
+        holder_writes.any(|other| {
             other.value != write.value
-                && write.done_at().is_some_and(|at| at < other.operation.called_at)
-                && other.done_at().is_some_and(|at| at < read.called_at)
-        });
-        if missed { Err("shows what had been overwritten".to_owned()) } else { Ok(()) }
+                && write.is_acknowledged_before(other.operation.called_at)
+                && other.is_acknowledged_before(time)
+        })
     }
 }

@@ -58,23 +58,30 @@ impl GrantFacts {
         released_at.min(self.expires_from).max(self.held_at)
     }
 
-    /// Records that the lease was held at some time between `from` and `upto`.
-    pub(crate) fn was_held(&mut self, from: Duration, upto: Duration) {
-        self.held_at = self.held_at.max(from);
-        self.held_by = self.held_by.min(upto);
+    /// Records that the lease was held at some time during `operation`.
+    fn record_held(&mut self, operation: &Operation) {
+        self.held_at = self.held_at.max(operation.called_at);
+        self.held_by = self.held_by.min(operation.returned_at);
     }
 
-    pub(crate) fn lives_until(&mut self, until: Duration) {
-        self.expires_from = self.expires_from.max(until);
+    /// Records an acknowledged renewal of the lease or its session. The cluster may have applied it
+    /// as soon as it was sent, so the TTL counts from then.
+    fn record_renewal(&mut self, renewal: &Operation, ttl_ms: u64) {
+        self.record_held(renewal);
+        self.expires_from = self.expires_from.max(renewal.called_at + at_least(ttl_ms));
     }
 
-    pub(crate) fn had_ended(&mut self, by: Duration) {
-        self.ended_by = Some(self.ended_by.map_or(by, |other| other.min(by)));
+    /// Records that the lease was gone when `operation` returned.
+    fn record_gone(&mut self, operation: &Operation) {
+        let ended_by = self.ended_by.unwrap_or(Duration::MAX);
+        self.ended_by = Some(ended_by.min(operation.returned_at));
     }
 
-    pub(crate) fn released(&mut self, at: Duration) {
-        self.released_at = Some(self.released_at.map_or(at, |other| other.min(at)));
-        self.local_deadline = self.local_deadline.min(at);
+    /// Records that the lease may have been released as soon as `release` was sent.
+    fn record_release_sent(&mut self, release: &Operation) {
+        let released_at = self.released_at.unwrap_or(Duration::MAX);
+        self.released_at = Some(released_at.min(release.called_at));
+        self.local_deadline = self.local_deadline.min(release.called_at);
     }
 }
 
@@ -86,110 +93,132 @@ pub(crate) fn at_least(ms: u64) -> Duration {
 
 /// Collects all grants of a history and derives their time bounds.
 pub(crate) fn of(records: &Records) -> GrantMap<'_> {
-    let mut by_start: Vec<&Operation> = records.operations.iter().collect();
-    by_start.sort_by_key(|operation| operation.called_at);
-    let mut grants = granted(&by_start);
-    for operation in &by_start {
+    let operations = records.operations_by_invocation();
+    let mut grants = collect_grants(&operations);
+
+    for operation in &operations {
         apply_lease_op(&mut grants, operation);
     }
-    observations::apply_session_ops(&mut grants, &by_start);
-    observations::apply_other_clients(&mut grants, &by_start);
+    observations::apply_session_ops(&mut grants, &operations);
+    observations::apply_other_clients(&mut grants, &operations);
     grants
 }
 
 /// Collects the grants from the acquire operations. Duplicates of a request yield one grant.
-fn granted<'a>(by_start: &[&'a Operation]) -> GrantMap<'a> {
-    let mut first_calls: BTreeMap<u64, Duration> = BTreeMap::new();
+/// `operations` must be sorted by invocation.
+fn collect_grants<'a>(operations: &[&'a Operation]) -> GrantMap<'a> {
+    // When each request was first sent.
+    let mut first_attempts: BTreeMap<u64, Duration> = BTreeMap::new();
     // The earliest expiry of each session, according to its last acknowledged open or renewal.
-    let mut sessions: BTreeMap<u64, Duration> = BTreeMap::new();
+    let mut session_expiries: BTreeMap<u64, Duration> = BTreeMap::new();
     let mut grants = GrantMap::new();
-    for operation in by_start {
+
+    for operation in operations {
         let Operation { called_at, returned_at, .. } = **operation;
-        let ok = if let Outcome::Ok(response) = &operation.outcome { Some(response) } else { None };
-        if let (
-            Call::OpenSession { session, ttl_ms } | Call::RenewSession { session, ttl_ms },
-            Some(_),
-        ) = (&operation.call, ok)
+        if let Call::OpenSession { session, ttl_ms } | Call::RenewSession { session, ttl_ms } =
+            &operation.call
+            && operation.outcome.is_ok()
         {
-            sessions.insert(*session, called_at + at_least(*ttl_ms));
+            session_expiries.insert(*session, called_at + at_least(*ttl_ms));
         }
+
+        // An attempt without a response may be the one that was applied, so the time of the first
+        // attempt is stored whatever its outcome.
         let Call::Acquire { request, lock_requests, ttl_ms, session, .. } = &operation.call else {
             continue;
         };
-        let first_call = *first_calls.entry(*request).or_insert(called_at);
-        let Some(Response::Granted { tokens, waited_ms, local_deadline }) = ok else { continue };
-        let expires_from = match (session, ttl_ms) {
-            (Some(session), _) => sessions.get(session).copied().unwrap_or_default(),
-            (None, Some(ttl_ms)) => first_call + at_least(waited_ms + ttl_ms),
-            (None, None) => Duration::MAX,
+        let first_called_at = *first_attempts.entry(*request).or_insert(called_at);
+        let Outcome::Ok(Response::Granted { tokens, waited_ms, local_deadline }) =
+            &operation.outcome
+        else {
+            continue;
         };
+
+        let expires_from = if let Some(session) = session {
+            session_expiries.get(session).copied().unwrap_or_default()
+        } else if let Some(ttl_ms) = ttl_ms {
+            // The TTL starts when the request leaves the queue.
+            first_called_at + at_least(waited_ms + ttl_ms)
+        } else {
+            Duration::MAX
+        };
+
         for (lock_request, token) in lock_requests.iter().zip(tokens) {
-            let grant = grants.entry((*request, lock_request.lock.as_str())).or_insert_with(|| {
-                GrantFacts {
-                    lock: lock_request.lock.clone(),
-                    mode: lock_request.mode,
-                    request: *request,
-                    session: *session,
-                    token: *token,
-                    called_at: first_call,
-                    returned_at,
-                    local_deadline: returned_at,
-                    expires_from,
-                    initial_expiry: expires_from,
-                    released_at: None,
-                    held_at: called_at,
-                    held_by: returned_at,
-                    ended_by: None,
-                }
+            let key = (*request, lock_request.lock.as_str());
+            let grant = grants.entry(key).or_insert_with(|| GrantFacts {
+                lock: lock_request.lock.clone(),
+                mode: lock_request.mode,
+                request: *request,
+                session: *session,
+                token: *token,
+                called_at: first_called_at,
+                returned_at,
+                local_deadline: returned_at,
+                expires_from,
+                initial_expiry: expires_from,
+                released_at: None,
+                held_at: called_at,
+                held_by: returned_at,
+                ended_by: None,
             });
+
+            // The client relies on the lease from the first response to any duplicate until the
+            // latest of their deadlines.
             grant.returned_at = grant.returned_at.min(returned_at);
             grant.local_deadline = grant.local_deadline.max(*local_deadline);
-            grant.was_held(called_at, returned_at);
+            grant.record_held(operation);
         }
     }
     grants
 }
 
-/// Tightens a grant's bounds with a renewal, release or value write that uses its lease.
+/// Tightens a grant's bounds with a renewal, release or value write that uses its lease. Other
+/// operations are ignored.
 fn apply_lease_op<'a>(grants: &mut GrantMap<'a>, operation: &'a Operation) {
-    let Operation { called_at, returned_at, .. } = *operation;
     let (Call::Renew { request, lock, .. }
     | Call::Release { request, lock }
     | Call::SetValue { request, lock, .. }) = &operation.call
     else {
         return;
     };
+    // Only a grant that a client received has bounds.
     let Some(grant) = grants.get_mut(&(*request, lock.as_str())) else { return };
+
     match (&operation.call, &operation.outcome) {
         (Call::Renew { ttl_ms, .. }, Outcome::Ok(response)) => {
-            grant.was_held(called_at, returned_at);
-            grant.lives_until(called_at + at_least(*ttl_ms));
+            grant.record_renewal(operation, *ttl_ms);
             if let Response::Renewed { local_deadline } = response {
                 grant.local_deadline = grant.local_deadline.max(*local_deadline);
             }
         }
-        (Call::Release { .. }, outcome) => {
+        (Call::Release { .. }, _) => apply_release(grant, operation),
+        // Only a holder can write the value.
+        (_, Outcome::Ok(_)) => grant.record_held(operation),
+        (_, Outcome::Failed(rejection)) if rejection.is_gone() => grant.record_gone(operation),
+        (_, Outcome::Failed(_) | Outcome::Unknown(_)) => {}
+    }
+}
+
+/// Tightens a grant's bounds with a release of its lease.
+fn apply_release(grant: &mut GrantFacts, release: &Operation) {
+    let is_first_release = grant.released_at.is_none();
+    match &release.outcome {
+        Outcome::Ok(_) => {
             // A retried release gets the same response as the first, so it does not prove that the
             // lease was still held.
-            let again = grant.released_at.is_some();
-            match outcome {
-                Outcome::Ok(_) if !again => {
-                    grant.was_held(called_at, returned_at);
-                    grant.had_ended(returned_at);
-                }
-                Outcome::Ok(_) => grant.had_ended(returned_at),
-                Outcome::Failed(rejection) if rejection.is_gone() => grant.had_ended(returned_at),
-                Outcome::Failed(_) | Outcome::Unknown(_) => {}
+            if is_first_release {
+                grant.record_held(release);
             }
-            // A rejected first release did not free the lock, so it only limits the local deadline.
-            if again || !matches!(outcome, Outcome::Failed(_)) {
-                grant.released(called_at);
-            } else {
-                grant.local_deadline = grant.local_deadline.min(called_at);
-            }
+            grant.record_gone(release);
         }
-        (_, Outcome::Ok(_)) => grant.was_held(called_at, returned_at),
-        (_, Outcome::Failed(rejection)) if rejection.is_gone() => grant.had_ended(returned_at),
-        (_, Outcome::Failed(_) | Outcome::Unknown(_)) => {}
+        Outcome::Failed(rejection) if rejection.is_gone() => grant.record_gone(release),
+        Outcome::Failed(_) | Outcome::Unknown(_) => {}
+    }
+
+    // A rejected first release did not free the lock, so it only limits the local deadline.
+    if is_first_release && release.outcome.is_failed() {
+        grant.local_deadline = grant.local_deadline.min(release.called_at);
+    } else {
+        grant.record_release_sent(release);
     }
 }

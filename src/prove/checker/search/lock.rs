@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use super::steps::{LockHistory, Step, TimedStep};
 use crate::checker::is_compatible;
+use crate::history::Mode;
 
 /// The state of the modelled lock after a sequence of steps.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
@@ -31,7 +32,18 @@ struct Holder {
     expires_from: Duration,
     /// Number of remaining steps that require this lease to be held. It cannot expire until they
     /// have all taken effect.
-    needed: usize,
+    dependent_steps: usize,
+}
+
+impl Holder {
+    /// The earliest time at which the lease may end without an acknowledged release. Returns `None`
+    /// while a remaining step requires the lease.
+    fn earliest_end(&self, history: &LockHistory<'_>) -> Option<Duration> {
+        if self.dependent_steps > 0 {
+            return None;
+        }
+        Some(history.earliest_end(self.grant, self.expires_from))
+    }
 }
 
 impl ModelState {
@@ -41,109 +53,147 @@ impl ModelState {
     /// not retry it. That includes a renewal, because its holder cannot expire before the renewal
     /// has taken effect.
     pub(super) fn is_equivalent(&self, other: &Self) -> bool {
-        let grants = |state: &Self| state.holders.iter().map(|it| it.grant).collect::<Vec<_>>();
-        grants(self) == grants(other)
+        self.held_grants().eq(other.held_grants())
             && self.last_token == other.last_token
             && self.value == other.value
     }
 
-    /// Applies a step and returns the new state, or `None` if the step is not possible here.
-    pub(super) fn after(&self, timed: &TimedStep, history: &LockHistory<'_>) -> Option<Self> {
-        let mut after = self.clone();
-        after.clock = after.clock.max(timed.called_at);
-        let possible = match &timed.step {
-            Step::Grant { grant } => after.grant(*grant, history),
-            Step::Hold { grant, lives_until } => after.hold(*grant, *lives_until),
-            Step::End { grant, is_first } => after.end(*grant, *is_first),
-            Step::Gone { grant } => after.leave(history, |holder| holder.grant == *grant),
-            Step::See { holders, complete } => after.see(holders, *complete, history),
-            Step::Set { grant, value, needed } => after.set(*grant, *value, *needed),
-            Step::Get { value } => after.value == *value,
-        };
-        let is_in_time = timed.returned_at.is_none_or(|returned_at| after.clock <= returned_at);
-        (possible && is_in_time).then_some(after)
+    fn held_grants(&self) -> impl Iterator<Item = usize> {
+        self.holders.iter().map(|holder| holder.grant)
     }
 
+    /// Applies a step and returns the new state, or `None` if the step is not possible here.
+    pub(super) fn apply(&self, timed_step: &TimedStep, history: &LockHistory<'_>) -> Option<Self> {
+        // A step cannot take effect before it was invoked.
+        let mut state = self.clone();
+        state.clock = state.clock.max(timed_step.called_at);
+
+        // Each method returns whether the step is possible. If not, the modified copy is dropped.
+        let is_possible = match &timed_step.step {
+            Step::Grant { grant } => state.grant(*grant, history),
+            Step::Hold { grant, lives_until } => state.hold(*grant, *lives_until),
+            Step::End { grant, is_first } => state.release(*grant, *is_first),
+            Step::Gone { grant } => state.expire(history, |holder| holder.grant == *grant),
+            Step::See { holders, complete } => state.observe_holders(holders, *complete, history),
+            Step::Set { grant, value, needed } => state.set_value(*grant, *value, *needed),
+            Step::Get { value } => state.value == *value,
+        };
+        if !is_possible {
+            return None;
+        }
+
+        // Earlier steps, or an expiry that this step waited for, may have advanced the clock beyond
+        // the step's response.
+        if timed_step.returned_at.is_some_and(|returned_at| returned_at < state.clock) {
+            return None;
+        }
+        Some(state)
+    }
+
+    /// Adds a holder, after waiting for conflicting leases to end.
     fn grant(&mut self, grant: usize, history: &LockHistory<'_>) -> bool {
-        let requested = &history.grants[grant];
-        if requested.token <= self.last_token {
+        // Tokens increase with every grant.
+        let facts = history.grants[grant];
+        if facts.token <= self.last_token {
             return false;
         }
-        // Remove the holders that may have expired by now and that no later step requires. While
-        // the grant still conflicts, advance the clock to the next possible expiry.
+
+        // Remove the holders that may have expired by now and that no later step requires.
         let clock = self.clock;
-        let may_leave = |holder: &Holder| {
-            (holder.needed == 0).then(|| history.earliest_end(holder.grant, holder.expires_from))
-        };
-        self.holders.retain(|holder| may_leave(holder).is_none_or(|from| from > clock));
-        let modes = |holders: &[Holder]| -> Vec<_> {
-            holders.iter().map(|holder| history.grants[holder.grant].mode).collect()
-        };
-        while !is_compatible(requested.mode, modes(&self.holders).into_iter()) {
-            let leaving = self.holders.iter().enumerate();
-            let leaving = leaving.filter_map(|(at, holder)| Some((may_leave(holder)?, at)));
-            let Some((from, at)) = leaving.min() else { return false };
-            self.clock = self.clock.max(from);
-            self.holders.remove(at);
+        self.holders.retain(|holder| holder.earliest_end(history).is_none_or(|end| end > clock));
+
+        // While the grant still conflicts, advance the clock to the next possible expiry.
+        while !self.is_compatible_with(facts.mode, history) {
+            let Some((expires_at, index)) = self.next_expiry(history) else { return false };
+            self.clock = self.clock.max(expires_at);
+            self.holders.remove(index);
         }
-        self.last_token = requested.token;
-        let holder =
-            Holder { grant, expires_from: requested.initial_expiry, needed: history.needed[grant] };
-        let at = self.holders.partition_point(|other| other.grant < grant);
-        self.holders.insert(at, holder);
+
+        self.last_token = facts.token;
+        let holder = Holder {
+            grant,
+            expires_from: facts.initial_expiry,
+            dependent_steps: history.dependent_steps[grant],
+        };
+        let position = self.holders.partition_point(|other| other.grant < grant);
+        self.holders.insert(position, holder);
         true
+    }
+
+    fn is_compatible_with(&self, mode: Mode, history: &LockHistory<'_>) -> bool {
+        is_compatible(mode, self.held_grants().map(|grant| history.grants[grant].mode))
+    }
+
+    /// The earliest time at which any lease may end, and the index of its holder. Returns `None` if
+    /// remaining steps require all leases.
+    fn next_expiry(&self, history: &LockHistory<'_>) -> Option<(Duration, usize)> {
+        let holders = self.holders.iter().enumerate();
+        holders.filter_map(|(index, holder)| Some((holder.earliest_end(history)?, index))).min()
     }
 
     fn hold(&mut self, grant: usize, lives_until: Option<Duration>) -> bool {
-        let Some(holder) = self.needs(grant) else { return false };
-        holder.expires_from = holder.expires_from.max(lives_until.unwrap_or_default());
+        let Some(holder) = self.require_holder(grant) else { return false };
+        if let Some(lives_until) = lives_until {
+            holder.expires_from = holder.expires_from.max(lives_until);
+        }
         true
     }
 
-    fn end(&mut self, grant: usize, is_first: bool) -> bool {
-        if is_first && self.needs(grant).is_none() {
+    fn release(&mut self, grant: usize, is_first: bool) -> bool {
+        // A retried release or a session close also succeeds if the lease has already ended.
+        if is_first && self.require_holder(grant).is_none() {
             return false;
         }
         self.holders.retain(|holder| holder.grant != grant);
         true
     }
 
-    fn see(&mut self, seen: &[usize], complete: bool, history: &LockHistory<'_>) -> bool {
-        seen.iter().all(|grant| self.needs(*grant).is_some())
-            && (!complete || self.leave(history, |holder| !seen.contains(&holder.grant)))
+    /// Applies a response that lists these grants as holders.
+    fn observe_holders(
+        &mut self,
+        listed_grants: &[usize],
+        is_complete: bool,
+        history: &LockHistory<'_>,
+    ) -> bool {
+        for grant in listed_grants {
+            if self.require_holder(*grant).is_none() {
+                return false;
+            }
+        }
+
+        // Only a complete list proves that the other leases have ended.
+        if !is_complete {
+            return true;
+        }
+        self.expire(history, |holder| !listed_grants.contains(&holder.grant))
     }
 
-    fn set(&mut self, grant: usize, value: u64, needed: bool) -> bool {
-        let holds = if needed {
-            self.needs(grant).is_some()
-        } else {
-            self.holders.iter().any(|holder| holder.grant == grant)
-        };
+    fn set_value(&mut self, grant: usize, value: u64, is_acknowledged: bool) -> bool {
         self.value = Some(value);
-        holds
+
+        // Every write needs the lease, but `dependent_steps` counts only the acknowledged ones.
+        if is_acknowledged {
+            self.require_holder(grant).is_some()
+        } else {
+            self.held_grants().any(|held_grant| held_grant == grant)
+        }
     }
 
-    /// Finds the holder that a step requires, and decrements its `needed` count.
-    fn needs(&mut self, grant: usize) -> Option<&mut Holder> {
+    /// Finds the holder that a step requires, and decrements its `dependent_steps`.
+    fn require_holder(&mut self, grant: usize) -> Option<&mut Holder> {
         let holder = self.holders.iter_mut().find(|holder| holder.grant == grant)?;
-        holder.needed = holder.needed.saturating_sub(1);
+        holder.dependent_steps = holder.dependent_steps.saturating_sub(1);
         Some(holder)
     }
 
     /// Expires the matching holders and advances the clock accordingly. Returns false if a later
     /// step still requires one of them.
-    fn leave(&mut self, history: &LockHistory<'_>, is_leaving: impl Fn(&Holder) -> bool) -> bool {
-        let mut clock = self.clock;
-        let mut needed = false;
-        self.holders.retain(|holder| {
-            if !is_leaving(holder) {
-                return true;
-            }
-            needed |= holder.needed > 0;
-            clock = clock.max(history.earliest_end(holder.grant, holder.expires_from));
-            false
-        });
-        self.clock = clock;
-        !needed
+    fn expire(&mut self, history: &LockHistory<'_>, is_gone: impl Fn(&Holder) -> bool) -> bool {
+        for holder in self.holders.iter().filter(|holder| is_gone(holder)) {
+            let Some(earliest_end) = holder.earliest_end(history) else { return false };
+            self.clock = self.clock.max(earliest_end);
+        }
+        self.holders.retain(|holder| !is_gone(holder));
+        true
     }
 }

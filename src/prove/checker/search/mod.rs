@@ -11,24 +11,26 @@
 mod lock;
 mod steps;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::time::Duration;
 
 use self::lock::ModelState;
-use self::steps::{LockHistory, TimedStep};
+use self::steps::LockHistory;
 use crate::grant_facts::GrantMap;
 use crate::history::Records;
 
 /// Search budget per step. Valid histories need one to three attempts per step.
-const ATTEMPTS_PER_CALL: usize = 200;
+const ATTEMPTS_PER_STEP: usize = 200;
 /// Minimum search budget, for short histories.
 const ATTEMPTS_MIN: usize = 500_000;
+/// Position of the head of the search's circular list. The head holds no boundary.
+const HEAD: usize = 0;
 
 /// The number of locks and steps that a successful search covered.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct SearchStats {
     pub(super) locks: usize,
-    pub(super) calls: usize,
+    pub(super) steps: usize,
 }
 
 /// The linearizability search did not find a valid order.
@@ -40,38 +42,44 @@ pub(super) enum SearchError {
     Unknown(String),
 }
 
+impl SearchError {
+    fn with_lock_name(self, lock: &str) -> Self {
+        match self {
+            Self::NoLinearization(reason) => Self::NoLinearization(format!("{lock}: {reason}")),
+            Self::Unknown(reason) => Self::Unknown(format!("{lock}: {reason}")),
+        }
+    }
+}
+
 /// Searches for a linearization of each lock's history.
 pub(super) fn linearize(
     records: &Records,
     grants: &GrantMap<'_>,
 ) -> Result<SearchStats, SearchError> {
-    let histories: BTreeMap<&str, LockHistory<'_>> = steps::by_lock(records, grants);
-    let mut searched = SearchStats::default();
-    for (lock, history) in &histories {
-        let attempts = ATTEMPTS_MIN.max(history.timed.len().saturating_mul(ATTEMPTS_PER_CALL));
-        Search::new(history).run(attempts).map_err(|why| match why {
-            SearchError::NoLinearization(why) => {
-                SearchError::NoLinearization(format!("{lock}: {why}"))
-            }
-            SearchError::Unknown(why) => SearchError::Unknown(format!("{lock}: {why}")),
-        })?;
-        searched.locks += 1;
-        searched.calls += history.timed.len();
+    let mut stats = SearchStats::default();
+    for (lock, history) in &steps::by_lock(records, grants) {
+        let step_count = history.steps.len();
+        let attempts_max = ATTEMPTS_MIN.max(step_count.saturating_mul(ATTEMPTS_PER_STEP));
+        Search::new(history).run(attempts_max).map_err(|error| error.with_lock_name(lock))?;
+
+        stats.locks += 1;
+        stats.steps += step_count;
     }
-    Ok(searched)
+    Ok(stats)
 }
 
-/// The invocation or return of a step, as an element of the search's linked list.
+/// The invocation or return of a step, as an element of the search's linked list. A step is
+/// identified by its index in `LockHistory::steps`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Boundary {
-    Call(usize),
+    Invocation(usize),
     Return(usize),
 }
 
 /// A step on the search stack, with the model state to restore when backtracking.
 struct LinearizedStep {
-    call: usize,
-    before: ModelState,
+    step: usize,
+    state_before: ModelState,
     /// The step did not change the state, so there is no need to retry it at a later position.
     is_read_only: bool,
 }
@@ -80,186 +88,230 @@ struct LinearizedStep {
 struct Search<'a> {
     history: &'a LockHistory<'a>,
     boundaries: Vec<Boundary>,
-    /// Links of the doubly linked list. Position 0 is the head, and position `at` holds
-    /// `boundaries[at - 1]`.
+    /// Links of the circular list of the boundaries of all steps that are not linearized. Apart
+    /// from [`HEAD`], position `n` holds `boundaries[n - 1]`.
     next: Vec<usize>,
     previous: Vec<usize>,
-    call_at: Vec<usize>,
-    return_at: Vec<usize>,
-    taken: Vec<LinearizedStep>,
-    done: StepSet,
-    seen: HashSet<(Box<[u64]>, ModelState)>,
+    /// For each step, the position of its invocation in the list.
+    invocation_positions: Vec<usize>,
+    /// For each step, the position of its return. `None` if its outcome is unknown.
+    return_positions: Vec<Option<usize>>,
+    /// Number of steps that have a return and are not linearized. The search succeeds at zero,
+    /// because a step with an unknown outcome need not take effect.
+    remaining_returns: usize,
+    /// The linearized steps in order.
+    stack: Vec<LinearizedStep>,
+    /// The same steps as a set.
+    linearized: StepSet,
+    /// The combinations of linearized steps and model state that the search has reached.
+    visited: HashSet<(Box<[u64]>, ModelState)>,
 }
 
 impl<'a> Search<'a> {
     fn new(history: &'a LockHistory<'a>) -> Self {
-        let mut boundaries: Vec<(Duration, Boundary)> = Vec::new();
-        for (call, TimedStep { called_at, returned_at, .. }) in history.timed.iter().enumerate() {
-            boundaries.push((*called_at, Boundary::Call(call)));
-            // A step with an unknown outcome has no return: it may take effect at any time, or
-            // never.
-            boundaries.extend(returned_at.map(|at| (at, Boundary::Return(call))));
-        }
-        // At equal times, invocations sort first. The steps then overlap, and either order is
-        // valid.
-        boundaries.sort_by_key(|(at, boundary)| (*at, matches!(boundary, Boundary::Return(_))));
-        let boundaries: Vec<Boundary> =
-            boundaries.into_iter().map(|(_, boundary)| boundary).collect();
-        let calls = history.timed.len();
-        let (mut call_at, mut return_at) = (vec![0; calls], vec![0; calls]);
-        for (at, boundary) in boundaries.iter().enumerate() {
-            match boundary {
-                Boundary::Call(call) => call_at[*call] = at + 1,
-                Boundary::Return(call) => return_at[*call] = at + 1,
+        let boundaries = sorted_boundaries(history);
+
+        let step_count = history.steps.len();
+        let mut invocation_positions = vec![HEAD; step_count];
+        let mut return_positions = vec![None; step_count];
+        for (index, boundary) in boundaries.iter().enumerate() {
+            match *boundary {
+                Boundary::Invocation(step) => invocation_positions[step] = index + 1,
+                Boundary::Return(step) => return_positions[step] = Some(index + 1),
             }
         }
-        let count = boundaries.len();
+        let remaining_returns = return_positions.iter().flatten().count();
+
+        // Initially, the list has all boundaries in order.
+        let last_position = boundaries.len();
         Self {
             history,
-            next: (1..=count).chain([0]).collect(),
-            previous: [count].into_iter().chain(0..count).collect(),
             boundaries,
-            call_at,
-            return_at,
-            taken: Vec::new(),
-            done: StepSet::new(calls),
-            seen: HashSet::new(),
+            next: (1..=last_position).chain([HEAD]).collect(),
+            previous: [last_position].into_iter().chain(0..last_position).collect(),
+            invocation_positions,
+            return_positions,
+            remaining_returns,
+            stack: Vec::new(),
+            linearized: StepSet::new(step_count),
+            visited: HashSet::new(),
         }
     }
 
-    fn run(mut self, most: usize) -> Result<(), SearchError> {
-        let mut open = self.return_at.iter().filter(|at| **at > 0).count();
+    /// Searches until all steps that returned are linearized, or until it has tried `attempts_max`
+    /// steps.
+    fn run(mut self, attempts_max: usize) -> Result<(), SearchError> {
         let mut state = ModelState::default();
-        let mut at = self.next[0];
-        let mut count = 0;
-        // The return that blocked the longest order so far, for the error message.
-        let mut stuck: (usize, Option<usize>) = (0, None);
-        while open > 0 {
-            let boundary = at.checked_sub(1).map(|at| self.boundaries[at]);
-            match boundary {
-                Some(Boundary::Call(call)) => {
-                    count += 1;
-                    if count > most {
-                        let why = format!("no verdict after {most} attempts");
-                        return Err(SearchError::Unknown(why));
-                    }
-                    let Some(after) = self.step(&state, call) else {
-                        at = self.next[at];
-                        continue;
-                    };
-                    let is_read_only = state.is_equivalent(&after);
-                    self.taken.push(LinearizedStep { call, before: state, is_read_only });
-                    self.lift(call);
-                    open -= usize::from(self.return_at[call] > 0);
-                    state = after;
-                    at = self.next[0];
+        let mut position = self.next[HEAD];
+        let mut attempts = 0;
+        // The longest order so far and the step whose return blocked it, for the error message.
+        let mut longest_order = 0;
+        let mut blocking_step = None;
+
+        while self.remaining_returns > 0 {
+            // Every invocation before the first return is a candidate for the next step.
+            let boundary = self.boundary_at(position);
+            if let Some(Boundary::Invocation(step)) = boundary {
+                attempts += 1;
+                if attempts > attempts_max {
+                    let reason = format!("no verdict after {attempts_max} attempts");
+                    return Err(SearchError::Unknown(reason));
                 }
-                Some(Boundary::Return(_)) | None => {
-                    if let Some(Boundary::Return(call)) = boundary
-                        && self.taken.len() >= stuck.0
-                    {
-                        stuck = (self.taken.len(), Some(call));
-                    }
-                    let Some(taken) = self.backtrack(&mut open) else {
-                        return Err(SearchError::NoLinearization(self.unexplained(stuck.1)));
-                    };
-                    at = self.next[self.call_at[taken.call]];
-                    state = taken.before;
-                }
+
+                let Some(next_state) = self.try_step(&state, step) else {
+                    position = self.next[position];
+                    continue;
+                };
+                let is_read_only = state.is_equivalent(&next_state);
+                self.stack.push(LinearizedStep { step, state_before: state, is_read_only });
+                self.unlink(step);
+                state = next_state;
+
+                // Candidates that failed in the previous state may be possible in the new one.
+                position = self.next[HEAD];
+                continue;
             }
+
+            // No candidate is left. A step that was invoked after this return cannot precede the
+            // step that returned, so this order is a dead end.
+            if let Some(Boundary::Return(step)) = boundary
+                && self.stack.len() >= longest_order
+            {
+                longest_order = self.stack.len();
+                blocking_step = Some(step);
+            }
+
+            // Undo the last choice, and continue with the candidate after it.
+            let Some(undone) = self.backtrack() else {
+                return Err(SearchError::NoLinearization(self.describe_failure(blocking_step)));
+            };
+            position = self.next[self.invocation_positions[undone.step]];
+            state = undone.state_before;
         }
         Ok(())
     }
 
+    /// Returns `None` for the head, which follows the last boundary.
+    fn boundary_at(&self, position: usize) -> Option<Boundary> {
+        if position == HEAD { None } else { Some(self.boundaries[position - 1]) }
+    }
+
     /// Applies a step and marks it as linearized. Returns `None` if the model rejects the step, or
     /// if the resulting configuration was already visited.
-    fn step(&mut self, state: &ModelState, call: usize) -> Option<ModelState> {
-        let after = state.after(&self.history.timed[call], self.history)?;
-        self.done.set(call);
-        let is_new = self.seen.insert((self.done.key(), after.clone()));
+    fn try_step(&mut self, state: &ModelState, step: usize) -> Option<ModelState> {
+        let next_state = state.apply(&self.history.steps[step], self.history)?;
+
+        self.linearized.insert(step);
+        let is_new = self.visited.insert((self.linearized.key(), next_state.clone()));
         if !is_new {
-            self.done.clear(call);
+            self.linearized.remove(step);
+            return None;
         }
-        is_new.then_some(after)
+        Some(next_state)
     }
 
     /// Undoes steps up to and including the last one that changed the state, and returns that step.
-    fn backtrack(&mut self, open: &mut usize) -> Option<LinearizedStep> {
-        while let Some(taken) = self.taken.pop() {
-            self.unlift(taken.call);
-            self.done.clear(taken.call);
-            *open += usize::from(self.return_at[taken.call] > 0);
-            if !taken.is_read_only {
-                return Some(taken);
+    fn backtrack(&mut self) -> Option<LinearizedStep> {
+        while let Some(undone) = self.stack.pop() {
+            self.relink(undone.step);
+            self.linearized.remove(undone.step);
+            if !undone.is_read_only {
+                return Some(undone);
             }
         }
         None
     }
 
-    fn lift(&mut self, call: usize) {
-        for at in [self.call_at[call], self.return_at[call]] {
-            if at > 0 {
-                self.next[self.previous[at]] = self.next[at];
-                let next = self.next[at];
-                self.previous[next] = self.previous[at];
-            }
+    /// Removes the boundaries of a step from the list.
+    fn unlink(&mut self, step: usize) {
+        self.unlink_position(self.invocation_positions[step]);
+        if let Some(position) = self.return_positions[step] {
+            self.unlink_position(position);
+            self.remaining_returns -= 1;
         }
     }
 
-    /// Reinserts a step that [`Search::lift`] unlinked. The order must be reversed, because each
+    /// Reinserts a step that [`Search::unlink`] removed. The order must be reversed, because each
     /// element still has the links to its former neighbours.
-    fn unlift(&mut self, call: usize) {
-        for at in [self.return_at[call], self.call_at[call]] {
-            if at > 0 {
-                self.next[self.previous[at]] = at;
-                let next = self.next[at];
-                self.previous[next] = at;
-            }
+    fn relink(&mut self, step: usize) {
+        if let Some(position) = self.return_positions[step] {
+            self.relink_position(position);
+            self.remaining_returns += 1;
         }
+        self.relink_position(self.invocation_positions[step]);
     }
 
-    fn unexplained(&self, call: Option<usize>) -> String {
-        let Some(timed) = call.map(|call| &self.history.timed[call]) else {
+    fn unlink_position(&mut self, position: usize) {
+        let (previous, next) = (self.previous[position], self.next[position]);
+        self.next[previous] = next;
+        self.previous[next] = previous;
+    }
+
+    fn relink_position(&mut self, position: usize) {
+        let (previous, next) = (self.previous[position], self.next[position]);
+        self.next[previous] = position;
+        self.previous[next] = position;
+    }
+
+    fn describe_failure(&self, blocking_step: Option<usize>) -> String {
+        let Some(step) = blocking_step else {
             return "no order of requests explains it".to_owned();
         };
-        let about = timed.step.grant().map(|grant| &self.history.grants[grant]);
-        format!("no order explains {timed:?}; it is about {about:?}")
+        let timed_step = &self.history.steps[step];
+        let grant = timed_step.step.grant().map(|grant| self.history.grants[grant]);
+        format!("no order explains {timed_step:?}; it is about {grant:?}")
     }
+}
+
+/// The invocations and returns of all steps in time order.
+fn sorted_boundaries(history: &LockHistory<'_>) -> Vec<Boundary> {
+    let mut boundaries: Vec<(Duration, Boundary)> = Vec::new();
+    for (step, timed_step) in history.steps.iter().enumerate() {
+        boundaries.push((timed_step.called_at, Boundary::Invocation(step)));
+        // A step with an unknown outcome has no return: it may take effect at any time, or never.
+        if let Some(returned_at) = timed_step.returned_at {
+            boundaries.push((returned_at, Boundary::Return(step)));
+        }
+    }
+
+    // At equal times, invocations sort first. The steps then overlap, and either order is valid.
+    boundaries.sort_by_key(|(at, boundary)| (*at, matches!(boundary, Boundary::Return(_))));
+    boundaries.into_iter().map(|(_, boundary)| boundary).collect()
 }
 
 /// A bit set of the linearized steps. It contains nearly all steps before some point and few after
 /// it, which allows a short memoization key.
 struct StepSet {
     words: Vec<u64>,
-    /// All words before this one are full.
-    full: usize,
+    /// Number of leading words in which all bits are set.
+    full_words: usize,
     /// All words from this index on have always been zero.
-    top: usize,
+    used_words: usize,
 }
 
 impl StepSet {
-    fn new(calls: usize) -> Self {
-        Self { words: vec![0; calls / 64 + 1], full: 0, top: 0 }
+    fn new(step_count: usize) -> Self {
+        Self { words: vec![0; step_count / 64 + 1], full_words: 0, used_words: 0 }
     }
 
-    fn set(&mut self, call: usize) {
-        self.words[call / 64] |= 1 << (call % 64);
-        self.top = self.top.max(call / 64 + 1);
-        while self.words.get(self.full) == Some(&u64::MAX) {
-            self.full += 1;
+    fn insert(&mut self, step: usize) {
+        self.words[step / 64] |= 1 << (step % 64);
+        self.used_words = self.used_words.max(step / 64 + 1);
+        while self.words.get(self.full_words) == Some(&u64::MAX) {
+            self.full_words += 1;
         }
     }
 
-    fn clear(&mut self, call: usize) {
-        self.words[call / 64] &= !(1 << (call % 64));
-        self.full = self.full.min(call / 64);
+    fn remove(&mut self, step: usize) {
+        self.words[step / 64] &= !(1 << (step % 64));
+        self.full_words = self.full_words.min(step / 64);
     }
 
     /// A compact key that identifies the set: the number of leading full words, followed by the
     /// remaining words up to the last non-zero one.
     fn key(&self) -> Box<[u64]> {
-        let rest = &self.words[self.full..self.top.max(self.full)];
+        let rest = &self.words[self.full_words..self.used_words.max(self.full_words)];
         let length = rest.iter().rposition(|word| *word != 0).map_or(0, |last| last + 1);
-        [self.full as u64].into_iter().chain(rest[..length].iter().copied()).collect()
+        [self.full_words as u64].into_iter().chain(rest[..length].iter().copied()).collect()
     }
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::grant_facts::{GrantFacts, GrantMap, at_least};
-use crate::history::{Call, LockState, Operation, Outcome, Records, Rejection, Response};
+use crate::history::{Call, Operation, Outcome, Records, Response};
 
 /// The effect or observation of one operation on a lock. Grants are identified by their index in
 /// `LockHistory::grants`.
@@ -32,6 +32,7 @@ pub(super) enum Step {
     Gone {
         grant: usize,
     },
+    /// A response listed these holders. If the list is `complete`, there were no others.
     See {
         holders: Vec<usize>,
         complete: bool,
@@ -61,7 +62,7 @@ impl Step {
     }
 
     /// The grants that must be held when this step takes effect.
-    fn needs(&self) -> &[usize] {
+    fn required_grants(&self) -> &[usize] {
         match self {
             Self::Hold { grant, .. }
             | Self::End { grant, is_first: true }
@@ -90,31 +91,16 @@ pub(super) struct TimedStep {
 pub(super) struct LockHistory<'a> {
     pub(super) grants: Vec<&'a GrantFacts>,
     /// Sorted by invocation time.
-    pub(super) timed: Vec<TimedStep>,
+    pub(super) steps: Vec<TimedStep>,
     /// For each grant, the number of steps that require it to be held.
-    pub(super) needed: Vec<usize>,
+    pub(super) dependent_steps: Vec<usize>,
     /// For each grant, the earliest invocation of a release with an unknown outcome.
-    freed_from: Vec<Duration>,
+    unknown_release_at: Vec<Duration>,
+    /// For each grant, whether a release among the operations added so far may have been applied.
+    may_be_released: Vec<bool>,
     by_request: BTreeMap<u64, usize>,
     by_token: BTreeMap<u64, usize>,
     by_session: BTreeMap<u64, Vec<usize>>,
-    ended: Vec<bool>,
-}
-
-impl LockHistory<'_> {
-    /// The earliest time at which a lease may have ended without an acknowledged release.
-    pub(super) fn earliest_end(&self, grant: usize, expires_from: Duration) -> Duration {
-        expires_from.min(self.freed_from[grant])
-    }
-
-    fn push(&mut self, operation: &Operation, step: Step) {
-        for grant in step.needs() {
-            self.needed[*grant] += 1;
-        }
-        let may_be_never = matches!(operation.outcome, Outcome::Unknown(_));
-        let returned_at = (!may_be_never).then_some(operation.returned_at);
-        self.timed.push(TimedStep { step, called_at: operation.called_at, returned_at });
-    }
 }
 
 /// Builds the history of each lock that was granted at least once.
@@ -122,38 +108,26 @@ pub(super) fn by_lock<'a>(
     records: &Records,
     grants: &'a GrantMap<'_>,
 ) -> BTreeMap<&'a str, LockHistory<'a>> {
+    // The grants come first, because the other steps refer to them.
     let mut histories: BTreeMap<&str, LockHistory<'_>> = BTreeMap::new();
     for grant in grants.values() {
-        let history = histories.entry(&grant.lock).or_default();
-        let number = history.grants.len();
-        history.by_request.insert(grant.request, number);
-        history.by_token.insert(grant.token, number);
-        if let Some(session) = grant.session {
-            history.by_session.entry(session).or_default().push(number);
-        }
-        history.grants.push(grant);
-        history.needed.push(0);
-        history.freed_from.push(Duration::MAX);
-        history.ended.push(false);
-        let step = Step::Grant { grant: number };
-        let (called_at, returned_at) = (grant.called_at, Some(grant.returned_at));
-        history.timed.push(TimedStep { step, called_at, returned_at });
+        histories.entry(&grant.lock).or_default().add_grant(grant);
     }
-    let mut by_start: Vec<&Operation> = records.operations.iter().collect();
-    by_start.sort_by_key(|operation| operation.called_at);
-    for operation in by_start {
+
+    // The order of invocation determines which release of a lease is the first.
+    for operation in records.operations_by_invocation() {
         match &operation.call {
             Call::Acquire { lock_requests, .. } => {
                 for lock_request in lock_requests {
-                    histories
-                        .get_mut(lock_request.lock.as_str())
-                        .into_iter()
-                        .for_each(|h| h.add_acquire(operation));
+                    if let Some(history) = histories.get_mut(lock_request.lock.as_str()) {
+                        history.add_acquire(operation);
+                    }
                 }
             }
-            Call::RenewSession { .. } | Call::CloseSession { .. } => {
+            // A session may have leases on any lock.
+            Call::RenewSession { session, .. } | Call::CloseSession { session } => {
                 for history in histories.values_mut() {
-                    history.add_session_op(operation);
+                    history.add_session_op(*session, operation);
                 }
             }
             Call::Renew { lock, .. }
@@ -162,73 +136,111 @@ pub(super) fn by_lock<'a>(
             | Call::Read { lock }
             | Call::Fence { lock, .. }
             | Call::GetValue { lock } => {
-                histories.get_mut(lock.as_str()).into_iter().for_each(|h| h.add_lock_op(operation));
+                if let Some(history) = histories.get_mut(lock.as_str()) {
+                    history.add_lock_op(operation);
+                }
             }
             Call::OpenSession { .. } => {}
         }
     }
+
     for history in histories.values_mut() {
-        history.timed.sort_by_key(|timed| timed.called_at);
+        history.steps.sort_by_key(|step| step.called_at);
     }
     histories
 }
 
-impl LockHistory<'_> {
+impl<'a> LockHistory<'a> {
+    /// The earliest time at which a lease may have ended without an acknowledged release.
+    pub(super) fn earliest_end(&self, grant: usize, expires_from: Duration) -> Duration {
+        expires_from.min(self.unknown_release_at[grant])
+    }
+
+    /// Adds a grant, and the step in which it took effect.
+    fn add_grant(&mut self, facts: &'a GrantFacts) {
+        let grant = self.grants.len();
+        self.grants.push(facts);
+        self.dependent_steps.push(0);
+        self.unknown_release_at.push(Duration::MAX);
+        self.may_be_released.push(false);
+
+        self.by_request.insert(facts.request, grant);
+        self.by_token.insert(facts.token, grant);
+        if let Some(session) = facts.session {
+            self.by_session.entry(session).or_default().push(grant);
+        }
+
+        self.steps.push(TimedStep {
+            step: Step::Grant { grant },
+            called_at: facts.called_at,
+            returned_at: Some(facts.returned_at),
+        });
+    }
+
+    /// Adds a step with the interval of `operation`.
+    fn push(&mut self, operation: &Operation, step: Step) {
+        for grant in step.required_grants() {
+            self.dependent_steps[*grant] += 1;
+        }
+
+        // After a timeout, the operation may still take effect.
+        let returned_at =
+            if operation.outcome.is_unknown() { None } else { Some(operation.returned_at) };
+        self.steps.push(TimedStep { step, called_at: operation.called_at, returned_at });
+    }
+
     /// Adds the step for an acquire other than the original grant: a duplicate that returned the
     /// same grant, or a rejection that reveals the lock's state.
     fn add_acquire(&mut self, operation: &Operation) {
         let Call::Acquire { request, lock_requests, wait_ms, .. } = &operation.call else { return };
-        let own = self.by_request.get(request).copied();
+        let own_grant = self.by_request.get(request).copied();
+
         match &operation.outcome {
             Outcome::Ok(_) => {
                 // The first response is already covered by `Step::Grant`.
-                let again =
-                    own.filter(|&grant| self.grants[grant].returned_at < operation.returned_at);
-                if let Some(grant) = again {
+                if let Some(grant) = own_grant
+                    && self.grants[grant].returned_at < operation.returned_at
+                {
                     self.push(operation, Step::Hold { grant, lives_until: None });
                 }
             }
+            // A duplicate of a granted request is rejected in this way once the lease has ended.
             Outcome::Failed(rejection) if rejection.is_gone() => {
-                if let Some(grant) = own {
+                if let Some(grant) = own_grant {
                     self.push(operation, Step::Gone { grant });
                 }
             }
+            // The immediate rejection of a single lock is a read of some of its holders.
             Outcome::Failed(rejection) if lock_requests.len() == 1 && *wait_ms == 0 => {
-                self.add_rejection(operation, rejection);
+                let holders = self.grants_with_tokens(rejection.holders.iter().copied());
+                if !holders.is_empty() {
+                    self.push(operation, Step::See { holders, complete: false });
+                }
             }
             Outcome::Failed(_) | Outcome::Unknown(_) => {}
         }
     }
 
-    fn add_rejection(&mut self, operation: &Operation, rejection: &Rejection) {
-        let holders = self.known(rejection.holders.iter().copied());
-        if !holders.is_empty() {
-            self.push(operation, Step::See { holders, complete: false });
-        }
-    }
-
-    fn known(&self, tokens: impl Iterator<Item = u64>) -> Vec<usize> {
+    /// Skips the tokens that no client received, because the model does not have their grants.
+    fn grants_with_tokens(&self, tokens: impl Iterator<Item = u64>) -> Vec<usize> {
         tokens.filter_map(|token| self.by_token.get(&token).copied()).collect()
     }
 
-    fn add_session_op(&mut self, operation: &Operation) {
-        let (Call::RenewSession { session, .. } | Call::CloseSession { session }) = &operation.call
-        else {
-            return;
-        };
-        for grant in self.by_session.get(session).cloned().unwrap_or_default() {
-            let known = self.grants[grant].returned_at <= operation.called_at;
-            if !known || self.ended[grant] {
+    /// Adds the renewal or close of a session, as one step for each of its leases on this lock.
+    fn add_session_op(&mut self, session: u64, operation: &Operation) {
+        for grant in self.by_session.get(&session).cloned().unwrap_or_default() {
+            // The operation says nothing about a lease that may have been granted after it, or that
+            // may have left the session through a release.
+            let was_granted_before = self.grants[grant].returned_at <= operation.called_at;
+            if !was_granted_before || self.may_be_released[grant] {
                 continue;
             }
+
             match (&operation.call, &operation.outcome) {
                 (Call::RenewSession { ttl_ms, .. }, Outcome::Ok(_)) => {
-                    let lives_until = Some(operation.called_at + at_least(*ttl_ms));
-                    self.push(operation, Step::Hold { grant, lives_until });
+                    self.add_renewal(grant, operation, *ttl_ms);
                 }
-                (Call::CloseSession { .. }, outcome) => {
-                    self.add_release(grant, outcome, operation, false);
-                }
+                (Call::CloseSession { .. }, _) => self.add_release(grant, operation),
                 (_, Outcome::Failed(rejection)) if rejection.is_gone() => {
                     self.push(operation, Step::Gone { grant });
                 }
@@ -237,74 +249,86 @@ impl LockHistory<'_> {
         }
     }
 
-    /// Adds a release or a session close. Only a successful release proves that the lease was still
-    /// held, which `proves_held` indicates.
-    fn add_release(
-        &mut self,
-        grant: usize,
-        outcome: &Outcome,
-        operation: &Operation,
-        proves_held: bool,
-    ) {
-        match outcome {
+    /// Adds an acknowledged renewal. The cluster may have applied it as soon as it was sent, so the
+    /// TTL counts from then.
+    fn add_renewal(&mut self, grant: usize, operation: &Operation, ttl_ms: u64) {
+        let lives_until = Some(operation.called_at + at_least(ttl_ms));
+        self.push(operation, Step::Hold { grant, lives_until });
+    }
+
+    /// Adds a release or a session close.
+    fn add_release(&mut self, grant: usize, operation: &Operation) {
+        match &operation.outcome {
             Outcome::Ok(_) => {
-                let is_first = proves_held && !self.ended[grant];
+                // A session close and a retried release succeed even if the lease has ended.
+                let is_release = matches!(operation.call, Call::Release { .. });
+                let is_first = is_release && !self.may_be_released[grant];
                 self.push(operation, Step::End { grant, is_first });
-                self.ended[grant] = true;
+                self.may_be_released[grant] = true;
             }
             Outcome::Failed(rejection) if rejection.is_gone() => {
                 self.push(operation, Step::Gone { grant });
             }
+            // This adds no step, but allows the lease to end at any time after the invocation.
             Outcome::Unknown(_) => {
-                self.freed_from[grant] = self.freed_from[grant].min(operation.called_at);
-                self.ended[grant] = true;
+                self.unknown_release_at[grant] =
+                    self.unknown_release_at[grant].min(operation.called_at);
+                self.may_be_released[grant] = true;
             }
             Outcome::Failed(_) => {}
         }
     }
 
+    /// Adds an operation on this lock or on one of its leases. An operation on a lease that no
+    /// client received is omitted, because the model does not have its grant.
     fn add_lock_op(&mut self, operation: &Operation) {
-        match (&operation.call, &operation.outcome) {
-            (Call::Read { .. }, Outcome::Ok(Response::LockState(seen))) => {
-                self.seen(operation, seen);
-            }
-            (Call::Fence { token, .. }, outcome) => {
-                let Some(&grant) = self.by_token.get(token) else { return };
-                match outcome {
-                    Outcome::Ok(_) => self.push(operation, Step::Hold { grant, lives_until: None }),
-                    Outcome::Failed(rejection) if rejection.is_gone() => {
-                        self.push(operation, Step::Gone { grant });
-                    }
-                    Outcome::Failed(_) | Outcome::Unknown(_) => {}
+        match &operation.call {
+            Call::Read { .. } => {
+                if let Outcome::Ok(Response::LockState(state)) = &operation.outcome {
+                    let tokens = state.holders.iter().map(|(token, _)| *token);
+                    let holders = self.grants_with_tokens(tokens);
+                    self.push(operation, Step::See { holders, complete: state.complete });
                 }
             }
-            (Call::GetValue { .. }, Outcome::Ok(Response::Value(read))) => {
-                self.push(operation, Step::Get { value: read.map(|(value, _)| value) });
+            Call::GetValue { .. } => {
+                if let Outcome::Ok(Response::Value(value_and_token)) = &operation.outcome {
+                    let value = value_and_token.map(|(value, _)| value);
+                    self.push(operation, Step::Get { value });
+                }
             }
-            (
-                Call::Renew { request, .. }
-                | Call::Release { request, .. }
-                | Call::SetValue { request, .. },
-                _,
-            ) => {
+            Call::Fence { token, .. } => {
+                if let Some(&grant) = self.by_token.get(token) {
+                    self.add_lease_op(grant, operation);
+                }
+            }
+            Call::Renew { request, .. }
+            | Call::Release { request, .. }
+            | Call::SetValue { request, .. } => {
                 if let Some(&grant) = self.by_request.get(request) {
                     self.add_lease_op(grant, operation);
                 }
             }
-            (_, _) => {}
+            Call::Acquire { .. }
+            | Call::OpenSession { .. }
+            | Call::RenewSession { .. }
+            | Call::CloseSession { .. } => {}
         }
     }
 
+    /// Adds a release, renewal, fence check or value write that refers to the lease of `grant`.
     fn add_lease_op(&mut self, grant: usize, operation: &Operation) {
         match (&operation.call, &operation.outcome) {
-            (Call::Release { .. }, outcome) => self.add_release(grant, outcome, operation, true),
+            (Call::Release { .. }, _) => self.add_release(grant, operation),
             (Call::Renew { ttl_ms, .. }, Outcome::Ok(_)) => {
-                let lives_until = Some(operation.called_at + at_least(*ttl_ms));
-                self.push(operation, Step::Hold { grant, lives_until });
+                self.add_renewal(grant, operation, *ttl_ms);
+            }
+            (Call::Fence { .. }, Outcome::Ok(_)) => {
+                self.push(operation, Step::Hold { grant, lives_until: None });
             }
             (Call::SetValue { value, .. }, Outcome::Ok(_)) => {
                 self.push(operation, Step::Set { grant, value: *value, needed: true });
             }
+            // A later read may return this value, so the write cannot be omitted.
             (Call::SetValue { value, .. }, Outcome::Unknown(_)) => {
                 self.push(operation, Step::Set { grant, value: *value, needed: false });
             }
@@ -313,10 +337,5 @@ impl LockHistory<'_> {
             }
             (_, Outcome::Ok(_) | Outcome::Failed(_) | Outcome::Unknown(_)) => {}
         }
-    }
-
-    fn seen(&mut self, operation: &Operation, seen: &LockState) {
-        let holders = self.known(seen.holders.iter().map(|(token, _)| *token));
-        self.push(operation, Step::See { holders, complete: seen.complete });
     }
 }
