@@ -13,11 +13,12 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
 
-use crate::history::{Call, Mode, Operation, Outcome, Records, Response};
+use crate::history::{Call, LockRequest, Mode, Operation, Outcome, Records, Response};
 
 /// One line of the EDN history, before sorting assigns its `:index` and `:process`.
 struct Line {
     at: Duration,
+    /// `None` for a line of the nemesis.
     client: Option<u64>,
     ends_process: bool,
     text: String,
@@ -25,7 +26,35 @@ struct Line {
 
 /// Formats a history as EDN.
 pub fn history(records: &Records) -> String {
-    let mut lines: Vec<Line> = Vec::new();
+    // A client's first process has the client's number. Adding `client_count` for each further
+    // process keeps the numbers of all clients distinct.
+    let client_count =
+        records.operations.iter().map(|operation| operation.client + 1).max().unwrap_or(0);
+    let mut process_by_client: BTreeMap<u64, u64> = BTreeMap::new();
+
+    let mut edn = String::new();
+    for (index, line) in sorted_lines(records).iter().enumerate() {
+        let process = if let Some(client) = line.client {
+            let current_process = process_by_client.entry(client).or_insert(client);
+            let process = current_process.to_string();
+            if line.ends_process {
+                *current_process += client_count;
+            }
+            process
+        } else {
+            ":nemesis".to_owned()
+        };
+
+        let nanos = line.at.as_nanos();
+        let _infallible =
+            writeln!(edn, "{{:index {index}, :process {process}, {}, :time {nanos}}}", line.text);
+    }
+    edn
+}
+
+/// The start and end of each operation and fault, in time order.
+fn sorted_lines(records: &Records) -> Vec<Line> {
+    let mut lines = Vec::new();
     for operation in &records.operations {
         lines.push(invocation(operation));
         lines.push(completion(operation));
@@ -36,82 +65,57 @@ pub fn history(records: &Records) -> String {
             lines.push(Line { at, client: None, ends_process: false, text });
         }
     }
+
     // The sort is stable, so an invocation stays before a completion with the same time.
     lines.sort_by_key(|line| line.at);
-    let clients = records.operations.iter().map(|operation| operation.client + 1).max();
-    let clients = clients.unwrap_or(0);
-    let mut processes: BTreeMap<u64, u64> = BTreeMap::new();
-    let mut text = String::new();
-    for (index, line) in lines.iter().enumerate() {
-        let process = line.client.map(|client| *processes.entry(client).or_insert(client));
-        let named = process.map_or(":nemesis".to_owned(), |process| process.to_string());
-        let nanos = line.at.as_nanos();
-        let _infallible =
-            writeln!(text, "{{:index {index}, :process {named}, {}, :time {nanos}}}", line.text);
-        if let (Some(client), Some(process), true) = (line.client, process, line.ends_process) {
-            processes.insert(client, process + clients);
-        }
-    }
-    text
+    lines
 }
 
 fn invocation(operation: &Operation) -> Line {
     let text = format!(
         ":type :invoke, :f :{}, :value {}{}",
         operation.kind(),
-        subject(&operation.call, None),
+        value_field(&operation.call, None),
         details(&operation.call)
     );
     Line { at: operation.called_at, client: Some(operation.client), ends_process: false, text }
 }
 
 fn completion(operation: &Operation) -> Line {
-    let (kind, response, error) = match &operation.outcome {
+    let (line_type, response, error) = match &operation.outcome {
         Outcome::Ok(response) => ("ok", Some(response), String::new()),
         Outcome::Failed(rejection) => {
             ("fail", None, format!(", :error :{}", keyword(&rejection.kind)))
         }
-        Outcome::Unknown(why) => ("info", None, format!(", :error {}", quoted(why))),
+        Outcome::Unknown(reason) => ("info", None, format!(", :error {}", quoted(reason))),
     };
     let text = format!(
-        ":type :{kind}, :f :{}, :value {}{}{error}",
+        ":type :{line_type}, :f :{}, :value {}{}{error}",
         operation.kind(),
-        subject(&operation.call, response),
+        value_field(&operation.call, response),
         details(&operation.call)
     );
-    let ends_process = matches!(operation.outcome, Outcome::Unknown(_));
+
+    // The operation may still take effect, so for Jepsen its process never becomes idle again.
+    let ends_process = operation.outcome.is_unknown();
     Line { at: operation.returned_at, client: Some(operation.client), ends_process, text }
 }
 
-/// Formats `:value` as `[lock value]`, Jepsen's convention for independent keys. A multi-lock
-/// operation has a list of such pairs.
-fn subject(call: &Call, response: Option<&Response>) -> String {
-    let pair = |lock: &str, value: Option<u64>| format!("[{} {}]", quoted(lock), number(value));
+/// Formats `:value` as `[lock value]`, Jepsen's convention for independent keys. `response` is
+/// `None` for an invocation, and for an operation that did not succeed.
+fn value_field(call: &Call, response: Option<&Response>) -> String {
     match (call, response) {
-        (Call::Acquire { lock_requests, .. }, response) => {
-            let tokens = if let Some(Response::Granted { tokens, .. }) = response {
-                tokens.as_slice()
-            } else {
-                &[]
-            };
-            let pairs: Vec<String> = lock_requests
-                .iter()
-                .enumerate()
-                .map(|(at, lock_request)| pair(&lock_request.lock, tokens.get(at).copied()))
-                .collect();
-            if let [only] = pairs.as_slice() {
-                only.clone()
-            } else {
-                format!("[{}]", pairs.join(" "))
-            }
+        (Call::Acquire { lock_requests, .. }, Some(Response::Granted { tokens, .. })) => {
+            locks_with_tokens(lock_requests, tokens)
         }
-        (Call::Read { lock }, Some(Response::LockState(seen))) => {
-            let holders: Vec<String> =
-                seen.holders.iter().map(|(token, _)| token.to_string()).collect();
-            format!("[{} [{}]]", quoted(lock), holders.join(" "))
+        (Call::Acquire { lock_requests, .. }, _) => locks_with_tokens(lock_requests, &[]),
+        (Call::Read { lock }, Some(Response::LockState(state))) => {
+            let tokens: Vec<String> =
+                state.holders.iter().map(|(token, _)| token.to_string()).collect();
+            format!("[{} [{}]]", quoted(lock), tokens.join(" "))
         }
-        (Call::GetValue { lock }, Some(Response::Value(value))) => {
-            pair(lock, value.map(|(value, _)| value))
+        (Call::GetValue { lock }, Some(Response::Value(value_and_token))) => {
+            pair(lock, value_and_token.map(|(value, _)| value))
         }
         (Call::SetValue { lock, value, .. }, _) => pair(lock, Some(*value)),
         (Call::Fence { lock, token }, _) => pair(lock, Some(*token)),
@@ -122,15 +126,35 @@ fn subject(call: &Call, response: Option<&Response>) -> String {
             | Call::GetValue { lock },
             _,
         ) => pair(lock, None),
+        // A session belongs to no lock, so its number is the whole value.
         (
             Call::OpenSession { session, .. }
             | Call::RenewSession { session, .. }
             | Call::CloseSession { session },
             _,
-        ) => number(Some(*session)),
+        ) => session.to_string(),
     }
 }
 
+/// Pairs each lock of an acquire with its token, or with `nil` if `tokens` has none. A multi-lock
+/// request has a list of such pairs.
+fn locks_with_tokens(lock_requests: &[LockRequest], tokens: &[u64]) -> String {
+    let mut pairs = Vec::new();
+    for (index, lock_request) in lock_requests.iter().enumerate() {
+        pairs.push(pair(&lock_request.lock, tokens.get(index).copied()));
+    }
+
+    match pairs.as_slice() {
+        [only_pair] => only_pair.clone(),
+        _ => format!("[{}]", pairs.join(" ")),
+    }
+}
+
+fn pair(lock: &str, value: Option<u64>) -> String {
+    format!("[{} {}]", quoted(lock), number(value))
+}
+
+/// Formats the keys that follow Jepsen's standard ones, each with a leading comma.
 fn details(call: &Call) -> String {
     match call {
         Call::Acquire { request, lock_requests, wait_ms, ttl_ms, session } => {
@@ -185,7 +209,8 @@ fn quoted(text: &str) -> String {
 
 /// Replaces characters that a keyword may not contain.
 fn keyword(text: &str) -> String {
-    let plain = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
-    let word: String = text.chars().map(plain).collect();
-    if word.is_empty() { "refused".to_owned() } else { word }
+    if text.is_empty() {
+        return "refused".to_owned();
+    }
+    text.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect()
 }

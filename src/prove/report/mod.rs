@@ -6,10 +6,10 @@ mod timeline;
 
 pub use self::latency::percentile;
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
-use std::time::Duration;
 
 use crate::checker::{RuleResult, Verdict};
 use crate::edn;
@@ -47,10 +47,14 @@ pub struct Expiries {
 
 /// Writes `report.html` and `history.edn` into `dir`.
 pub fn write(dir: &Path, header: &ReportHeader<'_>, records: &Records) -> Result<(), String> {
-    let failed = |error: std::io::Error| format!("write the report to {}: {error}", dir.display());
-    std::fs::create_dir_all(dir).map_err(failed)?;
-    std::fs::write(dir.join("history.edn"), edn::history(records)).map_err(failed)?;
-    std::fs::write(dir.join("report.html"), page(header, records)).map_err(failed)
+    write_files(dir, header, records)
+        .map_err(|error| format!("write the report to {}: {error}", dir.display()))
+}
+
+fn write_files(dir: &Path, header: &ReportHeader<'_>, records: &Records) -> std::io::Result<()> {
+    std::fs::create_dir_all(dir)?;
+    std::fs::write(dir.join("history.edn"), edn::history(records))?;
+    std::fs::write(dir.join("report.html"), page(header, records))
 }
 
 /// Counts the grants that were never released.
@@ -61,10 +65,12 @@ pub fn expiries(records: &Records) -> Expiries {
 fn count_expiries(grants: &GrantMap<'_>, records: &Records) -> Expiries {
     let mut expiries = Expiries::default();
     for grant in grants.values().filter(|grant| grant.released_at.is_none()) {
-        let due = grant.expires_from;
-        let during = records.faults.iter().any(|it| it.started_at <= due && due <= it.ended_at);
+        let is_during_fault = records
+            .faults
+            .iter()
+            .any(|fault| (fault.started_at..=fault.ended_at).contains(&grant.expires_from));
         expiries.all += 1;
-        expiries.under_faults += usize::from(during);
+        expiries.under_faults += usize::from(is_during_fault);
     }
     expiries
 }
@@ -75,16 +81,17 @@ fn escaped(text: &str) -> String {
 
 fn page(header: &ReportHeader<'_>, records: &Records) -> String {
     let grants = grant_facts::of(records);
-    let title = escaped(header.title);
     let sections = [
-        verdict(header),
-        counts(&grants, records),
+        verdict_section(header),
+        counts_section(&grants, records),
         timeline::section(&grants, records),
         latency::section(records),
-        operations(records),
-        faults(records),
+        operations_section(records),
+        faults_section(records),
         format!("<h2>Commands</h2><pre>{}</pre>", escaped(header.commands)),
     ];
+
+    let title = escaped(header.title);
     format!(
         "<!doctype html><html lang=en><meta charset=utf-8><title>{title}</title>\n\
          <style>{STYLE}</style>\n<h1>{title}</h1>\n{}\n</html>\n",
@@ -92,39 +99,47 @@ fn page(header: &ReportHeader<'_>, records: &Records) -> String {
     )
 }
 
-fn verdict(header: &ReportHeader<'_>) -> String {
-    let mut text = String::new();
-    let problem = header.problem.map(|why| ("failed", why));
-    let problem = header.verdict.violation().map(|why| ("violation", why)).or(problem);
-    let problem = problem.or(header.verdict.unknown().map(|why| ("no verdict", why)));
-    let _infallible = match problem {
-        None => writeln!(text, "<p class=ok><b>No violation found.</b></p>"),
-        Some((what, why)) => {
-            writeln!(text, "<p class=bad><b>{what}</b></p><pre>{}</pre>", escaped(why))
+/// Renders the overall result, and a table with the result of each rule.
+fn verdict_section(header: &ReportHeader<'_>) -> String {
+    let mut html = match most_serious_problem(header) {
+        Some((label, reason)) => {
+            format!("<p class=bad><b>{label}</b></p><pre>{}</pre>\n", escaped(reason))
         }
+        None => "<p class=ok><b>No violation found.</b></p>\n".to_owned(),
     };
-    text.push_str("<table><tr><th>rule<th>found<th>judged</tr>");
-    for (rule, found) in &header.verdict.rules {
-        let (class, word, what) = match found {
-            RuleResult::Passed(what) => ("ok", "kept", what.as_str()),
+
+    html.push_str("<table><tr><th>rule<th>found<th>judged</tr>");
+    for (rule, result) in &header.verdict.rules {
+        let (class, label, detail) = match result {
+            RuleResult::Passed(summary) => ("ok", "kept", summary.as_str()),
             RuleResult::Violation(_) => ("bad", "broken", "see above"),
             RuleResult::Unknown(_) => ("bad", "unknown", "counts as a failure"),
         };
         let _infallible = write!(
-            text,
-            "<tr><td>{}<td class={class}>{word}<td class=dim>{}</tr>",
+            html,
+            "<tr><td>{}<td class={class}>{label}<td class=dim>{}</tr>",
             escaped(rule),
-            escaped(what)
+            escaped(detail)
         );
     }
-    text + "</table>"
+    html + "</table>"
 }
 
-fn counts(grants: &GrantMap<'_>, records: &Records) -> String {
+/// Returns the label and the reason of the problem that heads the report, if the run did not pass.
+fn most_serious_problem<'a>(header: &ReportHeader<'a>) -> Option<(&'static str, &'a str)> {
+    if let Some(reason) = header.verdict.violation() {
+        return Some(("violation", reason));
+    }
+    if let Some(reason) = header.problem {
+        return Some(("failed", reason));
+    }
+    header.verdict.unknown().map(|reason| ("no verdict", reason))
+}
+
+fn counts_section(grants: &GrantMap<'_>, records: &Records) -> String {
     let Expiries { all, under_faults } = count_expiries(grants, records);
-    let took = records.operations.iter().map(|operation| operation.returned_at).max();
     let rows = [
-        ("time", format!("{:.1} s", took.unwrap_or_default().as_secs_f64())),
+        ("time", format!("{:.1} s", records.duration().as_secs_f64())),
         ("operations", records.operations.len().to_string()),
         ("of unknown outcome", records.unknown().to_string()),
         ("grants", grants.len().to_string()),
@@ -132,73 +147,76 @@ fn counts(grants: &GrantMap<'_>, records: &Records) -> String {
         ("longest time without a grant", format!("{:.2} s", records.longest_gap().as_secs_f64())),
         ("faults", records.faults.len().to_string()),
     ];
-    let mut text = String::from("<h2>Counts</h2><table>");
-    for (what, value) in rows {
-        let _infallible = write!(text, "<tr><td>{what}<td>{value}</tr>");
+
+    let mut html = String::from("<h2>Counts</h2><table>");
+    for (label, value) in rows {
+        let _infallible = write!(html, "<tr><td>{label}<td>{value}</tr>");
     }
-    text + "</table>"
+    html + "</table>"
 }
 
 /// Renders a table with the outcomes and latencies of each kind of operation.
-fn operations(records: &Records) -> String {
-    let mut kinds: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
+fn operations_section(records: &Records) -> String {
+    let mut by_kind: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
     for operation in &records.operations {
-        kinds.entry(operation.kind()).or_default().push(operation);
+        by_kind.entry(operation.kind()).or_default().push(operation);
     }
-    let mut text = String::from(
+
+    let mut html = String::from(
         "<h2>Requests</h2><table><tr><th>request<th class=n>ok<th class=n>rejected<th class=n>unknown\
          <th class=n>p50 ms<th class=n>p99 ms<th class=n>max ms<th>rejected with</tr>",
     );
-    for (kind, operations) in kinds {
-        let count = |wanted: fn(&Outcome) -> bool| {
-            operations.iter().filter(|operation| wanted(&operation.outcome)).count()
-        };
-        let ok = count(|outcome| matches!(outcome, Outcome::Ok(_)));
-        let rejected = count(|outcome| matches!(outcome, Outcome::Failed(_)));
+    for (kind, operations) in by_kind {
+        let ok = operations.iter().filter(|operation| operation.outcome.is_ok()).count();
+        let rejected = operations.iter().filter(|operation| operation.outcome.is_failed()).count();
+        let unknown = operations.len() - ok - rejected;
+
         let latencies = latency::sorted(operations.iter().copied());
-        let at = |percent: usize| percentile(&latencies, percent).as_secs_f64() * 1e3;
+        let [p50_ms, p99_ms, max_ms] =
+            [50, 99, 100].map(|percent| percentile(&latencies, percent).as_secs_f64() * 1e3);
+
+        let reasons = escaped(&rejection_reasons(&operations));
         let _infallible = write!(
-            text,
-            "<tr><td>{kind}<td class=n>{ok}<td class=n>{rejected}<td class=n>{}\
-             <td class=n>{:.1}<td class=n>{:.1}<td class=n>{:.1}<td class=dim>{}</tr>",
-            operations.len() - ok - rejected,
-            at(50),
-            at(99),
-            at(100),
-            escaped(&reasons(&operations))
+            html,
+            "<tr><td>{kind}<td class=n>{ok}<td class=n>{rejected}<td class=n>{unknown}\
+             <td class=n>{p50_ms:.1}<td class=n>{p99_ms:.1}<td class=n>{max_ms:.1}\
+             <td class=dim>{reasons}</tr>"
         );
     }
-    text + "</table><p class=dim>Latencies are those of successful requests; an acquire \
+    html + "</table><p class=dim>Latencies are those of successful requests; an acquire \
             that waits for its lock waits for the holder too.</p>"
 }
 
-/// Reasons of rejections, the most frequent first.
-fn reasons(operations: &[&Operation]) -> String {
-    let mut reasons: BTreeMap<&str, usize> = BTreeMap::new();
+/// Lists the reasons of the rejections with their counts, the most frequent first.
+fn rejection_reasons(operations: &[&Operation]) -> String {
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for operation in operations {
         if let Outcome::Failed(rejection) = &operation.outcome {
-            *reasons.entry(&rejection.kind).or_default() += 1;
+            *counts.entry(&rejection.kind).or_default() += 1;
         }
     }
-    let mut reasons: Vec<(usize, &str)> = reasons.into_iter().map(|(why, n)| (n, why)).collect();
-    reasons.sort_unstable_by(|one, other| other.cmp(one));
-    let words: Vec<String> = reasons.iter().map(|(n, why)| format!("{why} {n}")).collect();
-    words.join(", ")
+
+    let mut counts: Vec<(&str, usize)> = counts.into_iter().collect();
+    counts.sort_unstable_by_key(|&(reason, count)| Reverse((count, reason)));
+    let entries: Vec<String> =
+        counts.iter().map(|(reason, count)| format!("{reason} {count}")).collect();
+    entries.join(", ")
 }
 
-fn faults(records: &Records) -> String {
+fn faults_section(records: &Records) -> String {
+    // `oarlock prove` records no faults, because its operator injects them.
     if records.faults.is_empty() {
         return String::new();
     }
-    let seconds = |at: Duration| at.as_secs_f64();
+
     let mut rows = String::new();
     for fault in &records.faults {
         let _infallible = write!(
             rows,
             "<tr><td>{}<td class=n>{:.1}<td class=n>{:.1}</tr>",
             escaped(&fault.what),
-            seconds(fault.started_at),
-            seconds(fault.ended_at)
+            fault.started_at.as_secs_f64(),
+            fault.ended_at.as_secs_f64()
         );
     }
     format!(
