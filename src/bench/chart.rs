@@ -24,12 +24,6 @@ fn columns(latency: &Latency) -> [u64; 6] {
 
 /// Renders the latency percentiles of a report as an SVG document.
 pub fn draw(report: &BenchReport) -> String {
-    let values = || report.latency.values().flat_map(columns);
-    // The axis runs from 10^low to 10^high microseconds.
-    let low = values().min().unwrap_or(1).max(1).ilog10();
-    let high = values().max().unwrap_or(1).max(1).ilog10() + 1;
-    let x = |column: u32| LEFT + (RIGHT - LEFT) * f64::from(column) / 5.0;
-    let y = |power: f64| BOTTOM - (BOTTOM - TOP) * (power - f64::from(low)) / f64::from(high - low);
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" \
          font-family=\"sans-serif\" font-size=\"12\">\n\
@@ -38,35 +32,72 @@ pub fn draw(report: &BenchReport) -> String {
     for (row, title) in (0_u8..).zip(titles(report)) {
         text(&mut svg, LEFT, 28.0 + 20.0 * f64::from(row), "black", &title);
     }
-    for power in low..=high {
-        text(&mut svg, 20.0, y(power.into()) + 4.0, "black", &short(10_u64.pow(power)));
-        line(&mut svg, "#dddddd", [(LEFT, y(power.into())), (RIGHT, y(power.into()))]);
+
+    // Draw a grid line for each power of ten, and a label for each percentile.
+    let axis = LatencyAxis::covering(report);
+    for power in axis.lowest_power..=axis.highest_power {
+        let y = axis.y(power.into());
+        text(&mut svg, 20.0, y + 4.0, "black", &short(10_u64.pow(power)));
+        line(&mut svg, "#dddddd", [(LEFT, y), (RIGHT, y)]);
     }
     for (column, label) in (0..).zip(COLUMNS) {
-        text(&mut svg, x(column) - 12.0, BOTTOM + 18.0, "black", label);
+        text(&mut svg, column_x(column) - 12.0, BOTTOM + 18.0, "black", label);
     }
-    for (row, ((name, latency), colour)) in (0_u8..).zip(report.latency.iter().zip(COLOURS)) {
-        let points = (0..).zip(columns(latency));
-        line(&mut svg, colour, points.map(|(column, us)| (x(column), y(log10(us)))));
+
+    // Draw a line and a row of the legend for each request kind.
+    for (row, ((kind, latency), colour)) in (0_u8..).zip(report.latency.iter().zip(COLOURS)) {
+        let points =
+            (0..).zip(columns(latency)).map(|(column, us)| (column_x(column), axis.y(log10(us))));
+        line(&mut svg, colour, points);
+
         let [p50, _, p99, _, _, max] = columns(latency).map(short);
-        let legend = format!("{}: p50 {p50}, p99 {p99}, max {max}", name.replace('_', " "));
+        let legend = format!("{}: p50 {p50}, p99 {p99}, max {max}", kind.replace('_', " "));
         text(&mut svg, RIGHT + 30.0, TOP + 20.0 * f64::from(row), colour, &legend);
     }
+
     svg.push_str("</svg>\n");
     svg
 }
 
+/// The chart's logarithmic axis, from 10^`lowest_power` to 10^`highest_power` microseconds.
+struct LatencyAxis {
+    lowest_power: u32,
+    highest_power: u32,
+}
+
+impl LatencyAxis {
+    /// An axis that includes all latencies of the report.
+    fn covering(report: &BenchReport) -> Self {
+        let latencies_us = report.latency.values().flat_map(columns);
+        // Zero has no logarithm.
+        let lowest_us = latencies_us.clone().min().unwrap_or(1).max(1);
+        let highest_us = latencies_us.max().unwrap_or(1).max(1);
+        Self { lowest_power: lowest_us.ilog10(), highest_power: highest_us.ilog10() + 1 }
+    }
+
+    /// The y coordinate of 10^`power` microseconds.
+    fn y(&self, power: f64) -> f64 {
+        let decades = f64::from(self.highest_power - self.lowest_power);
+        BOTTOM - (BOTTOM - TOP) * (power - f64::from(self.lowest_power)) / decades
+    }
+}
+
+fn column_x(column: u32) -> f64 {
+    LEFT + (RIGHT - LEFT) * f64::from(column) / 5.0
+}
+
 fn titles(report: &BenchReport) -> [String; 2] {
-    let when = report.rate_per_s.map_or_else(
-        || "closed loop: each client sends its next request after the response".to_owned(),
-        |rate| {
+    let load_model = match report.rate_per_s {
+        Some(rate) => {
             format!("target rate {rate} operations/s; latency is measured from the scheduled start")
-        },
-    );
-    let BenchReport { workload, operations_per_s, clients, .. } = report;
+        }
+        None => "closed loop: each client sends its next request after the response".to_owned(),
+    };
+
+    let BenchReport { workload, operations_per_s, clients, seconds, errors, .. } = report;
     [
         format!("{workload}: {operations_per_s:.0} operations/s with {clients} clients"),
-        format!("{:.0} s, {} errors; {when}", report.seconds, report.errors),
+        format!("{seconds:.0} s, {errors} errors; {load_model}"),
     ]
 }
 
@@ -81,9 +112,9 @@ fn line(svg: &mut String, colour: &str, points: impl IntoIterator<Item = (f64, f
     let _ = writeln!(svg, r#"<polyline points="{points}" fill="none" stroke="{colour}"/>"#);
 }
 
-fn text(svg: &mut String, x: f64, y: f64, colour: &str, words: &str) {
-    let words = words.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    let _ = writeln!(svg, r#"<text x="{x:.1}" y="{y:.1}" fill="{colour}">{words}</text>"#);
+fn text(svg: &mut String, x: f64, y: f64, colour: &str, content: &str) {
+    let escaped = content.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+    let _ = writeln!(svg, r#"<text x="{x:.1}" y="{y:.1}" fill="{colour}">{escaped}</text>"#);
 }
 
 /// Formats a latency in a suitable unit, such as `999 us`, `1.00 ms` or `1.23 s`.

@@ -17,6 +17,8 @@ const ERROR_BACKOFF: Duration = Duration::from_millis(5);
 const NAMES_PER_CLIENT: u64 = 64;
 /// Number of clients that share one lock in the mixed workload.
 const CLIENTS_PER_SHARED_LOCK: usize = 8;
+/// Number of leases in each client's session in the mixed workload.
+const MIXED_SESSION_LEASES: u64 = 8;
 /// Maximum time that a client waits for a contended lock.
 const WAIT: Duration = Duration::from_mins(1);
 /// TTL of a contended lock. It is short because a lost release blocks all other clients until the
@@ -33,9 +35,9 @@ pub(crate) struct RunState {
     pub(crate) stats: RunStats,
     pub(crate) end: Option<Instant>,
     /// Number of operations that may still start, for a closed-loop run with `--operations`.
-    left: Option<AtomicU64>,
+    remaining_operations: Option<AtomicU64>,
     /// Time of the last release request, in microseconds since the start.
-    released_us: AtomicU64,
+    last_release_us: AtomicU64,
     pub(crate) pacer: Option<Pacer>,
     pub(crate) stop: Arc<AtomicBool>,
 }
@@ -45,16 +47,23 @@ impl RunState {
     pub(crate) fn new(plan: &BenchPlan, stop: &Arc<AtomicBool>) -> Self {
         let origin = Instant::now();
         let start = origin + plan.warmup;
-        let operations = plan.operations;
-        let end = operations.is_none().then(|| start + plan.duration);
-        let pacer =
-            plan.rate_per_s.map(|per_s| Pacer::new(Schedule { origin, per_s }, operations, end));
+        // A run ends either after a number of operations or at a fixed time.
+        let end = if plan.operations.is_some() { None } else { Some(start + plan.duration) };
+
+        // In an open loop, the pacer counts the operations.
+        let (pacer, remaining_operations) = match plan.rate_per_s {
+            Some(per_s) => {
+                (Some(Pacer::new(Schedule { origin, per_s }, plan.operations, end)), None)
+            }
+            None => (None, plan.operations.map(AtomicU64::new)),
+        };
+
         Self {
             workload: plan.workload,
             stats: RunStats::new(start),
             end,
-            left: if pacer.is_none() { operations.map(AtomicU64::new) } else { None },
-            released_us: AtomicU64::new(0),
+            remaining_operations,
+            last_release_us: AtomicU64::new(0),
             pacer,
             stop: Arc::clone(stop),
         }
@@ -66,22 +75,61 @@ impl RunState {
         if let Some(pacer) = &self.pacer {
             return pacer.next_start().await;
         }
-        let take = |left: &AtomicU64| {
-            let one_less = |left: u64| left.checked_sub(1);
-            left.fetch_update(Relaxed, Relaxed, one_less).is_ok()
-        };
+
+        // In a closed loop, the next operation starts immediately.
         let now = Instant::now();
-        let is_running = !self.stop.load(Relaxed) && self.end.is_none_or(|end| now < end);
-        (is_running && self.left.as_ref().is_none_or(take)).then_some(now)
+        if self.stop.load(Relaxed) || self.is_past_end(now) {
+            return None;
+        }
+
+        // The decrement fails once all operations of the run have started.
+        if let Some(remaining) = &self.remaining_operations
+            && remaining.fetch_update(Relaxed, Relaxed, |count| count.checked_sub(1)).is_err()
+        {
+            return None;
+        }
+        Some(now)
+    }
+
+    /// Whether the run has a fixed duration, which has elapsed at `time`.
+    pub(crate) fn is_past_end(&self, time: Instant) -> bool {
+        self.end.is_some_and(|end| time >= end)
     }
 
     /// Whether an operation is included in the measurement. Operations of the warm-up never are.
     ///
     /// In a closed loop, the operation must complete before the run finishes. At a fixed rate it is
     /// included however late it completes, so that the slowest responses are not dropped.
-    fn counts(&self, scheduled_at: Instant, completed_at: Instant) -> bool {
-        let ended = self.pacer.is_none() && self.end.is_some_and(|end| completed_at >= end);
-        scheduled_at >= self.stats.start && !ended
+    fn is_measured(&self, scheduled_at: Instant, completed_at: Instant) -> bool {
+        let is_too_late = self.pacer.is_none() && self.is_past_end(completed_at);
+        scheduled_at >= self.stats.start && !is_too_late
+    }
+
+    /// Records the latency of a request that has just succeeded, and returns the current time.
+    fn record_success(&self, scheduled_at: Instant, kind: OpKind) -> Instant {
+        let now = Instant::now();
+        self.stats.record_success(now);
+        if self.is_measured(scheduled_at, now) {
+            self.stats.record_latency(kind, now.saturating_duration_since(scheduled_at));
+        }
+        now
+    }
+
+    /// Records the time from the previous holder's release of the contended lock to its grant at
+    /// `acquired_at`. The caller must send its own release next.
+    fn record_hand_over(&self, scheduled_at: Instant, acquired_at: Instant) {
+        let now_us = self.since_start_us(Instant::now());
+        let previous_release_us = self.last_release_us.swap(now_us, Relaxed);
+
+        // Zero means that no release has been sent since the measurement started.
+        if self.is_measured(scheduled_at, acquired_at) && previous_release_us > 0 {
+            let gap_us = self.since_start_us(acquired_at).saturating_sub(previous_release_us);
+            self.stats.record_latency(OpKind::HandOver, Duration::from_micros(gap_us));
+        }
+    }
+
+    fn since_start_us(&self, time: Instant) -> u64 {
+        micros(time.saturating_duration_since(self.stats.start))
     }
 }
 
@@ -119,31 +167,45 @@ impl Client {
 
     /// Acquires the leases and sessions that the client renews later.
     pub(crate) async fn prepare(&mut self, plan: &BenchPlan) -> Result<(), RequestError> {
-        let clients = usize::from(plan.clients);
-        let (sessions, leases) = match plan.workload {
+        let (session_count, leases_per_session) = match plan.workload {
             Workload::RenewSessions => {
-                let all = (self.number..plan.sessions as usize).step_by(clients).count();
-                (all, u64::from(plan.leases_per_session))
+                // The sessions are assigned to the clients round-robin.
+                let own_sessions =
+                    (self.number..plan.sessions as usize).step_by(usize::from(plan.clients));
+                (own_sessions.count(), u64::from(plan.leases_per_session))
             }
-            Workload::Mixed => (1, 8),
+            Workload::Mixed => (1, MIXED_SESSION_LEASES),
             _ => (0, 0),
         };
-        for session in 0..sessions {
-            let id = self.connection.open_session(RENEWED_TTL).await?;
-            self.renewed_sessions.push(id);
-            for first in (0..leases).step_by(usize::try_from(LOCKS_PER_REQUEST).unwrap_or(1)) {
-                let numbers = first..leases.min(first + LOCKS_PER_REQUEST);
-                let prefix = &self.prefix;
-                let client = self.number;
-                let names = numbers.map(|n| format!("{prefix}session/{client}/{session}/{n}"));
-                self.connection.acquire_many(names, Lifetime::Session(id)).await?;
-            }
+        for session_number in 0..session_count {
+            self.open_renewed_session(session_number, leases_per_session).await?;
         }
+
         if matches!(plan.workload, Workload::Renew | Workload::Mixed) {
             self.acquire_renewed_lease().await?;
         }
-        // Opens the connection before the measurement.
+
+        // Open the connection now, so that the measurement does not include it.
         self.connection.read(&format!("{}none", self.prefix)).await
+    }
+
+    /// Opens a session, and acquires `lease_count` locks in it.
+    async fn open_renewed_session(
+        &mut self,
+        session_number: usize,
+        lease_count: u64,
+    ) -> Result<(), RequestError> {
+        // Store the id first, so that `finish` closes the session even if an acquire fails.
+        let session = self.connection.open_session(RENEWED_TTL).await?;
+        self.renewed_sessions.push(session);
+
+        let prefix = format!("{}session/{}/{session_number}/", self.prefix, self.number);
+        for first in (0..lease_count).step_by(usize::try_from(LOCKS_PER_REQUEST).unwrap_or(1)) {
+            let end = lease_count.min(first + LOCKS_PER_REQUEST);
+            let names = (first..end).map(|number| format!("{prefix}{number}"));
+            self.connection.acquire_many(names, Lifetime::Session(session)).await?;
+        }
+        Ok(())
     }
 
     /// Releases the lease and closes the sessions that the client was renewing.
@@ -163,12 +225,13 @@ impl Client {
         while let Some(scheduled_at) = run.next_start().await {
             self.round += 1;
             match self.operation(&run, scheduled_at).await {
-                Ok(succeeded) => {
-                    self.operations += u64::from(run.counts(scheduled_at, succeeded));
-                    run.stats.done.fetch_add(1, Relaxed);
+                Ok(completed_at) => {
+                    self.operations += u64::from(run.is_measured(scheduled_at, completed_at));
+                    run.stats.successes.fetch_add(1, Relaxed);
                 }
-                Err(failure) => {
-                    run.stats.error(failure.why());
+                Err(error) => {
+                    run.stats.record_error(error.reason());
+                    // The failed operation may have left its lock held, so switch to new names.
                     self.generation += 1;
                     tokio::time::sleep(ERROR_BACKOFF).await;
                 }
@@ -215,7 +278,7 @@ impl Client {
             7 => {
                 let name = format!("{}own/{}/0", self.prefix, self.number);
                 self.connection.read(&name).await?;
-                Ok(succeeded(run, scheduled_at, OpKind::Read))
+                Ok(run.record_success(scheduled_at, OpKind::Read))
             }
             9 => {
                 let index = self.number / CLIENTS_PER_SHARED_LOCK;
@@ -247,21 +310,21 @@ impl Client {
     ) -> Result<Instant, RequestError> {
         let ttl = if wait.is_zero() { PAIR_TTL } else { SHARED_TTL };
         let lease = self.connection.acquire(name, self.number, ttl, wait).await?;
-        let acquired = succeeded(run, scheduled_at, OpKind::Acquire);
+        let acquired_at = run.record_success(scheduled_at, OpKind::Acquire);
+
+        // Only in this workload do all clients use one lock, so that the last release of any client
+        // is the one that led to this grant.
         if run.workload == Workload::Contended {
-            let since_start = |at: Instant| micros(at.saturating_duration_since(run.stats.start));
-            let released_us = run.released_us.swap(since_start(Instant::now()), Relaxed);
-            if run.counts(scheduled_at, acquired) && released_us > 0 {
-                let gap_us = since_start(acquired).saturating_sub(released_us);
-                run.stats.time(OpKind::HandOver, Duration::from_micros(gap_us));
-            }
+            run.record_hand_over(scheduled_at, acquired_at);
         }
-        let called = Instant::now();
+
+        // The release has no scheduled time, so it is timed from when it is sent.
+        let release_sent_at = Instant::now();
         self.connection.release(lease).await?;
-        if run.counts(scheduled_at, acquired) {
-            run.stats.time(OpKind::Release, called.elapsed());
+        if run.is_measured(scheduled_at, acquired_at) {
+            run.stats.record_latency(OpKind::Release, release_sent_at.elapsed());
         }
-        Ok(acquired)
+        Ok(acquired_at)
     }
 
     async fn renew(
@@ -273,12 +336,14 @@ impl Client {
             Some(lease) => lease,
             None => self.acquire_renewed_lease().await?,
         };
-        let renewed = self.connection.renew(lease).await;
-        if matches!(renewed, Err(RequestError::Rejected(_))) {
+
+        let result = self.connection.renew(lease).await;
+        if matches!(result, Err(RequestError::Rejected(_))) {
             // The lease no longer exists. The next renewal acquires a new one first.
             self.renewed_lease = None;
         }
-        renewed.map(|()| succeeded(run, scheduled_at, OpKind::Renew))
+        result?;
+        Ok(run.record_success(scheduled_at, OpKind::Renew))
     }
 
     async fn acquire_renewed_lease(&mut self) -> Result<Id, RequestError> {
@@ -289,24 +354,18 @@ impl Client {
         Ok(lease)
     }
 
+    /// Renews the next of the client's sessions, round-robin.
     async fn renew_session(
         &mut self,
         run: &RunState,
         scheduled_at: Instant,
     ) -> Result<Instant, RequestError> {
-        let index = usize::try_from(self.round).unwrap_or(0) % self.renewed_sessions.len().max(1);
-        let Some(session) = self.renewed_sessions.get(index) else { return Ok(scheduled_at) };
-        self.connection.renew_session(*session).await?;
-        Ok(succeeded(run, scheduled_at, OpKind::RenewSession))
-    }
-}
+        if self.renewed_sessions.is_empty() {
+            return Ok(scheduled_at);
+        }
 
-/// Records the latency of a request that has just succeeded, and returns the current time.
-fn succeeded(run: &RunState, scheduled_at: Instant, kind: OpKind) -> Instant {
-    let now = Instant::now();
-    run.stats.success(now);
-    if run.counts(scheduled_at, now) {
-        run.stats.time(kind, now.saturating_duration_since(scheduled_at));
+        let index = usize::try_from(self.round).unwrap_or(0) % self.renewed_sessions.len();
+        self.connection.renew_session(self.renewed_sessions[index]).await?;
+        Ok(run.record_success(scheduled_at, OpKind::RenewSession))
     }
-    now
 }

@@ -26,9 +26,9 @@ pub(crate) enum RequestError {
 }
 
 impl RequestError {
-    pub(crate) fn why(&self) -> &str {
+    pub(crate) fn reason(&self) -> &str {
         match self {
-            Self::Rejected(why) | Self::Unknown(why) => why,
+            Self::Rejected(reason) | Self::Unknown(reason) => reason,
         }
     }
 }
@@ -41,7 +41,8 @@ pub(crate) struct BenchConnection {
     /// The text before each path, and the header lines, for the endpoint of `stream`.
     target_prefix: String,
     headers: String,
-    at: usize,
+    /// Index of the current endpoint, modulo the number of endpoints.
+    endpoint_index: usize,
     stream: Option<Socket>,
     buffer: Vec<u8>,
 }
@@ -53,14 +54,13 @@ impl BenchConnection {
         Self::new(plan.options.clone(), if plan.leader_only { 0 } else { client })
     }
 
-    /// Creates a connection to the endpoint at index `at`. The socket is opened by the first
-    /// request.
-    pub(crate) fn new(options: Options, at: usize) -> Self {
+    /// Creates a connection to one of the endpoints. The socket is opened by the first request.
+    pub(crate) fn new(options: Options, endpoint_index: usize) -> Self {
         Self {
             options,
             target_prefix: String::new(),
             headers: String::new(),
-            at,
+            endpoint_index,
             stream: None,
             buffer: Vec::with_capacity(4096),
         }
@@ -78,6 +78,7 @@ impl BenchConnection {
         let body =
             format!("{{\"owner\":\"bench-{owner}\",\"ttl_ms\":{ttl_ms},\"wait_ms\":{wait_ms}}}");
         let path = format!("/v1/locks/{name}");
+
         let response = self.send("POST", &path, &body, wait).await?;
         ids(&response, "lease_id")
             .next()
@@ -90,18 +91,20 @@ impl BenchConnection {
         names: impl Iterator<Item = String>,
         lifetime: Lifetime,
     ) -> Result<Vec<Id>, RequestError> {
-        let lifetime = match lifetime {
+        let lifetime_fields = match lifetime {
             Lifetime::Ttl(ttl) => format!("\"owner\":\"bench\",\"ttl_ms\":{}", ttl.as_millis()),
             Lifetime::Session(id) => format!("\"session_id\":\"{id:032x}\""),
         };
         let locks: Vec<_> = names.map(|name| format!("{{\"name\":\"{name}\"}}")).collect();
-        let body = format!("{{{lifetime},\"locks\":[{}]}}", locks.join(","));
+        let body = format!("{{{lifetime_fields},\"locks\":[{}]}}", locks.join(","));
+
         let response = self.send("POST", "/v1/locks", &body, Duration::ZERO).await?;
         let leases: Vec<Id> = ids(&response, "lease_id").collect();
-        if leases.len() == locks.len() {
-            return Ok(leases);
+        if leases.len() != locks.len() {
+            let reason = format!("{} leases for {} locks", leases.len(), locks.len());
+            return Err(RequestError::Unknown(reason));
         }
-        Err(RequestError::Unknown(format!("{} leases for {} locks", leases.len(), locks.len())))
+        Ok(leases)
     }
 
     pub(crate) async fn open_session(&mut self, ttl: Duration) -> Result<Id, RequestError> {
@@ -113,33 +116,35 @@ impl BenchConnection {
     }
 
     pub(crate) async fn renew(&mut self, lease: Id) -> Result<(), RequestError> {
-        self.simple("POST", &format!("/v1/leases/{lease:032x}/renew")).await
+        self.send_without_body("POST", &format!("/v1/leases/{lease:032x}/renew")).await
     }
 
     pub(crate) async fn renew_session(&mut self, session: Id) -> Result<(), RequestError> {
-        self.simple("POST", &format!("/v1/sessions/{session:032x}/renew")).await
+        self.send_without_body("POST", &format!("/v1/sessions/{session:032x}/renew")).await
     }
 
     pub(crate) async fn release(&mut self, lease: Id) -> Result<(), RequestError> {
-        self.simple("DELETE", &format!("/v1/leases/{lease:032x}")).await
+        self.send_without_body("DELETE", &format!("/v1/leases/{lease:032x}")).await
     }
 
     pub(crate) async fn close_session(&mut self, session: Id) -> Result<(), RequestError> {
-        self.simple("DELETE", &format!("/v1/sessions/{session:032x}")).await
+        self.send_without_body("DELETE", &format!("/v1/sessions/{session:032x}")).await
     }
 
     pub(crate) async fn read(&mut self, name: &str) -> Result<(), RequestError> {
-        self.simple("GET", &format!("/v1/locks/{name}")).await
+        self.send_without_body("GET", &format!("/v1/locks/{name}")).await
     }
 
     pub(crate) async fn metrics(&mut self) -> Result<String, RequestError> {
         self.send("GET", "/metrics", "", Duration::ZERO).await
     }
 
-    async fn simple(&mut self, method: &str, path: &str) -> Result<(), RequestError> {
+    async fn send_without_body(&mut self, method: &str, path: &str) -> Result<(), RequestError> {
         self.send(method, path, "", Duration::ZERO).await.map(drop)
     }
 
+    /// Sends a request, and returns the body of a successful response. `wait` is how long the
+    /// request may wait for a lock, which extends its deadline.
     async fn send(
         &mut self,
         method: &str,
@@ -147,23 +152,26 @@ impl BenchConnection {
         body: &str,
         wait: Duration,
     ) -> Result<String, RequestError> {
-        let timed = timeout(self.options.deadline + wait, self.exchange(method, path, body)).await;
-        let result = timed
-            .unwrap_or_else(|_| Err(RequestError::Unknown("the request timed out".to_owned())));
-        if let Err(RequestError::Unknown(why)) = result {
-            // Fail over to the next endpoint.
-            let endpoint = self.endpoint().to_owned();
-            self.at += 1;
-            self.stream = None;
-            return Err(RequestError::Unknown(format!("{endpoint}: {why}")));
-        }
-        result
+        let time_limit = self.options.deadline + wait;
+        let reason = match timeout(time_limit, self.exchange(method, path, body)).await {
+            Ok(Err(RequestError::Unknown(reason))) => reason,
+            Ok(result) => return result,
+            Err(_) => "the request timed out".to_owned(),
+        };
+
+        // Fail over to the next endpoint. The socket is closed, because a late response would be
+        // mistaken for that of the next request.
+        let error = RequestError::Unknown(format!("{}: {reason}", self.endpoint()));
+        self.endpoint_index += 1;
+        self.stream = None;
+        Err(error)
     }
 
     fn endpoint(&self) -> &str {
-        &self.options.endpoints[self.at % self.options.endpoints.len()]
+        &self.options.endpoints[self.endpoint_index % self.options.endpoints.len()]
     }
 
+    /// Writes one request and reads its response, after connecting if necessary.
     async fn exchange(
         &mut self,
         method: &str,
@@ -171,47 +179,59 @@ impl BenchConnection {
         body: &str,
     ) -> Result<String, RequestError> {
         if self.stream.is_none() {
-            let identity = &self.options.identity;
-            let endpoint = Endpoint::parse(self.endpoint())
-                .ok_or_else(|| RequestError::Rejected("invalid endpoint".to_owned()))?;
-            self.target_prefix = identity.target_prefix(&endpoint);
-            let headers = identity.headers(&endpoint).into_iter();
-            self.headers = headers
-                .flat_map(|(name, value)| [name.into(), ": ".into(), value, "\r\n".into()])
-                .collect();
-            let connected = identity.connect(self.endpoint()).await;
-            self.stream = Some(connected.map_err(|error| match error {
-                ClientError::Insecure(why) => RequestError::Rejected(why),
-                other => unknown(&other),
-            })?);
+            self.connect().await?;
         }
-        let Self { target_prefix, headers, buffer, .. } = self;
+        let Self { stream: Some(stream), target_prefix, headers, buffer, .. } = self else {
+            return Err(RequestError::Unknown("no connection".to_owned()));
+        };
+
+        // Writing to a `Vec` cannot fail.
         let length = body.len();
         buffer.clear();
-        // Writing to a `Vec` cannot fail.
         let _ = write!(
             buffer,
             "{method} {target_prefix}{path} HTTP/1.1\r\n{headers}content-length: {length}\r\n\r\n{body}"
         );
-        let Some(stream) = &mut self.stream else {
-            return Err(RequestError::Unknown("no connection".to_owned()));
-        };
-        stream.write_all(&self.buffer).await.map_err(|e| unknown(&e))?;
+        stream.write_all(buffer).await.map_err(|error| unknown(&error))?;
         // TLS buffers written data until a flush.
-        stream.flush().await.map_err(|e| unknown(&e))?;
-        self.buffer.clear();
+        stream.flush().await.map_err(|error| unknown(&error))?;
+
+        // Reuse the buffer for the response, which may arrive in several parts.
+        buffer.clear();
         loop {
-            let read = stream.read_buf(&mut self.buffer).await.map_err(|e| unknown(&e))?;
-            if read == 0 {
+            let bytes_read = stream.read_buf(buffer).await.map_err(|error| unknown(&error))?;
+            if bytes_read == 0 {
                 return Err(RequestError::Unknown("the connection was closed".to_owned()));
             }
-            if self.buffer.len() > RESPONSE_BYTES_MAX {
+            if buffer.len() > RESPONSE_BYTES_MAX {
                 return Err(RequestError::Unknown("the response is too large".to_owned()));
             }
-            if let Some((status, body)) = parse_response(&self.buffer)? {
+            if let Some((status, body)) = parse_response(buffer)? {
                 return check_status(status, body);
             }
         }
+    }
+
+    /// Connects to the current endpoint, and formats the text that all requests to it share.
+    async fn connect(&mut self) -> Result<(), RequestError> {
+        let Some(endpoint) = Endpoint::parse(self.endpoint()) else {
+            return Err(RequestError::Rejected("invalid endpoint".to_owned()));
+        };
+
+        let identity = &self.options.identity;
+        self.target_prefix = identity.target_prefix(&endpoint);
+        self.headers.clear();
+        for (name, value) in identity.headers(&endpoint) {
+            self.headers.extend([name, ": ", &value, "\r\n"]);
+        }
+
+        // `send` fails over only after `Unknown`, so an unreachable node is reported as that.
+        match identity.connect(self.endpoint()).await {
+            Ok(stream) => self.stream = Some(stream),
+            Err(ClientError::Insecure(reason)) => return Err(RequestError::Rejected(reason)),
+            Err(error) => return Err(unknown(&error)),
+        }
+        Ok(())
     }
 }
 
@@ -228,18 +248,30 @@ fn unknown(error: &dyn std::fmt::Display) -> RequestError {
 
 /// Parses the status and body of a response. Returns `None` if more bytes are needed.
 fn parse_response(bytes: &[u8]) -> Result<Option<(u16, String)>, RequestError> {
-    let no_http = || RequestError::Unknown("invalid HTTP response".to_owned());
-    let Some(end) = bytes.windows(4).position(|part| part == b"\r\n\r\n") else { return Ok(None) };
-    let head = std::str::from_utf8(&bytes[..end]).map_err(|_| no_http())?;
-    let length = head
-        .lines()
-        .filter_map(|line| line.split_once(':'))
-        .find(|(name, _)| name.eq_ignore_ascii_case("content-length"))
-        .and_then(|(_, value)| value.trim().parse::<usize>().ok())
-        .ok_or_else(no_http)?;
-    let Some(body) = bytes[end + 4..].get(..length) else { return Ok(None) };
-    let status = head.get(9..12).and_then(|status| status.parse().ok()).ok_or_else(no_http)?;
+    // An empty line ends the status line and the headers.
+    let Some(head_end) = bytes.windows(4).position(|window| window == b"\r\n\r\n") else {
+        return Ok(None);
+    };
+    let head = std::str::from_utf8(&bytes[..head_end]).map_err(|_| invalid_response())?;
+
+    let length = content_length(head).ok_or_else(invalid_response)?;
+    let Some(body) = bytes[head_end + 4..].get(..length) else { return Ok(None) };
+
+    // The three digits of the status follow "HTTP/1.1 ".
+    let digits = head.get(9..12).ok_or_else(invalid_response)?;
+    let status = digits.parse().map_err(|_| invalid_response())?;
     Ok(Some((status, String::from_utf8_lossy(body).into_owned())))
+}
+
+/// Returns `None` if the header is missing or is not a number.
+fn content_length(head: &str) -> Option<usize> {
+    let mut headers = head.lines().filter_map(|line| line.split_once(':'));
+    let (_, value) = headers.find(|(name, _)| name.eq_ignore_ascii_case("content-length"))?;
+    value.trim().parse().ok()
+}
+
+fn invalid_response() -> RequestError {
+    RequestError::Unknown("invalid HTTP response".to_owned())
 }
 
 fn check_status(status: u16, body: String) -> Result<String, RequestError> {
@@ -267,11 +299,15 @@ mod tests {
         let whole = b"HTTP/1.1 409 Conflict\r\nContent-Length: 4\r\n\r\nheld".as_slice();
         for length in 0..whole.len() {
             assert!(
-                parse_response(&whole[..length]).expect("so far it is HTTP").is_none(),
+                parse_response(&whole[..length])
+                    .expect("a prefix of the response is valid")
+                    .is_none(),
                 "{length}"
             );
         }
-        let (status, body) = parse_response(whole).expect("it is HTTP").expect("it is whole");
+        let (status, body) = parse_response(whole)
+            .expect("the response is valid")
+            .expect("the response is complete");
         assert_eq!((status, body.as_str()), (409, "held"));
         assert!(
             matches!(check_status(status, body), Err(RequestError::Rejected(why)) if why == "409 held")

@@ -28,10 +28,12 @@ impl Default for Histogram {
     }
 }
 
+/// The index of the bucket that a value falls into.
 fn bucket(value_us: u64) -> usize {
+    // Only the value's eight highest bits are kept, so its bucket is 2^`shift` µs wide.
     let shift = (value_us / PER_DOUBLING as u64).checked_ilog2().unwrap_or(0);
-    let within = usize::try_from(value_us >> shift).unwrap_or(usize::MAX);
-    (shift as usize * PER_DOUBLING).saturating_add(within).min(BUCKETS - 1)
+    let high_bits = usize::try_from(value_us >> shift).unwrap_or(usize::MAX);
+    (shift as usize * PER_DOUBLING).saturating_add(high_bits).min(BUCKETS - 1)
 }
 
 /// The largest value that falls into a bucket.
@@ -64,19 +66,27 @@ impl Histogram {
     /// (990,000 for p99). Each result overestimates the exact value by at most 1 %.
     pub(crate) fn percentiles_us<const N: usize>(&self, per_million: [u64; N]) -> [u64; N] {
         let count = self.count();
+        if count == 0 {
+            return [0; N];
+        }
         let max_us = self.max_us();
-        let mut filled = self.buckets.iter().map(|count| count.load(Relaxed)).enumerate();
-        let mut seen = 0;
+
+        // The percentiles ascend, so one pass over the buckets finds them all.
+        let mut buckets = self.buckets.iter().enumerate();
+        let mut cumulative_count = 0;
         let mut value_us = 0;
         per_million.map(|fraction| {
-            let wide = u128::from(count) * u128::from(fraction);
-            let rank = u64::try_from(wide.div_ceil(1_000_000)).unwrap_or(count).min(count);
-            while seen < rank.max(1) {
-                let Some((bucket, more)) = filled.next() else { break };
-                seen += more;
+            // The position of the percentile among the sorted values, starting at 1.
+            let rank = (u128::from(count) * u128::from(fraction)).div_ceil(1_000_000);
+            let rank = u64::try_from(rank).unwrap_or(count).clamp(1, count);
+
+            while cumulative_count < rank {
+                let Some((bucket, bucket_count)) = buckets.next() else { break };
+                cumulative_count += bucket_count.load(Relaxed);
+                // A bucket's upper bound may exceed the largest recorded value.
                 value_us = upper_us(bucket).min(max_us);
             }
-            if count == 0 { 0 } else { value_us }
+            value_us
         })
     }
 }

@@ -48,7 +48,7 @@ pub enum Workload {
 impl Workload {
     /// The name on the command line.
     pub(crate) fn name(self) -> String {
-        self.to_possible_value().map_or_else(String::new, |it| it.get_name().to_owned())
+        self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
     }
 }
 
@@ -89,33 +89,42 @@ pub struct BenchPlan {
 impl BenchPlan {
     /// Validates the plan. The error message names the flag to change.
     pub fn check(&self) -> Result<(), String> {
-        let durations = Duration::from_millis(100)..=DURATION_MAX;
-        if self.operations.is_none() && !durations.contains(&self.duration) {
+        // With `--operations`, the duration is ignored.
+        let valid_durations = Duration::from_millis(100)..=DURATION_MAX;
+        if self.operations.is_none() && !valid_durations.contains(&self.duration) {
             return Err("--duration must be between 100 ms and 10 minutes".to_owned());
         }
         if self.warmup > DURATION_MAX {
             return Err("--warmup must be at most 10 minutes".to_owned());
         }
+
+        // The idle workload has no operations to count or to schedule.
         let is_idle = self.workload == Workload::Idle;
         if is_idle && (self.operations.is_some() || self.rate_per_s.is_some()) {
             return Err("--workload idle cannot be combined with --operations or --rate".to_owned());
         }
-        let sessions = u64::from(self.sessions) * u64::from(self.leases_per_session);
-        let in_sessions = if self.workload == Workload::RenewSessions { sessions } else { 0 };
-        if self.live_locks + in_sessions > HELD_MAX {
+
+        // Other clients of the cluster need capacity too.
+        let mut lease_count = self.live_locks;
+        if self.workload == Workload::RenewSessions {
+            lease_count += u64::from(self.sessions) * u64::from(self.leases_per_session);
+        }
+        if lease_count > HELD_MAX {
             return Err(format!(
-                "{} leases exceed the limit of {HELD_MAX}; lower --live, --sessions or \
-                 --session-leases",
-                self.live_locks + in_sessions
+                "{lease_count} leases exceed the limit of {HELD_MAX}; lower --live, --sessions or \
+                 --session-leases"
             ));
         }
+
+        // Only a fixed rate can make renewals too rare. A closed loop renews as fast as it can.
         let Some(rate) = self.rate_per_s else { return Ok(()) };
-        let kept = self.renewed_count() / u64::from(rate.max(1));
-        if kept > RENEWAL_GAP_MAX.as_secs() {
+        let renewed_count = self.renewed_count();
+        let renewal_gap_s = renewed_count / u64::from(rate.max(1));
+        if renewal_gap_s > RENEWAL_GAP_MAX.as_secs() {
             return Err(format!(
-                "at --rate {rate}, each of the {} leases or sessions would be renewed only every \
-                 {kept} s and would expire; raise --rate, or lower --clients or --sessions",
-                self.renewed_count()
+                "at --rate {rate}, each of the {renewed_count} leases or sessions would be renewed \
+                 only every {renewal_gap_s} s and would expire; raise --rate, or lower --clients \
+                 or --sessions"
             ));
         }
         Ok(())
@@ -164,7 +173,7 @@ pub(crate) mod tests {
     #[test]
     fn invalid_plan_is_rejected_with_flag_name() {
         let assert_rejected = |plan: BenchPlan, word: &str| {
-            let why = plan.check().expect_err("it cannot be run");
+            let why = plan.check().expect_err("the plan is invalid");
             assert!(why.contains(word), "{word} is not in: {why}");
         };
         assert_eq!(plan().check(), Ok(()));

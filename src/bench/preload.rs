@@ -34,150 +34,180 @@ const SWEEP_DEADLINE: Duration = Duration::from_mins(1);
 struct Worker {
     connection: BenchConnection,
     /// Ids of the leases that this worker acquired, or of the sessions that own them.
-    live: Vec<Id>,
+    ids: Vec<Id>,
     prefix: Arc<str>,
-    count: u64,
+    /// Number of locks that all workers acquire together.
+    lock_count: u64,
     in_sessions: bool,
-    next: Arc<AtomicU64>,
-    done: Arc<AtomicU64>,
+    /// Number of the first lock in the chunk that a worker takes next.
+    next_lock: Arc<AtomicU64>,
+    /// Number of locks that all workers have acquired so far.
+    created: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
 }
 
-/// Acquires the plan's live locks, or fewer if `stop` is set meanwhile.
+/// Acquires the plan's live locks, or fewer if `stop` is set meanwhile. Counts them in `created`.
 ///
 /// Returns the lease or session ids even if preloading fails, so that the caller can clean up.
 pub(crate) async fn create(
     plan: &BenchPlan,
     prefix: &Arc<str>,
-    done: &Arc<AtomicU64>,
+    created: &Arc<AtomicU64>,
     stop: &Arc<AtomicBool>,
 ) -> (Vec<Id>, Result<(), String>) {
-    let next = Arc::<AtomicU64>::default();
-    let worker = |number| Worker {
-        connection: BenchConnection::of(plan, number),
-        live: Vec::new(),
-        prefix: Arc::clone(prefix),
-        count: plan.live_locks,
-        in_sessions: plan.live_in_sessions,
-        next: Arc::clone(&next),
-        done: Arc::clone(done),
-        stop: Arc::clone(stop),
-    };
-    let mut workers: JoinSet<_> = (0..WORKERS).map(worker).map(Worker::work).collect();
-    let mut all = Vec::new();
-    let mut result = Ok(());
-    while let Some(worker) = workers.join_next().await {
-        let (live, ended) = match worker {
-            Ok(ended) => ended,
-            Err(error) => (Vec::new(), Err(RequestError::Unknown(error.to_string()))),
+    let next_lock = Arc::<AtomicU64>::default();
+    let mut workers = JoinSet::new();
+    for number in 0..WORKERS {
+        let worker = Worker {
+            connection: BenchConnection::of(plan, number),
+            ids: Vec::new(),
+            prefix: Arc::clone(prefix),
+            lock_count: plan.live_locks,
+            in_sessions: plan.live_in_sessions,
+            next_lock: Arc::clone(&next_lock),
+            created: Arc::clone(created),
+            stop: Arc::clone(stop),
         };
-        all.extend(live);
-        if let Err(failure) = ended {
+        workers.spawn(worker.work());
+    }
+
+    // Wait for all workers even after an error, because the cleanup needs their ids.
+    let mut ids = Vec::new();
+    let mut result = Ok(());
+    while let Some(joined) = workers.join_next().await {
+        let (worker_ids, worker_result) = match joined {
+            Ok(output) => output,
+            Err(join_error) => (Vec::new(), Err(RequestError::Unknown(join_error.to_string()))),
+        };
+        ids.extend(worker_ids);
+
+        if let Err(error) = worker_result {
             // Exhaust the counter, so that the other workers stop after their current chunk.
-            next.store(plan.live_locks, Relaxed);
-            result = Err(format!("cannot create the live locks: {}", failure.why()));
+            next_lock.store(plan.live_locks, Relaxed);
+            result = Err(format!("cannot create the live locks: {}", error.reason()));
         }
     }
-    (all, result)
+    (ids, result)
 }
 
 impl Worker {
+    /// Acquires chunks of locks until none is left, the run is stopped or a request fails.
     async fn work(mut self) -> (Vec<Id>, Result<(), RequestError>) {
         loop {
-            let first = self.next.fetch_add(CHUNK_LOCKS, Relaxed);
-            if first >= self.count || self.stop.load(Relaxed) {
-                return (self.live, Ok(()));
+            let first = self.next_lock.fetch_add(CHUNK_LOCKS, Relaxed);
+            if first >= self.lock_count || self.stop.load(Relaxed) {
+                return (self.ids, Ok(()));
             }
-            let end = self.count.min(first + CHUNK_LOCKS);
-            if let Err(failure) = self.create_chunk(first..end).await {
-                return (self.live, Err(failure));
+
+            let end = self.lock_count.min(first + CHUNK_LOCKS);
+            if let Err(error) = self.create_chunk(first..end).await {
+                return (self.ids, Err(error));
             }
         }
     }
 
+    /// Acquires the locks with these numbers, in as many requests as necessary.
     async fn create_chunk(&mut self, numbers: Range<u64>) -> Result<(), RequestError> {
-        let mut lifetime = Lifetime::Ttl(TTL);
-        if self.in_sessions {
+        let lifetime = if self.in_sessions {
             let session = self.connection.open_session(TTL).await?;
-            self.live.push(session);
-            lifetime = Lifetime::Session(session);
-        }
+            self.ids.push(session);
+            Lifetime::Session(session)
+        } else {
+            Lifetime::Ttl(TTL)
+        };
+
         let mut first = numbers.start;
         while first < numbers.end && !self.stop.load(Relaxed) {
             let end = numbers.end.min(first + LOCKS_PER_REQUEST);
-            let leases = self.request(lifetime, first..end).await?;
+            let leases = self.acquire_with_retries(lifetime, first..end).await?;
+
+            // Closing a session releases its leases, so their ids are not needed.
             if !self.in_sessions {
-                self.live.extend(leases);
+                self.ids.extend(leases);
             }
-            self.done.fetch_add(end - first, Relaxed);
+            self.created.fetch_add(end - first, Relaxed);
             first = end;
         }
         Ok(())
     }
 
-    async fn request(
+    /// Acquires the locks with these numbers in one request. Retries while the outcome is unknown.
+    async fn acquire_with_retries(
         &mut self,
         lifetime: Lifetime,
         numbers: Range<u64>,
     ) -> Result<Vec<Id>, RequestError> {
-        let mut last = RequestError::Unknown("no attempt was made".to_owned());
+        let mut last_error = RequestError::Unknown("no attempt was made".to_owned());
         for attempt in 0..ATTEMPTS_MAX {
             // If a response was lost, the locks may be held already, so each attempt uses new
             // names. `sweep` releases the orphaned locks by prefix.
-            let name = |number| format!("{}live/{number:07}-{attempt}", self.prefix);
-            match self.connection.acquire_many(numbers.clone().map(name), lifetime).await {
-                Err(RequestError::Unknown(why)) => last = RequestError::Unknown(why),
-                other => return other,
+            let names =
+                numbers.clone().map(|number| format!("{}live/{number:07}-{attempt}", self.prefix));
+            match self.connection.acquire_many(names, lifetime).await {
+                Err(error @ RequestError::Unknown(_)) => last_error = error,
+                result => return result,
             }
             tokio::time::sleep(RETRY_BACKOFF).await;
         }
-        Err(last)
+        Err(last_error)
     }
 }
 
-/// Releases the leases or closes the sessions that [`create`] returned.
-pub(crate) async fn remove(plan: &BenchPlan, live: Vec<Id>, done: &Arc<AtomicU64>) {
-    let live = Arc::new(live);
+/// Releases the leases or closes the sessions that [`create`] returned. Counts them in `removed`.
+pub(crate) async fn remove(plan: &BenchPlan, ids: Vec<Id>, removed: &Arc<AtomicU64>) {
+    let ids = Arc::new(ids);
     let in_sessions = plan.live_in_sessions;
+
     let mut workers = JoinSet::new();
     for number in 0..WORKERS {
         let mut connection = BenchConnection::of(plan, number);
-        let live = Arc::clone(&live);
-        let done = Arc::clone(done);
+        let ids = Arc::clone(&ids);
+        let removed = Arc::clone(removed);
         workers.spawn(async move {
-            for id in live.iter().skip(number).step_by(WORKERS) {
+            // The ids are assigned to the workers round-robin.
+            for id in ids.iter().skip(number).step_by(WORKERS) {
                 // `sweep` releases any lock for which this fails.
                 let _ = if in_sessions {
                     connection.close_session(*id).await
                 } else {
                     connection.release(*id).await
                 };
-                done.fetch_add(1, Relaxed);
+                removed.fetch_add(1, Relaxed);
             }
         });
     }
+
     while workers.join_next().await.is_some() {}
 }
 
 /// Force-releases all locks that are still held under `prefix`. These are locks whose lease id was
 /// lost with a response, or whose release failed. Fails if locks remain after `SWEEP_DEADLINE`.
 pub(crate) async fn sweep(client: &Client, prefix: &str) -> Result<(), String> {
-    let started = Instant::now();
-    let failed = |error: ClientError| format!("cannot clean up under {prefix}: {error}");
+    let started_at = Instant::now();
     loop {
-        let page = client.list(prefix, 1_000, None).await.map_err(failed)?;
-        let Some(first) = page.locks.first() else { return Ok(()) };
-        if started.elapsed() > SWEEP_DEADLINE {
-            return Err(format!("{} still exists after the cleanup", first.lock));
+        // Released locks disappear from the list, so each round reads the first page again.
+        let page =
+            client.list(prefix, 1_000, None).await.map_err(|error| sweep_error(prefix, &error))?;
+        let Some(first_lock) = page.locks.first() else { return Ok(()) };
+        if started_at.elapsed() > SWEEP_DEADLINE {
+            return Err(format!("{} still exists after the cleanup", first_lock.lock));
         }
+
+        // The prefix is random, so these locks all belong to this run.
         for lock in page.locks.iter().filter(|lock| lock.held) {
-            // The prefix is random, so these locks all belong to this run.
-            let swept = client.force_release(&lock.lock, None, "benchmark cleanup", Some(0)).await;
-            swept.map_err(failed)?;
+            client
+                .force_release(&lock.lock, None, "benchmark cleanup", Some(0))
+                .await
+                .map_err(|error| sweep_error(prefix, &error))?;
         }
+
         if page.locks.iter().all(|lock| !lock.held) {
             // Only waiters remain. The cluster removes them once it detects the disconnect.
             tokio::time::sleep(RETRY_BACKOFF).await;
         }
     }
+}
+
+fn sweep_error(prefix: &str, error: &ClientError) -> String {
+    format!("cannot clean up under {prefix}: {error}")
 }

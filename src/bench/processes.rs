@@ -16,12 +16,17 @@ pub(crate) struct ProcessSample {
 
 /// Sums the usage of these processes. Returns `None` if `pids` is empty or a process has exited.
 pub(crate) fn sample(pids: &[u32]) -> Option<ProcessSample> {
-    let samples = pids.iter().map(|pid| sample_process(Some(*pid))).collect::<Option<Vec<_>>>()?;
-    let sum = |a: ProcessSample, b: ProcessSample| ProcessSample {
-        cpu_s: a.cpu_s + b.cpu_s,
-        memory_bytes: a.memory_bytes + b.memory_bytes,
-    };
-    samples.into_iter().reduce(sum)
+    if pids.is_empty() {
+        return None;
+    }
+
+    let mut total = ProcessSample { cpu_s: 0.0, memory_bytes: 0 };
+    for pid in pids {
+        let process = sample_process(Some(*pid))?;
+        total.cpu_s += process.cpu_s;
+        total.memory_bytes += process.memory_bytes;
+    }
+    Some(total)
 }
 
 /// Samples the load generator itself.
@@ -39,13 +44,15 @@ fn sample_process(pid: Option<u32>) -> Option<ProcessSample> {
 pub async fn of_nodes(addresses: &[String]) -> Option<Vec<u32>> {
     let mut pids = Vec::new();
     for address in addresses {
+        // A node is taken to run on this host if both ends of a connection have the same address.
         let stream = TcpStream::connect(address).await.ok()?;
-        let here = stream.local_addr().ok()?;
-        let there = stream.peer_addr().ok()?;
-        if here.ip() != there.ip() {
+        let local_address = stream.local_addr().ok()?;
+        let node_address = stream.peer_addr().ok()?;
+        if local_address.ip() != node_address.ip() {
             return None;
         }
-        pids.push(platform().listening_process(there, PROGRAM)?);
+
+        pids.push(platform().listening_process(node_address, PROGRAM)?);
     }
     Some(pids)
 }
@@ -59,7 +66,7 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
         assert_eq!(of_nodes(&[address]).await, None, "the test does not pass for a node");
-        assert!(sample(&[std::process::id()]).is_some_and(|it| it.memory_bytes > 0));
+        assert!(sample(&[std::process::id()]).is_some_and(|usage| usage.memory_bytes > 0));
         assert!(sample(&[]).is_none());
     }
 }

@@ -1,6 +1,7 @@
 //! The result of a benchmark run. The field names are the released JSON output of `oarlock bench`.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -116,7 +117,7 @@ pub struct BenchReport {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Sample {
     pub(crate) nodes: Option<ProcessSample>,
-    pub(crate) own: Option<ProcessSample>,
+    pub(crate) generator: Option<ProcessSample>,
     /// Log fsyncs of all nodes since they started.
     pub(crate) syncs: Option<u64>,
 }
@@ -128,7 +129,7 @@ pub(crate) struct RunData<'a> {
     /// Length of the measurement.
     pub(crate) elapsed: Duration,
     /// Number of measured operations of each client.
-    pub(crate) by_client: Vec<u64>,
+    pub(crate) operations_by_client: Vec<u64>,
     pub(crate) missed: Option<u64>,
     pub(crate) before: Sample,
     pub(crate) after: Sample,
@@ -140,20 +141,11 @@ pub(crate) struct RunData<'a> {
 #[expect(clippy::cast_precision_loss, reason = "counts and sizes are far below 2^52")]
 impl RunData<'_> {
     pub(crate) fn report(self) -> BenchReport {
-        let operations: u64 = self.by_client.iter().sum();
-        let most = self.by_client.iter().max().copied().unwrap_or(0).max(1);
-        let fewest = self.by_client.iter().min().copied().unwrap_or(0);
+        let operations: u64 = self.operations_by_client.iter().sum();
+        // A run that is stopped during its warm-up has a length of zero, which cannot be a divisor.
         let seconds = self.elapsed.as_secs_f64().max(0.001);
         let gap = self.stats.longest_gap(self.stats.start + self.elapsed);
-        let measured = |(kind, name)| {
-            let latency = Latency::of(self.stats.latency(kind));
-            (latency.count > 0).then_some((name, latency))
-        };
-        let renewed = self.stats.latency(OpKind::RenewSession).count();
-        let leases = renewed * u64::from(self.plan.leases_per_session);
-        let is_sessions = self.plan.workload == Workload::RenewSessions;
-        let syncs = self.before.syncs.zip(self.after.syncs);
-        let own = self.before.own.zip(self.after.own);
+
         BenchReport {
             workload: self.plan.workload.name(),
             clients_at: if self.plan.leader_only { "leader" } else { "all" },
@@ -163,38 +155,85 @@ impl RunData<'_> {
             seconds,
             operations,
             operations_per_s: operations as f64 / seconds,
-            leases_renewed_per_s: is_sessions.then(|| leases as f64 / seconds),
-            latency: OpKind::ALL.into_iter().filter_map(measured).collect(),
-            fairness: fewest as f64 / most as f64,
-            longest_gap_ms: gap.us as f64 / 1_000.0,
+            leases_renewed_per_s: self.leases_renewed_per_s(seconds),
+            latency: self.latency_by_kind(),
+            fairness: self.fairness(),
+            longest_gap_ms: gap.length_us as f64 / 1_000.0,
             longest_gap_began_s: gap.started_us as f64 / 1e6,
-            errors: self.stats.errors.load(std::sync::atomic::Ordering::Relaxed),
+            errors: self.stats.errors.load(Relaxed),
             first_error: self.stats.first_error.get().cloned(),
             missed: self.missed,
-            syncs_per_s: syncs.map(|(from, to)| to.saturating_sub(from) as f64 / seconds),
+            syncs_per_s: self.syncs_per_s(seconds),
             nodes: self.nodes(operations, seconds),
-            generator_cpu_s_per_10000: own
-                .and_then(|(from, to)| per_10000(to.cpu_s - from.cpu_s, operations)),
+            generator_cpu_s_per_10000: self.generator_cpu_s_per_10000(operations),
+            // The cleanup has not run yet.
             left_behind: None,
         }
     }
 
+    /// Returns `None` unless the workload renews sessions only.
+    fn leases_renewed_per_s(&self, seconds: f64) -> Option<f64> {
+        if self.plan.workload != Workload::RenewSessions {
+            return None;
+        }
+        let renewals = self.stats.latency(OpKind::RenewSession).count();
+        let leases = renewals * u64::from(self.plan.leases_per_session);
+        Some(leases as f64 / seconds)
+    }
+
+    /// The latencies of the request kinds that occurred in the run.
+    fn latency_by_kind(&self) -> BTreeMap<&'static str, Latency> {
+        let mut by_kind = BTreeMap::new();
+        for (kind, name) in OpKind::ALL {
+            let latency = Latency::of(self.stats.latency(kind));
+            if latency.count > 0 {
+                by_kind.insert(name, latency);
+            }
+        }
+        by_kind
+    }
+
+    fn fairness(&self) -> f64 {
+        let fewest = self.operations_by_client.iter().min().copied().unwrap_or(0);
+        let most = self.operations_by_client.iter().max().copied().unwrap_or(0);
+        fewest as f64 / most.max(1) as f64
+    }
+
+    /// Returns `None` unless the metrics of all nodes could be scraped both times.
+    fn syncs_per_s(&self, seconds: f64) -> Option<f64> {
+        let syncs = self.after.syncs?.saturating_sub(self.before.syncs?);
+        Some(syncs as f64 / seconds)
+    }
+
+    fn generator_cpu_s_per_10000(&self, operations: u64) -> Option<f64> {
+        let cpu_s = self.after.generator?.cpu_s - self.before.generator?.cpu_s;
+        per_10000(cpu_s, operations)
+    }
+
+    /// Returns `None` if the node processes are unknown, or if one of them exited during the run.
     fn nodes(&self, operations: u64, seconds: f64) -> Option<Nodes> {
-        let (before, after) = self.before.nodes.zip(self.after.nodes)?;
+        let before = self.before.nodes?;
+        let after = self.after.nodes?;
         let cpu_s = after.cpu_s - before.cpu_s;
-        let processes = self.plan.pids.len();
-        let growth = if self.live_locks >= LOCKS_FOR_MEMORY { self.growth } else { None };
-        let bytes_per_live_lock = growth.map(|(from, to)| {
-            let grown = to.memory_bytes.saturating_sub(from.memory_bytes) as f64;
-            grown / processes.max(1) as f64 / self.live_locks as f64
-        });
         Some(Nodes {
-            processes,
+            processes: self.plan.pids.len(),
             cpu_s_per_10000: per_10000(cpu_s, operations),
             cpu_cores: cpu_s / seconds,
             memory_mib: after.memory_bytes as f64 / 1_048_576.0,
-            bytes_per_live_lock,
+            bytes_per_live_lock: self.bytes_per_live_lock(),
         })
+    }
+
+    fn bytes_per_live_lock(&self) -> Option<f64> {
+        if self.live_locks < LOCKS_FOR_MEMORY {
+            return None;
+        }
+
+        // The samples are sums over all nodes, and every node stores every lock.
+        let (before, after) = self.growth?;
+        let growth_bytes = after.memory_bytes.saturating_sub(before.memory_bytes);
+        let node_count = self.plan.pids.len().max(1);
+        Some(growth_bytes as f64 / node_count as f64 / self.live_locks as f64)
     }
 }
 
@@ -213,14 +252,14 @@ pub(crate) mod tests {
     pub(crate) fn report(plan: &BenchPlan) -> BenchReport {
         let stats = RunStats::new(Instant::now());
         for ms in 1..=1_000 {
-            stats.time(OpKind::Acquire, Duration::from_millis(ms));
-            stats.time(OpKind::Release, Duration::from_micros(ms * 10));
+            stats.record_latency(OpKind::Acquire, Duration::from_millis(ms));
+            stats.record_latency(OpKind::Release, Duration::from_micros(ms * 10));
         }
-        stats.time(OpKind::RenewSession, Duration::from_millis(1));
-        stats.error("none shall see <this> & that");
+        stats.record_latency(OpKind::RenewSession, Duration::from_millis(1));
+        stats.record_error("none shall see <this> & that");
         let sample = |cpu_s, mib: u64, syncs| {
             let process = ProcessSample { cpu_s, memory_bytes: mib << 20 };
-            Sample { nodes: Some(process), own: Some(process), syncs: Some(syncs) }
+            Sample { nodes: Some(process), generator: Some(process), syncs: Some(syncs) }
         };
         let before = sample(1.0, 100, 50);
         let after = sample(3.0, 160, 450);
@@ -228,7 +267,7 @@ pub(crate) mod tests {
             plan,
             stats: &stats,
             elapsed: Duration::from_secs(2),
-            by_client: vec![600, 400],
+            operations_by_client: vec![600, 400],
             missed: None,
             before,
             after,
@@ -246,7 +285,7 @@ pub(crate) mod tests {
         assert_eq!((report.operations, report.errors), (1_000, 1));
         assert!(near(report.operations_per_s, 500.0) && near(report.fairness, 400.0 / 600.0));
         assert!(report.syncs_per_s.is_some_and(|syncs| near(syncs, 200.0)));
-        let nodes = report.nodes.expect("their processes are known");
+        let nodes = report.nodes.expect("the node processes are known");
         assert!(
             nodes.cpu_s_per_10000.is_some_and(|cpu_s| near(cpu_s, 20.0))
                 && near(nodes.cpu_cores, 1.0)
@@ -268,11 +307,11 @@ pub(crate) mod tests {
 
     #[test]
     fn json_report_has_percentiles_per_request_kind() {
-        let json = serde_json::to_value(report(&plan())).expect("it is a value");
+        let json = serde_json::to_value(report(&plan())).expect("the report serializes");
         assert_eq!(json["latency"]["acquire"]["count"], 1_000);
         let p99 = json["latency"]["acquire"]["p99_us"].as_u64().expect("a number");
         assert!((990_000..=999_900).contains(&p99), "{p99}");
-        assert!(json["latency"].get("read").is_none(), "it never happened");
+        assert!(json["latency"].get("read").is_none(), "the run had no reads");
         assert_eq!((&json["workload"], &json["clients_at"]), (&"pairs".into(), &"all".into()));
     }
 }

@@ -40,9 +40,9 @@ impl Schedule {
 
     /// Number of operations whose scheduled time is at or before `moment`.
     pub(crate) fn due_by(&self, moment: Instant) -> u64 {
-        let Some(since) = moment.checked_duration_since(self.origin) else { return 0 };
+        let Some(elapsed) = moment.checked_duration_since(self.origin) else { return 0 };
         // `scheduled_at` rounds down to whole nanoseconds, so add one to be its exact inverse.
-        let due = (since.as_nanos() + 1) * u128::from(self.per_s);
+        let due = (elapsed.as_nanos() + 1) * u128::from(self.per_s);
         u64::try_from(due.div_ceil(1_000_000_000)).unwrap_or(u64::MAX)
     }
 }
@@ -52,6 +52,7 @@ impl Schedule {
 pub(crate) struct Pacer {
     pub(crate) schedule: Schedule,
     admitted: Semaphore,
+    /// Number of admitted operations that clients have taken.
     taken: AtomicU64,
     /// Operations of the whole run, if their number is bounded.
     total: Option<u64>,
@@ -66,42 +67,60 @@ impl Pacer {
     /// Waits until the next operation is due, and returns its scheduled time. Returns `None` when
     /// the run is finished.
     pub(crate) async fn next_start(&self) -> Option<Instant> {
-        self.admitted.acquire().await.ok()?.forget();
+        // `run` closes the semaphore when the run is finished.
+        let permit = self.admitted.acquire().await.ok()?;
+        // A permit stands for one operation, so it must not return to the semaphore.
+        permit.forget();
+
         let number = self.taken.fetch_add(1, Relaxed);
-        let is_within_total = self.total.is_none_or(|total| number < total);
-        is_within_total.then(|| self.schedule.scheduled_at(number))
+        if self.total.is_some_and(|total| number >= total) {
+            return None;
+        }
+        Some(self.schedule.scheduled_at(number))
     }
 
     /// Admits due operations until the run is finished. Blocks the calling thread.
     pub(crate) fn run(&self, stop: &AtomicBool) -> io::Result<()> {
-        let mut wait = platform().precise_timer()?;
-        let mut admitted = 0;
+        let mut sleep = platform().precise_timer()?;
+        let mut admitted_count = 0;
         while !stop.load(Relaxed) {
             let now = Instant::now();
             if self.end.is_some_and(|end| now >= end) {
                 break;
             }
-            let due = self.schedule.due_by(now).min(self.total.unwrap_or(u64::MAX));
-            let more = usize::try_from(due - admitted).unwrap_or(usize::MAX);
-            self.admitted.add_permits(more.min(Semaphore::MAX_PERMITS / 2));
-            admitted = due;
+
+            // Admit the operations that have become due. The semaphore panics above `MAX_PERMITS`.
+            let due_count = self.due_by(now);
+            let newly_due = usize::try_from(due_count - admitted_count).unwrap_or(usize::MAX);
+            self.admitted.add_permits(newly_due.min(Semaphore::MAX_PERMITS / 2));
+            admitted_count = due_count;
+
+            // Admitting the last operation is not enough: closing the semaphore would discard those
+            // that no client has taken yet.
             if self.total.is_some_and(|total| self.taken.load(Relaxed) >= total) {
                 break;
             }
-            let next = self.schedule.scheduled_at(due).saturating_duration_since(now);
-            wait(next.clamp(SLEEP_MIN, SLEEP_MAX))?;
+
+            let until_next = self.schedule.scheduled_at(due_count).saturating_duration_since(now);
+            sleep(until_next.clamp(SLEEP_MIN, SLEEP_MAX))?;
         }
+
         // Wake all waiting clients. Operations that were admitted but not taken never start.
         self.admitted.close();
         Ok(())
     }
 
+    /// Number of operations of this run whose scheduled time is at or before `moment`.
+    fn due_by(&self, moment: Instant) -> u64 {
+        self.schedule.due_by(moment).min(self.total.unwrap_or(u64::MAX))
+    }
+
     /// The scheduled times of the operations that were due before `end` but never started.
     pub(crate) fn missed(&self, end: Instant) -> impl Iterator<Item = Instant> {
-        let due = self.schedule.due_by(end).min(self.total.unwrap_or(u64::MAX));
-        let starts =
-            (self.taken.load(Relaxed)..due).map(|number| self.schedule.scheduled_at(number));
-        starts.take_while(move |scheduled_at| *scheduled_at < end)
+        let untaken = self.taken.load(Relaxed)..self.due_by(end);
+        untaken
+            .map(|number| self.schedule.scheduled_at(number))
+            .take_while(move |scheduled_at| *scheduled_at < end)
     }
 }
 
@@ -140,8 +159,8 @@ mod tests {
         let pacer = Pacer::new(schedule(1_000), None, None);
         pacer.admitted.add_permits(3);
         let starts = [pacer.next_start().await, pacer.next_start().await, pacer.next_start().await];
-        let scheduled_at =
-            starts.map(|next_start| next_start.expect("it is due") - pacer.schedule.origin);
+        let scheduled_at = starts
+            .map(|next_start| next_start.expect("the operation is due") - pacer.schedule.origin);
         assert_eq!(
             scheduled_at,
             [0, 1, 2].map(Duration::from_millis),
@@ -176,10 +195,10 @@ mod tests {
             .collect();
         let pacing = Arc::clone(&pacer);
         let running = tokio::task::spawn_blocking(move || pacing.run(&AtomicBool::default()));
-        running.await.expect("it ends").expect("a timer");
+        running.await.expect("the pacer does not panic").expect("a timer");
         let mut count = 0;
         for client in clients {
-            count += client.await.expect("it ends");
+            count += client.await.expect("the client does not panic");
         }
         assert_eq!(count, 50);
         assert_eq!(pacer.missed(Instant::now() + Duration::from_hours(1)).count(), 0);

@@ -37,7 +37,7 @@ pub(crate) struct RunStats {
     pub(crate) start: Instant,
     latencies: [Histogram; OpKind::ALL.len()],
     /// Number of successful operations including the warm-up, for progress messages.
-    pub(crate) done: AtomicU64,
+    pub(crate) successes: AtomicU64,
     pub(crate) errors: AtomicU64,
     pub(crate) first_error: OnceLock<String>,
     last_success_us: AtomicU64,
@@ -49,7 +49,7 @@ pub(crate) struct RunStats {
 /// The longest time in which no operation of any client succeeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Gap {
-    pub(crate) us: u64,
+    pub(crate) length_us: u64,
     /// Start of the gap, in microseconds since the start of the measurement.
     pub(crate) started_us: u64,
 }
@@ -59,7 +59,7 @@ impl RunStats {
         Self {
             start,
             latencies: Default::default(),
-            done: AtomicU64::default(),
+            successes: AtomicU64::default(),
             errors: AtomicU64::default(),
             first_error: OnceLock::new(),
             last_success_us: AtomicU64::default(),
@@ -71,29 +71,32 @@ impl RunStats {
         &self.latencies[kind as usize]
     }
 
-    pub(crate) fn time(&self, kind: OpKind, elapsed: Duration) {
+    pub(crate) fn record_latency(&self, kind: OpKind, elapsed: Duration) {
         self.latency(kind).add(micros(elapsed));
     }
 
-    pub(crate) fn error(&self, why: &str) {
+    pub(crate) fn record_error(&self, reason: &str) {
         self.errors.fetch_add(1, Relaxed);
-        self.first_error.get_or_init(|| why.to_owned());
+        self.first_error.get_or_init(|| reason.to_owned());
     }
 
     /// Records the time of a success, which closes the current gap.
-    pub(crate) fn success(&self, at: Instant) {
-        let Some(since) = at.checked_duration_since(self.start) else { return };
-        let at_us = micros(since);
-        let before_us = self.last_success_us.fetch_max(at_us, Relaxed);
-        let gap_us = at_us.saturating_sub(before_us);
-        self.longest_gap.fetch_max(gap_us << 32 | before_us, Relaxed);
+    pub(crate) fn record_success(&self, at: Instant) {
+        // Gaps in the warm-up are not measured.
+        let Some(since_start) = at.checked_duration_since(self.start) else { return };
+
+        // Clients may record their successes out of order. An earlier one then has no gap.
+        let at_us = micros(since_start);
+        let previous_us = self.last_success_us.fetch_max(at_us, Relaxed);
+        let gap_us = at_us.saturating_sub(previous_us);
+        self.longest_gap.fetch_max(gap_us << 32 | previous_us, Relaxed);
     }
 
     /// The longest gap between successes, including the one that is still open at `end`.
     pub(crate) fn longest_gap(&self, end: Instant) -> Gap {
-        self.success(end);
+        self.record_success(end);
         let packed = self.longest_gap.load(Relaxed);
-        Gap { us: packed >> 32, started_us: packed & u64::from(u32::MAX) }
+        Gap { length_us: packed >> 32, started_us: packed & u64::from(u32::MAX) }
     }
 }
 
@@ -113,10 +116,10 @@ mod tests {
         let gap = |successes: &[u64], end| {
             let stats = RunStats::new(start);
             for ms in successes {
-                stats.success(at(*ms));
+                stats.record_success(at(*ms));
             }
-            let Gap { us, started_us } = stats.longest_gap(at(end));
-            (started_us / 1_000, us / 1_000)
+            let Gap { length_us, started_us } = stats.longest_gap(at(end));
+            (started_us / 1_000, length_us / 1_000)
         };
         assert_eq!(gap(&[700, 900], 1_000), (0, 700));
         assert_eq!(gap(&[100, 600, 700], 1_000), (100, 500));
@@ -127,8 +130,8 @@ mod tests {
     #[test]
     fn stats_count_all_errors_and_retain_the_first() {
         let stats = RunStats::new(Instant::now());
-        stats.error("one");
-        stats.error("two");
+        stats.record_error("one");
+        stats.record_error("two");
         assert_eq!(stats.errors.load(Relaxed), 2);
         assert_eq!(stats.first_error.get().map(String::as_str), Some("one"));
     }
@@ -138,7 +141,7 @@ mod tests {
         let stats = RunStats::new(Instant::now());
         for (index, (kind, _)) in OpKind::ALL.into_iter().enumerate() {
             assert_eq!(kind as usize, index);
-            stats.time(kind, Duration::from_micros(index as u64));
+            stats.record_latency(kind, Duration::from_micros(index as u64));
             assert_eq!(stats.latency(kind).max_us(), index as u64);
         }
     }
