@@ -14,7 +14,7 @@ use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use oarlock_platform::platform;
+use oarlock_platform::{Timer, platform};
 use tokio::sync::Semaphore;
 
 /// Minimum sleep of the pacer. Operations that become due meanwhile are admitted as a batch.
@@ -81,7 +81,19 @@ impl Pacer {
 
     /// Admits due operations until the run is finished. Blocks the calling thread.
     pub(crate) fn run(&self, stop: &AtomicBool) -> io::Result<()> {
-        let mut sleep = platform().precise_timer()?;
+        self.run_with_timer(platform().precise_timer(), stop)
+    }
+
+    fn run_with_timer(&self, timer: io::Result<Timer>, stop: &AtomicBool) -> io::Result<()> {
+        let result = timer.and_then(|sleep| self.admit_until_finished(sleep, stop));
+
+        // Wake all waiting clients, even after an error: they would otherwise wait forever.
+        // Operations that were admitted but not taken never start.
+        self.admitted.close();
+        result
+    }
+
+    fn admit_until_finished(&self, mut sleep: Timer, stop: &AtomicBool) -> io::Result<()> {
         let mut admitted_count = 0;
         while !stop.load(Relaxed) {
             let now = Instant::now();
@@ -104,9 +116,6 @@ impl Pacer {
             let until_next = self.schedule.scheduled_at(due_count).saturating_duration_since(now);
             sleep(until_next.clamp(SLEEP_MIN, SLEEP_MAX))?;
         }
-
-        // Wake all waiting clients. Operations that were admitted but not taken never start.
-        self.admitted.close();
         Ok(())
     }
 
@@ -176,6 +185,16 @@ mod tests {
         let end = pacer.schedule.origin + Duration::from_millis(350);
         let missed: Vec<Instant> = pacer.missed(end).collect();
         assert_eq!(missed, [1, 2, 3].map(|number| pacer.schedule.scheduled_at(number)));
+    }
+
+    #[test]
+    fn pacer_stops_clients_if_its_timer_fails() {
+        let failing_sleep: Timer = Box::new(|_| Err(io::Error::other("cannot sleep")));
+        for timer in [Err(io::Error::other("too many open files")), Ok(failing_sleep)] {
+            let pacer = Pacer::new(schedule(10), None, None);
+            assert!(pacer.run_with_timer(timer, &AtomicBool::default()).is_err());
+            assert!(pacer.admitted.is_closed(), "clients would wait forever");
+        }
     }
 
     #[tokio::test]
