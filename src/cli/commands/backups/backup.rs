@@ -1,7 +1,7 @@
 //! `oarlock backup`: writes a consistent copy of a running cluster's state to a file.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{IsTerminal, Write};
+use std::io::{self, IsTerminal, Write};
 use std::num::NonZeroUsize;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
@@ -9,18 +9,18 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use oarlock_client::Client;
-use oarlock_client::backup::Backup as Copy;
+use oarlock_client::backup::Backup as Download;
 use oarlock_node::{Source, Summary};
 
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::commands::backups::backup_dir::{PART, next_file, prune};
+use crate::cli::commands::backups::backup_dir::{PARTIAL_SUFFIX, next_file, prune};
 use crate::cli::commands::backups::restore::StateSummary;
 use crate::cli::{CliError, note};
 
 /// Interval between progress reports on a terminal.
-const ON_TERMINAL_EVERY: Duration = Duration::from_secs(1);
+const TERMINAL_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between progress reports in a log. A typical backup finishes before the first one.
-const IN_LOG_EVERY: Duration = Duration::from_secs(5);
+const LOG_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Back up the state of a running cluster to a file
 ///
@@ -45,80 +45,103 @@ pub(crate) struct BackupArgs {
     keep: Option<NonZeroUsize>,
 }
 
+impl BackupArgs {
+    /// Returns the path of the file to write. Fails if FILE does not fit the flags.
+    fn destination(&self) -> Result<PathBuf, CliError> {
+        let path = self.file.display();
+        let is_directory = self.file.is_dir();
+
+        if self.keep.is_some() {
+            if !is_directory {
+                let message = format!("--keep requires a directory, but {path} is not one");
+                return Err(CliError::usage(message));
+            }
+            return Ok(next_file(&self.file));
+        }
+
+        if is_directory {
+            let message = format!("{path} is a directory; specify a file, or add --keep 7");
+            return Err(CliError::usage(message));
+        }
+        if self.file.exists() && !self.replace {
+            let message = format!("{path} already exists; choose another name, or add --replace");
+            return Err(CliError::usage(message));
+        }
+        Ok(self.file.clone())
+    }
+}
+
 pub(crate) async fn backup(globals: &GlobalArgs, args: BackupArgs) -> Result<(), CliError> {
     let client = globals.client();
-    if args.file.as_os_str() == "-" && args.keep.is_none() {
-        let mut copy = request_backup(&client).await?;
+
+    // With `--keep`, FILE always names a directory.
+    let is_stdout = args.file.as_os_str() == "-" && args.keep.is_none();
+    if is_stdout {
+        let mut download = request_backup(&client).await?;
         // Stdout contains the backup, so no JSON problem may be appended.
-        receive(&mut copy, &mut std::io::stdout()).await.map_err(CliError::with_result)?;
+        receive(&mut download, &mut io::stdout()).await.map_err(CliError::with_result)?;
         confirm(&client).await;
         return Ok(());
     }
-    let file = match (args.keep, args.file.is_dir()) {
-        (Some(_), true) => next_file(&args.file),
-        (None, false) => args.file.clone(),
-        (Some(_), false) => {
-            let text =
-                format!("--keep requires a directory, but {} is not one", args.file.display());
-            return Err(CliError::usage(text));
-        }
-        (None, true) => {
-            let text =
-                format!("{} is a directory; specify a file, or add --keep 7", args.file.display());
-            return Err(CliError::usage(text));
+
+    // The download goes to a second file, so that a failure leaves no truncated backup.
+    let file = args.destination()?;
+    let mut partial_name = file.as_os_str().to_owned();
+    partial_name.push(PARTIAL_SUFFIX);
+    let partial_file = PathBuf::from(partial_name);
+
+    let mut download = request_backup(&client).await?;
+    let summary = match save(&mut download, &partial_file, &file).await {
+        Ok(summary) => summary,
+        Err(error) => {
+            // If this fails, the next backup removes the file.
+            let _ = fs::remove_file(&partial_file);
+            return Err(error);
         }
     };
-    if file.exists() && !args.replace && args.keep.is_none() {
-        let file = file.display();
-        return Err(CliError::usage(format!(
-            "{file} already exists; choose another name, or add --replace"
+    confirm(&client).await;
+
+    // Older backups are deleted only now that the new one is verified and on disk.
+    if let Some(count) = args.keep
+        && let Err(error) = prune(&args.file, &file, count)
+    {
+        return Err(CliError::node(format!(
+            "{} was written, but older backups cannot be deleted: {error}",
+            file.display()
         )));
     }
-    let mut name = file.as_os_str().to_owned();
-    name.push(PART);
-    let part = PathBuf::from(name);
-    let mut copy = request_backup(&client).await?;
-    let kept = keep(&mut copy, &part, &file).await;
-    if kept.is_err() {
-        // If this fails, the next backup removes the file.
-        let _ = fs::remove_file(&part);
-    }
-    let held = kept?;
-    confirm(&client).await;
-    if let Some(count) = args.keep {
-        prune(&args.file, &file, count).map_err(|error| {
-            let file = file.display();
-            CliError::node(format!(
-                "{file} was written, but older backups cannot be deleted: {error}"
-            ))
-        })?;
-    }
-    globals.show(&StateSummary::new(&held), |shown| {
-        format!("{}{}", shown.text(), format_args!("written to {}\n", file.display()))
+
+    globals.show(&StateSummary::new(&summary), |summary| {
+        format!("{}written to {}\n", summary.text(), file.display())
     });
     Ok(())
 }
 
 /// Requests a backup, and waits until a node has prepared it. This needs a quorum, because a node
 /// cannot otherwise verify that its state is complete.
-async fn request_backup(client: &Client) -> Result<Copy, CliError> {
-    let mut progress = Progress::begin();
-    let mut reported = None;
-    let observe = |address: &str, rows: u64| {
-        progress.report(|| waiting(address, rows, reported.replace(rows)));
+async fn request_backup(client: &Client) -> Result<Download, CliError> {
+    let mut progress = Progress::start();
+    let mut reported_rows = None;
+    let response = client
+        .backup_observed(|address: &str, rows: u64| {
+            progress.report(|| describe_wait(address, rows, reported_rows.replace(rows)));
+        })
+        .await;
+    let error = match response {
+        Ok(download) => return Ok(download),
+        Err(error) => CliError::from(error),
     };
-    client.backup_observed(observe).await.map_err(|error| {
-        let failure = CliError::from(error);
-        if !failure.is_no_response() {
-            return failure;
-        }
-        let text = format!(
-            "{}; if the quorum is lost permanently, restore a new cluster from the data directory \
-             of a surviving node (see `oarlock restore --help`)",
-            failure.message
-        );
-        failure.with_message(text)
-    })
+
+    // A rejection, such as a missing permission, does not suggest a lost quorum.
+    if !error.is_no_response() {
+        return Err(error);
+    }
+    let message = format!(
+        "{}; if the quorum is lost permanently, restore a new cluster from the data directory of a \
+         surviving node (see `oarlock restore --help`)",
+        error.message
+    );
+    Err(error.with_message(message))
 }
 
 /// Reports a stored backup to the cluster's monitoring. The backup is usable either way, and a node
@@ -134,70 +157,96 @@ async fn confirm(client: &Client) {
 
 /// Formats the progress of a node. A node without a leader also reports a row count, but the count
 /// does not change.
-fn waiting(address: &str, rows: u64, rows_before: Option<u64>) -> String {
-    match rows_before {
+fn describe_wait(address: &str, rows: u64, previous_rows: Option<u64>) -> String {
+    match previous_rows {
         None => format!("waiting for {address}"),
-        Some(before) if before == rows => {
+        Some(previous) if previous == rows => {
             format!("waiting for {address}, which is making no progress; see `oarlock status`")
         }
         Some(_) => format!("waiting for {address} to write its state: {rows} rows left"),
     }
 }
 
-/// Downloads the backup to `part`, syncs and verifies it, and only then renames it to `file`. The
-/// file is readable only by its owner, because it contains lease ids.
-async fn keep(copy: &mut Copy, part: &Path, file: &Path) -> Result<Summary, CliError> {
-    let cannot = |error| writing(part, &error);
+/// Downloads the backup to `partial_file`, syncs and verifies it, and only then renames it to
+/// `file`. The file is readable only by its owner, because it contains lease ids.
+async fn save(
+    download: &mut Download,
+    partial_file: &Path,
+    file: &Path,
+) -> Result<Summary, CliError> {
     // A crash may have left this file, and reusing it would keep its old mode.
-    let _ = fs::remove_file(part);
-    let mut out =
-        OpenOptions::new().write(true).create_new(true).mode(0o600).open(part).map_err(cannot)?;
+    let _ = fs::remove_file(partial_file);
+    let mut output = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(partial_file)
+        .map_err(|error| write_error(partial_file, &error))?;
+
     // The lock stops a concurrent backup from pruning the file. It is best effort, because not
     // every file system supports locks.
-    let _ = out.try_lock();
-    receive(copy, &mut out).await?;
-    out.sync_all().map_err(cannot)?;
-    let held = oarlock_node::inspect(&Source::Backup { file: part, others: &[] }, &|_| {})?;
-    fs::rename(part, file).map_err(cannot)?;
-    let parent = file.parent().filter(|dir| !dir.as_os_str().is_empty());
-    let dir = File::open(parent.unwrap_or(Path::new("."))).and_then(|dir| dir.sync_all());
-    dir.map_err(|error| writing(file, &error))?;
-    Ok(held)
+    let _ = output.try_lock();
+
+    receive(download, &mut output).await?;
+    output.sync_all().map_err(|error| write_error(partial_file, &error))?;
+
+    // The inspection verifies the checksums.
+    let source = Source::Backup { file: partial_file, others: &[] };
+    let summary = oarlock_node::inspect(&source, &|_| {})?;
+
+    fs::rename(partial_file, file).map_err(|error| write_error(partial_file, &error))?;
+    sync_parent_directory(file).map_err(|error| write_error(file, &error))?;
+    Ok(summary)
 }
 
-fn writing(path: &Path, error: &std::io::Error) -> CliError {
+/// Makes the name of a new file survive a power loss.
+fn sync_parent_directory(file: &Path) -> io::Result<()> {
+    // The parent of a bare file name is the empty path, which cannot be opened.
+    let directory = match file.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        _ => Path::new("."),
+    };
+    File::open(directory)?.sync_all()
+}
+
+fn write_error(path: &Path, error: &io::Error) -> CliError {
     CliError::node(format!("cannot write {}: {error}", path.display()))
 }
 
-async fn receive(copy: &mut Copy, out: &mut impl Write) -> Result<(), CliError> {
-    let mut progress = Progress::begin();
-    while let Some(piece) = copy.next().await? {
-        out.write_all(&piece)
+/// Copies the download to `output`, and reports the progress on stderr.
+async fn receive(download: &mut Download, output: &mut impl Write) -> Result<(), CliError> {
+    let mut progress = Progress::start();
+    while let Some(chunk) = download.next().await? {
+        output
+            .write_all(&chunk)
             .map_err(|error| CliError::node(format!("cannot write the backup: {error}")))?;
-        let done = copy.done / 1_000_000;
-        let all = copy.bytes / 1_000_000;
-        progress.report(|| format!("{done} of {all} MB from {}", copy.address));
+
+        let received_mb = download.done / 1_000_000;
+        let total_mb = download.bytes / 1_000_000;
+        progress.report(|| format!("{received_mb} of {total_mb} MB from {}", download.address));
     }
-    out.flush().map_err(|error| CliError::node(format!("cannot write the backup: {error}")))
+
+    output.flush().map_err(|error| CliError::node(format!("cannot write the backup: {error}")))
 }
 
 /// Rate-limits the progress messages that `oarlock backup` prints while it takes a backup.
 struct Progress {
     reported_at: Instant,
-    every: Duration,
+    interval: Duration,
 }
 
 impl Progress {
-    fn begin() -> Self {
-        let is_terminal = std::io::stderr().is_terminal();
-        let every = if is_terminal { ON_TERMINAL_EVERY } else { IN_LOG_EVERY };
-        Self { reported_at: Instant::now(), every }
+    fn start() -> Self {
+        let is_terminal = io::stderr().is_terminal();
+        let interval = if is_terminal { TERMINAL_PROGRESS_INTERVAL } else { LOG_PROGRESS_INTERVAL };
+        Self { reported_at: Instant::now(), interval }
     }
 
-    fn report(&mut self, text: impl FnOnce() -> String) {
-        if self.reported_at.elapsed() >= self.every {
+    /// Builds and prints the message, unless the previous one is too recent.
+    fn report(&mut self, message: impl FnOnce() -> String) {
+        if self.reported_at.elapsed() >= self.interval {
             self.reported_at = Instant::now();
-            note(&text());
+            note(&message());
         }
     }
 }
@@ -208,8 +257,8 @@ mod tests {
 
     #[test]
     fn unchanged_row_count_is_reported_as_no_progress() {
-        assert_eq!(waiting("a:1", 7, None), "waiting for a:1");
-        assert!(waiting("a:1", 7, Some(7)).contains("no progress"));
-        assert!(waiting("a:1", 5, Some(7)).ends_with("5 rows left"));
+        assert_eq!(describe_wait("a:1", 7, None), "waiting for a:1");
+        assert!(describe_wait("a:1", 7, Some(7)).contains("no progress"));
+        assert!(describe_wait("a:1", 5, Some(7)).ends_with("5 rows left"));
     }
 }

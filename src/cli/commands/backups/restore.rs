@@ -13,12 +13,13 @@ use oarlock_service::restore::AccessChoice;
 use serde::Serialize;
 
 use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::commands::backups::backup_dir::reject_directory;
 use crate::cli::commands::backups::restore_access::RestoredAccess;
 use crate::cli::output::time_format::span;
 use crate::cli::{CliError, note};
 
 /// Interval between progress reports.
-const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Restore a new cluster from a backup or from a surviving node
 ///
@@ -86,33 +87,35 @@ pub(crate) struct RestoreArgs {
 
 impl RestoreArgs {
     fn source(&self) -> Source<'_> {
-        match (&self.from_node, &self.file) {
-            (Some(dir), _) => Source::Node(dir),
-            // clap requires either the file or `--from-node`.
-            (None, file) => {
-                let file = file.as_deref().unwrap_or(Path::new(""));
-                Source::Backup { file, others: &self.beside }
-            }
+        if let Some(dir) = &self.from_node {
+            return Source::Node(dir);
         }
+
+        // clap requires either the file or `--from-node`.
+        let file = self.file.as_deref().unwrap_or(Path::new(""));
+        Source::Backup { file, others: &self.beside }
     }
 
     /// Returns the operator's bound on the fencing tokens that were issued after the restored
-    /// state.
-    fn given(&self) -> Result<TokenBound, CliError> {
+    /// state. Fails without one, because a restore replaces the old cluster and needs a
+    /// confirmation.
+    fn token_bound(&self) -> Result<TokenBound, CliError> {
         match self.token_above {
             Some(token) => Ok(TokenBound::UpTo(token)),
             None if self.first || self.drill => Ok(TokenBound::FirstRestore),
             None => Err(CliError::usage(
-                "confirm that the old cluster is permanently gone: add --first-restore, or --token-above TOKEN with \
-                 the highest fencing token that any resource has seen. For a test, add --drill",
+                "confirm that the old cluster is permanently gone: add --first-restore, or \
+                 --token-above TOKEN with the highest fencing token that any resource has seen. \
+                 For a test, add --drill",
             )),
         }
     }
 
     /// Loads the node's configuration. The data directory must be explicit: the service might use a
     /// different default, start there without the restored state, and reissue old fencing tokens.
-    fn node(&self) -> Result<Config, CliError> {
+    fn load_config(&self) -> Result<Config, CliError> {
         let mut config = Config::load(self.config.as_deref())?;
+
         if let Some(dir) = &self.data_dir {
             config.data_dir.clone_from(dir);
         } else if config.data_dir == Config::default().data_dir {
@@ -122,6 +125,16 @@ impl RestoreArgs {
             ));
         }
         Ok(config)
+    }
+
+    /// Returns whether to keep the credentials. Without a flag, they are kept only with
+    /// `auth_required`, because scripts for earlier releases expect an open cluster otherwise.
+    fn access_choice(&self, config: &Config) -> AccessChoice {
+        if self.keep_access || (config.auth_required && !self.drop_access) {
+            AccessChoice::Keep
+        } else {
+            AccessChoice::Drop
+        }
     }
 }
 
@@ -163,29 +176,29 @@ pub(crate) struct StateSummary {
 }
 
 impl StateSummary {
-    pub(crate) fn new(held: &Summary) -> Self {
-        let (node_id, written_at, bytes) = match held.origin {
+    pub(crate) fn new(summary: &Summary) -> Self {
+        let (node_id, written_wall_ms, bytes) = match summary.origin {
             Origin::Backup { bytes } => (None, None, Some(bytes)),
-            Origin::Node { id, written_wall_ms } => {
-                (Some(id), written_wall_ms.map(|ms| UNIX_EPOCH + Duration::from_millis(ms)), None)
-            }
+            Origin::Node { id, written_wall_ms } => (Some(id), written_wall_ms, None),
         };
+        let written_at = written_wall_ms.map(|ms| UNIX_EPOCH + Duration::from_millis(ms));
+
         Self {
-            cluster_id: format!("{:032x}", held.cluster_id),
+            cluster_id: format!("{:032x}", summary.cluster_id),
             node_id,
-            term: held.term,
-            applied_index: held.applied_index,
-            written: written_at.map(|at| humantime::format_rfc3339_millis(at).to_string()),
-            locks: held.locks,
-            rows: held.rows,
+            term: summary.term,
+            applied_index: summary.applied_index,
+            written: written_at.map(|time| humantime::format_rfc3339_millis(time).to_string()),
+            locks: summary.locks,
+            rows: summary.rows,
             bytes,
-            token_ceiling: held.token_ceiling,
+            token_ceiling: summary.token_ceiling,
             tokens_go_on_above: None,
             restored_at: None,
             clock_warning: None,
             closed_locks: None,
             access: None,
-            text: text(held, written_at),
+            text: describe_state(summary, written_at),
         }
     }
 
@@ -195,17 +208,23 @@ impl StateSummary {
 }
 
 #[expect(clippy::disallowed_methods, reason = "an age for display")]
-fn text(held: &Summary, written_at: Option<SystemTime>) -> String {
-    let Summary { cluster_id, term, applied_index, locks, token_ceiling, .. } = held;
-    match held.origin {
+fn describe_state(summary: &Summary, written_at: Option<SystemTime>) -> String {
+    let Summary { cluster_id, term, applied_index, locks, token_ceiling, .. } = summary;
+    match summary.origin {
         Origin::Backup { bytes } => format!(
             "state of cluster {cluster_id:032x} at entry {applied_index}: {locks} locks, {bytes} \
              bytes, fencing tokens up to {token_ceiling}\n"
         ),
         Origin::Node { id, .. } => {
-            let age = written_at
-                .and_then(|at| SystemTime::now().duration_since(at).ok())
-                .map_or_else(String::new, |age| format!(", written {} ago", span(age)));
+            // There is no age if the leader's clock was ahead of this host's.
+            let age = if let Some(written_at) = written_at
+                && let Ok(elapsed) = SystemTime::now().duration_since(written_at)
+            {
+                format!(", written {} ago", span(elapsed))
+            } else {
+                String::new()
+            };
+
             format!(
                 "state of cluster {cluster_id:032x} on node {id}: {locks} locks, fencing tokens up \
                  to {token_ceiling}\n\
@@ -219,80 +238,98 @@ fn text(held: &Summary, written_at: Option<SystemTime>) -> String {
 }
 
 /// Returns a callback that reports progress if stderr is a terminal.
-fn progress() -> impl Fn(RestoreStep) {
+fn progress_reporter() -> impl Fn(RestoreStep) {
     let started_at = Instant::now();
     let reported_at = Cell::new(started_at);
+
     move |step| {
-        let mut terminal = std::io::stderr();
-        let is_due =
-            matches!(step, RestoreStep::Reading) || reported_at.get().elapsed() >= PROGRESS_EVERY;
-        if !is_due || !terminal.is_terminal() {
+        // `Reading` starts a phase and has no count, so it is exempt from the rate limit.
+        let is_due = matches!(step, RestoreStep::Reading)
+            || reported_at.get().elapsed() >= PROGRESS_INTERVAL;
+        let mut stderr = std::io::stderr();
+        if !is_due || !stderr.is_terminal() {
             return;
         }
         reported_at.set(Instant::now());
+
         let seconds = started_at.elapsed().as_secs();
         let _ = match step {
-            RestoreStep::Reading => writeln!(terminal, "reading the state"),
+            RestoreStep::Reading => writeln!(stderr, "reading the state"),
             RestoreStep::Applied { index, last } => {
-                writeln!(terminal, "entry {index} of {last} after {seconds} s")
+                writeln!(stderr, "entry {index} of {last} after {seconds} s")
             }
-            RestoreStep::Written { rows, of } => {
-                writeln!(terminal, "{rows} of {of} rows written after {seconds} s")
+            RestoreStep::Written { rows, of: total } => {
+                writeln!(stderr, "{rows} of {total} rows written after {seconds} s")
             }
         };
     }
 }
 
 pub(crate) fn restore(globals: &GlobalArgs, args: &RestoreArgs) -> Result<(), CliError> {
-    args.file.as_deref().map_or(Ok(()), super::backup_dir::reject_directory)?;
+    if let Some(file) = &args.file {
+        reject_directory(file)?;
+    }
+
     if args.inspect {
-        let held = oarlock_node::inspect(&args.source(), &progress())?;
-        globals.show(&StateSummary::new(&held), StateSummary::text);
+        let summary = oarlock_node::inspect(&args.source(), &progress_reporter())?;
+        globals.show(&StateSummary::new(&summary), StateSummary::text);
         return Ok(());
     }
-    let given = args.given()?;
-    let config = args.node()?;
-    // Scripts for earlier releases expect an open cluster without `auth_required`.
-    let keeps = args.keep_access || (config.auth_required && !args.drop_access);
-    let choice = if keeps { AccessChoice::Keep } else { AccessChoice::Drop };
-    let options = RestoreOptions { given, access: choice, is_drill: args.drill };
-    let (prepared, carried) = oarlock_node::restore(&config, &args.source(), options, &progress())?;
-    let access = RestoredAccess::new(choice, carried);
-    let notes = access.notes(config.auth_required);
-    let ceiling = prepared.token_ceiling;
-    let date = prepared.date;
-    let closed_locks = (!args.beside.is_empty()).then_some(prepared.closed_locks);
-    let held = StateSummary::new(&prepared.source);
-    let shown = StateSummary {
-        closed_locks,
-        tokens_go_on_above: Some(ceiling),
-        restored_at: Some(date.clone()),
+
+    let token_bound = args.token_bound()?;
+    let config = args.load_config()?;
+    let access_choice = args.access_choice(&config);
+    let options =
+        RestoreOptions { given: token_bound, access: access_choice, is_drill: args.drill };
+    let (prepared, records) =
+        oarlock_node::restore(&config, &args.source(), options, &progress_reporter())?;
+
+    let access = RestoredAccess::new(access_choice, records);
+    let access_notes = access.notes(config.auth_required);
+    let report = StateSummary {
+        closed_locks: if args.beside.is_empty() { None } else { Some(prepared.closed_locks) },
+        tokens_go_on_above: Some(prepared.token_ceiling),
+        restored_at: Some(prepared.date.clone()),
         clock_warning: prepared.clock_warning,
         access: Some(access),
-        ..held
+        ..StateSummary::new(&prepared.source)
     };
-    globals.show(&shown, |shown| {
-        let path =
-            std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
-        let dir = path.display();
-        let closed = shown.closed_locks.map(|count| {
-            format!(
-                "{count} locks cannot be acquired until their TTL expires, because they are held \
-                 only in a --beside backup\n"
-            )
-        });
-        format!(
-            "{}restored into {dir}; fencing tokens continue above {ceiling}\n\
-             the date on this host is {date}; if that is wrong, delete {dir}/restore, set the date \
-             and restore again\n\
-             {}now start node {} and the other members, whose data directories must be empty\n",
-            shown.text(),
-            closed.unwrap_or_default(),
-            config.node_id
-        )
+    globals.show(&report, |report| {
+        describe_restore(report, &config, prepared.token_ceiling, &prepared.date)
     });
-    for text in shown.clock_warning.iter().chain(&notes) {
-        note(text);
+
+    if let Some(warning) = &report.clock_warning {
+        note(warning);
+    }
+    for message in &access_notes {
+        note(message);
     }
     Ok(())
+}
+
+/// Formats the result of a restore, and the operator's next steps.
+fn describe_restore(
+    report: &StateSummary,
+    config: &Config,
+    token_ceiling: u64,
+    date: &str,
+) -> String {
+    let path = std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
+    let dir = path.display();
+
+    let closed_locks = match report.closed_locks {
+        Some(count) => format!(
+            "{count} locks cannot be acquired until their TTL expires, because they are held only \
+             in a --beside backup\n"
+        ),
+        None => String::new(),
+    };
+    format!(
+        "{}restored into {dir}; fencing tokens continue above {token_ceiling}\n\
+         the date on this host is {date}; if that is wrong, delete {dir}/restore, set the date and \
+         restore again\n\
+         {closed_locks}now start node {} and the other members, whose data directories must be \
+         empty\n",
+        report.text, config.node_id
+    )
 }

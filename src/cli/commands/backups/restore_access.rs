@@ -31,19 +31,33 @@ struct RestoredCredential {
     expires_in_ms: Option<u64>,
 }
 
+impl RestoredCredential {
+    fn is_expired(&self) -> bool {
+        self.expires_in_ms == Some(0)
+    }
+
+    fn is_admin(&self) -> bool {
+        self.rights.iter().any(|permission| permission == "admin")
+    }
+}
+
 impl RestoredAccess {
-    pub(super) fn new(choice: AccessChoice, carried: RestoredRecords) -> Self {
-        let credentials = carried.credentials.into_iter().map(|(it, left_ms)| RestoredCredential {
-            certificate: it.proof == AuthMethod::Certificate,
-            rights: it.rights.iter().map(ToString::to_string).collect(),
-            token_id: it.id,
-            name: it.name,
-            expires_in_ms: left_ms,
-        });
+    pub(super) fn new(choice: AccessChoice, records: RestoredRecords) -> Self {
+        let mut credentials = Vec::new();
+        for (credential, expires_in_ms) in records.credentials {
+            credentials.push(RestoredCredential {
+                certificate: credential.proof == AuthMethod::Certificate,
+                rights: credential.rights.iter().map(ToString::to_string).collect(),
+                token_id: credential.id,
+                name: credential.name,
+                expires_in_ms,
+            });
+        }
+
         Self {
             access_kept: choice == AccessChoice::Keep,
-            credentials: credentials.collect(),
-            planned_freezes: carried.plans,
+            credentials,
+            planned_freezes: records.plans,
         }
     }
 
@@ -51,29 +65,32 @@ impl RestoredAccess {
     /// setting.
     pub(super) fn notes(&self, is_auth_required: bool) -> Vec<String> {
         let (expired, valid): (Vec<_>, Vec<_>) =
-            self.credentials.iter().partition(|it| it.expires_in_ms == Some(0));
+            self.credentials.iter().partition(|credential| credential.is_expired());
         let mut notes = Vec::new();
-        if !valid.is_empty() && self.access_kept {
-            notes.push(format!("credentials kept: {}", names(&valid)));
-            notes.push(
-                "warning: access tokens that were revoked after this state was written are valid \
-                 again, and newer ones are missing. A backup's age is taken from its file, so \
-                 copying the file can also revive expired tokens. Check `oarlock tokens list`, or \
-                 restore with --drop-access"
-                    .to_owned(),
-            );
-        } else if !valid.is_empty() {
-            notes.push(format!(
-                "credentials dropped; these clients need new ones: {}",
-                names(&valid)
-            ));
+
+        if !valid.is_empty() {
+            let names = list_names(&valid);
+            if self.access_kept {
+                notes.push(format!("credentials kept: {names}"));
+                notes.push(
+                    "warning: access tokens that were revoked after this state was written are \
+                     valid again, and newer ones are missing. A backup's age is taken from its \
+                     file, so copying the file can also revive expired tokens. Check `oarlock \
+                     tokens list`, or restore with --drop-access"
+                        .to_owned(),
+                );
+            } else {
+                notes.push(format!("credentials dropped; these clients need new ones: {names}"));
+            }
         }
         if !expired.is_empty() {
-            notes.push(format!("credentials expired: {}", names(&expired)));
+            notes.push(format!("credentials expired: {}", list_names(&expired)));
         }
-        let is_admin = |it: &&RestoredCredential| it.rights.iter().any(|right| right == "admin");
-        let has_admin = self.access_kept && valid.iter().any(is_admin);
-        if !self.credentials.is_empty() && !has_admin {
+
+        // If the old cluster had no credentials, it had no administrator to lose.
+        let had_credentials = !self.credentials.is_empty();
+        let has_admin = self.access_kept && valid.iter().any(|credential| credential.is_admin());
+        if had_credentials && !has_admin {
             notes.push(
                 "the cluster has no administrator; run `oarlock tokens init` after it has started"
                     .to_owned(),
@@ -87,35 +104,43 @@ impl RestoredAccess {
                 );
             }
         }
+
         if self.planned_freezes > 0 {
-            let count = self.planned_freezes;
-            notes
-                .push(format!("scheduled freezes kept: {count}; list them with `oarlock freezes`"));
+            notes.push(format!(
+                "scheduled freezes kept: {}; list them with `oarlock freezes`",
+                self.planned_freezes
+            ));
         }
-        notes.push("the membership is taken from the configuration; join tokens of the old cluster are no \
-             longer valid".to_owned());
+        notes.push(
+            "the membership is taken from the configuration; join tokens of the old cluster are no \
+             longer valid"
+                .to_owned(),
+        );
         notes
     }
 }
 
-/// Lists the distinct names of the credentials.
-fn names(credentials: &[&RestoredCredential]) -> String {
+/// Lists the distinct names of the credentials, as in `ci (2 tokens), root, web (certificate)`.
+fn list_names(credentials: &[&RestoredCredential]) -> String {
     let mut counts: BTreeMap<(&str, bool), usize> = BTreeMap::new();
     for credential in credentials {
         *counts.entry((credential.name.as_str(), credential.certificate)).or_default() += 1;
     }
-    let each = counts.iter().take(NAMES_MAX).map(|((name, is_certificate), count)| {
-        match (is_certificate, count) {
-            (true, _) => format!("{name} (certificate)"),
-            (false, 1) => (*name).to_owned(),
-            (false, count) => format!("{name} ({count} tokens)"),
+
+    let mut names = Vec::new();
+    for (&(name, is_certificate), &count) in counts.iter().take(NAMES_MAX) {
+        if is_certificate {
+            names.push(format!("{name} (certificate)"));
+        } else if count == 1 {
+            names.push(name.to_owned());
+        } else {
+            names.push(format!("{name} ({count} tokens)"));
         }
-    });
-    let named = each.collect::<Vec<_>>().join(", ");
-    match counts.len().saturating_sub(NAMES_MAX) {
-        0 => named,
-        more => format!("{named}, and {more} more names"),
     }
+    if counts.len() > NAMES_MAX {
+        names.push(format!("and {} more names", counts.len() - NAMES_MAX));
+    }
+    names.join(", ")
 }
 
 #[cfg(test)]
