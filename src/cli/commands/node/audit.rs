@@ -47,102 +47,138 @@ struct AuditSummary {
     changes_of_cluster: u64,
 }
 
-fn unreadable(path: &Path, error: &io::Error) -> CliError {
+fn read_error(path: &Path, error: &io::Error) -> CliError {
     CliError::usage(format!("cannot read {}: {error}", path.display()))
 }
 
-/// Opens the given files and their rotated predecessors. All are opened up front, because a running
-/// node may rename or delete them.
-fn chain_of(named: &[PathBuf]) -> Result<Vec<(PathBuf, File)>, CliError> {
+/// Opens the listed files and their rotated predecessors. All are opened up front, because a
+/// running node may rename or delete them.
+fn open_chain(arguments: &[PathBuf]) -> Result<Vec<(PathBuf, File)>, CliError> {
     // A glob such as `audit.log*` also matches the node's rotation directory and `.last` file.
-    let is_beside = |path: &PathBuf| {
-        named.iter().any(|it| [folder_of(it), it.with_added_extension("last")].contains(path))
-    };
+    let auxiliary_paths: Vec<PathBuf> = arguments
+        .iter()
+        .flat_map(|path| [folder_of(path), path.with_added_extension("last")])
+        .collect();
+    let listed_paths: Vec<&PathBuf> =
+        arguments.iter().filter(|path| !auxiliary_paths.contains(path)).collect();
+
     let mut files = Vec::new();
-    for path in named.iter().filter(|path| !is_beside(path)) {
-        files.push((path.clone(), File::open(path).map_err(|error| unreadable(path, &error))?));
+    for &path in &listed_paths {
+        let file = File::open(path).map_err(|error| read_error(path, &error))?;
+        files.push((path.clone(), file));
     }
-    let identity = |file: &File| file.metadata().ok().map(|it| (it.dev(), it.ino()));
-    let opened: Vec<_> = files.iter().filter_map(|(_, file)| identity(file)).collect();
-    let count = files.len();
-    for path in named.iter().filter(|path| !is_beside(path)) {
-        for (_, path) in rotated(path).map_err(|error| unreadable(&folder_of(path), &error))? {
-            match File::open(&path) {
-                Ok(file) if identity(&file).is_some_and(|it| opened.contains(&it)) => {}
-                Ok(file) => files.push((path, file)),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(unreadable(&path, &error)),
+    let listed_ids: Vec<_> = files.iter().filter_map(|(_, file)| file_id(file)).collect();
+
+    for &path in &listed_paths {
+        let rotated_files = rotated(path).map_err(|error| read_error(&folder_of(path), &error))?;
+        for (_, rotated_path) in rotated_files {
+            let file = match File::open(&rotated_path) {
+                Ok(file) => file,
+                // The node has just deleted it.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                Err(error) => return Err(read_error(&rotated_path, &error)),
+            };
+
+            // The user may have listed this file too, or the node has just rotated a listed one.
+            let is_already_open = file_id(&file).is_some_and(|id| listed_ids.contains(&id));
+            if !is_already_open {
+                files.push((rotated_path, file));
             }
         }
     }
+
     // Both the node and logrotate may have rotated files, so sort them by line number.
-    if files.len() > count {
-        files.sort_by_cached_key(|(_, file)| first_line(file).unwrap_or(u64::MAX));
+    let has_rotated_files = files.len() > listed_paths.len();
+    if has_rotated_files {
+        files.sort_by_cached_key(|(_, file)| first_line_number(file).unwrap_or(u64::MAX));
     }
     Ok(files)
 }
 
-/// Returns the line number of a file's first record. A pipe cannot be rewound, so it is not read
-/// and sorts first.
-fn first_line(mut file: &File) -> Option<u64> {
+/// Returns the device and inode, which identify a file even after it was renamed.
+fn file_id(file: &File) -> Option<(u64, u64)> {
+    let metadata = file.metadata().ok()?;
+    Some((metadata.dev(), metadata.ino()))
+}
+
+/// Returns the line number of a file's first record, or `None` if the file is unreadable or does
+/// not start with a record.
+fn first_line_number(mut file: &File) -> Option<u64> {
+    // A pipe cannot be rewound, so it is not read and sorts first.
     if file.rewind().is_err() {
         return Some(0);
     }
-    let mut start = Vec::new();
-    let read = BufReader::new(io::Read::take(file, 64)).read_until(b',', &mut start);
-    file.rewind().and(read).ok()?;
-    let text = String::from_utf8(start).ok()?;
+
+    // Rewind even if the read fails, because the verification reads the same handle.
+    let mut head = Vec::new();
+    let read_result = BufReader::new(io::Read::take(file, 64)).read_until(b',', &mut head);
+    if file.rewind().is_err() || read_result.is_err() {
+        return None;
+    }
+
+    // A record starts like `{"line":17,`.
+    let text = String::from_utf8(head).ok()?;
     text.strip_prefix("{\"line\":")?.strip_suffix(',')?.parse().ok()
 }
 
-pub(crate) fn run(globals: &GlobalArgs, args: &AuditCommand) -> Result<(), CliError> {
-    let AuditCommand::Verify(Verify { files }) = args;
-    let mut before: Option<Head> = None;
-    let mut shown = AuditSummary::default();
-    for (path, file) in chain_of(files)? {
-        let name = path.display();
-        let file = BufReader::new(file);
-        let verified = chain::verify(file, before.as_ref()).map_err(|error| match error {
-            VerifyError::Unreadable(error) => unreadable(&path, &error),
-            VerifyError::Broken(ChainBreak { line_in_file: line, why }) => CliError::rejected(
-                format!("{name}: the first invalid record is on line {line}: {why}"),
-            ),
-        })?;
+pub(crate) fn run(globals: &GlobalArgs, command: &AuditCommand) -> Result<(), CliError> {
+    let AuditCommand::Verify(Verify { files }) = command;
+
+    // Each file must continue the chain from the last record of the previous file.
+    let mut previous_head: Option<Head> = None;
+    let mut summary = AuditSummary::default();
+    for (path, file) in open_chain(files)? {
+        let verified = match chain::verify(BufReader::new(file), previous_head.as_ref()) {
+            Ok(verified) => verified,
+            Err(VerifyError::Unreadable(error)) => return Err(read_error(&path, &error)),
+            Err(VerifyError::Broken(ChainBreak { line_in_file, why: reason })) => {
+                return Err(CliError::rejected(format!(
+                    "{}: the first invalid record is on line {line_in_file}: {reason}",
+                    path.display()
+                )));
+            }
+        };
+
         // Empty files have no first line.
-        if shown.first_line == 0 {
-            shown.first_line = verified.first_line;
+        if summary.first_line == 0 {
+            summary.first_line = verified.first_line;
         }
-        shown.gaps += verified.gaps;
-        shown.changes_of_cluster += verified.changes_of_cluster;
-        before = Some(verified.head);
+        summary.gaps += verified.gaps;
+        summary.changes_of_cluster += verified.changes_of_cluster;
+        previous_head = Some(verified.head);
     }
-    let head = before.unwrap_or_default();
-    shown.last_line = head.line;
-    shown.last_index = head.index;
-    shown.last_hash = head.hash;
-    shown.cluster = head.cluster;
-    globals.show(&shown, |it| {
-        let gaps = match it.gaps {
-            0 => "no gaps are recorded".to_owned(),
-            1 => "1 gap is recorded".to_owned(),
-            many => format!("{many} gaps are recorded"),
-        };
-        let clusters = match it.changes_of_cluster {
-            0 => String::new(),
-            1 => ", preceded by records of another cluster".to_owned(),
-            many => format!(
-                ", preceded by records of other clusters (the cluster changes {many} times)"
-            ),
-        };
-        let before = match it.first_line {
-            0 | 1 => String::new(),
-            first => format!("lines before {first} are not in these files; "),
-        };
-        format!(
-            "lines {} to {} are intact; {before}{gaps}\n\
-             last entry {} of cluster {}{clusters}, last hash {}\n",
-            it.first_line, it.last_line, it.last_index, it.cluster, it.last_hash
-        )
-    });
+
+    let head = previous_head.unwrap_or_default();
+    summary.last_line = head.line;
+    summary.last_index = head.index;
+    summary.last_hash = head.hash;
+    summary.cluster = head.cluster;
+    globals.show(&summary, describe_summary);
     Ok(())
+}
+
+fn describe_summary(summary: &AuditSummary) -> String {
+    let AuditSummary { first_line, last_line, last_index, last_hash, cluster, .. } = summary;
+
+    let missing_lines = match first_line {
+        0 | 1 => String::new(),
+        _ => format!("lines before {first_line} are not in these files; "),
+    };
+    let gaps = match summary.gaps {
+        0 => "no gaps are recorded".to_owned(),
+        1 => "1 gap is recorded".to_owned(),
+        count => format!("{count} gaps are recorded"),
+    };
+    let other_clusters = match summary.changes_of_cluster {
+        0 => String::new(),
+        1 => ", preceded by records of another cluster".to_owned(),
+        count => {
+            format!(", preceded by records of other clusters (the cluster changes {count} times)")
+        }
+    };
+
+    format!(
+        "lines {first_line} to {last_line} are intact; {missing_lines}{gaps}\n\
+         last entry {last_index} of cluster {cluster}{other_clusters}, last hash {last_hash}\n"
+    )
 }

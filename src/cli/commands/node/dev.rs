@@ -27,6 +27,9 @@ const READY_DEADLINE: Duration = Duration::from_secs(30);
 /// Time that a node gets to exit after SIGTERM before it is killed.
 const STOP_DEADLINE: Duration = Duration::from_secs(4);
 
+/// Number of lines that an error quotes from the end of a node's log.
+const LOG_TAIL_LINES: usize = 15;
+
 /// Environment variables that are removed for the children. They would override the generated files
 /// and give all nodes the same settings. The container image sets `OARLOCK_DATA_DIR`, for example.
 const PER_NODE_VARIABLES: [&str; 8] = [
@@ -60,15 +63,33 @@ pub(crate) struct DevArgs {
     port_base: u16,
 }
 
+impl DevArgs {
+    fn api_address(&self, node_id: u16) -> String {
+        self.address(node_id, 0)
+    }
+
+    fn peer_address(&self, node_id: u16) -> String {
+        self.address(node_id, 1)
+    }
+
+    fn redis_address(&self, node_id: u16) -> String {
+        self.address(node_id, 2)
+    }
+
+    /// Each node has a block of ten ports, and node 1 has the one that starts at `--port-base`.
+    fn address(&self, node_id: u16, port_offset: u16) -> String {
+        format!("127.0.0.1:{}", self.port_base + 10 * (node_id - 1) + port_offset)
+    }
+}
+
 /// One node of the local cluster that `oarlock dev` starts: a child process that runs
 /// `oarlock serve`, with its API address and log file.
 struct Node {
     id: u64,
     api_address: String,
-    log: PathBuf,
+    log_file: PathBuf,
     process: Child,
-    /// True once the exit of the process has been reported.
-    has_ended: bool,
+    is_exit_reported: bool,
 }
 
 impl Node {
@@ -76,41 +97,51 @@ impl Node {
         self.process.id().unwrap_or_default()
     }
 
-    fn failed(&self, why: &str) -> CliError {
-        let id = self.id;
-        let log = self.log.display();
+    /// Builds the error for a node that did not become ready. It quotes the log, which is deleted
+    /// with a temporary directory.
+    fn startup_error(&self, problem: &str) -> CliError {
         CliError::unreachable(format!(
-            "node {id} {why}; last lines of its log ({log}):\n{}",
-            tail(&self.log)
+            "node {} {problem}; last lines of its log ({}):\n{}",
+            self.id,
+            self.log_file.display(),
+            last_lines(&self.log_file)
         ))
     }
 }
 
 /// Runs the cluster until SIGINT or SIGTERM.
-pub(crate) async fn run(dev: DevArgs) -> Result<(), CliError> {
-    let own = || std::env::temp_dir().join(format!("oarlock-dev-{}", std::process::id()));
-    let dir = dev.data_dir.clone().unwrap_or_else(own);
-    let _directory_guard = dev.data_dir.is_none().then(|| TempDir::new(&dir)).transpose()?;
-    let configs = configs(&dev, &dir);
+pub(crate) async fn run(args: DevArgs) -> Result<(), CliError> {
+    let (dir, _directory_guard) = if let Some(dir) = &args.data_dir {
+        (dir.clone(), None)
+    } else {
+        let dir = std::env::temp_dir().join(format!("oarlock-dev-{}", std::process::id()));
+        let guard = TempDir::new(&dir)?;
+        (dir, Some(guard))
+    };
+
+    let configs = node_configs(&args, &dir);
     check_ports_free(&configs)?;
     std::fs::create_dir_all(&dir)
-        .map_err(|e| CliError::usage(format!("{}: {e}", dir.display())))?;
-    let mut nodes = start(&dir, &configs)?;
-    let stopped = stop_signal();
-    tokio::pin!(stopped);
+        .map_err(|error| CliError::usage(format!("{}: {error}", dir.display())))?;
+    let mut nodes = start_nodes(&dir, &configs)?;
+
+    // A signal ends both the wait for the nodes and the running cluster.
+    let stop_requested = stop_signal();
+    tokio::pin!(stop_requested);
     tokio::select! {
-        () = &mut stopped => {}
-        ready = wait_ready(&mut nodes) => {
-            if let Err(failure) = ready {
-                stop(nodes).await;
-                return Err(failure);
+        () = &mut stop_requested => {}
+        readiness = wait_ready(&mut nodes) => {
+            if let Err(error) = readiness {
+                stop_nodes(nodes).await;
+                return Err(error);
             }
-            print(&welcome_text(&nodes, &dir, dev.port_base));
-            watch(&mut nodes, stopped).await;
+            print(&welcome_text(&nodes, &dir, args.port_base));
+            report_exits(&mut nodes, stop_requested).await;
         }
     }
+
     print("stopping\n");
-    stop(nodes).await;
+    stop_nodes(nodes).await;
     Ok(())
 }
 
@@ -132,103 +163,131 @@ impl Drop for TempDir {
     }
 }
 
-fn configs(dev: &DevArgs, dir: &Path) -> Vec<Config> {
-    let address =
-        |node: u16, offset: u16| format!("127.0.0.1:{}", dev.port_base + 10 * (node - 1) + offset);
-    let member = |node: u16| MemberConfig {
-        id: node.into(),
-        peer_address: address(node, 1),
-        api_address: address(node, 0),
-    };
-    let members: Vec<_> = (1..=dev.nodes).map(member).collect();
+fn node_configs(args: &DevArgs, dir: &Path) -> Vec<Config> {
+    let mut members = Vec::new();
+    for id in 1..=args.nodes {
+        members.push(MemberConfig {
+            id: id.into(),
+            peer_address: args.peer_address(id),
+            api_address: args.api_address(id),
+        });
+    }
+
+    // The nodes share the cores of this host.
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let config = |node: u16| Config {
-        node_id: node.into(),
-        data_dir: dir.join(format!("node{node}")),
-        api_address: address(node, 0),
-        redis_address: address(node, 2),
-        surfaces: Protocol::ALL.to_vec(),
-        peer_address: address(node, 1),
-        members: members.clone(),
-        worker_threads: (cores / members.len()).max(1),
-        ..Config::default()
-    };
-    (1..=dev.nodes).map(config).collect()
+    let worker_threads = (cores / members.len()).max(1);
+
+    let mut configs = Vec::new();
+    for id in 1..=args.nodes {
+        configs.push(Config {
+            node_id: id.into(),
+            data_dir: dir.join(format!("node{id}")),
+            api_address: args.api_address(id),
+            redis_address: args.redis_address(id),
+            surfaces: Protocol::ALL.to_vec(),
+            peer_address: args.peer_address(id),
+            members: members.clone(),
+            worker_threads,
+            ..Config::default()
+        });
+    }
+    configs
 }
 
 /// Fails with a list of all ports that are in use, before any node is started.
 fn check_ports_free(configs: &[Config]) -> Result<(), CliError> {
-    let addresses =
-        configs.iter().flat_map(|c| [&c.api_address, &c.peer_address, &c.redis_address]);
-    let busy: Vec<&str> = addresses
-        .filter(|address| {
-            matches!(TcpListener::bind(address.as_str()), Err(e) if e.kind() == io::ErrorKind::AddrInUse)
-        })
-        .map(String::as_str)
-        .collect();
-    if busy.is_empty() {
+    let mut used_addresses = Vec::new();
+    for config in configs {
+        for address in [&config.api_address, &config.peer_address, &config.redis_address] {
+            // The node itself reports any other error when it binds the address.
+            if let Err(error) = TcpListener::bind(address.as_str())
+                && error.kind() == io::ErrorKind::AddrInUse
+            {
+                used_addresses.push(address.as_str());
+            }
+        }
+    }
+
+    if used_addresses.is_empty() {
         return Ok(());
     }
     Err(CliError::usage(format!(
         "addresses already in use: {}; stop the processes that use them, or choose other ports \
          with --port-base",
-        busy.join(", ")
+        used_addresses.join(", ")
     )))
 }
 
-fn start(dir: &Path, configs: &[Config]) -> Result<Vec<Node>, CliError> {
+/// Starts one process for each configuration. After an error, the nodes that have already started
+/// are dropped, which kills them.
+fn start_nodes(dir: &Path, configs: &[Config]) -> Result<Vec<Node>, CliError> {
     let program = std::env::current_exe()
         .map_err(|error| CliError::usage(format!("cannot find the oarlock executable: {error}")))?;
-    let mut nodes = Vec::new();
+
     // All members are local, so empty data directories prove that the cluster is new. The nodes can
     // then skip their wait for an existing cluster.
-    let is_new = configs.iter().all(|config| !config.data_dir.exists());
+    let is_new_cluster = configs.iter().all(|config| !config.data_dir.exists());
+
+    let mut nodes = Vec::new();
     for config in configs {
-        let id = config.node_id;
-        let path = dir.join(format!("node{id}.toml"));
-        let log = dir.join(format!("node{id}.log"));
-        let failed = |error: &dyn std::fmt::Display| {
+        let node = start_node(&program, dir, config, is_new_cluster).map_err(|error| {
+            let id = config.node_id;
             CliError::usage(format!("cannot start node {id} in {}: {error}", dir.display()))
-        };
-        let text = toml::to_string(config).map_err(|e| failed(&e))?;
-        std::fs::write(&path, text).map_err(|e| failed(&e))?;
-        let output = std::fs::File::create(&log).map_err(|e| failed(&e))?;
-        let mut command = Command::new(&program);
-        for variable in PER_NODE_VARIABLES {
-            command.env_remove(variable);
-        }
-        let process = command
-            .args(["serve", "--exit-with-stdin", "--config"])
-            .arg(&path)
-            .args(is_new.then_some("--new-cluster"))
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(output)
-            // Ctrl-C must reach only this process, which then stops the nodes itself.
-            .process_group(0)
-            .kill_on_drop(true)
-            .spawn()
-            .map_err(|e| failed(&e))?;
-        let api_address = config.api_address.clone();
-        nodes.push(Node { id, api_address, log, process, has_ended: false });
+        })?;
+        nodes.push(node);
     }
     Ok(nodes)
+}
+
+/// Writes the configuration into `dir`, and runs `oarlock serve` with it.
+fn start_node(
+    program: &Path,
+    dir: &Path,
+    config: &Config,
+    is_new_cluster: bool,
+) -> io::Result<Node> {
+    let id = config.node_id;
+    let config_file = dir.join(format!("node{id}.toml"));
+    let log_file = dir.join(format!("node{id}.log"));
+    std::fs::write(&config_file, toml::to_string(config).map_err(io::Error::other)?)?;
+    let log = std::fs::File::create(&log_file)?;
+
+    let mut command = Command::new(program);
+    for variable in PER_NODE_VARIABLES {
+        command.env_remove(variable);
+    }
+    command.args(["serve", "--exit-with-stdin", "--config"]).arg(&config_file);
+    if is_new_cluster {
+        command.arg("--new-cluster");
+    }
+
+    let process = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(log)
+        // Ctrl-C must reach only this process, which then stops the nodes itself.
+        .process_group(0)
+        .kill_on_drop(true)
+        .spawn()?;
+    let api_address = config.api_address.clone();
+    Ok(Node { id, api_address, log_file, process, is_exit_reported: false })
 }
 
 /// Waits until all nodes are ready. Fails as soon as one exits, because bootstrap needs all
 /// members.
 async fn wait_ready(nodes: &mut [Node]) -> Result<(), CliError> {
     let deadline = Instant::now() + READY_DEADLINE;
-    for at in 0..nodes.len() {
-        while !is_ready(&nodes[at].api_address).await {
+    for index in 0..nodes.len() {
+        while !is_ready(&nodes[index].api_address).await {
             for node in nodes.iter_mut() {
                 if let Ok(Some(status)) = node.process.try_wait() {
-                    return Err(node.failed(&format!("exited ({status})")));
+                    return Err(node.startup_error(&format!("exited ({status})")));
                 }
             }
+
             if Instant::now() > deadline {
-                let why = format!("is not ready after {} s", READY_DEADLINE.as_secs());
-                return Err(nodes[at].failed(&why));
+                let problem = format!("is not ready after {} s", READY_DEADLINE.as_secs());
+                return Err(nodes[index].startup_error(&problem));
             }
             sleep(Duration::from_millis(50)).await;
         }
@@ -240,10 +299,10 @@ async fn is_ready(address: &str) -> bool {
     timeout(Duration::from_secs(2), probe::is_ready(address, false)).await.unwrap_or(false)
 }
 
-fn tail(path: &Path) -> String {
-    let text = std::fs::read_to_string(path).unwrap_or_default();
+fn last_lines(log_file: &Path) -> String {
+    let text = std::fs::read_to_string(log_file).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(15)..].join("\n")
+    lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
 }
 
 /// Returns the command that runs this binary from any directory: `oarlock` if `PATH` resolves to
@@ -251,20 +310,24 @@ fn tail(path: &Path) -> String {
 fn own_command() -> String {
     const NAME: &str = "oarlock";
     let Ok(program) = std::env::current_exe() else { return NAME.to_owned() };
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&path)
-        .map(|dir| dir.join(NAME))
-        .find(|file| file.is_file())
-        .and_then(|file| file.canonicalize().ok());
-    if found == program.canonicalize().ok() {
+    if find_in_path(NAME) == program.canonicalize().ok() {
         return NAME.to_owned();
     }
+
     let program = program.display().to_string();
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+".contains(c);
-    if program.chars().all(is_plain) {
+    let is_shell_safe = program.chars().all(|c| c.is_ascii_alphanumeric() || "/._-+".contains(c));
+    if is_shell_safe {
         return program;
     }
     format!("'{}'", program.replace('\'', r"'\''"))
+}
+
+/// Returns the canonical path of the first file with this name in the directories of `PATH`.
+fn find_in_path(name: &str) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let file =
+        std::env::split_paths(&path).map(|dir| dir.join(name)).find(|file| file.is_file())?;
+    file.canonicalize().ok()
 }
 
 fn welcome_text(nodes: &[Node], dir: &Path, port_base: u16) -> String {
@@ -274,15 +337,18 @@ fn welcome_text(nodes: &[Node], dir: &Path, port_base: u16) -> String {
         let _ =
             writeln!(text, "  node {}   http://{}   pid {}", node.id, node.api_address, node.pid());
     }
-    let endpoints: Vec<&str> = nodes.iter().map(|node| node.api_address.as_str()).collect();
-    let export = if port_base == 7400 && nodes.len() == 3 {
+
+    let has_default_endpoints = port_base == 7400 && nodes.len() == 3;
+    let export = if has_default_endpoints {
         String::new()
     } else {
+        let endpoints: Vec<&str> = nodes.iter().map(|node| node.api_address.as_str()).collect();
         format!("  export OARLOCK_ENDPOINTS={}\n", endpoints.join(","))
     };
-    let oarlock = own_command();
+
     // As PID 1 of a container, the child process ids would refer to unrelated processes on the
     // host.
+    let oarlock = own_command();
     let kill = if std::process::id() == 1 {
         String::new()
     } else {
@@ -292,6 +358,7 @@ fn welcome_text(nodes: &[Node], dir: &Path, port_base: u16) -> String {
              deploy/prod\n"
         )
     };
+
     let _ = write!(
         text,
         "\nEach address serves the web UI. Try these commands in another terminal:\n\n\
@@ -309,35 +376,39 @@ fn welcome_text(nodes: &[Node], dir: &Path, port_base: u16) -> String {
     text
 }
 
-/// Reports nodes that exit, until `stopped` completes. They are not restarted.
-async fn watch(nodes: &mut [Node], stopped: impl Future<Output = ()>) {
-    let mut stopped = std::pin::pin!(stopped);
+/// Reports nodes that exit, until `stop_requested` completes. They are not restarted.
+async fn report_exits(nodes: &mut [Node], stop_requested: impl Future<Output = ()>) {
+    let mut stop_requested = std::pin::pin!(stop_requested);
     loop {
-        for node in nodes.iter_mut().filter(|node| !node.has_ended) {
+        for node in nodes.iter_mut().filter(|node| !node.is_exit_reported) {
             if let Ok(Some(status)) = node.process.try_wait() {
-                node.has_ended = true;
-                let id = node.id;
-                print(&format!("node {id} exited ({status}) and will not be restarted\n"));
+                node.is_exit_reported = true;
+                print(&format!("node {} exited ({status}) and will not be restarted\n", node.id));
             }
         }
+
         tokio::select! {
-            () = &mut stopped => return,
+            () = &mut stop_requested => return,
             () = sleep(Duration::from_millis(200)) => {}
         }
     }
 }
 
-/// Sends SIGTERM to all nodes, and SIGKILL to those that do not exit in time.
-async fn stop(nodes: Vec<Node>) {
-    let ends = nodes.into_iter().map(async |Node { mut process, .. }| {
-        if let Some(pid) = process.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
-            // The process may have ended already.
-            let _ = kill_process(pid, Signal::TERM);
-        }
-        if timeout(STOP_DEADLINE, process.wait()).await.is_err() {
-            // The process may have ended already.
-            let _ = process.kill().await;
-        }
-    });
-    join_all(ends).await;
+/// Stops all nodes concurrently.
+async fn stop_nodes(nodes: Vec<Node>) {
+    join_all(nodes.into_iter().map(|node| stop_process(node.process))).await;
+}
+
+/// Sends SIGTERM, and SIGKILL if the process does not exit in time. Errors are ignored, because the
+/// process may have exited already.
+async fn stop_process(mut process: Child) {
+    if let Some(id) = process.id()
+        && let Some(pid) = Pid::from_raw(id.cast_signed())
+    {
+        let _ = kill_process(pid, Signal::TERM);
+    }
+
+    if timeout(STOP_DEADLINE, process.wait()).await.is_err() {
+        let _ = process.kill().await;
+    }
 }

@@ -63,20 +63,32 @@ const MOVED: &[(&str, &str)] = &[
 
 /// Returns the filter with the current path for each target.
 pub(super) fn with_current_targets(filter: &str) -> String {
-    let translate = |directive| rename(&rename(directive, SINGLE_CRATE), MOVED);
-    filter.split(',').map(translate).collect::<Vec<_>>().join(",")
+    let mut directives = Vec::new();
+    for directive in filter.split(',') {
+        // The tables apply in the order of the releases, because a module may have moved twice.
+        let after_crate_split = rename_target(directive, SINGLE_CRATE);
+        directives.push(rename_target(&after_crate_split, MOVED));
+    }
+    directives.join(",")
 }
 
 /// Replaces the longest listed path with which the directive's target starts. Only whole path
 /// segments match, so an entry for `writer` leaves `writer_thread` alone.
-fn rename(directive: &str, table: &[(&str, &str)]) -> String {
-    let matches = table.iter().filter_map(|(former, current)| {
-        let rest = directive.trim_start().strip_prefix(former)?;
-        (!rest.starts_with(|next: char| next.is_alphanumeric() || next == '_'))
-            .then_some((current, rest))
-    });
-    let longest = matches.min_by_key(|(_, rest)| rest.len());
-    longest.map_or_else(|| directive.to_owned(), |(current, rest)| format!("{current}{rest}"))
+fn rename_target(directive: &str, table: &[(&str, &str)]) -> String {
+    let mut candidates = Vec::new();
+    for (former, current) in table {
+        if let Some(rest) = directive.trim_start().strip_prefix(former)
+            && !rest.starts_with(|next: char| next.is_alphanumeric() || next == '_')
+        {
+            candidates.push((current, rest));
+        }
+    }
+
+    // The longest path leaves the shortest rest.
+    match candidates.into_iter().min_by_key(|(_, rest)| rest.len()) {
+        Some((current, rest)) => format!("{current}{rest}"),
+        None => directive.to_owned(),
+    }
 }
 
 #[cfg(test)]

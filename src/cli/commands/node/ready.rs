@@ -32,14 +32,15 @@ pub(crate) struct ReadyArgs {
     config: Option<PathBuf>,
 }
 
-pub(crate) async fn run(ready: ReadyArgs) -> Result<(), CliError> {
+pub(crate) async fn run(args: ReadyArgs) -> Result<(), CliError> {
     // A file that the caller may not access is an error. With the defaults in its place, the check
     // would probe the wrong address.
-    let file = ready.config.as_deref().filter(|path| path.try_exists().unwrap_or(true));
+    let file = args.config.as_deref().filter(|path| path.try_exists().unwrap_or(true));
     let config = Config::load(file)?;
     let address = probe::local_address(&config.api_address);
 
-    let request = probe::get(&address, "/readyz", !config.tls_cert.is_empty());
+    let uses_tls = !config.tls_cert.is_empty();
+    let request = probe::get(&address, "/readyz", uses_tls);
     let message = match timeout(DEADLINE, request).await {
         Ok(Ok(response)) if response.status() == StatusCode::OK => return Ok(()),
         Ok(Ok(response)) => format!("{address} is not ready: {}", response.body()),

@@ -52,12 +52,14 @@ impl ServeArgs {
     /// Merges the configuration file, the environment and the flags.
     pub(crate) fn config(&self) -> Result<Config, CliError> {
         let mut config = Config::load(self.config.as_deref())?;
+
+        // systemd sets `STATE_DIRECTORY` to a list of paths.
         if let Some(dir) = &self.data_dir {
             config.data_dir.clone_from(dir);
-        } else if let Some(dirs) = std::env::var_os("STATE_DIRECTORY")
-            && let Some(dir) = std::env::split_paths(&dirs).next()
+        } else if let Some(state_dirs) = std::env::var_os("STATE_DIRECTORY")
+            && let Some(state_dir) = std::env::split_paths(&state_dirs).next()
         {
-            apply_state_directory(&mut config, dir)?;
+            apply_state_directory(&mut config, state_dir)?;
         }
         Ok(config)
     }
@@ -67,22 +69,27 @@ impl ServeArgs {
 ///
 /// Fails if an explicit `data_dir` is empty while the state directory contains data, because the
 /// node would start without its locks.
-fn apply_state_directory(config: &mut Config, dir: PathBuf) -> Result<(), CliError> {
-    let has_data = |dir: &Path| dir.join("identity").exists();
-    if has_data(&config.data_dir) {
+fn apply_state_directory(config: &mut Config, state_dir: PathBuf) -> Result<(), CliError> {
+    // A node that has data stays where it is, even if that is the built-in default.
+    if has_node_data(&config.data_dir) {
         return Ok(());
     }
+
     if config.data_dir == Config::default().data_dir {
-        config.data_dir = dir;
-    } else if has_data(&dir) {
+        config.data_dir = state_dir;
+    } else if has_node_data(&state_dir) {
         return Err(CliError::usage(format!(
             "data_dir is {}, which contains no data, but this node has data in {}; correct \
              data_dir, or move the data",
             config.data_dir.display(),
-            dir.display()
+            state_dir.display()
         )));
     }
     Ok(())
+}
+
+fn has_node_data(dir: &Path) -> bool {
+    dir.join("identity").exists()
 }
 
 /// Disables transparent huge pages, which increase memory use by 50 % on systems that enable them
@@ -93,25 +100,30 @@ pub(crate) fn avoid_huge_pages() {
 }
 
 /// File descriptors that a node needs in addition to client connections.
-const FILES_OF_NODE: usize = 512;
+const RESERVED_DESCRIPTORS: usize = 512;
 
 /// Raises the open file limit as far as possible, and lowers `connections_max` to fit. Most shells
 /// and containers start with 1,024, and clients must not use up the descriptors that the log needs.
 fn raise_file_limit(config: &mut Config) {
-    let limit = getrlimit(Resource::Nofile);
     // If this fails, the current limit stays in effect.
+    let limit = getrlimit(Resource::Nofile);
     let _ = setrlimit(Resource::Nofile, Rlimit { current: platform().open_files_max(), ..limit });
-    let Some(most) = getrlimit(Resource::Nofile).current else { return };
-    let spare = usize::try_from(most).unwrap_or(usize::MAX).saturating_sub(FILES_OF_NODE);
+
+    // `None` means unlimited.
+    let Some(files_max) = getrlimit(Resource::Nofile).current else { return };
+    let client_descriptors =
+        usize::try_from(files_max).unwrap_or(usize::MAX).saturating_sub(RESERVED_DESCRIPTORS);
+
     // The Redis listener has its own `connections_max` connections.
-    let available = (if config.redis_address.is_empty() { spare } else { spare / 2 }).max(1);
-    if config.connections_max > available {
+    let listeners = if config.redis_address.is_empty() { 1 } else { 2 };
+    let per_listener = (client_descriptors / listeners).max(1);
+    if config.connections_max > per_listener {
         tracing::warn!(
-            connections_max = available,
-            "connections_max was lowered, because this process can open only {most} files; raise \
-             `ulimit -Hn` or LimitNOFILE="
+            connections_max = per_listener,
+            "connections_max was lowered, because this process can open only {files_max} files; \
+             raise `ulimit -Hn` or LimitNOFILE="
         );
-        config.connections_max = available;
+        config.connections_max = per_listener;
     }
 }
 
@@ -128,8 +140,9 @@ async fn enforce_stop_timeout(stop: CancellationToken) {
 
 fn exit_when_overdue() {
     // Nothing is ever sent: the channel only provides a timed wait.
-    let (_sender_guard, never) = std::sync::mpsc::sync_channel::<()>(0);
-    let _ = never.recv_timeout(STOP_MAX);
+    let (_sender_guard, receiver) = std::sync::mpsc::sync_channel::<()>(0);
+    let _ = receiver.recv_timeout(STOP_MAX);
+
     tracing::error!("shutdown timed out, exiting now; check the disk");
     #[expect(
         clippy::disallowed_methods,
@@ -139,45 +152,35 @@ fn exit_when_overdue() {
 }
 
 /// Runs a node until SIGTERM or SIGINT. A second signal exits immediately.
-pub(crate) async fn run(serve: ServeArgs, mut config: Config) -> Result<(), CliError> {
+pub(crate) async fn run(args: ServeArgs, mut config: Config) -> Result<(), CliError> {
     // From here on, SIGHUP only reloads the certificates and no longer terminates the process. The
     // handler stays installed after its stream is dropped.
     let _ = signal(SignalKind::hangup());
+
     log_to_stderr(&config)?;
     let version = env!("CARGO_PKG_VERSION");
     tracing::info!(version, data_dir = %config.data_dir.display(), "starting oarlock");
     if !platform().is_linux() {
         tracing::warn!("this node is for development only; run production nodes on Linux");
     }
-    config.doubts.iter().for_each(|doubt| tracing::warn!("{doubt}"));
+    for warning in &config.doubts {
+        tracing::warn!("{warning}");
+    }
+
     raise_file_limit(&mut config);
     #[cfg(feature = "proof")]
     require_test_environment()?;
+
     let stop = CancellationToken::new();
     tokio::spawn(enforce_stop_timeout(stop.clone()));
-    let signals = stop.clone();
-    tokio::spawn(async move {
-        stop_signal().await;
-        signals.cancel();
-        tracing::info!("stopping");
-        stop_signal().await;
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "a second signal requests an immediate exit; everything acknowledged is on disk"
-        )]
-        std::process::exit(130);
-    });
-    if serve.exit_with_stdin {
+    tokio::spawn(stop_on_signal(stop.clone()));
+    if args.exit_with_stdin {
         // This task is never joined. The read ends when the parent or this process exits.
-        let parent = stop.clone();
-        tokio::spawn(async move {
-            let mut byte = [0; 1];
-            while matches!(tokio::io::stdin().read(&mut byte).await, Ok(read) if read > 0) {}
-            parent.cancel();
-        });
+        tokio::spawn(stop_when_stdin_closes(stop.clone()));
     }
+
     let first_start =
-        FirstStart { join_token: join_token(serve.join), new_cluster: serve.new_cluster };
+        FirstStart { join_token: join_token(args.join), new_cluster: args.new_cluster };
     let traces = Traces::start(&Settings {
         endpoint: &config.traces_endpoint,
         sample_ratio: config.traces_sample_ratio,
@@ -186,14 +189,41 @@ pub(crate) async fn run(serve: ServeArgs, mut config: Config) -> Result<(), CliE
         transport: http_client::exchange_plaintext,
     })
     .map_err(CliError::usage)?;
-    let ended = oarlock_node::run(config, first_start, &traces, stop).await;
+
+    // The remaining spans are exported even if the node has failed.
+    let result = oarlock_node::run(config, first_start, &traces, stop).await;
     traces.finish().await;
-    Ok(ended?)
+    Ok(result?)
+}
+
+/// Starts the shutdown at the first SIGTERM or SIGINT, and exits the process at the second.
+async fn stop_on_signal(stop: CancellationToken) {
+    stop_signal().await;
+    stop.cancel();
+    tracing::info!("stopping");
+
+    stop_signal().await;
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a second signal requests an immediate exit; everything acknowledged is on disk"
+    )]
+    std::process::exit(130);
+}
+
+/// Discards standard input, and starts the shutdown when it is closed or fails.
+async fn stop_when_stdin_closes(stop: CancellationToken) {
+    let mut buffer = [0; 1];
+    while matches!(tokio::io::stdin().read(&mut buffer).await, Ok(length) if length > 0) {}
+    stop.cancel();
 }
 
 /// Returns the join token from the flag or the environment. An empty value is treated as unset.
-fn join_token(argument: Option<String>) -> Option<String> {
-    trimmed_value(&argument.or_else(|| std::env::var("OARLOCK_JOIN_TOKEN").ok())?)
+fn join_token(flag: Option<String>) -> Option<String> {
+    let token = match flag {
+        Some(token) => token,
+        None => std::env::var("OARLOCK_JOIN_TOKEN").ok()?,
+    };
+    trimmed_value(&token)
 }
 
 /// A fault injection build refuses to start unless `OARLOCK_PROOF` is set.
@@ -213,20 +243,21 @@ fn log_to_stderr(config: &Config) -> Result<(), CliError> {
     // openraft and sled are muted unless `log_level` names them. openraft logs an error for each
     // message that arrives during shutdown, and sled for each write to a full disk. The node logs
     // the relevant conditions itself.
-    let level = match config.log_level.as_str() {
+    let library_level = match config.log_level.as_str() {
         "debug" | "trace" => "warn",
         _ => "off",
     };
-    let directives =
-        format!("openraft={level},sled={level},{}", with_current_targets(&config.log_level));
+    let user_filter = with_current_targets(&config.log_level);
+    let directives = format!("openraft={library_level},sled={library_level},{user_filter}");
     let filter = EnvFilter::try_new(directives)
         .map_err(|error| CliError::usage(format!("invalid log_level: {error}")))?;
+
     let builder = tracing_subscriber::fmt().with_env_filter(filter);
-    let set = match config.log_format {
+    let result = match config.log_format {
         LogFormat::Text => {
             builder.with_ansi(false).with_writer(|| EscapedLog(escape_text)).try_init()
         }
         LogFormat::Json => builder.json().with_writer(|| EscapedLog(escape_json)).try_init(),
     };
-    set.map_err(|error| CliError::usage(format!("cannot start logging: {error}")))
+    result.map_err(|error| CliError::usage(format!("cannot start logging: {error}")))
 }
