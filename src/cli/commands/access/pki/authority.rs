@@ -9,19 +9,20 @@ use std::path::{Path, PathBuf};
 
 use oarlock_service::auth::credential::hex;
 use oarlock_tls::name::issuer_in;
-use oarlock_tls::pem::{TlsFileError, certificates, private_key};
+use oarlock_tls::pem::{certificates, private_key};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 
-use super::failed;
+use super::{error_with_context, tls_file_error};
 use crate::cli::CliError;
 
 /// Number of public key bytes that make a CA's name unique.
-const MARK_BYTES: usize = 4;
+const NAME_SUFFIX_BYTES: usize = 4;
 
 /// Returns the common name for a new CA.
 pub(super) fn new_name(cluster_name: &str, key: &KeyPair) -> String {
-    let key = key.public_key_raw();
-    format!("oarlock {cluster_name} {}", hex(&key[key.len().saturating_sub(MARK_BYTES)..]))
+    let public_key = key.public_key_raw();
+    let suffix = &public_key[public_key.len().saturating_sub(NAME_SUFFIX_BYTES)..];
+    format!("oarlock {cluster_name} {}", hex(suffix))
 }
 
 /// Returns the certificate parameters of a CA.
@@ -34,43 +35,51 @@ pub(super) fn params(name: &str) -> CertificateParams {
 }
 
 pub(super) fn cluster_name(dir: &Path) -> Result<String, CliError> {
-    let (_, text) = kept(dir, "cluster-name")?;
-    Ok(String::from_utf8_lossy(&text).trim().to_owned())
+    let (_, bytes) = read_ca_file(dir, "cluster-name")?;
+    Ok(String::from_utf8_lossy(&bytes).trim().to_owned())
 }
 
 /// Loads the CA for signing, with the name from its own certificate.
 pub(super) fn issuer(dir: &Path) -> Result<Issuer<'static, KeyPair>, CliError> {
-    let (path, text) = kept(dir, "ca.key")?;
-    let key = key_pair(&path, &text)?;
-    let (path, text) = kept(dir, "ca.crt")?;
-    let all = certificates(&path, &text).map_err(|TlsFileError(why)| CliError::usage(why))?;
+    let (key_path, key_pem) = read_ca_file(dir, "ca.key")?;
+    let key = key_pair(&key_path, &key_pem)?;
+    let (bundle_path, bundle_pem) = read_ca_file(dir, "ca.crt")?;
+    let bundle = certificates(&bundle_path, &bundle_pem).map_err(tls_file_error)?;
+
     // The file may also contain other trusted CAs, so select the certificate by public key.
-    let own = key.public_key_raw();
-    let its = all.iter().find(|it| it.windows(own.len()).any(|part| part == own));
-    let name = its.and_then(issuer_in).ok_or_else(|| {
-        CliError::usage(format!("{} contains no certificate that matches ca.key", path.display()))
-    })?;
+    let public_key = key.public_key_raw();
+    let own_certificate = bundle
+        .iter()
+        .find(|certificate| certificate.windows(public_key.len()).any(|bytes| bytes == public_key));
+
+    // The certificate is self-signed, so its issuer is the CA itself.
+    let Some(name) = own_certificate.and_then(issuer_in) else {
+        return Err(CliError::usage(format!(
+            "{} contains no certificate that matches ca.key",
+            bundle_path.display()
+        )));
+    };
     Ok(Issuer::new(params(&name), key))
 }
 
-/// Reads a file that `oarlock pki init` created.
-fn kept(dir: &Path, file: &str) -> Result<(PathBuf, Vec<u8>), CliError> {
-    let path = dir.join(file);
-    let what = format!("cannot read {} (created by `oarlock pki init`)", path.display());
-    let text = fs::read(&path).map_err(|error| failed(&what, error))?;
-    Ok((path, text))
+/// Reads a file that `oarlock pki init` created. Returns its path and its content.
+fn read_ca_file(dir: &Path, file_name: &str) -> Result<(PathBuf, Vec<u8>), CliError> {
+    let path = dir.join(file_name);
+    let context = format!("cannot read {} (created by `oarlock pki init`)", path.display());
+    let bytes = fs::read(&path).map_err(|error| error_with_context(&context, error))?;
+    Ok((path, bytes))
 }
 
 /// Parses a PEM private key. Errors never quote the contents.
-pub(super) fn key_pair(path: &Path, text: &[u8]) -> Result<KeyPair, CliError> {
-    let key = private_key(path, text).map_err(|TlsFileError(why)| CliError::usage(why))?;
-    KeyPair::try_from(&key).map_err(|error| failed(&path.display().to_string(), error))
+pub(super) fn key_pair(path: &Path, pem: &[u8]) -> Result<KeyPair, CliError> {
+    let key = private_key(path, pem).map_err(tls_file_error)?;
+    KeyPair::try_from(&key).map_err(|error| error_with_context(&path.display().to_string(), error))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::commands::access::pki::{init, node, write};
+    use crate::cli::commands::access::pki::{init, node, write_file};
 
     /// Returns the issuer name in the certificate of node 1.
     fn issuer_of_node(dir: &Path) -> Option<String> {
@@ -95,13 +104,13 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let dir = dir.path();
         init(dir, "locks", 9).expect("an authority");
-        let (_, text) = kept(dir, "ca.key").expect("a key");
+        let (_, text) = read_ca_file(dir, "ca.key").expect("a key");
         let key = key_pair(Path::new("ca.key"), &text).expect("a key");
         let earlier = params("oarlock locks").self_signed(&key).expect("a certificate");
-        write(&dir.join("ca.crt"), &earlier.pem(), 0o644).expect("written");
+        write_file(&dir.join("ca.crt"), &earlier.pem(), 0o644).expect("written");
         node(dir, 1, &[], 9).expect("signed");
         assert_eq!(issuer_of_node(dir).as_deref(), Some("oarlock locks"));
         fs::remove_file(dir.join("ca.crt")).expect("removed");
-        issuer(dir).expect_err("its name is unknown");
+        issuer(dir).expect_err("the CA's name is unknown without its certificate");
     }
 }

@@ -14,7 +14,8 @@ const API_PORT: u16 = 7400;
 const PEER_PORT: u16 = 7401;
 
 impl Member {
-    fn at(&self, port: u16) -> String {
+    /// Returns the address at which others connect to a port of this member.
+    fn address(&self, port: u16) -> String {
         match self.host.parse() {
             Ok(IpAddr::V6(ip)) => format!("[{ip}]:{port}"),
             Ok(IpAddr::V4(_)) | Err(_) => format!("{}:{port}", self.host),
@@ -23,14 +24,15 @@ impl Member {
 
     /// Returns the listen address. A host may resolve its own name to loopback, so a node with a
     /// DNS name other than `localhost` listens on all IPv6 and IPv4 addresses.
-    fn bound(&self, port: u16) -> String {
+    fn listen_address(&self, port: u16) -> String {
         let is_literal = self.host == "localhost" || self.host.parse::<IpAddr>().is_ok();
-        if is_literal { self.at(port) } else { format!("[::]:{port}") }
+        if is_literal { self.address(port) } else { format!("[::]:{port}") }
     }
 
-    fn line(&self) -> String {
-        let peer = self.at(PEER_PORT);
-        let api = self.at(API_PORT);
+    /// Formats this member's line in the setting `members`.
+    fn members_entry(&self) -> String {
+        let peer = self.address(PEER_PORT);
+        let api = self.address(API_PORT);
         format!("  {{ id = {}, peer_address = \"{peer}\", api_address = \"{api}\" }},\n", self.id)
     }
 }
@@ -38,9 +40,10 @@ impl Member {
 /// Renders `/etc/oarlock/oarlock.toml` for a node.
 pub(super) fn text(node: &Member, members: &[Member], cluster_name: &str) -> String {
     let id = node.id;
-    let api = node.bound(API_PORT);
-    let peer = node.bound(PEER_PORT);
-    let members: String = members.iter().map(Member::line).collect();
+    let api = node.listen_address(API_PORT);
+    let peer = node.listen_address(PEER_PORT);
+    let members: String = members.iter().map(Member::members_entry).collect();
+
     format!(
         "# Node {id} of the cluster {cluster_name}. `oarlock pki node` overwrites this file, so \
          edit the copy on the node.\n\

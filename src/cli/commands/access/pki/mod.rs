@@ -7,7 +7,7 @@ mod node;
 
 use std::fmt::Write as _;
 use std::fs;
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,7 +22,7 @@ use rcgen::{
     CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose,
     KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SanType, SerialNumber,
 };
-use rustls::pki_types::UnixTime;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use time::OffsetDateTime;
 
 use self::authority::{issuer, key_pair};
@@ -31,15 +31,19 @@ use super::renewal_reminder::reminder;
 use crate::cli::{CliError, print};
 
 /// Time by which new certificates are backdated, so that hosts with a slow clock accept them.
-const BACKDATED: Duration = Duration::from_hours(1);
+const BACKDATING: Duration = Duration::from_hours(1);
 const DAY: Duration = Duration::from_hours(24);
 /// Maximum lifetime in days. X.509 cannot represent dates after the year 9999.
 const DAYS_MAX: i64 = 1_000_000;
 
 /// The file name of the certificate revocation list (CRL) in the CA directory.
-const LIST: &str = "ca.crl";
+const CRL_FILE: &str = "ca.crl";
 /// The file of revoked serial numbers, from which each CRL is generated.
-const REVOKED: &str = "revoked";
+const REVOKED_FILE: &str = "revoked";
+
+/// The file modes of private keys, and of all other files.
+const PRIVATE_MODE: u32 = 0o600;
+const PUBLIC_MODE: u32 = 0o644;
 
 /// Subcommands of `oarlock pki`.
 #[derive(Debug, Subcommand)]
@@ -51,7 +55,7 @@ pub(crate) enum PkiCommand {
     /// Example: oarlock pki init --cluster-name prod
     Init {
         #[command(flatten)]
-        place: AuthorityDir,
+        ca: AuthorityDir,
         /// Name of the cluster; must equal the `cluster_name` setting of its nodes
         #[arg(long, default_value = "oarlock")]
         cluster_name: String,
@@ -68,7 +72,7 @@ pub(crate) enum PkiCommand {
     /// Example: oarlock pki node 1 --host 10.0.0.1
     Node {
         #[command(flatten)]
-        place: AuthorityDir,
+        ca: AuthorityDir,
         /// ID of the node
         id: u64,
         /// Host name or IP address at which clients reach the node. Can be repeated; loopback is
@@ -87,7 +91,7 @@ pub(crate) enum PkiCommand {
     /// Example: oarlock pki forget 4
     Forget {
         #[command(flatten)]
-        place: AuthorityDir,
+        ca: AuthorityDir,
         /// ID of the node
         id: u64,
     },
@@ -100,7 +104,7 @@ pub(crate) enum PkiCommand {
     /// Example: oarlock pki revoke client-deploy
     Revoke {
         #[command(flatten)]
-        place: AuthorityDir,
+        ca: AuthorityDir,
         /// Certificate files, or their names in the CA directory, such as client-deploy or node-3
         #[arg(value_name = "CERTIFICATE")]
         certificates: Vec<String>,
@@ -116,7 +120,7 @@ pub(crate) enum PkiCommand {
     /// Example: oarlock pki client deploy
     Client {
         #[command(flatten)]
-        place: AuthorityDir,
+        ca: AuthorityDir,
         /// Client name, to which `oarlock tokens create --certificate` grants permissions
         name: String,
         /// Validity of the certificate, in days
@@ -133,52 +137,69 @@ pub(crate) struct AuthorityDir {
     dir: PathBuf,
 }
 
-pub(crate) fn run(args: &PkiCommand) -> Result<(), CliError> {
-    match args {
-        PkiCommand::Init { place, cluster_name, days } => init(&place.dir, cluster_name, *days),
-        PkiCommand::Node { place, id, hosts, days } => node(&place.dir, *id, hosts, *days),
-        PkiCommand::Forget { place, id } => forget(&place.dir, *id),
-        PkiCommand::Client { place, name, days } => client(&place.dir, name, *days),
-        PkiCommand::Revoke { place, certificates, out, days } => {
-            let beside = || place.dir.join(LIST);
-            let out = out.clone().unwrap_or_else(beside);
-            revoke(&place.dir, certificates, &out, *days)
+pub(crate) fn run(command: &PkiCommand) -> Result<(), CliError> {
+    match command {
+        PkiCommand::Init { ca, cluster_name, days } => init(&ca.dir, cluster_name, *days),
+        PkiCommand::Node { ca, id, hosts, days } => node(&ca.dir, *id, hosts, *days),
+        PkiCommand::Forget { ca, id } => forget(&ca.dir, *id),
+        PkiCommand::Client { ca, name, days } => client(&ca.dir, name, *days),
+        PkiCommand::Revoke { ca, certificates, out, days } => {
+            let crl_path = out.clone().unwrap_or_else(|| ca.dir.join(CRL_FILE));
+            revoke(&ca.dir, certificates, &crl_path, *days)
         }
     }
 }
 
-fn failed(what: &str, error: impl std::fmt::Display) -> CliError {
-    CliError::usage(format!("{what}: {error}"))
+fn error_with_context(context: &str, error: impl std::fmt::Display) -> CliError {
+    CliError::usage(format!("{context}: {error}"))
 }
 
-fn at(path: &Path) -> impl FnOnce(std::io::Error) -> CliError + '_ {
-    move |error| failed(&path.display().to_string(), error)
+/// Returns a function for `map_err` that puts the path in front of an I/O error.
+fn io_error_at(path: &Path) -> impl FnOnce(io::Error) -> CliError + '_ {
+    move |error| error_with_context(&path.display().to_string(), error)
 }
 
-fn good_for(params: &mut CertificateParams, days: u32) {
+fn tls_file_error(TlsFileError(message): TlsFileError) -> CliError {
+    CliError::usage(message)
+}
+
+fn generate_key() -> Result<KeyPair, CliError> {
+    KeyPair::generate().map_err(|error| error_with_context("cannot generate a key", error))
+}
+
+fn set_validity(params: &mut CertificateParams, days: u32) {
     let now = OffsetDateTime::now_utc();
-    params.not_before = now - BACKDATED;
+    params.not_before = now - BACKDATING;
     params.not_after = now + DAY * days;
 }
 
+/// Creates a CA in `dir`.
 fn init(dir: &Path, cluster_name: &str, days: u32) -> Result<(), CliError> {
-    let settings = format!("cluster_name = {cluster_name:?}");
-    oarlock_node::config::Config::parse(&settings, [])
-        .map_err(|error| failed("--cluster-name", error))?;
-    fs::create_dir_all(dir).map_err(at(dir))?;
+    // The name becomes a setting of the nodes, so it must pass their validation.
+    let setting = format!("cluster_name = {cluster_name:?}");
+    oarlock_node::config::Config::parse(&setting, [])
+        .map_err(|error| error_with_context("--cluster-name", error))?;
+
+    // Without the old key, the certificates that it has signed could not be renewed or revoked.
+    fs::create_dir_all(dir).map_err(io_error_at(dir))?;
     if dir.join("ca.key").exists() {
         return Err(CliError::usage(format!(
             "{} already contains a CA; to create a new one, choose another --dir",
             dir.display()
         )));
     }
-    let key = KeyPair::generate().map_err(|error| failed("cannot generate a key", error))?;
+
+    let key = generate_key()?;
     let mut params = authority::params(&authority::new_name(cluster_name, &key));
-    good_for(&mut params, days);
-    let certificate = params.self_signed(&key).map_err(|error| failed("cannot sign", error))?;
-    write(&dir.join("cluster-name"), cluster_name, 0o644)?;
-    write(&dir.join("ca.crt"), &certificate.pem(), 0o644)?;
-    write(&dir.join("ca.key"), &key.serialize_pem(), 0o600)?;
+    set_validity(&mut params, days);
+    let certificate =
+        params.self_signed(&key).map_err(|error| error_with_context("cannot sign", error))?;
+
+    // The key marks the CA as existing. It is written last, so that a failed run can be repeated.
+    write_file(&dir.join("cluster-name"), cluster_name, PUBLIC_MODE)?;
+    write_file(&dir.join("ca.crt"), &certificate.pem(), PUBLIC_MODE)?;
+    write_file(&dir.join("ca.key"), &key.serialize_pem(), PRIVATE_MODE)?;
+
     print(&format!(
         "Created {0}/ca.crt, which every node and client needs, and {0}/ca.key, which signs \
          certificates. Keep the key secret, on a host that runs no node.\n\
@@ -189,172 +210,216 @@ fn init(dir: &Path, cluster_name: &str, days: u32) -> Result<(), CliError> {
     Ok(())
 }
 
-fn client(dir: &Path, client: &str, days: u32) -> Result<(), CliError> {
-    if !is_name(client) {
+/// Creates or renews a client certificate.
+fn client(dir: &Path, client_name: &str, days: u32) -> Result<(), CliError> {
+    if !is_name(client_name) {
         return Err(CliError::usage(
             "a client name may contain only letters, digits, dots, hyphens and underscores",
         ));
     }
+
+    // Nodes take the client's name from the URI `oarlock:client/NAME`.
+    let uri = name::of_client(client_name)
+        .try_into()
+        .map_err(|error| error_with_context("invalid client name", error))?;
     let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, client);
+    params.distinguished_name.push(DnType::CommonName, client_name);
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    let uri =
-        name::of_client(client).try_into().map_err(|error| failed("invalid client name", error))?;
     params.subject_alt_names.push(SanType::URI(uri));
-    let files = sign(dir, &format!("client-{client}"), params, days)?;
+    let (certificate_path, key_path) = issue(dir, &format!("client-{client_name}"), params, days)?;
+
     print(&format!(
-        "oarlock --ca {} --cert {} --key {} … authenticates as `{client}`. Grant it permissions \
-         with:\n\n  oarlock tokens create {client} --certificate --right …\n\n\
+        "oarlock --ca {} --cert {} --key {} … authenticates as `{client_name}`. Grant it \
+         permissions with:\n\n  oarlock tokens create {client_name} --certificate --right …\n\n\
          {}\n",
         dir.join("ca.crt").display(),
-        files.0.display(),
-        files.1.display(),
+        certificate_path.display(),
+        key_path.display(),
         reminder("The certificate", DAY * days)
     ));
     Ok(())
 }
 
-/// Appends serial numbers to the file `revoked`, and signs a CRL with all numbers in it.
-fn revoke(dir: &Path, named: &[String], out: &Path, days: u32) -> Result<(), CliError> {
+/// Appends serial numbers to the file `revoked`, and signs a CRL with all numbers in it. Each of
+/// `names` is the path of a certificate, or its name in `dir`.
+fn revoke(dir: &Path, names: &[String], crl_path: &Path, days: u32) -> Result<(), CliError> {
     let now = OffsetDateTime::now_utc();
-    let mut lines = revoked_before(dir)?;
-    let mut keys = Vec::new();
-    for name in named {
+    let mut revocations = read_revocations(dir)?;
+    let mut key_paths = Vec::new();
+    for name in names {
         let path =
             if Path::new(name).exists() { name.into() } else { dir.join(format!("{name}.crt")) };
-        let serial = serial(dir, &path)?;
-        let known = |line: &str| line.split(' ').next() == Some(serial.as_str());
-        if !lines.lines().any(known) {
-            let _ = writeln!(lines, "{serial} {} {name}", now.unix_timestamp());
+        let serial = serial_number(dir, &path)?;
+
+        let is_already_revoked =
+            revocations.lines().any(|line| line.split(' ').next() == Some(serial.as_str()));
+        if !is_already_revoked {
+            let _ = writeln!(revocations, "{serial} {} {name}", now.unix_timestamp());
         }
-        keys.push(path.with_extension("key"));
+        key_paths.push(path.with_extension("key"));
     }
-    let list = list(dir, &lines, days)?;
+
     // Write the serial numbers first, so that every later CRL includes all entries of this one.
-    write(&dir.join(REVOKED), &lines, 0o644)?;
-    write(out, &list, 0o644)?;
-    for key in keys.iter().filter(|key| key.starts_with(dir) && key.exists()) {
-        let revoked = key.with_extension("key-revoked");
-        fs::rename(key, &revoked).map_err(at(key))?;
+    let crl = sign_crl(dir, &revocations, days)?;
+    write_file(&dir.join(REVOKED_FILE), &revocations, PUBLIC_MODE)?;
+    write_file(crl_path, &crl, PUBLIC_MODE)?;
+
+    // A renewal reuses the key in `dir`, and with it the revoked serial number.
+    for key_path in key_paths.iter().filter(|path| path.starts_with(dir) && path.exists()) {
+        let new_path = key_path.with_extension("key-revoked");
+        fs::rename(key_path, &new_path).map_err(io_error_at(key_path))?;
         print(&format!(
             "Renamed {} to {}, so that the next certificate with this name gets a new key.\n",
-            key.display(),
-            revoked.display()
+            key_path.display(),
+            new_path.display()
         ));
     }
+
     print(&format!(
         "Revoked certificates: {}. Copy {} to every node, replacing the file in tls_revoked and \
-         peer_tls_revoked (usually /etc/oarlock/{LIST}). Nodes reload it within five seconds.\n\
+         peer_tls_revoked (usually /etc/oarlock/{CRL_FILE}). Nodes reload it within five \
+         seconds.\n\
          {}\n",
-        lines.lines().count(),
-        out.display(),
+        revocations.lines().count(),
+        crl_path.display(),
         reminder("The revocation list", DAY * days)
     ));
     Ok(())
 }
 
-/// Reads the file `revoked`. Each line has a serial number, a timestamp, and the name that the user
-/// gave.
-fn revoked_before(dir: &Path) -> Result<String, CliError> {
-    let path = dir.join(REVOKED);
+/// Reads the file `revoked`, which does not exist before the first `pki revoke`. Each line has a
+/// serial number, a timestamp, and the name that the user gave.
+fn read_revocations(dir: &Path) -> Result<String, CliError> {
+    let path = dir.join(REVOKED_FILE);
     match fs::read_to_string(&path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
-        read => read.map_err(at(&path)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        result => result.map_err(io_error_at(&path)),
     }
 }
 
-/// Signs a CRL with the serial numbers in `lines`.
-fn list(dir: &Path, lines: &str, days: u32) -> Result<String, CliError> {
+/// Parses a line of the file `revoked`. Returns `None` if it is malformed.
+fn parse_revocation(line: &str) -> Option<RevokedCertParams> {
+    let mut fields = line.split(' ');
+    let serial = bytes_of(fields.next()?)?;
+    let timestamp = fields.next()?.parse().ok()?;
+
+    Some(RevokedCertParams {
+        serial_number: SerialNumber::from_slice(&serial),
+        revocation_time: OffsetDateTime::from_unix_timestamp(timestamp).ok()?,
+        reason_code: None,
+        invalidity_date: None,
+    })
+}
+
+/// Signs a CRL with the serial numbers in `revocations`, the text of the file `revoked`.
+fn sign_crl(dir: &Path, revocations: &str, days: u32) -> Result<String, CliError> {
     let now = OffsetDateTime::now_utc();
-    let listed = |line: &str| {
-        let mut words = line.split(' ');
-        let number = bytes_of(words.next()?)?;
-        let at = words.next()?.parse().ok()?;
-        Some(RevokedCertParams {
-            serial_number: SerialNumber::from_slice(&number),
-            revocation_time: OffsetDateTime::from_unix_timestamp(at).ok()?,
-            reason_code: None,
-            invalidity_date: None,
-        })
-    };
-    let revoked_certs = lines.lines().map(listed).collect::<Option<Vec<_>>>().ok_or_else(|| {
-        CliError::usage(format!("{} contains an invalid line", dir.join(REVOKED).display()))
-    })?;
+
+    let mut revoked_certs = Vec::new();
+    for line in revocations.lines() {
+        // Skipping the line would make a revoked certificate valid again.
+        let Some(revocation) = parse_revocation(line) else {
+            let path = dir.join(REVOKED_FILE);
+            return Err(CliError::usage(format!("{} contains an invalid line", path.display())));
+        };
+        revoked_certs.push(revocation);
+    }
+
     let params = CertificateRevocationListParams {
-        this_update: now - BACKDATED,
+        this_update: now - BACKDATING,
         next_update: now + DAY * days,
+        // CRL numbers must increase, and the time does so without a stored counter.
         crl_number: SerialNumber::from(now.unix_timestamp().cast_unsigned()),
         issuing_distribution_point: None,
         revoked_certs,
         key_identifier_method: KeyIdMethod::Sha256,
     };
-    let list = params.signed_by(&issuer(dir)?);
-    list.and_then(|list| list.pem()).map_err(|error| failed("cannot sign", error))
+    params
+        .signed_by(&issuer(dir)?)
+        .and_then(|crl| crl.pem())
+        .map_err(|error| error_with_context("cannot sign", error))
 }
 
 /// Returns the serial number of a certificate in hexadecimal. Rejects a certificate from another
 /// CA, because its number would revoke either nothing or an unrelated certificate.
-fn serial(dir: &Path, path: &Path) -> Result<String, CliError> {
-    let unusable = |TlsFileError(why)| CliError::usage(why);
-    let text = fs::read(path).map_err(at(path))?;
-    let chain = certificates(path, &text).map_err(unusable)?;
-    let ca = dir.join("ca.crt");
-    let text = fs::read(&ca).map_err(at(&ca))?;
+fn serial_number(dir: &Path, path: &Path) -> Result<String, CliError> {
+    let pem = fs::read(path).map_err(io_error_at(path))?;
+    let chain = certificates(path, &pem).map_err(tls_file_error)?;
+    let ca_path = dir.join("ca.crt");
+    let ca_pem = fs::read(&ca_path).map_err(io_error_at(&ca_path))?;
+
     // Verify at the start of the validity period, so that an expired certificate can still be
     // revoked.
-    let from_s = chain.first().and_then(Validity::of).map(|it| it.from_s);
-    let from = Duration::from_secs(from_s.and_then(|it| u64::try_from(it).ok()).unwrap_or(0));
-    verify_chain(&ca, &text, &chain, UnixTime::since_unix_epoch(from)).map_err(|why| match why {
-        ChainError::Authority(error) => unusable(error),
-        ChainError::Certificate(error) => CliError::usage(format!(
-            "{} is not a node or client certificate of the CA in {} ({error}); pass the directory \
-             of its CA with --dir",
-            path.display(),
-            dir.display()
-        )),
-    })?;
-    let serial = chain.first().and_then(crl::serial).ok_or_else(|| {
-        failed(&path.display().to_string(), "the certificate has no serial number")
-    })?;
+    let valid_from = Duration::from_secs(valid_from_s(&chain).unwrap_or(0));
+    match verify_chain(&ca_path, &ca_pem, &chain, UnixTime::since_unix_epoch(valid_from)) {
+        Ok(()) => {}
+        Err(ChainError::Authority(error)) => return Err(tls_file_error(error)),
+        Err(ChainError::Certificate(error)) => {
+            return Err(CliError::usage(format!(
+                "{} is not a node or client certificate of the CA in {} ({error}); pass the \
+                 directory of its CA with --dir",
+                path.display(),
+                dir.display()
+            )));
+        }
+    }
+
+    let Some(serial) = chain.first().and_then(crl::serial) else {
+        let message = format!("{}: the certificate has no serial number", path.display());
+        return Err(CliError::usage(message));
+    };
     Ok(hex(&serial))
 }
 
-/// Signs a certificate. A renewal keeps the existing key.
-fn sign(
+/// Returns the Unix time from which the leaf certificate is valid, or `None` if it is malformed.
+fn valid_from_s(chain: &[CertificateDer<'_>]) -> Option<u64> {
+    let validity = Validity::of(chain.first()?)?;
+    u64::try_from(validity.from_s).ok()
+}
+
+/// Signs a certificate, and writes it and its key into `dir`. Returns their paths, in this order.
+fn issue(
     dir: &Path,
-    file: &str,
+    file_stem: &str,
     mut params: CertificateParams,
     days: u32,
 ) -> Result<(PathBuf, PathBuf), CliError> {
     let issuer = issuer(dir)?;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.use_authority_key_identifier_extension = true;
-    good_for(&mut params, days);
-    let certificate_path = dir.join(format!("{file}.crt"));
-    let key_path = dir.join(format!("{file}.key"));
+    set_validity(&mut params, days);
+
+    // A renewal keeps the existing key, so only the certificate has to be copied to its user.
+    let key_path = dir.join(format!("{file_stem}.key"));
     let key = match fs::read(&key_path) {
-        Ok(text) => key_pair(&key_path, &text)?,
-        Err(_) => KeyPair::generate().map_err(|error| failed("cannot generate a key", error))?,
+        Ok(pem) => key_pair(&key_path, &pem)?,
+        Err(_) => generate_key()?,
     };
-    let signed = params.signed_by(&key, &issuer).map_err(|error| failed("cannot sign", error))?;
-    write(&key_path, &key.serialize_pem(), 0o600)?;
-    write(&certificate_path, &signed.pem(), 0o644)?;
+    let certificate = params
+        .signed_by(&key, &issuer)
+        .map_err(|error| error_with_context("cannot sign", error))?;
+
+    let certificate_path = dir.join(format!("{file_stem}.crt"));
+    write_file(&key_path, &key.serialize_pem(), PRIVATE_MODE)?;
+    write_file(&certificate_path, &certificate.pem(), PUBLIC_MODE)?;
     Ok((certificate_path, key_path))
 }
 
 /// Writes the file atomically, because a node may read it at any moment.
-fn write(path: &Path, text: &str, mode: u32) -> Result<(), CliError> {
-    let beside = path.with_extension("new");
-    // A crash may have left this file.
-    let _ = fs::remove_file(&beside);
+fn write_file(path: &Path, text: &str, mode: u32) -> Result<(), CliError> {
+    // A crash may have left this file, and reusing it would keep its old mode.
+    let temporary_path = path.with_extension("new");
+    let _ = fs::remove_file(&temporary_path);
     let mut file = fs::OpenOptions::new()
         .write(true)
         .create_new(true)
         .mode(mode)
-        .open(&beside)
-        .map_err(at(&beside))?;
-    let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
-    written.and_then(|()| fs::rename(&beside, path)).map_err(at(path))
+        .open(&temporary_path)
+        .map_err(io_error_at(&temporary_path))?;
+
+    file.write_all(text.as_bytes()).map_err(io_error_at(path))?;
+    file.sync_all().map_err(io_error_at(path))?;
+    fs::rename(&temporary_path, path).map_err(io_error_at(path))
 }
 
 #[cfg(test)]
@@ -367,8 +432,8 @@ mod tests {
         let dir = dir.path();
         init(dir, "locks", 9).expect("an authority");
         client(dir, "ci", 9).expect("a certificate");
-        let nowhere = dir.join("none").join(LIST);
+        let nowhere = dir.join("none").join(CRL_FILE);
         revoke(dir, &["client-ci".to_owned()], &nowhere, 9).expect_err("no such directory");
-        assert_eq!(revoked_before(dir).expect("numbers").lines().count(), 1);
+        assert_eq!(read_revocations(dir).expect("numbers").lines().count(), 1);
     }
 }

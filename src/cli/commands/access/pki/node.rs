@@ -2,60 +2,70 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fmt::Write as _;
 use std::fs;
 use std::io::ErrorKind;
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use oarlock_tls::name;
-use oarlock_tls::pem::{TlsFileError, certificates};
+use oarlock_tls::pem::certificates;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, SanType};
 
 use super::authority::cluster_name;
 use super::configuration::{self, Member};
-use super::{DAY, LIST, at, failed, list, revoked_before, sign, write};
+use super::{
+    CRL_FILE, DAY, PUBLIC_MODE, error_with_context, io_error_at, issue, read_revocations, sign_crl,
+    tls_file_error, write_file,
+};
 use crate::cli::commands::access::renewal_reminder::reminder;
 use crate::cli::flags::warning::warn;
 use crate::cli::{CliError, print};
 
 /// Subject alternative names that every node certificate includes.
-const ALWAYS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// Validity of the initial CRL, in days.
-const LIST_DAYS: u32 = 365;
+const INITIAL_CRL_DAYS: u32 = 365;
 
-/// Creates or renews a node certificate. If `hosts` is empty, the hosts of the existing certificate
-/// are retained.
-pub(super) fn node(dir: &Path, id: u64, hosts: &[String], days: u32) -> Result<(), CliError> {
+/// Creates or renews a node certificate. If `requested_hosts` is empty, the hosts of the existing
+/// certificate are retained.
+pub(super) fn node(
+    dir: &Path,
+    id: u64,
+    requested_hosts: &[String],
+    days: u32,
+) -> Result<(), CliError> {
     let cluster_name = cluster_name(dir)?;
-    let present = hosts_of(dir, id, &cluster_name);
-    let (hosts, present) = if hosts.is_empty() {
-        let present = present?;
-        (present.clone().unwrap_or_default(), present)
-    } else {
-        (hosts.to_vec(), present.ok().flatten())
+
+    // An unreadable certificate is an error only if its hosts are needed. With `--host`, it is
+    // replaced.
+    let previous_hosts = match hosts_of(dir, id, &cluster_name) {
+        Ok(hosts) => hosts,
+        Err(error) if requested_hosts.is_empty() => return Err(error),
+        Err(_) => None,
     };
-    let mut params = CertificateParams::default();
-    let own = name::of_node(id, &cluster_name);
-    params.distinguished_name.push(DnType::CommonName, own.clone());
-    params.extended_key_usages =
-        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    let names = [own.as_str()].into_iter().chain(ALWAYS);
-    for host in names.chain(hosts.iter().map(String::as_str)) {
-        params.subject_alt_names.push(alternative(host)?);
+    let hosts = if requested_hosts.is_empty() {
+        previous_hosts.as_deref().unwrap_or_default()
+    } else {
+        requested_hosts
+    };
+    issue(dir, &format!("node-{id}"), certificate_params(id, &cluster_name, hosts)?, days)?;
+
+    // The generated configurations name a CRL, and a node does not start if that file is missing.
+    let needs_crl = !dir.join(CRL_FILE).exists();
+    if needs_crl {
+        let crl = sign_crl(dir, &read_revocations(dir)?, INITIAL_CRL_DAYS)?;
+        write_file(&dir.join(CRL_FILE), &crl, PUBLIC_MODE)?;
     }
-    sign(dir, &format!("node-{id}"), params, days)?;
-    let is_first = !dir.join(LIST).exists();
-    if is_first {
-        write(&dir.join(LIST), &list(dir, &revoked_before(dir)?, LIST_DAYS)?, 0o644)?;
-    }
-    let listed = configure(dir, &cluster_name)?;
-    print(&next_steps(dir, id, &hosts, present.as_deref(), &listed));
+    let member_ids = write_configurations(dir, &cluster_name)?;
+
+    print(&next_steps(dir, id, hosts, previous_hosts.as_deref(), &member_ids));
     print(&format!("{}\n", reminder("The certificate", DAY * days)));
-    if is_first {
-        let list = format!("The revocation list {LIST}, which `oarlock pki revoke` renews,");
-        print(&format!("{}\n", reminder(&list, DAY * LIST_DAYS)));
+    if needs_crl {
+        let subject = format!("The revocation list {CRL_FILE}, which `oarlock pki revoke` renews,");
+        print(&format!("{}\n", reminder(&subject, DAY * INITIAL_CRL_DAYS)));
     }
     Ok(())
 }
@@ -64,46 +74,83 @@ pub(super) fn node(dir: &Path, id: u64, hosts: &[String], days: u32) -> Result<(
 /// directory.
 pub(super) fn forget(dir: &Path, id: u64) -> Result<(), CliError> {
     let cluster_name = cluster_name(dir)?;
-    let file = |extension: &str| dir.join(format!("node-{id}.{extension}"));
-    if !file("crt").exists() {
+    if !node_file(dir, id, "crt").exists() {
         return Err(CliError::usage(format!("{} has no certificate for node {id}", dir.display())));
     }
+
     // `pki revoke` may have renamed the key already.
-    if file("key").exists() {
-        fs::rename(file("key"), file("key-forgotten")).map_err(at(&file("key")))?;
+    let key_path = node_file(dir, id, "key");
+    if key_path.exists() {
+        let new_path = node_file(dir, id, "key-forgotten");
+        fs::rename(&key_path, new_path).map_err(io_error_at(&key_path))?;
     }
-    if file("toml").exists() {
-        fs::remove_file(file("toml")).map_err(at(&file("toml")))?;
+    let config_path = node_file(dir, id, "toml");
+    if config_path.exists() {
+        fs::remove_file(&config_path).map_err(io_error_at(&config_path))?;
     }
-    let listed: Vec<String> = configure(dir, &cluster_name)?.iter().map(u64::to_string).collect();
+
+    let member_ids = write_configurations(dir, &cluster_name)?;
+    let member_ids: Vec<String> = member_ids.iter().map(u64::to_string).collect();
     print(&format!(
         "The configuration files in {} now list these nodes: {}. Copy the `members` setting to \
          each node; it takes effect at the next start.\n\
          The certificate of node {id} stays valid until you run `oarlock pki revoke node-{id}`.\n",
         dir.display(),
-        listed.join(", ")
+        member_ids.join(", ")
     ));
     Ok(())
 }
 
-fn alternative(host: &str) -> Result<SanType, CliError> {
+fn node_file(dir: &Path, id: u64, extension: &str) -> PathBuf {
+    dir.join(format!("node-{id}.{extension}"))
+}
+
+fn is_loopback(host: &str) -> bool {
+    LOOPBACK_HOSTS.contains(&host)
+}
+
+fn certificate_params(
+    id: u64,
+    cluster_name: &str,
+    hosts: &[String],
+) -> Result<CertificateParams, CliError> {
+    let node_name = name::of_node(id, cluster_name);
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, node_name.clone());
+
+    // A node also presents its certificate as a client, when it connects to a peer.
+    params.extended_key_usages =
+        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+
+    // Peers verify the node's name, and clients the host to which they connect.
+    params.subject_alt_names.push(subject_alt_name(&node_name)?);
+    for host in LOOPBACK_HOSTS {
+        params.subject_alt_names.push(subject_alt_name(host)?);
+    }
+    for host in hosts {
+        params.subject_alt_names.push(subject_alt_name(host)?);
+    }
+    Ok(params)
+}
+
+fn subject_alt_name(host: &str) -> Result<SanType, CliError> {
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(SanType::IpAddress(ip));
     }
-    let name = host.try_into().map_err(|error| failed(&format!("--host {host}"), error))?;
-    Ok(SanType::DnsName(name))
+    let dns_name =
+        host.try_into().map_err(|error| error_with_context(&format!("--host {host}"), error))?;
+    Ok(SanType::DnsName(dns_name))
 }
 
-/// Returns instructions for deploying the files. `listed` has the IDs of the members in the
-/// configurations.
+/// Returns instructions for deploying the files. `previous_hosts` is present for a renewal, and
+/// `member_ids` lists the members in the configurations.
 fn next_steps(
     dir: &Path,
     id: u64,
     hosts: &[String],
-    present: Option<&[String]>,
-    listed: &[u64],
+    previous_hosts: Option<&[String]>,
+    member_ids: &[u64],
 ) -> String {
-    let is_loopback = hosts.iter().all(|host| ALWAYS.contains(&host.as_str()));
     let dir = dir.display();
     let mut text = if hosts.is_empty() {
         format!(
@@ -113,63 +160,75 @@ fn next_steps(
     } else {
         format!("{dir}/node-{id}.crt is valid for {}\n", hosts.join(", "))
     };
-    let gone: Vec<&str> = present
-        .unwrap_or_default()
-        .iter()
-        .filter(|host| !hosts.contains(host))
-        .map(String::as_str)
-        .collect();
-    if !gone.is_empty() {
-        let _ = writeln!(text, "It is no longer valid for {}", gone.join(", "));
-    }
-    if present.is_some() {
+
+    // After a renewal, the node already has all other files.
+    if let Some(previous_hosts) = previous_hosts {
+        let dropped_hosts: Vec<&str> = previous_hosts
+            .iter()
+            .filter(|host| !hosts.contains(host))
+            .map(String::as_str)
+            .collect();
+        if !dropped_hosts.is_empty() {
+            let _ = writeln!(text, "It is no longer valid for {}", dropped_hosts.join(", "));
+        }
         let _ = writeln!(
             text,
             "Copy {dir}/node-{id}.crt over the old certificate on node {id}, usually \
              /etc/oarlock/node-{id}.crt. The node reloads it within five seconds."
         );
-    } else if !hosts.is_empty() && is_loopback && !listed.contains(&id) {
+        return text;
+    }
+
+    // A node without a host has no configuration file, and the first line says what to do.
+    if hosts.is_empty() {
+        return text;
+    }
+    if hosts.iter().all(|host| is_loopback(host)) && !member_ids.contains(&id) {
         text.push_str(
             "No configuration file was written, because the other nodes cannot reach a loopback \
              address.\n",
         );
-    } else if !hosts.is_empty() {
-        let listed = listed.len();
-        if listed < 3 {
-            let _ = writeln!(
-                text,
-                "The configuration files list only {listed} of the three nodes that a cluster \
-                 needs. Each node needs its own host; on one machine, use 127.0.0.1, 127.0.0.2 and \
-                 127.0.0.3."
-            );
-        }
+        return text;
+    }
+
+    let member_count = member_ids.len();
+    if member_count < 3 {
         let _ = writeln!(
             text,
-            "Create the certificates of all nodes first, because each configuration file lists all \
-             nodes. Then copy these files to node {id}:"
+            "The configuration files list only {member_count} of the three nodes that a cluster \
+             needs. Each node needs its own host; on one machine, use 127.0.0.1, 127.0.0.2 and \
+             127.0.0.3."
         );
-        let names = [&format!("node-{id}.crt"), &format!("node-{id}.key"), "ca.crt", LIST];
-        for name in names {
-            let _ = writeln!(text, "  {dir}/{name} -> /etc/oarlock/{name}");
-        }
-        let _ = writeln!(text, "  {dir}/node-{id}.toml -> /etc/oarlock/oarlock.toml");
     }
+
+    let _ = writeln!(
+        text,
+        "Create the certificates of all nodes first, because each configuration file lists all \
+         nodes. Then copy these files to node {id}:"
+    );
+    for file in [&format!("node-{id}.crt"), &format!("node-{id}.key"), "ca.crt", CRL_FILE] {
+        let _ = writeln!(text, "  {dir}/{file} -> /etc/oarlock/{file}");
+    }
+    let _ = writeln!(text, "  {dir}/node-{id}.toml -> /etc/oarlock/oarlock.toml");
     text
 }
 
-/// Returns the hosts in a node's existing certificate, or `None` if it has no certificate.
+/// Returns the `--host` values of a node's existing certificate, or `None` if it has no
+/// certificate.
 fn hosts_of(dir: &Path, id: u64, cluster_name: &str) -> Result<Option<Vec<String>>, CliError> {
-    let path = dir.join(format!("node-{id}.crt"));
-    let text = match fs::read(&path) {
+    let path = node_file(dir, id, "crt");
+    let pem = match fs::read(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        read => read.map_err(at(&path))?,
+        result => result.map_err(io_error_at(&path))?,
     };
-    let chain = certificates(&path, &text).map_err(|TlsFileError(why)| CliError::usage(why))?;
-    let own = name::of_node(id, cluster_name);
+    let chain = certificates(&path, &pem).map_err(tls_file_error)?;
     let mut hosts = chain.first().map(name::hosts_in).unwrap_or_default();
-    // A name that was also given with `--host` occurs twice, so remove only its first occurrence.
-    for implied in [own.as_str()].into_iter().chain(ALWAYS) {
-        if let Some(position) = hosts.iter().position(|host| host == implied) {
+
+    // Drop the names that every node certificate has. A name that was also given with `--host`
+    // occurs twice, so remove only its first occurrence.
+    let node_name = name::of_node(id, cluster_name);
+    for implied_host in [node_name.as_str()].into_iter().chain(LOOPBACK_HOSTS) {
+        if let Some(position) = hosts.iter().position(|host| host == implied_host) {
             hosts.remove(position);
         }
     }
@@ -178,39 +237,56 @@ fn hosts_of(dir: &Path, id: u64, cluster_name: &str) -> Result<Option<Vec<String
 
 /// Rewrites the configuration of every node that has a key and a host, because each file lists all
 /// members. Returns their ids.
-fn configure(dir: &Path, cluster_name: &str) -> Result<Vec<u64>, CliError> {
-    let mut members = Vec::new();
-    for entry in fs::read_dir(dir).map_err(at(dir))? {
-        let name = entry.map_err(at(dir))?.file_name();
-        let id = name.to_str().and_then(|it| it.strip_prefix("node-")?.strip_suffix(".key"));
-        let Some(id) = id.and_then(|id| id.parse().ok()) else { continue };
-        let hosts = hosts_of(dir, id, cluster_name)?.unwrap_or_default();
-        // Other machines cannot reach a loopback address, so prefer any other.
-        let host = hosts.into_iter().min_by_key(|host| ALWAYS.contains(&host.as_str()));
-        members.extend(host.map(|host| Member { id, host }));
-    }
+fn write_configurations(dir: &Path, cluster_name: &str) -> Result<Vec<u64>, CliError> {
+    let mut members = find_nodes(dir, cluster_name)?;
+
     // Members on other machines could not reach a member on loopback.
-    let is_loopback = |member: &Member| ALWAYS.contains(&member.host.as_str());
-    if !members.iter().all(|member| is_loopback(member) || member.host.starts_with("127.")) {
-        for member in members.extract_if(.., |member| is_loopback(member)) {
+    let is_single_machine =
+        members.iter().all(|member| is_loopback(&member.host) || member.host.starts_with("127."));
+    if !is_single_machine {
+        for member in members.extract_if(.., |member| is_loopback(&member.host)) {
             // An earlier file would describe a cluster without the other nodes.
-            let stale_file = dir.join(format!("node-{}.toml", member.id));
+            let stale_file = node_file(dir, member.id, "toml");
             if stale_file.exists() {
-                fs::remove_file(&stale_file).map_err(at(&stale_file))?;
+                fs::remove_file(&stale_file).map_err(io_error_at(&stale_file))?;
                 warn(&format!("node {} is left out, because its host is on loopback", member.id));
             }
         }
     }
+
     // A host that lost its disk rejoins with a new id, so keep only the highest id per host.
     members.sort_unstable_by_key(|member| Reverse(member.id));
-    let mut hosts = BTreeSet::new();
-    members.retain(|member| hosts.insert(member.host.clone()));
+    let mut seen_hosts = BTreeSet::new();
+    members.retain(|member| seen_hosts.insert(member.host.clone()));
     members.reverse();
-    members.iter().try_for_each(|member| {
+
+    for member in &members {
         let text = configuration::text(member, &members, cluster_name);
-        write(&dir.join(format!("node-{}.toml", member.id)), &text, 0o644)
-    })?;
+        write_file(&node_file(dir, member.id, "toml"), &text, PUBLIC_MODE)?;
+    }
     Ok(members.iter().map(|member| member.id).collect())
+}
+
+/// Returns the nodes that have a key and a host. `pki forget` and `pki revoke` rename a node's key,
+/// so their nodes are not among them.
+fn find_nodes(dir: &Path, cluster_name: &str) -> Result<Vec<Member>, CliError> {
+    let mut nodes = Vec::new();
+    for entry in fs::read_dir(dir).map_err(io_error_at(dir))? {
+        let file_name = entry.map_err(io_error_at(dir))?.file_name();
+        let Some(id) = node_id_of_key_file(&file_name) else { continue };
+
+        // Other machines cannot reach a loopback address, so prefer any other.
+        let hosts = hosts_of(dir, id, cluster_name)?.unwrap_or_default();
+        if let Some(host) = hosts.into_iter().min_by_key(|host| is_loopback(host)) {
+            nodes.push(Member { id, host });
+        }
+    }
+    Ok(nodes)
+}
+
+/// Returns 4 for `node-4.key`, and `None` for any file that is not a node's key.
+fn node_id_of_key_file(file_name: &OsStr) -> Option<u64> {
+    file_name.to_str()?.strip_prefix("node-")?.strip_suffix(".key")?.parse().ok()
 }
 
 #[cfg(test)]
@@ -224,7 +300,8 @@ mod tests {
         let dir = dir.path();
         init(dir, "locks", 9).expect("an authority");
         let hosts = |names: &[&str]| names.iter().map(|it| (*it).to_owned()).collect::<Vec<_>>();
-        let present = || hosts_of(dir, 1, "locks").expect("a certificate").expect("it is there");
+        let present =
+            || hosts_of(dir, 1, "locks").expect("a valid file").expect("node 1 has a certificate");
         let both = hosts(&["10.0.0.1", "locks-1.example.com"]);
         node(dir, 1, &both, 9).expect("made");
         node(dir, 1, &[], 9).expect("renewed");
@@ -251,7 +328,7 @@ mod tests {
             let config = oarlock_node::config::Config::parse(&text, []).expect("valid");
             assert_eq!((config.node_id, config.members.len()), (id, 3));
         }
-        assert!(dir.join(LIST).exists(), "the configurations name it");
+        assert!(dir.join(CRL_FILE).exists(), "the configurations name the CRL");
         // Omitting node 1 from the configurations would make the others bootstrap a different
         // cluster.
         fs::write(dir.join("node-1.crt"), "damaged").expect("written");
@@ -292,7 +369,7 @@ mod tests {
         forget(dir, 2).expect("forgotten");
         let text = fs::read_to_string(dir.join("node-1.toml")).expect("written");
         assert!(!text.contains("10.0.0.2") && !dir.join("node-2.toml").exists(), "{text}");
-        assert_eq!(configure(dir, "locks").expect("written"), [1, 3, 4]);
+        assert_eq!(write_configurations(dir, "locks").expect("written"), [1, 3, 4]);
         forget(dir, 9).expect_err("there is no such node");
     }
 
@@ -311,7 +388,7 @@ mod tests {
             assert_eq!(config.api_address, address);
         }
         assert_eq!(
-            configure(dir, "locks").expect("written"),
+            write_configurations(dir, "locks").expect("written"),
             [3],
             "node 3 cannot reach the others"
         );
