@@ -32,40 +32,58 @@ impl Inventory {
     pub(super) async fn read(client: &Client, scope: &Scope) -> Result<Self, ClientError> {
         let mut inventory = Self::default();
         for prefix in scope.prefixes() {
-            let freezes = client.freezes(prefix).await?;
-            inventory.freezes.extend(freezes.freezes);
-            inventory.schedules.extend(freezes.plans);
-            let mut cursor = None;
-            loop {
-                let page = client.list(prefix, PAGE_SIZE, cursor.as_deref()).await?;
-                // A listing omits values, lock-delays and the ids of waiters.
-                let inspected =
-                    stream::iter(&page.locks).map(|it| client.inspect_all(&it.lock, false));
-                inventory
-                    .locks
-                    .extend(inspected.buffered(CONCURRENCY).try_collect::<Vec<_>>().await?);
-                cursor = page.cursor;
-                if cursor.is_none() {
-                    break;
-                }
-                note(&format!("oarlock: found {} locks so far", inventory.locks.len()));
-            }
+            let response = client.freezes(prefix).await?;
+            inventory.freezes.extend(response.freezes);
+            inventory.schedules.extend(response.plans);
+            inventory.read_locks(client, prefix).await?;
         }
+
         // A lock without a revision was released between the listing and its inspection.
-        inventory.locks.retain(|it| it.lock.revision.is_some());
+        inventory.locks.retain(|inspected| inspected.lock.revision.is_some());
         Ok(inventory)
     }
 
+    /// Adds all locks under a prefix, page by page.
+    async fn read_locks(&mut self, client: &Client, prefix: &str) -> Result<(), ClientError> {
+        let mut cursor = None;
+        loop {
+            let page = client.list(prefix, PAGE_SIZE, cursor.as_deref()).await?;
+
+            // A listing omits values, lock-delays and the ids of waiters.
+            let inspected: Vec<InspectedLock> = stream::iter(&page.locks)
+                .map(|listed| client.inspect_all(&listed.lock, false))
+                .buffered(CONCURRENCY)
+                .try_collect()
+                .await?;
+            self.locks.extend(inspected);
+
+            cursor = page.cursor;
+            if cursor.is_none() {
+                return Ok(());
+            }
+            note(&format!("oarlock: found {} locks so far", self.locks.len()));
+        }
+    }
+
     pub(super) async fn remove(&self, client: &Client, reason: &str) -> Result<(), ClientError> {
+        // Waiters go first. They would otherwise be granted the lock once its holders and freezes
+        // are gone, and start their work.
         let queues = self.locks.iter().filter(|lock| !lock.waiter_ids.is_empty()).collect();
-        for_each("queues", queues, |lock| remove_waiters(client, lock, reason)).await?;
-        for_each("locks", self.locks.iter().collect(), |lock| clear(client, lock, reason)).await?;
-        for_each("scheduled freezes", self.schedules.iter().collect(), async |it: &Plan| {
-            ignore("plan-unknown", client.remove_plan(&it.plan).await)
+        clear_all("queues", queues, |lock| remove_waiters(client, lock, reason)).await?;
+
+        let locks = self.locks.iter().collect();
+        clear_all("locks", locks, |lock| clear_lock(client, lock, reason)).await?;
+
+        let schedules = self.schedules.iter().collect();
+        clear_all("scheduled freezes", schedules, async |schedule: &Plan| {
+            ignore_rejection("plan-unknown", client.remove_plan(&schedule.plan).await)
         })
         .await?;
-        let frozen: BTreeSet<&str> = self.freezes.iter().map(|it| it.name.as_str()).collect();
-        for_each("frozen names", Vec::from_iter(frozen), async |name: &str| {
+
+        // One request lifts all freezes of a name.
+        let frozen_names: BTreeSet<&str> =
+            self.freezes.iter().map(|freeze| freeze.name.as_str()).collect();
+        clear_all("frozen names", Vec::from_iter(frozen_names), async |name: &str| {
             client.lift_freezes(name, reason).await.map(drop)
         })
         .await
@@ -73,76 +91,91 @@ impl Inventory {
 }
 
 /// Whether a lock-delay or a minimum hold time keeps the lock unavailable.
-pub(super) fn is_delayed(state: &InspectedLock) -> bool {
-    state.lock_delay_ms.is_some()
-        || state.in_shortest_hold
-        || state.lock.why.as_ref().is_some_and(|why| why.reopens_in_ms.is_some())
+pub(super) fn is_delayed(inspected: &InspectedLock) -> bool {
+    inspected.lock_delay_ms.is_some()
+        || inspected.in_shortest_hold
+        || inspected.lock.why.as_ref().is_some_and(|obstacles| obstacles.reopens_in_ms.is_some())
 }
 
-/// Clears the items concurrently, and reports the progress. `kind` names them in the plural.
-async fn for_each<T, F: Future<Output = Result<(), ClientError>>>(
+/// Clears the items concurrently, and reports the progress. `kind` names them in the plural. The
+/// first error cancels the other requests.
+async fn clear_all<T, F: Future<Output = Result<(), ClientError>>>(
     kind: &str,
     items: Vec<T>,
-    action: impl FnMut(T) -> F,
+    clear: impl FnMut(T) -> F,
 ) -> Result<(), ClientError> {
     let total = items.len();
-    let mut results = stream::iter(items).map(action).buffer_unordered(CONCURRENCY);
-    let mut done: usize = 0;
+    let mut results = stream::iter(items).map(clear).buffer_unordered(CONCURRENCY);
+
+    let mut cleared: usize = 0;
     while results.try_next().await?.is_some() {
-        done += 1;
-        if done == total || done.is_multiple_of(ITEMS_PER_PROGRESS_LINE) {
-            note(&format!("oarlock: cleared {done} of {total} {kind}"));
+        cleared += 1;
+        if cleared == total || cleared.is_multiple_of(ITEMS_PER_PROGRESS_LINE) {
+            note(&format!("oarlock: cleared {cleared} of {total} {kind}"));
         }
     }
     Ok(())
 }
 
 /// Removes the waiters of a lock. An inspection lists only the first 100, so a longer queue takes
-/// several. This stops when the queue no longer shrinks.
+/// several.
 async fn remove_waiters(
     client: &Client,
-    state: &InspectedLock,
+    inspected: &InspectedLock,
     reason: &str,
 ) -> Result<(), ClientError> {
-    let name = &state.lock.lock;
-    let mut ids = state.waiter_ids.clone();
-    let mut length = state.lock.queue_length;
-    while !ids.is_empty() {
+    let name = &inspected.lock.lock;
+    let mut waiter_ids = inspected.waiter_ids.clone();
+    let mut queue_length = inspected.lock.queue_length;
+
+    while !waiter_ids.is_empty() {
         // From the back, because a shared waiter could be granted once those before it are gone.
-        for id in ids.iter().rev() {
+        for id in waiter_ids.iter().rev() {
             client.remove_waiter(name, id, reason).await?;
         }
-        let now = client.inspect_all(name, false).await?;
-        if now.lock.queue_length >= length {
+
+        // If a client keeps adding waiters, the queue does not shrink, and this would never end.
+        let current = client.inspect_all(name, false).await?;
+        if current.lock.queue_length >= queue_length {
             break;
         }
-        (ids, length) = (now.waiter_ids, now.lock.queue_length);
+        waiter_ids = current.waiter_ids;
+        queue_length = current.lock.queue_length;
     }
     Ok(())
 }
 
 /// Removes the holders, the lock-delay and the value of a lock.
-async fn clear(client: &Client, state: &InspectedLock, reason: &str) -> Result<(), ClientError> {
-    let lock = &state.lock;
-    if lock.held || is_delayed(state) {
+async fn clear_lock(
+    client: &Client,
+    inspected: &InspectedLock,
+    reason: &str,
+) -> Result<(), ClientError> {
+    let lock = &inspected.lock;
+
+    // A force release with a lock-delay of 0 also ends a delay that is already running.
+    if lock.held || is_delayed(inspected) {
         // One force release revokes a limited number of grants.
-        let mut holders = lock.holder_count;
+        let mut remaining_holders = lock.holder_count;
         loop {
             let released = client.force_release(&lock.lock, None, reason, Some(0)).await?.released;
-            holders = holders.saturating_sub(released.len() as u64);
-            if holders == 0 || released.is_empty() {
+            remaining_holders = remaining_holders.saturating_sub(released.len() as u64);
+
+            // Nothing is released if the other holders have left by themselves.
+            if remaining_holders == 0 || released.is_empty() {
                 break;
             }
         }
     }
+
     if lock.value.is_some() {
-        ignore("lock-held", client.delete_unheld_value(&lock.lock).await)?;
+        ignore_rejection("lock-held", client.delete_unheld_value(&lock.lock).await)?;
     }
     Ok(())
 }
 
 /// Ignores a rejection that a concurrent change has caused. The next pass sees the new state.
-fn ignore<T>(kind: &str, result: Result<T, ClientError>) -> Result<(), ClientError> {
+fn ignore_rejection<T>(kind: &str, result: Result<T, ClientError>) -> Result<(), ClientError> {
     match result {
         Err(ClientError::Refused(problem)) if problem.kind == kind => Ok(()),
         result => result.map(drop),

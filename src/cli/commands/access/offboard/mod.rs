@@ -14,6 +14,7 @@ mod report;
 mod scope;
 
 use clap::Args;
+use oarlock_client::ClientError;
 use oarlock_client::wire::IdentitiesRequest;
 use oarlock_core::ids::Reason;
 
@@ -50,40 +51,46 @@ const PASSES_MAX: usize = 3;
 #[derive(Debug, Args)]
 pub(crate) struct OffboardArgs {
     /// Prefixes of the team's lock names. A missing trailing slash is added
-    #[arg(required = true, value_name = "PREFIX", value_parser = scope::prefix)]
+    #[arg(required = true, value_name = "PREFIX", value_parser = scope::parse_prefix)]
     prefixes: Vec<String>,
     /// Remove everything that the preview lists
     #[arg(long)]
     yes: bool,
     /// Reason, which is sent to the affected clients and recorded in the audit log
-    #[arg(long, default_value = "offboarded", value_parser = reason)]
+    #[arg(long, default_value = "offboarded", value_parser = parse_reason)]
     reason: String,
 }
 
-fn reason(given: &str) -> Result<String, String> {
-    Reason::new(given).map(|_| given.to_owned()).map_err(|invalid| invalid.0)
+fn parse_reason(text: &str) -> Result<String, String> {
+    Reason::new(text).map_err(|error| error.0)?;
+    Ok(text.to_owned())
 }
 
 pub(crate) async fn offboard(globals: &GlobalArgs, args: OffboardArgs) -> Result<(), CliError> {
     let client = globals.client();
     let scope = Scope::new(&args.prefixes);
+    let dry_run = !args.yes;
+
+    // Read everything before the first change, so that a failure up to here changes nothing.
     let caller = client.credential().await?;
     scope.check_permissions(&caller)?;
-    let (own, shared) = scope.identities(&client, &caller).await?;
+    let (revoked_identities, kept_identities) = scope.identities(&client, &caller).await?;
     let mut inventory = Inventory::read(&client, &scope).await?;
 
-    let mut removal = IdentitiesRequest::default();
-    removal.remove.clone_from(&own);
-    submit(globals.client_options(), Vec::new(), removal, !args.yes).await?;
+    // The identities go first, so that their clients create nothing new.
+    let mut request = IdentitiesRequest::default();
+    request.remove.clone_from(&revoked_identities);
+    submit(globals.client_options(), Vec::new(), request, dry_run).await?;
+
     let mut report = OffboardReport {
-        dry_run: !args.yes,
+        dry_run,
         prefixes: scope.prefixes().to_vec(),
-        revoked_identities: own,
-        kept_identities: shared,
+        revoked_identities,
+        kept_identities,
         removed: Items::removable(&inventory),
         left: Items::default(),
     };
-    if args.yes {
+    if !dry_run {
         for _ in 0..PASSES_MAX {
             inventory.remove(&client, &args.reason).await.map_err(partial_failure)?;
             inventory = Inventory::read(&client, &scope).await.map_err(partial_failure)?;
@@ -93,24 +100,27 @@ pub(crate) async fn offboard(globals: &GlobalArgs, args: OffboardArgs) -> Result
             }
         }
     }
-    let has_returned = !report.left.is_empty();
+
+    // A removable item that is left after all passes was created by a client that still has access.
+    let is_still_in_use = !report.left.is_empty();
     report.left.add_expiring(&inventory);
     globals.show(&report, report::text);
-    if report.dry_run || report.left.is_empty() {
+    if dry_run || report.left.is_empty() {
         return Ok(());
     }
-    let why = if has_returned {
+
+    let message = if is_still_in_use {
         "a client keeps using these prefixes; remove its permissions with `oarlock tokens edit`, \
          and run the command again"
     } else {
         "everything was removed, except for records that expire by themselves"
     };
-    Err(CliError::rejected(why).with_result())
+    Err(CliError::rejected(message).with_result())
 }
 
-fn partial_failure(error: oarlock_client::ClientError) -> CliError {
-    let failure = CliError::from(error);
-    let text =
-        format!("{}; the offboarding is incomplete, so run the command again", failure.message);
-    failure.with_message(text)
+fn partial_failure(error: ClientError) -> CliError {
+    let error = CliError::from(error);
+    let message =
+        format!("{}; the offboarding is incomplete, so run the command again", error.message);
+    error.with_message(message)
 }

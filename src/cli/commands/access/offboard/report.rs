@@ -58,22 +58,27 @@ impl ItemKind {
 pub(super) struct Items(BTreeMap<ItemKind, BTreeMap<String, u64>>);
 
 impl Items {
+    /// Counts everything in the inventory that a request can remove.
     pub(super) fn removable(inventory: &Inventory) -> Self {
         let mut items = Self::default();
-        for state in &inventory.locks {
-            let lock = &state.lock;
+        for inspected in &inventory.locks {
+            let lock = &inspected.lock;
             let name = lock.lock.as_str();
+
             items.add(ItemKind::Waiters, name, lock.queue_length);
-            items.add(ItemKind::LockDelays, name, is_delayed(state).into());
-            items.add(ItemKind::Values, name, lock.value.is_some().into());
+            if is_delayed(inspected) {
+                items.add(ItemKind::LockDelays, name, 1);
+            }
+            if lock.value.is_some() {
+                items.add(ItemKind::Values, name, 1);
+            }
             if lock.held && name.starts_with(TERRAFORM_STATES) {
-                // The chunks of a large state count as that state.
-                let state = name.split_once("%part-").map_or(name, |(state, _)| state);
-                items.0.entry(ItemKind::TerraformStates).or_default().insert(state.to_owned(), 1);
-            } else {
-                items.add(ItemKind::HeldLocks, name, lock.held.into());
+                items.add_terraform_state(name);
+            } else if lock.held {
+                items.add(ItemKind::HeldLocks, name, 1);
             }
         }
+
         for schedule in &inventory.schedules {
             items.add(ItemKind::ScheduledFreezes, &schedule.name, 1);
         }
@@ -86,12 +91,12 @@ impl Items {
     /// Adds the records that no request can remove. The API does not show tick records, but they
     /// are the only other reason for which an unused lock is listed.
     pub(super) fn add_expiring(&mut self, inventory: &Inventory) {
-        for state in &inventory.locks {
-            let lock = &state.lock;
+        for inspected in &inventory.locks {
+            let lock = &inspected.lock;
             let is_used = lock.held || lock.queue_length > 0 || lock.value.is_some();
-            if state.newest_build.is_some() {
+            if inspected.newest_build.is_some() {
                 self.add(ItemKind::BuildNumbers, &lock.lock, 1);
-            } else if !is_used && !is_delayed(state) {
+            } else if !is_used && !is_delayed(inspected) {
                 self.add(ItemKind::TickRecords, &lock.lock, 1);
             }
         }
@@ -102,64 +107,82 @@ impl Items {
     }
 
     fn add(&mut self, kind: ItemKind, name: &str, count: u64) {
+        // An entry without items would be listed, and make `is_empty` false.
         if count > 0 {
             *self.0.entry(kind).or_default().entry(name.to_owned()).or_default() += count;
         }
     }
 
+    /// Adds the state that a lock stores. A large state counts once, however many chunks it has.
+    fn add_terraform_state(&mut self, lock_name: &str) {
+        let state_name = match lock_name.split_once("%part-") {
+            Some((state_name, _)) => state_name,
+            None => lock_name,
+        };
+        self.0.entry(ItemKind::TerraformStates).or_default().insert(state_name.to_owned(), 1);
+    }
+
     fn write(&self, text: &mut String) {
-        for (kind, names) in &self.0 {
-            let _ = writeln!(text, "  {}: {}", kind.label(), names.values().sum::<u64>());
+        for (kind, counts) in &self.0 {
+            let _ = writeln!(text, "  {}: {}", kind.label(), counts.values().sum::<u64>());
+
             // A deleted state cannot be recreated, so the operator has to see each one.
-            let shown =
+            let names_max =
                 if *kind == ItemKind::TerraformStates { usize::MAX } else { NAMES_SHOWN_MAX };
-            for name in names.keys().take(shown) {
+            for name in counts.keys().take(names_max) {
                 let _ = writeln!(text, "    {}", escape_line(name));
             }
-            if names.len() > shown {
-                let _ = writeln!(text, "    and {} more names", names.len() - shown);
+            if counts.len() > names_max {
+                let _ = writeln!(text, "    and {} more names", counts.len() - names_max);
             }
         }
     }
 }
 
 pub(super) fn text(report: &OffboardReport) -> String {
-    let OffboardReport { dry_run, revoked_identities: revoked, removed, left, .. } = report;
-    let mut text = format!("Prefixes: {}\n", report.prefixes.join(" "));
-    let is_empty = revoked.is_empty() && removed.is_empty();
-    text += match (is_empty, dry_run) {
-        (true, _) => "Nothing to remove.\n",
-        (false, true) => "Would remove:\n",
-        (false, false) => "Removed:\n",
-    };
-    if !revoked.is_empty() {
-        let _ = writeln!(text, "  identities, with all their tokens: {}", revoked.len());
-        for name in revoked {
+    let OffboardReport { dry_run, prefixes, revoked_identities, kept_identities, removed, left } =
+        report;
+    let has_removals = !revoked_identities.is_empty() || !removed.is_empty();
+    let mut text = format!("Prefixes: {}\n", prefixes.join(" "));
+
+    if !has_removals {
+        text += "Nothing to remove.\n";
+    } else if *dry_run {
+        text += "Would remove:\n";
+    } else {
+        text += "Removed:\n";
+    }
+    if !revoked_identities.is_empty() {
+        let _ = writeln!(text, "  identities, with all their tokens: {}", revoked_identities.len());
+        for name in revoked_identities {
             let _ = writeln!(text, "    {name}");
         }
     }
     removed.write(&mut text);
+
     if !left.is_empty() {
         text += if *dry_run { "Would be left:\n" } else { "Left:\n" };
         left.write(&mut text);
     }
-    if !report.kept_identities.is_empty() {
+
+    if !kept_identities.is_empty() {
         text +=
             "Not revoked, because they also have permissions elsewhere. They keep these here:\n";
     }
-    for (name, rights) in &report.kept_identities {
-        let rights: Vec<&str> = rights.iter().map(String::as_str).collect();
-        let _ = writeln!(text, "  {name}: {}", rights.join(" "));
+    for (name, permissions) in kept_identities {
+        let permissions: Vec<&str> = permissions.iter().map(String::as_str).collect();
+        let _ = writeln!(text, "  {name}: {}", permissions.join(" "));
     }
-    if !is_empty {
+
+    if has_removals {
         text += "Sessions and named holders lose these locks, and end when their TTL expires.\n\
                  The history of grants remains until newer grants replace it.\n";
-    }
-    if !is_empty && report.prefixes.iter().any(|it| it.starts_with("redis/")) {
-        text += "The nodes delete the chunks of large Redis values in the background.\n";
-    }
-    if *dry_run && !is_empty {
-        text += "This is a preview: nothing was changed. To remove all this, add --yes.\n";
+        if prefixes.iter().any(|prefix| prefix.starts_with("redis/")) {
+            text += "The nodes delete the chunks of large Redis values in the background.\n";
+        }
+        if *dry_run {
+            text += "This is a preview: nothing was changed. To remove all this, add --yes.\n";
+        }
     }
     text
 }

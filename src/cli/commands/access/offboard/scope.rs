@@ -21,8 +21,8 @@ const COMMON_PREFIXES: [&str; 2] = ["redis/scripts/", "redis/parts/"];
 pub(super) type KeptIdentities = BTreeMap<String, BTreeSet<String>>;
 
 /// Parses a prefix and adds the trailing slash, so that `shop` never includes `shopping/`.
-pub(super) fn prefix(given: &str) -> Result<String, String> {
-    let trimmed = given.trim();
+pub(super) fn parse_prefix(text: &str) -> Result<String, String> {
+    let trimmed = text.trim();
     let name = trimmed.strip_suffix('/').unwrap_or(trimmed);
     if name.is_empty() {
         return Err("this would remove all locks; name a prefix such as `shop/`".to_owned());
@@ -32,11 +32,15 @@ pub(super) fn prefix(given: &str) -> Result<String, String> {
                     its own, such as `shop/ redis/3/`"
             .to_owned());
     }
+
     name_validation::check(name)?;
     let prefix = freeze_scope(&format!("{name}/"))?;
+
     // `redis/` covers the common prefixes, and `terraform/` the locks of all teams.
-    let is_common = |it: &&str| it.starts_with(&prefix) || prefix.starts_with(it);
-    if NAMESPACES.contains(&prefix.as_str()) || COMMON_PREFIXES.iter().any(is_common) {
+    let overlaps_common_prefix = COMMON_PREFIXES
+        .iter()
+        .any(|common| common.starts_with(&prefix) || prefix.starts_with(common));
+    if NAMESPACES.contains(&prefix.as_str()) || overlaps_common_prefix {
         return Err(format!(
             "all users of a protocol share `{prefix}`; name the prefix of one team, such as \
              `shop/` or `redis/3/`"
@@ -49,14 +53,21 @@ pub(super) fn prefix(given: &str) -> Result<String, String> {
 pub(super) struct Scope(Vec<String>);
 
 impl Scope {
-    pub(super) fn new(given: &[String]) -> Self {
-        let in_namespaces = |prefix: &String| {
-            let is_qualified = prefix.starts_with("redis/")
+    pub(super) fn new(team_prefixes: &[String]) -> Self {
+        let mut prefixes = Vec::new();
+        for prefix in team_prefixes {
+            // A prefix that already names a protocol applies only to that protocol. The first
+            // namespace is the empty one, with which every prefix starts.
+            let names_protocol = prefix.starts_with("redis/")
                 || NAMESPACES[1..].iter().any(|namespace| prefix.starts_with(namespace));
-            let namespaces = if is_qualified { &NAMESPACES[..1] } else { &NAMESPACES };
-            namespaces.iter().map(|namespace| format!("{namespace}{prefix}")).collect::<Vec<_>>()
-        };
-        let mut prefixes: Vec<String> = given.iter().flat_map(in_namespaces).collect();
+            if names_protocol {
+                prefixes.push(prefix.clone());
+            } else {
+                prefixes.extend(NAMESPACES.map(|namespace| format!("{namespace}{prefix}")));
+            }
+        }
+
+        // Sorting puts `shop/eu/` right after `shop/`. With both, its locks would be listed twice.
         prefixes.sort();
         prefixes.dedup_by(|later, earlier| later.starts_with(earlier.as_str()));
         Self(prefixes)
@@ -68,19 +79,26 @@ impl Scope {
 
     /// Rejects a caller that could remove only a part. Deleting a value requires `acquire`.
     pub(super) fn check_permissions(&self, caller: &WhoAmI) -> Result<(), CliError> {
+        // A caller has no name only in a cluster without access control, which allows everything.
         let Some(name) = &caller.name else { return Ok(()) };
-        let rights = parse(&caller.rights);
+        let permissions = parse_permissions(&caller.rights);
+
         let mut missing = Vec::new();
-        if !allow(&rights, Action::Admin, permission::Scope::Any) {
+        if !allow(&permissions, Action::Admin, permission::Scope::Any) {
             missing.push("`admin`".to_owned());
         }
         for action in [Action::Acquire, Action::Inspect, Action::Force] {
-            let is_denied = |it: &&String| !allow(&rights, action, permission::Scope::Prefix(it));
-            let denied: Vec<&str> = self.0.iter().filter(is_denied).map(String::as_str).collect();
-            if !denied.is_empty() {
-                missing.push(format!("`{action}` on {}", denied.join(" ")));
+            let denied_prefixes: Vec<&str> = self
+                .prefixes()
+                .iter()
+                .map(String::as_str)
+                .filter(|prefix| !allow(&permissions, action, permission::Scope::Prefix(prefix)))
+                .collect();
+            if !denied_prefixes.is_empty() {
+                missing.push(format!("`{action}` on {}", denied_prefixes.join(" ")));
             }
         }
+
         if missing.is_empty() {
             return Ok(());
         }
@@ -96,40 +114,62 @@ impl Scope {
         client: &Client,
         caller: &WhoAmI,
     ) -> Result<(Vec<String>, KeptIdentities), ClientError> {
-        let tokens = client.tokens().await?.tokens.into_iter().map(|it| (it.name, it.rights));
-        let identities = client.identities().await?.identities.into_iter();
-        let stored = identities.map(|it| (it.name, it.rights.unwrap_or_default()));
-        let mut all: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for (name, rights) in tokens.chain(stored) {
-            all.entry(name).or_default().extend(rights);
+        // An identity can have only tokens, only stored settings, or both.
+        let mut rights_by_name: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for token in client.tokens().await?.tokens {
+            rights_by_name.entry(token.name).or_default().extend(token.rights);
         }
-        all.retain(|name, _| caller.name.as_ref() != Some(name));
-        let mut own = Vec::new();
+        for identity in client.identities().await?.identities {
+            let rights = identity.rights.unwrap_or_default();
+            rights_by_name.entry(identity.name).or_default().extend(rights);
+        }
+        if let Some(caller_name) = &caller.name {
+            rights_by_name.remove(caller_name);
+        }
+
+        let mut revoked = Vec::new();
         let mut kept = KeptIdentities::new();
-        for (name, rights) in all {
+        for (name, rights) in rights_by_name {
             if self.owns(&rights) {
-                own.push(name);
-            } else {
-                let reaching = parse(&rights).into_iter().filter(|it| self.is_reached_by(it));
-                kept.insert(name, reaching.map(|it| it.to_string()).collect());
+                revoked.push(name);
+                continue;
+            }
+
+            // An identity without access to the prefixes is of no interest to the operator.
+            let reaching_permissions: BTreeSet<String> = parse_permissions(&rights)
+                .iter()
+                .filter(|permission| self.is_reached_by(permission))
+                .map(ToString::to_string)
+                .collect();
+            if !reaching_permissions.is_empty() {
+                kept.insert(name, reaching_permissions);
             }
         }
-        kept.retain(|_, rights| !rights.is_empty());
-        Ok((own, kept))
+        Ok((revoked, kept))
     }
 
     fn contains(&self, permission: &Permission) -> bool {
         self.0.iter().any(|prefix| permission.prefix.starts_with(prefix))
     }
 
-    /// Whether an identity with these permissions has no purpose outside the prefixes. A permission
-    /// that this release cannot parse may be one.
+    /// Whether an identity with these permissions has no purpose outside the prefixes.
     fn owns(&self, rights: &[String]) -> bool {
-        let parsed = parse(rights);
-        let is_common = |it: &Permission| COMMON_PREFIXES.contains(&it.prefix.as_str());
-        parsed.len() == rights.len()
-            && parsed.iter().any(|it| self.contains(it))
-            && parsed.iter().all(|it| self.contains(it) || is_common(it))
+        // A permission that this release cannot parse may be such a purpose.
+        let permissions = parse_permissions(rights);
+        if permissions.len() != rights.len() {
+            return false;
+        }
+
+        // Every team has the common prefixes, so they count neither for nor against this one.
+        let mut has_permission_inside = false;
+        for permission in &permissions {
+            if self.contains(permission) {
+                has_permission_inside = true;
+            } else if !COMMON_PREFIXES.contains(&permission.prefix.as_str()) {
+                return false;
+            }
+        }
+        has_permission_inside
     }
 
     /// Whether a permission is for the prefixes, or is wider and allows creating locks under them.
@@ -139,7 +179,8 @@ impl Scope {
     }
 }
 
-fn parse(rights: &[String]) -> Vec<Permission> {
+/// Parses permissions, and skips those that this release does not know.
+fn parse_permissions(rights: &[String]) -> Vec<Permission> {
     rights.iter().filter_map(|right| right.parse().ok()).collect()
 }
 
@@ -149,13 +190,13 @@ mod tests {
 
     #[test]
     fn prefix_gets_slash_and_never_covers_other_teams() {
-        assert_eq!(prefix("shop").as_deref(), Ok("shop/"));
-        assert_eq!(prefix("redis/3/").as_deref(), Ok("redis/3/"));
+        assert_eq!(parse_prefix("shop").as_deref(), Ok("shop/"));
+        assert_eq!(parse_prefix("redis/3/").as_deref(), Ok("redis/3/"));
         let shared = ["redis", "redis/parts/", "redis/parts/7", "terraform/", "terraform-state"];
         for wrong in ["", " ", "/", "//", "/shop", "shop/*", "*", "a/,b/", "a\u{200b}"] {
-            assert!(prefix(wrong).is_err(), "{wrong:?}");
+            assert!(parse_prefix(wrong).is_err(), "{wrong:?}");
         }
-        assert!(shared.iter().all(|it| prefix(it).is_err()));
+        assert!(shared.iter().all(|prefix| parse_prefix(prefix).is_err()));
     }
 
     #[test]
