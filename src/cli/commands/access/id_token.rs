@@ -14,11 +14,14 @@ struct IdTokenReport<'a> {
 
 pub(crate) fn run(globals: &GlobalArgs) -> Result<(), CliError> {
     let identity = globals.token_identity()?;
-    let id_token = identity.bearer().and_then(|it| jwt::find_all(it).next()).ok_or_else(|| {
-        CliError::usage(
+
+    // The bearer token may also be an access token, which this command must not print.
+    let Some(id_token) = identity.bearer().and_then(|bearer| jwt::find_all(bearer).next()) else {
+        return Err(CliError::usage(
             "there is no JWT to print: in GitHub Actions, pass --audience or set OARLOCK_AUDIENCE",
-        )
-    })?;
-    globals.show(&IdTokenReport { id_token }, |it| format!("{}\n", it.id_token));
+        ));
+    };
+
+    globals.show(&IdTokenReport { id_token }, |report| format!("{}\n", report.id_token));
     Ok(())
 }

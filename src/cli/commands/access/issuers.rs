@@ -64,24 +64,29 @@ impl IssuerArgs {
         let mut request = IssuerRequest::default();
         request.name.clone_from(&self.name);
         request.url.clone_from(&self.url);
-        request.keys =
-            self.keys.as_ref().map(|it| read(&directory.join(it), key_set)).transpose()?;
-        request.ca = self
-            .issuer_ca
-            .as_ref()
-            .map(|it| read(&directory.join(it), certificates))
-            .transpose()?;
+        if let Some(path) = &self.keys {
+            request.keys = Some(parse_file(&directory.join(path), key_set)?);
+        }
+        if let Some(path) = &self.issuer_ca {
+            request.ca = Some(parse_file(&directory.join(path), certificates)?);
+        }
         Ok(request)
     }
 }
 
-fn read<T>(path: &Path, parse: fn(&[u8]) -> Result<T, String>) -> Result<T, CliError> {
+/// Reads and parses a file. Errors start with its path.
+fn parse_file<T>(path: &Path, parse: fn(&[u8]) -> Result<T, String>) -> Result<T, CliError> {
+    // A secret that was pasted in place of the path must not be quoted in an error.
     let name = path.to_string_lossy();
     if text::is_secret(&name) {
         return Err(CliError::usage("expected the path of a file, but got its content"));
     }
-    let parsed = std::fs::read(path).map_err(|error| error.to_string()).and_then(|it| parse(&it));
-    parsed.map_err(|why| CliError::usage(escape_line(&format!("{name}: {why}"))))
+
+    let result = match std::fs::read(path) {
+        Ok(bytes) => parse(&bytes),
+        Err(error) => Err(error.to_string()),
+    };
+    result.map_err(|reason| CliError::usage(escape_line(&format!("{name}: {reason}"))))
 }
 
 /// Parses a key set, which may be in UTF-16 if PowerShell has saved it. Only the usable public keys
@@ -89,7 +94,9 @@ fn read<T>(path: &Path, parse: fn(&[u8]) -> Result<T, String>) -> Result<T, CliE
 fn key_set(bytes: &[u8]) -> Result<Map<String, Value>, String> {
     let decoded = text::of_token_file(bytes);
     let keys = parse_key_set(decoded.trim_start_matches('\u{feff}').as_bytes())?;
-    Ok(Map::from_iter([("keys".to_owned(), keys.iter().map(PublicKey::to_entry).collect())]))
+
+    let entries = keys.iter().map(PublicKey::to_entry).collect();
+    Ok(Map::from_iter([("keys".to_owned(), entries)]))
 }
 
 /// Extracts the certificates from a PEM file, which may also contain a private key.
@@ -97,76 +104,90 @@ fn certificates(bytes: &[u8]) -> Result<String, String> {
     let cleaned = pem::clean(bytes).map_err(|error| error.to_string())?;
     let text = String::from_utf8_lossy(&cleaned);
     let lines: Vec<&str> = text.lines().collect();
-    let sections = lines.chunks(3).filter(|section| section[0] == "-----BEGIN CERTIFICATE-----");
-    let kept: Vec<&str> = sections.flatten().copied().collect();
-    if kept.is_empty() {
+
+    // `pem::clean` writes each section as three lines: start marker, content and end marker.
+    let mut certificate_lines = Vec::new();
+    for section in lines.chunks(3) {
+        if section[0] == "-----BEGIN CERTIFICATE-----" {
+            certificate_lines.extend_from_slice(section);
+        }
+    }
+
+    if certificate_lines.is_empty() {
         return Err("the file contains no certificate (BEGIN CERTIFICATE)".to_owned());
     }
-    Ok(kept.join("\n") + "\n")
+    Ok(certificate_lines.join("\n") + "\n")
 }
 
 pub(crate) async fn run(globals: &GlobalArgs, command: IssuersCommand) -> Result<(), CliError> {
     let client = globals.client();
-    let changed = match command {
+    let change = match command {
         IssuersCommand::Add(args) => client.put_issuer(&args.request(Path::new(""))?).await?,
         IssuersCommand::Remove { name } => client.remove_issuer(&name).await?,
         IssuersCommand::List => {
-            globals.draw(&client.issuers().await?, table, lines);
+            globals.draw(&client.issuers().await?, terminal_table, pipe_table);
             return Ok(());
         }
     };
-    globals.show(&changed, |changed| match changed.action.as_str() {
+
+    globals.show(&change, |change| match change.action.as_str() {
         "none" => "no changes\n".to_owned(),
-        _ => describe_change(changed),
+        _ => describe_change(change),
     });
-    for warning in &changed.warnings {
+    for warning in &change.warnings {
         warn(&escape_line(warning));
     }
     Ok(())
 }
 
 /// Formats a change like those of `oarlock tokens apply`.
-pub(super) fn describe_change(changed: &IssuerChanged) -> String {
-    let mut text = format!("{:<7} issuer {}\n", changed.action, changed.name);
-    for detail in &changed.details {
+pub(super) fn describe_change(change: &IssuerChanged) -> String {
+    let mut text = format!("{:<7} issuer {}\n", change.action, change.name);
+    for detail in &change.details {
         let _ = writeln!(text, "          {}", escape_line(detail));
     }
     text
 }
 
 fn key_state(issuer: &Issuer) -> (Style, String) {
-    match (issuer.fetched_ms_ago.map(span_ms), &issuer.fetch_error) {
-        (None, _) => (Style::Plain, "from a file".to_owned()),
-        (Some(age), None) => (Style::Good, format!("fetched {age} ago")),
-        (Some(age), Some(why)) => {
-            (Style::Alarm, format!("fetched {age} ago; the latest fetch failed: {why}"))
+    // The leader never fetches keys that the operator has supplied.
+    let Some(fetched_ms_ago) = issuer.fetched_ms_ago else {
+        return (Style::Plain, "from a file".to_owned());
+    };
+
+    let age = span_ms(fetched_ms_ago);
+    match &issuer.fetch_error {
+        None => (Style::Good, format!("fetched {age} ago")),
+        Some(error) => {
+            (Style::Alarm, format!("fetched {age} ago; the latest fetch failed: {error}"))
         }
     }
 }
 
-fn table(all: &Issuers, screen: &Screen) -> String {
-    if all.issuers.is_empty() {
+fn terminal_table(list: &Issuers, screen: &Screen) -> String {
+    if list.issuers.is_empty() {
         return "no issuers\n".to_owned();
     }
-    let row = |issuer: &Issuer| {
+
+    let wrapped = Fit::Lines(usize::MAX);
+    let columns = [("NAME", Fit::Name), ("URL", wrapped), ("KEYS", wrapped), ("STATE", wrapped)];
+    let rows = list.issuers.iter().map(|issuer| {
         [
             (Style::Strong, issuer.name.clone()),
             (Style::Plain, issuer.url.clone()),
             (Style::Faint, issuer.key_ids.join(" ")),
             key_state(issuer),
         ]
-    };
-    let wrapped = Fit::Lines(usize::MAX);
-    let columns = [("NAME", Fit::Name), ("URL", wrapped), ("KEYS", wrapped), ("STATE", wrapped)];
-    Table::new(columns, all.issuers.iter().map(row)).draw(screen)
+    });
+    Table::new(columns, rows).draw(screen)
 }
 
-/// Formats the list for a pipe.
-fn lines(all: &Issuers) -> String {
+fn pipe_table(list: &Issuers) -> String {
     let mut text = format!("{:<16} {:<48} {:<24} STATE\n", "NAME", "URL", "KEYS");
-    for issuer @ Issuer { name, url, key_ids, .. } in &all.issuers {
-        let line =
-            format!("{name:<16} {url:<48} {:<24} {}", key_ids.join(","), key_state(issuer).1);
+    for issuer in &list.issuers {
+        let key_ids = issuer.key_ids.join(",");
+        let (_, state) = key_state(issuer);
+        let line = format!("{:<16} {:<48} {key_ids:<24} {state}", issuer.name, issuer.url);
         let _ = writeln!(text, "{}", escape_line(&line));
     }
     text

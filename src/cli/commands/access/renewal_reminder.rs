@@ -5,20 +5,23 @@ use std::time::Duration;
 use time::OffsetDateTime;
 
 /// Lead time of the reminder. It matches that of the expiry alerts.
-const AHEAD: Duration = Duration::from_hours(14 * 24);
+const LEAD_TIME: Duration = Duration::from_hours(14 * 24);
 
-/// Formats the expiry and renewal dates of something that was just created with lifetime `life`.
-pub(super) fn reminder(what: &str, life: Duration) -> String {
-    sentence(what, OffsetDateTime::now_utc(), life)
+/// Formats the expiry and renewal dates of something that was just created. `subject` starts the
+/// sentence, as in "The certificate".
+pub(super) fn reminder(subject: &str, lifetime: Duration) -> String {
+    reminder_at(subject, OffsetDateTime::now_utc(), lifetime)
 }
 
-fn sentence(what: &str, now: OffsetDateTime, life: Duration) -> String {
-    let end = now + life;
-    let due = end - AHEAD.min(life / 3);
+fn reminder_at(subject: &str, now: OffsetDateTime, lifetime: Duration) -> String {
+    let expires_at = now + lifetime;
+
+    // With the full lead time, a short-lived credential would be due as soon as it is created.
+    let renew_at = expires_at - LEAD_TIME.min(lifetime / 3);
     format!(
-        "{what} expires on {} (UTC). For your calendar: renew it on {}.",
-        end.date(),
-        due.date()
+        "{subject} expires on {} (UTC). For your calendar: renew it on {}.",
+        expires_at.date(),
+        renew_at.date()
     )
 }
 
@@ -28,8 +31,9 @@ mod tests {
 
     #[test]
     fn renewal_lead_time_is_two_weeks_or_third_of_lifetime() {
-        let made =
-            |days: u64| sentence("It", OffsetDateTime::UNIX_EPOCH, Duration::from_hours(24 * days));
+        let made = |days: u64| {
+            reminder_at("It", OffsetDateTime::UNIX_EPOCH, Duration::from_hours(24 * days))
+        };
         assert_eq!(
             made(90),
             "It expires on 1970-04-01 (UTC). For your calendar: renew it on 1970-03-18."

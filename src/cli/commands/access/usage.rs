@@ -50,8 +50,10 @@ pub(crate) async fn usage(globals: &GlobalArgs, args: UsageArgs) -> Result<(), C
             .with_message("this node runs an older release that does not report usage; upgrade it"),
         error => error.into(),
     })?;
+
+    // The node has omitted the identities that the caller may not see.
     if let Some(name) = &args.identity {
-        usage.identities.retain(|it| it.name == *name);
+        usage.identities.retain(|identity| identity.name == *name);
         if usage.identities.is_empty() {
             return Err(CliError::usage(format!(
                 "there is no identity `{name}`, or you may not see it; `oarlock usage` lists those \
@@ -59,36 +61,46 @@ pub(crate) async fn usage(globals: &GlobalArgs, args: UsageArgs) -> Result<(), C
             )));
         }
     }
+
     globals.draw(&usage, draw, |usage| draw(usage, &PIPE));
-    for node in &usage.unreachable {
-        warn(&format!("node {node} did not report, so its rates and connections are missing"));
+    for node_id in &usage.unreachable {
+        warn(&format!("node {node_id} did not report, so its rates and connections are missing"));
     }
     Ok(())
 }
 
+/// Renders every resource if there is only one identity, and otherwise the overview.
 fn draw(usage: &Usage, screen: &Screen) -> String {
-    let heading = |text: &str| screen.paragraph(Style::Strong, text, usize::MAX);
     match usage.identities.as_slice() {
         [] => screen.paragraph(
             Style::Plain,
             "Usage is counted by identity, and this cluster has no access tokens.",
             usize::MAX,
         ),
-        [only] => {
-            let title = heading(&format!("Usage of {}:", only.name));
-            title + &resource_table(&only.usage, &usage.limits, screen)
+        [identity] => {
+            heading(&format!("Usage of {}:", identity.name), screen)
+                + &resource_table(&identity.usage, &usage.limits, screen)
         }
-        all => {
-            let rejected = match rejection_table(usage, screen) {
-                table if table.is_empty() => {
-                    heading("No identity was rejected in the last minute.")
-                }
-                table => heading("Rejected in the last minute:") + &table,
-            };
-            let largest = heading("Largest user of each resource:") + &largest_table(usage, screen);
-            [identity_table(all, screen), largest, rejected].join("\n")
-        }
+        _ => overview(usage, screen),
     }
+}
+
+fn overview(usage: &Usage, screen: &Screen) -> String {
+    let identities = identity_table(&usage.identities, screen);
+    let largest_users =
+        heading("Largest user of each resource:", screen) + &largest_user_table(usage, screen);
+
+    let table = rejection_table(usage, screen);
+    let rejections = if table.is_empty() {
+        heading("No identity was rejected in the last minute.", screen)
+    } else {
+        heading("Rejected in the last minute:", screen) + &table
+    };
+    [identities, largest_users, rejections].join("\n")
+}
+
+fn heading(text: &str, screen: &Screen) -> String {
+    screen.paragraph(Style::Strong, text, usize::MAX)
 }
 
 /// Renders one row for each resource of one identity.
@@ -97,19 +109,27 @@ pub(super) fn resource_table(
     limits: &BTreeMap<String, SharedLimit>,
     screen: &Screen,
 ) -> String {
+    // The map is in alphabetical order, but all tables list resources in that of `Resource::ALL`.
     let mut resources: Vec<_> = resources.iter().collect();
-    resources.sort_by_key(|(label, _)| Resource::ALL.iter().position(|it| it.label() == *label));
-    let row = |(label, usage): (&String, &ResourceUsage)| {
-        let optional = |value: Option<u64>| value.map(|it| amount(label, it)).unwrap_or_default();
-        [
+    resources.sort_by_key(|(label, _)| {
+        Resource::ALL.iter().position(|resource| resource.label() == *label)
+    });
+
+    let mut rows = Vec::new();
+    for (label, usage) in resources {
+        let quota = usage.quota.map(|quota| amount(label, quota));
+        let available = usage.available.map(|available| amount(label, available));
+        let limit = limits.get(label).map(|shared| amount(label, shared.limit));
+        rows.push([
             plain(label),
             (style_of(usage), amount(label, usage.used)),
-            plain(usage.quota.map_or_else(|| "-".to_owned(), |quota| amount(label, quota))),
-            plain(optional(usage.available)),
-            plain(optional(limits.get(label).map(|it| it.limit))),
-            rejections(usage.rejected),
-        ]
-    };
+            plain(quota.as_deref().unwrap_or("-")),
+            plain(available.unwrap_or_default()),
+            plain(limit.unwrap_or_default()),
+            rejections_cell(usage.rejected),
+        ]);
+    }
+
     let columns = [
         ("RESOURCE", Fit::Whole),
         ("USED", Fit::Whole),
@@ -118,33 +138,22 @@ pub(super) fn resource_table(
         ("SHARED LIMIT", Fit::Optional),
         ("REJECTED/MIN", Fit::Whole),
     ];
-    Table::new(columns, resources.into_iter().map(row)).draw(screen)
+    Table::new(columns, rows).draw(screen)
 }
 
 /// Renders the most common resources of each identity, and the quota that it is closest to.
 fn identity_table(identities: &[IdentityUsage], screen: &Screen) -> String {
-    let row = |identity: &IdentityUsage| {
-        let cell = |resource: Resource| {
-            let usage = identity.usage.get(resource.label()).copied().unwrap_or_default();
-            against_quota(resource.label(), &usage)
-        };
-        let filled = identity
-            .usage
-            .iter()
-            .filter_map(|(label, it)| Some((percent(it.used, it.quota?), label)));
-        let fullest = filled
-            .max()
-            .filter(|(part, _)| *part > 0)
-            .map(|(part, label)| (highlight(part), format!("{part}% {label}")));
+    let rows = identities.iter().map(|identity| {
         [
             (Style::Strong, identity.name.clone()),
-            cell(Resource::Requests),
-            cell(Resource::Connections),
-            cell(Resource::Locks),
-            cell(Resource::PayloadBytes),
-            fullest.unwrap_or_else(|| plain("")),
+            resource_cell(identity, Resource::Requests),
+            resource_cell(identity, Resource::Connections),
+            resource_cell(identity, Resource::Locks),
+            resource_cell(identity, Resource::PayloadBytes),
+            fullest_quota_cell(identity),
         ]
-    };
+    });
+
     let columns = [
         ("IDENTITY", Fit::Whole),
         ("REQUESTS/S", Fit::Whole),
@@ -153,31 +162,60 @@ fn identity_table(identities: &[IdentityUsage], screen: &Screen) -> String {
         ("PAYLOAD", Fit::Optional),
         ("FULLEST QUOTA", Fit::Whole),
     ];
-    Table::new(columns, identities.iter().map(row)).draw(screen)
+    Table::new(columns, rows).draw(screen)
 }
 
-fn largest_table(usage: &Usage, screen: &Screen) -> String {
-    let row = |resource: Resource| {
+fn resource_cell(identity: &IdentityUsage, resource: Resource) -> Cell {
+    let usage = identity.usage.get(resource.label()).copied().unwrap_or_default();
+    used_and_quota_cell(resource.label(), &usage)
+}
+
+/// Names the quota with the highest utilization, as in `80% locks`. The cell is empty if no quota
+/// is used to at least 1 %.
+fn fullest_quota_cell(identity: &IdentityUsage) -> Cell {
+    let mut utilizations = Vec::new();
+    for (label, usage) in &identity.usage {
+        if let Some(quota) = usage.quota {
+            utilizations.push((percent(usage.used, quota), label));
+        }
+    }
+
+    match utilizations.into_iter().max() {
+        None | Some((0, _)) => plain(""),
+        Some((utilization, label)) => (highlight(utilization), format!("{utilization}% {label}")),
+    }
+}
+
+/// Renders one row for each resource that is in use.
+fn largest_user_table(usage: &Usage, screen: &Screen) -> String {
+    let mut rows = Vec::new();
+    for resource in Resource::ALL {
         let label = resource.label();
-        let (name, own) = largest_user(usage, resource)?;
-        let (part, full) = if let Some(shared) = usage.limits.get(label) {
-            let part = percent(own.used, shared.limit);
-            let full = percent(shared.used, shared.limit);
-            let part = (highlight(part), format!("{part}% of {}", amount(label, shared.limit)));
-            (part, (highlight(full), format!("{full}%")))
+        let Some((name, largest)) = largest_user(usage, resource) else { continue };
+
+        let (share_cell, total_cell) = if let Some(shared) = usage.limits.get(label) {
+            let share = percent(largest.used, shared.limit);
+            let total = percent(shared.used, shared.limit);
+            (
+                (highlight(share), format!("{share}% of {}", amount(label, shared.limit))),
+                (highlight(total), format!("{total}%")),
+            )
         } else {
-            let total = usage.identities.iter().filter_map(|it| it.usage.get(label));
-            let part = percent(own.used, total.map(|it| it.used).sum());
-            (plain(format!("{part}% of all use")), plain(""))
+            // Without a cluster-wide limit, the only yardstick is what all identities use.
+            let users = usage.identities.iter().filter_map(|identity| identity.usage.get(label));
+            let share = percent(largest.used, users.map(|user| user.used).sum());
+            (plain(format!("{share}% of all use")), plain(""))
         };
-        Some([
+
+        rows.push([
             plain(label),
             (Style::Strong, name.to_owned()),
-            against_quota(label, own),
-            part,
-            full,
-        ])
-    };
+            used_and_quota_cell(label, largest),
+            share_cell,
+            total_cell,
+        ]);
+    }
+
     let columns = [
         ("RESOURCE", Fit::Whole),
         ("IDENTITY", Fit::Whole),
@@ -185,72 +223,97 @@ fn largest_table(usage: &Usage, screen: &Screen) -> String {
         ("ITS PART", Fit::Whole),
         ("ALL USE", Fit::Optional),
     ];
-    Table::new(columns, Resource::ALL.into_iter().filter_map(row)).draw(screen)
+    Table::new(columns, rows).draw(screen)
 }
 
 fn rejection_table(usage: &Usage, screen: &Screen) -> String {
-    let row = |(name, label, usage): (&str, &str, &ResourceUsage)| {
+    let rows = rejected(usage).into_iter().map(|(name, label, resource_usage)| {
         [
             (Style::Alarm, name.to_owned()),
             plain(label),
-            against_quota(label, usage),
-            rejections(usage.rejected),
+            used_and_quota_cell(label, resource_usage),
+            rejections_cell(resource_usage.rejected),
         ]
-    };
+    });
+
     let columns = [
         ("IDENTITY", Fit::Name),
         ("RESOURCE", Fit::Whole),
         ("USED/QUOTA", Fit::Whole),
         ("REJECTED", Fit::Whole),
     ];
-    Table::new(columns, rejected(usage).into_iter().map(row)).draw(screen)
+    Table::new(columns, rows).draw(screen)
 }
 
 /// Returns the identity that uses the most of a resource, unless nobody uses it.
 pub(crate) fn largest_user(usage: &Usage, resource: Resource) -> Option<(&str, &ResourceUsage)> {
-    let users = usage.identities.iter().filter_map(|identity| {
-        Some((identity.name.as_str(), identity.usage.get(resource.label())?))
-    });
-    users.filter(|(_, usage)| usage.used > 0).min_by_key(|(_, usage)| Reverse(usage.used))
+    let mut users = Vec::new();
+    for identity in &usage.identities {
+        if let Some(resource_usage) = identity.usage.get(resource.label())
+            && resource_usage.used > 0
+        {
+            users.push((identity.name.as_str(), resource_usage));
+        }
+    }
+
+    // Of equally large users, this returns the first, and `max_by_key` would return the last.
+    users.into_iter().min_by_key(|(_, resource_usage)| Reverse(resource_usage.used))
 }
 
 /// Returns each identity and resource with rejections in the last minute, most rejections first.
 pub(crate) fn rejected(usage: &Usage) -> Vec<(&str, &str, &ResourceUsage)> {
-    let all = usage.identities.iter().flat_map(|identity| {
-        identity.usage.iter().map(|(label, usage)| (identity.name.as_str(), label.as_str(), usage))
-    });
-    let mut rejected: Vec<_> = all.filter(|(_, _, usage)| usage.rejected > 0).collect();
-    rejected.sort_by_key(|(_, _, usage)| Reverse(usage.rejected));
+    let mut rejected = Vec::new();
+    for identity in &usage.identities {
+        for (label, resource_usage) in &identity.usage {
+            if resource_usage.rejected > 0 {
+                rejected.push((identity.name.as_str(), label.as_str(), resource_usage));
+            }
+        }
+    }
+
+    rejected.sort_by_key(|(_, _, resource_usage)| Reverse(resource_usage.rejected));
     rejected
 }
 
 /// Formats an amount of the resource with this label. Bytes get a unit, as in `7.6MiB`.
 pub(crate) fn amount(label: &str, value: u64) -> String {
-    let units = [("GiB", 1_u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
-    let is_bytes = label == Resource::PayloadBytes.label();
-    match units.into_iter().find(|(_, size)| is_bytes && value >= *size) {
-        None => value.to_string(),
-        Some((unit, size)) => match value % size * 10 / size {
-            0 => format!("{}{unit}", value / size),
-            tenths => format!("{}.{tenths}{unit}", value / size),
-        },
+    if label != Resource::PayloadBytes.label() {
+        return value.to_string();
     }
+
+    let units = [("GiB", 1_u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
+    let Some((unit, unit_bytes)) = units.into_iter().find(|(_, bytes)| value >= *bytes) else {
+        return value.to_string();
+    };
+
+    let whole = value / unit_bytes;
+    let tenths = value % unit_bytes * 10 / unit_bytes;
+    if tenths == 0 { format!("{whole}{unit}") } else { format!("{whole}.{tenths}{unit}") }
 }
 
-fn against_quota(label: &str, usage: &ResourceUsage) -> Cell {
-    let quota = usage.quota.map(|quota| format!("/{}", amount(label, quota)));
-    (style_of(usage), amount(label, usage.used) + &quota.unwrap_or_default())
+/// Formats the usage as in `30/1000`, or as in `30` without a quota.
+fn used_and_quota_cell(label: &str, usage: &ResourceUsage) -> Cell {
+    let used = amount(label, usage.used);
+    let text = match usage.quota {
+        Some(quota) => format!("{used}/{}", amount(label, quota)),
+        None => used,
+    };
+    (style_of(usage), text)
 }
 
-fn rejections(count: u64) -> Cell {
-    (Style::Alarm, if count == 0 { String::new() } else { count.to_string() })
+fn rejections_cell(count: u64) -> Cell {
+    let text = if count == 0 { String::new() } else { count.to_string() };
+    (Style::Alarm, text)
 }
 
 fn style_of(usage: &ResourceUsage) -> Style {
     if usage.rejected > 0 {
         return Style::Alarm;
     }
-    usage.quota.map_or(Style::Plain, |quota| highlight(percent(usage.used, quota)))
+    match usage.quota {
+        Some(quota) => highlight(percent(usage.used, quota)),
+        None => Style::Plain,
+    }
 }
 
 fn highlight(percent: u64) -> Style {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use oarlock_client::wire::{WhoAmI, Workload};
+use oarlock_client::wire::{ResourceUsage, WhoAmI, Workload};
 use oarlock_service::auth::permission::{Action, Permission};
 use serde::Serialize;
 
@@ -34,64 +34,97 @@ pub(crate) async fn whoami(globals: &GlobalArgs) -> Result<(), CliError> {
     let client = globals.client();
     let credential = client.credential().await?;
     let holder = lock_unlock::holder(globals, &client, &HolderArgs { explicit_name: None }).await?;
+
     globals.show(&WhoAmIReport { credential, holder: holder.name().to_owned() }, text);
     Ok(())
 }
 
 fn text(WhoAmIReport { credential, holder }: &WhoAmIReport) -> String {
-    let locks = format!("`oarlock lock` uses the holder name {}.", escape_line(holder));
+    let holder_sentence = format!("`oarlock lock` uses the holder name {}.", escape_line(holder));
     let Some(name) = &credential.name else {
         return format!(
-            "This cluster has no access tokens, so you have all permissions.\n{locks}\n"
+            "This cluster has no access tokens, so you have all permissions.\n{holder_sentence}\n"
         );
     };
-    let rights: Vec<Permission> =
-        credential.rights.iter().filter_map(|it| it.parse().ok()).collect();
-    let mut text = format!("You are authenticated as {}. {locks}\n", escape_line(name));
-    if let Some(Workload { issuer, subject, run, expires_in_ms, .. }) = &credential.workload {
-        let origin: Vec<&str> = subject.iter().chain(run).map(String::as_str).collect();
-        let left = span_ms(*expires_in_ms);
-        let origin_text = escape_line(&origin.join(", "));
-        let _ = writeln!(text, "Your JWT from {issuer} expires in {left}: {origin_text}");
-        if *expires_in_ms > ORDINARY_VALIDITY_MS_MAX {
-            text.push_str(
-                "Warning: nobody can list or revoke this JWT alone. Request a shorter one, or use an \
-                 access token.\n",
-            );
-        }
+
+    let mut text = format!("You are authenticated as {}. {holder_sentence}\n", escape_line(name));
+    if let Some(workload) = &credential.workload {
+        write_workload(&mut text, workload);
     }
-    if rights.is_empty() {
+
+    // An older node reports neither permissions nor usage, and the table would wrongly say "no" to
+    // every action.
+    let permissions: Vec<Permission> =
+        credential.rights.iter().filter_map(|right| right.parse().ok()).collect();
+    if permissions.is_empty() {
         return text;
     }
-    for verb in Action::ALL {
-        let (what, commands) = match verb {
+
+    write_permissions(&mut text, &permissions);
+    write_usage(&mut text, &credential.usage);
+    text
+}
+
+fn write_workload(text: &mut String, workload: &Workload) {
+    let Workload { issuer, subject, run, expires_in_ms, .. } = workload;
+
+    let origin: Vec<&str> = subject.iter().chain(run).map(String::as_str).collect();
+    let origin = escape_line(&origin.join(", "));
+    let remaining = span_ms(*expires_in_ms);
+    let _ = writeln!(text, "Your JWT from {issuer} expires in {remaining}: {origin}");
+
+    if *expires_in_ms > ORDINARY_VALIDITY_MS_MAX {
+        text.push_str(
+            "Warning: nobody can list or revoke this JWT alone. Request a shorter one, or use an \
+             access token.\n",
+        );
+    }
+}
+
+/// Writes one line for each action, with the lock names on which it is allowed.
+fn write_permissions(text: &mut String, permissions: &[Permission]) {
+    for action in Action::ALL {
+        let (description, commands) = match action {
             Action::Acquire => ("acquire locks", "run, lock, freeze"),
             Action::Inspect => ("inspect locks", "list, history, watch"),
             Action::Force => ("override others", "force-release, thaw"),
             Action::Admin => ("manage the cluster", "members, tokens"),
             Action::Backup => ("create backups", "backup"),
         };
-        let gives = |it: &&Permission| {
-            it.verb == verb || (it.verb, verb) == (Action::Admin, Action::Backup)
-        };
-        let prefixes: Vec<&str> =
-            rights.iter().filter(gives).map(|it| it.prefix.as_str()).collect();
-        let scope = match prefixes.as_slice() {
-            [] => "no".to_owned(),
-            all if all.contains(&"") => "yes".to_owned(),
-            some => escape_line(&format!("only {}", some.join(", "))),
-        };
-        let _ = writeln!(text, "  {:<39} {scope}", format!("{what} ({commands})"));
-    }
-    let mut resources = credential.usage.clone();
-    resources.retain(|_, it| it.used > 0 || it.quota.is_some() || it.rejected > 0);
-    if !resources.is_empty() {
-        text += "\nUsage and quotas, with the rates and connections of one node:\n";
-        for line in usage::resource_table(&resources, &BTreeMap::new(), &usage::PIPE).lines() {
-            let _ = writeln!(text, "  {line}");
+
+        let mut prefixes = Vec::new();
+        for permission in permissions {
+            // `admin` implies `backup`.
+            let is_implied = permission.verb == Action::Admin && action == Action::Backup;
+            if permission.verb == action || is_implied {
+                prefixes.push(permission.prefix.as_str());
+            }
         }
+
+        // The empty prefix matches all lock names.
+        let scope = if prefixes.is_empty() {
+            "no".to_owned()
+        } else if prefixes.contains(&"") {
+            "yes".to_owned()
+        } else {
+            escape_line(&format!("only {}", prefixes.join(", ")))
+        };
+        let _ = writeln!(text, "  {:<39} {scope}", format!("{description} ({commands})"));
     }
-    text
+}
+
+/// Writes a table of the resources that the caller uses, has a quota for, or was rejected for.
+fn write_usage(text: &mut String, resources: &BTreeMap<String, ResourceUsage>) {
+    let mut resources = resources.clone();
+    resources.retain(|_, usage| usage.used > 0 || usage.quota.is_some() || usage.rejected > 0);
+    if resources.is_empty() {
+        return;
+    }
+
+    text.push_str("\nUsage and quotas, with the rates and connections of one node:\n");
+    for line in usage::resource_table(&resources, &BTreeMap::new(), &usage::PIPE).lines() {
+        let _ = writeln!(text, "  {line}");
+    }
 }
 
 #[cfg(test)]

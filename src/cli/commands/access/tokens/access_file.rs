@@ -28,7 +28,7 @@ use oarlock_service::workload::issuer::validate_url;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::quota;
+use super::quota::{self, Quota};
 use crate::cli::commands::access::issuers::IssuerArgs;
 use crate::cli::commands::toml_file::{self, at_line, describe_syntax_error};
 
@@ -53,14 +53,21 @@ pub(super) fn read(bytes: &[u8]) -> Result<AccessFile, String> {
         let root = DeTable::parse(text).map_err(|error| describe_syntax_error(text, &error))?;
         let mut parser = Parser { text, errors: BTreeMap::new() };
         let file = parser.file(root.get_ref());
-        let more = parser.errors.len().saturating_sub(ERRORS_MAX);
-        let mut errors: Vec<String> = parser.errors.into_values().take(ERRORS_MAX).collect();
-        errors.extend((more > 0).then(|| format!("and {more} more errors")));
-        if errors.is_empty() { Ok(file) } else { Err(errors.join("; ")) }
+        if parser.errors.is_empty() {
+            return Ok(file);
+        }
+
+        let error_count = parser.errors.len();
+        let mut messages: Vec<String> = parser.errors.into_values().take(ERRORS_MAX).collect();
+        if error_count > ERRORS_MAX {
+            messages.push(format!("and {} more errors", error_count - ERRORS_MAX));
+        }
+        Err(messages.join("; "))
     })
 }
 
-/// Walks the parsed TOML and collects all errors, so that one run reports them together.
+/// Walks the parsed TOML and collects all errors, so that one run reports them together. For an
+/// invalid value, a method records the error and returns a placeholder, which is never used.
 struct Parser<'a> {
     text: &'a str,
     /// By position in the text.
@@ -68,35 +75,47 @@ struct Parser<'a> {
 }
 
 impl Parser<'_> {
-    fn reject<T>(&mut self, at: &Spanned<T>, why: &str) {
-        let span = at.span();
-        self.errors.entry(span.start).or_insert_with(|| at_line(self.text, &span, why));
+    /// Records an error, unless the item already has one.
+    fn reject<T>(&mut self, item: &Spanned<T>, reason: &str) {
+        let span = item.span();
+        self.errors.entry(span.start).or_insert_with(|| at_line(self.text, &span, reason));
     }
 
     fn file(&mut self, root: &DeTable<'_>) -> AccessFile {
-        let mut defaults: Quotas =
-            Resource::WITH_QUOTA.iter().map(|it| (it.label().to_owned(), None)).collect();
-        let mut entries = Vec::new();
+        // `None` removes a quota, so a quota that the file omits is removed.
+        let mut defaults = Quotas::new();
+        for resource in Resource::WITH_QUOTA {
+            defaults.insert(resource.label().to_owned(), None);
+        }
+
+        let mut identity_entries = Vec::new();
         let mut issuers = Vec::new();
-        for (key, value) in root {
-            match (key.get_ref().as_ref(), value.get_ref().as_table()) {
+        for (section, content) in root {
+            match (section.get_ref().as_ref(), content.get_ref().as_table()) {
                 ("defaults", Some(table)) => {
                     for (key, value) in table {
                         self.quota(key, value, &mut defaults, "");
                     }
                 }
-                ("identity", Some(table)) => entries.extend(table),
+                ("identity", Some(table)) => identity_entries.extend(table),
                 ("issuer", Some(table)) => {
-                    issuers.extend(table.iter().map(|(name, entry)| self.issuer(name, entry)));
+                    for (name, entry) in table {
+                        issuers.push(self.issuer(name, entry));
+                    }
                 }
-                (other, _) => self.reject(
-                    key,
-                    &format!("expected a table [identity.NAME], [issuer.NAME] or [defaults], found `{other}`"),
-                ),
+                (other, _) => {
+                    let expected = "a table [identity.NAME], [issuer.NAME] or [defaults]";
+                    self.reject(section, &format!("expected {expected}, found `{other}`"));
+                }
             }
         }
-        let identities = entries.into_iter().map(|(name, it)| self.identity(name, it, &defaults));
-        AccessFile { issuers, identities: identities.collect() }
+
+        // The identities come last, because they need the complete defaults.
+        let mut identities = Vec::new();
+        for (name, entry) in identity_entries {
+            identities.push(self.identity(name, entry, &defaults));
+        }
+        AccessFile { issuers, identities }
     }
 
     fn name(&mut self, key: &Spanned<impl AsRef<str>>) -> String {
@@ -109,11 +128,11 @@ impl Parser<'_> {
     }
 
     fn string(&mut self, key: &str, value: &Spanned<DeValue<'_>>) -> String {
-        let text = value.get_ref().as_str();
-        if text.is_none() {
+        let Some(text) = value.get_ref().as_str() else {
             self.reject(value, &format!("`{key}` must be a string in quotes"));
-        }
-        text.unwrap_or_default().to_owned()
+            return String::new();
+        };
+        text.to_owned()
     }
 
     fn issuer(
@@ -122,6 +141,8 @@ impl Parser<'_> {
         entry: &Spanned<DeValue<'_>>,
     ) -> IssuerArgs {
         let mut issuer = IssuerArgs { name: self.name(key), ..IssuerArgs::default() };
+
+        // An entry that is not a table has no URL, which is rejected below.
         for (field, value) in entry.get_ref().as_table().into_iter().flatten() {
             match field.get_ref().as_ref() {
                 "url" => issuer.url = self.string("url", value),
@@ -132,8 +153,11 @@ impl Parser<'_> {
                 }
             }
         }
-        if let Err(why) = validate_url(&issuer.url, issuer.keys.is_none()) {
-            self.reject(key, &format!("[issuer.{}]: {why}", issuer.name));
+
+        // Without a file of keys, the leader fetches them from the URL.
+        let uses_discovery = issuer.keys.is_none();
+        if let Err(reason) = validate_url(&issuer.url, uses_discovery) {
+            self.reject(key, &format!("[issuer.{}]: {reason}", issuer.name));
         }
         issuer
     }
@@ -150,22 +174,21 @@ impl Parser<'_> {
             }
             return None;
         };
-        let issuer_name = self.string("issuer", issuer);
-        Some(JwtConditions::new(
-            issuer_name,
-            self.string("audience", audience),
-            self.claims(claims),
-        ))
+
+        let issuer = self.string("issuer", issuer);
+        let audience = self.string("audience", audience);
+        let claims = self.claims(claims);
+        Some(JwtConditions::new(issuer, audience, claims))
     }
 
+    /// Returns the pattern for each claim. Numbers and booleans need no quotes.
     fn claims(&mut self, claims: &Spanned<DeValue<'_>>) -> BTreeMap<String, String> {
-        let entries = claims.get_ref().as_table().into_iter().flatten();
         let mut patterns = BTreeMap::new();
-        for (name, value) in entries {
+        for (name, value) in claims.get_ref().as_table().into_iter().flatten() {
             let pattern = match value.get_ref() {
                 DeValue::String(text) => text.to_string(),
                 DeValue::Integer(number) if number.radix() == 10 => number.as_str().to_owned(),
-                DeValue::Boolean(truth) => truth.to_string(),
+                DeValue::Boolean(boolean) => boolean.to_string(),
                 _ => {
                     let example = "\"/kubernetes.io/namespace\" = \"shop\"";
                     self.reject(value, &format!("a claim has one value, as in {example}"));
@@ -174,6 +197,8 @@ impl Parser<'_> {
             };
             patterns.insert(name.get_ref().to_string(), pattern);
         }
+
+        // This also rejects a value that is not a table.
         if patterns.is_empty() {
             self.reject(
                 claims,
@@ -197,31 +222,31 @@ impl Parser<'_> {
             self.reject(key, &format!("expected a table [identity.NAME], found `{name}`"));
             return identity;
         };
+
+        // `Some(None)` revokes the JWT credential that an earlier version of the file has defined.
         identity.jwt = Some(self.jwt(key, table));
-        let others =
-            table.iter().filter(|(field, _)| !JWT_KEYS.contains(&field.get_ref().as_ref()));
-        for (field, value) in others {
+
+        for (field, value) in table {
             let field_name = field.get_ref().as_ref();
+            if JWT_KEYS.contains(&field_name) {
+                continue;
+            }
+
             if field_name == "permissions" {
                 identity.rights = Some(self.permissions(value));
             } else if value.get_ref().is_table() {
-                let quoted = format!("[identity.\"{name}.{field_name}\"]");
-                self.reject(
-                    key,
-                    &format!(
-                        "an identity has no table `{field_name}`; if the name contains a dot, \
-                         write {quoted}"
-                    ),
+                // TOML reads `[identity.shop.ci]` as a table `ci` within the identity `shop`.
+                let reason = format!(
+                    "an identity has no table `{field_name}`; if the name contains a dot, write \
+                     [identity.\"{name}.{field_name}\"]"
                 );
+                self.reject(key, &reason);
             } else {
-                self.quota(
-                    field,
-                    value,
-                    &mut identity.quotas,
-                    "permissions, issuer, audience, claims, ",
-                );
+                let other_keys = "permissions, issuer, audience, claims, ";
+                self.quota(field, value, &mut identity.quotas, other_keys);
             }
         }
+
         if identity.rights.is_none() {
             let example = format!("permissions = [\"acquire:{name}/\"]");
             self.reject(key, &format!("`{name}` has no permissions; add a line such as {example}"));
@@ -230,20 +255,23 @@ impl Parser<'_> {
     }
 
     fn permissions(&mut self, value: &Spanned<DeValue<'_>>) -> Vec<String> {
-        let items = value.get_ref().as_array().map_or(&[][..], |items| items);
-        if items.is_empty() {
+        let Some(items) = value.get_ref().as_array().filter(|items| !items.is_empty()) else {
             self.reject(value, "`permissions` must be a list such as [\"acquire:shop/\"]");
-        }
+            return Vec::new();
+        };
+
         let mut permissions = Vec::new();
         for item in items {
-            let Some(text) = item.get_ref().as_str() else {
+            let Some(list) = item.get_ref().as_str() else {
                 self.reject(item, "a permission must be a string such as \"acquire:shop/\"");
                 continue;
             };
-            for text in Permission::split_list(text) {
-                match permission(text.trim()) {
+
+            // Like `--right`, one string may list several permissions.
+            for text in Permission::split_list(list) {
+                match parse_permission(text.trim()) {
                     Ok(permission) => permissions.push(permission),
-                    Err(why) => self.reject(item, &why),
+                    Err(reason) => self.reject(item, &reason),
                 }
             }
         }
@@ -259,28 +287,39 @@ impl Parser<'_> {
         other_keys: &str,
     ) {
         let label = key.get_ref().as_ref();
-        let Some(resource) = Resource::WITH_QUOTA.into_iter().find(|it| it.label() == label) else {
-            let known = Resource::WITH_QUOTA.map(Resource::label).join(", ");
-            return self
-                .reject(key, &format!("unknown key `{label}`, expected {other_keys}{known}"));
+        let resource = Resource::WITH_QUOTA.into_iter().find(|resource| resource.label() == label);
+        let Some(resource) = resource else {
+            let quota_keys = Resource::WITH_QUOTA.map(Resource::label).join(", ");
+            self.reject(key, &format!("unknown key `{label}`, expected {other_keys}{quota_keys}"));
+            return;
         };
+
+        // A value that is no quota becomes the empty text, whose error says what is expected.
         let text = match value.get_ref() {
             DeValue::String(text) => text.to_string(),
-            DeValue::Integer(number) => i128::from_str_radix(number.as_str(), number.radix())
-                .map_or_else(|_| String::new(), |number| number.to_string()),
+            DeValue::Integer(integer) => {
+                match i128::from_str_radix(integer.as_str(), integer.radix()) {
+                    Ok(number) => number.to_string(),
+                    Err(_) => String::new(),
+                }
+            }
             _ => String::new(),
         };
+
         match quota::parse(resource, &text) {
-            Ok(quota) => drop(quotas.insert(label.to_owned(), quota.0)),
-            Err(why) => self.reject(value, &format!("`{label}`: {why}")),
+            Ok(Quota(limit)) => {
+                quotas.insert(label.to_owned(), limit);
+            }
+            Err(reason) => self.reject(value, &format!("`{label}`: {reason}")),
         }
     }
 }
 
 /// Validates one permission. An empty prefix is an error here, and not only a warning, because it
 /// typically comes from a template with an unset variable.
-fn permission(text: &str) -> Result<String, String> {
+fn parse_permission(text: &str) -> Result<String, String> {
     let permission = Permission::for_new(text).map_err(|error| error.0)?;
+
     let Permission { verb, prefix } = &permission;
     if prefix.is_empty() && text.ends_with(':') {
         return Err(format!("`{text}` has no prefix; to grant all lock names, write `{verb}`"));

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use oarlock_client::wire::IdentitiesRequest;
+use oarlock_client::wire::{IdentitiesRequest, IdentitySettings};
+use oarlock_client::{Client, ClientError};
 
 use super::access_file::{self, AccessFile};
 use super::submit::submit;
@@ -66,45 +67,73 @@ pub(crate) struct ApplyArgs {
 
 pub(super) async fn apply(globals: &GlobalArgs, args: ApplyArgs) -> Result<(), CliError> {
     let ApplyArgs { file, dry_run, prune } = args;
-    let wrong = |why: String| CliError::usage(escape_line(&format!("{}: {why}", file.display())));
-    let bytes = std::fs::read(&file).map_err(|error| wrong(error.to_string()))?;
-    let AccessFile { issuers, identities } = access_file::read(&bytes).map_err(wrong)?;
+    let bytes = std::fs::read(&file).map_err(|error| file_error(&file, &error.to_string()))?;
+    let AccessFile { issuers, identities } =
+        access_file::read(&bytes).map_err(|reason| file_error(&file, &reason))?;
+
+    // The paths of an issuer's keys and CA are relative to the access file.
     let directory = file.parent().unwrap_or(Path::new(""));
-    let issuer_requests =
-        issuers.iter().map(|it| it.request(directory)).collect::<Result<_, _>>()?;
+    let mut issuer_requests = Vec::new();
+    for issuer in &issuers {
+        issuer_requests.push(issuer.request(directory)?);
+    }
+
     if prune && identities.is_empty() {
-        return Err(wrong(
-            "the file lists no identity, so --prune would remove all of them; nothing was changed"
-                .to_owned(),
+        return Err(file_error(
+            &file,
+            "the file lists no identity, so --prune would remove all of them; nothing was changed",
         ));
     }
     if identities.is_empty() && issuers.is_empty() {
         warn(&format!("{} lists no identity", file.display()));
     }
+
     let client = globals.client();
-    let listed: BTreeSet<&String> = identities.iter().map(|it| &it.name).collect();
-    let stored = client.identities().await?.identities.into_iter();
-    let unlisted: Vec<String> = stored
-        .filter(|it| it.rights.is_some() && !listed.contains(&it.name))
-        .map(|it| it.name)
-        .collect();
-    let rights = identities.iter().filter_map(|it| it.rights.as_deref());
-    let mut hints: Vec<String> = rights.flat_map(partial_segment_warnings).collect();
-    hints.extend(jwt_args::open_credential_warnings(&identities, &issuers));
+    let unlisted_names = unlisted_identities(&client, &identities).await?;
+    let mut local_warnings = Vec::new();
+    for identity in &identities {
+        let rights = identity.rights.as_deref().unwrap_or_default();
+        local_warnings.extend(partial_segment_warnings(rights));
+    }
+    local_warnings.extend(jwt_args::open_credential_warnings(&identities, &issuers));
 
     let mut request = IdentitiesRequest::default();
     request.identities = identities;
     request.prune = prune;
     let mut changes = submit(globals.client_options(), issuer_requests, request, dry_run).await?;
-    hints.retain(|hint| !changes.identities.warnings.contains(hint));
-    changes.identities.warnings.extend(hints);
+
+    // The node also warns about an open credential if it already knows the issuer.
+    local_warnings.retain(|warning| !changes.identities.warnings.contains(warning));
+    changes.identities.warnings.extend(local_warnings);
     changes::show(globals, &changes, dry_run);
-    if !prune && !unlisted.is_empty() {
+
+    if !prune && !unlisted_names.is_empty() {
         note(&format!(
             "These identities are not in the file, and stay as they are: {}. To remove them and \
              revoke their tokens, add --prune.",
-            unlisted.join(", ")
+            unlisted_names.join(", ")
         ));
     }
     Ok(())
+}
+
+fn file_error(file: &Path, reason: &str) -> CliError {
+    CliError::usage(escape_line(&format!("{}: {reason}", file.display())))
+}
+
+/// Returns the names of the identities that `--prune` would remove: those that have stored
+/// permissions, and are not among the `listed` ones.
+async fn unlisted_identities(
+    client: &Client,
+    listed: &[IdentitySettings],
+) -> Result<Vec<String>, ClientError> {
+    let listed_names: BTreeSet<&String> = listed.iter().map(|identity| &identity.name).collect();
+
+    let mut unlisted_names = Vec::new();
+    for stored in client.identities().await?.identities {
+        if stored.rights.is_some() && !listed_names.contains(&stored.name) {
+            unlisted_names.push(stored.name);
+        }
+    }
+    Ok(unlisted_names)
 }

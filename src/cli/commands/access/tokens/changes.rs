@@ -17,28 +17,31 @@ struct ChangeReport<'a> {
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     issuers: &'a [IssuerChanged],
     #[serde(flatten)]
-    changed: &'a IdentitiesChanged,
+    identities: &'a IdentitiesChanged,
 }
 
-pub(super) fn show(globals: &GlobalArgs, all: &AccessChanges, dry_run: bool) {
-    let AccessChanges { issuers, identities: changed } = all;
-    globals.show(&ChangeReport { dry_run, issuers, changed }, text);
-    for warning in &changed.warnings {
+pub(super) fn show(globals: &GlobalArgs, changes: &AccessChanges, dry_run: bool) {
+    let AccessChanges { issuers, identities } = changes;
+    globals.show(&ChangeReport { dry_run, issuers, identities }, text);
+    for warning in &identities.warnings {
         warn(warning);
     }
 }
 
 fn text(report: &ChangeReport<'_>) -> String {
     let mut text: String = report.issuers.iter().map(describe_change).collect();
-    for IdentityChange { name, action, details, .. } in &report.changed.changes {
+    for IdentityChange { name, action, details, .. } in &report.identities.changes {
         let _ = writeln!(text, "{action:<7} {name}");
         for detail in details {
             let _ = writeln!(text, "          {detail}");
         }
     }
-    match (text.is_empty(), report.dry_run) {
-        (true, _) => "no changes\n".to_owned(),
-        (false, true) => text + "dry run: nothing was changed\n",
-        (false, false) => text,
+
+    if text.is_empty() {
+        return "no changes\n".to_owned();
     }
+    if report.dry_run {
+        text += "dry run: nothing was changed\n";
+    }
+    text
 }

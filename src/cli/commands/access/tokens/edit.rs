@@ -62,7 +62,7 @@ pub(crate) struct EditArgs {
 }
 
 fn parser(resource: Resource) -> impl Fn(&str) -> Result<Quota, String> + Clone {
-    move |given| quota::parse(resource, given)
+    move |text| quota::parse(resource, text)
 }
 
 pub(super) async fn edit(globals: &GlobalArgs, args: EditArgs) -> Result<(), CliError> {
@@ -77,23 +77,27 @@ pub(super) async fn edit(globals: &GlobalArgs, args: EditArgs) -> Result<(), Cli
         (Resource::PayloadBytes, args.payload_bytes),
         (Resource::Freezes, args.freezes),
     ];
-    let hints = partial_segment_warnings(&args.rights);
+    let prefix_warnings = partial_segment_warnings(&args.rights);
+
+    // The request contains only the flags that were passed, so the other settings stay as they are.
     let mut identity = IdentitySettings::default();
     identity.name = args.name;
-    identity.rights = Some(args.rights).filter(|rights| !rights.is_empty());
-    identity.quotas = quotas
-        .into_iter()
-        .filter_map(|(resource, quota)| Some((resource.label().to_owned(), quota?.0)))
-        .collect();
+    if !args.rights.is_empty() {
+        identity.rights = Some(args.rights);
+    }
+    for (resource, flag) in quotas {
+        if let Some(Quota(limit)) = flag {
+            identity.quotas.insert(resource.label().to_owned(), limit);
+        }
+    }
+
     let mut request = IdentitiesRequest::default();
     request.identities = vec![identity];
     request.dry_run = args.dry_run;
-    let mut changed = globals.client().change_identities(&request).await?;
-    changed.warnings.extend(hints);
-    changes::show(
-        globals,
-        &AccessChanges { issuers: Vec::new(), identities: changed },
-        args.dry_run,
-    );
+    let mut response = globals.client().change_identities(&request).await?;
+
+    response.warnings.extend(prefix_warnings);
+    let changes = AccessChanges { issuers: Vec::new(), identities: response };
+    changes::show(globals, &changes, args.dry_run);
     Ok(())
 }

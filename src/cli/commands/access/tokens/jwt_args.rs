@@ -23,11 +23,16 @@ pub(super) struct JwtArgs {
     audience: Option<String>,
     /// Claim that the JWT must have. NAME can be a JSON pointer such as /kubernetes.io/namespace, and
     /// a final `*` in VALUE matches any rest. Can be repeated; all claims must match
-    #[arg(long = "claim", value_name = "NAME=VALUE", requires = "issuer", value_parser = claim)]
+    #[arg(
+        long = "claim",
+        value_name = "NAME=VALUE",
+        requires = "issuer",
+        value_parser = parse_claim
+    )]
     claims: Vec<(String, String)>,
 }
 
-fn claim(text: &str) -> Result<(String, String), &'static str> {
+fn parse_claim(text: &str) -> Result<(String, String), &'static str> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE, such as project_id=42")?;
     Ok((name.to_owned(), value.to_owned()))
 }
@@ -35,7 +40,9 @@ fn claim(text: &str) -> Result<(String, String), &'static str> {
 impl JwtArgs {
     /// Returns `None` if the flags are absent.
     pub(super) fn conditions(self) -> Result<Option<JwtConditions>, CliError> {
-        let Some((issuer, audience)) = self.issuer.zip(self.audience) else { return Ok(None) };
+        // clap requires both flags or neither.
+        let (Some(issuer), Some(audience)) = (self.issuer, self.audience) else { return Ok(None) };
+
         let mut claims = BTreeMap::new();
         for (name, value) in self.claims {
             if claims.insert(name.clone(), value).is_some() {
@@ -51,9 +58,11 @@ impl JwtArgs {
 
 /// Describes conditions in one line, such as `issuer github, audience shop, repository_id=7`.
 pub(super) fn describe(JwtConditions { issuer, audience, claims, .. }: &JwtConditions) -> String {
-    let pairs = claims.iter().map(|(name, value)| format!("{name}={value}"));
-    let origin = [format!("issuer {issuer}"), format!("audience {audience}")];
-    origin.into_iter().chain(pairs).collect::<Vec<_>>().join(", ")
+    let mut parts = vec![format!("issuer {issuer}"), format!("audience {audience}")];
+    for (name, value) in claims {
+        parts.push(format!("{name}={value}"));
+    }
+    parts.join(", ")
 }
 
 /// Returns the warnings about open credentials whose issuer is defined in the same access file. In a
@@ -62,11 +71,21 @@ pub(super) fn open_credential_warnings(
     identities: &[IdentitySettings],
     issuers: &[IssuerArgs],
 ) -> Vec<String> {
-    let warning = |identity: &IdentitySettings| {
-        let JwtConditions { issuer, audience, claims, .. } = identity.jwt.clone().flatten()?;
-        let url = &issuers.iter().find(|defined| defined.name == issuer)?.url;
-        let conditions = jwt_conditions::JwtConditions { issuer, audience, claims };
-        open_credential_warning(&identity.name, &conditions, url)
-    };
-    identities.iter().filter_map(warning).collect()
+    let mut warnings = Vec::new();
+    for identity in identities {
+        let Some(Some(jwt)) = &identity.jwt else { continue };
+
+        // An issuer that the file does not define must be stored already, and then the node warns.
+        let Some(issuer) = issuers.iter().find(|issuer| issuer.name == jwt.issuer) else {
+            continue;
+        };
+
+        let conditions = jwt_conditions::JwtConditions {
+            issuer: jwt.issuer.clone(),
+            audience: jwt.audience.clone(),
+            claims: jwt.claims.clone(),
+        };
+        warnings.extend(open_credential_warning(&identity.name, &conditions, &issuer.url));
+    }
+    warnings
 }

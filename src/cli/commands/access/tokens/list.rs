@@ -13,7 +13,7 @@ use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::access::usage::amount;
 use crate::cli::output::screen::{Screen, Style};
-use crate::cli::output::table::{Fit, Table};
+use crate::cli::output::table::{Cell, Fit, Table};
 use crate::cli::output::time_format::{compact, span_ms};
 
 /// An access token that expires within this time is highlighted.
@@ -38,33 +38,32 @@ struct ListedToken {
 }
 
 impl ListedToken {
-    fn new(
-        CredentialInfo { info, jwt, open, .. }: CredentialInfo,
-        identities: &[IdentitySettings],
-    ) -> Self {
-        let identity = identities.iter().find(|it| it.name == info.name);
-        let quota = |resource: Resource| match resource {
-            Resource::Requests => info.requests_per_second,
-            Resource::Waiting => info.waiting,
-            Resource::Streams => info.streams,
-            Resource::Locks => info.locks,
-            Resource::Sessions => info.sessions,
-            other => *identity?.quotas.get(other.label())?,
-        };
-        let quotas =
-            Resource::WITH_QUOTA.into_iter().filter_map(|it| Some((it.label(), quota(it)?)));
-        Self { quotas: quotas.collect(), info, jwt, open }
+    fn new(credential: CredentialInfo, identities: &[IdentitySettings]) -> Self {
+        let CredentialInfo { info, jwt, open, .. } = credential;
+        let identity = identities.iter().find(|identity| identity.name == info.name);
+
+        let mut quotas = BTreeMap::new();
+        for resource in Resource::WITH_QUOTA {
+            if let Some(quota) = quota_of(resource, &info, identity) {
+                quotas.insert(resource.label(), quota);
+            }
+        }
+        Self { info, quotas, jwt, open }
     }
 
+    /// Describes the conditions for a JWT. Returns `None` for any other kind of credential.
     fn conditions_text(&self) -> Option<String> {
-        let mark = if self.open { "warning: open to any user of the issuer; " } else { "" };
-        Some(format!("{mark}{}", jwt_args::describe(self.jwt.as_ref()?)))
+        let conditions = jwt_args::describe(self.jwt.as_ref()?);
+        let warning = if self.open { "warning: open to any user of the issuer; " } else { "" };
+        Some(format!("{warning}{conditions}"))
     }
 
     fn quotas_text(&self) -> String {
-        let pair =
-            |(label, quota): (&&str, &u32)| format!("{label}={}", amount(label, (*quota).into()));
-        self.quotas.iter().map(pair).collect::<Vec<_>>().join(" ")
+        let mut pairs = Vec::new();
+        for (label, &quota) in &self.quotas {
+            pairs.push(format!("{label}={}", amount(label, quota.into())));
+        }
+        pairs.join(" ")
     }
 
     fn kind(&self) -> &'static str {
@@ -74,41 +73,79 @@ impl ListedToken {
             None => "token",
         }
     }
+
+    fn expiry_cell(&self) -> Cell {
+        match self.info.expires_in_ms {
+            None => (Style::Faint, "never".to_owned()),
+            Some(0) => (Style::Alarm, "expired".to_owned()),
+            Some(ms @ ..EXPIRES_SOON_MS) => (Style::Warning, format!("in {}", span_ms(ms))),
+            Some(ms) => (Style::Plain, format!("in {}", span_ms(ms))),
+        }
+    }
+}
+
+/// Returns a token's quota for a resource, or `None` if it has none.
+fn quota_of(
+    resource: Resource,
+    token: &AccessTokenInfo,
+    identity: Option<&IdentitySettings>,
+) -> Option<u32> {
+    match resource {
+        Resource::Requests => token.requests_per_second,
+        Resource::Waiting => token.waiting,
+        Resource::Streams => token.streams,
+        Resource::Locks => token.locks,
+        Resource::Sessions => token.sessions,
+        // The other quotas exist only in the stored settings of an identity.
+        other => identity?.quotas.get(other.label()).copied().flatten(),
+    }
 }
 
 pub(super) async fn list(globals: &GlobalArgs) -> Result<(), CliError> {
     let client = globals.client();
-    let mut tokens = client.list_credentials().await?.tokens;
-    tokens.sort_by(|one, other| one.info.name.cmp(&other.info.name));
+    let mut credentials = client.list_credentials().await?.tokens;
+    credentials.sort_by(|one, other| one.info.name.cmp(&other.info.name));
+
     let identities = match client.identities().await {
         // An older release stores no identities.
         Err(ClientError::Refused(problem)) if problem.status == 404 => Vec::new(),
         response => response?.identities,
     };
-    let tokens = tokens.into_iter().map(|info| ListedToken::new(info, &identities)).collect();
-    globals.draw(&TokenList { tokens }, table, text);
+
+    let tokens = credentials
+        .into_iter()
+        .map(|credential| ListedToken::new(credential, &identities))
+        .collect();
+    globals.draw(&TokenList { tokens }, terminal_tables, pipe_table);
     Ok(())
 }
 
-fn table(all: &TokenList, screen: &Screen) -> String {
-    if all.tokens.is_empty() {
+fn terminal_tables(list: &TokenList, screen: &Screen) -> String {
+    if list.tokens.is_empty() {
         return "no access tokens\n".to_owned();
     }
-    let row = |token: &ListedToken| {
-        let expires = match token.info.expires_in_ms {
-            None => (Style::Faint, "never".to_owned()),
-            Some(0) => (Style::Alarm, "expired".to_owned()),
-            Some(ms @ ..EXPIRES_SOON_MS) => (Style::Warning, format!("in {}", span_ms(ms))),
-            Some(ms) => (Style::Plain, format!("in {}", span_ms(ms))),
-        };
+
+    let mut text = token_table(&list.tokens, screen);
+    for table in [quota_table(&list.tokens, screen), conditions_table(&list.tokens, screen)] {
+        if !table.is_empty() {
+            text.push('\n');
+            text += &table;
+        }
+    }
+    text
+}
+
+fn token_table(tokens: &[ListedToken], screen: &Screen) -> String {
+    let rows = tokens.iter().map(|token| {
         [
             (Style::Strong, token.info.name.clone()),
             (Style::Plain, token.info.rights.join(" ")),
-            expires,
+            token.expiry_cell(),
             (Style::Plain, token.kind().to_owned()),
             (Style::Plain, token.info.token_id.clone()),
         ]
-    };
+    });
+
     let columns = [
         ("NAME", Fit::Name),
         ("PERMISSIONS", Fit::Lines(usize::MAX)),
@@ -116,45 +153,59 @@ fn table(all: &TokenList, screen: &Screen) -> String {
         ("KIND", Fit::Optional),
         ("ID", Fit::Whole),
     ];
-    let table = Table::new(columns, all.tokens.iter().map(row)).draw(screen);
-    // Nine quotas do not fit into a column, and the tokens of one identity usually have the same.
-    let limited = all.tokens.iter().filter(|it| !it.quotas.is_empty());
-    let quotas: BTreeSet<_> = limited.map(|it| (&it.info.name, it.quotas_text())).collect();
-    let row =
-        |(name, quotas): (&String, String)| [(Style::Strong, name.clone()), (Style::Plain, quotas)];
+    Table::new(columns, rows).draw(screen)
+}
+
+/// Draws the quotas, if there are any. They have a separate table, because nine quotas do not fit
+/// into a column.
+fn quota_table(tokens: &[ListedToken], screen: &Screen) -> String {
+    // The tokens of one identity usually have the same quotas, and then share a row.
+    let distinct_quotas: BTreeSet<(&String, String)> = tokens
+        .iter()
+        .filter(|token| !token.quotas.is_empty())
+        .map(|token| (&token.info.name, token.quotas_text()))
+        .collect();
+    let rows = distinct_quotas
+        .into_iter()
+        .map(|(name, quotas)| [(Style::Strong, name.clone()), (Style::Plain, quotas)]);
+
     let columns = [("NAME", Fit::Name), ("QUOTAS", Fit::Lines(usize::MAX))];
-    let gap = if quotas.is_empty() { "" } else { "\n" };
-    let quotas_table = Table::new(columns, quotas.into_iter().map(row)).draw(screen);
-    table + gap + &quotas_table + &conditions_table(all, screen)
+    Table::new(columns, rows).draw(screen)
 }
 
 /// Draws the conditions of the credentials that JWTs prove, if there are any.
-fn conditions_table(all: &TokenList, screen: &Screen) -> String {
-    let row = |token: &ListedToken| {
-        let style = if token.open { Style::Alarm } else { Style::Plain };
-        Some([(Style::Strong, token.info.name.clone()), (style, token.conditions_text()?)])
-    };
+fn conditions_table(tokens: &[ListedToken], screen: &Screen) -> String {
+    let mut rows = Vec::new();
+    for token in tokens {
+        if let Some(conditions) = token.conditions_text() {
+            let style = if token.open { Style::Alarm } else { Style::Plain };
+            rows.push([(Style::Strong, token.info.name.clone()), (style, conditions)]);
+        }
+    }
+
     let columns = [("NAME", Fit::Name), ("JWT", Fit::Lines(usize::MAX))];
-    let table = Table::new(columns, all.tokens.iter().filter_map(row)).draw(screen);
-    if table.is_empty() { table } else { format!("\n{table}") }
+    Table::new(columns, rows).draw(screen)
 }
 
 /// Formats the list for a pipe. The quotas follow the permissions, as `NAME=VALUE`, and then the
 /// conditions for a JWT.
-fn text(all: &TokenList) -> String {
+fn pipe_table(list: &TokenList) -> String {
     let mut text =
         format!("{:<22} {:<16} {:<12} {:<14} RIGHTS\n", "ID", "NAME", "KIND", "EXPIRES IN");
-    for token in &all.tokens {
+    for token in &list.tokens {
         let AccessTokenInfo { token_id, name, rights, expires_in_ms, .. } = &token.info;
+        let kind = token.kind();
         let expires = match expires_in_ms {
             None => "-".to_owned(),
             Some(0) => "expired".to_owned(),
-            Some(left) => compact(*left),
+            Some(ms) => compact(*ms),
         };
-        let kind = token.kind();
-        let padded = format!("{}  {}", rights.join(" "), token.quotas_text());
-        let conditions = token.conditions_text().map(|text| format!("  ({text})"));
-        let settings = padded.trim_end().to_owned() + conditions.as_deref().unwrap_or_default();
+
+        let rights_and_quotas = format!("{}  {}", rights.join(" "), token.quotas_text());
+        let mut settings = rights_and_quotas.trim_end().to_owned();
+        if let Some(conditions) = token.conditions_text() {
+            let _ = write!(settings, "  ({conditions})");
+        }
         let _ = writeln!(text, "{token_id:<22} {name:<16} {kind:<12} {expires:<14} {settings}");
     }
     text

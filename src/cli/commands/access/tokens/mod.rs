@@ -120,14 +120,15 @@ pub(crate) struct CreateTokenArgs {
     sessions: Option<u32>,
 }
 
-pub(crate) async fn run(globals: &GlobalArgs, args: TokensCommand) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &GlobalArgs, command: TokensCommand) -> Result<(), CliError> {
     let client = globals.client();
-    match args {
+    match command {
         TokensCommand::BreakGlass => break_glass()?,
+        // `globals` already has the address from `config`.
         TokensCommand::Init { name, config: _ } => {
-            show_made(globals, &client.first_token(&name).await?, None);
+            show_new_token(globals, &client.first_token(&name).await?, None);
         }
-        TokensCommand::Create(new) => create(globals, *new).await?,
+        TokensCommand::Create(args) => create(globals, *args).await?,
         TokensCommand::Edit(args) => edit::edit(globals, args).await?,
         TokensCommand::Apply(args) => apply::apply(globals, args).await?,
         TokensCommand::List => list::list(globals).await?,
@@ -136,25 +137,27 @@ pub(crate) async fn run(globals: &GlobalArgs, args: TokensCommand) -> Result<(),
     Ok(())
 }
 
-async fn create(globals: &GlobalArgs, new: CreateTokenArgs) -> Result<(), CliError> {
+async fn create(globals: &GlobalArgs, args: CreateTokenArgs) -> Result<(), CliError> {
     let settings = AccessTokenRequest {
-        name: new.name,
-        rights: new.rights,
-        certificate: new.certificate.then_some(true),
-        ttl_ms: new.ttl.map(ms),
-        requests_per_second: new.requests_per_second,
-        waiting: new.waiting,
-        streams: new.streams,
-        locks: new.locks,
-        sessions: new.sessions,
+        name: args.name,
+        rights: args.rights,
+        certificate: args.certificate.then_some(true),
+        ttl_ms: args.ttl.map(ms),
+        requests_per_second: args.requests_per_second,
+        waiting: args.waiting,
+        streams: args.streams,
+        locks: args.locks,
+        sessions: args.sessions,
     };
-    let request = CredentialRequest::new(settings, new.jwt.conditions()?);
+    let request = CredentialRequest::new(settings, args.jwt.conditions()?);
     let issued = globals.client().create_credential(&request).await?;
-    show_made(globals, &issued.token, request.jwt.as_ref());
-    // An older node does not return the permissions.
+    show_new_token(globals, &issued.token, request.jwt.as_ref());
+
+    // The token may have inherited its permissions, but an older node does not return them.
     let rights = if issued.rights.is_empty() { &request.settings.rights } else { &issued.rights };
-    let described: Vec<String> = rights.iter().map(|it| describe_permission(it)).collect();
-    note(&format!("Permissions: {}", described.join(", ")));
+    let descriptions: Vec<String> = rights.iter().map(|right| describe_permission(right)).collect();
+    note(&format!("Permissions: {}", descriptions.join(", ")));
+
     for warning in issued.warnings.iter().chain(&partial_segment_warnings(rights)) {
         warn(warning);
     }
@@ -163,36 +166,40 @@ async fn create(globals: &GlobalArgs, new: CreateTokenArgs) -> Result<(), CliErr
 
 /// Formats a permission, and points out one that no prefix limits.
 fn describe_permission(right: &str) -> String {
-    match right.parse() {
-        Ok(Permission {
-            verb: verb @ (Action::Acquire | Action::Inspect | Action::Force),
-            prefix,
-        }) if prefix.is_empty() => {
-            format!("{verb} (all locks)")
-        }
-        _ => right.to_owned(),
+    // `admin` and `backup` are not about locks.
+    if let Ok(Permission { verb, prefix }) = right.parse()
+        && matches!(verb, Action::Acquire | Action::Inspect | Action::Force)
+        && prefix.is_empty()
+    {
+        return format!("{verb} (all locks)");
     }
+    right.to_owned()
 }
 
 /// Returns a warning for each permission whose prefix does not end with a slash, and so also
 /// matches sibling names.
 fn partial_segment_warnings(rights: &[String]) -> Vec<String> {
-    let warning = |right: &str| {
-        let (_, prefix) = right.split_once(':')?;
-        (!prefix.is_empty() && !prefix.ends_with('/')).then(|| {
-            format!(
+    let mut warnings = Vec::new();
+    for right in rights.iter().flat_map(|list| Permission::split_list(list)) {
+        if let Some((_, prefix)) = right.split_once(':')
+            && !prefix.is_empty()
+            && !prefix.ends_with('/')
+        {
+            warnings.push(format!(
                 "`{right}` matches every name that starts with `{prefix}`, such as `{prefix}2`; to \
                  match only the names under it, use `{right}/`"
-            )
-        })
-    };
-    rights.iter().flat_map(|it| Permission::split_list(it)).filter_map(warning).collect()
+            ));
+        }
+    }
+    warnings
 }
 
 /// Prints a new token. Only the secret goes to stdout, so that redirected output works as a
 /// `--token-file`.
-fn show_made(globals: &GlobalArgs, token: &AccessToken, jwt: Option<&JwtConditions>) {
-    globals.show(token, |token| made(token, jwt));
+fn show_new_token(globals: &GlobalArgs, token: &AccessToken, jwt: Option<&JwtConditions>) {
+    globals.show(token, |token| describe_new_token(token, jwt));
+
+    // A credential for certificates or JWTs has no secret.
     if token.access_token.is_some() {
         note(&format!(
             "This access token for `{}` is shown only once. Store it securely, and pass the file \
@@ -201,39 +208,47 @@ fn show_made(globals: &GlobalArgs, token: &AccessToken, jwt: Option<&JwtConditio
             token.name, token.token_id
         ));
     }
+
     // A token for a day or less is meant for one job, and needs no renewal reminder.
-    let life = token.expires_in_ms.map(Duration::from_millis);
-    if let Some(life) = life.filter(|life| *life > Duration::from_hours(24)) {
-        note(&reminder("The access token", life));
+    if let Some(lifetime) = token.expires_in_ms.map(Duration::from_millis)
+        && lifetime > Duration::from_hours(24)
+    {
+        note(&reminder("The access token", lifetime));
     }
+}
+
+/// Returns the secret or, for a credential without one, says which clients can use it.
+fn describe_new_token(token: &AccessToken, jwt: Option<&JwtConditions>) -> String {
+    if let Some(secret) = &token.access_token {
+        return format!("{secret}\n");
+    }
+
+    let clients = match jwt {
+        Some(conditions) => format!("JWTs with {}", jwt_args::describe(conditions)),
+        None => format!("client certificates for `{}`", token.name),
+    };
+    format!("granted these permissions to {clients}; ID {}\n", token.token_id)
 }
 
 /// Generates a break-glass token offline. Only the secret goes to stdout.
 pub(crate) fn break_glass() -> Result<(), CliError> {
-    let failed = |error| CliError::usage(format!("cannot generate an access token: {error}"));
-    let [mut first, mut second] = [[0; 16]; 2];
-    getrandom::fill(&mut first).map_err(failed)?;
-    getrandom::fill(&mut second).map_err(failed)?;
-    let key =
-        access_token::AccessToken::new(u128::from_be_bytes(first), u128::from_be_bytes(second));
-    print(&format!("{}\n", key.to_text()));
+    let token = access_token::AccessToken::new(random_u128()?, random_u128()?);
+
+    print(&format!("{}\n", token.to_text()));
     note(&format!(
         "This break-glass token is shown only once. Store it securely. To enable it, add this line \
          to a node's configuration\n\
          and send the node SIGHUP. After creating a new admin token, remove the line and send \
          SIGHUP again.\n\n\
          break_glass_hash = \"{}\"",
-        hex(&key.hash())
+        hex(&token.hash())
     ));
     Ok(())
 }
 
-fn made(token: &AccessToken, jwt: Option<&JwtConditions>) -> String {
-    let AccessToken { token_id, name, access_token, .. } = token;
-    let clients = match (access_token, jwt) {
-        (Some(secret), _) => return format!("{secret}\n"),
-        (None, Some(conditions)) => format!("JWTs with {}", jwt_args::describe(conditions)),
-        (None, None) => format!("client certificates for `{name}`"),
-    };
-    format!("granted these permissions to {clients}; ID {token_id}\n")
+fn random_u128() -> Result<u128, CliError> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes)
+        .map_err(|error| CliError::usage(format!("cannot generate an access token: {error}")))?;
+    Ok(u128::from_be_bytes(bytes))
 }

@@ -17,27 +17,46 @@ const SIZE_UNITS: [(&str, u64); 7] = [
 pub(super) struct Quota(pub(super) Option<u32>);
 
 /// Parses a whole number or `none`. A quota of bytes may also have a unit, as in `8MiB`.
-pub(super) fn parse(resource: Resource, given: &str) -> Result<Quota, String> {
-    let text = given.trim().to_lowercase();
+pub(super) fn parse(resource: Resource, text: &str) -> Result<Quota, String> {
+    let text = text.trim().to_lowercase();
     if text == "none" {
         return Ok(Quota(None));
     }
-    let is_size = resource == Resource::PayloadBytes;
-    let (digits, unit) =
-        text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let factor = match unit.trim_start() {
-        "" => Some(1),
-        unit => SIZE_UNITS.iter().find(|it| is_size && it.0 == unit).map(|it| it.1),
-    };
-    let (Some(factor), false) = (factor, digits.is_empty()) else {
-        let size = if is_size { ", a size such as \"8MiB\" or \"500kB\"," } else { "" };
-        return Err(format!("expected a whole number{size} or \"none\""));
-    };
-    let amount = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(factor));
-    match amount.and_then(|amount| u32::try_from(amount).ok()) {
-        Some(amount) => Ok(Quota(Some(amount))),
-        None => Err(format!("must be at most {}; for no limit, write \"none\"", u32::MAX)),
+
+    let digits_end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let (digits, unit) = text.split_at(digits_end);
+    if digits.is_empty() {
+        return Err(syntax_error(resource));
     }
+    let Some(factor) = unit_factor(resource, unit.trim_start()) else {
+        return Err(syntax_error(resource));
+    };
+
+    // The syntax is valid, so each of these steps can only fail by an overflow.
+    if let Ok(number) = digits.parse::<u64>()
+        && let Some(amount) = number.checked_mul(factor)
+        && let Ok(limit) = u32::try_from(amount)
+    {
+        return Ok(Quota(Some(limit)));
+    }
+    Err(format!("must be at most {}; for no limit, write \"none\"", u32::MAX))
+}
+
+/// Returns the factor of a unit, or `None` if the resource has no such unit.
+fn unit_factor(resource: Resource, unit: &str) -> Option<u64> {
+    if unit.is_empty() {
+        return Some(1);
+    }
+    if resource != Resource::PayloadBytes {
+        return None;
+    }
+    SIZE_UNITS.iter().find(|(name, _)| *name == unit).map(|(_, factor)| *factor)
+}
+
+fn syntax_error(resource: Resource) -> String {
+    let is_size = resource == Resource::PayloadBytes;
+    let size = if is_size { ", a size such as \"8MiB\" or \"500kB\"," } else { "" };
+    format!("expected a whole number{size} or \"none\"")
 }
 
 #[cfg(test)]

@@ -16,55 +16,68 @@ struct IdentityRevoked<'a> {
     revoked: bool,
 }
 
-/// Revokes the token with the id `given`. If there is none, `given` is the name of an identity. The
-/// format cannot tell the two apart: `cert-manager` is a valid name and a valid id.
-pub(super) async fn revoke(globals: &GlobalArgs, given: &str) -> Result<(), CliError> {
+/// Revokes the token with this id or, if there is none, all tokens of the identity with this name.
+/// The format cannot tell the two apart: `cert-manager` is a valid name and a valid id.
+pub(super) async fn revoke(globals: &GlobalArgs, id_or_name: &str) -> Result<(), CliError> {
     let client = globals.client();
-    let unknown = match client.revoke_token(given).await {
-        Err(error) if is_unknown(&error) => CliError::from(error),
-        response => {
-            globals.show(&response?, |it| format!("revoked {}\n", it.token_id));
+    let unknown_id_error = match client.revoke_token(id_or_name).await {
+        Ok(response) => {
+            globals.show(&response, |response| format!("revoked {}\n", response.token_id));
             return Ok(());
         }
+        Err(error) if is_unknown_token(&error) => CliError::from(error),
+        Err(error) => return Err(error.into()),
     };
-    let name = given.trim();
-    let tokens = client.tokens().await?.tokens.into_iter();
-    let token_ids: Vec<String> =
-        tokens.filter(|it| it.name == name).map(|it| it.token_id).collect();
+
+    let name = id_or_name.trim();
+    let mut token_ids = Vec::new();
+    for token in client.tokens().await?.tokens {
+        if token.name == name {
+            token_ids.push(token.token_id);
+        }
+    }
     if token_ids.is_empty() {
         // The argument may be a secret, so the message does not repeat it.
-        let text = "no access token has this ID or name; `oarlock tokens list` shows them";
-        return Err(unknown.with_message(text));
+        let message = "no access token has this ID or name; `oarlock tokens list` shows them";
+        return Err(unknown_id_error.with_message(message));
     }
+
     // The caller would lose its permission halfway, possibly as the last administrator.
     if token_ids.len() > 1 && client.credential().await?.name.as_deref() == Some(name) {
         return Err(CliError::usage(format!(
             "`{name}` is your own identity; revoke its tokens by ID, or as another administrator"
         )));
     }
+
     revoke_all(&client, &token_ids).await?;
-    globals.show(&IdentityRevoked { name, token_ids, revoked: true }, |revoked| {
-        revoked.token_ids.iter().fold(String::new(), |mut text, id| {
-            let _ = writeln!(text, "revoked {id}");
-            text
-        })
-    });
+    globals.show(&IdentityRevoked { name, token_ids, revoked: true }, describe_revocation);
     Ok(())
 }
 
+/// Revokes the tokens one by one. An error says how many were revoked before it.
 async fn revoke_all(client: &Client, token_ids: &[String]) -> Result<(), CliError> {
-    for (done, id) in token_ids.iter().enumerate() {
+    let total = token_ids.len();
+    for (revoked_count, id) in token_ids.iter().enumerate() {
+        // An unknown token was revoked or deleted after the listing.
         if let Err(error) = client.revoke_token(id).await
-            && !is_unknown(&error)
+            && !is_unknown_token(&error)
         {
-            let failure = CliError::from(error);
-            let text = format!("{}; revoked {done} of {} tokens", failure.message, token_ids.len());
-            return Err(failure.with_message(text));
+            let error = CliError::from(error);
+            let message = format!("{}; revoked {revoked_count} of {total} tokens", error.message);
+            return Err(error.with_message(message));
         }
     }
     Ok(())
 }
 
-fn is_unknown(error: &ClientError) -> bool {
+fn is_unknown_token(error: &ClientError) -> bool {
     matches!(error, ClientError::Refused(problem) if problem.kind == "access-token-unknown")
+}
+
+fn describe_revocation(report: &IdentityRevoked<'_>) -> String {
+    let mut text = String::new();
+    for id in &report.token_ids {
+        let _ = writeln!(text, "revoked {id}");
+    }
+    text
 }

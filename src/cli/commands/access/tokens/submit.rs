@@ -27,61 +27,75 @@ pub(crate) async fn submit(
     mut request: IdentitiesRequest,
     dry_run: bool,
 ) -> Result<AccessChanges, CliError> {
-    let checked = send(&Client::new(options.clone()), &mut issuers, &mut request, true)
+    let planned_changes = send(&Client::new(options.clone()), &mut issuers, &mut request, true)
         .await
-        .map_err(|error| failed_check(error, &request))?;
+        .map_err(|error| dry_run_error(error, &request))?;
     if dry_run {
-        return Ok(checked);
+        return Ok(planned_changes);
     }
-    let count = request.identities.len() + request.remove.len();
-    options.deadline = options.deadline.saturating_add(identities_write_time(count, request.prune));
-    let applied = send(&Client::new(options), &mut issuers, &mut request, false).await;
-    applied.map_err(|error| {
+
+    // The node extends its own deadline by the same time, because it writes each identity
+    // separately.
+    let identity_count = request.identities.len() + request.remove.len();
+    let write_time = identities_write_time(identity_count, request.prune);
+    options.deadline = options.deadline.saturating_add(write_time);
+
+    // The writes are not atomic, but repeating them is harmless.
+    send(&Client::new(options), &mut issuers, &mut request, false).await.map_err(|error| {
         with_advice(error, "some identities may have been changed, so run the command again")
     })
 }
 
+/// Sends one request for each issuer, and then one for all identities, which may refer to them.
 async fn send(
     client: &Client,
     issuers: &mut [IssuerRequest],
     request: &mut IdentitiesRequest,
     dry_run: bool,
 ) -> Result<AccessChanges, ClientError> {
-    let mut all = AccessChanges::default();
+    let mut changes = AccessChanges::default();
     for issuer in issuers {
         issuer.dry_run = dry_run;
-        let mut changed = client.put_issuer(issuer).await?;
-        all.identities.warnings.append(&mut changed.warnings);
-        all.issuers.extend((changed.action != "none").then_some(changed));
+        let mut change = client.put_issuer(issuer).await?;
+        changes.identities.warnings.append(&mut change.warnings);
+        if change.action != "none" {
+            changes.issuers.push(change);
+        }
     }
-    if request.identities.is_empty() && request.remove.is_empty() {
-        return Ok(all);
+
+    let has_identities = !request.identities.is_empty() || !request.remove.is_empty();
+    if !has_identities {
+        return Ok(changes);
     }
+
+    // A dry run has not stored the new issuers, so the node has to be told that they will exist.
     request.dry_run = dry_run;
-    request.planned_issuers = all.issuers.iter().map(|issuer| issuer.name.clone()).collect();
-    let changed = client.change_identities(request).await?;
-    all.identities.changes = changed.changes;
-    all.identities.changes.sort_by(|one, other| one.name.cmp(&other.name));
-    all.identities.warnings.extend(changed.warnings);
-    Ok(all)
+    request.planned_issuers = changes.issuers.iter().map(|issuer| issuer.name.clone()).collect();
+    let response = client.change_identities(request).await?;
+
+    changes.identities.changes = response.changes;
+    changes.identities.changes.sort_by(|one, other| one.name.cmp(&other.name));
+    changes.identities.warnings.extend(response.warnings);
+    Ok(changes)
 }
 
-/// Explains a failed dry run that may be due to the size of the request. A node closes the
-/// connection if a request is far too large, so its response can be lost.
-fn failed_check(error: ClientError, request: &IdentitiesRequest) -> CliError {
-    let bytes = serde_json::to_vec(request).map_or(0, |json| json.len());
+/// Converts the error of a dry run, and adds advice if the size of the request may be its cause.
+fn dry_run_error(error: ClientError, request: &IdentitiesRequest) -> CliError {
+    let request_bytes = serde_json::to_vec(request).map_or(0, |json| json.len());
     let may_be_too_large = match &error {
         ClientError::Refused(problem) => problem.kind == "body-too-large",
+        // A node closes the connection if a request is far too large, so its response can be lost.
         ClientError::Unknown(_) | ClientError::Protocol(_) => true,
         ClientError::Unreachable(_) | ClientError::Insecure(_) => false,
     };
-    if !may_be_too_large || bytes <= PORTABLE_BYTES_MAX {
+    if !may_be_too_large || request_bytes <= PORTABLE_BYTES_MAX {
         return error.into();
     }
+
     let advice = format!(
         "nothing was changed. The identities need a request of {} KiB. Nodes accept 10 MiB from \
          release 0.4.0 on, and 64 KiB before; upgrade older nodes, and check the limit of any proxy",
-        bytes.div_ceil(1024)
+        request_bytes.div_ceil(1024)
     );
     with_advice(error, &advice)
 }
@@ -91,9 +105,10 @@ fn with_advice(error: ClientError, advice: &str) -> CliError {
     if matches!(error, ClientError::Unknown(_)) {
         return CliError::unknown(format!("{error}; {advice}"));
     }
-    let failure = CliError::from(error);
-    let text = format!("{}; {advice}", failure.message);
-    failure.with_message(text)
+
+    let error = CliError::from(error);
+    let message = format!("{}; {advice}", error.message);
+    error.with_message(message)
 }
 
 #[cfg(test)]
@@ -111,7 +126,7 @@ mod tests {
             |kind| ClientError::Refused(Problem::new(kind, "", 400, String::new()).into());
         let lost = || ClientError::Unknown("broken pipe".to_owned());
         let suggests =
-            |error, request| failed_check(error, request).message.contains("upgrade older");
+            |error, request| dry_run_error(error, request).message.contains("upgrade older");
         assert!(suggests(rejected("body-too-large"), &large) && suggests(lost(), &large));
         assert!(!suggests(rejected("bad-request"), &large));
         assert!(!suggests(lost(), &small));
