@@ -2,12 +2,13 @@
 //! The threshold matches `cluster/alerts.yml`.
 
 use std::collections::BTreeMap;
+use std::fmt::Write as _;
 
 use oarlock_client::wire::Usage;
 use oarlock_service::accounts::Resource;
 
-use super::metrics::{NodePage, labelled, series};
-use super::{Finding, NAMED_MAX, pass, warn};
+use super::metrics::{NodeMetrics, labelled, series};
+use super::{Finding, abbreviate, pass, warn};
 use crate::cli::commands::access::usage::{amount, largest_user, rejected};
 
 const WARN_PERCENT: i64 = 80;
@@ -77,59 +78,87 @@ fn advice_for(limit: &str) -> &'static str {
     }
 }
 
+/// The use of a limit that one node reports. The order compares `used` first.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct LimitUse {
+    used: i64,
+    max: i64,
+    node_id: u64,
+}
+
 /// Reports each limit that is nearly full, with the node where it is fullest and its largest user.
-pub(super) fn utilization(pages: &[NodePage<'_>], usage: &Usage) -> Finding {
-    let mut high: BTreeMap<&str, (i64, i64, u64)> = BTreeMap::new();
-    for (node, page) in pages {
-        for (limit, used) in series(page, "oarlock_limit_used") {
-            let max = labelled(page, "oarlock_limit_max", limit).unwrap_or(i64::MAX);
+pub(super) fn utilization(nodes: &[NodeMetrics<'_>], usage: &Usage) -> Finding {
+    let mut nearly_full: BTreeMap<&str, LimitUse> = BTreeMap::new();
+    for &(node_id, metrics) in nodes {
+        for (limit, used) in series(metrics, "oarlock_limit_used") {
+            let max = labelled(metrics, "oarlock_limit_max", limit).unwrap_or(i64::MAX);
             if used.saturating_mul(100) >= max.saturating_mul(WARN_PERCENT) {
-                let fullest = high.entry(limit).or_default();
-                *fullest = (*fullest).max((used, max, *node));
+                let fullest = nearly_full.entry(limit).or_default();
+                *fullest = LimitUse { used, max, node_id }.max(*fullest);
             }
         }
     }
-    if high.is_empty() {
+    if nearly_full.is_empty() {
         return pass(format!("all are below {WARN_PERCENT} %"));
     }
-    let mut found = Vec::new();
-    let mut advice = Vec::new();
-    for (limit, (used, max, node)) in high {
-        let resource = resource_of(limit);
-        let is_per_node = matches!(resource, Some(Resource::Connections | Resource::Streams));
-        let place = if is_per_node { format!(" on node {node}") } else { String::new() };
-        let user = resource.and_then(|resource| {
-            let (name, own) = largest_user(usage, resource)?;
-            let used = amount(resource.label(), own.used);
-            is_complete(usage).then(|| format!(", largest user `{name}` with {used}"))
-        });
-        found.push(format!("{limit}: {used} of {max}{place}{}", user.unwrap_or_default()));
-        if !advice.contains(&advice_for(limit)) {
-            advice.push(advice_for(limit));
+
+    let mut problems = Vec::new();
+    let mut remedies = Vec::new();
+    for (limit, fullest) in nearly_full {
+        problems.push(describe_limit(limit, fullest, usage));
+
+        // Several limits have the same advice.
+        let advice = advice_for(limit);
+        if !remedies.contains(&advice) {
+            remedies.push(advice);
         }
     }
-    warn(found.join("; "), advice.join("; "))
+    warn(problems.join("; "), remedies.join("; "))
+}
+
+/// Formats the use of a limit, with the node if each node has its own, and with the largest user if
+/// that is known.
+fn describe_limit(limit: &str, fullest: LimitUse, usage: &Usage) -> String {
+    let LimitUse { used, max, node_id } = fullest;
+    let mut text = format!("{limit}: {used} of {max}");
+
+    // No identity is charged for the other limits.
+    let Some(resource) = resource_of(limit) else { return text };
+
+    if matches!(resource, Resource::Connections | Resource::Streams) {
+        let _ = write!(text, " on node {node_id}");
+    }
+    if shows_all_identities(usage)
+        && let Some((name, largest)) = largest_user(usage, resource)
+    {
+        let _ =
+            write!(text, ", largest user `{name}` with {}", amount(resource.label(), largest.used));
+    }
+    text
 }
 
 /// Reports the identities that a quota or share has rejected. Returns `None` if nothing is known.
 pub(super) fn rejections(usage: &Usage) -> Option<Finding> {
-    let all = rejected(usage);
-    if all.is_empty() {
-        return is_complete(usage).then(|| pass("no identity was rejected in the last minute"));
+    let mut problems = Vec::new();
+    for (name, label, resource_usage) in rejected(usage) {
+        problems.push(format!("`{name}` for {label} ({})", resource_usage.rejected));
     }
-    let named = all.iter().take(NAMED_MAX);
-    let mut found: Vec<String> =
-        named.map(|(name, label, it)| format!("`{name}` for {label} ({})", it.rejected)).collect();
-    found.extend((all.len() > NAMED_MAX).then(|| format!("and {} more", all.len() - NAMED_MAX)));
-    Some(warn(
-        format!("rejected in the last minute: {}", found.join(", ")),
-        "see `oarlock usage NAME`; have the team fix its client, or raise its quota with `oarlock \
-         tokens edit`",
-    ))
+
+    if !problems.is_empty() {
+        return Some(warn(
+            format!("rejected in the last minute: {}", abbreviate(problems).join(", ")),
+            "see `oarlock usage NAME`; have the team fix its client, or raise its quota with \
+             `oarlock tokens edit`",
+        ));
+    }
+    if !shows_all_identities(usage) {
+        return None;
+    }
+    Some(pass("no identity was rejected in the last minute"))
 }
 
 /// A caller with few permissions sees only its own identity, which says nothing about the others.
-fn is_complete(usage: &Usage) -> bool {
+fn shows_all_identities(usage: &Usage) -> bool {
     usage.identities.len() > 1
 }
 

@@ -11,65 +11,79 @@ use oarlock_tls::{crl, name};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 
-use super::{Check, Finding, fail, pass, warn};
+use super::{Check, Finding, Verdict, fail, pass, warn};
 
-const RENEW: &str = "renew it with `oarlock pki node` on the host that has the CA, and copy it to the node; no \
-     restart is needed";
+const RENEW_CERTIFICATE_ADVICE: &str = "renew it with `oarlock pki node` on the host that has the \
+                                        CA, and copy it to the node; no restart is needed";
+
+const RENEW_CRL_ADVICE: &str = "renew it with `oarlock pki revoke` on the host that has the CA, \
+                                and copy it to the node; until then, recently revoked \
+                                certificates are still accepted";
 
 /// Checks each configured certificate and certificate revocation list (CRL) of the given node.
 pub(super) fn examine(config: &Config, node_id: u64) -> Vec<Check> {
-    let api = api_files(config).map(|files| {
-        let checked = of(files, ClientAuth::Optional, &|leaf, _| named_as_advertised(config, leaf));
-        checked.named("api cert")
-    });
-    let peers = peer_files(config).map(|files| {
-        let signed_by = files.authority.clone();
-        let checked = of(files, ClientAuth::Required, &|leaf, chain| {
-            named_as_node(config, node_id, leaf)?;
-            let Some(path) = signed_by.as_deref() else { return Ok(()) };
-            signed(path, chain)?;
-            is_distinct(config, path)
+    let mut checks = Vec::new();
+
+    if let Some(paths) = api_files(config) {
+        let finding = check_certificate(paths, ClientAuth::Optional, &|leaf, _| {
+            check_advertised_host(config, leaf)
         });
-        checked.named("peer cert")
-    });
-    let paths = [("api revoked", &config.tls_revoked), ("peer revoked", &config.peer_tls_revoked)];
-    let lists = paths
-        .into_iter()
-        .filter(|(_, path)| !path.is_empty())
-        .map(|(check, path)| list(Path::new(path)).named(check));
-    api.into_iter().chain(peers).chain(lists).collect()
+        checks.push(finding.named("api cert"));
+    }
+
+    if let Some(paths) = peer_files(config) {
+        let ca_path = paths.authority.clone();
+        let finding = check_certificate(paths, ClientAuth::Required, &|leaf, chain| {
+            check_node_name(config, node_id, leaf)?;
+            if let Some(ca_path) = &ca_path {
+                check_signature(ca_path, chain)?;
+                check_ca_is_dedicated(config, ca_path)?;
+            }
+            Ok(())
+        });
+        checks.push(finding.named("peer cert"));
+    }
+
+    let crls = [("api revoked", &config.tls_revoked), ("peer revoked", &config.peer_tls_revoked)];
+    for (check_name, path) in crls {
+        if !path.is_empty() {
+            checks.push(check_crl_file(Path::new(path)).named(check_name));
+        }
+    }
+    checks
 }
 
 /// Checks that a CRL file is readable and not due for renewal.
-fn list(path: &Path) -> Finding {
-    let shown = path.display();
-    let text = std::fs::read(path).map_err(|error| format!("{shown}: {error}"));
-    let lists = match text.and_then(|text| crl::lists(path, &text).map_err(|error| error.0)) {
-        Ok(lists) => lists,
-        Err(why) => {
-            return fail(
-                why,
-                "recreate it with `oarlock pki revoke`, and make it readable by the service",
-            );
-        }
+fn check_crl_file(path: &Path) -> Finding {
+    const ADVICE: &str =
+        "recreate it with `oarlock pki revoke`, and make it readable by the service";
+    let pem = match std::fs::read(path) {
+        Ok(pem) => pem,
+        Err(error) => return fail(format!("{}: {error}", path.display()), ADVICE),
     };
-    let known: Option<Vec<Validity>> = lists.iter().map(crl::current).collect();
-    let next = known.and_then(|all| all.into_iter().min_by_key(|it| it.to_s));
-    listed(&shown.to_string(), next, now_s())
+    let crls = match crl::lists(path, &pem) {
+        Ok(crls) => crls,
+        Err(error) => return fail(error.0, ADVICE),
+    };
+
+    // The file has one CRL for each CA. If one of them has no date, the earliest is unknown.
+    let validities: Option<Vec<Validity>> = crls.iter().map(crl::current).collect();
+    let earliest = validities.into_iter().flatten().min_by_key(|validity| validity.to_s);
+    check_crl_validity(&path.display().to_string(), earliest, now_s())
 }
 
-/// Evaluates the validity of the CRL that expires first. `next` is `None` if any CRL has no date.
-fn listed(path: &str, next: Option<Validity>, now_s: i64) -> Finding {
-    const RENEW: &str = "renew it with `oarlock pki revoke` on the host that has the CA, and copy it to the node; \
-         until then, recently revoked certificates are still accepted";
-    let Some(next) = next else {
-        return warn(format!("{path} has no date for its next update"), RENEW);
+/// Evaluates the validity of the CRL that expires first, which is `None` if any CRL has no date. An
+/// outdated CRL stays in force, so it is only a warning.
+fn check_crl_validity(path: &str, validity: Option<Validity>, now_s: i64) -> Finding {
+    let Some(validity) = validity else {
+        return warn(format!("{path} has no date for its next update"), RENEW_CRL_ADVICE);
     };
-    let left_s = next.left_s(now_s);
+
+    let left_s = validity.left_s(now_s);
     if left_s <= 0 {
-        warn(format!("{path} was due for renewal {} ago", span(-left_s)), RENEW)
-    } else if next.is_nearly_over(now_s) {
-        warn(format!("{path} is due for renewal in {}", span(left_s)), RENEW)
+        warn(format!("{path} was due for renewal {} ago", span(-left_s)), RENEW_CRL_ADVICE)
+    } else if validity.is_nearly_over(now_s) {
+        warn(format!("{path} is due for renewal in {}", span(left_s)), RENEW_CRL_ADVICE)
     } else {
         pass(format!("{path} is current for another {}", span(left_s)))
     }
@@ -78,9 +92,14 @@ fn listed(path: &str, next: Option<Validity>, now_s: i64) -> Finding {
 /// An additional check of a leaf certificate and its chain.
 type ExtraCheck<'a> = &'a dyn Fn(&CertificateDer<'_>, &[CertificateDer<'_>]) -> Result<(), Finding>;
 
-fn of(files: TlsPaths, callers: ClientAuth, also: ExtraCheck<'_>) -> Finding {
-    let path = files.certificate.display().to_string();
-    let material = match CertStore::read(files, callers, &[b"doctor"]) {
+/// Loads the files as a node would, and checks the certificate's validity period and `extra_check`.
+fn check_certificate(
+    paths: TlsPaths,
+    client_auth: ClientAuth,
+    extra_check: ExtraCheck<'_>,
+) -> Finding {
+    let path = paths.certificate.display().to_string();
+    let material = match CertStore::read(paths, client_auth, &[b"doctor"]) {
         Ok(material) => material,
         Err(error) => {
             let advice =
@@ -88,32 +107,36 @@ fn of(files: TlsPaths, callers: ClientAuth, also: ExtraCheck<'_>) -> Finding {
             return fail(error.0, advice);
         }
     };
+
     let chain = material.chain();
-    let checked = chain.first().map_or(Ok(()), |leaf| also(leaf, &chain));
-    let check_validity = check_validity(&path, material.validity(), now_s());
-    match checked {
-        // For a certificate outside its validity period, `check_validity` gives a clearer message
-        // than the signature check.
-        Err(finding) if check_validity.verdict != super::Verdict::Fail => {
-            Finding { found: format!("{path}: {}", finding.found), ..finding }
-        }
-        Err(_) | Ok(()) => check_validity,
+    let extra_result = match chain.first() {
+        Some(leaf) => extra_check(leaf, &chain),
+        None => Ok(()),
+    };
+    let validity = check_validity(&path, material.validity(), now_s());
+
+    // For a certificate outside its validity period, `check_validity` gives a clearer message than
+    // the signature check.
+    if let Err(problem) = extra_result
+        && validity.verdict != Verdict::Fail
+    {
+        return Finding { found: format!("{path}: {}", problem.found), ..problem };
     }
+    validity
 }
 
 /// Evaluates the remaining validity of a certificate.
 fn check_validity(path: &str, validity: Validity, now_s: i64) -> Finding {
     let left_s = validity.left_s(now_s);
     if left_s <= 0 {
-        fail(format!("{path} expired {} ago", span(-left_s)), RENEW)
+        fail(format!("{path} expired {} ago", span(-left_s)), RENEW_CERTIFICATE_ADVICE)
     } else if validity.from_s > now_s {
-        let found = format!("{path} is not valid for another {} s", validity.from_s - now_s);
         fail(
-            found,
+            format!("{path} is not valid for another {} s", validity.from_s - now_s),
             "correct the clock of this host or of the host that signed the certificate, or renew it",
         )
     } else if validity.is_nearly_over(now_s) {
-        warn(format!("{path} expires in {}", span(left_s)), RENEW)
+        warn(format!("{path} expires in {}", span(left_s)), RENEW_CERTIFICATE_ADVICE)
     } else {
         pass(format!("{path} is valid for another {}", span(left_s)))
     }
@@ -129,18 +152,22 @@ pub(super) fn span(seconds: i64) -> String {
 }
 
 /// Checks that the certificate has the name that peers expect for this node.
-fn named_as_node(config: &Config, node_id: u64, leaf: &CertificateDer<'_>) -> Result<(), Finding> {
-    let wanted = name::of_node(node_id, &config.cluster_name);
+fn check_node_name(
+    config: &Config,
+    node_id: u64,
+    leaf: &CertificateDer<'_>,
+) -> Result<(), Finding> {
+    let expected = name::of_node(node_id, &config.cluster_name);
     match name::node_in(leaf, &config.cluster_name) {
         Some(id) if id == node_id => Ok(()),
         Some(id) => Err(fail(
-            format!("peer certificate was issued for node {id}; expected {wanted}"),
+            format!("peer certificate was issued for node {id}; expected {expected}"),
             "this is another node's file, or this node rejoined under a new ID; issue a \
              certificate for its ID with `oarlock pki node`, and install it",
         )),
         None => Err(fail(
             format!(
-                "peer certificate was not issued for a node of this cluster; expected {wanted}"
+                "peer certificate was not issued for a node of this cluster; expected {expected}"
             ),
             "check cluster_name, or issue a node certificate with `oarlock pki node`",
         )),
@@ -148,14 +175,18 @@ fn named_as_node(config: &Config, node_id: u64, leaf: &CertificateDer<'_>) -> Re
 }
 
 /// Checks that the certificate is valid for the address that this node advertises to clients.
-fn named_as_advertised(config: &Config, leaf: &CertificateDer<'_>) -> Result<(), Finding> {
-    let listed = config.members.iter().find(|member| member.id == config.node_id);
-    let address = listed.map_or_else(|| config.advertised().1, |member| member.api_address.clone());
-    let host = text::host(&address);
-    let parsed = webpki::EndEntityCert::try_from(leaf).ok().zip(ServerName::try_from(host).ok());
-    let fits =
-        parsed.is_some_and(|(leaf, host)| leaf.verify_is_valid_for_subject_name(&host).is_ok());
-    if fits {
+fn check_advertised_host(config: &Config, leaf: &CertificateDer<'_>) -> Result<(), Finding> {
+    // An initial member advertises its entry in `members`. A node that joins need not be listed.
+    let (_, mut api_address) = config.advertised();
+    if let Some(member) = config.members.iter().find(|member| member.id == config.node_id) {
+        api_address.clone_from(&member.api_address);
+    }
+    let host = text::host(&api_address);
+
+    if let Ok(certificate) = webpki::EndEntityCert::try_from(leaf)
+        && let Ok(server_name) = ServerName::try_from(host)
+        && certificate.verify_is_valid_for_subject_name(&server_name).is_ok()
+    {
         return Ok(());
     }
     Err(warn(
@@ -165,61 +196,71 @@ fn named_as_advertised(config: &Config, leaf: &CertificateDer<'_>) -> Result<(),
 }
 
 /// Checks that the chain currently verifies against the peer CA.
-fn signed(path: &Path, chain: &[CertificateDer<'_>]) -> Result<(), Finding> {
-    let advice = "sign the certificates of all nodes with the same CA, and set it as peer_tls_ca on all \
-         nodes";
-    let foreign = |why: &dyn std::fmt::Display| {
-        fail(format!("peers will reject this certificate: {why} ({})", path.display()), advice)
+fn check_signature(ca_path: &Path, chain: &[CertificateDer<'_>]) -> Result<(), Finding> {
+    let reason = match std::fs::read(ca_path) {
+        Ok(ca_pem) => match verify_chain(ca_path, &ca_pem, chain, UnixTime::now()) {
+            Ok(()) => return Ok(()),
+            Err(ChainError::Authority(error)) => error.to_string(),
+            Err(ChainError::Certificate(error)) => error.to_string(),
+        },
+        Err(error) => error.to_string(),
     };
-    let text = std::fs::read(path).map_err(|error| foreign(&error))?;
-    verify_chain(path, &text, chain, UnixTime::now()).map_err(|why| match why {
-        ChainError::Authority(error) => foreign(&error),
-        ChainError::Certificate(error) => foreign(&error),
-    })
+
+    Err(fail(
+        format!("peers will reject this certificate: {reason} ({})", ca_path.display()),
+        "sign the certificates of all nodes with the same CA, and set it as peer_tls_ca on all \
+         nodes",
+    ))
 }
 
 /// Warns if the cluster has the default name and a CA that may be shared. A node of another cluster
 /// could then authenticate as a member of this one.
-fn is_distinct(config: &Config, authority: &Path) -> Result<(), Finding> {
-    let text = std::fs::read(authority).unwrap_or_default();
-    // `oarlock pki init` names the CA after the cluster.
-    let own = format!("oarlock {}", config.cluster_name);
-    let is_own = |certificate: CertificateDer<'_>| {
-        let anchor = webpki::anchor_from_trusted_cert(&certificate);
-        anchor.is_ok_and(|it| it.subject.windows(own.len()).any(|part| part == own.as_bytes()))
-    };
-    let is_usual = config.cluster_name == Config::default().cluster_name;
-    let mut authorities = CertificateDer::pem_slice_iter(&text).filter_map(Result::ok);
-    if !is_usual || authorities.all(is_own) {
+fn check_ca_is_dedicated(config: &Config, ca_path: &Path) -> Result<(), Finding> {
+    // The cluster's name is part of each node's name, so a unique one excludes other clusters.
+    if config.cluster_name != Config::default().cluster_name {
         return Ok(());
     }
+
+    // `oarlock pki init` names the CA after the cluster. `check_signature` reports a bad file.
+    let dedicated_name = format!("oarlock {}", config.cluster_name);
+    let ca_pem = std::fs::read(ca_path).unwrap_or_default();
+    let mut authorities = CertificateDer::pem_slice_iter(&ca_pem).filter_map(Result::ok);
+    if authorities.all(|authority| subject_contains(&authority, &dedicated_name)) {
+        return Ok(());
+    }
+
     Err(warn(
         format!(
             "the CA in {} may also sign for other clusters, and cluster_name has its default \
              value, so a node of such a cluster could authenticate as a member of this one",
-            authority.display()
+            ca_path.display()
         ),
         "set a unique cluster_name and reissue the certificates, or use a dedicated CA (`oarlock \
          pki init`)",
     ))
 }
 
+/// Searches the encoded subject of a CA certificate for a name.
+fn subject_contains(authority: &CertificateDer<'_>, name: &str) -> bool {
+    let Ok(anchor) = webpki::anchor_from_trusted_cert(authority) else { return false };
+    anchor.subject.windows(name.len()).any(|bytes| bytes == name.as_bytes())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::commands::cluster_admin::doctor::Verdict;
 
     #[test]
     fn crl_near_or_past_expiry_warns() {
         let checked = |now_s: i64| {
             let dates = Validity { from_s: 0, to_s: 300 * 86_400 };
-            listed("ca.crl", Some(dates), now_s)
+            check_crl_validity("ca.crl", Some(dates), now_s)
         };
         assert_eq!(checked(86_400).verdict, Verdict::Pass);
         let soon = checked(290 * 86_400);
         assert!(soon.verdict == Verdict::Warn && soon.found.contains("10 days"), "{soon:?}");
         assert!(checked(310 * 86_400).found.contains("9 days ago"));
-        assert_eq!(listed("ca.crl", None, 0).verdict, Verdict::Warn);
+        assert_eq!(check_crl_validity("ca.crl", None, 0).verdict, Verdict::Warn);
     }
 
     #[test]
@@ -234,7 +275,7 @@ mod tests {
             let signed = params.self_signed(&key).expect("a certificate");
             std::fs::write(&path, signed.pem()).expect("written");
             let config = Config { cluster_name: cluster_name.to_owned(), ..Config::default() };
-            is_distinct(&config, &path).is_ok()
+            check_ca_is_dedicated(&config, &path).is_ok()
         };
         assert!(is_accepted("oarlock oarlock", "oarlock") && is_accepted("Company CA", "locks"));
         assert!(!is_accepted("Company CA", "oarlock"));

@@ -15,17 +15,35 @@ const DEADLINE: Duration = Duration::from_secs(2);
 /// Clock skew that causes a warning. Synchronized clocks are much closer than this.
 const SKEW_MAX: Duration = Duration::from_secs(10);
 
+/// The wall clocks of a node and of this host at the same instant.
+struct ClockReading<'a> {
+    address: &'a str,
+    node_time: SystemTime,
+    local_time: SystemTime,
+}
+
 /// Returns `None` if no node responds at these addresses.
+pub(super) async fn examine(addresses: Vec<&str>, uses_tls: bool) -> Option<Finding> {
+    let requests = addresses.into_iter().map(|address| read_clock(address, uses_tls));
+    let readings: Vec<_> = join_all(requests).await.into_iter().flatten().collect();
+    if readings.is_empty() {
+        return None;
+    }
+    Some(compare(&readings))
+}
+
+/// Reads a node's clock from the `Date` header of a response. Returns `None` if there is no
+/// response, which other checks report, or if it has no date.
 #[expect(clippy::disallowed_methods, reason = "the check is about the wall clock")]
-pub(super) async fn examine(addresses: Vec<&str>, over_tls: bool) -> Option<Finding> {
-    let requests = addresses.into_iter().map(async |address| {
-        let sent_at = Instant::now();
-        let response =
-            timeout(DEADLINE, probe::get(address, "/readyz", over_tls)).await.ok()?.ok()?;
-        Some((address, date_in(response.headers())?, SystemTime::now() - sent_at.elapsed() / 2))
-    });
-    let dates: Vec<_> = join_all(requests).await.into_iter().flatten().collect();
-    (!dates.is_empty()).then(|| compare(&dates))
+async fn read_clock(address: &str, uses_tls: bool) -> Option<ClockReading<'_>> {
+    let sent_at = Instant::now();
+    let request = probe::get(address, "/readyz", uses_tls);
+    let Ok(Ok(response)) = timeout(DEADLINE, request).await else { return None };
+    let node_time = date_in(response.headers())?;
+
+    // The node has read its clock about halfway through the round trip.
+    let local_time = SystemTime::now() - sent_at.elapsed() / 2;
+    Some(ClockReading { address, node_time, local_time })
 }
 
 fn date_in(headers: &HeaderMap) -> Option<SystemTime> {
@@ -33,25 +51,27 @@ fn date_in(headers: &HeaderMap) -> Option<SystemTime> {
     httpdate::parse_http_date(date.trim()).ok()
 }
 
-/// Evaluates triples of an address, the node's time, and the local time at the same instant.
-fn compare(dates: &[(&str, SystemTime, SystemTime)]) -> Finding {
-    let sentences = dates.iter().filter_map(|(address, there, here)| {
-        let (by, side) = match there.duration_since(*here) {
-            Ok(by) => (by, "ahead of"),
+fn compare(readings: &[ClockReading<'_>]) -> Finding {
+    let mut problems = Vec::new();
+    for ClockReading { address, node_time, local_time } in readings {
+        let (skew, direction) = match node_time.duration_since(*local_time) {
+            Ok(ahead) => (ahead, "ahead of"),
             Err(behind) => (behind.duration(), "behind"),
         };
-        (by > SKEW_MAX)
-            .then(|| format!("the clock of {address} is {} s {side} this host", by.as_secs()))
-    });
-    let apart: Vec<String> = sentences.collect();
-    if apart.is_empty() {
+        if skew > SKEW_MAX {
+            let seconds = skew.as_secs();
+            problems.push(format!("the clock of {address} is {seconds} s {direction} this host"));
+        }
+    }
+
+    if problems.is_empty() {
         return pass(format!(
             "the clocks of the responding nodes are within {} s of this host",
             SKEW_MAX.as_secs()
         ));
     }
     warn(
-        apart.join("; "),
+        problems.join("; "),
         "enable time synchronization on the host whose clock differs (`timedatectl`); certificates \
          and scheduled freezes depend on it",
     )
@@ -66,9 +86,10 @@ mod tests {
     fn large_clock_skew_is_reported() {
         let date = "Thu, 17 Dec 2026 19:27:16 GMT".parse().expect("a header value");
         let there = date_in(&HeaderMap::from_iter([(DATE, date)])).expect("a date");
+        let reading = |address, local_time| ClockReading { address, node_time: there, local_time };
         let hour = Duration::from_hours(1);
-        assert_eq!(compare(&[("a:1", there, there + SKEW_MAX)]).verdict, Verdict::Pass);
-        let found = compare(&[("a:1", there, there + hour), ("b:1", there, there - hour)]).found;
+        assert_eq!(compare(&[reading("a:1", there + SKEW_MAX)]).verdict, Verdict::Pass);
+        let found = compare(&[reading("a:1", there + hour), reading("b:1", there - hour)]).found;
         assert_eq!(
             found,
             "the clock of a:1 is 3600 s behind this host; the clock of b:1 is 3600 s ahead of this host"

@@ -20,6 +20,9 @@ const METRICS_DEADLINE: Duration = Duration::from_secs(3);
 
 const NO_LEADER_ADVICE: &str = "unless `commits` reports a stall, a majority of the voters is down or unreachable; start \
      them. If they are lost permanently, see `oarlock restore --help`";
+const NO_QUORUM_ADVICE: &str =
+    "without a quorum, no lock is granted and no lease expires; start the nodes that are down";
+
 /// Age of the last quorum contact that causes a warning. A healthy leader has several per second.
 const QUORUM_WARN_MS: u64 = 2_000;
 /// Age of the last quorum contact that is a failure. With a quorum, another node would have been
@@ -30,137 +33,182 @@ const LAG_WARN_ENTRIES: u64 = 10_000;
 
 /// Ten times the usual number of entries between snapshots. Matches `OarlockNoSnapshot` in
 /// `cluster/alerts.yml`.
-const UNSAVED_WARN_ENTRIES: u64 = 500_000;
+const SNAPSHOT_WARN_ENTRIES: u64 = 500_000;
 
 /// The metric whose labels contain a node's version.
-const BUILD: &str = "oarlock_build{";
+const BUILD_METRIC: &str = "oarlock_build{";
 /// The leader's metric that counts members whose state has diverged.
-const DIFFERENT: &str = "oarlock_members_different";
+const DIVERGED_METRIC: &str = "oarlock_members_different";
 /// The metric that counts members for which a node rejected a process with copied data.
-const CONFLICTS: &str = "oarlock_peer_conflicts";
+const CONFLICTS_METRIC: &str = "oarlock_peer_conflicts";
 /// The metric that is 1 if a node recently could not commit as leader.
-const STALLED: &str = "oarlock_commit_stalled";
+const STALLED_METRIC: &str = "oarlock_commit_stalled";
 /// The metric that is 1 if the state store is unresponsive.
-const HANGS: &str = "oarlock_view_hangs";
+const STORE_HANGS_METRIC: &str = "oarlock_view_hangs";
 
 /// The cluster status and the metrics that were fetched from one address.
 struct NodeReport {
     address: String,
     cluster: Result<Cluster, ProbeError>,
     /// The metrics text. Empty if the node does not serve metrics at this address.
-    page: String,
+    metrics: String,
 }
 
 pub(super) async fn examine(globals: &GlobalArgs) -> Vec<Check> {
-    let mut responses = query(globals, globals.addresses()).await;
-    // Members that are not among the endpoints are queried at their advertised address.
-    let named: BTreeSet<u64> = cluster_views(&responses).map(|it| it.node_id).collect();
-    let known: BTreeMap<u64, String> = cluster_views(&responses)
-        .flat_map(|it| it.members.iter().map(|member| (member.id, member.api_address.clone())))
-        .collect();
-    let more = known
-        .into_iter()
-        .filter(|(id, _)| !named.contains(id) && !globals.has_gateway())
-        .map(|(_, address)| address)
-        .filter(|address| responses.iter().all(|it| it.address != *address))
-        .collect();
-    responses.extend(query(globals, more).await);
+    let mut reports = query(globals, globals.addresses()).await;
 
-    let reachable = reachable(&responses).named("reachable");
-    if cluster_views(&responses).next().is_none() {
-        return vec![reachable];
+    // The other members are queried at their advertised address, unless that bypasses a gateway.
+    if !globals.has_gateway() {
+        let addresses = unqueried_members(&reports);
+        reports.extend(query(globals, addresses).await);
     }
-    let views = || responses.iter().filter_map(|it| Some((it, it.cluster.as_ref().ok()?)));
-    let addresses = views().map(|(it, _)| it.address.as_str()).collect();
-    let (usage, stoppages, date) = tokio::join!(
-        usage(globals, &responses),
-        diagnosis::stoppages(globals, views().map(|(it, view)| (it.address.as_str(), view))),
-        clock_skew::examine(
-            if globals.is_direct() { addresses } else { Vec::new() },
-            globals.uses_tls()
-        )
+
+    // All other checks need the status of at least one node.
+    let mut checks = vec![reachable(&reports).named("reachable")];
+    if cluster_views(&reports).next().is_none() {
+        return checks;
+    }
+
+    let mut views = Vec::new();
+    let mut node_metrics = Vec::new();
+    for report in &reports {
+        if let Ok(view) = &report.cluster {
+            views.push((report.address.as_str(), view));
+            node_metrics.push((view.node_id, report.metrics.as_str()));
+        }
+    }
+
+    // The clock check connects directly, and would bypass a proxy or gateway.
+    let clock_addresses = if globals.is_direct() {
+        views.iter().map(|(address, _)| *address).collect()
+    } else {
+        Vec::new()
+    };
+    let (usage, alarms, clock_skew) = tokio::join!(
+        usage(globals, &reports),
+        diagnosis::stoppages(globals, views.iter().copied()),
+        clock_skew::examine(clock_addresses, globals.uses_tls())
     );
-    let mut checks = vec![
-        reachable,
-        identity(&responses).named("cluster"),
-        leader(&responses).named("leader"),
-        quorum(&responses).named("quorum"),
-        grants(&stoppages).named("grants"),
-        from_metrics(commits, &responses).named("commits"),
-        members(&responses).named("members"),
-        from_metrics(copies, &responses).named("copies"),
-        from_metrics(states, &responses).named("states"),
-        from_metrics(disks, &responses).named("disks"),
-        from_metrics(snapshots, &responses).named("snapshots"),
-        builds(&responses).named("builds"),
-    ];
-    checks.extend(level(globals, &responses).await.map(|it| it.named("level")));
-    checks.extend(date.map(|it| it.named("date")));
-    let pages: Vec<_> = views().map(|(it, view)| (view.node_id, it.page.as_str())).collect();
-    checks.extend(metric_alerts::examine(&pages, &usage));
+
+    checks.extend([
+        identity(&reports).named("cluster"),
+        leader(&reports).named("leader"),
+        quorum(&reports).named("quorum"),
+        grants(&alarms).named("grants"),
+        from_metrics(commits, &reports).named("commits"),
+        members(&reports).named("members"),
+        from_metrics(copies, &reports).named("copies"),
+        from_metrics(states, &reports).named("states"),
+        from_metrics(disks, &reports).named("disks"),
+        from_metrics(snapshots, &reports).named("snapshots"),
+        builds(&reports).named("builds"),
+    ]);
+    checks.extend(level(globals, &reports).await.map(|finding| finding.named("level")));
+    checks.extend(clock_skew.map(|finding| finding.named("date")));
+    checks.extend(metric_alerts::examine(&node_metrics, &usage));
     checks
 }
 
+/// Fetches the status and the metrics from all addresses concurrently.
 async fn query(globals: &GlobalArgs, addresses: Vec<String>) -> Vec<NodeReport> {
-    let requests = addresses.into_iter().map(|address| async {
-        let cluster = diagnosis::query(globals, &address).await;
-        let page = match &cluster {
-            Ok(_) => globals.client_at(&address, METRICS_DEADLINE).metrics().await.ok(),
-            Err(_) => None,
-        };
-        NodeReport { address, cluster, page: page.unwrap_or_default() }
-    });
-    join_all(requests).await
+    join_all(addresses.into_iter().map(|address| query_node(globals, address))).await
+}
+
+async fn query_node(globals: &GlobalArgs, address: String) -> NodeReport {
+    let cluster = diagnosis::query(globals, &address).await;
+    let metrics = if cluster.is_ok() {
+        globals.client_at(&address, METRICS_DEADLINE).metrics().await.unwrap_or_default()
+    } else {
+        String::new()
+    };
+    NodeReport { address, cluster, metrics }
+}
+
+/// Returns the advertised addresses of the members that have no report yet.
+fn unqueried_members(reports: &[NodeReport]) -> Vec<String> {
+    let mut addresses_by_id = BTreeMap::new();
+    for view in cluster_views(reports) {
+        for member in &view.members {
+            addresses_by_id.insert(member.id, &member.api_address);
+        }
+    }
+
+    let mut addresses = Vec::new();
+    for (id, address) in addresses_by_id {
+        // A node may have responded at another address. One that failed has not reported its id.
+        let has_responded = cluster_views(reports).any(|view| view.node_id == id);
+        let was_queried = reports.iter().any(|report| report.address == *address);
+        if !has_responded && !was_queried {
+            addresses.push(address.clone());
+        }
+    }
+    addresses
 }
 
 /// Runs a check that looks for a fault in the metrics. Finding none proves nothing about a node
 /// whose metrics could not be read, so the check then warns instead of passing.
-fn from_metrics(check: fn(&[NodeReport]) -> Finding, responses: &[NodeReport]) -> Finding {
-    let finding = check(responses);
-    let unread: Vec<&str> = responses
-        .iter()
-        .filter(|node| node.cluster.is_ok() && node.page.is_empty())
-        .map(|node| node.address.as_str())
-        .collect();
-    if finding.verdict != Verdict::Pass || unread.is_empty() {
+fn from_metrics(check: fn(&[NodeReport]) -> Finding, reports: &[NodeReport]) -> Finding {
+    let finding = check(reports);
+    let without_metrics =
+        addresses_where(reports, |report| report.cluster.is_ok() && report.metrics.is_empty());
+    if finding.verdict != Verdict::Pass || without_metrics.is_empty() {
         return finding;
     }
+
     warn(
-        format!("not checked: cannot read the metrics of {}", unread.join(", ")),
+        format!("not checked: cannot read the metrics of {}", without_metrics.join(", ")),
         "use the admin_address of each node as an endpoint, and an access token with the `inspect` \
          permission",
     )
 }
 
-/// Fetches the usage by identity. It is empty if no node reports it, as in an older release.
-async fn usage(globals: &GlobalArgs, responses: &[NodeReport]) -> Usage {
-    let ready = responses.iter().find(|it| it.cluster.as_ref().is_ok_and(|view| view.ready));
-    let Some(node) = ready else { return Usage::default() };
+/// Fetches the usage by identity from a ready node. It is empty if there is none, or if the node
+/// does not report it, as in an older release.
+async fn usage(globals: &GlobalArgs, reports: &[NodeReport]) -> Usage {
+    let ready_node =
+        reports.iter().find(|report| report.cluster.as_ref().is_ok_and(|view| view.ready));
+    let Some(node) = ready_node else { return Usage::default() };
     globals.client_at(&node.address, METRICS_DEADLINE).usage().await.unwrap_or_default()
 }
 
-fn cluster_views(responses: &[NodeReport]) -> impl Iterator<Item = &Cluster> {
-    responses.iter().filter_map(|it| it.cluster.as_ref().ok())
+/// Returns the status of each node that has responded.
+fn cluster_views(reports: &[NodeReport]) -> impl Iterator<Item = &Cluster> {
+    reports.iter().filter_map(|report| report.cluster.as_ref().ok())
+}
+
+fn addresses_where(reports: &[NodeReport], condition: impl Fn(&NodeReport) -> bool) -> Vec<&str> {
+    reports.iter().filter(|report| condition(report)).map(|report| &*report.address).collect()
+}
+
+/// Returns the addresses of the nodes at which a metric is above zero.
+fn nodes_reporting<'a>(reports: &'a [NodeReport], metric: &str) -> Vec<&'a str> {
+    addresses_where(reports, |report| {
+        number(&report.metrics, metric).is_some_and(|value| value > 0)
+    })
+}
+
+fn is_leader(view: &Cluster) -> bool {
+    view.leader_id == Some(view.node_id)
 }
 
 /// Returns the labels of the build metric: version, protocol and feature level.
-fn build(page: &str) -> Option<String> {
-    let line = page.lines().find_map(|line| line.strip_prefix(BUILD))?;
-    Some(line.split('}').next()?.replace('"', "").replace(',', ", "))
+fn build_labels(metrics: &str) -> Option<String> {
+    let line = metrics.lines().find_map(|line| line.strip_prefix(BUILD_METRIC))?;
+    let labels = line.split('}').next()?;
+    Some(labels.replace('"', "").replace(',', ", "))
 }
 
 /// Reports the leader's alarms (stoppages), which come with their own description and advice.
-fn grants(stoppages: &Result<Vec<Stoppage>, String>) -> Finding {
-    match stoppages.as_deref() {
+fn grants(alarms: &Result<Vec<Stoppage>, String>) -> Finding {
+    match alarms.as_deref() {
         Ok([]) => pass("the leader grants locks"),
-        Ok(all) => {
-            let joined =
-                |part: fn(&Stoppage) -> &str| all.iter().map(part).collect::<Vec<_>>().join("; ");
-            let found = format!("an alarm blocks all grants: {}", joined(|it| &it.detail));
-            fail(found, joined(|it| &it.advice))
+        Ok(alarms) => {
+            let details: Vec<&str> = alarms.iter().map(|alarm| alarm.detail.as_str()).collect();
+            let advice: Vec<&str> = alarms.iter().map(|alarm| alarm.advice.as_str()).collect();
+            fail(format!("an alarm blocks all grants: {}", details.join("; ")), advice.join("; "))
         }
-        Err(why) => warn(
-            format!("cannot determine whether the leader grants locks: {why}"),
+        Err(reason) => warn(
+            format!("cannot determine whether the leader grants locks: {reason}"),
             "fix the other findings or finish the upgrade, then run the doctor again",
         ),
     }
@@ -168,23 +216,27 @@ fn grants(stoppages: &Result<Vec<Stoppage>, String>) -> Finding {
 
 /// Warns if the feature level is pinned. All nodes then run the same release, but the upgrade is
 /// incomplete.
-async fn level(globals: &GlobalArgs, responses: &[NodeReport]) -> Option<Finding> {
-    let view = cluster_views(responses).max_by_key(|it| it.leader_id == Some(it.node_id))?;
-    let line = held(&level_of(globals, view).await?)?;
+async fn level(globals: &GlobalArgs, reports: &[NodeReport]) -> Option<Finding> {
+    // Prefer the leader. A node of an earlier release does not report the level.
+    let view = cluster_views(reports).max_by_key(|view| is_leader(view))?;
+    let level = level_of(globals, view).await?;
+
+    // There is no finding unless a pin keeps the level from rising.
+    let pin_notice = held(&level)?;
     Some(warn(
-        line.trim_end(),
+        pin_notice.trim_end(),
         "while the level is pinned, a rollback is possible and newer features are rejected",
     ))
 }
 
-fn disks(responses: &[NodeReport]) -> Finding {
-    let nodes = responses.iter().filter(|it| number(&it.page, "oarlock_disk_low") == Some(1));
-    let low: Vec<&str> = nodes.map(|it| it.address.as_str()).collect();
-    if low.is_empty() {
+fn disks(reports: &[NodeReport]) -> Finding {
+    let nearly_full =
+        addresses_where(reports, |report| number(&report.metrics, "oarlock_disk_low") == Some(1));
+    if nearly_full.is_empty() {
         return pass("no node reports a full disk");
     }
     warn(
-        format!("nearly full: {}", low.join(", ")),
+        format!("nearly full: {}", nearly_full.join(", ")),
         "a node with a nearly full disk grants no locks as leader; free twice reserve_bytes on \
          that disk",
     )
@@ -192,8 +244,9 @@ fn disks(responses: &[NodeReport]) -> Finding {
 
 /// Checks for state divergence. Members that applied the same entries can differ only through a
 /// disk fault or a bug.
-fn states(responses: &[NodeReport]) -> Finding {
-    match responses.iter().filter_map(|it| number(&it.page, DIFFERENT)).max() {
+fn states(reports: &[NodeReport]) -> Finding {
+    // Only the leader compares the states, so the maximum is its count.
+    match reports.iter().filter_map(|report| number(&report.metrics, DIVERGED_METRIC)).max() {
         None | Some(0) => pass("no member differs from the leader"),
         Some(count) => fail(
             format!("members whose state differs from the leader's: {count}"),
@@ -203,87 +256,98 @@ fn states(responses: &[NodeReport]) -> Finding {
     }
 }
 
-/// Returns the addresses of the nodes at which a metric is above zero.
-fn reporting(responses: &[NodeReport], metric: &str) -> Option<String> {
-    let nodes =
-        responses.iter().filter(|it| number(&it.page, metric).is_some_and(|value| value > 0));
-    let addresses: Vec<&str> = nodes.map(|it| it.address.as_str()).collect();
-    (!addresses.is_empty()).then(|| addresses.join(", "))
-}
-
-fn copies(responses: &[NodeReport]) -> Finding {
-    match reporting(responses, CONFLICTS) {
-        None => pass("no connections from nodes with copied data"),
-        Some(nodes) => fail(
-            format!("{nodes} rejected a process that runs on a copy of a data directory"),
-            "their logs show its node ID and address; stop the copies, and see \"Copied and \
-             reverted disks\" in docs/operations/membership.md",
-        ),
+fn copies(reports: &[NodeReport]) -> Finding {
+    let nodes = nodes_reporting(reports, CONFLICTS_METRIC);
+    if nodes.is_empty() {
+        return pass("no connections from nodes with copied data");
     }
+    fail(
+        format!("{} rejected a process that runs on a copy of a data directory", nodes.join(", ")),
+        "their logs show its node ID and address; stop the copies, and see \"Copied and reverted \
+         disks\" in docs/operations/membership.md",
+    )
 }
 
 /// A stalled leader steps down within seconds, but its machine still has the fault.
-fn commits(responses: &[NodeReport]) -> Finding {
-    match reporting(responses, STALLED) {
-        None => pass("no leader has stalled"),
-        Some(nodes) => warn(
-            format!(
-                "{nodes} could not commit as leader in the last five minutes, although its heartbeats arrived"
-            ),
-            "check the MTU of its network, and the disks with `oarlock doctor --config FILE`",
-        ),
+fn commits(reports: &[NodeReport]) -> Finding {
+    let nodes = nodes_reporting(reports, STALLED_METRIC);
+    if nodes.is_empty() {
+        return pass("no leader has stalled");
     }
+    warn(
+        format!(
+            "{} could not commit as leader in the last five minutes, although its heartbeats \
+             arrived",
+            nodes.join(", ")
+        ),
+        "check the MTU of its network, and the disks with `oarlock doctor --config FILE`",
+    )
 }
 
 /// Checks that snapshots are being taken. Without them, the log grows until the disk is full.
-fn snapshots(responses: &[NodeReport]) -> Finding {
-    let unsaved = |it: &Cluster| it.last_log_index.saturating_sub(it.snapshot_index);
-    let without = cluster_views(responses).find(|it| unsaved(it) > UNSAVED_WARN_ENTRIES);
-    if let Some(node) = without {
-        let id = node.node_id;
-        let entries = unsaved(node);
-        warn(
-            format!("node {id} has {entries} log entries since its last snapshot"),
-            "unless the node is very busy, snapshots are failing and its log will fill the disk; \
-             check its log output and its disk, and restart it",
-        )
-    } else if let Some(NodeReport { address, .. }) =
-        responses.iter().find(|it| number(&it.page, HANGS) == Some(1))
-    {
-        warn(
-            format!("the state store (sled) on {address} is not responding, and is kept in memory"),
-            "locks and snapshots still work; restart that node when convenient",
-        )
+fn snapshots(reports: &[NodeReport]) -> Finding {
+    for view in cluster_views(reports) {
+        let entries = view.last_log_index.saturating_sub(view.snapshot_index);
+        if entries > SNAPSHOT_WARN_ENTRIES {
+            return warn(
+                format!("node {} has {entries} log entries since its last snapshot", view.node_id),
+                "unless the node is very busy, snapshots are failing and its log will fill the \
+                 disk; check its log output and its disk, and restart it",
+            );
+        }
+    }
+
+    for NodeReport { address, metrics, .. } in reports {
+        if number(metrics, STORE_HANGS_METRIC) == Some(1) {
+            return warn(
+                format!(
+                    "the state store (sled) on {address} is not responding, and is kept in memory"
+                ),
+                "locks and snapshots still work; restart that node when convenient",
+            );
+        }
+    }
+    pass("all nodes have a recent snapshot")
+}
+
+/// Warns if a node did not return its status, and fails if none did.
+fn reachable(reports: &[NodeReport]) -> Finding {
+    let mut failures = Vec::new();
+    for report in reports {
+        if let Err(error) = &report.cluster {
+            failures.push((report.address.as_str(), error));
+        }
+    }
+
+    // A node that denies the request has responded.
+    let silent_count = failures.iter().filter(|(_, error)| !is_denial(error)).count();
+    let summary = format!("{} of {} nodes respond", reports.len() - silent_count, reports.len());
+    if failures.is_empty() {
+        return pass(summary);
+    }
+
+    // The error of a running node takes precedence, because it has a specific remedy.
+    let running_node_problem =
+        failures.iter().rev().find_map(|(address, error)| explain_running_node(address, error));
+    let (problem, advice) = running_node_problem.unwrap_or_else(|| {
+        let addresses: Vec<String> =
+            failures.iter().map(|(address, error)| error.label(address)).collect();
+        (format!("unreachable: {}", addresses.join(", ")), advice_for_down_nodes(reports))
+    });
+
+    let observation = format!("{summary}; {problem}");
+    if failures.len() == reports.len() {
+        fail(observation, advice)
     } else {
-        pass("all nodes have a recent snapshot")
+        warn(observation, advice)
     }
 }
 
-fn reachable(responses: &[NodeReport]) -> Finding {
-    let missed: Vec<(&String, &ProbeError)> =
-        responses.iter().filter_map(|it| Some((&it.address, it.cluster.as_ref().err()?))).collect();
-    // A node that denies the request has responded.
-    let is_denial = |reason: &ProbeError| match reason {
-        ProbeError::NeedsToken(_) => true,
-        ProbeError::Rejected(problem) => matches!(problem.status, 401 | 403),
-        _ => false,
-    };
-    let silent = missed.iter().filter(|(_, reason)| !is_denial(reason)).count();
-    let found = format!("{} of {} nodes respond", responses.len() - silent, responses.len());
-    let is_down = |reason: &ProbeError| reason.is_unresponsive() && !is_at_limit(reason);
-    let Some((address, reason)) = missed.iter().max_by_key(|(_, reason)| !is_down(reason)) else {
-        return pass(found);
-    };
-    let unresponsive = || {
-        let unresponsive: Vec<String> = missed
-            .iter()
-            .filter(|(_, reason)| is_down(reason))
-            .map(|(address, reason)| reason.label(address))
-            .collect();
-        format!("unreachable: {}", unresponsive.join(", "))
-    };
-    let (why, advice) = match reason {
-        reason if is_at_limit(reason) => (
+/// Returns the problem and the advice for a node that is running but did not return its status, or
+/// `None` if the node may be down.
+fn explain_running_node(address: &str, error: &ProbeError) -> Option<(String, &'static str)> {
+    let explanation = match error {
+        _ if is_at_connection_limit(error) => (
             format!("{address} is running, but rejects new connections at its connection limit"),
             "run `oarlock usage` at another node or at admin_address to find the largest user, and \
              set a quota with `oarlock tokens edit NAME --connections N`, or raise connections_max",
@@ -295,170 +359,198 @@ fn reachable(responses: &[NodeReport]) -> Finding {
         ),
         ProbeError::TlsRequired => (format!("{address} requires TLS"), TLS_ADVICE),
         ProbeError::PlaintextOnly => (format!("{address} does not use TLS"), PLAINTEXT_ADVICE),
-        ProbeError::BadCertificate(why) => (
-            format!("{address} is running, but {why}"),
+        ProbeError::BadCertificate(reason) => (
+            format!("{address} is running, but {reason}"),
             "issue that node a certificate from this CA for the name in --endpoint (`oarlock pki \
              node`); no restart is needed",
         ),
-        ProbeError::NotListening(_) | ProbeError::Unresponsive(_)
-            if missed.len() == responses.len() =>
-        {
-            (unresponsive(), "check --endpoint, and that the nodes are running")
-        }
-        ProbeError::NotListening(_) | ProbeError::Unresponsive(_)
-            if cluster_views(responses).all(|it| !it.ready) =>
-        {
-            (unresponsive(), NO_LEADER_ADVICE)
-        }
-        ProbeError::NotListening(_) | ProbeError::Unresponsive(_) => (
-            unresponsive(),
-            "start those nodes. To replace a lost node, join a new one (`oarlock members add`) and \
-             run `oarlock members replace OLD NEW`. Delete removed nodes from --endpoint and \
-             OARLOCK_ENDPOINTS",
-        ),
+        ProbeError::NotListening(_) | ProbeError::Unresponsive(_) => return None,
     };
-    let found = format!("{found}; {why}");
-    if missed.len() == responses.len() { fail(found, advice) } else { warn(found, advice) }
+    Some(explanation)
+}
+
+fn advice_for_down_nodes(reports: &[NodeReport]) -> &'static str {
+    if cluster_views(reports).next().is_none() {
+        return "check --endpoint, and that the nodes are running";
+    }
+
+    // Replacing a node needs a quorum.
+    if !cluster_views(reports).any(|view| view.ready) {
+        return NO_LEADER_ADVICE;
+    }
+    "start those nodes. To replace a lost node, join a new one (`oarlock members add`) and run \
+     `oarlock members replace OLD NEW`. Delete removed nodes from --endpoint and OARLOCK_ENDPOINTS"
+}
+
+/// Whether a node rejected the caller's credential or its permissions.
+fn is_denial(error: &ProbeError) -> bool {
+    match error {
+        ProbeError::NeedsToken(_) => true,
+        ProbeError::Rejected(problem) => matches!(problem.status, 401 | 403),
+        _ => false,
+    }
 }
 
 /// Whether a node responded only that it is overloaded. It serves its status from memory, so the
 /// connection limit is the only possible cause.
-fn is_at_limit(reason: &ProbeError) -> bool {
-    matches!(reason, ProbeError::Unresponsive(why) if ClientError::Unreachable(why.clone()).is_overloaded())
+fn is_at_connection_limit(error: &ProbeError) -> bool {
+    let ProbeError::Unresponsive(message) = error else { return false };
+    ClientError::Unreachable(message.clone()).is_overloaded()
 }
 
 fn comma_separated(items: &BTreeSet<impl ToString>) -> String {
     items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-fn identity(responses: &[NodeReport]) -> Finding {
-    let ids: BTreeSet<&str> =
-        cluster_views(responses).filter_map(|it| it.cluster_id.as_deref()).collect();
-    match ids.len() {
+/// Checks that all nodes belong to one bootstrapped cluster.
+fn identity(reports: &[NodeReport]) -> Finding {
+    let cluster_ids: BTreeSet<&str> =
+        cluster_views(reports).filter_map(|view| view.cluster_id.as_deref()).collect();
+    match cluster_ids.len() {
         0 => fail(
             "no cluster has been bootstrapped",
             "start all initial members, and check their logs",
         ),
-        1 => pass(ids.into_iter().collect::<String>()),
-        _ => fail(
-            format!("{} clusters: {}", ids.len(), comma_separated(&ids)),
+        1 => pass(comma_separated(&cluster_ids)),
+        count => fail(
+            format!("{count} clusters: {}", comma_separated(&cluster_ids)),
             "the endpoints belong to different clusters; correct --endpoint or OARLOCK_ENDPOINTS",
         ),
     }
 }
 
-fn leader(responses: &[NodeReport]) -> Finding {
-    let leaders: BTreeSet<u64> = cluster_views(responses).filter_map(|it| it.leader_id).collect();
-    let unready: Vec<String> =
-        cluster_views(responses).filter(|it| !it.ready).map(|it| it.node_id.to_string()).collect();
+/// Checks that all nodes follow the same leader, and are in contact with it.
+fn leader(reports: &[NodeReport]) -> Finding {
+    let leader_ids: BTreeSet<u64> =
+        cluster_views(reports).filter_map(|view| view.leader_id).collect();
+    let Some(leader_id) = leader_ids.first() else {
+        return fail("no responding node knows a leader", NO_LEADER_ADVICE);
+    };
+
     // A partitioned node keeps reporting its last known leader.
-    let none_is_ready = cluster_views(responses).all(|it| !it.ready);
-    let mut ids = leaders.iter();
-    match (ids.next(), ids.next()) {
-        (Some(_), _) if none_is_ready => fail(
-            format!(
-                "no responding node is in contact with a leader; last known leader: node {}",
-                comma_separated(&leaders)
-            ),
-            NO_LEADER_ADVICE,
-        ),
-        (None, _) => fail("no responding node knows a leader", NO_LEADER_ADVICE),
-        (Some(_), Some(_)) => warn(
-            format!("the nodes report different leaders: {}", comma_separated(&leaders)),
+    if !cluster_views(reports).any(|view| view.ready) {
+        let observation = format!(
+            "no responding node is in contact with a leader; last known leader: node {}",
+            comma_separated(&leader_ids)
+        );
+        return fail(observation, NO_LEADER_ADVICE);
+    }
+    if leader_ids.len() > 1 {
+        return warn(
+            format!("the nodes report different leaders: {}", comma_separated(&leader_ids)),
             "an election may be in progress; run the doctor again, and check the network between \
              the nodes if this persists",
-        ),
-        (Some(leader), None) if unready.is_empty() => pass(format!("node {leader}")),
-        (Some(leader), None) => warn(
-            format!("node {leader}; not ready: node {}", unready.join(", ")),
+        );
+    }
+
+    let unready_ids: Vec<String> = cluster_views(reports)
+        .filter(|view| !view.ready)
+        .map(|view| view.node_id.to_string())
+        .collect();
+    if !unready_ids.is_empty() {
+        return warn(
+            format!("node {leader_id}; not ready: node {}", unready_ids.join(", ")),
             "those nodes have lost contact with the leader or are far behind; check their logs, \
              clocks and network",
-        ),
+        );
     }
+    pass(format!("node {leader_id}"))
 }
 
-fn quorum(responses: &[NodeReport]) -> Finding {
-    let age = cluster_views(responses).filter_map(|it| it.quorum_age_ms).min();
-    match age {
-        None => fail(
-            "no responding node is in contact with a quorum",
-            "without a quorum, no lock is granted and no lease expires; start the nodes that are \
-             down",
-        ),
-        Some(age) if age > QUORUM_FAIL_MS => fail(
-            format!("last contact with a quorum {age} ms ago"),
-            "without a quorum, no lock is granted and no lease expires; start the nodes that are \
-             down",
-        ),
-        Some(age) if age > QUORUM_WARN_MS => warn(
-            format!("last contact with a quorum {age} ms ago"),
+/// Checks the most recent contact of any node with a quorum.
+fn quorum(reports: &[NodeReport]) -> Finding {
+    let Some(age_ms) = cluster_views(reports).filter_map(|view| view.quorum_age_ms).min() else {
+        return fail("no responding node is in contact with a quorum", NO_QUORUM_ADVICE);
+    };
+
+    let observation = format!("last contact with a quorum {age_ms} ms ago");
+    if age_ms > QUORUM_FAIL_MS {
+        fail(observation, NO_QUORUM_ADVICE)
+    } else if age_ms > QUORUM_WARN_MS {
+        warn(
+            observation,
             "the disks or the network may be slow; run `oarlock doctor --config FILE` on each host",
-        ),
-        Some(age) => pass(format!("last contact with a quorum {age} ms ago")),
+        )
+    } else {
+        pass(observation)
     }
 }
 
-fn members(responses: &[NodeReport]) -> Finding {
+/// Checks the number of voters, and the replication lag of all members.
+fn members(reports: &[NodeReport]) -> Finding {
     // Prefer the leader, which tracks replication lag. Any node can list the members.
-    let leads = cluster_views(responses).find(|it| it.leader_id == Some(it.node_id));
-    let Some(view) = leads.or_else(|| cluster_views(responses).next()) else {
+    let leader_view = cluster_views(reports).find(|view| is_leader(view));
+    let Some(view) = leader_view.or_else(|| cluster_views(reports).next()) else {
         return fail("unknown", "no node responds");
     };
+
     let voters = view.members.iter().filter(|member| member.voter).count();
     let learners = view.members.len() - voters;
-    let behind: Vec<String> = view
+    let summary = format!("{voters} voters, {learners} learners");
+    if voters < 3 {
+        return warn(
+            summary,
+            "the cluster cannot survive the loss of a voter; add members until there are three \
+             voters",
+        );
+    }
+    if voters % 2 == 0 {
+        return warn(
+            summary,
+            "an even number of voters tolerates no more failures than one voter fewer; add a voter",
+        );
+    }
+
+    let lagging_nodes: Vec<String> = view
         .members
         .iter()
         .filter(|member| member.lag_entries.is_some_and(|lag| lag > LAG_WARN_ENTRIES))
         .map(|member| format!("node {}", member.id))
         .collect();
-    let found = format!("{voters} voters, {learners} learners");
-    if voters < 3 {
-        warn(
-            found,
-            "the cluster cannot survive the loss of a voter; add members until there are three \
-             voters",
-        )
-    } else if voters % 2 == 0 {
-        warn(
-            found,
-            "an even number of voters tolerates no more failures than one voter fewer; add a voter",
-        )
-    } else if behind.is_empty() {
-        pass(found)
-    } else {
-        warn(
-            format!("{found}; far behind: {}", behind.join(", ")),
+    if !lagging_nodes.is_empty() {
+        return warn(
+            format!("{summary}; far behind: {}", lagging_nodes.join(", ")),
             "check that those nodes are running, and that their disks and network keep up",
-        )
+        );
     }
+    pass(summary)
 }
 
-fn builds(responses: &[NodeReport]) -> Finding {
-    let mut builds: BTreeMap<String, BTreeSet<u64>> = BTreeMap::new();
-    for node in responses {
-        if let (Some(build), Ok(cluster)) = (build(&node.page), &node.cluster) {
-            builds.entry(build).or_default().insert(cluster.node_id);
+/// Checks that all responding nodes run the same release.
+fn builds(reports: &[NodeReport]) -> Finding {
+    let mut nodes_by_build: BTreeMap<String, BTreeSet<u64>> = BTreeMap::new();
+    let mut has_unknown_build = false;
+    for report in reports {
+        // The check `reachable` reports the nodes that have not responded.
+        let Ok(view) = &report.cluster else { continue };
+        if let Some(build) = build_labels(&report.metrics) {
+            nodes_by_build.entry(build).or_default().insert(view.node_id);
+        } else {
+            has_unknown_build = true;
         }
     }
-    let unresponsive = responses.iter().any(|it| it.cluster.is_ok() && build(&it.page).is_none());
-    let named = builds.iter().map(|(build, nodes)| {
-        let nodes: Vec<String> = nodes.iter().map(u64::to_string).collect();
-        if builds.len() == 1 {
-            build.clone()
+
+    let is_uniform = nodes_by_build.len() == 1;
+    let mut descriptions = Vec::new();
+    for (build, node_ids) in nodes_by_build {
+        if is_uniform {
+            descriptions.push(build);
         } else {
-            format!("node {}: {build}", nodes.join(", "))
+            descriptions.push(format!("node {}: {build}", comma_separated(&node_ids)));
         }
-    });
-    let list = named.collect::<Vec<_>>().join("; ");
-    match builds.len() {
-        _ if unresponsive => warn(
-            list,
+    }
+
+    let observation = descriptions.join("; ");
+    if has_unknown_build {
+        warn(
+            observation,
             "a node does not report its version; use an access token with the `inspect` \
              permission, use its admin_address as the endpoint, or upgrade it",
-        ),
-        1 => pass(list),
-        _ => warn(list, "finish the upgrade; mixed releases should run for hours, not days"),
+        )
+    } else if is_uniform {
+        pass(observation)
+    } else {
+        warn(observation, "finish the upgrade; mixed releases should run for hours, not days")
     }
 }
 
@@ -487,11 +579,11 @@ mod tests {
             ready: true,
         };
         change(&mut cluster);
-        let page = "# EOF\noarlock_build{version=\"1\",protocol=\"3\"} 1\n";
+        let metrics = "# EOF\noarlock_build{version=\"1\",protocol=\"3\"} 1\n";
         NodeReport {
             address: format!("n{node_id}:7400"),
             cluster: Ok(cluster),
-            page: page.to_owned(),
+            metrics: metrics.to_owned(),
         }
     }
 
@@ -501,7 +593,7 @@ mod tests {
 
     fn failed_with(reason: ProbeError) -> NodeReport {
         let (address, cluster) = ("gone:7400".to_owned(), Err(reason));
-        NodeReport { address, cluster, page: String::new() }
+        NodeReport { address, cluster, metrics: String::new() }
     }
 
     #[test]
@@ -547,18 +639,19 @@ mod tests {
         assert_eq!(checked(members, &[node(1, |it| it.members.truncate(2))]), Verdict::Warn);
         let behind = node(1, |it| it.members[2].lag_entries = Some(20_000));
         assert_eq!(checked(members, &[behind]), Verdict::Warn);
-        let page = "# TYPE oarlock_members_different gauge\noarlock_members_different 2\n";
-        let other = NodeReport { page: page.to_owned(), ..node(1, |_| ()) };
+        let metrics = "# TYPE oarlock_members_different gauge\noarlock_members_different 2\n";
+        let other = NodeReport { metrics: metrics.to_owned(), ..node(1, |_| ()) };
         assert_eq!(checked(states, &[node(2, |_| ()), other]), Verdict::Fail);
         assert_eq!(checked(states, &[node(1, |_| ()), node(2, |_| ())]), Verdict::Pass);
-        let reports = |metric| NodeReport { page: format!("{metric} 1"), ..node(1, |_| ()) };
-        assert_eq!(checked(copies, &[node(2, |_| ()), reports(CONFLICTS)]), Verdict::Fail);
-        assert_eq!(checked(commits, &[node(2, |_| ()), reports(STALLED)]), Verdict::Warn);
+        let reports = |metric| NodeReport { metrics: format!("{metric} 1"), ..node(1, |_| ()) };
+        assert_eq!(checked(copies, &[node(2, |_| ()), reports(CONFLICTS_METRIC)]), Verdict::Fail);
+        assert_eq!(checked(commits, &[node(2, |_| ()), reports(STALLED_METRIC)]), Verdict::Warn);
         let grown = node(1, |it| it.last_log_index = 600_000);
         assert_eq!(checked(snapshots, &[grown]), Verdict::Warn);
-        let hung = NodeReport { page: format!("{HANGS} 1"), ..node(1, |_| ()) };
+        let hung = NodeReport { metrics: format!("{STORE_HANGS_METRIC} 1"), ..node(1, |_| ()) };
         assert_eq!(checked(snapshots, &[node(2, |_| ()), hung]), Verdict::Warn);
-        let upgraded = NodeReport { page: format!("{BUILD}version=2}} 1"), ..node(2, |_| ()) };
+        let upgraded =
+            NodeReport { metrics: format!("{BUILD_METRIC}version=2}} 1"), ..node(2, |_| ()) };
         let mixed = builds(&[node(1, |_| ()), upgraded, node(3, |_| ())]);
         let found = "node 1, 3: version=1, protocol=3; node 2: version=2";
         assert_eq!((mixed.verdict, mixed.found.as_str()), (Verdict::Warn, found));

@@ -20,61 +20,65 @@ pub(super) const STATE_DIRECTORY: &str = "/var/lib/oarlock";
 /// Timeout of all disk checks together. A disk that exceeds it is too slow for the Raft log.
 pub(super) const DISK_DEADLINE: Duration = Duration::from_secs(10);
 /// The number of fsyncs to measure, and the time limit for the measurement.
-const SYNCS: usize = 50;
-const SYNCS_MAX: Duration = Duration::from_secs(2);
+const SYNC_COUNT: usize = 50;
+const SYNC_TIME_MAX: Duration = Duration::from_secs(2);
 /// Approximate size of one log record.
 const SYNC_BYTES: usize = 4096;
 
 /// Returns the data directory or its nearest existing ancestor. The check creates no directories.
-fn nearest(data_dir: &Path) -> PathBuf {
-    let there =
-        data_dir.ancestors().find(|dir| dir.exists()).filter(|dir| !dir.as_os_str().is_empty());
-    there.unwrap_or(Path::new(".")).to_owned()
+fn nearest_existing(data_dir: &Path) -> PathBuf {
+    // The ancestors of a relative path end with the empty path, not with the working directory.
+    match data_dir.ancestors().find(|dir| dir.exists()) {
+        Some(dir) if !dir.as_os_str().is_empty() => dir.to_owned(),
+        _ => PathBuf::from("."),
+    }
 }
 
 pub(super) async fn examine(config: &Config) -> Vec<Check> {
+    // A call to a hung disk cannot be cancelled, so the checks run on another thread.
     let config = config.clone();
-    let checking = tokio::task::spawn_blocking(move || {
-        let dir = nearest(&config.data_dir);
+    let task = tokio::task::spawn_blocking(move || {
+        let dir = nearest_existing(&config.data_dir);
         let mut checks =
-            vec![kind(&dir).named("file system"), space(&dir, &config).named("disk space")];
-        checks.extend(writing(&dir, &config));
+            vec![file_system(&dir).named("file system"), space(&dir, &config).named("disk space")];
+        checks.extend(write_checks(&dir, &config));
         checks
     });
-    let stuck = match timeout(DISK_DEADLINE, checking).await {
+
+    let failure = match timeout(DISK_DEADLINE, task).await {
         Ok(Ok(checks)) => return checks,
-        Ok(Err(error)) => fail(error.to_string(), "please report this bug"),
-        Err(_) => {
-            let found = format!("the disk did not respond within {} s", DISK_DEADLINE.as_secs());
-            fail(found, "check the disk and the kernel log")
-        }
+        Ok(Err(panic)) => fail(panic.to_string(), "please report this bug"),
+        Err(_) => fail(
+            format!("the disk did not respond within {} s", DISK_DEADLINE.as_secs()),
+            "check the disk and the kernel log",
+        ),
     };
-    vec![stuck.named("disk")]
+    vec![failure.named("disk")]
 }
 
-fn kind(dir: &Path) -> Finding {
-    let known = match platform().file_system(dir) {
-        Ok(known) => known,
-        Err(error) => {
-            let found = format!("{}: {error}", dir.display());
-            return fail(found, "correct data_dir");
-        }
+/// Checks that the file system keeps data durably.
+fn file_system(dir: &Path) -> Finding {
+    let kind = match platform().file_system(dir) {
+        Ok(kind) => kind,
+        Err(error) => return fail(format!("{}: {error}", dir.display()), "correct data_dir"),
     };
-    let found = format!("{} is on {}", dir.display(), known.unwrap_or("an unknown file system"));
-    match known {
+
+    let observation =
+        format!("{} is on {}", dir.display(), kind.unwrap_or("an unknown file system"));
+    match kind {
         Some("tmpfs" | "ramfs") => fail(
-            found,
+            observation,
             "an in-memory file system loses acknowledged data at a reboot; put data_dir on a disk",
         ),
         Some("nfs" | "cifs" | "smb2" | "fuse") => warn(
-            found,
+            observation,
             "durability and availability depend on the file server; prefer a local disk",
         ),
         Some("overlay") => warn(
-            found,
+            observation,
             "data in a container's writable layer is deleted with the container; mount a volume",
         ),
-        _ => pass(found),
+        _ => pass(observation),
     }
 }
 
@@ -83,126 +87,151 @@ fn space(dir: &Path, config: &Config) -> Finding {
         Ok(stat) => stat,
         Err(error) => return fail(error.to_string(), "correct data_dir"),
     };
-    let reserve = fs::metadata(config.data_dir.join("reserve"));
-    let has_reserve = reserve.is_ok_and(|it| it.len() == config.reserve_bytes);
-    check_free_space(stat.f_bavail.saturating_mul(stat.f_frsize), has_reserve, config)
+    let free_bytes = stat.f_bavail.saturating_mul(stat.f_frsize);
+
+    let has_reserve = fs::metadata(config.data_dir.join("reserve"))
+        .is_ok_and(|reserve| reserve.len() == config.reserve_bytes);
+    check_free_space(free_bytes, has_reserve, config)
 }
 
-fn check_free_space(free: u64, has_reserve: bool, config: &Config) -> Finding {
-    let found = format!("{} MiB free", free >> 20);
+fn check_free_space(free_bytes: u64, has_reserve: bool, config: &Config) -> Finding {
     // A node needs the reserve file plus the same amount of free space. It also preallocates two
     // log segments.
-    let needed = config.reserve_bytes.saturating_mul(if has_reserve { 1 } else { 2 });
-    let plenty =
+    let required_bytes = config.reserve_bytes.saturating_mul(if has_reserve { 1 } else { 2 });
+    let recommended_bytes =
         config.reserve_bytes.saturating_mul(4).saturating_add(config.log_segment_bytes * 4);
-    match free {
-        _ if free < needed => fail(
-            found,
+
+    let observation = format!("{} MiB free", free_bytes >> 20);
+    if free_bytes < required_bytes {
+        fail(
+            observation,
             "no new locks are granted until twice reserve_bytes is free; free some disk space",
-        ),
-        _ if free < plenty => warn(
-            found,
+        )
+    } else if free_bytes < recommended_bytes {
+        warn(
+            observation,
             "the log and the snapshots need several times reserve_bytes; free some disk space",
-        ),
-        _ => pass(found),
+        )
+    } else {
+        pass(observation)
     }
 }
 
 /// Checks the directory's permissions and fsync latency by writing a temporary file.
-fn writing(dir: &Path, config: &Config) -> Vec<Check> {
-    let probe = dir.join(format!(".oarlock-doctor-{}", std::process::id()));
-    let measured = measure(&probe);
+fn write_checks(dir: &Path, config: &Config) -> Vec<Check> {
+    let probe_file = dir.join(format!(".oarlock-doctor-{}", std::process::id()));
+    let measurement = measure_syncs(&probe_file);
     // The file may not exist.
-    let _ = fs::remove_file(&probe);
-    let took = match measured {
-        Ok(took) => took,
-        Err(error) => return vec![unwritable(dir, &config.data_dir, &error).named("permissions")],
-    };
-    vec![permissions(dir, config).named("permissions"), syncs(&took, config).named("sync")]
+    let _ = fs::remove_file(&probe_file);
+
+    match measurement {
+        Ok(latencies) => vec![
+            permissions(dir, config).named("permissions"),
+            check_sync_latency(&latencies, config).named("sync"),
+        ],
+        Err(error) => vec![unwritable(dir, &config.data_dir, &error).named("permissions")],
+    }
 }
 
 /// Evaluates a write error in `dir`, which is the data directory or its nearest existing ancestor.
 fn unwritable(dir: &Path, data_dir: &Path, error: &io::Error) -> Finding {
-    let found = format!("{}: {error}", dir.display());
+    let observation = format!("{}: {error}", dir.display());
     if dir == data_dir {
-        fail(
-            found,
+        return fail(
+            observation,
             "run the doctor as the service user, who must own the directory and be able to write \
              to it",
-        )
-    } else if data_dir == Path::new(STATE_DIRECTORY)
-        && error.kind() == io::ErrorKind::PermissionDenied
-    {
-        pass(format!(
+        );
+    }
+
+    // The data directory does not exist yet. The service user need not be able to create this one.
+    if data_dir == Path::new(STATE_DIRECTORY) && error.kind() == io::ErrorKind::PermissionDenied {
+        return pass(format!(
             "systemd creates {STATE_DIRECTORY} at the first start; run the doctor again then to \
              measure fsync latency"
-        ))
-    } else {
-        let command = format!("install -d -m 0700 -o oarlock -g oarlock {}", data_dir.display());
-        fail(found, format!("create the data directory for the service user, as root: {command}"))
+        ));
     }
+
+    let command = format!("install -d -m 0700 -o oarlock -g oarlock {}", data_dir.display());
+    fail(observation, format!("create the data directory for the service user, as root: {command}"))
 }
 
-fn measure(probe: &Path) -> io::Result<Vec<Duration>> {
-    let mut file = File::options().write(true).create_new(true).open(probe)?;
+/// Appends to a new file, and returns the sorted latencies of at least one write with fsync.
+fn measure_syncs(path: &Path) -> io::Result<Vec<Duration>> {
+    let mut file = File::options().write(true).create_new(true).open(path)?;
     let started_at = Instant::now();
-    let mut took = Vec::with_capacity(SYNCS);
-    while took.is_empty() || (took.len() < SYNCS && started_at.elapsed() < SYNCS_MAX) {
-        let start = Instant::now();
+
+    let mut latencies = Vec::with_capacity(SYNC_COUNT);
+    for _ in 0..SYNC_COUNT {
+        let write_started_at = Instant::now();
         file.write_all(&[0; SYNC_BYTES])?;
         file.sync_data()?;
-        took.push(start.elapsed());
+        latencies.push(write_started_at.elapsed());
+
+        // On a slow disk, all writes together would exceed `DISK_DEADLINE`.
+        if started_at.elapsed() >= SYNC_TIME_MAX {
+            break;
+        }
     }
-    took.sort_unstable();
-    Ok(took)
+
+    latencies.sort_unstable();
+    Ok(latencies)
 }
 
+/// Checks that other users cannot read the data directory. `dir` is that directory or its nearest
+/// existing ancestor, and has proven writable.
 fn permissions(dir: &Path, config: &Config) -> Finding {
-    let found = match fs::metadata(dir) {
-        Ok(found) => found,
+    let metadata = match fs::metadata(dir) {
+        Ok(metadata) => metadata,
         Err(error) => return fail(error.to_string(), "correct data_dir"),
     };
-    let mode = found.mode() & 0o777;
-    let is_own = found.uid() == geteuid().as_raw();
+    let mode = metadata.mode() & 0o777;
+
     if dir != config.data_dir {
-        let found =
-            format!("{} can be created (its parent has mode {mode:o})", config.data_dir.display());
-        return pass(found);
+        let data_dir = config.data_dir.display();
+        return pass(format!("{data_dir} can be created (its parent has mode {mode:o})"));
     }
-    let open = format!("other users can access {} (mode {mode:o})", dir.display());
-    match mode {
-        mode if is_own && mode & 0o077 != 0 => warn(
-            open,
+
+    // Group access is allowed if another user owns the directory, as with Kubernetes volumes.
+    let is_owner = metadata.uid() == geteuid().as_raw();
+    let group_has_access = mode & 0o070 != 0;
+    let others_have_access = mode & 0o007 != 0;
+    let problem = format!("other users can access {} (mode {mode:o})", dir.display());
+    if is_owner && (group_has_access || others_have_access) {
+        warn(
+            problem,
             "the log contains lease IDs, which allow releasing locks; chmod 700 this directory \
              (safe while the node runs)",
-        ),
-        // Group access is allowed if another user owns the directory, as with Kubernetes volumes.
-        mode if mode & 0o007 != 0 => warn(
-            open,
+        )
+    } else if others_have_access {
+        warn(
+            problem,
             "the log contains lease IDs, which allow releasing locks; chmod o= this directory, as \
              its owner",
-        ),
-        _ => pass(format!("{} is not accessible to other users (mode {mode:o})", dir.display())),
+        )
+    } else {
+        pass(format!("{} is not accessible to other users (mode {mode:o})", dir.display()))
     }
 }
 
 /// Evaluates fsync latencies, which must be sorted.
-fn syncs(took: &[Duration], config: &Config) -> Finding {
-    let (Some(most), median) = (took.last().copied(), took[took.len() / 2]) else {
+fn check_sync_latency(latencies: &[Duration], config: &Config) -> Finding {
+    let Some(&slowest) = latencies.last() else {
         return fail("nothing was measured", "please report this bug");
     };
-    let found = format!("{} fsyncs: median {median:.1?}, max {most:.1?}", took.len());
-    let heartbeat = Duration::from_millis(config.heartbeat_interval_ms);
+    let median = latencies[latencies.len() / 2];
+
+    let observation = format!("{} fsyncs: median {median:.1?}, max {slowest:.1?}", latencies.len());
     if median > Duration::from_millis(config.election_timeout_min_ms) {
-        fail(found, "an fsync takes longer than the election timeout; use a faster disk")
-    } else if most > heartbeat {
+        fail(observation, "an fsync takes longer than the election timeout; use a faster disk")
+    } else if slowest > Duration::from_millis(config.heartbeat_interval_ms) {
         warn(
-            found,
+            observation,
             "some fsyncs take longer than the heartbeat interval; check whether the disk is shared \
              or busy",
         )
     } else {
-        pass(found)
+        pass(observation)
     }
 }
 
@@ -237,7 +266,7 @@ mod tests {
     fn fsync_latency_is_compared_with_raft_timeouts() {
         let config = Config::default();
         let ms = Duration::from_millis;
-        let checked = |took: &[Duration]| syncs(took, &config).verdict;
+        let checked = |latencies: &[Duration]| check_sync_latency(latencies, &config).verdict;
         assert_eq!(checked(&[ms(1), ms(2), ms(3)]), Verdict::Pass);
         assert_eq!(checked(&[ms(1), ms(2), ms(150)]), Verdict::Warn);
         assert_eq!(checked(&[ms(1), ms(600), ms(700)]), Verdict::Fail);
@@ -249,7 +278,7 @@ mod tests {
         let config = Config { data_dir: dir.path().to_owned(), ..Config::default() };
         let checked = |mode: u32| {
             fs::set_permissions(dir.path(), fs::Permissions::from_mode(mode))
-                .expect("its mode is set");
+                .expect("set the directory's mode");
             permissions(dir.path(), &config)
         };
         let open = checked(0o755);
@@ -260,14 +289,14 @@ mod tests {
 
     #[test]
     fn tmpfs_fails_file_system_check() {
-        let shm = kind(Path::new("/dev/shm"));
+        let shm = file_system(Path::new("/dev/shm"));
         assert_eq!(shm.verdict, Verdict::Fail, "{shm:?}");
     }
 
     #[test]
     fn missing_data_dir_falls_back_to_existing_ancestor() {
         let dir = tempfile::tempdir().expect("a directory");
-        assert_eq!(nearest(&dir.path().join("a/b")), dir.path());
-        assert_eq!(nearest(Path::new("not-there")), Path::new("."));
+        assert_eq!(nearest_existing(&dir.path().join("a/b")), dir.path());
+        assert_eq!(nearest_existing(Path::new("not-there")), Path::new("."));
     }
 }

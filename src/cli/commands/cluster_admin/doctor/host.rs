@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use oarlock_client::{Client, ClientError, Identity, Options};
 use oarlock_node::FirstStart;
-use oarlock_node::config::Config;
+use oarlock_node::config::{Config, MemberConfig};
 use oarlock_observe::audit::rotation::{Retention, UNBOUNDED_ADVICE};
 use oarlock_platform::platform;
 use rustix::process::geteuid;
@@ -23,10 +23,10 @@ use crate::cli::cluster::probe;
 
 /// File descriptors that a node needs for peers, log, state and snapshots, in addition to client
 /// connections.
-const DESCRIPTORS_OWN: u64 = 256;
+const RESERVED_DESCRIPTORS: u64 = 256;
 
 /// Duration of the clock rate measurement.
-const CLOCKS_OVER: Duration = Duration::from_secs(1);
+const CLOCK_MEASUREMENT_TIME: Duration = Duration::from_secs(1);
 /// Leases tolerate a clock drift of 1 %. NTP slews a clock by at most 500 ppm.
 const CLOCKS_FAIL_PPM: u64 = 10_000;
 const CLOCKS_WARN_PPM: u64 = 1_000;
@@ -37,35 +37,51 @@ pub(super) async fn examine(path: &Path, ca: Option<Vec<u8>>) -> Vec<Check> {
     let mut config = match Config::load(Some(path)) {
         Ok(config) => config,
         Err(errors) => {
-            let advice = "correct the file or the environment variables; see docs/reference/configuration.md";
-            let invalid = fail(errors.to_string(), advice);
-            return vec![invalid.named("configuration"), open_files(None).named("open files")];
+            // All other checks need a valid configuration.
+            let finding = fail(
+                errors.to_string(),
+                "correct the file or the environment variables; see \
+                 docs/reference/configuration.md",
+            );
+            return vec![finding.named("configuration"), open_files(None).named("open files")];
         }
     };
-    let of_unit = apply_unit_data_dir(path, &mut config);
-    let (configured, node_id) = configuration(path, &config).await;
-    let mut checks = vec![configured.named("configuration")];
-    let doubts = config.doubts.iter().map(|doubt| warn(doubt, "correct the file"));
-    checks.extend(doubts.chain(of_unit).map(|finding| finding.named("file")));
+
+    // This may change `data_dir`, so it comes before all checks that read the directory.
+    let unit_finding = apply_unit_data_dir(path, &mut config);
+    let (config_finding, node_id) = configuration(path, &config).await;
+    let mut checks = vec![config_finding.named("configuration")];
+    for warning in &config.doubts {
+        checks.push(warn(warning, "correct the file").named("file"));
+    }
+    checks.extend(unit_finding.map(|finding| finding.named("file")));
+
+    // The data directory and the operating system.
     checks.extend(user(&config).map(|finding| finding.named("user")));
     checks.extend(disk::examine(&config).await);
     checks.extend(rejection(&config).map(|finding| finding.named("rejection")));
     checks.push(open_files(Some(&config)).named("open files"));
     checks.extend(system().map(|finding| finding.named("system")));
+
+    // The clocks.
     checks.extend(clocks().await.map(|finding| finding.named("clocks")));
-    let others = config.members.iter().filter(|member| member.id != config.node_id);
-    let addresses = others.map(|member| member.api_address.as_str()).collect();
-    let date = clock_skew::examine(addresses, !config.tls_cert.is_empty()).await;
-    checks.extend(date.map(|finding| finding.named("date")));
-    checks.extend(foreign_addresses(&config).await.into_iter().map(|it| it.named("listeners")));
+    let addresses = other_members(&config).map(|member| member.api_address.as_str()).collect();
+    let clock_skew = clock_skew::examine(addresses, !config.tls_cert.is_empty()).await;
+    checks.extend(clock_skew.map(|finding| finding.named("date")));
+
+    // The listeners and their security.
+    for finding in foreign_addresses(&config).await {
+        checks.push(finding.named("listeners"));
+    }
     checks.push(protection(&config).named("protection"));
-    let access_probe = if config.is_open_to_anybody() {
-        anonymous(&config, ca).await
+    let anonymous_access = if config.is_open_to_anybody() {
+        probe_anonymous_access(&config, ca).await
     } else {
         AnonymousAccess::NotProbed
     };
-    checks.push(access(&config, access_probe).named("access"));
+    checks.push(access(&config, anonymous_access).named("access"));
     checks.extend(certificates::examine(&config, node_id));
+
     checks.push(peers(&config).await.named("peers"));
     checks.extend(audit(&config).map(|finding| finding.named("audit")));
     if !config.redis_address.is_empty() {
@@ -74,13 +90,19 @@ pub(super) async fn examine(path: &Path, ca: Option<Vec<u8>>) -> Vec<Check> {
     checks
 }
 
+fn other_members(config: &Config) -> impl Iterator<Item = &MemberConfig> {
+    config.members.iter().filter(|member| member.id != config.node_id)
+}
+
 /// Applies the systemd unit's state directory if the service's configuration sets no `data_dir`, as
 /// `serve` does.
 fn apply_unit_data_dir(path: &Path, config: &mut Config) -> Option<Finding> {
     let is_unset = config.data_dir == Config::default().data_dir && !config.data_dir.exists();
-    if !is_unset || !path.starts_with("/etc/oarlock") {
+    let is_service_config = path.starts_with("/etc/oarlock");
+    if !is_unset || !is_service_config {
         return None;
     }
+
     config.data_dir = STATE_DIRECTORY.into();
     Some(warn(
         format!("{} has no data_dir; under systemd it is {STATE_DIRECTORY}", path.display()),
@@ -92,116 +114,151 @@ fn apply_unit_data_dir(path: &Path, config: &mut Config) -> Option<Finding> {
 
 /// Checks that the audit file, if configured, is rotated and cannot fill its disk.
 fn audit(config: &Config) -> Option<Finding> {
-    let name = config.audit_file.display();
-    let retention = config.audit_retention();
     if config.audit_file.as_os_str().is_empty() {
-        None
-    } else if retention.is_undecided(&config.audit_file) {
-        Some(warn(format!("the node does not rotate {name}"), UNBOUNDED_ADVICE))
-    } else if retention == Retention::External {
-        Some(pass(format!("{name} is rotated by an external program")))
-    } else {
-        Some(pass(format!("the node rotates {name}")))
+        return None;
     }
+
+    let file = config.audit_file.display();
+    let retention = config.audit_retention();
+    let finding = if retention.is_undecided(&config.audit_file) {
+        warn(format!("the node does not rotate {file}"), UNBOUNDED_ADVICE)
+    } else if retention == Retention::External {
+        pass(format!("{file} is rotated by an external program"))
+    } else {
+        pass(format!("the node rotates {file}"))
+    };
+    Some(finding)
 }
 
 /// Checks that the node can start with its data directory. Also returns the node id, for which the
 /// data directory takes precedence over the configuration.
 async fn configuration(path: &Path, config: &Config) -> (Finding, u64) {
     let path = path.display();
+
+    // A call to a hung disk cannot be cancelled, so the directory is read on another thread.
     let node_config = config.clone();
-    let checking = tokio::task::spawn_blocking(move || {
+    let task = tokio::task::spawn_blocking(move || {
         oarlock_node::node_id(&node_config, &FirstStart::default())
     });
-    match timeout(DISK_DEADLINE, checking).await {
+
+    let node_id = match timeout(DISK_DEADLINE, task).await {
+        Ok(Ok(Ok(node_id))) => node_id,
         Ok(Ok(Err(error))) => {
-            let found = format!("{path} is readable, but the node cannot start: {error}");
-            let advice =
-                "fix this error; if a file is unreadable, run the doctor as the service user";
-            (fail(found, advice), config.node_id)
+            let finding = fail(
+                format!("{path} is readable, but the node cannot start: {error}"),
+                "fix this error; if a file is unreadable, run the doctor as the service user",
+            );
+            return (finding, config.node_id);
         }
-        Ok(Ok(Ok(id))) => (pass(format!("{path} is valid: node {id}")), id),
-        // The disk checks report the details.
-        Ok(Err(_)) | Err(_) => {
-            (pass(format!("{path} is valid: node {}", config.node_id)), config.node_id)
-        }
-    }
+        // The task panicked or timed out. The disk checks report the details.
+        Ok(Err(_)) | Err(_) => config.node_id,
+    };
+    (pass(format!("{path} is valid: node {node_id}")), node_id)
 }
 
 /// Warns when run as root, because the service's user may be unable to read files that root can.
 fn user(config: &Config) -> Option<Finding> {
+    // The owner of the data directory is taken as the service's user. It may not exist yet.
     let owner = fs::metadata(&config.data_dir).ok()?.uid();
-    (geteuid().is_root() && owner != 0).then(|| {
-        warn(
-            format!("running as root, but {} belongs to user {owner}", config.data_dir.display()),
-            "run the doctor as the service user, who may have less access: runuser -u oarlock -- \
-             oarlock doctor …",
-        )
-    })
+    if !geteuid().is_root() || owner == 0 {
+        return None;
+    }
+
+    Some(warn(
+        format!("running as root, but {} belongs to user {owner}", config.data_dir.display()),
+        "run the doctor as the service user, who may have less access: runuser -u oarlock -- \
+         oarlock doctor …",
+    ))
 }
 
+/// Checks the limit of open files. Without a valid configuration, only the node's own files count.
 fn open_files(config: Option<&Config>) -> Finding {
     // A node raises its soft limit as far as it can. `None` means unlimited.
     let limit = platform().open_files_max().unwrap_or(u64::MAX);
-    let clients = config.map_or(0, |config| u64::try_from(config.connections_max).unwrap_or(0));
-    let setting = config.map(|_| format!("; connections_max is {clients}")).unwrap_or_default();
-    let found = format!("this shell allows {limit} open files{setting}");
-    if limit < DESCRIPTORS_OWN {
-        fail(found, "a node needs at least 256 open files; raise `ulimit -Hn` or LimitNOFILE=")
-    } else if limit < clients.saturating_add(DESCRIPTORS_OWN) {
+
+    let (connections_max, observation) = match config {
+        Some(config) => {
+            let count = u64::try_from(config.connections_max).unwrap_or(0);
+            (count, format!("this shell allows {limit} open files; connections_max is {count}"))
+        }
+        None => (0, format!("this shell allows {limit} open files")),
+    };
+
+    if limit < RESERVED_DESCRIPTORS {
+        fail(
+            observation,
+            "a node needs at least 256 open files; raise `ulimit -Hn` or LimitNOFILE=",
+        )
+    } else if limit < connections_max.saturating_add(RESERVED_DESCRIPTORS) {
         warn(
-            found,
+            observation,
             "raise `ulimit -Hn` or LimitNOFILE= above connections_max, or lower connections_max; a \
              systemd service has its own limit",
         )
     } else {
-        pass(found)
+        pass(observation)
     }
 }
 
 fn system() -> Option<Finding> {
-    let advice = "use this node only for development, and run production nodes on Linux";
-    (!platform().is_linux()).then(|| fail("this system is not Linux", advice))
+    if platform().is_linux() {
+        return None;
+    }
+    Some(fail(
+        "this system is not Linux",
+        "use this node only for development, and run production nodes on Linux",
+    ))
 }
 
 /// Checks that the clock that times leases runs at the same rate as the host's other clocks.
+/// Returns `None` on a platform that does not have these clocks.
 async fn clocks() -> Option<Finding> {
     let before = platform().clocks()?;
-    tokio::time::sleep(CLOCKS_OVER).await;
+    tokio::time::sleep(CLOCK_MEASUREMENT_TIME).await;
     let after = platform().clocks()?;
-    Some(compare(
+
+    Some(compare_clocks(
         after.monotonic.saturating_sub(before.monotonic),
         after.raw.saturating_sub(before.raw),
         after.boot.saturating_sub(before.boot),
     ))
 }
 
-fn compare(monotonic: Duration, raw: Duration, boot: Duration) -> Finding {
-    let apart = |other: Duration| {
-        let apart_ns = monotonic.abs_diff(other).as_nanos();
-        u64::try_from(apart_ns * 1_000_000 / monotonic.as_nanos().max(1)).unwrap_or(u64::MAX)
-    };
-    let raw_ppm = apart(raw);
-    let boot_ppm = apart(boot);
-    let found = format!(
-        "the monotonic clock drifts {raw_ppm} ppm from the raw clock, and {boot_ppm} ppm from \
-             the boot clock"
+/// Evaluates the times that three clocks have measured for the same interval.
+fn compare_clocks(monotonic: Duration, raw: Duration, boot: Duration) -> Finding {
+    let raw_ppm = drift_ppm(monotonic, raw);
+    let boot_ppm = drift_ppm(monotonic, boot);
+    let observation = format!(
+        "the monotonic clock drifts {raw_ppm} ppm from the raw clock, and {boot_ppm} ppm from the \
+         boot clock"
     );
+
+    // Only the boot clock advances during a suspension, and only the raw clock is never slewed.
     if boot_ppm > CLOCKS_FAIL_PPM {
         warn(
-            found,
+            observation,
             "the host was suspended during the measurement; do not suspend hosts that run nodes",
         )
     } else if raw_ppm > CLOCKS_FAIL_PPM {
         fail(
-            found,
+            observation,
             "leases tolerate a clock drift of at most 1 %; check adjtimex and the hypervisor",
         )
     } else if raw_ppm > CLOCKS_WARN_PPM {
-        warn(found, "the drift is larger than NTP can cause; check adjtimex and the hypervisor")
+        warn(
+            observation,
+            "the drift is larger than NTP can cause; check adjtimex and the hypervisor",
+        )
     } else {
-        pass(found)
+        pass(observation)
     }
+}
+
+/// Returns the difference between two durations, in parts per million of `reference`.
+fn drift_ppm(reference: Duration, other: Duration) -> u64 {
+    let difference_ns = reference.abs_diff(other).as_nanos();
+    let ppm = difference_ns * 1_000_000 / reference.as_nanos().max(1);
+    u64::try_from(ppm).unwrap_or(u64::MAX)
 }
 
 /// How a node responds to an unauthenticated request. `oarlock doctor` uses it to check whether
@@ -216,17 +273,14 @@ enum AnonymousAccess {
 
 /// Sends an unauthenticated request to the node, if it is running. The configuration alone is not
 /// conclusive, because a cluster requires authentication once it has its first credential.
-async fn anonymous(config: &Config, ca: Option<Vec<u8>>) -> AnonymousAccess {
-    let mut identity = Identity::default();
-    if !config.tls_cert.is_empty() {
-        // The client CA has usually signed the node's certificate too.
-        let authority = ca.or_else(|| fs::read(&config.tls_client_ca).ok());
-        let with = authority.and_then(|text| Identity::default().with_tls(&text, None).ok());
-        let Some(with) = with else { return AnonymousAccess::Unresponsive };
-        identity = with;
-    }
+async fn probe_anonymous_access(config: &Config, ca: Option<Vec<u8>>) -> AnonymousAccess {
+    let Some(identity) = anonymous_identity(config, ca) else {
+        return AnonymousAccess::Unresponsive;
+    };
     let endpoints = vec![probe::local_address(&config.api_address)];
     let client = Client::new(Options { endpoints, deadline: CONNECT_DEADLINE, identity });
+
+    // A stale read works without a leader.
     match client.list_stale("", None).await {
         Ok(_) => AnonymousAccess::Allowed,
         Err(ClientError::Refused(problem)) if problem.status == 401 => AnonymousAccess::Refused,
@@ -234,36 +288,60 @@ async fn anonymous(config: &Config, ca: Option<Vec<u8>>) -> AnonymousAccess {
     }
 }
 
+/// Returns the settings for a connection to the node without credentials, or `None` if the node
+/// uses TLS and there is no usable CA to verify it.
+fn anonymous_identity(config: &Config, ca: Option<Vec<u8>>) -> Option<Identity> {
+    if config.tls_cert.is_empty() {
+        return Some(Identity::default());
+    }
+
+    // The client CA has usually signed the node's certificate too.
+    let ca_pem = ca.or_else(|| fs::read(&config.tls_client_ca).ok())?;
+    Identity::default().with_tls(&ca_pem, None).ok()
+}
+
 /// Checks that the node requires credentials from other hosts.
 fn access(config: &Config, anonymous: AnonymousAccess) -> Finding {
-    const CLOSE: &str = "set auth_required = true on all nodes, restart them, and run `oarlock tokens init` on one \
-         of them; clients then need an access token or a certificate";
-    let peers_clear = config.peer_tls_cert.is_empty() && !Config::is_loopback(&config.peer_address);
-    let wide = &config.api_address;
-    let is_implicit = anonymous == AnonymousAccess::Refused && !config.auth_required;
-    if anonymous == AnonymousAccess::Allowed {
-        fail(format!("{wide} is open to other hosts without authentication"), CLOSE)
-    } else if anonymous == AnonymousAccess::Unresponsive {
-        let found = format!(
-            "{wide} is open to other hosts until the first access token is created; the node did \
-             not respond, so this could not be checked"
+    const ADVICE: &str = "set auth_required = true on all nodes, restart them, and run `oarlock \
+                          tokens init` on one of them; clients then need an access token or a \
+                          certificate";
+    let Config { api_address, peer_address, .. } = config;
+
+    let rejects_anonymous = match anonymous {
+        AnonymousAccess::Allowed => {
+            let problem = format!("{api_address} is open to other hosts without authentication");
+            return fail(problem, ADVICE);
+        }
+        AnonymousAccess::Unresponsive => {
+            let problem = format!(
+                "{api_address} is open to other hosts until the first access token is created; the \
+                 node did not respond, so this could not be checked"
+            );
+            return warn(problem, ADVICE);
+        }
+        AnonymousAccess::Refused => true,
+        AnonymousAccess::NotProbed => config.auth_required,
+    };
+
+    // Without `auth_required`, the probe is skipped only if all listeners are on loopback.
+    if !rejects_anonymous {
+        return pass(
+            "the API listens on loopback only; authentication starts with the first access token",
         );
-        warn(found, CLOSE)
-    } else if is_implicit && !peers_clear {
-        pass("clients must authenticate, because the cluster has access tokens")
-    } else if (config.auth_required || is_implicit) && peers_clear {
+    }
+
+    // A peer can do anything, so an open peer port defeats the authentication of clients.
+    let is_peer_port_open = config.peer_tls_cert.is_empty() && !Config::is_loopback(peer_address);
+    if is_peer_port_open {
         warn(
-            format!(
-                "clients must authenticate, but {} accepts any host as a node",
-                config.peer_address
-            ),
+            format!("clients must authenticate, but {peer_address} accepts any host as a node"),
             "set peer_tls_cert, peer_tls_key and peer_tls_ca on all nodes (`oarlock pki` creates \
              the files)",
         )
     } else if config.auth_required {
         pass("clients must authenticate")
     } else {
-        pass("the API listens on loopback only; authentication starts with the first access token")
+        pass("clients must authenticate, because the cluster has access tokens")
     }
 }
 
@@ -277,9 +355,11 @@ async fn foreign_addresses(config: &Config) -> Vec<Finding> {
         ("redis_address", &config.redis_address),
         ("peer_address", &config.peer_address),
     ] {
+        // An optional listener that is turned off has an empty address.
         let Some((host, _)) = address.rsplit_once(':') else { continue };
-        let bound = timeout(CONNECT_DEADLINE, TcpListener::bind(format!("{host}:0"))).await;
-        if matches!(bound, Ok(Err(error)) if error.kind() == io::ErrorKind::AddrNotAvailable) {
+
+        let result = timeout(CONNECT_DEADLINE, TcpListener::bind(format!("{host}:0"))).await;
+        if matches!(result, Ok(Err(error)) if error.kind() == io::ErrorKind::AddrNotAvailable) {
             findings.push(fail(
                 format!("{setting} is {address}, which is not an address of this host"),
                 "correct the setting, or run the doctor on the host that this configuration is for",
@@ -291,33 +371,37 @@ async fn foreign_addresses(config: &Config) -> Vec<Finding> {
 
 /// Checks that the listeners use TLS.
 fn protection(config: &Config) -> Finding {
-    let clear = |encrypted: bool, name: &'static str| (!encrypted).then_some(name);
-    let clients = clear(!config.tls_cert.is_empty(), "clients");
-    let peers = clear(!config.peer_tls_cert.is_empty(), "peers");
-    let clear: Vec<&str> = clients.into_iter().chain(peers).collect();
-    match clear.join(" and ") {
-        clear if clear.is_empty() => pass("all connections are encrypted"),
-        clear if config.insecure_bind => warn(
-            format!("insecure_bind is set, and connections from {clear} are not encrypted"),
+    let mut unencrypted = Vec::new();
+    if config.tls_cert.is_empty() {
+        unencrypted.push("clients");
+    }
+    if config.peer_tls_cert.is_empty() {
+        unencrypted.push("peers");
+    }
+    if unencrypted.is_empty() {
+        return pass("all connections are encrypted");
+    }
+
+    // Without `insecure_bind`, a valid configuration has plaintext listeners only on loopback.
+    let sources = unencrypted.join(" and ");
+    if config.insecure_bind {
+        warn(
+            format!("insecure_bind is set, and connections from {sources} are not encrypted"),
             "restrict these ports to a private network, or enable TLS (`oarlock pki`)",
-        ),
-        clear => pass(format!("connections from {clear} are not encrypted, but use loopback only")),
+        )
+    } else {
+        pass(format!("connections from {sources} are not encrypted, but use loopback only"))
     }
 }
 
 /// Checks that the Redis address is either free or served by a node.
 async fn redis(address: &str) -> Finding {
-    let ping = async {
-        let mut stream = TcpStream::connect(address).await?;
-        stream.write_all(b"PING\r\n").await?;
-        let mut reply = [0; 7];
-        stream.read_exact(&mut reply).await?;
-        Ok::<_, io::Error>(reply)
-    };
-    match timeout(CONNECT_DEADLINE, ping).await {
-        // A node rejects the `PING` if it requires a token or TLS, which still shows that it is
-        // running.
-        Ok(Ok(reply)) if [&b"+PONG\r\n"[..], b"-NOAUTH", b"-ERR th"].contains(&&reply[..]) => {
+    // A node rejects the `PING` if it requires a token or TLS ("-ERR this port requires TLS"),
+    // which still shows that it is running.
+    const NODE_REPLIES: [&[u8; 7]; 3] = [b"+PONG\r\n", b"-NOAUTH", b"-ERR th"];
+
+    match timeout(CONNECT_DEADLINE, redis_ping(address)).await {
+        Ok(Ok(reply)) if NODE_REPLIES.contains(&&reply) => {
             pass(format!("{address} responds to Redis clients"))
         }
         Ok(Ok(_)) => warn(
@@ -334,24 +418,39 @@ async fn redis(address: &str) -> Finding {
     }
 }
 
+/// Sends `PING`, and returns as many bytes of the reply as `+PONG\r\n` has.
+async fn redis_ping(address: &str) -> io::Result<[u8; 7]> {
+    let mut stream = TcpStream::connect(address).await?;
+    stream.write_all(b"PING\r\n").await?;
+
+    let mut reply = [0; 7];
+    stream.read_exact(&mut reply).await?;
+    Ok(reply)
+}
+
 /// Checks that this host can connect to the other members. The connections are made concurrently.
 async fn peers(config: &Config) -> Finding {
-    let others = config.members.iter().filter(|member| member.id != config.node_id);
-    let attempts = join_all(others.map(async |member| {
+    let attempts = other_members(config).map(async |member| {
         let address = member.peer_address.as_str();
-        let reached = timeout(CONNECT_DEADLINE, TcpStream::connect(address)).await;
-        (address, matches!(reached, Ok(Ok(_))))
-    }))
-    .await;
-    let count = attempts.len();
-    let missed: Vec<&str> =
-        attempts.into_iter().filter(|(_, listens)| !listens).map(|(address, _)| address).collect();
-    if missed.is_empty() {
+        let result = timeout(CONNECT_DEADLINE, TcpStream::connect(address)).await;
+        (address, matches!(result, Ok(Ok(_))))
+    });
+    let results = join_all(attempts).await;
+
+    let count = results.len();
+    let mut unreachable = Vec::new();
+    for (address, is_reachable) in results {
+        if !is_reachable {
+            unreachable.push(address);
+        }
+    }
+    if unreachable.is_empty() {
         return pass(format!("all {count} peers are reachable"));
     }
-    let found = format!("{} of {count} peers are unreachable: {}", missed.len(), missed.join(", "));
+
+    let addresses = unreachable.join(", ");
     warn(
-        found,
+        format!("{} of {count} peers are unreachable: {addresses}", unreachable.len()),
         "this is expected if those nodes have not been started yet, as on the first node of a new \
          cluster; otherwise check their host names, ports and firewalls",
     )
@@ -359,8 +458,10 @@ async fn peers(config: &Config) -> Finding {
 
 /// Fails if the cluster has rejected this node permanently, so that it cannot start.
 fn rejection(config: &Config) -> Option<Finding> {
+    // Only a rejected node has this file.
     let file = config.data_dir.join(oarlock_node::REJECTION_FILE);
     let reason = fs::read(&file).ok()?;
+
     Some(fail(
         format!("{} exists: {}", file.display(), String::from_utf8_lossy(&reason).trim()),
         "the node cannot start; `oarlock serve` prints the next step. See \"Copied and reverted \
@@ -384,10 +485,10 @@ mod tests {
     #[test]
     fn clock_drift_is_distinguished_from_suspension() {
         let off = |ppm: u64| SECOND + Duration::from_micros(ppm);
-        assert_eq!(compare(SECOND, off(200), SECOND).verdict, Verdict::Pass);
-        assert_eq!(compare(SECOND, off(2_000), SECOND).verdict, Verdict::Warn);
-        assert_eq!(compare(SECOND, off(20_000), SECOND).verdict, Verdict::Fail);
-        let slept = compare(SECOND, SECOND, SECOND * 3);
+        assert_eq!(compare_clocks(SECOND, off(200), SECOND).verdict, Verdict::Pass);
+        assert_eq!(compare_clocks(SECOND, off(2_000), SECOND).verdict, Verdict::Warn);
+        assert_eq!(compare_clocks(SECOND, off(20_000), SECOND).verdict, Verdict::Fail);
+        let slept = compare_clocks(SECOND, SECOND, SECOND * 3);
         assert!(slept.found.contains("2000000 ppm") && slept.verdict == Verdict::Warn, "{slept:?}");
     }
 
@@ -411,7 +512,7 @@ mod tests {
         assert_eq!(
             checked_as(wide, AnonymousAccess::Unresponsive).verdict,
             Verdict::Warn,
-            "who knows"
+            "an unresponsive node may be open"
         );
         let peers = "auth_required = true\ninsecure_bind = true\ninsecure_peers = true\n\
                      peer_address = \"0.0.0.0:7401\"";

@@ -7,8 +7,8 @@ use oarlock_client::wire::Usage;
 
 use super::capacity::{rejections, utilization};
 use super::certificates::span;
-use super::metrics::{NodePage, labelled, number, series};
-use super::{Check, Finding, NAMED_MAX, fail, pass, warn};
+use super::metrics::{NodeMetrics, labelled, number, series};
+use super::{Check, Finding, NAMES_MAX, abbreviate, fail, pass, warn};
 
 const DAY_S: i64 = 86_400;
 const WARN_S: i64 = 14 * DAY_S;
@@ -16,68 +16,97 @@ const WARN_S: i64 = 14 * DAY_S;
 /// only in the last third of its lifetime.
 const SHORT_LIFE_S: i64 = 9 * DAY_S;
 
-pub(super) fn examine(pages: &[NodePage<'_>], usage: &Usage) -> Vec<Check> {
-    if pages.iter().all(|(_, page)| series(page, "oarlock_limit_max").next().is_none()) {
-        let unknown = warn(
+pub(super) fn examine(nodes: &[NodeMetrics<'_>], usage: &Usage) -> Vec<Check> {
+    // Without these metrics, the checks below would find no problem and wrongly pass.
+    let has_metrics =
+        nodes.iter().any(|(_, metrics)| series(metrics, "oarlock_limit_max").next().is_some());
+    if !has_metrics {
+        let finding = warn(
             "no node reports its limits, or the expiry of access tokens and certificates",
             "use admin_address as the endpoint and an access token with the `inspect` permission, \
              or upgrade the nodes",
         );
-        return vec![unknown.named("limits")];
+        return vec![finding.named("limits")];
     }
-    let of_nodes = certificates(pages).map(|it| it.named("certificates"));
-    [utilization(pages, usage).named("limits")]
-        .into_iter()
-        .chain(rejections(usage).map(|it| it.named("quotas")))
-        .chain([tokens(pages).named("tokens")])
-        .chain(issuers(pages).map(|it| it.named("issuers")))
-        .chain(open_credentials(pages).map(|finding| finding.named("credentials")))
-        .chain(of_nodes)
-        .chain(clients(pages).map(|it| it.named("client certs")))
-        .collect()
+
+    let mut checks = vec![utilization(nodes, usage).named("limits")];
+    checks.extend(rejections(usage).map(|finding| finding.named("quotas")));
+    checks.push(tokens(nodes).named("tokens"));
+    checks.extend(issuers(nodes).map(|finding| finding.named("issuers")));
+    checks.extend(open_credentials(nodes).map(|finding| finding.named("credentials")));
+    checks.extend(node_certificates(nodes).map(|finding| finding.named("certificates")));
+    checks.extend(client_certificates(nodes).map(|finding| finding.named("client certs")));
+    checks
 }
 
-/// Collects a metric by label, merging the values of different nodes with
-/// `choose`.
-fn by_name(
-    pages: &[NodePage<'_>],
-    metric: &str,
-    choose: fn(i64, i64) -> i64,
-) -> Vec<(i64, String)> {
-    let mut all = BTreeMap::new();
-    for (name, left_s) in pages.iter().flat_map(|(_, page)| series(page, metric)) {
-        all.entry(name).and_modify(|known| *known = choose(*known, left_s)).or_insert(left_s);
+/// Collects a metric by its label, which is a name. `merge` combines the samples of two nodes.
+fn samples_by_name<'a>(
+    nodes: &[NodeMetrics<'a>],
+    metric: &'a str,
+    merge: fn(i64, i64) -> i64,
+) -> BTreeMap<&'a str, i64> {
+    let mut samples = BTreeMap::new();
+    for &(_, metrics) in nodes {
+        for (name, sample) in series(metrics, metric) {
+            let merged = samples.entry(name).or_insert(sample);
+            *merged = merge(*merged, sample);
+        }
     }
-    all.into_iter().map(|(name, left_s)| (left_s, format!("`{name}`"))).collect()
+    samples
+}
+
+/// Something that expires. The order puts the earliest expiry first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Expiry {
+    /// Negative if it has expired.
+    left_s: i64,
+    subject: String,
+}
+
+impl Expiry {
+    fn of_names(left_s_by_name: BTreeMap<&str, i64>) -> Vec<Self> {
+        left_s_by_name
+            .into_iter()
+            .map(|(name, left_s)| Self { left_s, subject: format!("`{name}`") })
+            .collect()
+    }
+
+    fn describe(&self) -> String {
+        if self.left_s <= 0 {
+            format!("{} expired {} ago", self.subject, span(-self.left_s))
+        } else {
+            format!("{} expires in {}", self.subject, span(self.left_s))
+        }
+    }
 }
 
 /// Warns about the items that expire soon, or otherwise reports the earliest expiry. Returns `None`
 /// for an empty list.
-fn earliest_expiries(mut all: Vec<(i64, String)>, advice: &'static str) -> Option<Finding> {
-    all.sort_unstable();
-    let sentence = |(left_s, name): &(i64, String)| match left_s {
-        ..=0 => format!("{name} expired {} ago", span(-left_s)),
-        _ => format!("{name} expires in {}", span(*left_s)),
-    };
-    let soon = all.partition_point(|(left_s, _)| *left_s < WARN_S);
-    if soon == 0 {
-        return all.first().map(|first| pass(format!("next expiry: {}", sentence(first))));
+fn earliest_expiries(mut expiries: Vec<Expiry>, advice: &'static str) -> Option<Finding> {
+    expiries.sort_unstable();
+    let earliest = expiries.first()?;
+    if earliest.left_s >= WARN_S {
+        return Some(pass(format!("next expiry: {}", earliest.describe())));
     }
-    let mut named: Vec<String> = all.iter().take(soon.min(NAMED_MAX)).map(sentence).collect();
-    named.extend((soon > NAMED_MAX).then(|| format!("and {} more", soon - NAMED_MAX)));
-    Some(warn(named.join("; "), advice))
+
+    let problems =
+        expiries.iter().filter(|expiry| expiry.left_s < WARN_S).map(Expiry::describe).collect();
+    Some(warn(abbreviate(problems).join("; "), advice))
 }
 
-fn tokens(pages: &[NodePage<'_>]) -> Finding {
+fn tokens(nodes: &[NodeMetrics<'_>]) -> Finding {
+    const ADVICE: &str = "create an access token with the same name and deploy it to its clients \
+                          (`oarlock tokens create`), or revoke the token if it is no longer needed";
+
     // A follower's clock advances only with log entries, so the minimum is the most current value.
-    let mut finding = earliest_expiries(
-        by_name(pages, "oarlock_token_left_seconds", i64::min),
-        "create an access token with the same name and deploy it to its clients (`oarlock tokens \
-         create`), or revoke the token if it is no longer needed",
-    )
-    .unwrap_or_else(|| pass("no long-lived access tokens expire"));
-    let counts = pages.iter().filter_map(|(_, page)| number(page, "oarlock_tokens_short_lived"));
-    if let Some(count @ 1..) = counts.min() {
+    let expiries = Expiry::of_names(samples_by_name(nodes, "oarlock_token_left_seconds", i64::min));
+    let mut finding = earliest_expiries(expiries, ADVICE)
+        .unwrap_or_else(|| pass("no long-lived access tokens expire"));
+
+    // Short-lived tokens are meant to expire, so they are only counted.
+    let short_lived =
+        nodes.iter().filter_map(|(_, metrics)| number(metrics, "oarlock_tokens_short_lived")).min();
+    if let Some(count @ 1..) = short_lived {
         finding.found = format!(
             "{}; short-lived access tokens that expire within a day: {count}",
             finding.found
@@ -87,36 +116,41 @@ fn tokens(pages: &[NodePage<'_>]) -> Finding {
 }
 
 /// Reports the JWT issuers whose keys cannot be refreshed. Returns `None` if no keys are fetched.
-fn issuers(pages: &[NodePage<'_>]) -> Option<Finding> {
-    let ages = by_name(pages, "oarlock_issuer_keys_age_seconds", i64::min);
-    let states = by_name(pages, "oarlock_issuer_fetch_failing", i64::max);
-    let failing: Vec<String> = ages
-        .iter()
-        .filter(|(_, name)| states.iter().any(|(state, other)| other == name && *state > 0))
-        .take(NAMED_MAX)
-        .map(|(age_s, name)| {
-            format!("the keys of {name} cannot be refreshed, and are {} old", span(*age_s))
-        })
-        .collect();
-    if failing.is_empty() {
-        return (!ages.is_empty()).then(|| pass("the keys of all JWT issuers are up to date"));
+fn issuers(nodes: &[NodeMetrics<'_>]) -> Option<Finding> {
+    let key_ages = samples_by_name(nodes, "oarlock_issuer_keys_age_seconds", i64::min);
+    if key_ages.is_empty() {
+        return None;
     }
+
+    let fetch_failures = samples_by_name(nodes, "oarlock_issuer_fetch_failing", i64::max);
+    let mut problems = Vec::new();
+    for (name, age_s) in key_ages {
+        if fetch_failures.get(name).is_some_and(|failing| *failing > 0) {
+            let age = span(age_s);
+            problems.push(format!("the keys of `{name}` cannot be refreshed, and are {age} old"));
+        }
+    }
+    if problems.is_empty() {
+        return Some(pass("the keys of all JWT issuers are up to date"));
+    }
+
+    problems.truncate(NAMES_MAX);
     Some(warn(
-        failing.join("; "),
+        problems.join("; "),
         "`oarlock issuers list` shows the error. The stored keys stay in use, but JWTs are rejected \
          once the issuer signs with a new key",
     ))
 }
 
 /// Reports the JWT credentials that strangers can use. Returns `None` if there are none.
-fn open_credentials(pages: &[NodePage<'_>]) -> Option<Finding> {
-    let open = by_name(pages, "oarlock_credential_open", i64::max);
-    if open.is_empty() {
+fn open_credentials(nodes: &[NodeMetrics<'_>]) -> Option<Finding> {
+    // The metric has a series only for each open credential.
+    let credentials = samples_by_name(nodes, "oarlock_credential_open", i64::max);
+    if credentials.is_empty() {
         return None;
     }
-    let mut names: Vec<String> =
-        open.iter().take(NAMED_MAX).map(|(_, name)| name.clone()).collect();
-    names.extend((open.len() > NAMED_MAX).then(|| format!("and {} more", open.len() - NAMED_MAX)));
+
+    let names = abbreviate(credentials.keys().map(|name| format!("`{name}`")).collect());
     Some(fail(
         format!("any user of github.com or gitlab.com can authenticate as {}", names.join(", ")),
         "add the claim `repository_id` or `project_id` in the access file, or revoke the credential \
@@ -124,33 +158,48 @@ fn open_credentials(pages: &[NodePage<'_>]) -> Option<Finding> {
     ))
 }
 
-fn clients(pages: &[NodePage<'_>]) -> Option<Finding> {
+fn client_certificates(nodes: &[NodeMetrics<'_>]) -> Option<Finding> {
     // Use the maximum: the certificate has been renewed if any node has seen the new one.
+    let samples = samples_by_name(nodes, "oarlock_client_certificate_left_seconds", i64::max);
     earliest_expiries(
-        by_name(pages, "oarlock_client_certificate_left_seconds", i64::max),
+        Expiry::of_names(samples),
         "renew it with `oarlock pki client NAME` and deploy it to the client, or revoke it if it \
          is no longer needed",
     )
 }
 
-fn certificates(pages: &[NodePage<'_>]) -> Option<Finding> {
-    const ADVICE: &str = "renew a certificate with `oarlock pki node ID`, or a CRL with `oarlock pki revoke`, and \
-         copy the file to the node; no restart is needed. For a CA, see \"Replace the CA\" in \
-         docs/operations/security.md";
-    let mut all = Vec::new();
-    let mut has_expired = false;
-    for (node, page) in pages {
-        for (of, left_s) in series(page, "oarlock_certificate_left_seconds") {
-            let life_s = labelled(page, "oarlock_certificate_life_seconds", of).unwrap_or(i64::MAX);
-            let is_own = matches!(of, "api" | "peers");
-            has_expired |= is_own && left_s <= 0;
-            if life_s >= SHORT_LIFE_S || left_s <= life_s / 3 {
-                let kind = if is_own { "certificate for " } else { "" };
-                all.push((left_s, format!("the {kind}{of} of node {node}")));
+/// Checks the expiry of the certificates, CAs and CRLs that the nodes have loaded.
+fn node_certificates(nodes: &[NodeMetrics<'_>]) -> Option<Finding> {
+    const ADVICE: &str = "renew a certificate with `oarlock pki node ID`, or a CRL with `oarlock \
+                          pki revoke`, and copy the file to the node; no restart is needed. For a \
+                          CA, see \"Replace the CA\" in docs/operations/security.md";
+
+    let mut expiries = Vec::new();
+    let mut has_expired_certificate = false;
+    for (node_id, metrics) in nodes {
+        for (label, left_s) in series(metrics, "oarlock_certificate_left_seconds") {
+            // The other labels are those of CAs and CRLs, such as `peers-authority`.
+            let is_node_certificate = matches!(label, "api" | "peers");
+            if is_node_certificate && left_s <= 0 {
+                has_expired_certificate = true;
             }
+
+            // A short-lived certificate is always near its expiry, and is renewed automatically.
+            let lifetime_s =
+                labelled(metrics, "oarlock_certificate_life_seconds", label).unwrap_or(i64::MAX);
+            if lifetime_s < SHORT_LIFE_S && left_s > lifetime_s / 3 {
+                continue;
+            }
+
+            let kind = if is_node_certificate { "certificate for " } else { "" };
+            expiries
+                .push(Expiry { left_s, subject: format!("the {kind}{label} of node {node_id}") });
         }
     }
-    earliest_expiries(all, ADVICE).map(|it| if has_expired { fail(it.found, ADVICE) } else { it })
+
+    // Nobody accepts a node's expired certificate, so that is more than a warning.
+    let finding = earliest_expiries(expiries, ADVICE)?;
+    if has_expired_certificate { Some(fail(finding.found, ADVICE)) } else { Some(finding) }
 }
 
 #[cfg(test)]
@@ -180,8 +229,8 @@ mod tests {
             (tokens(&pages).verdict, tokens(&pages[1..]).verdict),
             (Verdict::Warn, Verdict::Pass)
         );
-        assert_eq!(clients(&pages).map(|it| it.verdict), Some(Verdict::Pass));
-        assert_eq!(clients(&pages[..1]).map(|it| it.verdict), Some(Verdict::Warn));
+        assert_eq!(client_certificates(&pages).map(|it| it.verdict), Some(Verdict::Pass));
+        assert_eq!(client_certificates(&pages[..1]).map(|it| it.verdict), Some(Verdict::Warn));
     }
 
     #[test]
@@ -197,7 +246,7 @@ mod tests {
         let checked = |of, life_h: i64, left_h: i64| {
             let page = line("certificate_left_seconds", of, left_h * 3_600)
                 + &line("certificate_life_seconds", of, life_h * 3_600);
-            certificates(&[(1, &page)]).map(|it| it.verdict)
+            node_certificates(&[(1, &page)]).map(|it| it.verdict)
         };
         assert_eq!((checked("api", 24, 20), checked("api", 24, 7)), (None, Some(Verdict::Warn)));
         assert_eq!(checked("peers-authority", 9_000, 300), Some(Verdict::Warn));
@@ -206,7 +255,7 @@ mod tests {
         assert_eq!(
             checked("api-revocation-list", 9_000, -1),
             Some(Verdict::Warn),
-            "it stays in force"
+            "an outdated CRL stays in force"
         );
     }
 }

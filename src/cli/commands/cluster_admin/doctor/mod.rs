@@ -22,7 +22,7 @@ use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
 
 /// Maximum number of names in one finding.
-const NAMED_MAX: usize = 5;
+const NAMES_MAX: usize = 5;
 
 const EXAMPLES: &str = "\
 Without --config, checks the cluster at the endpoints: reachability, leader, quorum, alarms,
@@ -82,16 +82,26 @@ struct Check {
     finding: Finding,
 }
 
-fn pass(found: impl Into<String>) -> Finding {
-    Finding { verdict: Verdict::Pass, found: found.into(), advice: None }
+fn pass(observation: impl Into<String>) -> Finding {
+    Finding { verdict: Verdict::Pass, found: observation.into(), advice: None }
 }
 
-fn warn(found: impl Into<String>, advice: impl Into<String>) -> Finding {
-    Finding { verdict: Verdict::Warn, found: found.into(), advice: Some(advice.into()) }
+fn warn(observation: impl Into<String>, advice: impl Into<String>) -> Finding {
+    Finding { verdict: Verdict::Warn, found: observation.into(), advice: Some(advice.into()) }
 }
 
-fn fail(found: impl Into<String>, advice: impl Into<String>) -> Finding {
-    Finding { verdict: Verdict::Fail, found: found.into(), advice: Some(advice.into()) }
+fn fail(observation: impl Into<String>, advice: impl Into<String>) -> Finding {
+    Finding { verdict: Verdict::Fail, found: observation.into(), advice: Some(advice.into()) }
+}
+
+/// Shortens a list for a finding to [`NAMES_MAX`] items, and one that counts the rest.
+fn abbreviate(mut items: Vec<String>) -> Vec<String> {
+    if items.len() > NAMES_MAX {
+        let omitted = items.len() - NAMES_MAX;
+        items.truncate(NAMES_MAX);
+        items.push(format!("and {omitted} more"));
+    }
+    items
 }
 
 /// The output of `oarlock doctor`: the result of every health check, and the numbers of warnings
@@ -104,25 +114,29 @@ struct DoctorReport {
 }
 
 pub(crate) async fn run(globals: &GlobalArgs, args: DoctorArgs) -> Result<(), CliError> {
-    let findings = match &args.config {
+    let checks = match &args.config {
         Some(path) => host::examine(path, globals.ca_pem()).await,
         None => cluster::examine(globals).await,
     };
-    let count = |verdict| findings.iter().filter(|it| it.finding.verdict == verdict).count();
-    let warnings = count(Verdict::Warn);
-    let failures = count(Verdict::Fail);
-    let findings = DoctorReport { findings, warnings, failures };
-    globals.show(&findings, described);
+
+    let warnings = count_verdicts(&checks, Verdict::Warn);
+    let failures = count_verdicts(&checks, Verdict::Fail);
+    globals.show(&DoctorReport { findings: checks, warnings, failures }, describe_report);
+
     match failures {
         0 => Ok(()),
         1 => Err(CliError::rejected("one check failed").with_result()),
-        many => Err(CliError::rejected(format!("{many} checks failed")).with_result()),
+        _ => Err(CliError::rejected(format!("{failures} checks failed")).with_result()),
     }
 }
 
-fn described(findings: &DoctorReport) -> String {
+fn count_verdicts(checks: &[Check], verdict: Verdict) -> usize {
+    checks.iter().filter(|check| check.finding.verdict == verdict).count()
+}
+
+fn describe_report(report: &DoctorReport) -> String {
     let mut text = String::new();
-    for Check { check, finding } in &findings.findings {
+    for Check { check, finding } in &report.findings {
         let verdict = match finding.verdict {
             Verdict::Pass => "pass",
             Verdict::Warn => "warn",
