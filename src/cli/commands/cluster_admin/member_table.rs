@@ -5,20 +5,23 @@ use oarlock_client::wire::{Member, Members};
 use crate::cli::output::screen::{Screen, Style};
 use crate::cli::output::table::{Cell, Fit, Table, plain};
 
-pub(super) fn draw(all: &Members, screen: &Screen) -> String {
-    let row = |member: &Member| {
+pub(super) fn draw(list: &Members, screen: &Screen) -> String {
+    let rows = list.members.iter().map(|member| {
+        let lag = match member.lag_entries {
+            // Only the leader knows the lag.
+            None => plain("-"),
+            Some(0) => plain("0"),
+            Some(entries) => (Style::Warning, entries.to_string()),
+        };
         [
             plain(member.id.to_string()),
-            role(member, all.leader_id),
+            role(member, list.leader_id),
             plain(&member.api_address),
             plain(&member.peer_address),
-            match member.lag_entries {
-                None => plain("-"),
-                Some(0) => plain("0"),
-                Some(lag) => (Style::Warning, lag.to_string()),
-            },
+            lag,
         ]
-    };
+    });
+
     let columns = [
         ("ID", Fit::Whole),
         ("ROLE", Fit::Whole),
@@ -26,13 +29,15 @@ pub(super) fn draw(all: &Members, screen: &Screen) -> String {
         ("PEERS", Fit::Name),
         ("BEHIND", Fit::Whole),
     ];
-    Table::new(columns, all.members.iter().map(row)).draw(screen)
+    Table::new(columns, rows).draw(screen)
 }
 
 pub(super) fn role(member: &Member, leader_id: Option<u64>) -> Cell {
-    match (leader_id == Some(member.id), member.voter) {
-        (true, _) => (Style::Good, "leader".to_owned()),
-        (false, true) => plain("voter"),
-        (false, false) => (Style::Warning, "learner".to_owned()),
+    if leader_id == Some(member.id) {
+        (Style::Good, "leader".to_owned())
+    } else if member.voter {
+        plain("voter")
+    } else {
+        (Style::Warning, "learner".to_owned())
     }
 }

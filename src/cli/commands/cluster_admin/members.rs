@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use futures_util::future::join_all;
-use oarlock_client::wire::{InvitationRequest, Members, MembersChanged};
+use oarlock_client::wire::{Invitation, InvitationRequest, Members, MembersChanged};
 use oarlock_client::{Client, ClientError};
 use oarlock_service::members::{INVITATION_MS_MAX, INVITATION_MS_MIN};
 use tokio::time::timeout;
@@ -85,43 +85,28 @@ pub(crate) enum MembersCommand {
     },
 }
 
-pub(crate) async fn run(globals: &GlobalArgs, args: MembersCommand) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &GlobalArgs, command: MembersCommand) -> Result<(), CliError> {
     let client = globals.client();
-    match args {
+    match command {
         MembersCommand::List => list(globals, &client).await?,
         MembersCommand::Add { id, ttl } => {
             let request = InvitationRequest { node_id: id, ttl_ms: Some(ms(ttl)) };
             let invitation = client.invite(&request).await?;
-            globals.show(&invitation, |it| {
-                format!(
-                    "node {} can join within {}. In its configuration, set node_id = {}; with TLS, \
-                     install all files that `oarlock pki node {}` creates. Then run on that \
-                     host:\n\n  \
-                     OARLOCK_JOIN_TOKEN={} oarlock serve --config node{}.toml\n\n\
-                     This join token is shown only once, and admits one node. Keep it secret.\n",
-                    it.node_id,
-                    span_ms(it.expires_in_ms),
-                    it.node_id,
-                    it.node_id,
-                    it.join_token,
-                    it.node_id
-                )
-            });
+            globals.show(&invitation, describe_join_token);
         }
         MembersCommand::Promote { id, within } => {
-            let promoted = retry_change(within, || client.promote(id)).await?;
-            globals.show(&promoted, changed);
+            let change = retry_change(within, || client.promote(id)).await?;
+            globals.show(&change, describe_change);
         }
         MembersCommand::Remove { id, force } => {
-            let removed = retry_change(REMOVAL_MAX, || client.remove_member(id, force)).await;
-            if let Err(failure) = removed {
-                return Err(may_be_forced(&client, id, force, failure).await);
+            match retry_change(REMOVAL_MAX, || client.remove_member(id, force)).await {
+                Ok(change) => globals.show(&change, describe_change),
+                Err(error) => return Err(explain_failed_removal(&client, id, force, error).await),
             }
-            globals.show(&removed?, changed);
         }
         MembersCommand::Replace { old, new, within } => {
-            let replaced = retry_change(within, || client.replace_member(old, new)).await?;
-            globals.show(&replaced, changed);
+            let change = retry_change(within, || client.replace_member(old, new)).await?;
+            globals.show(&change, describe_change);
         }
     }
     Ok(())
@@ -129,6 +114,7 @@ pub(crate) async fn run(globals: &GlobalArgs, args: MembersCommand) -> Result<()
 
 async fn list(globals: &GlobalArgs, client: &Client) -> Result<(), CliError> {
     let mut members = members_from_leader(globals, client).await?;
+
     // A leader that has lost its quorum still reports itself as the leader.
     let has_quorum = match members.leader_id {
         Some(_) => has_quorum(globals, client).await,
@@ -137,7 +123,8 @@ async fn list(globals: &GlobalArgs, client: &Client) -> Result<(), CliError> {
     if has_quorum == Some(false) {
         members.leader_id = None;
     }
-    globals.draw(&members, member_table::draw, table);
+
+    globals.draw(&members, member_table::draw, pipe_table);
     match has_quorum {
         Some(true) => {}
         Some(false) => {
@@ -156,26 +143,35 @@ async fn members_from_leader(
     globals: &GlobalArgs,
     client: &Client,
 ) -> Result<Members, ClientError> {
-    let found = client.members().await?;
-    let is_the_leaders = |it: &Members| it.members.iter().any(|it| it.lag_entries.is_some());
-    if is_the_leaders(&found) {
-        return Ok(found);
+    let first_response = client.members().await?;
+    if is_from_leader(&first_response) {
+        return Ok(first_response);
     }
-    let leader = found.members.iter().find(|member| Some(member.id) == found.leader_id);
-    // The leader may be reachable from here at a different address than the one it advertises.
+
+    // The leader may be reachable from here at a different address than the one it advertises, so
+    // all endpoints are queried too. A gateway must not be bypassed.
     let mut addresses = globals.addresses();
-    if !globals.has_gateway() {
-        addresses.extend(leader.map(|leader| leader.api_address.clone()));
+    let Members { members, leader_id, .. } = &first_response;
+    if !globals.has_gateway()
+        && let Some(leader) = members.iter().find(|member| Some(member.id) == *leader_id)
+    {
+        addresses.push(leader.api_address.clone());
     }
+
     let requests = addresses
         .iter()
         .map(async |address| globals.client_at(address, LEADER_DEADLINE).members().await.ok());
-    let results = join_all(requests).await.into_iter().flatten();
-    Ok(results.into_iter().find(is_the_leaders).unwrap_or(found))
+    let mut responses = join_all(requests).await.into_iter().flatten();
+    Ok(responses.find(is_from_leader).unwrap_or(first_response))
 }
 
-/// Returns whether there is a leader with a quorum, or `None` if no node has told. One ready node
-/// proves that; otherwise all endpoints are queried.
+/// Only the leader reports the replication lag.
+fn is_from_leader(response: &Members) -> bool {
+    response.members.iter().any(|member| member.lag_entries.is_some())
+}
+
+/// Returns whether there is a leader with a quorum, or `None` if no node could be checked. One
+/// ready node proves that; otherwise all endpoints are queried.
 async fn has_quorum(globals: &GlobalArgs, client: &Client) -> Option<bool> {
     match client.cluster().await {
         Ok(cluster) if cluster.ready => Some(true),
@@ -189,94 +185,126 @@ async fn has_quorum(globals: &GlobalArgs, client: &Client) -> Option<bool> {
 
 /// Probes `/readyz`, which needs no permission. Returns `None` if no node responds.
 async fn is_any_node_ready(globals: &GlobalArgs) -> Option<bool> {
+    // A probe connects directly, and would bypass the proxy or gateway.
     if !globals.is_direct() {
         return None;
     }
+
     let addresses = globals.addresses();
-    let probes = addresses.iter().map(async |address| {
-        let probe = probe::get(address, "/readyz", globals.uses_tls());
-        let response = timeout(NODE_DEADLINE, probe).await.ok()?.ok()?;
-        match response.status().as_u16() {
-            200 => Some(true),
-            503 => Some(false),
-            _ => None,
-        }
-    });
-    join_all(probes).await.into_iter().flatten().max()
+    let probes = addresses.iter().map(|address| is_node_ready(address, globals.uses_tls()));
+    let results: Vec<bool> = join_all(probes).await.into_iter().flatten().collect();
+    if results.is_empty() {
+        return None;
+    }
+    Some(results.contains(&true))
 }
 
-/// Suggests `--force` for a rejected removal, unless the member is the last voter, which cannot be
-/// removed at all.
-async fn may_be_forced(client: &Client, id: u64, force: bool, failure: CliError) -> CliError {
-    if failure.kind() != Some("quorum-at-risk") {
-        return failure;
+/// Returns `None` if there is no response, or one that a node's `/readyz` does not send.
+async fn is_node_ready(address: &str, uses_tls: bool) -> Option<bool> {
+    let request = probe::get(address, "/readyz", uses_tls);
+    let Ok(Ok(response)) = timeout(NODE_DEADLINE, request).await else { return None };
+    match response.status().as_u16() {
+        200 => Some(true),
+        503 => Some(false),
+        _ => None,
     }
-    let Ok(Members { members, .. }) = client.members().await else { return failure };
-    let is_left = members.iter().any(|member| member.voter && member.id != id);
-    if force || !is_left {
-        return failure
-            .with_message(format!("node {id} is the last voter and cannot be removed"))
-            .permanent();
+}
+
+/// Suggests `--force` for a removal that would endanger the quorum, unless the member is the last
+/// voter, which cannot be removed at all. Returns any other error unchanged.
+async fn explain_failed_removal(
+    client: &Client,
+    id: u64,
+    force: bool,
+    error: CliError,
+) -> CliError {
+    if error.kind() != Some("quorum-at-risk") {
+        return error;
     }
-    failure.with_message(format!(
+
+    // Without the list, the two cases cannot be told apart, and the node's message has to do.
+    let Ok(Members { members, .. }) = client.members().await else { return error };
+
+    // With `--force`, the node rejects only the removal of the last voter.
+    let has_other_voter = members.iter().any(|member| member.voter && member.id != id);
+    if force || !has_other_voter {
+        let message = format!("node {id} is the last voter and cannot be removed");
+        return error.with_message(message).permanent();
+    }
+    error.with_message(format!(
         "removing node {id} would leave too few reachable voters to survive another failure; add \
          and promote a member first, or use --force"
     ))
 }
 
-/// Retries a membership change until it succeeds, fails with a non-transient error, or `within`
+/// Retries a membership change until it succeeds, fails with a non-transient error, or `time_limit`
 /// elapses.
-async fn retry_change<T, F>(within: Duration, send: impl Fn() -> F) -> Result<T, CliError>
+async fn retry_change<T, F>(time_limit: Duration, send: impl Fn() -> F) -> Result<T, CliError>
 where
     F: Future<Output = Result<T, ClientError>>,
 {
-    let mut last_detail = String::new();
-    let requests = async {
+    let mut last_rejection = String::new();
+    let attempts = async {
         loop {
-            match send().await {
-                Err(ClientError::Refused(problem)) if is_transient(&problem.kind) => {
-                    if last_detail != problem.detail {
-                        note(&format!("waiting: {}", problem.detail));
-                        last_detail.clone_from(&problem.detail);
-                    }
-                    tokio::time::sleep(RETRY_INTERVAL).await;
-                }
+            let problem = match send().await {
+                Err(ClientError::Refused(problem)) if is_transient(&problem.kind) => problem,
                 response => return response,
+            };
+
+            // A wait can take minutes, so the reason is printed only when it changes.
+            if last_rejection != problem.detail {
+                note(&format!("waiting: {}", problem.detail));
+                last_rejection.clone_from(&problem.detail);
             }
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     };
-    match timeout(within, requests).await {
+
+    match timeout(time_limit, attempts).await {
         Ok(response) => Ok(response?),
-        Err(_) if last_detail.is_empty() => Err(CliError::unknown(
+        // The first request was still in flight.
+        Err(_) if last_rejection.is_empty() => Err(CliError::unknown(
             "timed out, and the change may have been applied; check with `oarlock members list`",
         )),
-        Err(_) => Err(CliError::rejected(format!("timed out waiting: {last_detail}"))),
+        Err(_) => Err(CliError::rejected(format!("timed out waiting: {last_rejection}"))),
     }
 }
 
+/// Whether a rejection ends by itself: the learner catches up, or another change finishes.
 fn is_transient(kind: &str) -> bool {
     matches!(kind, "member-behind" | "members-busy")
 }
 
-fn changed(changed: &MembersChanged) -> String {
-    match changed.is_now.as_str() {
-        "voter" => format!("node {} is now a voter\n", changed.node_id),
-        _ => format!("node {} was removed permanently\n", changed.node_id),
+fn describe_join_token(invitation: &Invitation) -> String {
+    let Invitation { node_id, join_token, expires_in_ms, .. } = invitation;
+    format!(
+        "node {node_id} can join within {}. In its configuration, set node_id = {node_id}; with \
+         TLS, install all files that `oarlock pki node {node_id}` creates. Then run on that \
+         host:\n\n  \
+         OARLOCK_JOIN_TOKEN={join_token} oarlock serve --config node{node_id}.toml\n\n\
+         This join token is shown only once, and admits one node. Keep it secret.\n",
+        span_ms(*expires_in_ms)
+    )
+}
+
+fn describe_change(change: &MembersChanged) -> String {
+    match change.is_now.as_str() {
+        "voter" => format!("node {} is now a voter\n", change.node_id),
+        _ => format!("node {} was removed permanently\n", change.node_id),
     }
 }
 
-fn table(members: &Members) -> String {
+fn pipe_table(list: &Members) -> String {
     let mut text = format!("{:>6}  {:<8} {:<24} {:<24} BEHIND\n", "ID", "ROLE", "API", "PEERS");
-    for member in &members.members {
-        let role = match (members.leader_id == Some(member.id), member.voter) {
-            (true, _) => "leader",
-            (false, true) => "voter",
-            (false, false) => "learner",
+    for member in &list.members {
+        let (_, role) = member_table::role(member, list.leader_id);
+        let lag = match member.lag_entries {
+            Some(entries) => entries.to_string(),
+            None => "-".to_owned(),
         };
-        let behind = member.lag_entries.map_or("-".to_owned(), |lag| lag.to_string());
         let _ = writeln!(
             text,
-            "{:>6}  {role:<8} {:<24} {:<24} {behind}",
+            "{:>6}  {role:<8} {:<24} {:<24} {lag}",
             member.id, member.api_address, member.peer_address
         );
     }

@@ -15,7 +15,7 @@ use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::cluster_admin::member_table;
 use crate::cli::output::error::{PEER_PORT_ADVICE, is_peer_port};
 use crate::cli::output::screen::{Screen, Style};
-use crate::cli::output::table::{Fit, Table};
+use crate::cli::output::table::{Cell, Fit, Table};
 use crate::cli::{CliError, note};
 
 /// Show the cluster's leader, members and alarms
@@ -55,41 +55,61 @@ struct Unreachable {
 }
 
 impl Unreachable {
-    fn new(address: String, reason: &ProbeError) -> Self {
-        let why = reason.to_string();
-        let state = if reason.is_unresponsive() { "unreachable".to_owned() } else { why.clone() };
-        Self { address, why, state }
+    fn new(address: String, error: &ProbeError) -> Self {
+        let state =
+            if error.is_unresponsive() { "unreachable".to_owned() } else { error.to_string() };
+        Self { address, why: error.to_string(), state }
+    }
+}
+
+impl Status {
+    /// Returns the entry of a member that did not return its status.
+    fn unreachable_entry(&self, member: &Member) -> Option<&Unreachable> {
+        self.unreachable.iter().find(|node| node.address == member.api_address)
     }
 }
 
 /// Queries all endpoints. Fails unless there is a leader that has a quorum and grants locks.
 pub(crate) async fn status(globals: &GlobalArgs) -> Result<(), CliError> {
-    let (views, mut missed) = views(globals).await;
-    missed.extend(silent_members(globals, &views, &missed).await);
-    let responding = views.iter().map(|(address, cluster)| (address.as_str(), cluster));
-    let best = best(views.iter().map(|(_, cluster)| cluster.clone()).collect(), &missed);
-    let Some(cluster) = best else { return Err(no_response(&missed)) };
-    let serves = cluster.leader_id.is_some();
-    let unchecked = unchecked_majority(&cluster, &views, &missed);
-    let reported = stoppages(globals, responding).await;
-    if serves && let Err(why) = &reported {
-        note(&format!("Cannot determine whether the leader grants locks: {why}."));
-    }
-    // A leader that cannot commit is not ready, so it does not count as serving.
-    let stoppages = reported.ok().filter(|all| serves || !all.is_empty());
+    let (views, mut failures) = query_endpoints(globals).await;
+    failures.extend(silent_members(globals, &views, &failures).await);
+
+    let clusters = views.iter().map(|(_, view)| view.clone()).collect();
+    let Some(cluster) = best_view(clusters, &failures) else {
+        return Err(no_response_error(&failures));
+    };
+    let has_leader = cluster.leader_id.is_some();
+    let unchecked_voters = unchecked_majority(&cluster, &views, &failures);
+
+    let responding_nodes = views.iter().map(|(address, view)| (address.as_str(), view));
+    let alarms = match stoppages(globals, responding_nodes).await {
+        // Without a leader, an empty list would wrongly say that nothing blocks grants. An alarm is
+        // still shown, because a leader that cannot commit is not ready, but reports the reason.
+        Ok(alarms) if alarms.is_empty() && !has_leader => None,
+        Ok(alarms) => Some(alarms),
+        Err(reason) => {
+            // Without a leader, this failure is expected.
+            if has_leader {
+                note(&format!("Cannot determine whether the leader grants locks: {reason}."));
+            }
+            None
+        }
+    };
+
     let unreachable =
-        missed.into_iter().map(|(address, reason)| Unreachable::new(address, &reason)).collect();
-    let behaviour = level_of(globals, &cluster).await;
-    let status = Status { cluster, unreachable, behaviour, stoppages };
-    globals.draw(&status, drawn, text);
-    if let Some(Stoppage { detail, advice, .. }) = status.stoppages.iter().flatten().next() {
-        let text = format!("an alarm blocks all grants: {detail}. To fix this, {advice}");
-        return Err(CliError::rejected(text).with_result());
+        failures.into_iter().map(|(address, error)| Unreachable::new(address, &error)).collect();
+    let feature_level = level_of(globals, &cluster).await;
+    let status = Status { cluster, unreachable, behaviour: feature_level, stoppages: alarms };
+    globals.draw(&status, terminal_text, text);
+
+    if let Some([Stoppage { detail, advice, .. }, ..]) = status.stoppages.as_deref() {
+        let message = format!("an alarm blocks all grants: {detail}. To fix this, {advice}");
+        return Err(CliError::rejected(message).with_result());
     }
-    if serves {
-        return Ok(());
+    if !has_leader {
+        return Err(CliError::unreachable(describe_no_leader(&unchecked_voters)).with_result());
     }
-    Err(CliError::unreachable(no_leader(&unchecked)).with_result())
+    Ok(())
 }
 
 /// Returns the voters that neither reported their status nor are known to be down, if they are
@@ -97,34 +117,42 @@ pub(crate) async fn status(globals: &GlobalArgs) -> Result<(), CliError> {
 fn unchecked_majority(
     cluster: &Cluster,
     views: &[(String, Cluster)],
-    missed: &[(String, ProbeError)],
+    failures: &[(String, ProbeError)],
 ) -> Vec<u64> {
     let voters: Vec<&Member> = cluster.members.iter().filter(|member| member.voter).collect();
+
     let mut unchecked = Vec::new();
     for voter in &voters {
-        let has_responded = views.iter().any(|(_, view)| view.node_id == voter.id);
-        if !has_responded && !is_down(voter, missed) {
+        if !has_responded(voter, views) && !is_down(voter, failures) {
             unchecked.push(voter.id);
         }
     }
+
     if unchecked.len() > voters.len() / 2 { unchecked } else { Vec::new() }
 }
 
-fn is_down(member: &Member, missed: &[(String, ProbeError)]) -> bool {
-    missed
-        .iter()
-        .any(|(address, reason)| *address == member.api_address && reason.is_connection_refused())
+fn has_responded(member: &Member, views: &[(String, Cluster)]) -> bool {
+    views.iter().any(|(_, view)| view.node_id == member.id)
 }
 
-/// Describes a status without a leader. `unchecked` are voters that may have a quorum.
-fn no_leader(unchecked: &[u64]) -> String {
-    if unchecked.is_empty() {
+/// Only a refused connection proves that a node is down. After any other error, it may be running,
+/// and be unreachable only from this host.
+fn is_down(member: &Member, failures: &[(String, ProbeError)]) -> bool {
+    failures
+        .iter()
+        .any(|(address, error)| *address == member.api_address && error.is_connection_refused())
+}
+
+/// Describes a status without a leader. `unchecked_voters` may have a quorum.
+fn describe_no_leader(unchecked_voters: &[u64]) -> String {
+    if unchecked_voters.is_empty() {
         return "the cluster has no leader with a quorum. An election takes a few seconds; if this \
                 persists, start the nodes that are down. If they are lost permanently, see \
                 `oarlock restore --help`"
             .to_owned();
     }
-    let ids: Vec<String> = unchecked.iter().map(u64::to_string).collect();
+
+    let ids: Vec<String> = unchecked_voters.iter().map(u64::to_string).collect();
     format!(
         "the responding nodes know no leader with a quorum, but nodes {} could not be checked and \
          may have one. Run `oarlock ready` on their hosts, and start the nodes that are down. \
@@ -137,81 +165,87 @@ fn no_leader(unchecked: &[u64]) -> String {
 async fn silent_members(
     globals: &GlobalArgs,
     views: &[(String, Cluster)],
-    missed: &[(String, ProbeError)],
+    failures: &[(String, ProbeError)],
 ) -> Vec<(String, ProbeError)> {
     let Some((address, view)) = views.iter().max_by_key(|(_, view)| rank(view)) else {
         return Vec::new();
     };
-    let unresponsive =
+
+    // This only adds detail to the status, so an error is ignored.
+    let silent_ids =
         globals.client_at(address, NODE_DEADLINE).silent_members().await.unwrap_or_default();
-    let unlisted = view.members.iter().filter(|member| {
-        unresponsive.contains(&member.id)
-            && views.iter().all(|(_, view)| view.node_id != member.id)
-            && missed.iter().all(|(address, _)| *address != member.api_address)
-    });
-    let reason = ProbeError::Unresponsive(format!("node {} cannot reach it", view.node_id));
-    unlisted.map(|member| (member.api_address.clone(), reason.clone())).collect()
+
+    let mut silent = Vec::new();
+    for member in &view.members {
+        // For an endpoint, the result of this host's own request takes precedence.
+        let has_failed = failures.iter().any(|(address, _)| *address == member.api_address);
+        let is_endpoint = has_failed || has_responded(member, views);
+        if silent_ids.contains(&member.id) && !is_endpoint {
+            let error = ProbeError::Unresponsive(format!("node {} cannot reach it", view.node_id));
+            silent.push((member.api_address.clone(), error));
+        }
+    }
+    silent
 }
 
 /// Orders views by how current they are: the leader's, then those of other ready nodes.
 fn rank(view: &Cluster) -> (bool, bool) {
-    (view.ready, view.ready && view.leader_id == Some(view.node_id))
+    let is_ready_leader = view.ready && view.leader_id == Some(view.node_id);
+    (view.ready, is_ready_leader)
 }
 
 /// Returns whether any responding node is in contact with a leader that has a quorum, or `None` if
 /// no node returned its status.
 pub(crate) async fn has_leader(globals: &GlobalArgs) -> Option<bool> {
-    let (views, missed) = views(globals).await;
-    let views = views.into_iter().map(|(_, cluster)| cluster).collect();
-    best(views, &missed).map(|cluster| cluster.leader_id.is_some())
+    let (views, failures) = query_endpoints(globals).await;
+    let clusters = views.into_iter().map(|(_, view)| view).collect();
+    best_view(clusters, &failures).map(|cluster| cluster.leader_id.is_some())
 }
 
-/// Returns the status of each responding node, and the errors of the others.
-async fn views(globals: &GlobalArgs) -> (Vec<(String, Cluster)>, Vec<(String, ProbeError)>) {
+/// Returns the status of each responding node, and the errors of the others, each with its address.
+async fn query_endpoints(
+    globals: &GlobalArgs,
+) -> (Vec<(String, Cluster)>, Vec<(String, ProbeError)>) {
     let mut views = Vec::new();
-    let mut missed = Vec::new();
+    let mut failures = Vec::new();
     for (address, response) in query_all(globals, globals.addresses()).await {
         match response {
-            Ok(cluster) => views.push((address, cluster)),
-            Err(reason) => missed.push((address, reason)),
+            Ok(view) => views.push((address, view)),
+            Err(error) => failures.push((address, error)),
         }
     }
-    (views, missed)
+    (views, failures)
 }
 
 /// Selects the leader's status, which includes replication lag, or otherwise that of a node in
-/// contact with the leader.
-///
-/// Nodes keep reporting a leader for some seconds after it fails. The leader is therefore cleared
-/// if it is down itself, or if too many voters are down for a quorum.
-fn best(views: Vec<Cluster>, missed: &[(String, ProbeError)]) -> Option<Cluster> {
-    let mut best = views.into_iter().max_by_key(rank)?;
-    let voters = best.members.iter().filter(|member| member.voter);
-    let (down, up): (Vec<_>, Vec<_>) = voters.partition(|voter| is_down(voter, missed));
-    let leads = !down.iter().any(|voter| Some(voter.id) == best.leader_id);
-    if !best.ready || !leads || up.len() <= down.len() {
-        best.leader_id = None;
+/// contact with the leader. Returns `None` if there are no views.
+fn best_view(views: Vec<Cluster>, failures: &[(String, ProbeError)]) -> Option<Cluster> {
+    let mut view = views.into_iter().max_by_key(rank)?;
+
+    // Nodes keep reporting a leader for some seconds after it fails. The leader is therefore
+    // cleared if it is down itself, or if too many voters are down for a quorum.
+    let voters = view.members.iter().filter(|member| member.voter);
+    let (down, not_down): (Vec<_>, Vec<_>) = voters.partition(|voter| is_down(voter, failures));
+    let is_leader_down = down.iter().any(|voter| Some(voter.id) == view.leader_id);
+    let is_quorum_down = down.len() >= not_down.len();
+    if !view.ready || is_leader_down || is_quorum_down {
+        view.leader_id = None;
     }
-    Some(best)
+    Some(view)
 }
 
 /// The terminal version of [`text`], with the members in a table.
-fn drawn(status: &Status, screen: &Screen) -> String {
+fn terminal_text(status: &Status, screen: &Screen) -> String {
     let cluster = &status.cluster;
+    let style = if cluster.leader_id.is_some() { Style::Good } else { Style::Alarm };
+    let mut output = screen.paragraph(style, &headline(cluster), usize::MAX);
+
     let rows = cluster.members.iter().map(|member| {
-        let missed = status.unreachable.iter().find(|it| it.address == member.api_address);
-        let state = match (missed, member.lag_entries) {
-            (Some(missed), _) => (Style::Alarm, missed.state.clone()),
-            (None, None) => (Style::Plain, String::new()),
-            (None, Some(0)) => (Style::Good, "up to date".to_owned()),
-            (None, Some(lag)) => (Style::Warning, format!("{lag} entries behind")),
-        };
-        let role = member_table::role(member, cluster.leader_id);
         [
             (Style::Plain, member.id.to_string()),
-            role,
+            member_table::role(member, cluster.leader_id),
             (Style::Plain, member.api_address.clone()),
-            state,
+            state_cell(status, member),
         ]
     });
     let columns = [
@@ -220,65 +254,92 @@ fn drawn(status: &Status, screen: &Screen) -> String {
         ("API", Fit::Name),
         ("STATE", Fit::Lines(usize::MAX)),
     ];
-    let text = text(status);
-    let mut lines = text.lines();
-    let style = if cluster.leader_id.is_some() { Style::Good } else { Style::Alarm };
-    let head = screen.paragraph(style, lines.next().unwrap_or_default(), usize::MAX);
-    let rest = lines
-        .skip(cluster.members.len())
-        .map(|line| screen.paragraph(Style::Warning, line.trim(), usize::MAX));
-    head + &Table::new(columns, rows).draw(screen) + &rest.collect::<String>()
+    output += &Table::new(columns, rows).draw(screen);
+
+    // In the plain text, the headline and one line for each member come before the warnings.
+    for line in text(status).lines().skip(1 + cluster.members.len()) {
+        output += &screen.paragraph(Style::Warning, line.trim(), usize::MAX);
+    }
+    output
 }
 
-/// Builds the error for when no node returned a status. Errors that the caller has to fix take
-/// precedence.
-fn no_response(missed: &[(String, ProbeError)]) -> CliError {
-    match missed.iter().find(|(_, reason)| !reason.is_unresponsive()) {
-        Some((_, reason @ (ProbeError::NeedsToken(_) | ProbeError::Rejected(_)))) => {
-            CliError::usage(reason.to_string())
-        }
-        Some((address, reason)) => CliError::usage(format!("{address}: {reason}")),
-        None => {
-            // A node without a quorum responds, but cannot check a token that it does not know.
-            let unverified = ServiceError::Unverified.to_string();
-            let is_unverified = |reason: &ProbeError| reason.to_string().contains(&unverified);
-            if let Some((address, _)) = missed.iter().find(|(_, reason)| is_unverified(reason)) {
-                return CliError::unreachable(format!("{address}: {unverified}"));
+fn state_cell(status: &Status, member: &Member) -> Cell {
+    if let Some(node) = status.unreachable_entry(member) {
+        return (Style::Alarm, node.state.clone());
+    }
+    match member.lag_entries {
+        // Only the leader knows the lag.
+        None => (Style::Plain, String::new()),
+        Some(0) => (Style::Good, "up to date".to_owned()),
+        Some(lag) => (Style::Warning, format!("{lag} entries behind")),
+    }
+}
+
+/// Builds the error for when no node returned a status.
+fn no_response_error(failures: &[(String, ProbeError)]) -> CliError {
+    // Errors that the caller has to fix take precedence.
+    if let Some((address, error)) = failures.iter().find(|(_, error)| !error.is_unresponsive()) {
+        return match error {
+            ProbeError::NeedsToken(_) | ProbeError::Rejected(_) => {
+                CliError::usage(error.to_string())
             }
-            let tried: Vec<String> =
-                missed.iter().map(|(address, reason)| reason.label(address)).collect();
-            let advice = if missed.iter().all(|(_, reason)| is_peer_port(&reason.to_string())) {
-                PEER_PORT_ADVICE
-            } else {
-                "check --endpoint, and that the nodes are running"
-            };
-            CliError::unreachable(format!("no node responds at {}; {advice}", tried.join(", ")))
+            _ => CliError::usage(format!("{address}: {error}")),
+        };
+    }
+
+    // A node without a quorum responds, but cannot check a token that it does not know.
+    let unverified = ServiceError::Unverified.to_string();
+    for (address, error) in failures {
+        if error.to_string().contains(&unverified) {
+            return CliError::unreachable(format!("{address}: {unverified}"));
         }
     }
+
+    let addresses: Vec<String> =
+        failures.iter().map(|(address, error)| error.label(address)).collect();
+    let advice = if failures.iter().all(|(_, error)| is_peer_port(&error.to_string())) {
+        PEER_PORT_ADVICE
+    } else {
+        "check --endpoint, and that the nodes are running"
+    };
+    CliError::unreachable(format!("no node responds at {}; {advice}", addresses.join(", ")))
+}
+
+fn headline(cluster: &Cluster) -> String {
+    let leader = match cluster.leader_id {
+        Some(id) => format!("leader node {id}"),
+        None => "no leader with a quorum".to_owned(),
+    };
+    format!("{leader}, term {}, applied {}", cluster.term, cluster.applied_index)
 }
 
 fn text(status: &Status) -> String {
-    let Status { cluster, unreachable, behaviour, stoppages } = status;
-    let leader = cluster
-        .leader_id
-        .map_or_else(|| "no leader with a quorum".to_owned(), |id| format!("leader node {id}"));
-    let mut text = format!("{leader}, term {}, applied {}\n", cluster.term, cluster.applied_index);
-    for member in &cluster.members {
-        let missed = unreachable.iter().find(|it| it.address == member.api_address);
-        let state = match (missed, member.lag_entries) {
-            (Some(missed), _) => format!("  {}", missed.state),
-            (None, None | Some(0)) => String::new(),
-            (None, Some(lag)) => format!("  {lag} entries behind"),
+    let members = &status.cluster.members;
+    let mut text = headline(&status.cluster) + "\n";
+
+    for member in members {
+        let state = if let Some(node) = status.unreachable_entry(member) {
+            format!("  {}", node.state)
+        } else if let Some(lag @ 1..) = member.lag_entries {
+            format!("  {lag} entries behind")
+        } else {
+            String::new()
         };
         let _ = writeln!(text, "  node {}  {}{state}", member.id, member.api_address);
     }
-    let is_member = |address: &str| cluster.members.iter().any(|it| it.api_address == address);
-    for missed in unreachable.iter().filter(|it| !is_member(&it.address)) {
-        let _ = writeln!(text, "  {}  {}", missed.address, missed.state);
+
+    // An endpoint may be an address that no member advertises.
+    for node in &status.unreachable {
+        if !members.iter().any(|member| member.api_address == node.address) {
+            let _ = writeln!(text, "  {}  {}", node.address, node.state);
+        }
     }
-    text.extend(behaviour.as_ref().and_then(held));
-    for stoppage in stoppages.iter().flatten() {
-        let _ = writeln!(text, "NO GRANTS: {}", stoppage.detail);
+
+    if let Some(pin_notice) = status.behaviour.as_ref().and_then(held) {
+        text += &pin_notice;
+    }
+    for alarm in status.stoppages.iter().flatten() {
+        let _ = writeln!(text, "NO GRANTS: {}", alarm.detail);
     }
     text
 }
@@ -306,7 +367,7 @@ mod tests {
 
     #[test]
     fn status_prefers_leader_and_marks_unreachable_nodes() {
-        let cluster = best(vec![view(2, true), view(1, true)], &[]).expect("two views");
+        let cluster = best_view(vec![view(2, true), view(1, true)], &[]).expect("two views");
         assert_eq!(cluster.node_id, 1);
         let bad = ProbeError::BadCertificate("its certificate has expired".to_owned());
         let unreachable = vec![
@@ -328,13 +389,17 @@ mod tests {
         let gone = |id: u64| (format!("n{id}:1"), ProbeError::NotListening("refused".to_owned()));
         let unresponsive =
             ("n1:1".to_owned(), ProbeError::Unresponsive("no answer from here".to_owned()));
-        let leader = |views: Vec<Cluster>, missed: &[_]| best(views, missed)?.leader_id;
+        let leader = |views: Vec<Cluster>, failures: &[_]| best_view(views, failures)?.leader_id;
         assert_eq!(leader(vec![view(1, false), view(2, false)], &[]), None);
-        assert_eq!(leader(vec![view(2, true), view(3, true)], &[gone(1)]), None, "it just died");
+        assert_eq!(
+            leader(vec![view(2, true), view(3, true)], &[gone(1)]),
+            None,
+            "the leader just died"
+        );
         assert_eq!(leader(vec![view(1, true)], &[gone(2), gone(3)]), None, "the others just died");
         assert_eq!(leader(vec![view(1, true), view(2, true)], &[gone(3)]), Some(1));
         assert_eq!(leader(vec![view(2, true), view(3, true)], &[unresponsive]), Some(1));
-        let cluster = best(vec![view(2, false)], &[]).expect("a view");
+        let cluster = best_view(vec![view(2, false)], &[]).expect("a view");
         let shown =
             text(&Status { cluster, unreachable: Vec::new(), behaviour: None, stoppages: None });
         assert!(shown.starts_with("no leader with a quorum, term 4"), "{shown}");
@@ -343,7 +408,7 @@ mod tests {
     #[test]
     fn leader_that_this_host_cannot_resolve_is_not_reported_as_down() {
         let unresolved = ProbeError::NotListening("cannot resolve the host name".to_owned());
-        let cluster = best(vec![view(2, true)], &[("n1:1".to_owned(), unresolved)]);
+        let cluster = best_view(vec![view(2, true)], &[("n1:1".to_owned(), unresolved)]);
         assert_eq!(cluster.expect("a view").leader_id, Some(1));
     }
 
@@ -353,7 +418,7 @@ mod tests {
         let views = [("n1:1".to_owned(), isolated.clone())];
         let message = |reason: ProbeError| {
             let missed = [("n2:1".to_owned(), reason.clone()), ("n3:1".to_owned(), reason)];
-            no_leader(&unchecked_majority(&isolated, &views, &missed))
+            describe_no_leader(&unchecked_majority(&isolated, &views, &missed))
         };
         let expired = message(ProbeError::BadCertificate("its certificate has expired".to_owned()));
         assert!(expired.contains("nodes 2, 3 could not be checked"), "{expired}");

@@ -15,7 +15,7 @@ pub(crate) struct TransferArgs {
 }
 
 pub(crate) async fn transfer(globals: &GlobalArgs, args: TransferArgs) -> Result<(), CliError> {
-    let leader = globals.client().transfer_leader(args.node).await?;
-    globals.show(&leader, |leader| format!("node {} is now the leader\n", leader.leader_id));
+    let response = globals.client().transfer_leader(args.node).await?;
+    globals.show(&response, |response| format!("node {} is now the leader\n", response.leader_id));
     Ok(())
 }
