@@ -48,24 +48,32 @@ impl AccessToken {
     }
 
     /// Parses a token, ignoring surrounding whitespace.
-    pub fn parse(encoded: &str) -> Option<Self> {
-        let rest = encoded.trim().strip_prefix(VERSION)?.strip_prefix('-')?;
-        let (id, secret) = rest.split_once('-')?;
-        let digits = |text: &str, count| {
-            text.len() == count && text.bytes().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'))
-        };
-        if !digits(id, ID_DIGITS) || !digits(secret, SECRET_DIGITS) {
+    pub fn parse(text: &str) -> Option<Self> {
+        let id_and_secret = text.trim().strip_prefix(VERSION)?.strip_prefix('-')?;
+        let (id, secret) = id_and_secret.split_once('-')?;
+        if !is_lowercase_hex(id, ID_DIGITS) || !is_lowercase_hex(secret, SECRET_DIGITS) {
             return None;
         }
+
         let secret = u128::from_str_radix(secret, 16).ok()?;
         Some(Self { id: id.to_owned(), secret })
     }
 }
 
+/// Whether `text` consists of exactly `digit_count` lowercase hexadecimal digits.
+pub(super) fn is_lowercase_hex(text: &str, digit_count: usize) -> bool {
+    text.len() == digit_count && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
 /// Compares two hashes in constant time.
 pub fn same(left: &Hash, right: &Hash) -> bool {
-    let differing = left.iter().zip(right).fold(0, |all, (l, r)| all | (l ^ r));
-    std::hint::black_box(differing) == 0
+    let mut differing_bits = 0;
+    for (left_byte, right_byte) in left.iter().zip(right) {
+        differing_bits |= left_byte ^ right_byte;
+    }
+
+    // `black_box` discourages the compiler from ending the loop at the first difference.
+    std::hint::black_box(differing_bits) == 0
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use oarlock_core::time::LeaseTime;
 use serde::{Deserialize, Serialize};
 
 use crate::accounts::Resource;
-use crate::auth::access_token::{Hash, ID_DIGITS};
+use crate::auth::access_token::{Hash, ID_DIGITS, is_lowercase_hex};
 use crate::auth::jwt_conditions::JwtConditions;
 use crate::auth::permission::{Action, Permission, Scope, allow};
 
@@ -86,32 +86,34 @@ impl Quotas {
 
     /// Returns the quotas that are set.
     pub fn set(self) -> impl Iterator<Item = (Resource, u32)> {
-        Resource::WITH_QUOTA.into_iter().filter_map(move |it| Some((it, self.of(it)?)))
+        Resource::WITH_QUOTA.into_iter().filter_map(move |resource| {
+            let quota = self.of(resource)?;
+            Some((resource, quota))
+        })
     }
 
-    /// Returns the field for one of [`Resource::WITH_QUOTA`].
+    /// Returns the field for one of [`Resource::WITH_QUOTA`], and `None` for any other resource.
     pub(crate) fn field(&mut self, resource: Resource) -> Option<&mut Option<u32>> {
-        Some(match resource {
-            Resource::Requests => &mut self.requests_per_second,
-            Resource::Cpu => &mut self.cpu_ms_per_second,
-            Resource::Connections => &mut self.connections,
-            Resource::Streams => &mut self.streams,
-            Resource::Waiting => &mut self.waiting,
-            Resource::Locks => &mut self.locks,
-            Resource::Sessions => &mut self.sessions,
-            Resource::PayloadBytes => &mut self.payload_bytes,
-            Resource::Freezes => &mut self.freezes,
-            _ => return None,
-        })
+        match resource {
+            Resource::Requests => Some(&mut self.requests_per_second),
+            Resource::Cpu => Some(&mut self.cpu_ms_per_second),
+            Resource::Connections => Some(&mut self.connections),
+            Resource::Streams => Some(&mut self.streams),
+            Resource::Waiting => Some(&mut self.waiting),
+            Resource::Locks => Some(&mut self.locks),
+            Resource::Sessions => Some(&mut self.sessions),
+            Resource::PayloadBytes => Some(&mut self.payload_bytes),
+            Resource::Freezes => Some(&mut self.freezes),
+            _ => None,
+        }
     }
 
     /// Whether a quota is set that nodes below feature level 7 do not know.
     fn need_level_7(&self) -> bool {
-        self.connections
-            .or(self.cpu_ms_per_second)
-            .or(self.payload_bytes)
-            .or(self.freezes)
-            .is_some()
+        self.connections.is_some()
+            || self.cpu_ms_per_second.is_some()
+            || self.payload_bytes.is_some()
+            || self.freezes.is_some()
     }
 }
 
@@ -150,17 +152,16 @@ struct CredentialRecord {
 
 /// Whether a string is a valid identity name.
 pub fn is_name(text: &str) -> bool {
-    let plain = |it: u8| it.is_ascii_alphanumeric() || matches!(it, b'.' | b'_' | b'-');
-    (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(plain)
+    (1..=NAME_BYTES_MAX).contains(&text.len())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
 /// Whether a string has the format of a credential id. Any other string may be a secret sent by
 /// mistake, and must not be logged.
 pub fn is_id(text: &str) -> bool {
-    let digit = |it: u8| matches!(it, b'0'..=b'9' | b'a'..=b'f');
     match text.strip_prefix(CERTIFICATE).or_else(|| text.strip_prefix(WORKLOAD)) {
-        Some(name) => is_name(name),
-        None => text.len() == ID_DIGITS && text.bytes().all(digit),
+        Some(identity_name) => is_name(identity_name),
+        None => is_lowercase_hex(text, ID_DIGITS),
     }
 }
 
@@ -192,24 +193,35 @@ impl Credential {
 
     /// Whether the credential has expired at `now`.
     pub fn is_expired(&self, now: LeaseTime) -> bool {
-        self.expires_at.is_some_and(|at| at <= now)
+        self.expires_at.is_some_and(|expires_at| expires_at <= now)
     }
 
     /// Whether the credential permits an action on a scope.
-    pub fn may(&self, verb: Action, scope: Scope<'_>) -> bool {
-        allow(&self.rights, verb, scope)
+    pub fn may(&self, action: Action, scope: Scope<'_>) -> bool {
+        allow(&self.rights, action, scope)
     }
 
-    /// Whether a client that authenticated with `earlier`, a former version of this credential, may
-    /// continue. It may not if it has lost a permission, because its open streams and waiting requests
-    /// were authorized with that permission.
-    pub(crate) fn continues(&self, earlier: &Self) -> bool {
-        let is_kept = |it: &Permission| self.may(it.verb, Scope::Prefix(&it.prefix));
-        // A JWT is verified again, against the latest conditions.
-        let are_for_jwts = self.jwt_conditions().is_some() && earlier.jwt_conditions().is_some();
-        (are_for_jwts || self.proof == earlier.proof)
-            && self.expires_at == earlier.expires_at
-            && earlier.rights.iter().all(is_kept)
+    /// Whether a client that authenticated with `previous`, an earlier version of this credential,
+    /// may continue without authenticating again.
+    pub(crate) fn continues(&self, previous: &Self) -> bool {
+        // The client has proven only the previous credential. Changed JWT conditions do not count,
+        // because a JWT is verified again, against the latest conditions.
+        let both_use_jwts = self.jwt_conditions().is_some() && previous.jwt_conditions().is_some();
+        if !both_use_jwts && self.proof != previous.proof {
+            return false;
+        }
+
+        // An edit never changes the expiry, so this is a new credential with the same id.
+        if self.expires_at != previous.expires_at {
+            return false;
+        }
+
+        // The client's open streams and waiting requests were authorized with the previous
+        // permissions, so it must not have lost any of them.
+        previous
+            .rights
+            .iter()
+            .all(|permission| self.may(permission.verb, Scope::Prefix(&permission.prefix)))
     }
 
     /// Serializes the credential as the value of its record.
@@ -219,6 +231,8 @@ impl Credential {
             AuthMethod::Certificate | AuthMethod::Jwt(_) => None,
         };
         let jwt = self.jwt_conditions().cloned();
+
+        // Use the oldest version that fits, so that older releases can read the record.
         let needs_level_7 = jwt.is_some() || self.quotas.need_level_7();
         let record = CredentialRecord {
             version: if needs_level_7 { VERSION_AT_LEVEL_7 } else { VERSION },
@@ -226,23 +240,32 @@ impl Credential {
             hash,
             jwt,
             rights: self.rights.iter().map(ToString::to_string).collect(),
-            expires_at_us: self.expires_at.map(|at| at.0),
+            expires_at_us: self.expires_at.map(|expires_at| expires_at.0),
             quotas: self.quotas,
         };
         serde_json::to_string(&record).unwrap_or_default()
     }
 
     /// Parses a record. Returns `None` if it is malformed or has an unknown version.
-    pub fn decode(key: &str, text: &[u8]) -> Option<Self> {
+    pub fn decode(key: &str, value: &[u8]) -> Option<Self> {
         let id = key.strip_prefix(RECORDS)?;
-        let record: CredentialRecord = serde_json::from_slice(text).ok()?;
+        let record: CredentialRecord = serde_json::from_slice(value).ok()?;
+        if !matches!(record.version, VERSION | VERSION_AT_LEVEL_7) {
+            return None;
+        }
+
         let rights = record.rights.iter().map(|text| text.parse().ok()).collect::<Option<_>>()?;
-        let proof = match (&record.hash, record.jwt) {
-            (Some(digits), _) => AuthMethod::Token(hash_of(digits)?),
-            (None, Some(conditions)) => AuthMethod::Jwt(Box::new(conditions)),
-            (None, None) => AuthMethod::Certificate,
+
+        // The record does not name the authentication method. It follows from the fields.
+        let proof = if let Some(digits) = &record.hash {
+            AuthMethod::Token(hash_of(digits)?)
+        } else if let Some(conditions) = record.jwt {
+            AuthMethod::Jwt(Box::new(conditions))
+        } else {
+            AuthMethod::Certificate
         };
-        matches!(record.version, VERSION | VERSION_AT_LEVEL_7).then(|| Self {
+
+        Some(Self {
             id: id.to_owned(),
             name: record.name,
             proof,
@@ -255,16 +278,23 @@ impl Credential {
 
 /// Encodes bytes as lowercase hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut digits, byte| {
+    let mut digits = String::new();
+    for byte in bytes {
+        // Cannot fail: the destination is a string.
         let _ = write!(digits, "{byte:02x}");
-        digits
-    })
+    }
+    digits
 }
 
-/// Decodes hexadecimal digits into bytes.
+/// Decodes pairs of hexadecimal digits into bytes. Returns `None` if a pair is invalid or
+/// incomplete.
 pub fn bytes_of(digits: &str) -> Option<Vec<u8>> {
-    let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
-    (0..digits.len()).step_by(2).map(byte).collect()
+    let mut bytes = Vec::new();
+    for start in (0..digits.len()).step_by(2) {
+        let pair = digits.get(start..start + 2)?;
+        bytes.push(u8::from_str_radix(pair, 16).ok()?);
+    }
+    Some(bytes)
 }
 
 /// Decodes hexadecimal digits into a hash.
@@ -322,7 +352,7 @@ pub(crate) mod tests {
     fn record_with_jwt_conditions_has_fixed_format() {
         let text = r#"{"version":2,"name":"ci","jwt":{"issuer":"github","audience":"a","claims":{"sub":"b*"}},"rights":["inspect"],"quotas":{}}"#;
         let credential = Credential::decode("auth/oidc-ci", text.as_bytes()).expect("a record");
-        assert_eq!(credential.jwt_conditions().map(|it| it.issuer.as_str()), Some("github"));
+        assert_eq!(credential.jwt_conditions().map(|jwt| jwt.issuer.as_str()), Some("github"));
         assert_eq!(credential.encode(), text);
     }
 

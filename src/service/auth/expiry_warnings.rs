@@ -13,6 +13,9 @@ use crate::auth::index::CredentialIndex;
 
 const DAY_MS: u64 = 86_400_000;
 
+/// The expiry time that stands for a credential without one.
+const NEVER: LeaseTime = LeaseTime(u64::MAX);
+
 /// Maximum number of reported names, which bounds the number of metric series. The earliest
 /// expiries take precedence.
 const NAMES_MAX: usize = 100;
@@ -39,29 +42,44 @@ impl LongLivedCredentials {
     /// creation of the latest credential.
     pub(crate) fn report(&mut self, index: &CredentialIndex, now: LeaseTime) -> ExpiryReport {
         let mut report = ExpiryReport::default();
-        let mut before = std::mem::take(&mut self.0);
-        let mut last = BTreeMap::new();
-        let never = LeaseTime(u64::MAX);
+
+        // Rebuild the set, so that it drops the ids of deleted credentials.
+        let mut previous_ids = std::mem::take(&mut self.0);
+        let mut last_expiry_by_name = BTreeMap::new();
         for credential in index.all() {
-            let end = credential.expires_at.unwrap_or(never);
-            report.valid += usize::from(end > now);
-            let is_new = || (end > now.plus_ms(DAY_MS)).then(|| credential.id.clone());
-            if let Some(id) = before.take(&credential.id).or_else(is_new) {
-                self.0.insert(id);
-                let known = last.entry(&credential.name).or_insert(end);
-                *known = end.max(*known);
-            } else {
-                report.short_lived += usize::from(end > now);
+            let expires_at = credential.expires_at.unwrap_or(NEVER);
+            let is_valid = expires_at > now;
+            report.valid += usize::from(is_valid);
+
+            let long_lived_id = match previous_ids.take(&credential.id) {
+                Some(id) => id,
+                None if expires_at > now.plus_ms(DAY_MS) => credential.id.clone(),
+                None => {
+                    report.short_lived += usize::from(is_valid);
+                    continue;
+                }
+            };
+            self.0.insert(long_lived_id);
+
+            // Only the last expiry of an identity counts, so that a rotation ends the alert.
+            let last_expiry = last_expiry_by_name.entry(&credential.name).or_insert(expires_at);
+            *last_expiry = expires_at.max(*last_expiry);
+        }
+
+        // An identity stays in the report for a day after its expiry.
+        for (name, expires_at) in last_expiry_by_name {
+            if expires_at != NEVER && expires_at.plus_ms(DAY_MS) > now {
+                report.left_s.push((name.clone(), seconds(expires_at) - seconds(now)));
             }
         }
-        let seconds = |time: LeaseTime| (time.0 / 1_000_000).cast_signed();
-        let ending = last.into_iter().filter(|(_, end)| *end != never && end.plus_ms(DAY_MS) > now);
-        report.left_s =
-            ending.map(|(name, end)| (name.clone(), seconds(end) - seconds(now))).collect();
         report.left_s.sort_by_key(|(_, left_s)| *left_s);
         report.left_s.truncate(NAMES_MAX);
         report
     }
+}
+
+fn seconds(time: LeaseTime) -> i64 {
+    (time.0 / 1_000_000).cast_signed()
 }
 
 #[cfg(test)]
@@ -82,7 +100,8 @@ mod tests {
             expires_at: end.map(hour),
             ..credential(&AccessToken::new(1, 2), name, &["inspect"])
         });
-        let records: Vec<_> = made.map(|it| (it.record(), it.encode())).collect();
+        let records: Vec<_> =
+            made.map(|credential| (credential.record(), credential.encode())).collect();
         CredentialIndex::read(records.iter().map(|(key, text)| (key.as_str(), text.as_bytes())))
     }
 

@@ -46,12 +46,13 @@ pub enum JwtEdit {
     Keep,
     /// Creates the credential, or replaces its conditions.
     Set(JwtConditions),
-    /// Revokes the credential if an earlier `Set` has defined it. A credential that was only created
-    /// on its own stays, like an access token.
+    /// Revokes the credential if an earlier `Set` has defined it. A credential that was only
+    /// created on its own stays, like an access token.
     Unset,
 }
 
 impl IdentityEdit {
+    /// Returns the identity's stored settings as they are after this edit.
     pub(crate) fn apply_to_settings(&self, settings: &IdentitySettings) -> IdentitySettings {
         let rights = self.rights.clone().or_else(|| settings.rights.clone());
         let jwt = match &self.jwt {
@@ -62,17 +63,21 @@ impl IdentityEdit {
         IdentitySettings { rights, quotas: self.apply_to_quotas(settings.quotas), jwt }
     }
 
+    /// Returns one of the identity's credentials as it is after this edit.
     pub(crate) fn apply_to_credential(&self, credential: &Credential) -> Credential {
-        let proof = match (&credential.proof, &self.jwt) {
-            (AuthMethod::Jwt(_), JwtEdit::Set(it)) => AuthMethod::Jwt(Box::new(it.clone())),
-            (proof, _) => proof.clone(),
-        };
-        Credential {
-            proof,
-            rights: self.rights.as_deref().map_or_else(|| credential.rights.clone(), parse),
-            quotas: self.apply_to_quotas(credential.quotas),
-            ..credential.clone()
+        let mut edited = credential.clone();
+        edited.quotas = self.apply_to_quotas(credential.quotas);
+        if let Some(rights) = &self.rights {
+            edited.rights = parse_permissions(rights);
         }
+
+        // New JWT conditions do not affect the identity's access tokens and certificates.
+        if let JwtEdit::Set(conditions) = &self.jwt
+            && credential.jwt_conditions().is_some()
+        {
+            edited.proof = AuthMethod::Jwt(Box::new(conditions.clone()));
+        }
+        edited
     }
 
     fn apply_to_quotas(&self, mut quotas: Quotas) -> Quotas {
@@ -87,20 +92,26 @@ impl IdentityEdit {
 
 impl IdentitySettings {
     /// Gives a new credential the identity's permissions and quotas. If the credential specifies a
-    /// different value for one of them, returns the name of that setting instead: the next change of
-    /// the identity would overwrite the value without notice.
+    /// different value for one of them, returns the name of that setting instead: the next change
+    /// of the identity would overwrite the value without notice.
     pub(crate) fn inherit(&self, credential: &mut Credential) -> Result<(), &'static str> {
-        if let Some(rights) = self.rights.as_deref().map(parse) {
-            let is_same = rights.iter().all(|it| credential.rights.contains(it))
-                && credential.rights.iter().all(|it| rights.contains(it));
-            if !credential.rights.is_empty() && !is_same {
+        if let Some(rights) = &self.rights {
+            // The order of the permissions does not matter. An empty list specifies none.
+            let inherited = parse_permissions(rights);
+            let specified = &credential.rights;
+            let is_same_set = inherited.iter().all(|permission| specified.contains(permission))
+                && specified.iter().all(|permission| inherited.contains(permission));
+            if !specified.is_empty() && !is_same_set {
                 return Err("permissions");
             }
-            credential.rights = rights;
+            credential.rights = inherited;
         }
+
         for (resource, quota) in self.quotas.set() {
-            let former = credential.quotas.field(resource).and_then(|field| field.replace(quota));
-            if former.is_some_and(|former| former != quota) {
+            if let Some(field) = credential.quotas.field(resource)
+                && let Some(specified) = field.replace(quota)
+                && specified != quota
+            {
                 return Err(resource.label());
             }
         }
@@ -109,7 +120,10 @@ impl IdentitySettings {
 
     /// Returns the value of the identity's record, or `None` if nothing is set.
     pub(crate) fn encode(&self) -> Option<String> {
-        (*self != Self::default()).then(|| serde_json::to_string(self).unwrap_or_default())
+        if *self == Self::default() {
+            return None;
+        }
+        Some(serde_json::to_string(self).unwrap_or_default())
     }
 
     pub(crate) fn decode(value: &[u8]) -> Option<Self> {
@@ -117,12 +131,13 @@ impl IdentitySettings {
     }
 }
 
+/// Returns the key of the record with an identity's settings.
 pub(crate) fn key_of(name: &str) -> String {
     format!("{RECORDS}{name}")
 }
 
 /// Parses permissions that the gateway has already validated.
-fn parse(rights: &[String]) -> Vec<Permission> {
+fn parse_permissions(rights: &[String]) -> Vec<Permission> {
     rights.iter().filter_map(|text| text.parse().ok()).collect()
 }
 

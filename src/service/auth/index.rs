@@ -9,8 +9,8 @@ use crate::auth::access_token::{AccessToken, same};
 use crate::auth::credential::{AuthMethod, CERTIFICATE, Credential, RECORDS};
 use crate::auth::permission::{Action, Scope};
 
-/// All credentials of the cluster, indexed by ID. Authentication uses it to look up an access token,
-/// a certificate name or the audience of a JWT.
+/// All credentials of the cluster, indexed by ID. Authentication uses it to look up an access
+/// token, a certificate name or the audience of a JWT.
 #[derive(Debug, Clone, Default)]
 pub struct CredentialIndex {
     by_id: BTreeMap<String, Arc<Credential>>,
@@ -25,27 +25,36 @@ impl CredentialIndex {
     /// Builds the index from the keys and values of credential records.
     pub fn read<'a>(records: impl Iterator<Item = (&'a str, &'a [u8])>) -> Self {
         let mut index = Self::default();
-        for (key, text) in records {
-            index.set(key, Some(text));
+        for (key, value) in records {
+            index.set(key, Some(value));
         }
         index
     }
 
-    /// Inserts, replaces or (with `None`) deletes one record. Returns the decoded credential.
-    pub(crate) fn set(&mut self, key: &str, text: Option<&[u8]>) -> Option<Arc<Credential>> {
+    /// Inserts, replaces or (with `None`) deletes one record. Returns the credential that the
+    /// record now contains, if any.
+    pub(crate) fn set(&mut self, key: &str, value: Option<&[u8]>) -> Option<Arc<Credential>> {
         let id = key.strip_prefix(RECORDS)?;
-        let audience_of = |credential: &Credential| {
-            credential.jwt_conditions().map(|it| (it.audience.clone(), id.to_owned()))
-        };
-        if let Some(former) = self.by_id.remove(id).as_deref().and_then(audience_of) {
-            self.audiences.remove(&former);
+
+        // Remove the previous version from all indexes.
+        if let Some(previous) = self.by_id.remove(id)
+            && let Some(conditions) = previous.jwt_conditions()
+        {
+            self.audiences.remove(&(conditions.audience.clone(), id.to_owned()));
         }
         self.unreadable.remove(id);
-        let Some(credential) = Credential::decode(key, text?).map(Arc::new) else {
+
+        // A deletion is complete at this point.
+        let value = value?;
+        let Some(credential) = Credential::decode(key, value) else {
             self.unreadable.insert(id.to_owned());
             return None;
         };
-        self.audiences.extend(audience_of(&credential));
+
+        if let Some(conditions) = credential.jwt_conditions() {
+            self.audiences.insert((conditions.audience.clone(), id.to_owned()));
+        }
+        let credential = Arc::new(credential);
         self.by_id.insert(id.to_owned(), Arc::clone(&credential));
         Some(credential)
     }
@@ -65,34 +74,40 @@ impl CredentialIndex {
         self.by_id.values()
     }
 
-    /// Returns the credential that this token authenticates. The hash is compared even if the id is
-    /// unknown, so that timing does not reveal which ids exist.
-    pub fn find_by_token(&self, key: &AccessToken) -> Option<&Arc<Credential>> {
-        let found = self.by_id.get(&key.id);
-        let kept = match found.map(|it| &it.proof) {
-            Some(AuthMethod::Token(hash)) => *hash,
-            Some(AuthMethod::Certificate | AuthMethod::Jwt(_)) | None => [0; 32],
+    /// Returns the credential that this token authenticates.
+    pub fn find_by_token(&self, token: &AccessToken) -> Option<&Arc<Credential>> {
+        let credential = self.by_id.get(&token.id);
+        let stored_hash = match credential.map(|credential| &credential.proof) {
+            Some(AuthMethod::Token(hash)) => Some(*hash),
+            Some(AuthMethod::Certificate | AuthMethod::Jwt(_)) | None => None,
         };
-        let proves = same(&kept, &key.hash());
-        found.filter(|it| proves && matches!(it.proof, AuthMethod::Token(_)))
+
+        // Compare even if there is no stored hash, so that timing does not reveal which ids exist.
+        let is_match = same(&stored_hash.unwrap_or([0; 32]), &token.hash());
+        if is_match && stored_hash.is_some() { credential } else { None }
     }
 
     /// The credential of the client certificate with this name.
     pub fn find_by_certificate(&self, name: &str) -> Option<&Arc<Credential>> {
-        let found = self.by_id.get(&format!("{CERTIFICATE}{name}"));
-        found.filter(|it| it.proof == AuthMethod::Certificate)
+        let credential = self.by_id.get(&format!("{CERTIFICATE}{name}"))?;
+        if credential.proof == AuthMethod::Certificate { Some(credential) } else { None }
     }
 
     /// The credential that accepts JWTs with this audience.
     pub fn find_by_audience(&self, audience: &str) -> Option<&Arc<Credential>> {
-        let (found, id) = self.audiences.range((audience.to_owned(), String::new())..).next()?;
-        if found == audience { self.by_id.get(id) } else { None }
+        // The empty id sorts first, so the next pair has this audience if any pair does.
+        let lower_bound = (audience.to_owned(), String::new());
+        let (next_audience, id) = self.audiences.range(lower_bound..).next()?;
+        if next_audience == audience { self.by_id.get(id) } else { None }
     }
 
-    /// Whether an unexpired credential other than `besides` has the `admin` permission.
-    pub fn has_admin(&self, now: LeaseTime, besides: Option<&str>) -> bool {
-        let others = self.all().filter(|it| besides != Some(it.id.as_str()));
-        others.filter(|it| !it.is_expired(now)).any(|it| it.may(Action::Admin, Scope::Any))
+    /// Whether an unexpired credential other than `excluded_id` has the `admin` permission.
+    pub fn has_admin(&self, now: LeaseTime, excluded_id: Option<&str>) -> bool {
+        self.all().any(|credential| {
+            excluded_id != Some(credential.id.as_str())
+                && !credential.is_expired(now)
+                && credential.may(Action::Admin, Scope::Any)
+        })
     }
 }
 
@@ -102,7 +117,10 @@ mod tests {
     use crate::auth::credential::tests::credential;
 
     fn index(credentials: &[Credential]) -> CredentialIndex {
-        let records: Vec<_> = credentials.iter().map(|it| (it.record(), it.encode())).collect();
+        let records: Vec<_> = credentials
+            .iter()
+            .map(|credential| (credential.record(), credential.encode()))
+            .collect();
         CredentialIndex::read(records.iter().map(|(key, text)| (key.as_str(), text.as_bytes())))
     }
 
@@ -111,7 +129,10 @@ mod tests {
         let (key, other) = (AccessToken::new(1, 2), AccessToken::new(1, 3));
         let ours = credential(&key, "ci", &["admin"]);
         let index = index(std::slice::from_ref(&ours));
-        assert_eq!(index.find_by_token(&key).map(|it| it.name.as_str()), Some("ci"));
+        assert_eq!(
+            index.find_by_token(&key).map(|credential| credential.name.as_str()),
+            Some("ci")
+        );
         assert!(index.find_by_token(&other).is_none(), "the id alone proves nothing");
         assert!(index.find_by_token(&AccessToken::new(9, 2)).is_none(), "nor does the secret");
         assert!(index.find_by_certificate("ci").is_none(), "a key is not a certificate");

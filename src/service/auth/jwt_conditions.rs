@@ -22,8 +22,9 @@ pub struct JwtConditions {
     pub issuer: String,
     /// Unique in the cluster.
     pub audience: String,
-    /// Patterns by claim, all of which must match. A key is the name of a top-level claim, or a JSON
-    /// pointer such as `/kubernetes.io/namespace`. A pattern that ends in `*` matches by prefix.
+    /// Patterns by claim, all of which must match. A key is the name of a top-level claim, or a
+    /// JSON pointer such as `/kubernetes.io/namespace`. A pattern that ends in `*` matches by
+    /// prefix.
     pub claims: BTreeMap<String, String>,
 }
 
@@ -36,21 +37,24 @@ pub(crate) struct ClaimMismatch<'a> {
 }
 
 impl JwtConditions {
-    /// Rejects conditions that no JWT could meet, or that restrict nothing at any issuer. For conditions
-    /// that are too weak for a certain issuer, see [`shared_issuers`](super::shared_issuers).
+    /// Rejects conditions that no JWT could meet, or that restrict nothing at any issuer. For
+    /// conditions that are too weak for a certain issuer, see
+    /// [`shared_issuers`](super::shared_issuers).
     pub fn validate(&self) -> Result<(), String> {
-        let has_blank = self.audience.contains(|it: char| it.is_whitespace() || it.is_control());
-        if has_blank || !(1..=AUDIENCE_BYTES_MAX).contains(&self.audience.len()) {
+        let has_valid_length = (1..=AUDIENCE_BYTES_MAX).contains(&self.audience.len());
+        if has_space_or_control(&self.audience) || !has_valid_length {
             return Err(format!(
                 "`audience` must be 1 to {AUDIENCE_BYTES_MAX} bytes without spaces, such as \
                  `oarlock:locks/shop`"
             ));
         }
+
         if self.claims.len() > CLAIMS_MAX {
             return Err(format!("a credential can have at most {CLAIMS_MAX} claim conditions"));
         }
         for (claim, pattern) in &self.claims {
-            validate_claim(claim, pattern).map_err(|why| format!("claim {claim:?}: {why}"))?;
+            validate_claim(claim, pattern)
+                .map_err(|reason| format!("claim {claim:?}: {reason}"))?;
         }
         if self.claims.is_empty() {
             return Err("at least one claim condition is required, such as `repository_id` or \
@@ -60,56 +64,78 @@ impl JwtConditions {
         Ok(())
     }
 
-    /// Returns a warning for each prefix that ends within a word, and so also matches longer names, and
-    /// for a JSON pointer without its leading slash.
+    /// Returns a warning for each prefix that ends within a word, and so also matches longer names,
+    /// and for a JSON pointer without its leading slash.
     pub fn warnings(&self) -> Vec<String> {
-        let warning = |(claim, pattern): (&String, &String)| {
-            let prefix = pattern.strip_suffix('*')?;
-            prefix.ends_with(char::is_alphanumeric).then(|| {
-                format!(
+        let mut warnings = Vec::new();
+        for (claim, pattern) in &self.claims {
+            if let Some(prefix) = pattern.strip_suffix('*')
+                && prefix.ends_with(char::is_alphanumeric)
+            {
+                warnings.push(format!(
                     "the claim {claim:?} also accepts `{prefix}2`; if other users of the issuer can \
                      get such a value, end the prefix with a separator such as `/` or `:`"
-                )
-            })
-        };
-        let unrooted = self.claims.keys().filter(|claim| claim.starts_with("kubernetes.io/"));
-        let hints = unrooted.map(|it| format!("the claim {it:?} is nested; write `/{it}` instead"));
-        self.claims.iter().filter_map(warning).chain(hints).collect()
+                ));
+            }
+        }
+
+        for claim in self.claims.keys() {
+            if claim.starts_with("kubernetes.io/") {
+                warnings.push(format!("the claim {claim:?} is nested; write `/{claim}` instead"));
+            }
+        }
+        warnings
     }
 
     /// Returns the first condition that the payload of a JWT does not meet.
     pub(crate) fn mismatch<'a>(&'a self, payload: &'a Value) -> Option<ClaimMismatch<'a>> {
-        self.claims.iter().find_map(|(claim, pattern)| {
+        for (claim, pattern) in &self.claims {
             let value = claim_of(payload, claim);
             let is_met = value.is_some_and(|value| value_matches(pattern, value));
-            (!is_met).then_some(ClaimMismatch { claim, value })
-        })
+            if !is_met {
+                return Some(ClaimMismatch { claim, value });
+            }
+        }
+        None
     }
 
     /// Returns one line for each setting, such as `claim environment=production`.
     pub(crate) fn lines(&self) -> Vec<String> {
-        let claims = self.claims.iter().map(|(claim, pattern)| format!("claim {claim}={pattern}"));
-        let origin = [format!("issuer {}", self.issuer), format!("audience {}", self.audience)];
-        origin.into_iter().chain(claims).collect()
+        let mut lines =
+            vec![format!("issuer {}", self.issuer), format!("audience {}", self.audience)];
+        for (claim, pattern) in &self.claims {
+            lines.push(format!("claim {claim}={pattern}"));
+        }
+        lines
     }
 }
 
 fn validate_claim(claim: &str, pattern: &str) -> Result<(), &'static str> {
-    let fixed_part = pattern.strip_suffix('*').unwrap_or(pattern);
-    if claim.is_empty() || claim.contains(|it: char| it.is_whitespace() || it.is_control()) {
-        Err("the name must not be empty or contain spaces")
-    } else if UNRESTRICTIVE_CLAIMS.contains(&claim.trim_start_matches('/')) {
-        Err("it does not identify a workload; use a claim such as `repository_id` or `sub`")
-    } else if fixed_part.is_empty() {
-        // An empty value typically comes from a variable that is not set.
-        Err("the value must not be empty or only `*`")
-    } else if fixed_part.contains('*') {
-        Err("`*` is allowed only at the end of the value, where it matches any rest")
-    } else if pattern.trim() != pattern || pattern.contains(char::is_control) {
-        Err("the value must not contain control characters, or start or end with a space")
-    } else {
-        Ok(())
+    if claim.is_empty() || has_space_or_control(claim) {
+        return Err("the name must not be empty or contain spaces");
     }
+    if UNRESTRICTIVE_CLAIMS.contains(&claim.trim_start_matches('/')) {
+        return Err(
+            "it does not identify a workload; use a claim such as `repository_id` or `sub`",
+        );
+    }
+
+    let fixed_part = pattern.strip_suffix('*').unwrap_or(pattern);
+    if fixed_part.is_empty() {
+        // An empty value typically comes from a variable that is not set.
+        return Err("the value must not be empty or only `*`");
+    }
+    if fixed_part.contains('*') {
+        return Err("`*` is allowed only at the end of the value, where it matches any rest");
+    }
+    if pattern.trim() != pattern || pattern.contains(char::is_control) {
+        return Err("the value must not contain control characters, or start or end with a space");
+    }
+    Ok(())
+}
+
+fn has_space_or_control(text: &str) -> bool {
+    text.chars().any(|character| character.is_whitespace() || character.is_control())
 }
 
 /// Looks a claim up by its name or by a JSON pointer. A claim that is `null` counts as missing.
@@ -128,10 +154,17 @@ pub(crate) fn text_of(value: &Value) -> Option<String> {
     }
 }
 
+/// Returns the items of a list, or any other value as the only item.
+pub(crate) fn items_of(value: &Value) -> &[Value] {
+    match value {
+        Value::Array(items) => items,
+        _ => std::slice::from_ref(value),
+    }
+}
+
 /// Whether a value matches a pattern. A list, such as `groups`, matches if one of its items does.
 fn value_matches(pattern: &str, value: &Value) -> bool {
-    let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-    items.iter().filter_map(text_of).any(|text| match pattern.strip_suffix('*') {
+    items_of(value).iter().filter_map(text_of).any(|text| match pattern.strip_suffix('*') {
         Some(prefix) => text.starts_with(prefix),
         None => text == pattern,
     })
@@ -167,7 +200,7 @@ mod tests {
             assert_eq!(conditions.mismatch(&payload).is_none(), is_met, "{claim}={pattern}");
         }
         let both = conditions(&[("ref", "refs/*"), ("runner_id", "8")]);
-        assert_eq!(both.mismatch(&payload).map(|it| it.claim), Some("runner_id"));
+        assert_eq!(both.mismatch(&payload).map(|mismatch| mismatch.claim), Some("runner_id"));
     }
 
     #[test]

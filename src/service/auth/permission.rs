@@ -36,6 +36,16 @@ impl Action {
             Self::Backup => "backup",
         }
     }
+
+    fn parse(text: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|action| action.as_str() == text)
+    }
+
+    /// Whether a permission for this action allows `requested`. `admin` implies `backup`, because
+    /// older releases have no separate action for backups.
+    fn implies(self, requested: Self) -> bool {
+        self == requested || (self == Self::Admin && requested == Self::Backup)
+    }
 }
 
 impl fmt::Display for Action {
@@ -56,62 +66,70 @@ impl Permission {
     /// Returns the permissions that allow everything. `backup` is omitted: `admin` implies it, and
     /// older releases cannot parse it.
     pub fn all() -> Vec<Self> {
-        let verbs = [Action::Acquire, Action::Inspect, Action::Force, Action::Admin];
-        verbs.map(|verb| Self { verb, prefix: String::new() }).into()
+        let actions = [Action::Acquire, Action::Inspect, Action::Force, Action::Admin];
+        actions.map(|action| Self { verb: action, prefix: String::new() }).into()
     }
 
     /// Parses a permission for a new credential, and rejects prefixes that no lock name can match.
     /// Stored records are parsed without this check.
     pub fn for_new(text: &str) -> Result<Self, InvalidPermissionError> {
-        let right: Self = text.parse()?;
-        let Self { verb, prefix } = &right;
-        if let Some(before) = prefix.strip_suffix('*') {
+        let permission: Self = text.parse()?;
+        let Self { verb: action, prefix } = &permission;
+
+        if let Some(without_wildcard) = prefix.strip_suffix('*') {
             return Err(InvalidPermissionError(format!(
                 "a permission applies to every name that starts with its prefix; write \
-                 `{verb}:{before}` without `*`"
+                 `{action}:{without_wildcard}` without `*`"
             )));
         }
-        let (whole, _last) = prefix.rsplit_once('/').unwrap_or(("a", ""));
-        if whole.split('/').any(|segment| matches!(segment, "" | "." | "..")) {
+
+        // The text after the last slash is only the start of a segment, so it may be empty or `.`.
+        if let Some((complete_segments, _)) = prefix.rsplit_once('/')
+            && complete_segments.split('/').any(|segment| matches!(segment, "" | "." | ".."))
+        {
             return Err(InvalidPermissionError(format!(
                 "no lock name can start with {prefix:?}: a segment between slashes cannot be \
                  empty, `.` or `..`"
             )));
         }
-        Ok(right)
+        Ok(permission)
     }
 
     /// Splits a list such as `acquire:a/,inspect:a/`. A prefix may contain commas, so the text is
     /// split only where a valid permission follows the comma.
     pub fn split_list(text: &str) -> Vec<&str> {
-        let starts_with_action = |rest: &str| {
-            let word = rest.trim_start().split([':', ',']).next().unwrap_or_default();
-            Action::ALL.iter().any(|action| action.as_str() == word)
-        };
-        let commas = text.match_indices(',').map(|(at, _)| at);
+        let mut permissions = Vec::new();
         let mut start = 0;
-        let mut parts = Vec::new();
-        for at in commas.filter(|at| starts_with_action(&text[at + 1..])).chain([text.len()]) {
-            parts.push(text[start..at].trim_start());
-            start = at + 1;
+        for (comma, _) in text.match_indices(',') {
+            let after_comma = text[comma + 1..].trim_start();
+            let next_word = after_comma.split([':', ',']).next().unwrap_or_default();
+            if Action::parse(next_word).is_some() {
+                permissions.push(text[start..comma].trim_start());
+                start = comma + 1;
+            }
         }
-        parts
+
+        permissions.push(text[start..].trim_start());
+        permissions
     }
 
-    /// Whether some lock name is within the prefixes of both permissions. Prefixes that all users of
-    /// the Redis protocol are given say nothing about the team, and are ignored.
+    /// Whether some lock name is within the prefixes of both permissions, which suggests that they
+    /// belong to the same team.
     pub(crate) fn overlaps(&self, other: &Self) -> bool {
-        let is_common = self.prefix == other.prefix
-            && matches!(self.prefix.as_str(), "redis/scripts/" | "redis/parts/");
-        !is_common
-            && (self.prefix.starts_with(&other.prefix) || other.prefix.starts_with(&self.prefix))
+        // All users of the Redis protocol are given these prefixes, whatever their team.
+        let is_redis_prefix = matches!(self.prefix.as_str(), "redis/scripts/" | "redis/parts/");
+        if is_redis_prefix && self.prefix == other.prefix {
+            return false;
+        }
+
+        self.prefix.starts_with(&other.prefix) || other.prefix.starts_with(&self.prefix)
     }
 }
 
 impl fmt::Display for Permission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { verb, prefix } = self;
-        if prefix.is_empty() { write!(f, "{verb}") } else { write!(f, "{verb}:{prefix}") }
+        let Self { verb: action, prefix } = self;
+        if prefix.is_empty() { write!(f, "{action}") } else { write!(f, "{action}:{prefix}") }
     }
 }
 
@@ -123,17 +141,18 @@ impl FromStr for Permission {
     type Err = InvalidPermissionError;
 
     fn from_str(text: &str) -> Result<Self, InvalidPermissionError> {
-        let (word, prefix) = text.split_once(':').unwrap_or((text, ""));
-        let verb = Action::ALL.into_iter().find(|verb| verb.as_str() == word).ok_or_else(|| {
-            InvalidPermissionError(format!(
-                "a permission must be acquire, inspect or force, optionally followed by \
-                 `:PREFIX`, or backup or admin; got {:?}",
-                text.chars().take(40).collect::<String>()
-            ))
-        })?;
-        if matches!(verb, Action::Admin | Action::Backup) && !prefix.is_empty() {
+        let (action_name, prefix) = text.split_once(':').unwrap_or((text, ""));
+        let Some(action) = Action::parse(action_name) else {
+            let excerpt: String = text.chars().take(40).collect();
             return Err(InvalidPermissionError(format!(
-                "the {verb} permission does not take a prefix"
+                "a permission must be acquire, inspect or force, optionally followed by \
+                 `:PREFIX`, or backup or admin; got {excerpt:?}"
+            )));
+        };
+
+        if matches!(action, Action::Admin | Action::Backup) && !prefix.is_empty() {
+            return Err(InvalidPermissionError(format!(
+                "the {action} permission does not take a prefix"
             )));
         }
         if prefix.len() > limits::NAME_BYTES_MAX || prefix.chars().any(char::is_control) {
@@ -142,7 +161,7 @@ impl FromStr for Permission {
                 limits::NAME_BYTES_MAX
             )));
         }
-        Ok(Self { verb, prefix: prefix.to_owned() })
+        Ok(Self { verb: action, prefix: prefix.to_owned() })
     }
 }
 
@@ -159,12 +178,11 @@ pub enum Scope<'a> {
     Any,
 }
 
-/// Whether any of the permissions allows the action on the scope. `admin` implies `backup`, because
-/// older releases have no separate action for backups.
-pub fn allow(rights: &[Permission], verb: Action, scope: Scope<'_>) -> bool {
-    let is_it = |held: Action| held == verb || (held, verb) == (Action::Admin, Action::Backup);
-    rights.iter().filter(|right| is_it(right.verb)).any(|right| match scope {
-        Scope::Name(text) | Scope::Prefix(text) => text.starts_with(&right.prefix),
+/// Whether any of the permissions allows the action on the scope. `admin` implies `backup`.
+pub fn allow(permissions: &[Permission], action: Action, scope: Scope<'_>) -> bool {
+    let mut for_action = permissions.iter().filter(|permission| permission.verb.implies(action));
+    for_action.any(|permission| match scope {
+        Scope::Name(text) | Scope::Prefix(text) => text.starts_with(&permission.prefix),
         Scope::Any => true,
     })
 }

@@ -1,7 +1,7 @@
 //! Detects credentials that any user of github.com or gitlab.com can use.
 //!
-//! All users of these services get their JWTs from one issuer. Anyone can create a repository with a
-//! branch `main` and an environment `production`, and request any audience. A credential excludes
+//! All users of these services get their JWTs from one issuer. Anyone can create a repository with
+//! a branch `main` and an environment `production`, and request any audience. A credential excludes
 //! strangers only if one of its conditions determines the owner of the repository or project.
 //!
 //! Only the claims that are listed here count. Some others look as if they should:
@@ -18,7 +18,7 @@ struct SharedIssuer {
     host: &'static str,
     service: &'static str,
     /// The condition that a warning recommends.
-    recommended: &'static str,
+    recommended_claim: &'static str,
     /// The claims whose value is the ID or name of an owner, or starts with `OWNER/`.
     owner_claims: &'static [&'static str],
 }
@@ -27,7 +27,7 @@ const SHARED_ISSUERS: [SharedIssuer; 2] = [
     SharedIssuer {
         host: "token.actions.githubusercontent.com",
         service: "github.com",
-        recommended: "repository_id",
+        recommended_claim: "repository_id",
         owner_claims: &[
             "enterprise",
             "enterprise_id",
@@ -42,7 +42,7 @@ const SHARED_ISSUERS: [SharedIssuer; 2] = [
     SharedIssuer {
         host: "gitlab.com",
         service: "gitlab.com",
-        recommended: "project_id",
+        recommended_claim: "project_id",
         owner_claims: &["namespace_id", "namespace_path", "project_id", "project_path"],
     },
 ];
@@ -54,23 +54,32 @@ pub fn open_credential_warning(
     conditions: &JwtConditions,
     issuer_url: &str,
 ) -> Option<String> {
-    let issuer = SharedIssuer::at(issuer_url)?;
+    // Only the credentials of a shared issuer can be open.
+    let issuer = SharedIssuer::find_by_url(issuer_url)?;
+
+    // A JWT must meet all conditions, so one that determines the owner is enough.
     if conditions.claims.iter().any(|(claim, pattern)| issuer.determines_owner(claim, pattern)) {
         return None;
     }
-    let SharedIssuer { service, recommended, .. } = issuer;
+
+    let SharedIssuer { service, recommended_claim, .. } = issuer;
     Some(format!(
         "any user of {service} can authenticate as `{name}`, because no condition limits its JWTs to \
-         one owner, repository or project; add the claim `{recommended}`, without `*`"
+         one owner, repository or project; add the claim `{recommended_claim}`, without `*`"
     ))
 }
 
 impl SharedIssuer {
     /// Finds the issuer with this URL, in any spelling. A URL with a path does not count: GitHub
     /// appends the name of an enterprise to an issuer that serves only that enterprise.
-    fn at(url: &str) -> Option<&'static Self> {
-        let authority = url.split_once("://").map_or(url, |(_, rest)| rest).trim_end_matches('/');
+    fn find_by_url(url: &str) -> Option<&'static Self> {
+        let without_scheme = match url.split_once("://") {
+            Some((_scheme, rest)) => rest,
+            None => url,
+        };
+        let authority = without_scheme.trim_end_matches('/');
         let host = authority.strip_suffix(":443").unwrap_or(authority).trim_end_matches('.');
+
         SHARED_ISSUERS.iter().find(|issuer| issuer.host.eq_ignore_ascii_case(host))
     }
 
@@ -80,6 +89,7 @@ impl SharedIssuer {
         if claim != "sub" {
             return self.owner_claims.contains(&claim) && has_complete_owner(pattern);
         }
+
         // A subject consists of other claims, as in `repo:acme/shop:ref:refs/heads/main`. Users can
         // choose those claims and their order, but cannot put a colon into a value.
         let words: Vec<&str> = pattern.split(':').collect();
@@ -90,8 +100,9 @@ impl SharedIssuer {
     }
 }
 
-/// Whether a pattern is exact, or has its `*` after the end of the owner's name. `acme*` also matches
-/// `acme-evil`, and `1*` millions of IDs. GitHub's subjects can have the form `OWNER@ID/NAME@ID`.
+/// Whether a pattern is exact, or has its `*` after the end of the owner's name. `acme*` also
+/// matches `acme-evil`, and `1*` millions of IDs. GitHub's subjects can have the form
+/// `OWNER@ID/NAME@ID`.
 fn has_complete_owner(pattern: &str) -> bool {
     !pattern.ends_with('*') || pattern.contains(['/', '@'])
 }
