@@ -46,28 +46,39 @@ impl BreakGlass {
 
     /// Sets, replaces or removes the token hash. Returns whether it changed.
     pub(crate) fn set(&self, hash: Option<Hash>) -> bool {
-        let new = hash.map(|hash| Arc::new(Identity::new(credential(hash))));
+        let new_identity = hash.map(|hash| Arc::new(Identity::new(credential(hash))));
         let mut identity = self.identity.write().unwrap_or_else(PoisonError::into_inner);
-        if identity.as_ref().map(|it| &it.credential) == new.as_ref().map(|it| &it.credential) {
+
+        let old_credential = identity.as_ref().map(|identity| &identity.credential);
+        let new_credential = new_identity.as_ref().map(|identity| &identity.credential);
+        if old_credential == new_credential {
             return false;
         }
-        *identity = new;
+
+        *identity = new_identity;
         true
     }
 
-    /// Returns the break-glass identity if `key` matches the configured hash.
-    pub(crate) fn unlock(&self, key: &AccessToken) -> Option<Arc<Identity>> {
+    /// Returns the break-glass identity if a hash is configured and `token` matches it.
+    pub(crate) fn authenticate(&self, token: &AccessToken) -> Option<Arc<Identity>> {
         let identity = self.identity()?;
-        let AuthMethod::Token(hash) = &identity.credential.proof else { return None };
-        same(hash, &key.hash()).then(|| Arc::clone(&identity))
+        let is_match = match &identity.credential.proof {
+            AuthMethod::Token(hash) => same(hash, &token.hash()),
+            AuthMethod::Certificate | AuthMethod::Jwt(_) => false,
+        };
+        if is_match { Some(identity) } else { None }
     }
 
     /// Logs and audits a request that used the break-glass token.
     pub(crate) fn report_use(&self, request: fmt::Arguments<'_>) {
-        let asked = request.to_string();
-        tracing::warn!(audit = true, asked, "THE BREAK-GLASS TOKEN OF THIS NODE WAS USED");
+        let request = request.to_string();
+        tracing::warn!(
+            audit = true,
+            asked = request,
+            "THE BREAK-GLASS TOKEN OF THIS NODE WAS USED"
+        );
         if let Some(listener) = self.listener.get() {
-            listener(&asked);
+            listener(&request);
         }
     }
 }

@@ -35,14 +35,21 @@ impl Identity {
         Self::with_account(Arc::new(credential), account, None)
     }
 
-    /// `former` is the previous version of the same credential, if it was edited.
+    /// Creates an identity that is charged to `account`. `previous` is the earlier version of the
+    /// same credential, if it was edited.
     pub(crate) fn with_account(
         credential: Arc<Credential>,
         account: Arc<Account>,
-        former: Option<&Self>,
+        previous: Option<&Self>,
     ) -> Self {
-        let quotas = former.map(|former| Arc::clone(&former.quotas)).unwrap_or_default();
+        // Open connections still have the previous version, and get the new quotas through its
+        // cell.
+        let quotas = match previous {
+            Some(previous) => Arc::clone(&previous.quotas),
+            None => Arc::default(),
+        };
         *quotas.write().unwrap_or_else(PoisonError::into_inner) = credential.quotas;
+
         Self { credential, account, quotas }
     }
 
@@ -59,14 +66,15 @@ impl Identity {
         amount: u64,
         shared: LimitUsage,
     ) -> Result<(), ServiceError> {
-        match self.quota(resource) {
-            Some(quota) if used.saturating_add(amount) > u64::from(quota) => {
-                Err(self.over_quota(resource, quota))
-            }
-            _ => self.check_share(resource, used, amount, shared),
+        if let Some(quota) = self.quota(resource)
+            && used.saturating_add(amount) > u64::from(quota)
+        {
+            return Err(self.over_quota(resource, quota));
         }
+        self.check_share(resource, used, amount, shared)
     }
 
+    /// Like [`Self::check`], without the quota.
     pub(crate) fn check_share(
         &self,
         resource: Resource,
@@ -77,6 +85,8 @@ impl Identity {
         if is_within_share(used, amount, shared) {
             return Ok(());
         }
+
+        // A share is no fixed number, so the error reports the current usage as the limit.
         self.account.record_rejection(resource);
         Err(ServiceError::OverQuota {
             what: format!("{}, which is its share of a limit that is nearly full", resource.unit()),
@@ -101,7 +111,7 @@ pub struct Caller {
     /// Set if that JWT could only continue running work when the caller authenticated.
     restriction: Option<JwtRestriction>,
     /// The Terraform or Tracker lock under which an expired JWT continues.
-    key: Option<Arc<OwnKey>>,
+    own_key: Option<Arc<OwnKey>>,
 }
 
 impl Caller {
@@ -114,12 +124,12 @@ impl Caller {
         jwt: PresentedJwt,
         restriction: Option<JwtRestriction>,
     ) -> Self {
-        Self { identity: Some(identity), jwt: Some(Arc::new(jwt)), restriction, key: None }
+        Self { identity: Some(identity), jwt: Some(Arc::new(jwt)), restriction, own_key: None }
     }
 
     /// The verified JWT, if the caller is a workload.
     pub fn jwt(&self) -> Option<&VerifiedJwt> {
-        self.jwt.as_ref().map(|jwt| &*jwt.first)
+        self.jwt.as_ref().map(|jwt| &*jwt.first_verified)
     }
 
     /// Whether the caller's JWT can only continue running work, typically because it has expired.
@@ -129,7 +139,10 @@ impl Caller {
 
     /// Fails if the caller's JWT can only continue running work.
     pub fn require_current(&self) -> Result<(), ServiceError> {
-        self.restriction.map_or(Ok(()), |restriction| Err(restriction.into()))
+        match self.restriction {
+            Some(restriction) => Err(restriction.into()),
+            None => Ok(()),
+        }
     }
 
     pub(crate) fn restriction(&self) -> Option<JwtRestriction> {
@@ -137,27 +150,27 @@ impl Caller {
     }
 
     pub(crate) fn key(&self) -> Option<&OwnKey> {
-        self.key.as_deref()
+        self.own_key.as_deref()
     }
 
     pub(crate) fn with_key(&self, key: OwnKey) -> Self {
-        Self { key: Some(Arc::new(key)), ..self.clone() }
+        Self { own_key: Some(Arc::new(key)), ..self.clone() }
     }
 
     /// Whether both callers are anonymous, or share the same cached credential and JWT.
     pub fn is_same(&self, other: &Self) -> bool {
-        let at = |caller: &Self| {
-            (caller.identity.as_ref().map(Arc::as_ptr), caller.jwt().map(std::ptr::from_ref))
-        };
-        at(self) == at(other)
+        self.identity.as_ref().map(Arc::as_ptr) == other.identity.as_ref().map(Arc::as_ptr)
+            && self.jwt().map(std::ptr::from_ref) == other.jwt().map(std::ptr::from_ref)
     }
 
     /// Whether the caller may inspect or acquire this lock.
     pub fn sees(&self, name: &LockName) -> bool {
-        self.identity.as_ref().is_none_or(|identity| {
-            let may = |action| identity.credential.may(action, Scope::Name(name.as_str()));
-            may(Action::Inspect) || may(Action::Acquire)
-        })
+        // An anonymous caller is served only while authentication is disabled.
+        let Some(identity) = &self.identity else { return true };
+
+        let credential = &identity.credential;
+        let scope = Scope::Name(name.as_str());
+        credential.may(Action::Inspect, scope) || credential.may(Action::Acquire, scope)
     }
 
     /// The name of the identity, for logs.
@@ -172,7 +185,10 @@ impl Caller {
 
     /// The caller's permissions. Empty for an anonymous caller.
     pub fn rights(&self) -> &[Permission] {
-        self.identity.as_ref().map_or(&[], |identity| &identity.credential.rights)
+        match &self.identity {
+            Some(identity) => &identity.credential.rights,
+            None => &[],
+        }
     }
 
     /// Returns the id of the caller's named holder `name`. The id depends on the credential's name
@@ -187,9 +203,9 @@ impl Caller {
     }
 
     /// Removes from a response the locks that the caller may not see.
-    pub(crate) fn redact(&self, reply: &mut RpcResponse) {
+    pub(crate) fn redact(&self, response: &mut RpcResponse) {
         if let Some(identity) = &self.identity {
-            required_permissions::redact(&identity.credential, reply);
+            required_permissions::redact(&identity.credential, response);
         }
     }
 
@@ -218,12 +234,17 @@ impl Caller {
     }
 
     /// Charges one unit of a resource of this node, such as a connection, until the charge is
-    /// dropped. Fails if the caller has reached its quota or its share. `shared` is the usage of all
-    /// callers, without this unit.
+    /// dropped. Fails if the caller has reached its quota or its share. `shared` is the usage of
+    /// all callers, without this unit.
     pub fn admit(&self, resource: Resource, shared: LimitUsage) -> Result<Charge, ServiceError> {
+        // An anonymous caller has no account, and therefore neither a quota nor a share.
         let Some(identity) = &self.identity else { return Ok(Charge::default()) };
-        let (charge, used) = identity.account.hold(resource, 1);
-        identity.check(resource, used, 1, shared).map(|()| charge)
+
+        // Charge before the check, so that concurrent requests cannot pass it together. A rejection
+        // drops the charge again.
+        let (charge, held_before) = identity.account.hold(resource, 1);
+        identity.check(resource, held_before, 1, shared)?;
+        Ok(charge)
     }
 
     /// Applies the caller's rate quota to one request. An idle identity may send a burst of one
@@ -236,20 +257,21 @@ impl Caller {
     ///
     /// A retry loop can use up the quota of an identity, and must not end that identity's running
     /// jobs. The request is therefore always admitted if `is_live` finds the lease in this node's
-    /// state. That state may lag behind the leader's, so requests for unknown leases have a separate
-    /// budget of the same size.
+    /// state. That state may lag behind the leader's, so requests for unknown leases have a
+    /// separate budget of the same size.
     pub fn count_upkeep(&self, is_live: impl FnOnce() -> bool) -> Result<(), ServiceError> {
         let Some(identity) = &self.identity else { return Ok(()) };
-        match identity.quota(Resource::Requests) {
-            Some(quota) if !is_live() && !identity.account.try_unknown_lease(quota) => {
-                Err(identity.over_quota(Resource::Requests, quota))
-            }
-            _ => Ok(()),
+        let Some(quota) = identity.quota(Resource::Requests) else { return Ok(()) };
+
+        if is_live() || identity.account.try_unknown_lease(quota) {
+            return Ok(());
         }
+        Err(identity.over_quota(Resource::Requests, quota))
     }
 
     /// Fails while the caller has used up its CPU quota. Call this before expensive work.
     pub fn check_cpu(&self) -> Result<(), ServiceError> {
+        // The cost is unknown until the work has finished, and `spend_cpu` charges it then.
         self.count_rate(Resource::Cpu, 0)
     }
 
@@ -261,8 +283,11 @@ impl Caller {
         }
     }
 
+    /// Charges an amount of a resource that is measured as a rate, or fails if that would exceed
+    /// the caller's quota. An anonymous caller has neither an account nor a quota.
     fn count_rate(&self, resource: Resource, amount: u64) -> Result<(), ServiceError> {
         let Some(identity) = &self.identity else { return Ok(()) };
+
         let quota = identity.quota(resource);
         if identity.account.try_spend(resource, amount, quota) {
             return Ok(());

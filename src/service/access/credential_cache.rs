@@ -51,10 +51,10 @@ pub(crate) struct Credentials {
 /// The credential records that changed since the cache was last refreshed.
 struct StaleRecords {
     /// The value is `None` for a deleted record.
-    records: Vec<(RecordKey, Option<RecordValue>)>,
-    /// Whether this is a full reload, because the state machine no longer tracks which records
-    /// changed.
-    are_all: bool,
+    credentials: Vec<(RecordKey, Option<RecordValue>)>,
+    /// Whether these are all records, because this is the first load or the state machine no longer
+    /// tracks which records changed.
+    is_full_reload: bool,
     /// All records of issuers, if one of them may have changed.
     issuers: Option<Vec<(RecordKey, RecordValue)>>,
     revision: Revision,
@@ -62,23 +62,37 @@ struct StaleRecords {
 
 impl StaleRecords {
     /// Copies the records without parsing them, because no entry can be applied while this runs.
-    fn since(seen: Option<Revision>, machine: &Machine) -> Self {
-        let changed = seen.and_then(|seen| machine.records_changed_since(seen));
-        let are_all = changed.is_none();
-        let keys: Vec<&RecordKey> = match changed {
-            Some(keys) => keys.filter(|key| key.as_str().starts_with(RECORDS)).collect(),
-            None => machine.cluster_records(RECORDS).map(|(key, _)| key).collect(),
-        };
-        let value = |key| machine.cluster_record(key).map(|record| record.value.clone());
-        let records = keys.into_iter().map(|key| (key.clone(), value(key))).collect();
-        let changed = seen.and_then(|seen| machine.records_changed_since(seen));
-        let has_issuer = changed
-            .is_none_or(|mut keys| keys.any(|key| key.as_str().starts_with(issuer::RECORDS)));
-        let issuers = has_issuer.then(|| {
+    fn since(cached_revision: Option<Revision>, machine: &Machine) -> Self {
+        let changed_keys =
+            cached_revision.and_then(|revision| machine.records_changed_since(revision));
+        let is_full_reload = changed_keys.is_none();
+
+        let mut credentials = Vec::new();
+        let mut has_changed_issuer = false;
+        if let Some(keys) = changed_keys {
+            for key in keys {
+                if key.as_str().starts_with(RECORDS) {
+                    let value = machine.cluster_record(key).map(|record| record.value.clone());
+                    credentials.push((key.clone(), value));
+                } else if key.as_str().starts_with(issuer::RECORDS) {
+                    has_changed_issuer = true;
+                }
+            }
+        } else {
+            for (key, record) in machine.cluster_records(RECORDS) {
+                credentials.push((key.clone(), Some(record.value.clone())));
+            }
+        }
+
+        // An issuer is assembled from multiple records, so all of them are read again.
+        let issuers = if is_full_reload || has_changed_issuer {
             let records = machine.cluster_records(issuer::RECORDS);
-            records.map(|(key, record)| (key.clone(), record.value.clone())).collect()
-        });
-        Self { records, are_all, issuers, revision: machine.record_revision() }
+            Some(records.map(|(key, record)| (key.clone(), record.value.clone())).collect())
+        } else {
+            None
+        };
+
+        Self { credentials, is_full_reload, issuers, revision: machine.record_revision() }
     }
 }
 
@@ -88,8 +102,9 @@ impl Credentials {
         if let Some(proven) = self.verified_jwts.get(text) {
             return Ok(proven);
         }
+
         let unverified = UnverifiedJwt::parse(text)?;
-        let mut errors = Vec::new();
+        let mut failures = Vec::new();
         for (identity, issuer, conditions) in self.candidates_for(&unverified) {
             match unverified.verify(issuer, conditions) {
                 Ok(jwt) => {
@@ -97,15 +112,20 @@ impl Credentials {
                     self.verified_jwts.insert(text, proven.clone());
                     return Ok(proven);
                 }
-                Err(error) => errors.push((error, issuer)),
+                Err(error) => failures.push((error, issuer)),
             }
         }
-        // Report the credential that the JWT was most likely meant for.
-        let closest = errors.into_iter().min_by_key(|(error, issuer)| {
+
+        // Report the credential that the JWT was most likely meant for. `min_by_key` returns the
+        // first of equal elements, so the order of `aud` breaks ties.
+        let likeliest_failure = failures.into_iter().min_by_key(|(error, issuer)| {
             let can_fetch_key = issuer.discovery.is_some();
             Reverse((unverified.names_issuer(issuer), error.has_valid_signature(), can_fetch_key))
         });
-        Err(closest.map_or(JwtError::Audience, |(error, _)| error))
+        match likeliest_failure {
+            Some((error, _)) => Err(error),
+            None => Err(JwtError::Audience),
+        }
     }
 
     /// Iterates over the credentials that the audiences of a JWT select, in the order of `aud`.
@@ -114,51 +134,103 @@ impl Credentials {
         jwt: &'a UnverifiedJwt<'a>,
     ) -> impl Iterator<Item = (&'a Arc<Identity>, &'a Issuer, &'a JwtConditions)> {
         let mut seen = BTreeSet::new();
-        let distinct = jwt.audiences().filter(move |audience| seen.insert(*audience));
-        let candidates = distinct.filter_map(|audience| {
+        let distinct_audiences = jwt.audiences().filter(move |audience| seen.insert(*audience));
+
+        // An audience without a credential may be meant for another service.
+        let candidates = distinct_audiences.filter_map(|audience| {
             let credential = self.index.find_by_audience(audience)?;
             let conditions = credential.jwt_conditions()?;
             let issuer = self.issuers.get(&conditions.issuer)?;
-            Some((self.identities.get(&credential.id)?, issuer, conditions))
+            let identity = self.identities.get(&credential.id)?;
+            Some((identity, issuer, conditions))
         });
         candidates.take(CANDIDATES_MAX)
     }
 
-    fn read(&mut self, stale: &StaleRecords) {
-        let has_changed = stale.issuers.is_some() || !stale.records.is_empty();
-        let generation = self.generation + u64::from(has_changed);
-        let mut former = BTreeMap::new();
-        if stale.are_all {
-            let Self { identities, accounts, .. } = std::mem::take(self);
-            (former, self.accounts) = (identities, accounts);
+    /// Whether these changes may invalidate the caller of an open stream. A further credential
+    /// cannot, so creating a token does not wake every stream.
+    fn may_end_streams(&self, stale: &StaleRecords) -> bool {
+        // Any credential may be gone, or the key that signed a JWT.
+        if stale.is_full_reload || stale.issuers.is_some() {
+            return true;
         }
+
+        // The first credential ends the streams of anonymous callers.
+        if self.index.is_empty() && !stale.credentials.is_empty() {
+            return true;
+        }
+
+        // An existing credential was edited or revoked.
+        stale.credentials.iter().any(|(key, _)| self.identities.contains_key(credential_id(key)))
+    }
+
+    /// Parses the changed records into this snapshot.
+    fn update(&mut self, stale: &StaleRecords) {
+        let has_changed = stale.issuers.is_some() || !stale.credentials.is_empty();
+        let generation = self.generation + u64::from(has_changed);
+
+        // A full reload does not list deleted records, so it starts from nothing. The accounts are
+        // kept for their usage, and the identities for the quotas of open connections.
+        let mut identities_before_reload = BTreeMap::new();
+        if stale.is_full_reload {
+            let Self { identities, accounts, .. } = std::mem::take(self);
+            identities_before_reload = identities;
+            self.accounts = accounts;
+        }
+
         if let Some(records) = &stale.issuers {
             let records = records.iter().map(|(key, value)| (key.as_str(), value.as_bytes()));
             self.issuers = Arc::new(issuer::read_all(records));
         }
+
+        // A cached verification must not outlive the credential or key on which it was based.
         self.verified_jwts = VerifiedJwts::default();
-        for (key, value) in &stale.records {
-            let id = key.as_str().strip_prefix(RECORDS).unwrap_or_default();
-            let before = self.identities.remove(id).or_else(|| former.get(id).cloned());
-            if let Some(at) = before.as_ref().and_then(|it| it.credential.expires_at) {
-                self.expiries.remove(&(at, id.to_owned()));
+
+        for (key, value) in &stale.credentials {
+            let id = credential_id(key);
+            let previous =
+                self.identities.remove(id).or_else(|| identities_before_reload.get(id).cloned());
+            if let Some(previous) = &previous
+                && let Some(expires_at) = previous.credential.expires_at
+            {
+                self.expiries.remove(&(expires_at, id.to_owned()));
             }
-            let text = value.as_ref().map(RecordValue::as_bytes);
-            let Some(credential) = self.index.set(key.as_str(), text) else { continue };
-            self.expiries.extend(credential.expires_at.map(|at| (at, id.to_owned())));
-            let entry = self.accounts.entry(credential.name.clone());
-            let account = entry.or_insert_with_key(|name| Arc::new(Account::new(name)));
-            let identity =
-                Identity::with_account(credential, Arc::clone(account), before.as_deref());
-            self.identities.insert(id.to_owned(), Arc::new(identity));
+
+            // A deleted or undecodable record authenticates nobody, and gets no identity.
+            let value = value.as_ref().map(RecordValue::as_bytes);
+            if let Some(credential) = self.index.set(key.as_str(), value) {
+                self.add_identity(credential, previous.as_deref());
+            }
         }
-        // Scanning the accounts is amortized over the creation of as many credentials.
+
+        // Remove the accounts that nothing refers to. The threshold amortizes the scan over the
+        // creation of as many credentials.
         if self.accounts.len() > 2 * self.identities.len() {
             self.accounts.retain(|_, account| Arc::strong_count(account) > 1);
         }
+
         self.generation = generation;
         self.revision = Some(stale.revision);
     }
+
+    /// Adds the identity for a credential. `previous` is the identity that it replaces.
+    fn add_identity(&mut self, credential: Arc<Credential>, previous: Option<&Identity>) {
+        let id = credential.id.clone();
+        if let Some(expires_at) = credential.expires_at {
+            self.expiries.insert((expires_at, id.clone()));
+        }
+
+        // All credentials with one name share an account.
+        let entry = self.accounts.entry(credential.name.clone());
+        let account = entry.or_insert_with_key(|name| Arc::new(Account::new(name)));
+        let identity = Identity::with_account(credential, Arc::clone(account), previous);
+        self.identities.insert(id, Arc::new(identity));
+    }
+}
+
+/// Returns the id in the key of a credential record.
+fn credential_id(key: &RecordKey) -> &str {
+    key.as_str().strip_prefix(RECORDS).unwrap_or_default()
 }
 
 /// This node's parsed copy of the credentials in the replicated state, used to authenticate every
@@ -166,21 +238,22 @@ impl Credentials {
 pub(crate) struct CredentialCache<R> {
     replicator: Arc<R>,
     /// Whether authentication is required even while the cluster has no credentials.
-    always_required: bool,
-    required: AtomicBool,
-    /// Counts record changes, starting at 1. The cache is stale while `seen` differs from it.
-    changes: AtomicU64,
-    seen: AtomicU64,
+    is_always_required: bool,
+    is_required: AtomicBool,
+    /// Counts record changes. It starts at 1, so that the first access loads the records.
+    change_count: AtomicU64,
+    /// The value of `change_count` at the last refresh. The cache is stale while the two differ.
+    loaded_change_count: AtomicU64,
     current: RwLock<Arc<Credentials>>,
     /// Wakes streams so that they check whether their credential was revoked.
     changed_tx: watch::Sender<()>,
     /// Wakes a single stream after any record has changed. That stream refreshes the cache, which
     /// wakes the others only if the record is an issuer or a credential that existed before.
-    stale: Notify,
+    refresh_needed: Notify,
     /// The record revision at the last check for an installed snapshot.
-    revision: AtomicU64,
+    record_revision: AtomicU64,
     /// The record count at that check. A deletion changes the count but not the revision.
-    count: AtomicU64,
+    record_count: AtomicU64,
 }
 
 /// Returns the record revision and count. Every record change alters at least one of them.
@@ -189,19 +262,19 @@ fn revision_and_count(machine: &Machine) -> (u64, u64) {
 }
 
 impl<R: Replicator> CredentialCache<R> {
-    pub(crate) fn new(replicator: Arc<R>, always_required: bool) -> Self {
+    pub(crate) fn new(replicator: Arc<R>, is_always_required: bool) -> Self {
         let (revision, count) = replicator.with_machine(revision_and_count);
         Self {
             replicator,
-            always_required,
-            required: AtomicBool::new(always_required),
-            changes: AtomicU64::new(1),
-            seen: AtomicU64::new(0),
+            is_always_required,
+            is_required: AtomicBool::new(is_always_required),
+            change_count: AtomicU64::new(1),
+            loaded_change_count: AtomicU64::new(0),
             current: RwLock::default(),
             changed_tx: watch::Sender::new(()),
-            stale: Notify::new(),
-            revision: AtomicU64::new(revision),
-            count: AtomicU64::new(count),
+            refresh_needed: Notify::new(),
+            record_revision: AtomicU64::new(revision),
+            record_count: AtomicU64::new(count),
         }
     }
 
@@ -209,7 +282,7 @@ impl<R: Replicator> CredentialCache<R> {
     /// cluster has a credential.
     pub(crate) fn is_required(&self) -> bool {
         self.refresh();
-        self.required.load(Ordering::Acquire)
+        self.is_required.load(Ordering::Acquire)
     }
 
     pub(crate) fn current(&self) -> Arc<Credentials> {
@@ -225,14 +298,14 @@ impl<R: Replicator> CredentialCache<R> {
 
     /// Returns the credential with this id, even if it has expired.
     pub(crate) fn credential(&self, id: &str) -> Option<Arc<Credential>> {
-        self.current().identities.get(id).map(|it| Arc::clone(&it.credential))
+        self.current().identities.get(id).map(|identity| Arc::clone(&identity.credential))
     }
 
     /// Returns the earliest credential expiry that is later than `after`.
     pub(crate) fn next_expiry(&self, after: LeaseTime) -> Option<LeaseTime> {
         let current = self.current();
-        let later = (LeaseTime(after.0.saturating_add(1)), String::new());
-        current.expiries.range(later..).next().map(|(at, _)| *at)
+        let lower_bound = (LeaseTime(after.0.saturating_add(1)), String::new());
+        current.expiries.range(lower_bound..).next().map(|(expires_at, _)| *expires_at)
     }
 
     /// Called with the outcomes of every applied entry.
@@ -246,21 +319,21 @@ impl<R: Replicator> CredentialCache<R> {
     /// a snapshot produces no outcomes.
     pub(crate) fn detect_snapshot(&self) {
         let (revision, count) = self.replicator.with_machine(revision_and_count);
-        let former_revision = self.revision.swap(revision, Ordering::AcqRel);
-        let former_count = self.count.swap(count, Ordering::AcqRel);
-        if (former_revision, former_count) != (revision, count) {
+        let previous_revision = self.record_revision.swap(revision, Ordering::AcqRel);
+        let previous_count = self.record_count.swap(count, Ordering::AcqRel);
+        if revision != previous_revision || count != previous_count {
             self.mark_changed();
         }
     }
 
     fn mark_changed(&self) {
-        self.changes.fetch_add(1, Ordering::AcqRel);
-        self.stale.notify_one();
+        self.change_count.fetch_add(1, Ordering::AcqRel);
+        self.refresh_needed.notify_one();
     }
 
     /// Waits until it is this caller's turn to refresh the cache.
     pub(crate) async fn needs_refresh(&self) {
-        self.stale.notified().await;
+        self.refresh_needed.notified().await;
     }
 
     /// Makes every stream check whether its credential is still valid.
@@ -274,27 +347,32 @@ impl<R: Replicator> CredentialCache<R> {
 
     /// Reloads the changed records. One caller does the work while concurrent callers wait.
     fn refresh(&self) {
-        if self.seen.load(Ordering::Acquire) == self.changes.load(Ordering::Acquire) {
+        // Nearly every request finds the cache up to date, and takes no lock here.
+        let loaded_change_count = self.loaded_change_count.load(Ordering::Acquire);
+        if loaded_change_count == self.change_count.load(Ordering::Acquire) {
             return;
         }
+
+        // Another caller may have refreshed the cache while this one waited for the lock. The count
+        // is read before the records, so that a change in between causes another refresh.
         let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
-        let changes = self.changes.load(Ordering::Acquire);
-        if self.seen.load(Ordering::Acquire) == changes {
+        let change_count = self.change_count.load(Ordering::Acquire);
+        if self.loaded_change_count.load(Ordering::Acquire) == change_count {
             return;
         }
-        let stale = self.replicator.with_machine(|it| StaleRecords::since(current.revision, it));
-        // The first credential ends the streams of anonymous callers.
-        let is_known =
-            |key: &RecordKey| current.identities.contains_key(&key.as_str()[RECORDS.len()..]);
-        let may_end_streams = stale.are_all
-            || stale.issuers.is_some()
-            || current.index.is_empty() && !stale.records.is_empty()
-            || stale.records.iter().any(|(key, _)| is_known(key));
+
+        let stale =
+            self.replicator.with_machine(|machine| StaleRecords::since(current.revision, machine));
+        let may_end_streams = current.may_end_streams(&stale);
         // Copy-on-write: clones the snapshot only if another caller still holds it.
-        Arc::make_mut(&mut current).read(&stale);
-        self.required.store(self.always_required || !current.index.is_empty(), Ordering::Release);
-        self.seen.store(changes, Ordering::Release);
+        Arc::make_mut(&mut current).update(&stale);
+
+        // Store the count last, because callers that see it read `is_required` without the lock.
+        let is_required = self.is_always_required || !current.index.is_empty();
+        self.is_required.store(is_required, Ordering::Release);
+        self.loaded_change_count.store(change_count, Ordering::Release);
         drop(current);
+
         if may_end_streams {
             self.wake_streams();
         }

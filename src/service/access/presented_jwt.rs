@@ -1,7 +1,7 @@
 //! The JWT of a caller, which is verified again whenever a credential, an issuer or a key changes.
 //!
-//! A Redis connection, a stream or a wait authenticates once, and can then last for hours. If it kept
-//! only the result, it would survive the removal of the key that signed its JWT.
+//! A Redis connection, a stream or a wait authenticates once, and can then last for hours. If it
+//! kept only the result, it would survive the removal of the key that signed its JWT.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,7 +13,7 @@ use crate::workload::jwt::VerifiedJwt;
 pub(crate) struct PresentedJwt {
     text: Box<str>,
     /// The result of the verification with which the caller authenticated.
-    pub(super) first: Arc<VerifiedJwt>,
+    pub(super) first_verified: Arc<VerifiedJwt>,
     latest: Mutex<Verification>,
 }
 
@@ -26,11 +26,11 @@ struct Verification {
 impl PresentedJwt {
     pub(crate) fn new(text: &str, verified: Arc<VerifiedJwt>, generation: u64) -> Self {
         let latest = Verification { generation, result: Ok(Arc::clone(&verified)) };
-        Self { text: text.into(), first: verified, latest: Mutex::new(latest) }
+        Self { text: text.into(), first_verified: verified, latest: Mutex::new(latest) }
     }
 
-    /// Returns what the JWT proves in this generation of the credentials. `verify` runs only once for
-    /// each generation.
+    /// Returns what the JWT proves in this generation of the credentials. `verify` runs only once
+    /// for each generation.
     pub(super) fn verified_in(
         &self,
         generation: u64,
@@ -46,6 +46,6 @@ impl PresentedJwt {
 
 impl fmt::Debug for PresentedJwt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.first.fmt(f)
+        self.first_verified.fmt(f)
     }
 }

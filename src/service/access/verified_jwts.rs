@@ -14,8 +14,9 @@ use crate::workload::jwt::VerifiedJwt;
 /// length of its JWT.
 const ENTRIES_MAX: usize = 10_000;
 
-/// Length of the end of a JWT that is hashed. It has over 256 bits of the signature, which nobody can
-/// guess, and fits into one block of SHA-256. The shortest accepted signature has 86 characters.
+/// Length of the end of a JWT that is hashed. It has over 256 bits of the signature, which nobody
+/// can guess, and fits into one block of SHA-256. The shortest accepted signature has 86
+/// characters.
 const SECRET_CHARACTERS: usize = 48;
 
 /// A JWT, and the identity that it proves.
@@ -24,39 +25,48 @@ pub(crate) type ProvenIdentity = (Arc<Identity>, Arc<VerifiedJwt>);
 /// The JWTs that are valid under one snapshot of the credentials and issuers.
 ///
 /// The cache is indexed by the hash of the end of the signature, so that neither its contents nor
-/// the duration of a lookup reveals a usable JWT. The rest of the JWT is stored and compared, which is
-/// faster than hashing it. That comparison rejects a cached signature that is sent with other claims.
+/// the duration of a lookup reveals a usable JWT. The rest of the JWT is stored and compared, which
+/// is faster than hashing it. That comparison rejects a cached signature that is sent with other
+/// claims.
 #[derive(Debug, Default)]
 pub(crate) struct VerifiedJwts(RwLock<BTreeMap<Hash, CachedJwt>>);
 
 #[derive(Debug)]
 struct CachedJwt {
     /// The JWT without its hashed end.
-    start: Box<str>,
+    unhashed_part: Box<str>,
     proven: ProvenIdentity,
 }
 
 impl VerifiedJwts {
     pub(super) fn get(&self, jwt: &str) -> Option<ProvenIdentity> {
-        let (start, secret) = split(jwt)?;
+        let (unhashed_part, secret) = split(jwt)?;
         let entries = self.0.read().unwrap_or_else(PoisonError::into_inner);
         let cached = entries.get(&sha256(secret))?;
-        (*cached.start == *start).then(|| cached.proven.clone())
+
+        // A client may send a cached signature with other claims.
+        if *cached.unhashed_part != *unhashed_part {
+            return None;
+        }
+        Some(cached.proven.clone())
     }
 
     pub(super) fn insert(&self, jwt: &str, proven: ProvenIdentity) {
-        let Some((start, secret)) = split(jwt) else { return };
+        let Some((unhashed_part, secret)) = split(jwt) else { return };
+
         let mut entries = self.0.write().unwrap_or_else(PoisonError::into_inner);
         if entries.len() >= ENTRIES_MAX {
             entries.clear();
         }
-        entries.insert(sha256(secret), CachedJwt { start: start.into(), proven });
+        entries.insert(sha256(secret), CachedJwt { unhashed_part: unhashed_part.into(), proven });
     }
 }
 
-/// Splits a JWT into the part that is stored and the part that is hashed.
+/// Splits a JWT into the part that is stored and the part that is hashed. Returns `None` for a text
+/// that cannot end in a valid signature, because it is too short or not ASCII.
 fn split(jwt: &str) -> Option<(&str, &str)> {
-    jwt.split_at_checked(jwt.len().checked_sub(SECRET_CHARACTERS)?)
+    let secret_start = jwt.len().checked_sub(SECRET_CHARACTERS)?;
+    jwt.split_at_checked(secret_start)
 }
 
 impl Clone for VerifiedJwts {

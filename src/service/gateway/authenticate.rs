@@ -51,79 +51,116 @@ impl<R: Replicator> Service<R> {
         presented: PresentedCredential<'_>,
         request: &(impl fmt::Display + Sync),
     ) -> Result<Caller, ServiceError> {
+        // The common case is an access token or certificate that this node already knows.
         if let Some(identity) = self.find_identity(presented) {
             return self.unless_expired(Caller::new(Some(identity)), format_args!("{request}"));
         }
+
         if let PresentedCredential::Token(text) = presented
             && is_jwt(text)
             && self.requires_credentials()
         {
-            let caller = self.authenticate_jwt(text.trim()).await.map_err(|rejected| {
-                self.audit_rejected_jwt(format_args!("{request}"), &rejected);
-                rejected.error
-            })?;
-            return self.unless_expired(caller, format_args!("{request}"));
+            return match self.authenticate_jwt(text.trim()).await {
+                Ok(caller) => self.unless_expired(caller, format_args!("{request}")),
+                Err(rejected) => {
+                    self.audit_rejected_jwt(format_args!("{request}"), &rejected);
+                    Err(rejected.error)
+                }
+            };
         }
-        if presented != PresentedCredential::Nothing
-            && !Box::pin(self.catch_up_for(presented)).await
-            && self.requires_credentials()
-            && self.find_identity(presented).is_none()
-        {
-            let error = ServiceError::Unverified;
-            self.audit_unauthenticated(presented, format_args!("{request}"), &error);
-            return Err(error);
+
+        if presented != PresentedCredential::Nothing {
+            // A failed catch-up does not matter while authentication is disabled, or if the
+            // credential has arrived meanwhile.
+            let can_decide = Box::pin(self.catch_up_for(presented)).await;
+            if !can_decide && self.requires_credentials() && self.find_identity(presented).is_none()
+            {
+                let error = ServiceError::Unverified;
+                self.audit_unauthenticated(presented, format_args!("{request}"), &error);
+                return Err(error);
+            }
         }
+
         self.identify(presented, format_args!("{request}"))
     }
 
     /// Catches up with the leader if a credential that this node does not know may be new. Returns
-    /// false if that remains unknown.
+    /// whether the local state is now sufficient to accept or reject the credential.
     async fn catch_up_for(&self, presented: PresentedCredential<'_>) -> bool {
-        let exists = |id: &str| self.access.credentials.credential(id).is_some();
         let token_id = match presented {
-            // The first credential is always a token. A cluster without credentials need not check
-            // the certificates that its clients present with every request.
-            PresentedCredential::Certificate(_) if self.requires_credentials() => None,
-            PresentedCredential::Certificate(_) | PresentedCredential::Nothing => return true,
-            PresentedCredential::Token(text) => {
-                let Some(key) = AccessToken::parse(text) else { return true };
-                let is_invalid = self.invalid_tokens.ids().contains(&key.id);
-                if is_invalid || exists(&key.id) || self.access.break_glass.unlock(&key).is_some() {
+            PresentedCredential::Nothing => return true,
+            PresentedCredential::Certificate(_) => {
+                // The first credential is always a token. A cluster without credentials need not
+                // check the certificates that its clients present with every request.
+                if !self.requires_credentials() {
                     return true;
                 }
-                Some(key.id)
+                None
+            }
+            PresentedCredential::Token(text) => {
+                // No log entry can make a malformed token valid.
+                let Some(token) = AccessToken::parse(text) else { return true };
+                if !self.may_be_new_token(&token) {
+                    return true;
+                }
+                Some(token.id)
             }
         };
+
         // A node that has been cut off for seconds responds immediately.
         if self.has_lost_quorum() || !self.catch_up().await {
             return false;
         }
-        if let Some(id) = token_id.filter(|id| !exists(id)) {
+
+        // Spare the leader another catch-up when the client presents the same token again.
+        if let Some(id) = token_id
+            && self.access.credentials.credential(&id).is_none()
+        {
             self.invalid_tokens.insert(id);
         }
         true
     }
 
-    /// Like [`Service::authenticate`], but decides by this node's state, which may be stale, and does
-    /// not accept a JWT.
+    /// Whether a token may have been created by a log entry that this node has not applied yet.
+    fn may_be_new_token(&self, token: &AccessToken) -> bool {
+        // An earlier catch-up has not found this id.
+        if self.invalid_tokens.ids().contains(&token.id) {
+            return false;
+        }
+
+        // This node has the credential, so the secret decides.
+        if self.access.credentials.credential(&token.id).is_some() {
+            return false;
+        }
+
+        // The break-glass token is in the configuration, and has no record.
+        self.access.break_glass.authenticate(token).is_none()
+    }
+
+    /// Like [`Service::authenticate`], but decides by this node's state, which may be stale, and
+    /// does not accept a JWT.
     pub fn identify(
         &self,
         presented: PresentedCredential<'_>,
         request: fmt::Arguments<'_>,
     ) -> Result<Caller, ServiceError> {
+        // Authorization later rejects an anonymous caller if the cluster requires credentials.
         if presented == PresentedCredential::Nothing || !self.requires_credentials() {
             return Ok(Caller::default());
         }
+
         if let Some(identity) = self.find_identity(presented) {
             return self.unless_expired(Caller::new(Some(identity)), request);
         }
+
         if let PresentedCredential::Token(text) = presented
-            && let Some(key) = AccessToken::parse(text)
-            && let Some(identity) = self.access.break_glass.unlock(&key)
+            && let Some(token) = AccessToken::parse(text)
+            && let Some(identity) = self.access.break_glass.authenticate(&token)
         {
             self.access.break_glass.report_use(request);
             return Ok(Caller::new(Some(identity)));
         }
+
         // Unknown and revoked tokens get the same error, so that guessing reveals nothing.
         let error = ServiceError::Unauthenticated(match presented {
             PresentedCredential::Certificate(name) => format!(
@@ -136,29 +173,35 @@ impl<R: Replicator> Service<R> {
         Err(error)
     }
 
-    /// Looks a credential up in this node's state.
+    /// Looks an access token or certificate up in this node's state. Finds nothing while
+    /// authentication is disabled.
     fn find_identity(&self, presented: PresentedCredential<'_>) -> Option<Arc<Identity>> {
         if presented == PresentedCredential::Nothing || !self.requires_credentials() {
             return None;
         }
-        let current = self.access.credentials.current();
+
+        let credentials = self.access.credentials.current();
         let credential = match presented {
-            PresentedCredential::Nothing => None,
+            PresentedCredential::Nothing => return None,
             PresentedCredential::Token(text) => {
-                current.index.find_by_token(&AccessToken::parse(text)?)
+                let token = AccessToken::parse(text)?;
+                credentials.index.find_by_token(&token)?
             }
-            PresentedCredential::Certificate(name) => current.index.find_by_certificate(name),
+            PresentedCredential::Certificate(name) => {
+                credentials.index.find_by_certificate(name)?
+            }
         };
-        current.identities.get(&credential?.id).cloned()
+        credentials.identities.get(&credential.id).cloned()
     }
 
+    /// Returns the caller, or audits and returns an error if its credential has expired.
     fn unless_expired(
         &self,
         caller: Caller,
         request: fmt::Arguments<'_>,
     ) -> Result<Caller, ServiceError> {
         let now = self.replicator.lease_now();
-        if caller.identity.as_ref().is_some_and(|it| it.credential.is_expired(now)) {
+        if caller.identity.as_ref().is_some_and(|identity| identity.credential.is_expired(now)) {
             let error = ServiceError::Unauthenticated(EXPIRED.into());
             self.audit_denied(&caller, request, &[], &error);
             return Err(error);
@@ -186,6 +229,7 @@ impl<R: Replicator> Service<R> {
         let mut ticks = tokio::time::interval(SNAPSHOT_POLL_INTERVAL);
         loop {
             ticks.tick().await;
+            // Reading the latest credentials wakes the streams that a snapshot has affected.
             self.access.credentials.latest();
         }
     }

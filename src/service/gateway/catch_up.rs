@@ -39,22 +39,28 @@ const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 #[derive(Debug, Default)]
 pub(crate) struct CatchUpRounds {
     /// Becomes true when the round that has not started yet succeeds, and closes if it fails.
-    next: Mutex<Option<watch::Receiver<bool>>>,
-    running: tokio::sync::Mutex<()>,
+    next_round: Mutex<Option<watch::Receiver<bool>>>,
+    /// Held by the running round, until its pause has ended.
+    running_mutex: tokio::sync::Mutex<()>,
 }
 
 impl<R: Replicator> Service<R> {
     /// Waits until this node has applied every write that was acknowledged before the call. Returns
     /// false if that takes longer than [`CATCH_UP_TIMEOUT`].
     pub(crate) async fn catch_up(&self) -> bool {
+        // Join the next round. The position of a running one may precede the caller's write.
         let mut round = {
-            let mut next = self.catch_ups.next.lock().unwrap_or_else(PoisonError::into_inner);
-            next.get_or_insert_with(|| spawn_round(Weak::clone(&self.this))).clone()
+            let mut next_round =
+                self.catch_ups.next_round.lock().unwrap_or_else(PoisonError::into_inner);
+            next_round.get_or_insert_with(|| spawn_round(Weak::clone(&self.this))).clone()
         };
+
         let has_succeeded = async { round.wait_for(|has_succeeded| *has_succeeded).await.is_ok() };
         timeout(CATCH_UP_TIMEOUT, has_succeeded).await.unwrap_or(false)
     }
 
+    /// Waits until this node has applied the leader's current log position. The caller sets the
+    /// time limit.
     async fn apply_up_to_leader(&self) {
         let position = loop {
             match self.leader_position().await {
@@ -62,34 +68,47 @@ impl<R: Replicator> Service<R> {
                 None => sleep(RETRY_BACKOFF).await,
             }
         };
+
         while self.replicator.status().applied_index < position {
             sleep(APPLY_POLL_INTERVAL).await;
         }
+
+        // The node may have caught up through a snapshot, which does not invalidate the cache.
         self.access.credentials.detect_snapshot();
     }
 
-    /// Requests the leader's log position. No client has authenticated yet, so the node sends the
-    /// request under the one credential id that the leader accepts on the word of a member.
+    /// Requests the leader's log position. Returns `None` if the attempt failed, and can be
+    /// retried.
+    ///
+    /// No client has authenticated yet, so the node sends the request under the one credential id
+    /// that the leader accepts on the word of a member.
     async fn leader_position(&self) -> Option<u64> {
         let leadership = self.leadership();
-        let reply = if leadership.serving_here {
+        let response = if leadership.serving_here {
             self.leader.serve_as(Some(break_glass::ID), &RpcRequest::Position).await.ok()?
         } else {
-            let leader = leadership.leader_id.filter(|leader| *leader != self.node_id)?;
+            let leader_id = leadership.leader_id?;
+            if leader_id == self.node_id {
+                // This node has been elected, but is not ready to serve yet.
+                return None;
+            }
+
             let credential_id = Some(break_glass::ID.to_owned());
-            let request = self.replicator.forward(leader, credential_id, RpcRequest::Position);
+            let request = self.replicator.forward(leader_id, credential_id, RpcRequest::Position);
+
             // A hung leader may keep the connection open, so the request is abandoned when a new
             // leader appears.
             let mut changes = self.leadership.clone();
             tokio::select! {
                 biased;
-                reply = request => reply.ok()?,
-                _ = changes.wait_for(|now| now.leader_id.is_some_and(|id| id != leader)) => {
+                response = request => response.ok()?,
+                _ = changes.wait_for(|now| now.leader_id.is_some_and(|id| id != leader_id)) => {
                     return None;
                 }
             }
         };
-        let ResponseBody::Position(position) = reply.body else { return None };
+
+        let ResponseBody::Position(position) = response.body else { return None };
         Some(position)
     }
 }
@@ -97,15 +116,20 @@ impl<R: Replicator> Service<R> {
 /// Runs a round in a dedicated task, so that a client that disconnects or stops reading does not
 /// hold up the other requests of the round.
 fn spawn_round<R: Replicator>(service: Weak<Service<R>>) -> watch::Receiver<bool> {
-    let (succeeded, round) = watch::channel(false);
+    let (success_tx, success_rx) = watch::channel(false);
     tokio::spawn(async move {
+        // The node has stopped, so no request waits for this round.
         let Some(service) = service.upgrade() else { return };
-        let _running_guard = service.catch_ups.running.lock().await;
-        service.catch_ups.next.lock().unwrap_or_else(PoisonError::into_inner).take();
+
+        // Wait for the previous round. Requests that arrive after that must join a later one.
+        let rounds = &service.catch_ups;
+        let _running_guard = rounds.running_mutex.lock().await;
+        rounds.next_round.lock().unwrap_or_else(PoisonError::into_inner).take();
+
         if timeout(CATCH_UP_TIMEOUT, service.apply_up_to_leader()).await.is_ok() {
-            succeeded.send_replace(true);
+            success_tx.send_replace(true);
         }
         sleep(ROUND_PAUSE).await;
     });
-    round
+    success_rx
 }
