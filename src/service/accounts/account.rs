@@ -17,8 +17,8 @@ const RATE_WINDOW_S: u64 = 10;
 const MINUTE_S: u64 = 60;
 const US_PER_S: u64 = 1_000_000;
 
-/// The usage of all credentials with one name on this node. It is not replicated, and starts at zero
-/// when the node restarts.
+/// The usage of all credentials with one name on this node. It is not replicated, and starts at
+/// zero when the node restarts.
 #[derive(Debug)]
 pub struct Account {
     name: String,
@@ -26,10 +26,11 @@ pub struct Account {
     opened_at: Instant,
     meters: [Mutex<Meter>; Resource::ALL.len()],
     /// The separate budget for renewals and releases of leases that this node does not know.
-    unknown_leases: Mutex<RateLimiter>,
+    unknown_lease_limiter: Mutex<RateLimiter>,
 }
 
-/// An account's usage of one resource.
+/// An account's usage of one resource. A resource is either held, like a connection, or spent at a
+/// rate, like requests.
 #[derive(Debug, Default)]
 struct Meter {
     held: u64,
@@ -37,6 +38,7 @@ struct Meter {
     limiter: RateLimiter,
     rejected: WindowSum,
     rejected_total: u64,
+    /// The time before which a rejection is not logged.
     next_warning_us: u64,
 }
 
@@ -72,7 +74,7 @@ impl Account {
             id: digest(name),
             opened_at: Instant::now(),
             meters: Default::default(),
-            unknown_leases: Mutex::default(),
+            unknown_lease_limiter: Mutex::default(),
         }
     }
 
@@ -89,9 +91,9 @@ impl Account {
     /// Charges an amount without any check. Also returns the amount that was held before.
     pub fn hold(self: &Arc<Self>, resource: Resource, amount: u64) -> (Charge, u64) {
         let mut meter = self.meter(resource);
-        let before = meter.held;
+        let held_before = meter.held;
         meter.held += amount;
-        (Charge(Some((Arc::clone(self), resource, amount))), before)
+        (Charge(Some((Arc::clone(self), resource, amount))), held_before)
     }
 
     /// Records the use of a resource that is measured as a rate. CPU time is given in microseconds.
@@ -99,7 +101,8 @@ impl Account {
     pub fn spend(&self, resource: Resource, amount: u64, quota: Option<u32>) {
         let now_us = self.now_us();
         let mut meter = self.meter(resource);
-        meter.spent.add(amount, window_s(resource) * US_PER_S, now_us);
+
+        meter.spent.add(amount, window_us(resource), now_us);
         if let Some(quota) = quota {
             meter.limiter.spend(cost_us(resource, amount, quota), now_us);
         }
@@ -110,61 +113,65 @@ impl Account {
     pub fn try_spend(&self, resource: Resource, amount: u64, quota: Option<u32>) -> bool {
         let now_us = self.now_us();
         let mut meter = self.meter(resource);
-        if let Some(quota) = quota {
-            let cost_us = cost_us(resource, amount, quota);
-            if !meter.limiter.allows(cost_us, now_us) {
-                return false;
-            }
-            meter.limiter.spend(cost_us, now_us);
+
+        if let Some(quota) = quota
+            && !meter.limiter.try_spend(cost_us(resource, amount, quota), now_us)
+        {
+            return false;
         }
-        meter.spent.add(amount, window_s(resource) * US_PER_S, now_us);
+        meter.spent.add(amount, window_us(resource), now_us);
         true
     }
 
-    /// Takes one request from the budget for leases that this node does not know.
+    /// Takes one request from the budget for leases that this node does not know. Returns false if
+    /// that budget is exhausted.
     pub(crate) fn try_unknown_lease(&self, quota: u32) -> bool {
         let cost_us = cost_us(Resource::Requests, 1, quota);
         let now_us = self.now_us();
-        let mut limiter = self.unknown_leases.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_allowed = limiter.allows(cost_us, now_us);
-        if is_allowed {
-            limiter.spend(cost_us, now_us);
-        }
-        is_allowed
+        let mut limiter = self.unknown_lease_limiter.lock().unwrap_or_else(PoisonError::into_inner);
+        limiter.try_spend(cost_us, now_us)
     }
 
     /// Returns the amount that is held, or the recent rate, in the unit of the resource.
     pub fn used(&self, resource: Resource) -> u64 {
         let now_us = self.now_us();
         let mut meter = self.meter(resource);
-        let spent = meter.spent.sum(window_s(resource) * US_PER_S, now_us);
-        let divisor = match resource {
-            Resource::RequestIds => 1,
-            Resource::Cpu => RATE_WINDOW_S * 1_000,
-            _ => RATE_WINDOW_S,
+        let spent_in_window = meter.spent.sum(window_us(resource), now_us);
+
+        let rate = match resource {
+            // Request ids are reported per minute, which is their whole window.
+            Resource::RequestIds => spent_in_window,
+            // CPU time is spent in microseconds, and reported in milliseconds per second.
+            Resource::Cpu => spent_in_window.div_ceil(RATE_WINDOW_S * 1_000),
+            _ => spent_in_window.div_ceil(RATE_WINDOW_S),
         };
-        meter.held + spent.div_ceil(divisor)
+
+        // A resource is either held or spent, so one of the two is zero.
+        meter.held + rate
     }
 
-    /// Returns the number of rejections and evictions in the last minute, and since the node started.
+    /// Returns the number of rejections and evictions in the last minute, and since the node
+    /// started.
     pub(crate) fn rejections(&self, resource: Resource) -> (u64, u64) {
         let now_us = self.now_us();
         let mut meter = self.meter(resource);
         (meter.rejected.sum(MINUTE_S * US_PER_S, now_us), meter.rejected_total)
     }
 
-    /// Records that a request was rejected or a resource was evicted, and warns the operator at most
-    /// once a minute.
+    /// Records that a request was rejected or a resource was evicted, and warns the operator at
+    /// most once a minute.
     pub fn record_rejection(&self, resource: Resource) {
         let now_us = self.now_us();
         let mut meter = self.meter(resource);
         meter.rejected.add(1, MINUTE_S * US_PER_S, now_us);
         meter.rejected_total += 1;
+
         if now_us < meter.next_warning_us {
             return;
         }
         meter.next_warning_us = now_us + MINUTE_S * US_PER_S;
         drop(meter);
+
         tracing::warn!(
             identity = self.name,
             resource = resource.label(),
@@ -181,19 +188,26 @@ impl Account {
     }
 }
 
-fn window_s(resource: Resource) -> u64 {
-    if resource == Resource::RequestIds { MINUTE_S } else { RATE_WINDOW_S }
+/// Returns the length of the sliding window in which the rate of a resource is measured.
+fn window_us(resource: Resource) -> u64 {
+    let window_s = if resource == Resource::RequestIds { MINUTE_S } else { RATE_WINDOW_S };
+    window_s * US_PER_S
 }
 
 /// Returns the time in which a per-second quota provides `amount`.
 fn cost_us(resource: Resource, amount: u64, quota: u32) -> u64 {
-    // CPU time is spent in microseconds, and its quota is in milliseconds.
-    let per_second = u64::from(quota.max(1)) * if resource == Resource::Cpu { 1_000 } else { 1 };
-    amount.saturating_mul(US_PER_S) / per_second
+    let mut amount_per_second = u64::from(quota.max(1));
+    if resource == Resource::Cpu {
+        // CPU time is spent in microseconds, and its quota is in milliseconds.
+        amount_per_second *= 1_000;
+    }
+    amount.saturating_mul(US_PER_S) / amount_per_second
 }
 
-/// Hashes an identity's name, or a credential's id, into the fixed-size id that the Raft log stores.
+/// Hashes an identity's name, or a credential's id, into the fixed-size id that the Raft log
+/// stores.
 pub(crate) fn digest(text: &str) -> AccountId {
-    let digest = sha256(text);
-    AccountId(digest.iter().take(16).fold(0, |id, byte| id << 8 | u128::from(*byte)))
+    let hash = sha256(text);
+    let first_half = hash.first_chunk().copied().unwrap_or_default();
+    AccountId(u128::from_be_bytes(first_half))
 }

@@ -43,19 +43,27 @@ const SHARE_FACTOR: u64 = 9;
 ///
 /// It may, as long as it uses at most nine times what would remain free. A single identity can
 /// therefore fill 90 % of a resource, a second one 90 % of the rest, and so on. As the resource
-/// fills up, the largest user is rejected first, and an identity that uses nothing can take the last
-/// unit. The rule needs no knowledge of the other identities. Network switches share their packet
-/// buffers in the same way (dynamic thresholds, Choudhury and Hahne, 1998).
+/// fills up, the largest user is rejected first, and an identity that uses nothing can take the
+/// last unit. The rule needs no knowledge of the other identities. Network switches share their
+/// packet buffers in the same way (dynamic thresholds, Choudhury and Hahne, 1998).
 ///
 /// A request that exceeds the limit itself passes this check, so that it gets the error for a full
 /// resource.
 pub fn is_within_share(used: u64, amount: u64, shared: LimitUsage) -> bool {
-    let free = shared.limit.checked_sub(shared.used.saturating_add(amount));
-    free.is_none_or(|free| used.min(shared.used) <= free.saturating_mul(SHARE_FACTOR))
+    let Some(free_after) = shared.limit.checked_sub(shared.used.saturating_add(amount)) else {
+        // The caller reports a full resource instead.
+        return true;
+    };
+
+    // `used` may be an upper bound, but no identity uses more than all of them together.
+    let used = used.min(shared.used);
+    used <= free_after.saturating_mul(SHARE_FACTOR)
 }
 
 /// Returns how many more units an identity that uses `used` units could take, one at a time.
 pub(crate) fn share_left(used: u64, shared: LimitUsage) -> u64 {
+    // `is_within_share` admits the nth unit if `used + n - 1 <= (free - n) * SHARE_FACTOR`. This is
+    // the largest such n.
     let free = shared.limit.saturating_sub(shared.used);
     (free.saturating_mul(SHARE_FACTOR) + 1).saturating_sub(used) / (SHARE_FACTOR + 1)
 }

@@ -15,14 +15,27 @@ pub(super) struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// Whether `cost_us` more can be spent now.
-    pub(super) fn allows(&self, cost_us: u64, now_us: u64) -> bool {
-        self.repaid_at_us.saturating_sub(now_us).saturating_add(cost_us) <= BURST_US
+    /// Spends `cost_us` if the budget allows it now, and returns whether it did.
+    pub(super) fn try_spend(&mut self, cost_us: u64, now_us: u64) -> bool {
+        if !self.allows(cost_us, now_us) {
+            return false;
+        }
+        self.spend(cost_us, now_us);
+        true
     }
 
+    /// Spends `cost_us`, even if the budget is exhausted.
     pub(super) fn spend(&mut self, cost_us: u64, now_us: u64) {
-        let debt_us = self.repaid_at_us.saturating_sub(now_us).saturating_add(cost_us);
-        self.repaid_at_us = now_us + debt_us.min(DEBT_MAX_US);
+        self.repaid_at_us = now_us + self.debt_after_us(cost_us, now_us).min(DEBT_MAX_US);
+    }
+
+    fn allows(&self, cost_us: u64, now_us: u64) -> bool {
+        self.debt_after_us(cost_us, now_us) <= BURST_US
+    }
+
+    /// Returns the time that the repayment would take if `cost_us` more were spent now.
+    fn debt_after_us(&self, cost_us: u64, now_us: u64) -> u64 {
+        self.repaid_at_us.saturating_sub(now_us).saturating_add(cost_us)
     }
 }
 
@@ -31,7 +44,7 @@ impl RateLimiter {
 #[derive(Debug, Default)]
 pub(super) struct WindowSum {
     /// The number of the current fixed window.
-    index: u64,
+    current_index: u64,
     current: u64,
     previous: u64,
 }
@@ -44,16 +57,24 @@ impl WindowSum {
 
     pub(super) fn sum(&mut self, window_us: u64, now_us: u64) -> u64 {
         self.slide(now_us / window_us);
+
+        // The previous fixed window counts in proportion to its overlap with the sliding window.
         let overlap_us = window_us - now_us % window_us;
-        self.current.saturating_add(self.previous.saturating_mul(overlap_us).div_ceil(window_us))
+        let from_previous = self.previous.saturating_mul(overlap_us).div_ceil(window_us);
+        self.current.saturating_add(from_previous)
     }
 
+    /// Advances to the fixed window with this number, unless it is already reached.
     fn slide(&mut self, index: u64) {
-        if index > self.index {
-            self.previous = if index - self.index == 1 { self.current } else { 0 };
-            self.current = 0;
-            self.index = index;
+        if index <= self.current_index {
+            return;
         }
+
+        // If windows were skipped, nothing was added in the one before `index`.
+        let is_adjacent = index - self.current_index == 1;
+        self.previous = if is_adjacent { self.current } else { 0 };
+        self.current = 0;
+        self.current_index = index;
     }
 }
 
@@ -64,13 +85,7 @@ mod tests {
     #[test]
     fn limiter_allows_one_second_of_burst_and_then_the_rate() {
         let mut limiter = RateLimiter::default();
-        let mut take = |now_us| {
-            let is_allowed = limiter.allows(100_000, now_us);
-            if is_allowed {
-                limiter.spend(100_000, now_us);
-            }
-            is_allowed
-        };
+        let mut take = |now_us| limiter.try_spend(100_000, now_us);
         assert_eq!((0..20).filter(|_| take(5_000_000)).count(), 10);
         assert_eq!((0..20).filter(|_| take(5_300_000)).count(), 3);
     }

@@ -29,23 +29,30 @@ const SCHEDULES_RESERVED: usize = 20;
 
 /// Returns the number of active freezes, and the number up to which a caller may create more.
 pub(crate) fn freezes(replicator: &impl Replicator, has_force: bool) -> LimitUsage {
-    let limit = if is_level_7(replicator) {
+    // One freeze is reserved for each schedule, so that it can always start.
+    let operator_limit = if is_level_7(replicator) {
         FREEZES_MAX - SCHEDULES_MAX
     } else {
         FREEZES_MAX_AT_LEVEL_6 - SCHEDULES_MAX_BELOW_LEVEL_7
     };
-    let used = usize::try_from(replicator.with_machine(Machine::freeze_count)).unwrap_or(limit);
-    LimitUsage::of(used, if has_force { limit } else { limit - FREEZES_RESERVED })
+    let limit = if has_force { operator_limit } else { operator_limit - FREEZES_RESERVED };
+
+    let freeze_count = replicator.with_machine(Machine::freeze_count);
+    LimitUsage::of(usize::try_from(freeze_count).unwrap_or(operator_limit), limit)
 }
 
 /// Returns the limit of scheduled freezes for a caller, given that `used` exist.
 pub(crate) fn schedules(replicator: &impl Replicator, used: usize, has_force: bool) -> LimitUsage {
-    let limit = if is_level_7(replicator) { SCHEDULES_MAX } else { SCHEDULES_MAX_BELOW_LEVEL_7 };
-    LimitUsage::of(used, if has_force { limit } else { limit - SCHEDULES_RESERVED })
+    let operator_limit =
+        if is_level_7(replicator) { SCHEDULES_MAX } else { SCHEDULES_MAX_BELOW_LEVEL_7 };
+    let limit = if has_force { operator_limit } else { operator_limit - SCHEDULES_RESERVED };
+    LimitUsage::of(used, limit)
 }
 
-/// Only the leader knows the level of the next entry. A follower goes by the entries it has applied.
+/// Whether the cluster has reached feature level 7, which has the higher limits.
 fn is_level_7(replicator: &impl Replicator) -> bool {
+    // Only the leader knows the level of the next entry. A follower goes by the entries that it has
+    // applied.
     replicator.writes_level(LEVEL_OF_ACCOUNTS)
         || replicator.with_machine(Machine::level) >= LEVEL_OF_ACCOUNTS
 }

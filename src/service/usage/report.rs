@@ -8,13 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use oarlock_core::ids::AccountId;
 use oarlock_core::machine::Machine;
 use oarlock_core::query::account_usage::AccountUsage;
-use oarlock_core::query::utilization::LimitUsage;
+use oarlock_core::query::utilization::{LimitUsage, Utilization};
 
 use super::limits;
 use crate::access::Access;
 use crate::accounts::account::digest;
 use crate::accounts::{MeterReading, Resource, share_left};
 use crate::auth::credential::{Credential, Quotas};
+use crate::auth::index::CredentialIndex;
 use crate::auth::permission::{Action, Scope};
 use crate::read::queries::all_identities;
 use crate::replicator::Replicator;
@@ -52,61 +53,40 @@ struct KnownIdentity<'a> {
 
 impl UsageReport {
     /// Reads the replicated usage of one identity, or of all, from the local state.
-    pub(crate) fn of_state(access: &Access<impl Replicator>, only: Option<&str>) -> Self {
+    pub(crate) fn of_state(access: &Access<impl Replicator>, only_name: Option<&str>) -> Self {
         let replicator = access.replicator.as_ref();
         let credentials = access.credentials.current();
-        let mut identities: BTreeMap<String, KnownIdentity<'_>> = BTreeMap::new();
-        for credential in credentials.index.all().filter(|it| only.is_none_or(|o| o == it.name)) {
-            let identity = identities.entry(credential.name.clone()).or_default();
-            identity.credentials.push(credential);
-            identity.quotas.push(credential.quotas);
-        }
-        if only.is_none() {
-            for (name, settings) in all_identities(replicator) {
-                let quotas = vec![settings.quotas];
-                identities.entry(name).or_insert(KnownIdentity { credentials: Vec::new(), quotas });
-            }
-        }
+        let identities = known_identities(replicator, &credentials.index, only_name);
+
         let schedule_count = access.schedules().count();
-        let state = replicator.with_machine(Machine::fills);
-        let limits_for = |has_force| {
-            let mut all: BTreeMap<Resource, LimitUsage> = BTreeMap::from([
-                (Resource::Freezes, limits::freezes(replicator, has_force)),
-                (
-                    Resource::ScheduledFreezes,
-                    limits::schedules(replicator, schedule_count, has_force),
-                ),
-            ]);
-            all.extend(
-                Resource::ALL.iter().filter_map(|it| Some((*it, limits::of_state(*it, &state)?))),
-            );
-            all
-        };
-        let limits_with_force = limits_for(true);
+        let utilization = replicator.with_machine(Machine::fills);
+        let limits_with_force = replicated_limits(replicator, &utilization, schedule_count, true);
         // Without access control, every caller may force.
-        let limits = limits_for(!access.credentials.is_required());
+        let everyone_has_force = !access.credentials.is_required();
+        let limits =
+            replicated_limits(replicator, &utilization, schedule_count, everyone_has_force);
         let mut report = Self { identities: BTreeMap::new(), limits };
 
-        let mut unclaimed: BTreeSet<AccountId> =
-            replicator.with_machine(|it| it.account_ids().collect());
-        let usage_of = |id| replicator.with_machine(|machine| machine.account_usage(id));
+        // The state machine knows only hashes of names, so each identity claims its accounts.
+        let mut unclaimed_ids: BTreeSet<AccountId> =
+            replicator.with_machine(|machine| machine.account_ids().collect());
         for (name, identity) in &identities {
-            // Below level 7, each token had an account of its own.
-            let ids = identity.credentials.iter().map(|it| it.id.as_str()).chain([name.as_str()]);
-            let accounts = ids.map(digest).filter(|id| unclaimed.remove(id)).map(usage_of);
-            let mut usage = sum(&accounts.collect::<Vec<_>>());
-            let schedules = access.schedules().count_made_by(name);
-            usage.entry(Resource::ScheduledFreezes).or_default().used = schedules as u64;
-            let has_force = identity.credentials.iter().any(|it| it.may(Action::Force, Scope::Any));
-            identity.add_limits(
-                &mut usage,
-                if has_force { &limits_with_force } else { &report.limits },
-            );
+            let account_ids = identity.account_ids(name).filter(|id| unclaimed_ids.remove(id));
+            let mut usage = total_usage(replicator, account_ids);
+
+            // Schedules are opaque records to the state machine, so no account counts them.
+            let own_schedules = access.schedules().count_made_by(name);
+            usage.entry(Resource::ScheduledFreezes).or_default().used = own_schedules as u64;
+
+            let limits = if identity.has_force() { &limits_with_force } else { &report.limits };
+            identity.add_limits(&mut usage, limits);
             report.identities.insert(name.clone(), usage);
         }
-        if only.is_none() && !unclaimed.is_empty() {
-            let accounts: Vec<_> = unclaimed.into_iter().map(usage_of).collect();
-            report.identities.insert(REVOKED.to_owned(), sum(&accounts));
+
+        // If all identities are listed, the remaining accounts belong to revoked ones.
+        if only_name.is_none() && !unclaimed_ids.is_empty() {
+            let usage = total_usage(replicator, unclaimed_ids.into_iter());
+            report.identities.insert(REVOKED.to_owned(), usage);
         }
         report
     }
@@ -115,7 +95,9 @@ impl UsageReport {
     /// highest usage of any node.
     pub(crate) fn add(&mut self, readings: &[MeterReading]) {
         for reading in readings {
+            // A node can have the account of an identity that is not in the local state.
             let Some(identity) = self.identities.get_mut(&reading.identity) else { continue };
+
             let usage = identity.entry(reading.resource).or_default();
             usage.used = usage.used.max(reading.used);
             usage.rejected += reading.rejected;
@@ -125,47 +107,134 @@ impl UsageReport {
 }
 
 impl KnownIdentity<'_> {
+    /// Returns the ids under which the state machine may count the usage of this identity.
+    fn account_ids(&self, name: &str) -> impl Iterator<Item = AccountId> {
+        // Below level 7, each token had an account of its own.
+        let token_accounts = self.credentials.iter().map(|credential| digest(&credential.id));
+        token_accounts.chain([digest(name)])
+    }
+
+    fn has_force(&self) -> bool {
+        self.credentials.iter().any(|credential| credential.may(Action::Force, Scope::Any))
+    }
+
+    /// Returns the most generous quota among the identity's credentials.
+    fn highest_quota(&self, resource: Resource) -> Option<u32> {
+        let mut highest = None;
+        for quotas in &self.quotas {
+            // One credential without a quota leaves the identity unlimited.
+            let quota = quotas.of(resource)?;
+            highest = highest.max(Some(quota));
+        }
+        highest
+    }
+
+    /// Fills in the quota and the available amount of each resource.
     fn add_limits(
         &self,
-        usage: &mut BTreeMap<Resource, ResourceUsage>,
+        usage_by_resource: &mut BTreeMap<Resource, ResourceUsage>,
         limits: &BTreeMap<Resource, LimitUsage>,
     ) {
-        for (resource, usage) in usage {
-            let quotas = self.quotas.iter().map(|quotas| quotas.of(*resource));
-            usage.quota = quotas.collect::<Option<Vec<u32>>>().and_then(|it| it.into_iter().max());
+        for (resource, usage) in usage_by_resource {
+            usage.quota = self.highest_quota(*resource);
+
             // Builds are evicted instead of rejected, and request ids are counted by the leader.
-            if !matches!(resource, Resource::Builds | Resource::RequestIds)
-                && let Some(shared) = limits.get(resource)
-            {
-                let by_quota = usage.quota.map(|it| u64::from(it).saturating_sub(usage.used));
-                usage.available =
-                    Some(share_left(usage.used, *shared).min(by_quota.unwrap_or(u64::MAX)));
+            if matches!(resource, Resource::Builds | Resource::RequestIds) {
+                continue;
             }
+            // Only replicated resources have a cluster-wide limit.
+            let Some(shared) = limits.get(resource) else { continue };
+
+            let mut available = share_left(usage.used, *shared);
+            if let Some(quota) = usage.quota {
+                available = available.min(u64::from(quota).saturating_sub(usage.used));
+            }
+            usage.available = Some(available);
         }
     }
 }
 
-fn sum(accounts: &[AccountUsage]) -> BTreeMap<Resource, ResourceUsage> {
-    let usage = |resource| {
-        let used = accounts.iter().filter_map(|it| limits::amount_in(resource, it)).sum();
-        (resource, ResourceUsage { used, ..ResourceUsage::default() })
-    };
-    Resource::ALL.into_iter().map(usage).collect()
+/// Returns the identity `only_name` if it has a credential or, with `None`, all identities that
+/// have a credential or stored settings.
+fn known_identities<'a>(
+    replicator: &impl Replicator,
+    index: &'a CredentialIndex,
+    only_name: Option<&str>,
+) -> BTreeMap<String, KnownIdentity<'a>> {
+    let mut identities: BTreeMap<String, KnownIdentity<'a>> = BTreeMap::new();
+    for credential in index.all() {
+        if only_name.is_none_or(|name| name == credential.name) {
+            let identity = identities.entry(credential.name.clone()).or_default();
+            identity.credentials.push(credential);
+            identity.quotas.push(credential.quotas);
+        }
+    }
+
+    if only_name.is_none() {
+        for (name, settings) in all_identities(replicator) {
+            let quotas = vec![settings.quotas];
+            identities.entry(name).or_insert(KnownIdentity { credentials: Vec::new(), quotas });
+        }
+    }
+    identities
+}
+
+/// Returns the limit of each replicated resource, for a caller with or without `force`.
+fn replicated_limits(
+    replicator: &impl Replicator,
+    utilization: &Utilization,
+    schedule_count: usize,
+    has_force: bool,
+) -> BTreeMap<Resource, LimitUsage> {
+    let mut by_resource = BTreeMap::from([
+        (Resource::Freezes, limits::freezes(replicator, has_force)),
+        (Resource::ScheduledFreezes, limits::schedules(replicator, schedule_count, has_force)),
+    ]);
+    for resource in Resource::ALL {
+        if let Some(limit) = limits::of_state(resource, utilization) {
+            by_resource.insert(resource, limit);
+        }
+    }
+    by_resource
+}
+
+/// Adds up what the state machine counts for these accounts. The result lists every resource.
+fn total_usage(
+    replicator: &impl Replicator,
+    account_ids: impl Iterator<Item = AccountId>,
+) -> BTreeMap<Resource, ResourceUsage> {
+    let accounts: Vec<AccountUsage> = account_ids
+        .map(|id| replicator.with_machine(|machine| machine.account_usage(id)))
+        .collect();
+
+    let mut totals = BTreeMap::new();
+    for resource in Resource::ALL {
+        let used = accounts.iter().filter_map(|account| limits::amount_in(resource, account)).sum();
+        totals.insert(resource, ResourceUsage { used, ..ResourceUsage::default() });
+    }
+    totals
 }
 
 /// Returns what this node has counted for one identity, or for all. Zero readings are left out.
-pub(crate) fn readings(access: &Access<impl Replicator>, only: Option<&str>) -> Vec<MeterReading> {
+pub(crate) fn readings(
+    access: &Access<impl Replicator>,
+    only_name: Option<&str>,
+) -> Vec<MeterReading> {
     let credentials = access.credentials.current();
-    let accounts = credentials.accounts.values().filter(|it| only.is_none_or(|o| o == it.name()));
-    let readings = accounts.flat_map(|account| {
-        Resource::ALL.into_iter().filter_map(|resource| {
+    let mut readings = Vec::new();
+    for account in credentials.accounts.values() {
+        if only_name.is_some_and(|name| name != account.name()) {
+            continue;
+        }
+
+        for resource in Resource::ALL {
             let used = account.used(resource);
             let (rejected, rejected_total) = account.rejections(resource);
-            (used > 0 || rejected_total > 0).then(|| {
+            if used > 0 || rejected_total > 0 {
                 let identity = account.name().to_owned();
-                MeterReading { identity, resource, used, rejected, rejected_total }
-            })
-        })
-    });
-    readings.collect()
+                readings.push(MeterReading { identity, resource, used, rejected, rejected_total });
+            }
+        }
+    }
+    readings
 }
