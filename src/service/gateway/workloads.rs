@@ -18,11 +18,12 @@ use crate::workload::issuer::Issuer;
 use crate::workload::jwt::{JwtError, JwtRestriction, UnverifiedJwt};
 use crate::workload::rejection::{RejectedJwt, key_pending};
 
-/// Time after its arrival at which a request stops waiting for the key of its JWT. If the issuer hangs,
-/// a renewal needs the response in time to fall back to the previous JWT. A failover must not extend
-/// the wait, although the new leader starts a fetch of its own.
+/// Time after its arrival at which a request stops waiting for the key of its JWT. If the issuer
+/// hangs, a renewal needs the response in time to fall back to the previous JWT. A failover must
+/// not extend the wait, although the new leader starts a fetch of its own.
 const KEY_WAIT: Duration = Duration::from_millis(1_500);
-/// Deadline of the request for a key fetch. It is longer than [`KEY_WAIT`], which therefore decides.
+/// Deadline of the request for a key fetch. It is longer than [`KEY_WAIT`], which therefore
+/// decides.
 const KEY_REQUEST_DEADLINE: Duration = Duration::from_secs(2);
 /// Interval at which a node checks whether the voters' clocks must be polled.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -33,9 +34,10 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) struct NextKeyFetches(Mutex<BTreeMap<String, Instant>>);
 
 impl NextKeyFetches {
+    /// Returns the times that have not passed yet, by issuer.
     fn pending(&self) -> MutexGuard<'_, BTreeMap<String, Instant>> {
         let mut times = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        times.retain(|_, at| *at > Instant::now());
+        times.retain(|_, allowed_at| *allowed_at > Instant::now());
         times
     }
 }
@@ -65,20 +67,24 @@ impl<R: Replicator> Service<R> {
             Ok(proven) => proven,
             Err(error) => Box::pin(self.verify_with_latest_state(text, error)).await?,
         };
+
         let now = match self.access.cluster_clock.now() {
             Some(now) => now,
             None => Box::pin(self.poll_clocks_for_first_jwt()).await?,
         };
-        let earliest = jwt.restriction_at(now.earliest_ms);
-        let restriction = match earliest {
-            Some(reason) if now.earliest_ms >= jwt.continues_until_ms() => {
-                return Err(RejectedJwt { error: reason.into(), subject: jwt.subject.clone() });
-            }
-            _ if earliest != jwt.restriction_at(now.latest_ms) => {
-                Some(JwtRestriction::ClocksDisagree)
-            }
-            _ => earliest,
-        };
+
+        // Even by the earliest possible time, the JWT is too old to continue running work.
+        let mut restriction = jwt.restriction_at(now.earliest_ms);
+        if let Some(reason) = restriction
+            && now.earliest_ms >= jwt.continues_until_ms()
+        {
+            return Err(RejectedJwt { error: reason.into(), subject: jwt.subject.clone() });
+        }
+
+        // The verdict depends on which of two clocks is right, and this node cannot tell.
+        if restriction != jwt.restriction_at(now.latest_ms) {
+            restriction = Some(JwtRestriction::ClocksDisagree);
+        }
         Ok(Caller::of_workload(identity, PresentedJwt::new(text, jwt, generation), restriction))
     }
 
@@ -101,57 +107,74 @@ impl<R: Replicator> Service<R> {
     async fn verify_with_latest_state(
         &self,
         text: &str,
-        mut error: JwtError,
+        error: JwtError,
     ) -> Result<ProvenIdentity, RejectedJwt> {
-        let wait_until = Instant::now() + KEY_WAIT;
-        let verify = || self.access.credentials.current().verify_jwt(text);
-        if !matches!(error, JwtError::TooLong | JwtError::Malformed | JwtError::Algorithm) {
-            self.require_catch_up().await?;
-            match verify() {
-                Ok(proven) => return Ok(proven),
-                Err(latest) => error = latest,
-            }
+        // No credential or key can make such a JWT valid.
+        if matches!(error, JwtError::TooLong | JwtError::Malformed | JwtError::Algorithm) {
+            return Err(error.into_rejection(text));
         }
-        // An issuer may also replace a key and keep its id.
-        let (JwtError::UnknownKey(issuer) | JwtError::Signature(issuer)) = &error else {
+        let wait_until = Instant::now() + KEY_WAIT;
+
+        // The leader may have a credential or key that this node has not applied yet.
+        self.require_catch_up().await?;
+        let error = match self.access.credentials.current().verify_jwt(text) {
+            Ok(proven) => return Ok(proven),
+            Err(error) => error,
+        };
+
+        // The issuer may have a key that the leader has not fetched yet. That can also explain an
+        // invalid signature, because an issuer may replace a key and keep its id.
+        let (JwtError::UnknownKey(issuer_name) | JwtError::Signature(issuer_name)) = &error else {
             return Err(error.into_rejection(text));
         };
-        let former_issuers = self.issuers();
-        if !self.request_key_fetch(issuer, wait_until).await? {
+        let issuers_before_fetch = self.issuers();
+        let may_have_new_keys = self.request_key_fetch(issuer_name, wait_until).await?;
+        if !may_have_new_keys {
             return Err(error.into_rejection(text));
         }
+
+        // The fetched keys reach this node through the log.
         self.require_catch_up().await?;
-        match verify() {
-            Ok(proven) => Ok(proven),
-            Err(JwtError::UnknownKey(issuer) | JwtError::Signature(issuer))
-                if self.may_fetch_key_later(text, &issuer, &former_issuers) =>
-            {
-                Err(key_pending().into())
-            }
-            Err(latest) => Err(latest.into_rejection(text)),
+        let error = match self.access.credentials.current().verify_jwt(text) {
+            Ok(proven) => return Ok(proven),
+            Err(error) => error,
+        };
+
+        // The rejection must not be final while a later fetch may still bring the key.
+        if let JwtError::UnknownKey(issuer_name) | JwtError::Signature(issuer_name) = &error
+            && self.may_fetch_key_later(text, issuer_name, &issuers_before_fetch)
+        {
+            return Err(key_pending().into());
         }
+        Err(error.into_rejection(text))
     }
 
-    /// Whether a later fetch may bring the key of a JWT. The leader limits the rate of fetches, and a
-    /// fetch can fail, so the stored keys may be older than a rotation. `former_issuers` is the state
-    /// before this request demanded a fetch.
+    /// Whether a later fetch may bring the key of a JWT. The leader limits the rate of fetches, and
+    /// a fetch can fail, so the stored keys may be older than a rotation. `issuers_before_fetch` is
+    /// the state before this request demanded a fetch.
     fn may_fetch_key_later(
         &self,
         text: &str,
-        name: &str,
-        former_issuers: &BTreeMap<String, Issuer>,
+        issuer_name: &str,
+        issuers_before_fetch: &BTreeMap<String, Issuer>,
     ) -> bool {
+        // The issuer may have been removed meanwhile.
         let issuers = self.issuers();
-        let (Some(issuer), Ok(jwt)) = (issuers.get(name), UnverifiedJwt::parse(text)) else {
-            return false;
-        };
+        let Some(issuer) = issuers.get(issuer_name) else { return false };
+        let Ok(jwt) = UnverifiedJwt::parse(text) else { return false };
+
         // Keys that were fetched during this request are newer than its JWT, whatever `iat` says.
-        let fetched_at_ms = |issuer: &Issuer| Some(issuer.discovery.as_ref()?.fetched_at_ms);
-        let was_fetched = former_issuers.get(name).and_then(fetched_at_ms) != fetched_at_ms(issuer);
-        !was_fetched && jwt.is_newer_than_keys(issuer, self.cluster_wall_ms())
+        let previous_fetch_ms =
+            issuers_before_fetch.get(issuer_name).and_then(Issuer::fetched_at_ms);
+        if issuer.fetched_at_ms() != previous_fetch_ms {
+            return false;
+        }
+        jwt.is_newer_than_keys(issuer, self.cluster_wall_ms())
     }
 
+    /// Catches up with the leader, or returns the error after which clients try another node.
     async fn require_catch_up(&self) -> Result<(), ServiceError> {
+        // A node that has been cut off for seconds responds immediately.
         if self.has_lost_quorum() || !self.catch_up().await {
             return Err(ServiceError::Unverified);
         }
@@ -162,29 +185,35 @@ impl<R: Replicator> Service<R> {
     /// changed them.
     async fn request_key_fetch(
         &self,
-        issuer: &str,
+        issuer_name: &str,
         wait_until: Instant,
     ) -> Result<bool, ServiceError> {
-        let request = RpcRequest::FetchKeys(issuer.to_owned());
+        // Keys that an administrator supplies cannot be fetched, and a leader below the request's
+        // feature level could not decode it.
+        let request = RpcRequest::FetchKeys(issuer_name.to_owned());
         let credentials = self.access.credentials.current();
         let uses_discovery =
-            credentials.issuers.get(issuer).is_some_and(|it| it.discovery.is_some());
+            credentials.issuers.get(issuer_name).is_some_and(|issuer| issuer.discovery.is_some());
         if !uses_discovery || !self.is_at_level(request.level()) {
             return Ok(false);
         }
-        // The fetch that set this time may have finished after the caller's catch-up.
-        if self.next_key_fetches.pending().contains_key(issuer) {
+
+        // The leader would not fetch again yet. The fetch that set this time may have finished
+        // after the caller's catch-up, however.
+        if self.next_key_fetches.pending().contains_key(issuer_name) {
             return Ok(true);
         }
-        let fetch = timeout_at(wait_until, self.call(request, KEY_REQUEST_DEADLINE));
-        match fetch.await.map(|result| result.map(|reply| reply.body)) {
-            Ok(Ok(ResponseBody::KeyFetch(KeyFetch::Finished { next_in_ms }))) => {
-                let next_at = Instant::now() + Duration::from_millis(next_in_ms);
-                self.next_key_fetches.pending().insert(issuer.to_owned(), next_at);
-                Ok(true)
-            }
-            Ok(Ok(_)) | Err(_) => Err(key_pending()),
-            Ok(Err(_)) => Err(ServiceError::Unverified),
-        }
+
+        // If the fetch is still running, the client should retry or use its previous JWT.
+        let fetch = self.call(request, KEY_REQUEST_DEADLINE);
+        let Ok(result) = timeout_at(wait_until, fetch).await else { return Err(key_pending()) };
+        let Ok(response) = result else { return Err(ServiceError::Unverified) };
+        let ResponseBody::KeyFetch(KeyFetch::Finished { next_in_ms }) = response.body else {
+            return Err(key_pending());
+        };
+
+        let next_allowed_at = Instant::now() + Duration::from_millis(next_in_ms);
+        self.next_key_fetches.pending().insert(issuer_name.to_owned(), next_allowed_at);
+        Ok(true)
     }
 }

@@ -30,6 +30,7 @@ impl<R: Replicator> LeaderService<R> {
         request: &IssuerRequest,
     ) -> Result<CredentialResponse, ServiceError> {
         let mut issuer = Issuer { url: request.url.clone(), ..Issuer::default() };
+
         // The fetch precedes the mutex, so that a slow issuer cannot delay a revocation.
         let published = match &request.keys {
             KeySource::Given(json) => parse_key_set(json.as_bytes()),
@@ -39,67 +40,80 @@ impl<R: Replicator> LeaderService<R> {
                 self.fetch_keys(&issuer).await
             }
         };
+
         self.exclusively(self.store_issuer(request, issuer, published)).await
     }
 
+    /// Stores an issuer with the keys that were just fetched or parsed. Must run
+    /// [`exclusively`](Self::exclusively).
     async fn store_issuer(
         &self,
         request: &IssuerRequest,
         mut issuer: Issuer,
         published: PublishedKeys,
     ) -> Result<CredentialResponse, ServiceError> {
-        let former = self.issuer(&request.name);
-        let invalid = |why| Ok(CredentialResponse::Rejected(CredentialError::Invalid(why)));
-        match (&former, &published) {
-            // An outage of an issuer must not make an unchanged access file fail.
-            (Some(former), _) if issuer.discovery.is_some() && has_same_source(former, &issuer) => {
-                issuer.clone_from(former);
-            }
-            (_, Err(why)) => return invalid(format!("issuer `{}`: {why}", request.name)),
-            (Some(former), Ok(_)) if former.url == issuer.url => {
-                issuer.keys.clone_from(&former.keys);
-            }
-            (_, Ok(_)) => {}
+        let name = &request.name;
+        let previous = self.issuer(name);
+
+        if let Some(previous) = &previous
+            && issuer.discovery.is_some()
+            && has_same_source(previous, &issuer)
+        {
+            // An outage of an issuer must not make an unchanged access file fail, so a failed fetch
+            // keeps the stored keys.
+            issuer.clone_from(previous);
+        } else if let Err(reason) = &published {
+            return Ok(invalid_issuer(name, reason));
+        } else if let Some(previous) = &previous
+            && previous.url == issuer.url
+        {
+            // This is still the same issuer, so the keys that it no longer publishes are retired,
+            // and their JWTs can continue running work.
+            issuer.keys.clone_from(&previous.keys);
         }
+
         self.record_fetch(&mut issuer, published);
-        if let Err(why) = self.check_issuer_limits(&request.name, &issuer) {
-            return invalid(format!("issuer `{}`: {why}", request.name));
+        if let Err(reason) = self.check_issuer_limits(name, &issuer) {
+            return Ok(invalid_issuer(name, &reason));
         }
-        let change = describe_change(former.as_ref(), &issuer);
-        if !request.dry_run {
-            self.write_issuer(&request.name, &issuer.records(&request.name)).await?;
-            if let Some(kind) = change.kind {
-                let details = &change.details;
-                tracing::info!(
-                    audit = true,
-                    name = request.name,
-                    ?kind,
-                    ?details,
-                    "issuer changed"
-                );
-            }
+
+        let change = describe_change(previous.as_ref(), &issuer);
+        if request.dry_run {
+            return Ok(CredentialResponse::IssuerChanged(change));
+        }
+
+        // Write even if no setting has changed, because the record has the result of the fetch.
+        self.write_issuer(name, &issuer.records(name)).await?;
+        if let Some(kind) = change.kind {
+            let details = &change.details;
+            tracing::info!(audit = true, name, ?kind, ?details, "issuer changed");
         }
         Ok(CredentialResponse::IssuerChanged(change))
     }
 
-    /// Must run [`exclusively`](Self::exclusively).
+    /// Removes an issuer, unless a credential refers to it. Must run
+    /// [`exclusively`](Self::exclusively).
     pub(super) async fn remove_issuer(
         &self,
         name: &str,
     ) -> Result<CredentialResponse, ServiceError> {
         let credentials = self.access.credentials.latest();
-        let users = credentials.index.all().filter(|credential| {
+        let dependents = credentials.index.all().filter(|credential| {
             credential.jwt_conditions().is_some_and(|conditions| conditions.issuer == name)
         });
-        let ids: Vec<String> = users.take(NAMES_MAX).map(|it| it.id.clone()).collect();
-        if !ids.is_empty() {
-            return Ok(CredentialResponse::Rejected(CredentialError::IssuerInUse(ids)));
+        let dependent_ids: Vec<String> =
+            dependents.take(NAMES_MAX).map(|credential| credential.id.clone()).collect();
+        if !dependent_ids.is_empty() {
+            return Ok(CredentialResponse::Rejected(CredentialError::IssuerInUse(dependent_ids)));
         }
+
+        // The records decide, because an interrupted change can leave keys without a main record.
         let existed = !self.stored_records(name).is_empty();
         if existed {
             self.write_issuer(name, &BTreeMap::new()).await?;
             tracing::info!(audit = true, name, "issuer removed");
         }
+
         let kind = existed.then_some(ChangeKind::Remove);
         let change = IssuerChange { kind, details: Vec::new(), fetch_error: None };
         Ok(CredentialResponse::IssuerChanged(change))
@@ -112,23 +126,32 @@ impl<R: Replicator> LeaderService<R> {
     /// Updates the keys of an issuer. After a failure, it keeps its keys and stores the reason.
     pub(super) fn record_fetch(&self, issuer: &mut Issuer, published: PublishedKeys) {
         let now_ms = self.access.cluster_clock.estimate_ms(self.replicator.as_ref());
-        let error = published.map(|keys| issuer.publish(keys, now_ms)).err();
-        if let Some(discovery) = &mut issuer.discovery {
-            if error.is_none() {
-                discovery.fetched_at_ms = now_ms;
+        match published {
+            Ok(keys) => {
+                issuer.publish(keys, now_ms);
+                if let Some(discovery) = &mut issuer.discovery {
+                    *discovery = Discovery { fetched_at_ms: now_ms, error: None };
+                }
             }
-            discovery.error = error;
+            Err(reason) => {
+                if let Some(discovery) = &mut issuer.discovery {
+                    discovery.error = Some(reason);
+                }
+            }
         }
     }
 
+    /// Checks that the records of an issuer can be stored in place of its current ones.
     pub(super) fn check_issuer_limits(&self, name: &str, issuer: &Issuer) -> Result<(), String> {
         let records = issuer.records(name);
         if records.values().any(|value| value.len() > RECORD_BYTES_MAX) {
             return Err("a CA certificate or key is too large; the limit is 3,000 bytes".to_owned());
         }
-        let all = self.replicator.with_machine(|it| it.cluster_records(RECORDS).count());
-        let others = all.saturating_sub(self.stored_records(name).len());
-        if others + records.len() > ISSUER_RECORDS_MAX {
+
+        let total_count =
+            self.replicator.with_machine(|machine| machine.cluster_records(RECORDS).count());
+        let count_of_others = total_count.saturating_sub(self.stored_records(name).len());
+        if count_of_others + records.len() > ISSUER_RECORDS_MAX {
             return Err(format!(
                 "a cluster stores at most {ISSUER_RECORDS_MAX} issuers, keys and CA certificates in \
                  total; remove unused issuers"
@@ -137,22 +160,24 @@ impl<R: Replicator> LeaderService<R> {
         Ok(())
     }
 
-    /// Makes the stored records of an issuer equal to `records`. The main record changes last, so an
-    /// issuer never exists without its keys, and a retry completes an interrupted removal.
+    /// Makes the stored records of an issuer equal to `records`. The main record changes last, so
+    /// an issuer never exists without its keys, and a retry completes an interrupted removal.
     pub(super) async fn write_issuer(
         &self,
         name: &str,
         records: &BTreeMap<String, String>,
     ) -> Result<(), ServiceError> {
         let stored = self.stored_records(name);
-        let keys: BTreeSet<&String> = stored.keys().chain(records.keys()).collect();
-        let changed = keys.into_iter().filter(|key| stored.get(*key) != records.get(*key));
+        let all_keys: BTreeSet<&String> = stored.keys().chain(records.keys()).collect();
+        let changed_keys = all_keys.into_iter().filter(|key| stored.get(*key) != records.get(*key));
+
         let main_key = key_of(name);
         let (main, parts): (Vec<&String>, Vec<&String>) =
-            changed.partition(|key| **key == main_key);
+            changed_keys.partition(|key| **key == main_key);
         for batch in [parts, main] {
             let mut writes = Vec::new();
             for key in batch {
+                // A stored record that is not in `records` gets no value, which deletes it.
                 let value = records.get(key).map(String::as_str);
                 writes.push(self.put(key, value, RecordPrecondition::Anything));
             }
@@ -161,15 +186,20 @@ impl<R: Replicator> LeaderService<R> {
         Ok(())
     }
 
+    /// Returns the values of an issuer's records in the local state, by key.
     fn stored_records(&self, name: &str) -> BTreeMap<String, String> {
         let main_key = key_of(name);
         self.replicator.with_machine(|machine| {
-            let own = machine.cluster_records(&main_key).filter(|(key, _)| {
-                let rest = &key.as_str()[main_key.len()..];
-                rest.is_empty() || rest.starts_with('/')
-            });
-            let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
-            own.map(|(key, it)| (key.as_str().to_owned(), text(it.value.as_bytes()))).collect()
+            let mut records = BTreeMap::new();
+            for (key, record) in machine.cluster_records(&main_key) {
+                // The key of the issuer `ci` is also a prefix of the keys of `ci-2`.
+                let suffix = &key.as_str()[main_key.len()..];
+                if suffix.is_empty() || suffix.starts_with('/') {
+                    let value = String::from_utf8_lossy(record.value.as_bytes()).into_owned();
+                    records.insert(key.as_str().to_owned(), value);
+                }
+            }
+            records
         })
     }
 }
@@ -181,28 +211,55 @@ pub(super) fn has_same_source(one: &Issuer, other: &Issuer) -> bool {
         && one.authorities == other.authorities
 }
 
-fn describe_change(former: Option<&Issuer>, issuer: &Issuer) -> IssuerChange {
-    let before = former.map(settings).unwrap_or_default();
-    let after = settings(issuer);
-    let removed = before.iter().filter(|it| !after.contains(it)).map(|(it, _)| format!("- {it}"));
-    let added = after.iter().filter(|it| !before.contains(it)).map(|(it, _)| format!("+ {it}"));
-    let details: Vec<String> = removed.chain(added).collect();
-    let kind = match former {
-        None => Some(ChangeKind::Add),
-        Some(_) => (!details.is_empty()).then_some(ChangeKind::Change),
-    };
-    let fetch_error = issuer.discovery.as_ref().and_then(|it| it.error.clone());
-    IssuerChange { kind, details, fetch_error }
+fn invalid_issuer(name: &str, reason: &str) -> CredentialResponse {
+    CredentialResponse::Rejected(CredentialError::Invalid(format!("issuer `{name}`: {reason}")))
 }
 
-/// Returns a line for each setting of an issuer. A line for a key is paired with the key, because two
-/// keys can have the same id.
-fn settings(issuer: &Issuer) -> Vec<(String, Option<&PublicKey>)> {
-    let mut lines = vec![format!("url {}", issuer.url)];
-    lines.extend(issuer.discovery.as_ref().map(|_| "discovery".to_owned()));
-    let fingerprint = |der| format!("CA {}", &oarlock_crypto::sha256_hex(der)[..16]);
-    lines.extend(issuer.authorities.iter().map(fingerprint));
-    let line_of = |key: &PublicKey| format!("key {}", key.kid.as_deref().unwrap_or("without id"));
-    let keys = issuer.published_keys().map(|key| (line_of(key), Some(key)));
-    lines.into_iter().map(|line| (line, None)).chain(keys).collect()
+/// Describes the difference between two versions of an issuer for the administrator.
+fn describe_change(previous: Option<&Issuer>, issuer: &Issuer) -> IssuerChange {
+    let old_settings = previous.map(settings).unwrap_or_default();
+    let new_settings = settings(issuer);
+
+    let mut details = Vec::new();
+    for setting in &old_settings {
+        if !new_settings.contains(setting) {
+            details.push(format!("- {}", setting.line));
+        }
+    }
+    for setting in &new_settings {
+        if !old_settings.contains(setting) {
+            details.push(format!("+ {}", setting.line));
+        }
+    }
+
+    let kind = match previous {
+        None => Some(ChangeKind::Add),
+        Some(_) if details.is_empty() => None,
+        Some(_) => Some(ChangeKind::Change),
+    };
+    IssuerChange { kind, details, fetch_error: issuer.fetch_error().map(str::to_owned) }
+}
+
+/// One setting of an issuer, as the description of a change shows it.
+#[derive(PartialEq, Eq)]
+struct Setting<'a> {
+    line: String,
+    /// Tells apart two keys that have the same id, and therefore the same line.
+    key: Option<&'a PublicKey>,
+}
+
+fn settings(issuer: &Issuer) -> Vec<Setting<'_>> {
+    let mut settings = vec![Setting { line: format!("url {}", issuer.url), key: None }];
+    if issuer.discovery.is_some() {
+        settings.push(Setting { line: "discovery".to_owned(), key: None });
+    }
+    for certificate in &issuer.authorities {
+        let fingerprint = oarlock_crypto::sha256_hex(certificate);
+        settings.push(Setting { line: format!("CA {}", &fingerprint[..16]), key: None });
+    }
+    for key in issuer.published_keys() {
+        let key_id = key.kid.as_deref().unwrap_or("without id");
+        settings.push(Setting { line: format!("key {key_id}"), key: Some(key) });
+    }
+    settings
 }

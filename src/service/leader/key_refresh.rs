@@ -1,10 +1,10 @@
 //! Keeps the keys of issuers up to date, so that a rotation needs no operator.
 //!
-//! The leader fetches the keys of an issuer every hour. It fetches them every minute after a failure,
-//! and for an hour after a key has disappeared, because a rotation may be rolled back. It also fetches
-//! them on demand when no stored key verifies a JWT. Anyone can send such a JWT, so that happens at
-//! most once in [`DEMAND_INTERVAL_MS`] per issuer. A failed fetch keeps the stored keys, and the
-//! next demand is allowed after [`DEMAND_RETRY_MS`].
+//! The leader fetches the keys of an issuer every hour. It fetches them every minute after a
+//! failure, and for an hour after a key has disappeared, because a rotation may be rolled back. It
+//! also fetches them on demand when no stored key verifies a JWT. Anyone can send such a JWT, so
+//! that happens at most once in [`DEMAND_INTERVAL_MS`] per issuer. A failed fetch keeps the stored
+//! keys, and the next demand is allowed after [`DEMAND_RETRY_MS`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -29,8 +29,8 @@ const REFRESH_INTERVAL_MS: u64 = 60 * 60 * 1_000;
 const SCAN_INTERVAL: Duration = Duration::from_mins(1);
 /// Minimum time between two fetches for unknown key ids of one issuer.
 const DEMAND_INTERVAL_MS: u64 = 30_000;
-/// Minimum time between a failed fetch and the next one for an unknown key id. A fetch that hangs for
-/// 5 s and this time together take less than 10 s, which bounds the recovery from an outage.
+/// Minimum time between a failed fetch and the next one for an unknown key id. A fetch that hangs
+/// for 5 s and this time together take less than 10 s, which bounds the recovery from an outage.
 const DEMAND_RETRY_MS: u64 = 4_000;
 /// Time for which requests wait for a key fetch. Common Redis clients time out after 2 s.
 ///
@@ -42,7 +42,7 @@ const DEMAND_WAIT_MS: u64 = 1_500;
 /// The leader's means of fetching keys, and the recent demands for a fetch by issuer.
 #[derive(Default)]
 pub(crate) struct KeyRefresh {
-    pub(crate) get: OnceLock<HttpsGet>,
+    pub(crate) https_get: OnceLock<HttpsGet>,
     demands: watch::Sender<BTreeMap<String, FetchDemand>>,
 }
 
@@ -57,83 +57,97 @@ struct FetchDemand {
 
 impl<R: Replicator> LeaderService<R> {
     pub(super) async fn fetch_keys(&self, issuer: &Issuer) -> PublishedKeys {
-        let get = self.key_refresh.get.get().ok_or("this node cannot fetch keys")?;
-        fetch_keys(get, issuer).await
+        let https_get = self.key_refresh.https_get.get().ok_or("this node cannot fetch keys")?;
+        fetch_keys(https_get, issuer).await
     }
 
-    /// Starts a fetch for an unknown key id unless there was a recent one, and waits briefly for it.
-    /// The background task fetches, so a client that disconnects does not cancel the fetch.
+    /// Starts a fetch for an unknown key id unless there was a recent one, and waits briefly for
+    /// it. The background task fetches, so a client that disconnects does not cancel the fetch.
     pub(super) async fn demand_keys(&self, name: &str) -> KeyFetch {
         let now = self.replicator.lease_now();
-        let demands = &self.key_refresh.demands;
+        let demands_tx = &self.key_refresh.demands;
+
+        // Join the issuer's running or recent demand, if it has one. Only a new demand wakes the
+        // background task.
         let mut demand = FetchDemand {
             next_allowed_at: now.plus_ms(DEMAND_INTERVAL_MS),
             awaited_until: now.plus_ms(DEMAND_WAIT_MS),
             is_finished: false,
         };
-        demands.send_if_modified(|demands| {
-            demands.retain(|_, it| !it.is_finished || it.next_allowed_at > now);
+        demands_tx.send_if_modified(|demands| {
+            demands.retain(|_, demand| !demand.is_finished || demand.next_allowed_at > now);
             let is_new = !demands.contains_key(name);
             demand = *demands.entry(name.to_owned()).or_insert(demand);
             is_new
         });
-        let mut changes = demands.subscribe();
-        let finished = changes.wait_for(|it| it.get(name).is_none_or(|it| it.is_finished));
+
+        // A demand is removed only after it has finished.
+        let mut changes = demands_tx.subscribe();
+        let finished =
+            changes.wait_for(|demands| demands.get(name).is_none_or(|demand| demand.is_finished));
         let wait = Duration::from_millis(demand.awaited_until.ms_since(now));
-        let Ok(Ok(latest)) = timeout(wait, finished).await else { return KeyFetch::Running };
+        let Ok(Ok(demands)) = timeout(wait, finished).await else { return KeyFetch::Running };
+
         // A failure allows the next fetch earlier than the demand had planned.
-        let next_allowed_at = latest.get(name).map_or(now, |demand| demand.next_allowed_at);
-        let next_in_ms = next_allowed_at.ms_since(self.replicator.lease_now());
-        KeyFetch::Finished { next_in_ms }
+        let next_allowed_at = match demands.get(name) {
+            Some(demand) => demand.next_allowed_at,
+            None => now,
+        };
+        KeyFetch::Finished { next_in_ms: next_allowed_at.ms_since(self.replicator.lease_now()) }
     }
 
-    /// Fetches the keys that are due or demanded, while this node is the leader. Issuers are fetched
-    /// concurrently, so that a hanging one delays no other. Never returns.
+    /// Fetches the keys that are due or demanded, while this node is the leader. Issuers are
+    /// fetched concurrently, so that a hanging one delays no other. Never returns.
     pub(super) async fn refresh_keys(&self) {
-        let mut demands = self.key_refresh.demands.subscribe();
+        let mut demands_rx = self.key_refresh.demands.subscribe();
         let mut scans = interval(SCAN_INTERVAL);
         scans.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut running = BTreeSet::new();
+        let mut names_in_progress = BTreeSet::new();
         let mut fetches = FuturesUnordered::new();
+
         loop {
-            let mut names = tokio::select! {
+            let mut names_to_fetch = tokio::select! {
                 biased;
                 Some(name) = fetches.next() => {
-                    running.remove(&name);
+                    names_in_progress.remove(&name);
                     Vec::new()
                 }
                 // Cannot fail: the sender lives as long as the service.
-                _ = demands.changed() => Vec::new(),
+                _ = demands_rx.changed() => Vec::new(),
                 _ = scans.tick() => self.issuers_due(),
             };
-            let demanded = demands.borrow_and_update();
-            names.extend(demanded.iter().filter(|(_, it)| !it.is_finished).map(|it| it.0.clone()));
-            for name in names {
-                if running.insert(name.clone()) {
+
+            let demands = demands_rx.borrow_and_update();
+            for (name, demand) in demands.iter() {
+                if !demand.is_finished {
+                    names_to_fetch.push(name.clone());
+                }
+            }
+
+            // A fetch in progress also finishes the demand for its issuer.
+            for name in names_to_fetch {
+                if names_in_progress.insert(name.clone()) {
                     fetches.push(self.refresh_issuer(name));
                 }
             }
         }
     }
 
+    /// Returns the names of the issuers whose keys the periodic scan must fetch.
     fn issuers_due(&self) -> Vec<String> {
         let now_ms = self.access.cluster_clock.estimate_ms(self.replicator.as_ref());
-        let is_due = |issuer: &Issuer| {
-            let is_recent = |at_ms: u64| now_ms.abs_diff(at_ms) < REFRESH_INTERVAL_MS;
-            let is_rotating = issuer.keys.values().flatten().copied().any(is_recent);
-            let discovery = issuer.discovery.as_ref();
-            discovery
-                .is_some_and(|it| it.error.is_some() || is_rotating || !is_recent(it.fetched_at_ms))
-        };
         let credentials = self.access.credentials.latest();
-        let due = credentials.issuers.iter().filter(|(_, issuer)| is_due(issuer));
+        let due = credentials.issuers.iter().filter(|(_, issuer)| is_due(issuer, now_ms));
         due.map(|(name, _)| name.clone()).collect()
     }
 
     /// Fetches and stores the keys of one issuer, finishes its demand, and returns its name.
     async fn refresh_issuer(&self, name: String) -> String {
+        // The issuer may have been removed, or given fixed keys, since the fetch was demanded.
         let mut has_failed = false;
-        if let Some(issuer) = self.issuer(&name).filter(|it| it.discovery.is_some()) {
+        if let Some(issuer) = self.issuer(&name)
+            && issuer.discovery.is_some()
+        {
             let published = self.fetch_keys(&issuer).await;
             has_failed = published.is_err();
             if let Err(error) = self.exclusively(self.store_keys(&name, &issuer, published)).await {
@@ -141,8 +155,10 @@ impl<R: Replicator> LeaderService<R> {
                 has_failed = true;
             }
         }
+
         let retry_at = self.replicator.lease_now().plus_ms(DEMAND_RETRY_MS);
         self.key_refresh.demands.send_modify(|demands| {
+            // A periodic fetch has no demand.
             let Some(demand) = demands.get_mut(&name) else { return };
             demand.is_finished = true;
             if has_failed {
@@ -152,31 +168,55 @@ impl<R: Replicator> LeaderService<R> {
         name
     }
 
+    /// Stores the result of a fetch, even a failed one. Must run
+    /// [`exclusively`](Self::exclusively).
     async fn store_keys(
         &self,
         name: &str,
         fetched_from: &Issuer,
         published: PublishedKeys,
     ) -> Result<(), ServiceError> {
-        // An administrator may have changed or removed the issuer during the fetch.
-        let Some(former) = self.issuer(name).filter(|it| has_same_source(it, fetched_from)) else {
+        // An administrator may have removed or changed the issuer during the fetch.
+        let Some(previous) = self.issuer(name) else { return Ok(()) };
+        if !has_same_source(&previous, fetched_from) {
             return Ok(());
-        };
-        let mut issuer = former.clone();
-        self.record_fetch(&mut issuer, published);
-        if let Err(why) = self.check_issuer_limits(name, &issuer) {
-            issuer.clone_from(&former);
-            self.record_fetch(&mut issuer, Err(why));
         }
+
+        // Keys that exceed a limit count as a failed fetch, so the stored keys stay in use.
+        let mut issuer = previous.clone();
+        self.record_fetch(&mut issuer, published);
+        if let Err(reason) = self.check_issuer_limits(name, &issuer) {
+            issuer.clone_from(&previous);
+            self.record_fetch(&mut issuer, Err(reason));
+        }
+
         self.write_issuer(name, &issuer.records(name)).await?;
-        log_change(name, &former, &issuer);
+        log_change(name, &previous, &issuer);
         Ok(())
     }
 }
 
-fn log_change(name: &str, former: &Issuer, issuer: &Issuer) {
-    let error_of = |issuer: &Issuer| issuer.discovery.as_ref().and_then(|it| it.error.clone());
-    match (error_of(former), error_of(issuer)) {
+/// Whether the periodic scan must fetch the keys of an issuer.
+fn is_due(issuer: &Issuer, now_ms: u64) -> bool {
+    // Keys that an administrator supplies are never fetched.
+    let Some(discovery) = &issuer.discovery else { return false };
+
+    // A rotation may be rolled back, which would publish the retired key again.
+    let mut retirements_ms = issuer.keys.values().flatten();
+    let is_rotating = retirements_ms.any(|retired_at_ms| is_recent(*retired_at_ms, now_ms));
+
+    discovery.error.is_some() || is_rotating || !is_recent(discovery.fetched_at_ms, now_ms)
+}
+
+/// Whether a stored time is within the refresh interval. A time far in the future comes from a
+/// wrong clock, and is not.
+fn is_recent(time_ms: u64, now_ms: u64) -> bool {
+    now_ms.abs_diff(time_ms) < REFRESH_INTERVAL_MS
+}
+
+fn log_change(name: &str, previous: &Issuer, issuer: &Issuer) {
+    // Only the start and the end of an outage are logged, and not each retry.
+    match (previous.fetch_error(), issuer.fetch_error()) {
         (None, Some(error)) => tracing::warn!(
             issuer = name,
             error,
@@ -185,7 +225,8 @@ fn log_change(name: &str, former: &Issuer, issuer: &Issuer) {
         (Some(_), None) => tracing::info!(issuer = name, "the keys of an issuer refresh again"),
         _ => {}
     }
-    if former.published_keys().ne(issuer.published_keys()) {
+
+    if previous.published_keys().ne(issuer.published_keys()) {
         tracing::info!(audit = true, issuer = name, "an issuer has rotated its keys");
     }
 }

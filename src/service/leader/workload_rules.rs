@@ -14,11 +14,14 @@ pub(super) fn check_workloads(
     revoked: &[String],
     assumed_issuers: &[String],
 ) -> Result<(), String> {
-    let touched: BTreeSet<&String> = written.iter().map(|it| &it.id).chain(revoked).collect();
-    let mut new_audiences = BTreeMap::new();
+    let written_ids = written.iter().map(|credential| &credential.id);
+    let changed_ids: BTreeSet<&String> = written_ids.chain(revoked).collect();
+
+    let mut name_by_new_audience = BTreeMap::new();
     for credential in written {
         let Some(conditions) = credential.jwt_conditions() else { continue };
         let name = &credential.name;
+
         // Whoever controls the issuer can sign any JWT, and must not control the cluster too.
         if credential.may(Action::Admin, Scope::Any) {
             return Err(format!(
@@ -26,15 +29,23 @@ pub(super) fn check_workloads(
                  use another identity with an access token or a certificate"
             ));
         }
+
         let issuer = &conditions.issuer;
         if !stored.issuers.contains_key(issuer) && !assumed_issuers.contains(issuer) {
             return Err(format!(
                 "`{name}` refers to the unknown issuer `{issuer}`; add it with `oarlock issuers add`"
             ));
         }
+
+        // A stored credential that is rewritten or revoked gives up its audience, so one change can
+        // move an audience to another credential.
         let audience = &conditions.audience;
-        let kept = stored.index.find_by_audience(audience).filter(|it| !touched.contains(&it.id));
-        if let Some(other) = new_audiences.insert(audience, name).or(kept.map(|it| &it.name)) {
+        let stored_name = match stored.index.find_by_audience(audience) {
+            Some(other) if !changed_ids.contains(&other.id) => Some(&other.name),
+            _ => None,
+        };
+        let written_name = name_by_new_audience.insert(audience, name);
+        if let Some(other) = written_name.or(stored_name) {
             return Err(format!(
                 "`{name}` and `{other}` would both have the audience `{audience}`; each credential \
                  needs its own, because the audience selects the credential"

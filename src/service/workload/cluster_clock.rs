@@ -5,10 +5,10 @@
 //! clocks, and advances their median with its monotonic clock until the next poll. A minority of
 //! wrong clocks has no effect. Learners do not count, so a node that reaches a quorum has a result.
 //!
-//! An even number of clocks, as while one of three nodes is down, has two middle values. The previous
-//! result then breaks the tie. A node that has just started has none, and its own clock may be the
-//! wrong one, so it keeps both values until more voters respond. For the same reason, it judges no
-//! JWT before its first poll has reached a majority.
+//! An even number of clocks, as while one of three nodes is down, has two middle values. The
+//! previous result then breaks the tie. A node that has just started has none, and its own clock
+//! may be the wrong one, so it keeps both values until more voters respond. For the same reason, it
+//! judges no JWT before its first poll has reached a majority.
 //!
 //! The poll also shows whether a voter runs release 0.3.0, which announces the same feature level.
 
@@ -20,7 +20,7 @@ use oarlock_core::time::LeaseTime;
 use tokio::time::{Instant, timeout};
 
 use crate::replicator::Replicator;
-use crate::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
+use crate::rpc::messages::{NodeId, ResponseBody, RpcRequest, RpcResponse};
 
 const POLL_INTERVAL_MS: u64 = 10_000;
 /// Interval after a poll to which a voter did not respond, and during an upgrade.
@@ -47,18 +47,21 @@ pub(crate) struct TimeRange {
 /// The result of a poll that reached a majority of the voters.
 #[derive(Debug, Clone, Copy)]
 struct ClockPoll {
-    at: Instant,
+    started_at: Instant,
     median: TimeRange,
+    /// This node's wall clock at the start of the poll.
     own_ms: u64,
+    /// Whether every voter responded.
     is_complete: bool,
     has_older_voter: bool,
 }
 
 impl ClockPoll {
     fn age_ms(self) -> u64 {
-        u64::try_from((Instant::now() - self.at).as_millis()).unwrap_or(u64::MAX)
+        u64::try_from((Instant::now() - self.started_at).as_millis()).unwrap_or(u64::MAX)
     }
 
+    /// Returns the median, advanced by the time that has passed since the poll.
     fn now(self) -> TimeRange {
         let age_ms = self.age_ms();
         TimeRange {
@@ -67,11 +70,18 @@ impl ClockPoll {
         }
     }
 
+    /// Whether the next poll can wait, given that this node's wall clock now shows `own_ms`.
     fn is_recent(self, own_ms: u64) -> bool {
+        // If this node's clock was stepped, the others may have been stepped too.
         let expected_ms = self.own_ms.saturating_add(self.age_ms());
+        if own_ms.abs_diff(expected_ms) > STEP_MS {
+            return false;
+        }
+
+        // Poll more often while a voter may come back or be upgraded at any moment.
         let is_stable = self.is_complete && !self.has_older_voter;
         let interval_ms = if is_stable { POLL_INTERVAL_MS } else { RETRY_INTERVAL_MS };
-        self.age_ms() < interval_ms && own_ms.abs_diff(expected_ms) <= STEP_MS
+        self.age_ms() < interval_ms
     }
 }
 
@@ -84,7 +94,10 @@ impl ClusterClock {
     /// Returns the earliest possible time, or this node's own time before the first poll. It is for
     /// timestamps and reports; only [`Self::now`] may decide whether a JWT is accepted.
     pub(crate) fn estimate_ms(&self, replicator: &impl Replicator) -> u64 {
-        self.now().map_or_else(|| replicator.wall_ms(), |now| now.earliest_ms)
+        match self.now() {
+            Some(now) => now.earliest_ms,
+            None => replicator.wall_ms(),
+        }
     }
 
     /// Whether a voter is known to run a release that does not record the UIDs of pods.
@@ -94,34 +107,36 @@ impl ClusterClock {
 
     /// Polls the voters, unless the latest poll is recent.
     pub(crate) async fn update(&self, replicator: &impl Replicator) {
-        let at = Instant::now();
+        let started_at = Instant::now();
         let own_ms = replicator.wall_ms();
         if self.latest().is_some_and(|poll| poll.is_recent(own_ms)) {
             return;
         }
-        let former = self.now();
-        // A node that is starting may not know any member yet, and then has no majority.
+        let previous_time = self.now();
+
         let status = replicator.status();
         let voters: Vec<_> = status.members.iter().filter(|member| member.voter).collect();
-        let responses = voters.iter().map(|voter| async move {
+        let requests = voters.iter().map(|voter| async move {
             if voter.id == status.node_id {
                 return Some((own_ms, RECORDS_POD_UIDS));
             }
-            let request = replicator.forward(voter.id, None, RpcRequest::WallClock);
-            match timeout(POLL_TIMEOUT, request).await {
-                Ok(Ok(RpcResponse { body: ResponseBody::WallClock(ms), now })) => Some((ms, now)),
-                _ => None,
-            }
+            request_wall_clock(replicator, voter.id).await
         });
-        let (clocks, markers): (Vec<u64>, Vec<LeaseTime>) =
-            join_all(responses).await.into_iter().flatten().unzip();
-        if 2 * clocks.len() > voters.len() {
-            let is_complete = clocks.len() == voters.len();
-            let has_older_voter = finds_older_voter(&markers, is_complete, self.has_older_voter());
-            let median = median(clocks, former);
-            let poll = ClockPoll { at, median, own_ms, is_complete, has_older_voter };
-            *self.0.write().unwrap_or_else(PoisonError::into_inner) = Some(poll);
+        let (clocks_ms, markers): (Vec<u64>, Vec<LeaseTime>) =
+            join_all(requests).await.into_iter().flatten().unzip();
+
+        // The clocks of a minority may all be wrong, so the previous result stays in use. A node
+        // that is starting may not know any member yet, and then has no majority either.
+        let has_majority = 2 * clocks_ms.len() > voters.len();
+        if !has_majority {
+            return;
         }
+
+        let is_complete = clocks_ms.len() == voters.len();
+        let has_older_voter = finds_older_voter(&markers, is_complete, self.has_older_voter());
+        let median = median(clocks_ms, previous_time);
+        let poll = ClockPoll { started_at, median, own_ms, is_complete, has_older_voter };
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Some(poll);
     }
 
     fn latest(&self) -> Option<ClockPoll> {
@@ -129,19 +144,45 @@ impl ClusterClock {
     }
 }
 
-/// Whether a voter runs release 0.3.0. One that stops responding may come back unchanged.
-fn finds_older_voter(markers: &[LeaseTime], is_complete: bool, was_found: bool) -> bool {
-    markers.iter().any(|marker| *marker != RECORDS_POD_UIDS) || (was_found && !is_complete)
+/// Returns the wall clock of a peer and its [release marker](RECORDS_POD_UIDS), or `None` if it
+/// does not respond in time.
+async fn request_wall_clock(
+    replicator: &impl Replicator,
+    peer_id: NodeId,
+) -> Option<(u64, LeaseTime)> {
+    let request = replicator.forward(peer_id, None, RpcRequest::WallClock);
+    match timeout(POLL_TIMEOUT, request).await {
+        Ok(Ok(RpcResponse { body: ResponseBody::WallClock(wall_ms), now: marker })) => {
+            Some((wall_ms, marker))
+        }
+        _ => None,
+    }
 }
 
-/// Returns the middle values of at least one clock, narrowed to the former result if there is one.
-fn median(mut clocks: Vec<u64>, former: Option<TimeRange>) -> TimeRange {
-    clocks.sort_unstable();
-    let lower = clocks[(clocks.len() - 1) / 2];
-    let upper = clocks[clocks.len() / 2];
-    TimeRange {
-        earliest_ms: former.map_or(lower, |it| it.earliest_ms.clamp(lower, upper)),
-        latest_ms: former.map_or(upper, |it| it.latest_ms.clamp(lower, upper)),
+/// Whether a voter runs release 0.3.0, given the markers of the voters that responded.
+fn finds_older_voter(markers: &[LeaseTime], is_complete: bool, had_older_voter: bool) -> bool {
+    if markers.iter().any(|marker| *marker != RECORDS_POD_UIDS) {
+        return true;
+    }
+
+    // An older voter that has stopped responding may come back unchanged.
+    had_older_voter && !is_complete
+}
+
+/// Returns the middle values of at least one clock, narrowed to the previous result if there is
+/// one.
+fn median(mut clocks_ms: Vec<u64>, previous: Option<TimeRange>) -> TimeRange {
+    // The two middle values differ only for an even number of clocks.
+    clocks_ms.sort_unstable();
+    let lower_ms = clocks_ms[(clocks_ms.len() - 1) / 2];
+    let upper_ms = clocks_ms[clocks_ms.len() / 2];
+
+    match previous {
+        Some(previous) => TimeRange {
+            earliest_ms: previous.earliest_ms.clamp(lower_ms, upper_ms),
+            latest_ms: previous.latest_ms.clamp(lower_ms, upper_ms),
+        },
+        None => TimeRange { earliest_ms: lower_ms, latest_ms: upper_ms },
     }
 }
 

@@ -26,45 +26,68 @@ pub struct DocumentRequest {
     pub bytes_max: usize,
 }
 
-/// Returns the body of a document, without following redirects. The error is a phrase that can follow
-/// the URL, such as "returned HTTP 404".
+/// Returns the body of a document, without following redirects. The error is a phrase that can
+/// follow the URL, such as "returned HTTP 404".
 pub type HttpsGet =
     Box<dyn Fn(DocumentRequest) -> BoxFuture<'static, Result<Vec<u8>, String>> + Send + Sync>;
 
 /// Returns the keys that an issuer publishes. The error is meant for an administrator.
 pub(crate) async fn fetch_keys(
-    get: &HttpsGet,
+    https_get: &HttpsGet,
     issuer: &Issuer,
 ) -> Result<BTreeSet<PublicKey>, String> {
-    let download = |url: String| async move {
-        let authorities = issuer.authorities.iter().cloned().collect();
-        let request =
-            DocumentRequest { url: url.clone(), authorities, bytes_max: DOCUMENT_BYTES_MAX };
-        get(request).await.map_err(|why| format!("{url} {why}"))
+    let fetch = async {
+        let base_url = issuer.url.trim_end_matches('/');
+        let configuration_url = format!("{base_url}/.well-known/openid-configuration");
+        let configuration = download(https_get, issuer, &configuration_url).await?;
+
+        let key_set_url = key_set_url(&configuration, &issuer.url)?;
+        let key_set = download(https_get, issuer, &key_set_url).await?;
+        parse_key_set(&key_set)
     };
-    let both = async {
-        let base = issuer.url.trim_end_matches('/');
-        let configuration = download(format!("{base}/.well-known/openid-configuration")).await?;
-        parse_key_set(&download(key_set_url(&configuration, &issuer.url)?).await?)
+
+    let Ok(keys) = timeout(FETCH_TIMEOUT, fetch).await else {
+        return Err(format!("{} did not respond within {} s", issuer.url, FETCH_TIMEOUT.as_secs()));
     };
-    timeout(FETCH_TIMEOUT, both).await.unwrap_or_else(|_| {
-        Err(format!("{} did not respond within {} s", issuer.url, FETCH_TIMEOUT.as_secs()))
-    })
+    keys
+}
+
+/// Downloads one document, trusting the CAs of the issuer.
+async fn download(https_get: &HttpsGet, issuer: &Issuer, url: &str) -> Result<Vec<u8>, String> {
+    let request = DocumentRequest {
+        url: url.to_owned(),
+        authorities: issuer.authorities.iter().cloned().collect(),
+        bytes_max: DOCUMENT_BYTES_MAX,
+    };
+    https_get(request).await.map_err(|reason| format!("{url} {reason}"))
 }
 
 /// Returns `jwks_uri` from the discovery document of the issuer with this URL.
 fn key_set_url(configuration: &[u8], issuer_url: &str) -> Result<String, String> {
+    const MALFORMED: &str = "the discovery document is not JSON with `issuer` and `jwks_uri`";
+
+    // Invalid JSON becomes `null`, which has no fields.
     let document: Value = serde_json::from_slice(configuration).unwrap_or_default();
-    let url_in = |field| document[field].as_str().filter(|url| url.len() <= URL_BYTES_MAX);
-    match (url_in("issuer"), url_in("jwks_uri")) {
-        (Some(other), _) if other != issuer_url => Err(format!(
-            "the discovery document is for the issuer {:?}; the URL must be exactly the same",
-            &other[..other.floor_char_boundary(256)]
-        )),
-        (Some(_), Some(url)) if is_https(url) => Ok(url.to_owned()),
-        (Some(_), Some(_)) => Err("`jwks_uri` of the discovery document is not HTTPS".to_owned()),
-        _ => Err("the discovery document is not JSON with `issuer` and `jwks_uri`".to_owned()),
+
+    let stated_issuer = url_field(&document, "issuer").ok_or(MALFORMED)?;
+    if stated_issuer != issuer_url {
+        let excerpt = &stated_issuer[..stated_issuer.floor_char_boundary(256)];
+        return Err(format!(
+            "the discovery document is for the issuer {excerpt:?}; the URL must be exactly the same"
+        ));
     }
+
+    // Whoever can replace the keys in transit can sign any JWT.
+    let url = url_field(&document, "jwks_uri").ok_or(MALFORMED)?;
+    if !is_https(url) {
+        return Err("`jwks_uri` of the discovery document is not HTTPS".to_owned());
+    }
+    Ok(url.to_owned())
+}
+
+/// Returns a field of the discovery document, if it is a string within the length limit of a URL.
+fn url_field<'a>(document: &'a Value, field: &str) -> Option<&'a str> {
+    document[field].as_str().filter(|url| url.len() <= URL_BYTES_MAX)
 }
 
 #[cfg(test)]

@@ -32,8 +32,9 @@ pub struct Issuer {
     pub url: String,
     /// `None` if an administrator supplies the keys.
     pub discovery: Option<Discovery>,
-    /// The entries of the key set. For an entry that the issuer no longer publishes, the value is the
-    /// wall-clock time at which it was retired. `Issuer::retired_at_ms` has that time for a key.
+    /// The entries of the key set. For an entry that the issuer no longer publishes, the value is
+    /// the wall-clock time at which it was retired. `Issuer::retired_at_ms` has that time for a
+    /// key.
     pub keys: BTreeMap<PublicKey, Option<u64>>,
     /// The CAs of the issuer's HTTPS server in DER format. If empty, those of the host apply.
     pub authorities: BTreeSet<Vec<u8>>,
@@ -71,30 +72,60 @@ impl Issuer {
     /// Replaces the published keys. Any other key is retired: for [`CONTINUATION_MS`], its JWTs can
     /// still continue running work.
     pub(crate) fn publish(&mut self, published: BTreeSet<PublicKey>, now_ms: u64) {
-        let former = std::mem::take(&mut self.keys).into_iter();
-        let mut retired: Vec<(u64, PublicKey)> = former
-            .filter(|(key, _)| !published.contains(key))
-            .map(|(key, retired_at_ms)| (retired_at_ms.unwrap_or(now_ms), key))
-            .filter(|(retired_at_ms, _)| now_ms.saturating_sub(*retired_at_ms) < CONTINUATION_MS)
-            .collect();
+        let mut retired: Vec<(u64, PublicKey)> = Vec::new();
+        for (key, retired_at_ms) in std::mem::take(&mut self.keys) {
+            if published.contains(&key) {
+                continue;
+            }
+
+            // A key that was retired earlier keeps its time, so that it is eventually dropped.
+            let retired_at_ms = retired_at_ms.unwrap_or(now_ms);
+            if now_ms.saturating_sub(retired_at_ms) < CONTINUATION_MS {
+                retired.push((retired_at_ms, key));
+            }
+        }
+
+        // The most recently retired keys get the capacity that the published ones leave.
         retired.sort();
-        let latest = retired.into_iter().rev().take(KEYS_MAX.saturating_sub(published.len()));
-        self.keys.extend(latest.map(|(retired_at_ms, key)| (key, Some(retired_at_ms))));
-        self.keys.extend(published.into_iter().map(|key| (key, None)));
+        let retired_max = KEYS_MAX.saturating_sub(published.len());
+        for (retired_at_ms, key) in retired.into_iter().rev().take(retired_max) {
+            self.keys.insert(key, Some(retired_at_ms));
+        }
+        for key in published {
+            self.keys.insert(key, None);
+        }
     }
 
     /// Returns the time at which the issuer stopped publishing a key, or `None` if it still does.
     ///
     /// One key can have multiple entries, for example after the issuer has changed its key id. The
-    /// former entry stays, because JWTs in use refer to it, but only the last entry retires the key.
+    /// former entry stays, because JWTs in use refer to it, but only the last entry retires the
+    /// key.
     pub(super) fn retired_at_ms(&self, key: &PublicKey) -> Option<u64> {
-        let mut latest_ms = (*self.keys.get(key)?)?;
+        // If this entry is published, so is the key, and the other entries need not be compared.
+        let mut latest_ms = self.keys.get(key).copied().flatten()?;
+
         for (entry, retired_at_ms) in &self.keys {
-            if entry.has_same_material(key) {
-                latest_ms = latest_ms.max((*retired_at_ms)?);
+            if !entry.has_same_material(key) {
+                continue;
             }
+            let Some(retired_at_ms) = retired_at_ms else {
+                // The key is still published under another entry.
+                return None;
+            };
+            latest_ms = latest_ms.max(*retired_at_ms);
         }
         Some(latest_ms)
+    }
+
+    /// Returns the wall-clock time of the last successful fetch, if the issuer uses discovery.
+    pub(crate) fn fetched_at_ms(&self) -> Option<u64> {
+        self.discovery.as_ref().map(|discovery| discovery.fetched_at_ms)
+    }
+
+    /// Returns the reason why the latest fetch failed, if it did.
+    pub(crate) fn fetch_error(&self) -> Option<&str> {
+        self.discovery.as_ref()?.error.as_deref()
     }
 
     /// Iterates over the keys that the issuer currently publishes.
@@ -104,27 +135,31 @@ impl Issuer {
 
     /// Returns the values of the issuer's records by key.
     pub(crate) fn records(&self, name: &str) -> BTreeMap<String, String> {
-        let key_of_part = |kind, content: &[u8]| {
-            format!("{}/{kind}/{}", key_of(name), hex(&sha256(content)[..16]))
-        };
-        let main = IssuerRecord { url: self.url.clone(), discovery: self.discovery.clone() };
-        let keys = self.keys.iter().map(|(key, retired_at_ms)| {
+        let mut records = BTreeMap::new();
+        for (key, retired_at_ms) in &self.keys {
+            // The hash omits the time, so that retiring a key overwrites its record.
             let record = KeyRecord { key: key.clone(), retired_at_ms: *retired_at_ms };
-            (key_of_part("key", json(key).as_bytes()), json(&record))
-        });
-        let authorities =
-            self.authorities.iter().map(|der| (key_of_part("ca", der), STANDARD.encode(der)));
-        keys.chain(authorities).chain([(key_of(name), json(&main))]).collect()
+            records.insert(key_of_part(name, "key", json(key).as_bytes()), json(&record));
+        }
+        for certificate in &self.authorities {
+            records.insert(key_of_part(name, "ca", certificate), STANDARD.encode(certificate));
+        }
+
+        let main = IssuerRecord { url: self.url.clone(), discovery: self.discovery.clone() };
+        records.insert(key_of(name), json(&main));
+        records
     }
 
+    /// Adds the key or CA certificate in a record. A malformed or unknown record is ignored.
     fn read_part(&mut self, kind: &str, value: &[u8]) {
-        match kind {
-            "key" => {
-                let record = serde_json::from_slice::<KeyRecord>(value).ok();
-                self.keys.extend(record.map(|it| (it.key, it.retired_at_ms)));
-            }
-            "ca" => self.authorities.extend(STANDARD.decode(value).ok()),
-            _ => {}
+        if kind == "key"
+            && let Ok(KeyRecord { key, retired_at_ms }) = serde_json::from_slice(value)
+        {
+            self.keys.insert(key, retired_at_ms);
+        } else if kind == "ca"
+            && let Ok(certificate) = STANDARD.decode(value)
+        {
+            self.authorities.insert(certificate);
         }
     }
 }
@@ -134,13 +169,15 @@ impl Issuer {
 pub(crate) fn read_all<'a>(
     records: impl Iterator<Item = (&'a str, &'a [u8])>,
 ) -> BTreeMap<String, Issuer> {
-    let mut issuers = BTreeMap::new();
+    let mut issuers: BTreeMap<String, Issuer> = BTreeMap::new();
     for (key, value) in records {
         let mut segments = key.strip_prefix(RECORDS).unwrap_or_default().split('/');
         let name = segments.next().unwrap_or_default();
+
+        // The main record, `NAME`, sorts before its parts, `NAME/KIND/HASH`.
         if let Some(kind) = segments.next() {
             if let Some(issuer) = issuers.get_mut(name) {
-                Issuer::read_part(issuer, kind, value);
+                issuer.read_part(kind, value);
             }
         } else if let Ok(IssuerRecord { url, discovery }) = serde_json::from_slice(value) {
             issuers.insert(name.to_owned(), Issuer { url, discovery, ..Issuer::default() });
@@ -154,13 +191,20 @@ pub(crate) fn key_of(name: &str) -> String {
     format!("{RECORDS}{name}")
 }
 
+/// Returns the key of the record for a public key or CA certificate with this content.
+fn key_of_part(name: &str, kind: &str, content: &[u8]) -> String {
+    format!("{}/{kind}/{}", key_of(name), hex(&sha256(content)[..16]))
+}
+
 /// Checks the URL of an issuer. Without discovery it is only compared with `iss`, so any word will
 /// do.
 pub fn validate_url(url: &str, uses_discovery: bool) -> Result<(), String> {
-    let is_word = url.bytes().all(|it| it.is_ascii_graphic());
+    let is_word = url.bytes().all(|byte| byte.is_ascii_graphic());
     if !is_word || !(1..=URL_BYTES_MAX).contains(&url.len()) {
         return Err(format!("`url` must be 1 to {URL_BYTES_MAX} ASCII characters without spaces"));
     }
+
+    // Discovery appends a path to the URL, which a query or fragment would swallow.
     if uses_discovery && (!is_https(url) || url.contains(['?', '#'])) {
         return Err("`url` must start with https://, and have no user name, query or fragment; \
                     for an issuer without HTTPS discovery, supply its keys"
@@ -171,11 +215,11 @@ pub fn validate_url(url: &str, uses_discovery: bool) -> Result<(), String> {
 
 /// Whether a node may fetch this URL: it uses HTTPS, and contains no credentials.
 pub(crate) fn is_https(url: &str) -> bool {
-    url.parse::<Uri>().is_ok_and(|uri| {
-        let has_host = uri.host().is_some_and(|host| !host.is_empty());
-        let has_user = uri.authority().is_some_and(|it| it.as_str().contains('@'));
-        uri.scheme_str() == Some("https") && has_host && !has_user
-    })
+    let Ok(uri) = url.parse::<Uri>() else { return false };
+
+    let has_host = uri.host().is_some_and(|host| !host.is_empty());
+    let has_user = uri.authority().is_some_and(|authority| authority.as_str().contains('@'));
+    uri.scheme_str() == Some("https") && has_host && !has_user
 }
 
 fn json(value: &impl Serialize) -> String {

@@ -8,7 +8,7 @@ use std::fmt;
 use jsonwebtoken::{Algorithm, Header, Validation, dangerous};
 use serde_json::Value;
 
-use crate::auth::jwt_conditions::{ClaimMismatch, JwtConditions, claim_of, text_of};
+use crate::auth::jwt_conditions::{ClaimMismatch, JwtConditions, claim_of, items_of, text_of};
 use crate::rpc::error::ServiceError;
 use crate::workload::CONTINUATION_MS;
 use crate::workload::issuer::Issuer;
@@ -52,9 +52,15 @@ impl JwtError {
 
     /// Describes the rejection of the JWT `text`, whose verification has failed with this error.
     pub(crate) fn into_rejection(self, text: &str) -> RejectedJwt {
-        let signed =
-            if self.has_valid_signature() { UnverifiedJwt::parse(text).ok() } else { None };
-        RejectedJwt { subject: signed.and_then(|jwt| jwt.subject()), error: self.into() }
+        // Without a valid signature, anyone could write any subject into the audit log.
+        let subject = if self.has_valid_signature()
+            && let Ok(jwt) = UnverifiedJwt::parse(text)
+        {
+            jwt.subject()
+        } else {
+            None
+        };
+        RejectedJwt { subject, error: self.into() }
     }
 }
 
@@ -115,8 +121,12 @@ impl<'a> UnverifiedJwt<'a> {
             return Err(JwtError::TooLong);
         }
         let payload = dangerous::insecure_decode_claims(text).map_err(|_| JwtError::Malformed)?;
-        // The header may also name or contain a key (`jku`, `x5u`, `jwk`). That is ignored.
+
+        // The header fails to parse if `alg` is unknown or `none`. It may also name or contain a
+        // key (`jku`, `x5u`, `jwk`). That is ignored.
         let header = jsonwebtoken::decode_header(text).map_err(|_| JwtError::Algorithm)?;
+
+        // `crit` lists extensions that a verifier must understand, and none is supported.
         if !matches!(header.alg, Algorithm::RS256 | Algorithm::ES256) || header.crit.is_some() {
             return Err(JwtError::Algorithm);
         }
@@ -125,9 +135,7 @@ impl<'a> UnverifiedJwt<'a> {
 
     /// Iterates over `aud`, which is a string or a list of strings.
     pub(crate) fn audiences(&self) -> impl Iterator<Item = &str> {
-        let audience = &self.payload["aud"];
-        let all = audience.as_array().map_or(std::slice::from_ref(audience), Vec::as_slice);
-        all.iter().filter_map(Value::as_str)
+        items_of(&self.payload["aud"]).iter().filter_map(Value::as_str)
     }
 
     /// Whether `iss` is the URL of this issuer.
@@ -148,13 +156,13 @@ impl<'a> UnverifiedJwt<'a> {
     /// Whether the JWT claims to come from this issuer, and to be newer than the last fetch of its
     /// keys. The next fetch may then bring the JWT's key.
     pub(crate) fn is_newer_than_keys(&self, issuer: &Issuer, now_ms: u64) -> bool {
-        let Some((discovery, issued_at_ms)) = issuer.discovery.as_ref().zip(self.issued_at_ms())
-        else {
-            return false;
-        };
+        // Keys that an administrator supplies are never fetched.
+        let Some(discovery) = &issuer.discovery else { return false };
+        let Some(issued_at_ms) = self.issued_at_ms() else { return false };
+
         // `iat` is rounded down to a second. No fetch would catch up with one in the far future.
-        let possible_ms = discovery.fetched_at_ms.saturating_sub(999)..now_ms + CLOCK_SKEW_MS;
-        self.names_issuer(issuer) && possible_ms.contains(&issued_at_ms)
+        let since_fetch_ms = discovery.fetched_at_ms.saturating_sub(999)..now_ms + CLOCK_SKEW_MS;
+        self.names_issuer(issuer) && since_fetch_ms.contains(&issued_at_ms)
     }
 
     /// Checks the signature and the claims, but not the time, so that the result can be cached.
@@ -163,20 +171,24 @@ impl<'a> UnverifiedJwt<'a> {
         issuer: &Issuer,
         conditions: &JwtConditions,
     ) -> Result<VerifiedJwt, JwtError> {
+        // The signature comes first, because the errors below quote claims.
         let key_retired_at_ms = self.check_signature(issuer, &conditions.issuer)?;
-        let payload = &self.payload;
-        let invalid = |claim| ClaimMismatch { claim, value: claim_of(payload, claim) };
+
+        // `iss` and `exp` are required, and `nbf` is optional.
         if !self.names_issuer(issuer) {
-            return Err(invalid("iss").into());
+            return Err(self.invalid_claim("iss"));
         }
-        let expires_at_ms = time_ms(&payload["exp"]).ok_or_else(|| invalid("exp"))?;
+        let payload = &self.payload;
+        let expires_at_ms = time_ms(&payload["exp"]).ok_or_else(|| self.invalid_claim("exp"))?;
         let not_before_ms = match claim_of(payload, "nbf") {
-            Some(value) => time_ms(value).ok_or_else(|| invalid("nbf"))?,
+            Some(value) => time_ms(value).ok_or_else(|| self.invalid_claim("nbf"))?,
             None => 0,
         };
+
         if let Some(mismatch) = conditions.mismatch(payload) {
             return Err(mismatch.into());
         }
+
         let origin = Origin::of_claims(payload);
         Ok(VerifiedJwt {
             issuer: conditions.issuer.clone(),
@@ -189,27 +201,47 @@ impl<'a> UnverifiedJwt<'a> {
         })
     }
 
-    /// Returns the time at which the key that made the signature was retired, if it was.
-    fn check_signature(&self, issuer: &Issuer, name: &str) -> Result<Option<u64>, JwtError> {
+    /// Returns the error for a claim that is missing or has an unacceptable value.
+    fn invalid_claim(&self, claim: &str) -> JwtError {
+        ClaimMismatch { claim, value: claim_of(&self.payload, claim) }.into()
+    }
+
+    /// Checks that a key of the issuer has signed the JWT. Returns the time at which that key was
+    /// retired, if it was.
+    fn check_signature(&self, issuer: &Issuer, issuer_name: &str) -> Result<Option<u64>, JwtError> {
+        // The library must not judge the claims: it would use this node's clock, and reject an
+        // expired JWT that can still continue running work.
         let mut validation = Validation::new(self.header.alg);
         validation.required_spec_claims.clear();
         validation.validate_exp = false;
         validation.validate_aud = false;
-        let mut error = JwtError::UnknownKey(name.to_owned());
+
+        let mut has_key_with_same_id = false;
         for key in issuer.keys.keys() {
             // Key ids are optional on both sides. Without one, every key is a candidate.
-            match (&key.kid, &self.header.kid) {
-                (Some(own), Some(wanted)) if own != wanted => continue,
-                (Some(_), Some(_)) => error = JwtError::Signature(name.to_owned()),
-                _ => {}
+            if let Some(key_id) = &key.kid
+                && let Some(jwt_key_id) = &self.header.kid
+            {
+                if key_id != jwt_key_id {
+                    continue;
+                }
+                has_key_with_same_id = true;
             }
-            let verifies =
-                |key| jsonwebtoken::decode::<Value>(self.text, &key, &validation).is_ok();
-            if key.algorithm() == self.header.alg && key.decoding_key().is_some_and(verifies) {
+
+            // The type of the stored key determines the algorithm, and the JWT has to agree.
+            if key.algorithm() == self.header.alg
+                && let Some(decoding_key) = key.decoding_key()
+                && jsonwebtoken::decode::<Value>(self.text, &decoding_key, &validation).is_ok()
+            {
                 return Ok(issuer.retired_at_ms(key));
             }
         }
-        Err(error)
+
+        if has_key_with_same_id {
+            Err(JwtError::Signature(issuer_name.to_owned()))
+        } else {
+            Err(JwtError::UnknownKey(issuer_name.to_owned()))
+        }
     }
 }
 
@@ -264,6 +296,7 @@ impl fmt::Display for JwtRestriction {
 impl From<JwtRestriction> for ServiceError {
     fn from(restriction: JwtRestriction) -> Self {
         match restriction {
+            // Another node may be able to decide, so the client must not treat this as final.
             JwtRestriction::ClocksDisagree => Self::JwtUndecided(restriction.to_string()),
             _ => Self::Unauthenticated(restriction.to_string()),
         }
@@ -277,8 +310,10 @@ impl VerifiedJwt {
             Some(JwtRestriction::Expired)
         } else if now_ms.saturating_add(CLOCK_SKEW_MS) < self.not_before_ms {
             Some(JwtRestriction::NotYetValid)
+        } else if self.key_retired_at_ms.is_some() {
+            Some(JwtRestriction::KeyRetired)
         } else {
-            self.key_retired_at_ms.map(|_| JwtRestriction::KeyRetired)
+            None
         }
     }
 

@@ -12,6 +12,8 @@ pub const KEYS_MAX: usize = 64;
 const KEY_ID_BYTES_MAX: usize = 512;
 /// The sizes of an RSA modulus that AWS-LC accepts, 2,048 to 8,192 bits, in bytes.
 const MODULUS_BYTES: std::ops::RangeInclusive<usize> = 256..=1_024;
+/// Maximum size of an RSA exponent, in bytes.
+const EXPONENT_BYTES_MAX: usize = 8;
 /// Length of an uncompressed point on the P-256 curve.
 const POINT_BYTES: usize = 65;
 
@@ -37,8 +39,8 @@ enum KeyParameters {
 }
 
 impl PublicKey {
-    /// The only algorithm that the key verifies. It follows from the type of the key, and never from
-    /// the JWT, which could otherwise have the public key used as an HMAC secret.
+    /// The only algorithm that the key verifies. It follows from the type of the key, and never
+    /// from the JWT, which could otherwise have the public key used as an HMAC secret.
     pub(super) fn algorithm(&self) -> Algorithm {
         match self.parameters {
             KeyParameters::Rsa { .. } => Algorithm::RS256,
@@ -52,23 +54,28 @@ impl PublicKey {
             KeyParameters::Rsa { n, e } => DecodingKey::from_rsa_components(n, e).ok()?,
             KeyParameters::Ec { x, y } => DecodingKey::from_ec_components(x, y).ok()?,
         };
+
         match key.kind() {
-            DecodingKeyKind::SecretOrDer(point) => (point.len() == POINT_BYTES).then_some(key),
+            DecodingKeyKind::SecretOrDer(point) if point.len() == POINT_BYTES => Some(key),
+            DecodingKeyKind::SecretOrDer(_) => None,
             DecodingKeyKind::RsaModulusExponent { n, e } => {
                 let modulus = without_leading_zeros(n);
                 let exponent = without_leading_zeros(e);
-                let is_supported = MODULUS_BYTES.contains(&modulus.len()) && exponent.len() <= 8;
-                is_supported.then(|| DecodingKey::from_rsa_raw_components(modulus, exponent))
+                if !MODULUS_BYTES.contains(&modulus.len()) || exponent.len() > EXPONENT_BYTES_MAX {
+                    return None;
+                }
+                Some(DecodingKey::from_rsa_raw_components(modulus, exponent))
             }
         }
     }
 
     /// Whether two entries describe the same key, whatever their key ids and encodings are.
     pub(super) fn has_same_material(&self, other: &Self) -> bool {
-        let Some((own, theirs)) = self.decoding_key().zip(other.decoding_key()) else {
-            return false;
-        };
-        match (own.kind(), theirs.kind()) {
+        // Decoding normalizes the numbers. A malformed key equals no other.
+        let Some(key) = self.decoding_key() else { return false };
+        let Some(other_key) = other.decoding_key() else { return false };
+
+        match (key.kind(), other_key.kind()) {
             (DecodingKeyKind::SecretOrDer(point), DecodingKeyKind::SecretOrDer(other_point)) => {
                 point == other_point
             }
@@ -92,47 +99,65 @@ impl PublicKey {
     /// Returns `None` unless the entry of a key set is a valid key for RS256 or ES256 signatures.
     fn from_entry(entry: &Value) -> Option<Self> {
         let key = Self::deserialize(entry).ok()?;
-        let is_absent_or = |field, expected: &str| entry.get(field).is_none_or(|it| it == expected);
-        let has_algorithm = match key.parameters {
-            KeyParameters::Rsa { .. } => is_absent_or("alg", "RS256"),
-            KeyParameters::Ec { .. } => is_absent_or("alg", "ES256") && entry["crv"] == "P-256",
+
+        // `alg` and `use` are optional, but an entry may reserve the key for something else.
+        let has_supported_algorithm = match key.parameters {
+            KeyParameters::Rsa { .. } => is_absent_or(entry, "alg", "RS256"),
+            KeyParameters::Ec { .. } => {
+                is_absent_or(entry, "alg", "ES256") && entry["crv"] == "P-256"
+            }
         };
-        let is_usable = has_algorithm
-            && is_absent_or("use", "sig")
-            && key.kid.as_ref().is_none_or(|id| id.len() <= KEY_ID_BYTES_MAX)
-            && key.decoding_key().is_some();
-        is_usable.then_some(key)
+        if !has_supported_algorithm || !is_absent_or(entry, "use", "sig") {
+            return None;
+        }
+
+        // The key must fit into a record, and be able to verify a signature.
+        let has_long_id = key.kid.as_ref().is_some_and(|id| id.len() > KEY_ID_BYTES_MAX);
+        if has_long_id || key.decoding_key().is_none() {
+            return None;
+        }
+        Some(key)
     }
 }
 
-/// Some issuers start a number with a zero, as DER does. AWS-LC rejects that.
-fn without_leading_zeros(number: &[u8]) -> &[u8] {
-    &number[number.iter().take_while(|byte| **byte == 0).count()..]
+/// Whether an entry of a key set either lacks a field or has the expected value in it.
+fn is_absent_or(entry: &Value, field: &str, expected: &str) -> bool {
+    entry.get(field).is_none_or(|value| value == expected)
 }
 
-/// Returns the signing keys of a key set. Keys for other algorithms or purposes are skipped, because
-/// issuers publish them in the same set. The error never quotes the input.
+/// Strips the leading zeros of a big-endian number. Some issuers start a number with a zero, as DER
+/// does, and AWS-LC rejects that.
+fn without_leading_zeros(number: &[u8]) -> &[u8] {
+    let zero_count = number.iter().take_while(|byte| **byte == 0).count();
+    &number[zero_count..]
+}
+
+/// Returns the signing keys of a key set. Keys for other algorithms or purposes are skipped,
+/// because issuers publish them in the same set. The error never quotes the input.
 pub fn parse_key_set(json: &[u8]) -> Result<BTreeSet<PublicKey>, String> {
-    let set: Value = serde_json::from_slice(json)
+    let key_set: Value = serde_json::from_slice(json)
         .map_err(|error| format!("the key set is not valid JSON: {error}"))?;
-    let Some(entries) = set["keys"].as_array() else {
+    let Some(entries) = key_set["keys"].as_array() else {
         return Err("the key set has no list `keys`; expected a JSON Web Key Set, such as the \
                     output of `kubectl get --raw /openid/v1/jwks`"
             .to_owned());
     };
+
+    // `d` is the private part of both RSA and EC keys.
     if entries.iter().any(|entry| entry.get("d").is_some()) {
         return Err("the key set contains a private key; use only the public keys".to_owned());
     }
+
     let keys: BTreeSet<_> = entries.iter().filter_map(PublicKey::from_entry).collect();
-    match keys.len() {
-        0 => {
-            Err("the key set has no usable key; oarlock supports RS256 with 2,048 to 8,192 bits, \
-                  and ES256"
-                .to_owned())
-        }
-        1..=KEYS_MAX => Ok(keys),
-        count => Err(format!("the key set has {count} keys; the limit is {KEYS_MAX}")),
+    if keys.is_empty() {
+        return Err("the key set has no usable key; oarlock supports RS256 with 2,048 to 8,192 \
+                    bits, and ES256"
+            .to_owned());
     }
+    if keys.len() > KEYS_MAX {
+        return Err(format!("the key set has {} keys; the limit is {KEYS_MAX}", keys.len()));
+    }
+    Ok(keys)
 }
 
 #[cfg(test)]

@@ -3,9 +3,9 @@
 //! The gateway records the origin with everything that a workload acquires. That tells users who
 //! holds a lock, and tells `continuation` what belongs to an expired JWT.
 //!
-//! The metadata is part of a request's fingerprint, and a retry may reach a node of another release.
-//! The recorded form must therefore stay as it is. Release 0.3.0 does not record the UID of a pod, so
-//! `Service::recorded_metadata` omits it during an upgrade.
+//! The metadata is part of a request's fingerprint, and a retry may reach a node of another
+//! release. The recorded form must therefore stay as it is. Release 0.3.0 does not record the UID
+//! of a pod, so `Service::recorded_metadata` omits it during an upgrade.
 
 use std::collections::BTreeMap;
 
@@ -53,26 +53,38 @@ enum Run {
 }
 
 impl Run {
+    /// Returns the run that the claims of a JWT identify, if any.
     fn of_claims(payload: &Value) -> Option<Self> {
-        let claim = |name| claim_text(payload, name).filter(|text| !text.is_empty());
-        if let Some(uid) = claim("/kubernetes.io/pod/uid") {
+        if let Some(uid) = nonempty_claim_text(payload, "/kubernetes.io/pod/uid") {
             return Some(Self::Pod(uid));
         }
-        if let Some(id) = claim("run_id") {
+        if let Some(id) = nonempty_claim_text(payload, "run_id") {
             return Some(Self::Workflow(id));
         }
-        // Buildkite has a `pipeline_id` too, but no project, and its value is the same in every build.
-        claim("project_id").and(claim("pipeline_id")).map(Self::Pipeline)
+
+        // Buildkite has a `pipeline_id` too, but no project, and its value is the same in every
+        // build.
+        if nonempty_claim_text(payload, "project_id").is_some()
+            && let Some(id) = nonempty_claim_text(payload, "pipeline_id")
+        {
+            return Some(Self::Pipeline(id));
+        }
+        None
     }
 
+    /// Returns the run that is recorded in the metadata of a lease, if any.
     fn of_metadata(metadata: &Metadata) -> Option<Self> {
         if let Some(uid) = value_of(metadata, POD_UID_KEY) {
             return Some(Self::Pod(uid.to_owned()));
         }
+
+        // The text is that of `describe_run`, such as `run 17 attempt 1` or `pipeline 3 job 12`.
         let mut words = value_of(metadata, RUN_KEY)?.split(' ');
-        match (words.next()?, words.next()?) {
-            ("run", id) => Some(Self::Workflow(id.to_owned())),
-            ("pipeline", id) => Some(Self::Pipeline(id.to_owned())),
+        let kind = words.next()?;
+        let id = words.next()?;
+        match kind {
+            "run" => Some(Self::Workflow(id.to_owned())),
+            "pipeline" => Some(Self::Pipeline(id.to_owned())),
             _ => None,
         }
     }
@@ -81,14 +93,19 @@ impl Run {
 impl Origin {
     pub(crate) fn of_claims(payload: &Value) -> Self {
         let run = Run::of_claims(payload);
-        let pod_uid = if let Some(Run::Pod(uid)) = &run { Some(uid.clone()) } else { None };
-        let values = [
-            (SUBJECT_KEY, claim_text(payload, "sub")),
-            (RUN_KEY, describe_run(payload)),
-            (POD_UID_KEY, pod_uid),
-        ];
-        let entries: BTreeMap<String, String> =
-            values.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect();
+
+        let mut entries: BTreeMap<String, String> = BTreeMap::new();
+        if let Some(subject) = claim_text(payload, "sub") {
+            entries.insert(SUBJECT_KEY.to_owned(), subject);
+        }
+        if let Some(description) = describe_run(payload) {
+            entries.insert(RUN_KEY.to_owned(), description);
+        }
+        // The description has only the name of a pod, which is not unique.
+        if let Some(Run::Pod(uid)) = &run {
+            entries.insert(POD_UID_KEY.to_owned(), uid.clone());
+        }
+
         // Cannot fail: three claims are far below the limit of metadata.
         Self { metadata: entries.try_into().unwrap_or_default(), run }
     }
@@ -110,49 +127,60 @@ impl Origin {
 
     /// Records the origin in the metadata of a new lease or session.
     pub fn add_to_metadata(&self, metadata: &Metadata) -> Result<Metadata, ValidationError> {
+        // Most leases have no other entries, and need no new map.
         if metadata.is_empty() {
             return Ok(self.metadata());
         }
+
         let mut entries = BTreeMap::from(metadata.clone());
         entries.extend(BTreeMap::from(self.metadata()));
         entries.try_into()
     }
 
-    /// Whether the same subject and run have requested the lease with this metadata. The subject tells
-    /// apart the runs of different issuers, whose ids can be equal.
+    /// Whether the same subject and run have requested the lease with this metadata. The subject
+    /// tells apart the runs of different issuers, whose ids can be equal.
     pub(crate) fn is_in_metadata(&self, metadata: &Metadata) -> bool {
         self.subject().is_some()
             && self.subject() == value_of(metadata, SUBJECT_KEY)
             && self.is_run_of(metadata)
     }
 
-    /// Whether the same run has requested a lease of one of the caller's named holders. Those belong
-    /// to one credential and so to one issuer, and the jobs of a run can have different subjects. Never
-    /// true without a known run.
+    /// Whether the same run has requested a lease of one of the caller's named holders. Those
+    /// belong to one credential and so to one issuer, and the jobs of a run can have different
+    /// subjects. Never true without a known run.
     pub(crate) fn is_run_of(&self, metadata: &Metadata) -> bool {
         self.run.is_some() && self.run == Run::of_metadata(metadata)
     }
 
     /// Records the origin in the owner of a lock, for the protocols that store no metadata.
     pub fn add_to_owner(&self, owner: Owner) -> Owner {
-        self.after_name(owner.as_str()).unwrap_or(owner)
+        self.owner_with_origin(owner.as_str()).unwrap_or(owner)
     }
 
     /// Whether [`Self::add_to_owner`] has produced this owner. The text does not identify a run
     /// reliably, so it only ever confirms the id of the lock.
     pub(crate) fn is_in_owner(&self, owner: &Owner) -> bool {
-        let text = owner.as_str();
-        let mut names = text.match_indices(OWNER_SEPARATOR).map(|(at, _)| &text[..at]);
         // A JWT without a subject and a run has left the owner unchanged.
-        self.metadata.is_empty() || names.any(|name| self.after_name(name).as_ref() == Some(owner))
+        if self.metadata.is_empty() {
+            return true;
+        }
+
+        // The client's name may itself contain the separator, and the origin may be truncated. Try
+        // each possible name, and compare the owner that it would have produced.
+        let text = owner.as_str();
+        let mut client_names = text.match_indices(OWNER_SEPARATOR).map(|(end, _)| &text[..end]);
+        client_names.any(|name| self.owner_with_origin(name).as_ref() == Some(owner))
     }
 
-    fn after_name(&self, name: &str) -> Option<Owner> {
+    /// Returns an owner such as `anna via run 17 attempt 1, repo:acme/shop`, truncated to the size
+    /// limit. Returns `None` if the JWT states neither a run nor a subject.
+    fn owner_with_origin(&self, client_name: &str) -> Option<Owner> {
         let parts: Vec<&str> = self.run_text().into_iter().chain(self.subject()).collect();
         if parts.is_empty() {
             return None;
         }
-        let mut text = format!("{name}{OWNER_SEPARATOR}{}", parts.join(", "));
+
+        let mut text = format!("{client_name}{OWNER_SEPARATOR}{}", parts.join(", "));
         text.truncate(text.floor_char_boundary(OWNER_BYTES_MAX));
         Owner::new(text.trim_end()).ok()
     }
@@ -180,17 +208,28 @@ fn describe_run(payload: &Value) -> Option<String> {
         ("job", "job_id"),
         ("pod", "/kubernetes.io/pod/name"),
     ];
-    let part = |(word, claim)| Some(format!("{word} {}", claim_text(payload, claim)?));
-    let parts: Vec<String> = PARTS.into_iter().filter_map(part).collect();
-    (!parts.is_empty()).then(|| one_line(&parts.join(" ")))
+
+    let mut parts = Vec::new();
+    for (label, claim) in PARTS {
+        if let Some(value) = claim_text(payload, claim) {
+            parts.push(format!("{label} {value}"));
+        }
+    }
+    if parts.is_empty() { None } else { Some(one_line(&parts.join(" "))) }
 }
 
+/// Returns a claim as one line of text, or `None` if it is missing, a list or an object.
 fn claim_text(payload: &Value, claim: &str) -> Option<String> {
-    Some(one_line(&text_of(claim_of(payload, claim)?)?))
+    let value = claim_of(payload, claim)?;
+    text_of(value).map(|text| one_line(&text))
 }
 
-fn value_of<'a>(metadata: &'a Metadata, wanted: &str) -> Option<&'a str> {
-    metadata.entries().find(|(key, _)| *key == wanted).map(|(_, value)| value)
+fn nonempty_claim_text(payload: &Value, claim: &str) -> Option<String> {
+    claim_text(payload, claim).filter(|text| !text.is_empty())
+}
+
+fn value_of<'a>(metadata: &'a Metadata, key: &str) -> Option<&'a str> {
+    metadata.entries().find(|(entry_key, _)| *entry_key == key).map(|(_, value)| value)
 }
 
 /// Removes control characters from a claim, and truncates it.

@@ -27,10 +27,12 @@ impl Recovery {
     /// Classifies an error of this node by the start of its message, which is never a user's text.
     pub fn of(error: &ServiceError) -> Option<Self> {
         match error {
-            ServiceError::Unauthenticated(why) if why.starts_with(JWT_EXPIRED) => {
+            ServiceError::Unauthenticated(message) if message.starts_with(JWT_EXPIRED) => {
                 Some(Self::NewJwt)
             }
-            ServiceError::JwtUndecided(why) if why.starts_with(KEY_PENDING) => Some(Self::AwaitKey),
+            ServiceError::JwtUndecided(message) if message.starts_with(KEY_PENDING) => {
+                Some(Self::AwaitKey)
+            }
             _ => None,
         }
     }
@@ -43,11 +45,14 @@ pub(crate) fn key_pending() -> ServiceError {
     ))
 }
 
-/// Escapes the spaces of the two phrases in a JSON text, which keeps its value.
+/// Escapes the spaces of the two phrases in a JSON text, which keeps its value. A released client
+/// would otherwise mistake a final rejection that quotes such a claim for a recoverable one.
 pub(crate) fn escape_phrases(json: &str) -> String {
-    let escape =
-        |text: String, phrase: &&str| text.replace(phrase, &phrase.replace(' ', "\\u0020"));
-    PHRASES.iter().fold(json.to_owned(), escape)
+    let mut escaped = json.to_owned();
+    for phrase in PHRASES {
+        escaped = escaped.replace(phrase, &phrase.replace(' ', "\\u0020"));
+    }
+    escaped
 }
 
 /// A failed authentication with a JWT.
