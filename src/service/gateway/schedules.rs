@@ -1,5 +1,7 @@
 //! Creates, removes and lists scheduled freezes.
 
+use std::sync::Arc;
+
 use oarlock_core::ids::{LockName, Metadata, Owner, RequestId};
 
 use crate::Service;
@@ -10,6 +12,7 @@ use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ScheduleError, ScheduleRequest, ScheduleResponse, Secret};
 use crate::rpc::typed;
+use crate::schedule::cache::StoredSchedule;
 use crate::schedule::key_of;
 use crate::schedule::scheduled_freeze::{Schedule, ScheduleStatus, ScheduledFreeze};
 
@@ -18,50 +21,63 @@ impl<R: Replicator> Service<R> {
     /// scheduled freeze, it takes over that id.
     pub async fn plan_freeze(
         &self,
-        request: &RequestContext,
-        mut plan: ScheduledFreeze,
+        context: &RequestContext,
+        mut schedule: ScheduledFreeze,
     ) -> Result<Result<(ScheduledFreeze, ScheduleStatus), ScheduleError>, ServiceError> {
-        let text = serde_json::to_string(&plan).unwrap_or_default();
-        let covers = plan.covers.clone();
-        let make = match plan.holder() {
-            Some(_) => ScheduleRequest::CreateNamed { covers, plan: text },
-            None => ScheduleRequest::Create { covers, plan: text },
+        let plan = serde_json::to_string(&schedule).unwrap_or_default();
+        let covers = schedule.covers.clone();
+        let request = match schedule.holder() {
+            Some(_) => ScheduleRequest::CreateNamed { covers, plan },
+            None => ScheduleRequest::Create { covers, plan },
         };
-        if let ScheduleResponse::Rejected(error) =
-            self.send(request, typed::plans(make)).await?.body
-        {
+        let response = self.send(context, typed::plans(request)).await?.body;
+        if let ScheduleResponse::Rejected(error) = response {
             return Ok(Err(error));
         }
-        plan.maker = self.access.name_of(request.caller.id().as_deref());
-        let stored = || {
-            let schedules = self.access.schedules();
-            let replaced = schedules.replaced_by(&plan);
-            replaced.filter(|stored| plan.is_equivalent(&stored.plan)).or(schedules.get(&plan.id))
-        };
-        wait_until_applied(|| stored().is_some()).await;
-        match stored() {
-            Some(stored) => {
-                let status = stored.status(self.replicator.as_ref(), self.wall_ms());
-                Ok(Ok((stored.plan.clone(), status)))
-            }
-            None if plan.holder().is_none() => Ok(Ok((plan, ScheduleStatus::Pending))),
-            None => Err(ServiceError::unknown(
-                "the freeze was scheduled, but this node does not have its ID yet",
-            )),
+
+        // The response does not contain the stored schedule, so read it from the local state. The
+        // lookup needs the creator, which the leader has set in the same way.
+        schedule.maker = self.access.name_of(context.caller.id().as_deref());
+        wait_until_applied(|| self.find_stored_schedule(&schedule).is_some()).await;
+        if let Some(stored) = self.find_stored_schedule(&schedule) {
+            let status = stored.status(self.replicator.as_ref(), self.wall_ms());
+            return Ok(Ok((stored.plan.clone(), status)));
         }
+
+        // This node lags behind. Only a schedule of a named holder can have taken over another id.
+        if schedule.holder().is_some() {
+            return Err(ServiceError::unknown(
+                "the freeze was scheduled, but this node does not have its ID yet",
+            ));
+        }
+        Ok(Ok((schedule, ScheduleStatus::Pending)))
+    }
+
+    /// Finds a new schedule in the local state, under the id of the schedule that it has replaced,
+    /// or under its own.
+    fn find_stored_schedule(&self, schedule: &ScheduledFreeze) -> Option<Arc<StoredSchedule>> {
+        let schedules = self.access.schedules();
+
+        // Until this node has applied the replacement, it still has the previous version.
+        if let Some(stored) = schedules.replaced_by(schedule)
+            && schedule.is_equivalent(&stored.plan)
+        {
+            return Some(stored);
+        }
+        schedules.get(&schedule.id)
     }
 
     /// Removes a scheduled freeze and lifts its active freeze. Returns false if it does not exist.
     pub async fn remove_plan(
         &self,
-        request: &RequestContext,
+        context: &RequestContext,
         id: &str,
     ) -> Result<bool, ServiceError> {
-        let response = self
-            .send(request, typed::plans(ScheduleRequest::Remove { id: id.to_owned() }))
-            .await?
-            .body;
+        let request = typed::plans(ScheduleRequest::Remove { id: id.to_owned() });
+        let response = self.send(context, request).await?.body;
         let existed = response == ScheduleResponse::Removed { existed: true };
+
+        // The client expects its next request to this node to see the change.
         if existed {
             let key = key_of(id);
             wait_until_applied(|| record(self.replicator.as_ref(), &key).is_none()).await;
@@ -102,32 +118,37 @@ impl<R: Replicator> Service<R> {
         self.replicator.wall_ms()
     }
 
-    /// Returns the scheduled freezes that the caller may see and whose frozen name is in scope, each
-    /// with its status at `now_ms`. Reads the local state.
+    /// Returns the scheduled freezes that the caller may see and whose frozen name is in scope,
+    /// each with its status at `now_ms`. Reads the local state.
     pub fn plans(
         &self,
         caller: &Caller,
         is_in_scope: impl Fn(&LockName) -> bool,
         now_ms: u64,
     ) -> Vec<(ScheduledFreeze, ScheduleStatus)> {
-        let all = self.access.schedules().all();
-        let mut plans = Vec::new();
-        for stored in all {
+        let schedules = self.access.schedules().all();
+        let mut visible = Vec::new();
+        for stored in schedules {
             let covers = &stored.plan.covers;
-            if is_in_scope(covers) && self.access.can_see_freeze(caller, covers) {
-                let mut plan = stored.plan.clone();
-                plan.except.retain(|except| self.access.can_see_freeze(caller, except));
-                plans.push((plan, stored.status(self.replicator.as_ref(), now_ms)));
+            if !is_in_scope(covers) || !self.access.can_see_freeze(caller, covers) {
+                continue;
             }
+
+            // The exceptions of a wide freeze can reveal the lock names of other teams.
+            let mut schedule = stored.plan.clone();
+            schedule.except.retain(|exception| self.access.can_see_freeze(caller, exception));
+            visible.push((schedule, stored.status(self.replicator.as_ref(), now_ms)));
         }
-        plans
+        visible
     }
 
-    /// Counts the scheduled freezes that should be active according to the local state, but are not.
+    /// Counts the scheduled freezes that should be active according to the local state, but are
+    /// not.
     pub(super) fn missing_freezes(&self) -> usize {
         let now_ms = self.wall_ms();
-        let all = self.access.schedules().all();
-        let statuses = all.iter().map(|stored| stored.status(self.replicator.as_ref(), now_ms));
+        let schedules = self.access.schedules().all();
+        let statuses =
+            schedules.iter().map(|stored| stored.status(self.replicator.as_ref(), now_ms));
         statuses.filter(|status| *status == ScheduleStatus::Missing).count()
     }
 }

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use crate::schedule::zone::zone;
 
 /// The syntax hint in parse errors.
-const FORM: &str = "use a form such as `fri 17:00 to mon 08:00`, `mon-fri 18:00 to 07:00` or \
-                    `daily 12:00 to 13:00`";
+const SYNTAX_HINT: &str = "use a form such as `fri 17:00 to mon 08:00`, `mon-fri 18:00 to 07:00` \
+                           or `daily 12:00 to 13:00`";
 /// Number of past days searched for the start of the current window. A window lasts at most a week,
 /// but a daylight saving transition can merge two of them.
 const DAYS_BACK: i64 = 15;
@@ -23,7 +23,7 @@ const DAYS_BACK: i64 = 15;
 const DAYS_AHEAD: i64 = 15;
 const WEEK_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 /// 2026-06-15, a date far from any daylight saving transition.
-const SOME_DAY_MS: u64 = 1_781_481_600_000;
+const ORDINARY_DAY_MS: u64 = 1_781_481_600_000;
 const MIDNIGHT: Time = Time::constant(0, 0, 0, 0);
 
 /// A half-open time interval in which a freeze is active, in milliseconds since the Unix epoch.
@@ -35,7 +35,7 @@ pub struct Window {
 }
 
 impl Window {
-    pub(super) fn has(&self, now_ms: u64) -> bool {
+    pub(super) fn contains(&self, now_ms: u64) -> bool {
         (self.from_ms..self.until_ms).contains(&now_ms)
     }
 }
@@ -44,21 +44,30 @@ impl Window {
 /// zone.
 #[derive(Debug, Clone)]
 pub struct Recurrence {
-    days: Vec<Weekday>,
-    from: Time,
-    /// The weekday on which a window ends. If `None`, it ends at the next occurrence of `until`.
-    last_day: Option<Weekday>,
-    until: Time,
+    start_days: Vec<Weekday>,
+    start_time: Time,
+    /// The weekday on which a window ends. If `None`, it ends at the next occurrence of `end_time`.
+    end_day: Option<Weekday>,
+    end_time: Time,
     zone: TimeZone,
+}
+
+/// One of the two ends of a window.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Edge {
+    Start,
+    End,
 }
 
 impl Recurrence {
     /// Parses a schedule such as `fri 17:00 to mon 08:00` for a zone such as `Europe/Berlin`.
     /// Rejects a schedule without gaps. Error messages name the invalid request field.
-    pub fn parse(every: &str, zone: &str) -> Result<Self, String> {
-        let recurrence = Self::read(every, zone)?;
-        let is_endless = |window: &Window| window.until_ms - window.from_ms >= WEEK_MS;
-        if recurrence.after(SOME_DAY_MS).iter().any(is_endless) {
+    pub fn parse(every: &str, zone_name: &str) -> Result<Self, String> {
+        let recurrence = Self::parse_stored(every, zone_name)?;
+
+        // The windows of a schedule without gaps merge into one of at least a week.
+        let windows = recurrence.after(ORDINARY_DAY_MS);
+        if windows.iter().any(|window| window.until_ms - window.from_ms >= WEEK_MS) {
             return Err(format!(
                 "`every` is {every:?}, which covers the whole week; use a freeze without an end \
                  instead"
@@ -68,79 +77,110 @@ impl Recurrence {
     }
 
     /// Parses a schedule that was validated earlier, without the check for gaps.
-    pub(super) fn read(every: &str, zone: &str) -> Result<Self, String> {
-        let zone = self::zone(zone).ok_or_else(|| {
-            format!("`zone` must be an IANA time zone such as `Europe/Berlin`, got {zone:?}")
-        })?;
-        let wrong = || format!("cannot parse {every:?} in `every`; {FORM}");
+    pub(super) fn parse_stored(every: &str, zone_name: &str) -> Result<Self, String> {
+        let Some(zone) = zone(zone_name) else {
+            return Err(format!(
+                "`zone` must be an IANA time zone such as `Europe/Berlin`, got {zone_name:?}"
+            ));
+        };
+        Self::parse_in_zone(every, zone)
+            .ok_or_else(|| format!("cannot parse {every:?} in `every`; {SYNTAX_HINT}"))
+    }
+
+    /// Parses `DAYS TIME to [DAY] TIME`. Returns `None` for any syntax error.
+    fn parse_in_zone(every: &str, zone: TimeZone) -> Option<Self> {
         let text = every.to_lowercase();
         let words: Vec<&str> = text.split_whitespace().collect();
-        let (days, from, last_day, until) = match words.as_slice() {
-            [days, from, "to" | "until", until] => (days, from, None, until),
-            [days, from, "to" | "until", last_day, until] => (days, from, Some(last_day), until),
-            _ => return Err(wrong()),
+        let (start_days, start_time, mut end_day, end_time) = match words[..] {
+            [days, start, "to" | "until", end] => (days, start, None, end),
+            [days, start, "to" | "until", end_day, end] => {
+                (days, start, Some(parse_day(end_day)?), end)
+            }
+            _ => return None,
         };
-        let last_day = last_day.map(|word| day(word).ok_or_else(wrong)).transpose()?;
-        let days = days_of(days).ok_or_else(wrong)?;
-        let from = time(from).ok_or_else(wrong)?;
+        let start_days = parse_days(start_days)?;
+        let start_time = parse_time(start_time)?;
+
         // 24:00 is midnight of the next day.
-        let last_day = if *until == "24:00" { last_day.map(Weekday::next) } else { last_day };
-        let until = if *until == "24:00" { MIDNIGHT } else { time(until).ok_or_else(wrong)? };
-        Ok(Self { days, from, last_day, until, zone })
+        let end_time = if end_time == "24:00" {
+            end_day = end_day.map(Weekday::next);
+            MIDNIGHT
+        } else {
+            parse_time(end_time)?
+        };
+
+        Some(Self { start_days, start_time, end_day, end_time, zone })
     }
 
     /// Returns the windows that end after `now_ms`, in order. Overlapping windows are merged.
     pub fn after(&self, now_ms: u64) -> Vec<Window> {
-        let Some(today) = timestamp(now_ms).map(|now| now.to_zoned(self.zone.clone()).date())
-        else {
-            return Vec::new();
-        };
+        // The calendar ends with the year 9999, and has no windows after it.
+        let Some(now) = timestamp(now_ms) else { return Vec::new() };
+        let today = now.to_zoned(self.zone.clone()).date();
+
         let mut windows: Vec<Window> = Vec::new();
-        for days in -DAYS_BACK..=DAYS_AHEAD {
-            let date = today
-                .checked_add(days.days())
-                .ok()
-                .filter(|date| self.days.contains(&date.weekday()));
-            let Some(next) = date.and_then(|date| self.beginning_on(date)) else { continue };
-            match windows.last_mut() {
-                Some(last) if next.from_ms <= last.until_ms => {
-                    last.until_ms = last.until_ms.max(next.until_ms);
-                }
-                _ => windows.push(next),
+        for day_offset in -DAYS_BACK..=DAYS_AHEAD {
+            let Ok(date) = today.checked_add(day_offset.days()) else { continue };
+            let Some(window) = self.window_starting_on(date) else { continue };
+
+            if let Some(previous) = windows.last_mut()
+                && window.from_ms <= previous.until_ms
+            {
+                previous.until_ms = previous.until_ms.max(window.until_ms);
+            } else {
+                windows.push(window);
             }
         }
+
+        // Past windows were needed only to find the start of a merged one.
         windows.retain(|window| window.until_ms > now_ms);
         windows
     }
 
-    fn beginning_on(&self, date: Date) -> Option<Window> {
-        let mut last = match self.last_day {
-            Some(day) => date.checked_add(i64::from(date.weekday().until(day)).days()).ok()?,
-            None => date,
-        };
-        if last == date && self.until <= self.from {
-            let later = if self.last_day.is_some() { 7 } else { 1 };
-            last = date.checked_add(later.days()).ok()?;
+    /// Returns the window that starts on this date, if there is one within the calendar's range.
+    fn window_starting_on(&self, start_date: Date) -> Option<Window> {
+        if !self.start_days.contains(&start_date.weekday()) {
+            return None;
         }
-        let from_ms = self.moment(date, self.from, false)?;
-        let until_ms = self.moment(last, self.until, true)?;
-        (from_ms < until_ms).then_some(Window { from_ms, until_ms })
+
+        // An end that is not after the start refers to its next occurrence: in a week if the
+        // schedule names its weekday, and otherwise on the next day.
+        let mut days_until_end = match self.end_day {
+            Some(end_day) => i64::from(start_date.weekday().until(end_day)),
+            None => 0,
+        };
+        if days_until_end == 0 && self.end_time <= self.start_time {
+            days_until_end = if self.end_day.is_some() { 7 } else { 1 };
+        }
+        let end_date = start_date.checked_add(days_until_end.days()).ok()?;
+
+        let from_ms = self.unix_ms(start_date, self.start_time, Edge::Start)?;
+        let until_ms = self.unix_ms(end_date, self.end_time, Edge::End)?;
+
+        // A window within the hour that a daylight saving transition skips is empty.
+        if from_ms >= until_ms {
+            return None;
+        }
+        Some(Window { from_ms, until_ms })
     }
 
-    /// Converts a local date and time to milliseconds since the Unix epoch.
-    fn moment(&self, date: Date, time: Time, is_end: bool) -> Option<u64> {
-        let shown = self.zone.to_ambiguous_timestamp(date.to_datetime(time));
-        let at = match shown.offset() {
+    /// Converts a local date and time to milliseconds since the Unix epoch. Returns `None` outside
+    /// the calendar's range.
+    fn unix_ms(&self, date: Date, time: Time, edge: Edge) -> Option<u64> {
+        let local = self.zone.to_ambiguous_timestamp(date.to_datetime(time));
+        let timestamp = match local.offset() {
+            // A time in the skipped hour becomes the moment of the transition.
             AmbiguousOffset::Gap { .. } => {
-                let before = shown.earlier().ok()?;
-                self.zone.following(before).next()?.timestamp()
+                let before_transition = local.earlier().ok()?;
+                self.zone.following(before_transition).next()?.timestamp()
             }
-            AmbiguousOffset::Fold { .. } if is_end => shown.later().ok()?,
+            // In the repeated hour, choose the occurrence that gives the longer window.
+            AmbiguousOffset::Fold { .. } if edge == Edge::End => local.later().ok()?,
             AmbiguousOffset::Fold { .. } | AmbiguousOffset::Unambiguous { .. } => {
-                shown.earlier().ok()?
+                local.earlier().ok()?
             }
         };
-        u64::try_from(at.as_millisecond()).ok()
+        u64::try_from(timestamp.as_millisecond()).ok()
     }
 }
 
@@ -148,46 +188,62 @@ fn timestamp(ms: u64) -> Option<Timestamp> {
     Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok()
 }
 
-/// Parses a timestamp such as `2026-12-24T18:00:00+01:00`.
+/// Parses a timestamp such as `2026-12-24T18:00:00+01:00` into Unix milliseconds. The error names
+/// the request field `field`.
 pub fn moment_ms(field: &str, text: &str) -> Result<u64, String> {
-    let at: Option<Timestamp> = text.parse().ok();
-    at.and_then(|at| u64::try_from(at.as_millisecond()).ok()).ok_or_else(|| {
-        format!(
-            "`{field}` must be an RFC 3339 time such as `2026-12-24T18:00:00+01:00`, got {text:?}"
-        )
-    })
+    if let Ok(timestamp) = text.parse::<Timestamp>()
+        && let Ok(unix_ms) = u64::try_from(timestamp.as_millisecond())
+    {
+        return Ok(unix_ms);
+    }
+    Err(format!(
+        "`{field}` must be an RFC 3339 time such as `2026-12-24T18:00:00+01:00`, got {text:?}"
+    ))
 }
 
 /// Parses `daily`, or a list of days and day ranges such as `mon-wed,fri`.
-fn days_of(text: &str) -> Option<Vec<Weekday>> {
+fn parse_days(text: &str) -> Option<Vec<Weekday>> {
     let text = if text == "daily" { "mon-sun" } else { text };
+
     let mut days = Vec::new();
-    for part in text.split(',') {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let mut next = day(first)?;
-        let last = day(last)?;
-        while next != last {
-            days.push(next);
-            next = next.next();
+    for range in text.split(',') {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        let mut day = parse_day(first)?;
+        let last_day = parse_day(last)?;
+
+        // A range such as `fri-mon` wraps around the end of the week.
+        while day != last_day {
+            days.push(day);
+            day = day.next();
         }
-        days.push(last);
+        days.push(last_day);
     }
     Some(days)
 }
 
 /// Parses a weekday such as `fri` or `friday`.
-fn day(text: &str) -> Option<Weekday> {
-    const NAMES: [&str; 7] =
-        ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
-    let is_name = |name: &&str| *name == text || name.get(..3) == Some(text);
-    Weekday::Monday.cycle_forward().nth(NAMES.iter().position(is_name)?)
+fn parse_day(text: &str) -> Option<Weekday> {
+    match text {
+        "mon" | "monday" => Some(Weekday::Monday),
+        "tue" | "tuesday" => Some(Weekday::Tuesday),
+        "wed" | "wednesday" => Some(Weekday::Wednesday),
+        "thu" | "thursday" => Some(Weekday::Thursday),
+        "fri" | "friday" => Some(Weekday::Friday),
+        "sat" | "saturday" => Some(Weekday::Saturday),
+        "sun" | "sunday" => Some(Weekday::Sunday),
+        _ => None,
+    }
 }
 
-fn time(text: &str) -> Option<Time> {
+/// Parses a time of day such as `7:00` or `17:00`.
+fn parse_time(text: &str) -> Option<Time> {
     let (hour, minute) = text.split_once(':')?;
-    let is_number =
-        |part: &str| (1..=2).contains(&part.len()) && part.bytes().all(|b| b.is_ascii_digit());
-    if !is_number(hour) || minute.len() != 2 || !is_number(minute) {
+    if !(1..=2).contains(&hour.len()) || minute.len() != 2 {
+        return None;
+    }
+
+    // `parse` alone would accept a sign.
+    if !hour.bytes().chain(minute.bytes()).all(|byte| byte.is_ascii_digit()) {
         return None;
     }
     Time::new(hour.parse().ok()?, minute.parse().ok()?, 0, 0).ok()
@@ -289,7 +345,7 @@ mod tests {
         for day in 0..60 {
             let now_ms = at("2026-03-01T12:00:00Z") + day * day_ms;
             let window = nearly_always.after(now_ms)[0];
-            if let Some(last) = last.filter(|last| last.has(now_ms)) {
+            if let Some(last) = last.filter(|last| last.contains(now_ms)) {
                 assert_eq!(window.from_ms, last.from_ms, "day {day}");
             }
             last = Some(window);

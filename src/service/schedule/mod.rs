@@ -33,16 +33,19 @@ pub mod zone;
 
 use scheduled_freeze::ScheduledFreeze;
 
+/// Returns the key of a schedule's record or, for an empty id, the prefix of all of them.
 pub(super) fn key_of(id: &str) -> String {
     format!("{KEPT_RECORDS}plan/{id}")
 }
 
+/// Parses the record of a schedule. Returns `None` if it is malformed.
 pub(super) fn read(record: &Record) -> Option<ScheduledFreeze> {
     #[cfg(test)]
     count_work();
     serde_json::from_slice(record.value.as_bytes()).ok()
 }
 
+/// Whether the freeze with this lease id is active in the local state.
 pub(super) fn is_held(replicator: &impl Replicator, lease_id: LeaseId) -> bool {
     let view = replicator.with_machine(|machine| machine.lease(lease_id));
     matches!(view, LeaseView::Held(_))

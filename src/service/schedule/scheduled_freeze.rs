@@ -97,24 +97,39 @@ impl ScheduledFreeze {
         #[cfg(test)]
         super::count_work();
         match &self.when {
-            Schedule::Once(window) => {
-                Some(*window).filter(|window| window.until_ms > now_ms).into_iter().collect()
-            }
-            Schedule::Weekly { every, zone } => Recurrence::read(every, zone)
-                .map_or_else(|_| vec![UNKNOWN], |recurrence| recurrence.after(now_ms)),
+            Schedule::Once(window) if window.until_ms > now_ms => vec![*window],
+            Schedule::Once(_) => Vec::new(),
+            Schedule::Weekly { every, zone } => match Recurrence::parse_stored(every, zone) {
+                Ok(recurrence) => recurrence.after(now_ms),
+                // A schedule that this node cannot evaluate leaves its locks frozen.
+                Err(_) => vec![UNKNOWN],
+            },
         }
     }
 
     /// Returns the reason why this node cannot evaluate the schedule, if any. The schedule was
     /// valid when it was created, but nodes can have different time zone databases.
     pub fn unreadable(&self) -> Option<String> {
-        let Schedule::Weekly { every, zone } = &self.when else { return None };
-        Recurrence::read(every, zone).err()
+        match &self.when {
+            Schedule::Once(_) => None,
+            Schedule::Weekly { every, zone } => Recurrence::parse_stored(every, zone).err(),
+        }
+    }
+
+    /// Returns the only window of a one-time schedule.
+    fn one_time_window(&self) -> Option<Window> {
+        match self.when {
+            Schedule::Once(window) => Some(window),
+            Schedule::Weekly { .. } => None,
+        }
     }
 
     /// Returns the window that a leader freezes if it cannot evaluate a weekly schedule.
-    fn unknown(&self) -> Option<Window> {
-        matches!(self.when, Schedule::Weekly { .. }).then_some(UNKNOWN)
+    fn fallback_window(&self) -> Option<Window> {
+        match self.when {
+            Schedule::Once(_) => None,
+            Schedule::Weekly { .. } => Some(UNKNOWN),
+        }
     }
 
     /// Returns the status of the schedule at `now_ms`.
@@ -124,26 +139,33 @@ impl ScheduledFreeze {
 
     /// Returns the window that contains `now_ms`, if any.
     pub(super) fn current_window(&self, now_ms: u64) -> Option<Window> {
-        self.windows(now_ms).first().copied().filter(|window| window.has(now_ms))
+        self.windows(now_ms).first().copied().filter(|window| window.contains(now_ms))
     }
 
     /// Like [`Self::status`], for a caller that has the current window.
     pub(super) fn status_in(
         &self,
-        now: Option<Window>,
+        current_window: Option<Window>,
         now_ms: u64,
         is_held: impl Fn(LeaseId) -> bool,
     ) -> ScheduleStatus {
-        if self.last.into_iter().chain(now).any(|window| is_held(self.lease_id(window))) {
+        // The freeze of the last window may outlast it, and that of the current window may not be
+        // recorded yet.
+        let mut candidates = self.last.into_iter().chain(current_window);
+        if candidates.any(|window| is_held(self.lease_id(window))) {
             return ScheduleStatus::Active;
         }
-        match now {
-            Some(_) if self.last == now => ScheduleStatus::Lifted,
-            Some(window) if window.from_ms.saturating_add(LATE_MS) <= now_ms => {
-                ScheduleStatus::Missing
-            }
-            Some(_) | None => ScheduleStatus::Pending,
+
+        let Some(window) = current_window else { return ScheduleStatus::Pending };
+
+        // The window was frozen, and its freeze is gone.
+        if self.last == Some(window) {
+            return ScheduleStatus::Lifted;
         }
+
+        // This node's clock may be ahead of the leader's, so the freeze is not missing right away.
+        let is_late = window.from_ms.saturating_add(LATE_MS) <= now_ms;
+        if is_late { ScheduleStatus::Missing } else { ScheduleStatus::Pending }
     }
 
     /// Returns the next time at which a window starts or ends.
@@ -160,36 +182,55 @@ impl ScheduledFreeze {
         now_ms: u64,
         is_held: impl Fn(LeaseId) -> bool,
     ) -> Option<SchedulerStep> {
-        let replaced = self.replaced.iter().copied().find(|lease_id| is_held(*lease_id));
-        match self.own_step(now_ms, is_held) {
-            step @ (None | Some(SchedulerStep::Forget)) => {
-                replaced.map(SchedulerStep::End).or(step)
-            }
-            step => step,
+        let replaced_freeze = self.replaced.iter().copied().find(|lease_id| is_held(*lease_id));
+        let own_step = self.own_step(now_ms, is_held);
+
+        // A replaced freeze is lifted after this schedule's own steps, so that there is no gap, but
+        // before the deletion of the record that stores its lease id.
+        if let Some(lease_id) = replaced_freeze
+            && matches!(own_step, None | Some(SchedulerStep::Forget))
+        {
+            return Some(SchedulerStep::End(lease_id));
         }
+        own_step
     }
 
+    /// Like [`Self::step`], without the freezes of a replaced schedule.
     fn own_step(&self, now_ms: u64, is_held: impl Fn(LeaseId) -> bool) -> Option<SchedulerStep> {
-        let once = if let Schedule::Once(window) = self.when { Some(window) } else { None };
         // A previous leader may have failed after creating the freeze and before recording it.
-        let mut frozen = self.last.or(once).into_iter().chain(self.unknown());
-        let in_force = frozen.find(|window| is_held(self.lease_id(*window)));
+        let one_time_window = self.one_time_window();
+        let mut candidates =
+            self.last.or(one_time_window).into_iter().chain(self.fallback_window());
+        let frozen_window = candidates.find(|window| is_held(self.lease_id(*window)));
         let windows = self.windows(now_ms);
-        // A previous leader may have frozen `UNKNOWN` because it could not evaluate the schedule.
-        let is_past =
-            |last: &Window| last.until_ms <= now_ms || *last == UNKNOWN && !windows.contains(last);
-        if let Some(last) = in_force.filter(is_past) {
-            return Some(SchedulerStep::End(self.lease_id(last)));
+
+        // While a freeze is active, the only possible step is to end it.
+        if let Some(window) = frozen_window {
+            // A previous leader froze `UNKNOWN`, but this one can evaluate the schedule.
+            let is_obsolete_fallback = window == UNKNOWN && !windows.contains(&UNKNOWN);
+            if window.until_ms <= now_ms || is_obsolete_fallback {
+                return Some(SchedulerStep::End(self.lease_id(window)));
+            }
+            return None;
         }
-        // A window that was never frozen may only appear to be over because the clock is wrong.
-        let kept_ms = if self.last.is_some() { 0 } else { MISSED_KEPT_MS };
-        let is_over = once.is_some_and(|once| once.until_ms.saturating_add(kept_ms) <= now_ms);
-        if is_over && in_force.is_none() {
-            return Some(SchedulerStep::Forget);
+
+        // A one-time schedule is deleted after its window. If that was never frozen, the record is
+        // retained, because the window may only appear to be over by a wrong clock.
+        if let Some(window) = one_time_window {
+            let retention_ms = if self.last.is_some() { 0 } else { MISSED_KEPT_MS };
+            if window.until_ms.saturating_add(retention_ms) <= now_ms {
+                return Some(SchedulerStep::Forget);
+            }
         }
-        let now = windows.first().copied().filter(|window| window.has(now_ms))?;
-        let is_begun = self.last == Some(now) || in_force.is_some();
-        (!is_begun).then_some(SchedulerStep::Begin(now))
+
+        // Nothing is due between windows.
+        let current_window = windows.first().copied().filter(|window| window.contains(now_ms))?;
+
+        // The window has been frozen before, and an operator may have lifted that freeze.
+        if self.last == Some(current_window) {
+            return None;
+        }
+        Some(SchedulerStep::Begin(current_window))
     }
 
     /// Builds the command that freezes one window. Its lease id is deterministic, so two leaders
@@ -223,10 +264,15 @@ impl ScheduledFreeze {
 
     /// Returns the lease ids of all freezes of this schedule that may be active at `now_ms`.
     pub(crate) fn lease_ids(&self, now_ms: u64) -> Vec<LeaseId> {
-        let once = if let Schedule::Once(window) = self.when { Some(window) } else { None };
-        let known = self.last.into_iter().chain(once).chain(self.unknown());
-        let own = known.chain(self.windows(now_ms)).map(|window| self.lease_id(window));
-        own.chain(self.replaced.iter().copied()).collect()
+        // A leader may have frozen a window without recording it, and by a different clock.
+        let mut windows = Vec::new();
+        windows.extend(self.last);
+        windows.extend(self.one_time_window());
+        windows.extend(self.fallback_window());
+        windows.extend(self.windows(now_ms));
+
+        let own_ids = windows.into_iter().map(|window| self.lease_id(window));
+        own_ids.chain(self.replaced.iter().copied()).collect()
     }
 
     /// Returns the named holder that created the schedule, if any.
@@ -246,44 +292,52 @@ impl ScheduledFreeze {
     /// Whether both schedules would create the same freezes. It makes no difference which run of a
     /// pipeline has sent them.
     pub(crate) fn is_equivalent(&self, other: &Self) -> bool {
-        let is_given = |(key, _): &(&str, &str)| !is_origin_key(key);
         self.is_same_request(other)
-            && self
-                .metadata
-                .entries()
-                .filter(is_given)
-                .eq(other.metadata.entries().filter(is_given))
+            && self.client_metadata().eq(other.client_metadata())
             && self.except == other.except
     }
 
-    /// Returns this schedule as the replacement of `former`, with its id. A lifted window stays
-    /// lifted if both schedules contain it.
+    /// Iterates over the metadata without the entries that the gateway adds for a workload.
+    fn client_metadata(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.metadata.entries().filter(|(key, _)| !is_origin_key(key))
+    }
+
+    /// Returns this schedule as the replacement of `previous`, with its id.
     pub(crate) fn replacing(
         self,
-        former: &Self,
+        previous: &Self,
         now_ms: u64,
         is_held: impl Fn(LeaseId) -> bool,
     ) -> Self {
-        let is_lifted = former.status(now_ms, &is_held) == ScheduleStatus::Lifted;
-        let last = former.last.filter(|last| is_lifted && self.windows(now_ms).contains(last));
-        let mut replaced = former.lease_ids(now_ms);
+        // A lifted window stays lifted if both schedules contain it.
+        let is_lifted = previous.status(now_ms, &is_held) == ScheduleStatus::Lifted;
+        let last = match previous.last {
+            Some(window) if is_lifted && self.windows(now_ms).contains(&window) => Some(window),
+            _ => None,
+        };
+
+        // The previous record is overwritten, so this one must list the freezes that remain to
+        // lift.
+        let mut replaced = previous.lease_ids(now_ms);
         replaced.sort_unstable();
         replaced.dedup();
         replaced.retain(|lease_id| is_held(*lease_id));
-        Self { id: former.id.clone(), last, replaced, ..self }
+
+        Self { id: previous.id.clone(), last, replaced, ..self }
     }
 
     /// Whether both schedules could come from the same request.
     pub(crate) fn is_same_request(&self, other: &Self) -> bool {
-        let what = |it: &Self| (it.covers.clone(), it.owner.clone(), it.when.clone());
-        what(self) == what(other)
+        self.covers == other.covers && self.owner == other.owner && self.when == other.when
     }
 
+    /// Derives the lease id of a window's freeze. Every leader computes the same id, and no client
+    /// can guess it.
     fn lease_id(&self, window: Window) -> LeaseId {
         let secret = self.secret.0.to_be_bytes();
-        let bytes = sha256([secret.as_slice(), &window.from_ms.to_be_bytes()].concat());
-        let half = bytes.first_chunk().copied().unwrap_or_default();
-        LeaseId(u128::from_be_bytes(half))
+        let hash = sha256([secret.as_slice(), &window.from_ms.to_be_bytes()].concat());
+        let first_half = hash.first_chunk().copied().unwrap_or_default();
+        LeaseId(u128::from_be_bytes(first_half))
     }
 }
 
@@ -322,9 +376,9 @@ mod tests {
 
     impl Log {
         fn end(&mut self, lease_id: LeaseId, at: u64) {
-            self.held.remove(&lease_id).expect("it is in force");
+            self.held.remove(&lease_id).expect("the freeze is active");
             let span = self.spans.iter_mut().rfind(|(id, ..)| *id == lease_id);
-            span.expect("it began").2 = at;
+            span.expect("the freeze has started").2 = at;
         }
     }
 
@@ -382,7 +436,7 @@ mod tests {
             match plan.step(shown, |lease_id| log.held.contains_key(&lease_id)) {
                 None => {}
                 Some(SchedulerStep::End(lease_id)) => log.end(lease_id, now),
-                Some(SchedulerStep::Forget) => panic!("it comes again"),
+                Some(SchedulerStep::Forget) => panic!("a weekly schedule was deleted"),
                 Some(SchedulerStep::Begin(window)) => {
                     let lease_id = plan.lease_id(window);
                     // The state machine rejects a second freeze with the same lease id.
@@ -415,9 +469,9 @@ mod tests {
             let mut windows: BTreeMap<LeaseId, Window> = BTreeMap::new();
             for day in 1..364 {
                 let expected = plan.windows(BEGIN_MS + day * 24 * HOUR_MS);
-                let expected = expected.into_iter().filter(|it| {
-                    it.from_ms > BEGIN_MS + 2 * HOUR_MS
-                        && it.until_ms < BEGIN_MS + YEAR_MS - 2 * HOUR_MS
+                let expected = expected.into_iter().filter(|window| {
+                    window.from_ms > BEGIN_MS + 2 * HOUR_MS
+                        && window.until_ms < BEGIN_MS + YEAR_MS - 2 * HOUR_MS
                 });
                 windows.extend(expected.map(|window| (plan.lease_id(window), window)));
             }
