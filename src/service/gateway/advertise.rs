@@ -10,8 +10,10 @@
 
 use std::time::Duration;
 
+use tokio::time::{sleep, timeout};
+
 use crate::Service;
-use crate::members::{NO_SECRET, known};
+use crate::members::NO_SECRET;
 use crate::replicator::{BoxFuture, Replicator};
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
@@ -32,77 +34,87 @@ impl<R: Replicator> Service<R> {
         &self,
         join: JoinRequest,
     ) -> Result<MembershipResponse, ServiceError> {
-        let join = typed::members(MembershipRequest::Join(Box::new(join)));
-        Ok(self.send(&RequestContext::default(), join).await?.body)
+        let request = typed::members(MembershipRequest::Join(Box::new(join)));
+        Ok(self.send(&RequestContext::default(), request).await?.body)
     }
 
     /// Retries until the membership contains these addresses for this node, or the leader rejects
-    /// them as unsafe. `through_members` relays a request to the leader through other members.
+    /// them as unsafe. `relay_through_members` sends a request to the leader through other members.
     pub async fn advertise_addresses(
         &self,
         peer_address: String,
         api_address: String,
-        through_members: impl Fn(JoinRequest) -> BoxFuture<Option<MembershipResponse>>,
+        relay_through_members: impl Fn(JoinRequest) -> BoxFuture<Option<MembershipResponse>>,
     ) {
         let mut leadership = self.replicator.leadership();
         let mut has_warned = false;
         loop {
-            let found = leadership.wait_for(|now| now.leader_id.is_some());
-            let knows_leader = matches!(tokio::time::timeout(RETRY_DELAY, found).await, Ok(Ok(_)));
+            // Wait only briefly, because a leader may be unable to reach this node.
+            let leader_known = leadership.wait_for(|now| now.leader_id.is_some());
+            let has_leader = matches!(timeout(RETRY_DELAY, leader_known).await, Ok(Ok(_)));
+
             let status = self.replicator.status();
-            let own = status.members.iter().find(|member| member.id == status.node_id).map(known);
-            let Some(own) = own.filter(|own| own.instance_id != 0) else {
+            let own_record = status.members.iter().find(|member| member.id == status.node_id);
+            let Some(recorded) = own_record.filter(|member| member.instance_id != 0) else {
                 // A node that has just joined has not applied the membership yet.
-                tokio::time::sleep(RETRY_DELAY).await;
+                sleep(RETRY_DELAY).await;
                 continue;
             };
-            if own.peer_address == peer_address && own.api_address == api_address {
+            if recorded.peer_address == peer_address && recorded.api_address == api_address {
                 return;
             }
-            if !std::mem::replace(&mut has_warned, true) {
+
+            if !has_warned {
+                has_warned = true;
                 tracing::warn!(
-                    peer_from = own.peer_address,
+                    peer_from = recorded.peer_address,
                     peer_to = peer_address,
-                    api_from = own.api_address,
+                    api_from = recorded.api_address,
                     api_to = api_address,
                     "the addresses of this node differ from its membership record; sending them \
                      to the leader"
                 );
             }
+
             let join = JoinRequest {
                 token: JoinToken {
                     cluster_id: status.cluster_id.unwrap_or_default(),
                     node_id: status.node_id,
                     secret: NO_SECRET,
                 },
-                instance_id: own.instance_id,
+                instance_id: recorded.instance_id,
                 peer_address: peer_address.clone(),
                 api_address: api_address.clone(),
             };
+
             // The leader recorded in this node's log may be gone, along with all members of that
             // time.
-            let direct =
-                if knows_leader { self.forward_join(join.clone()).await.ok() } else { None };
-            let reply = match direct {
-                Some(reply) => Some(reply),
-                None => through_members(join).await,
-            };
-            let delay = match reply {
-                Some(MembershipResponse::Rejected(MembershipError::Address(refused))) => {
+            let mut response = None;
+            if has_leader {
+                response = self.forward_join(join.clone()).await.ok();
+            }
+            if response.is_none() {
+                response = relay_through_members(join).await;
+            }
+
+            let delay = match response {
+                Some(MembershipResponse::Rejected(MembershipError::Address(address))) => {
                     tracing::error!(
-                        refused,
+                        refused = address,
                         "the leader rejected an address of this node as unsafe for members to \
                          connect to; correct it in `members`, or in advertise_peer_address and \
                          advertise_api_address, and restart the node"
                     );
                     return;
                 }
+                // A leader of an older release takes the request for an unknown join token.
                 Some(MembershipResponse::Rejected(MembershipError::Token(_))) => {
                     OLD_LEADER_RETRY_DELAY
                 }
+                // Even after a success, the next iteration checks the membership.
                 Some(_) | None => RETRY_DELAY,
             };
-            tokio::time::sleep(delay).await;
+            sleep(delay).await;
         }
     }
 }

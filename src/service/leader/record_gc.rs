@@ -26,29 +26,36 @@ pub(super) struct Retention {
     count_max: usize,
     age_ms_max: u64,
     /// Maximum number of records deleted concurrently, so that they share log entries.
-    removed_together: usize,
+    batch_max: usize,
 }
 
 impl Retention {
     /// Retains nothing and selects one record, to free capacity for a new record.
-    pub(super) const NONE: Self = Self { count_max: 0, age_ms_max: 0, removed_together: 1 };
-    const CREDENTIALS: Self =
-        Self { count_max: 1_000, age_ms_max: DAY_MS, removed_together: 1_000 };
+    pub(super) const NONE: Self = Self { count_max: 0, age_ms_max: 0, batch_max: 1 };
+    const CREDENTIALS: Self = Self { count_max: 1_000, age_ms_max: DAY_MS, batch_max: 1_000 };
     const INVITATIONS: Self = Self { count_max: 100, ..Self::CREDENTIALS };
 
-    /// Selects the next records to delete from `count` expired records, which are ordered by
-    /// expiry.
+    /// Selects the next records to delete from `expired_count` expired records, which are ordered
+    /// by expiry.
     pub(super) fn surplus<T>(
         self,
-        ended: impl Iterator<Item = (LeaseTime, T)>,
-        count: usize,
+        expired: impl Iterator<Item = (LeaseTime, T)>,
+        expired_count: usize,
         now: LeaseTime,
     ) -> Vec<T> {
-        let too_many = count.saturating_sub(self.count_max);
-        let surplus = ended.enumerate().take_while(|(number, (at, _))| {
-            *number < too_many || now.ms_since(*at) >= self.age_ms_max
-        });
-        surplus.take(self.removed_together).map(|(_, (_, record))| record).collect()
+        let excess_count = expired_count.saturating_sub(self.count_max);
+
+        let mut selected = Vec::new();
+        for (expires_at, record) in expired.take(self.batch_max) {
+            // If this record is within both limits, so are all later ones.
+            let is_excess = selected.len() < excess_count;
+            let is_too_old = now.ms_since(expires_at) >= self.age_ms_max;
+            if !is_excess && !is_too_old {
+                break;
+            }
+            selected.push(record);
+        }
+        selected
     }
 }
 
@@ -62,11 +69,14 @@ impl<R: Replicator> LeaderService<R> {
     /// Deletes expired records while this node is the leader. Never returns.
     pub(super) async fn collect_expired_records(&self) {
         loop {
-            let mut ended = self.expired_credentials(Retention::CREDENTIALS);
-            ended.extend(self.expired_invitations(Retention::INVITATIONS));
-            let removed = join_all(ended.iter().map(|it| self.delete(&it.key, it.revision))).await;
+            let mut expired = self.expired_credentials(Retention::CREDENTIALS);
+            expired.extend(self.expired_invitations(Retention::INVITATIONS));
+            let deletions = expired.iter().map(|record| self.delete(&record.key, record.revision));
+            let results = join_all(deletions).await;
+
+            // After any progress, scan again immediately, because the batch may have been full.
             // Failed deletions are retried in the next scan.
-            if !removed.contains(&Ok(true)) {
+            if !results.contains(&Ok(true)) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
@@ -74,17 +84,20 @@ impl<R: Replicator> LeaderService<R> {
 
     /// Deletes one expired record of any kind to free capacity. Returns false if there is none.
     pub(super) async fn evict_expired_record(&self) -> Result<bool, ServiceError> {
-        Ok(self.remove_first(self.expired_invitations(Retention::NONE)).await?
-            || self.remove_first(self.expired_credentials(Retention::NONE)).await?)
+        if self.delete_first(self.expired_invitations(Retention::NONE)).await? {
+            return Ok(true);
+        }
+        self.delete_first(self.expired_credentials(Retention::NONE)).await
     }
 
     /// Deletes the first of these records, unless another task has already done so. Returns false
     /// if the list is empty.
-    pub(super) async fn remove_first(
+    pub(super) async fn delete_first(
         &self,
-        ended: Vec<ExpiredRecord>,
+        expired: Vec<ExpiredRecord>,
     ) -> Result<bool, ServiceError> {
-        let Some(first) = ended.first() else { return Ok(false) };
-        self.delete(&first.key, first.revision).await.map(|_| true)
+        let Some(first) = expired.first() else { return Ok(false) };
+        self.delete(&first.key, first.revision).await?;
+        Ok(true)
     }
 }

@@ -4,6 +4,7 @@
 //! changes in a snapshot only by their revision, which a deletion does not advance.
 
 use oarlock_core::command::RecordPrecondition;
+use oarlock_core::limits::RECORD_BYTES_MAX;
 use oarlock_core::time::LeaseTime;
 
 use crate::auth::credential::{AuthMethod, Credential, Quotas, RECORDS};
@@ -31,22 +32,23 @@ impl<R: Replicator> LeaderService<R> {
     /// Executes a credential request on the leader.
     pub(super) async fn tokens(
         &self,
-        call: CredentialRequest,
+        request: CredentialRequest,
     ) -> Result<RpcResponse, ServiceError> {
-        let reply = match call {
+        let response = match request {
             CredentialRequest::Revoke { id } => self.exclusively(self.revoke(&id)).await?,
             CredentialRequest::Create { .. } | CredentialRequest::CreateForWorkload(_) => {
-                self.exclusively(self.create(call)).await?
+                self.exclusively(self.create(request)).await?
             }
             CredentialRequest::ChangeIdentities(request) => {
                 self.exclusively(self.change_identities(&request)).await?
             }
+            // This takes the mutex itself, after it has fetched the keys.
             CredentialRequest::PutIssuer(request) => self.put_issuer(&request).await?,
             CredentialRequest::RemoveIssuer(name) => {
                 self.exclusively(self.remove_issuer(&name)).await?
             }
         };
-        Ok(RpcResponse { now: self.replicator.lease_now(), body: ResponseBody::Tokens(reply) })
+        Ok(RpcResponse { now: self.replicator.lease_now(), body: ResponseBody::Tokens(response) })
     }
 
     /// Runs one change of credentials or issuers at a time, on a state that includes every
@@ -61,48 +63,63 @@ impl<R: Replicator> LeaderService<R> {
         change.await
     }
 
-    async fn create(&self, call: CredentialRequest) -> Result<CredentialResponse, ServiceError> {
-        let is_first = matches!(call, CredentialRequest::Create { first: true, .. });
+    /// Creates a credential. Must run [`exclusively`](Self::exclusively).
+    async fn create(&self, request: CredentialRequest) -> Result<CredentialResponse, ServiceError> {
+        // Check again under the mutex, because two requests for the first administrator can both
+        // pass authorization.
+        let is_first = matches!(request, CredentialRequest::Create { first: true, .. });
         if is_first {
             self.access.permit_first_credential()?;
         }
+
         let now = self.replicator.lease_now();
-        let Some(mut credential) = read(call, now) else {
+        let Some(mut credential) = build_credential(request, now) else {
             return Err(ServiceError::unknown(
                 "cannot decode a credential from a node of another release",
             ));
         };
+
         // The first administrator must get all permissions, whatever its name.
-        if !is_first && let Err(why) = self.inherit_settings(&mut credential) {
-            return Ok(CredentialResponse::Rejected(CredentialError::Invalid(why)));
+        if !is_first && let Err(reason) = self.inherit_settings(&mut credential) {
+            return Ok(CredentialResponse::Rejected(CredentialError::Invalid(reason)));
         }
         let written = std::slice::from_ref(&credential);
-        if let Err(why) = check_workloads(&self.access.credentials.latest(), written, &[], &[]) {
-            return Ok(CredentialResponse::Rejected(CredentialError::Invalid(why)));
+        if let Err(reason) = check_workloads(&self.access.credentials.latest(), written, &[], &[]) {
+            return Ok(CredentialResponse::Rejected(CredentialError::Invalid(reason)));
         }
-        let is_newer = credential.rights.iter().any(|right| right.verb == Action::Backup);
-        if is_newer && !self.replicator.writes_level(LEVEL_OF_BACKUPS) {
+
+        // A node that cannot parse one of the permissions would reject the whole credential.
+        let has_backup =
+            credential.rights.iter().any(|permission| permission.verb == Action::Backup);
+        if has_backup && !self.replicator.writes_level(LEVEL_OF_BACKUPS) {
             return Ok(CredentialResponse::Rejected(CredentialError::NotUpgraded));
         }
-        let limit = CREDENTIALS_MAX;
-        let is_full = self.access.credentials.latest().index.len() >= limit;
-        if is_full && !self.remove_first(self.expired_credentials(Retention::NONE)).await? {
-            let limit = u64::try_from(limit).unwrap_or(u64::MAX);
+
+        // At the limit, an expired credential has to give way.
+        let is_full = self.access.credentials.latest().index.len() >= CREDENTIALS_MAX;
+        if is_full && !self.delete_first(self.expired_credentials(Retention::NONE)).await? {
+            let limit = u64::try_from(CREDENTIALS_MAX).unwrap_or(u64::MAX);
             return Ok(CredentialResponse::Rejected(CredentialError::TooMany { limit }));
         }
-        let text = credential.encode();
-        if text.len() > oarlock_core::limits::RECORD_BYTES_MAX {
+        let value = credential.encode();
+        if value.len() > RECORD_BYTES_MAX {
             return Ok(CredentialResponse::Rejected(CredentialError::TooLarge));
         }
+
         // The id of a certificate's or workload's credential is derived from its name, so a new
         // credential overwrites an expired one.
-        let former = self.access.credentials.credential(&credential.id);
-        let replaces = former.is_some_and(|former| former.is_expired(now));
-        let expected =
-            if replaces { RecordPrecondition::Anything } else { RecordPrecondition::Absent };
-        if !self.put(&credential.record(), Some(&text), expected).await? {
+        let previous = self.access.credentials.credential(&credential.id);
+        let precondition = if previous.is_some_and(|previous| previous.is_expired(now)) {
+            RecordPrecondition::Anything
+        } else {
+            RecordPrecondition::Absent
+        };
+        if !self.put(&credential.record(), Some(&value), precondition).await? {
             return Ok(CredentialResponse::Rejected(CredentialError::Exists));
         }
+
+        // Followers see the lease clock only in the log, so the timer must plan an entry for the
+        // expiry.
         if credential.expires_at.is_some() {
             self.expiry_timer.wake_now();
         }
@@ -113,100 +130,132 @@ impl<R: Replicator> LeaderService<R> {
     /// Gives a new credential the stored permissions and quotas of its identity.
     fn inherit_settings(&self, credential: &mut Credential) -> Result<(), String> {
         let record = self.record(&key_of(&credential.name));
-        let settings = record.and_then(|it| IdentitySettings::decode(it.value.as_bytes()));
-        let inherited = settings.unwrap_or_default().inherit(credential);
-        let name = &credential.name;
-        match inherited {
-            Err(setting) => Err(format!(
-                "the identity `{name}` has a different setting for {setting}, which all its tokens \
-                 share; omit it to use that setting, change the identity, or use another name"
-            )),
-            Ok(()) if credential.rights.is_empty() => Err(format!(
-                "the identity `{name}` has no stored permissions; list the permissions of the token"
-            )),
-            Ok(()) => Ok(()),
+        let settings = record.and_then(|record| IdentitySettings::decode(record.value.as_bytes()));
+
+        if let Err(setting) = settings.unwrap_or_default().inherit(credential) {
+            return Err(format!(
+                "the identity `{}` has a different setting for {setting}, which all its tokens \
+                 share; omit it to use that setting, change the identity, or use another name",
+                credential.name
+            ));
         }
+        if credential.rights.is_empty() {
+            return Err(format!(
+                "the identity `{}` has no stored permissions; list the permissions of the token",
+                credential.name
+            ));
+        }
+        Ok(())
     }
 
+    /// Revokes a credential. Must run [`exclusively`](Self::exclusively).
     async fn revoke(&self, id: &str) -> Result<CredentialResponse, ServiceError> {
+        // The record decides, so that an undecodable credential can be revoked too.
         let key = format!("{RECORDS}{id}");
         if self.record(&key).is_none() {
             return Ok(CredentialResponse::Revoked { existed: false });
         }
+
+        // Nobody could manage credentials after the last valid administrator was revoked.
         let now = self.replicator.lease_now();
-        let has_admin = |besides| self.access.credentials.latest().index.has_admin(now, besides);
-        if !has_admin(Some(id)) && has_admin(None) {
+        let has_other_admin = self.access.credentials.latest().index.has_admin(now, Some(id));
+        if !has_other_admin && self.access.credentials.latest().index.has_admin(now, None) {
             return Ok(CredentialResponse::Rejected(CredentialError::LastAdmin));
         }
+
         self.delete_credential(id).await?;
         Ok(CredentialResponse::Revoked { existed: true })
     }
 
     pub(super) async fn delete_credential(&self, id: &str) -> Result<(), ServiceError> {
+        // Overwrite the record first. Nodes of older releases detect a change in a snapshot only by
+        // the record revision, which a deletion does not advance.
         let key = format!("{RECORDS}{id}");
         self.put(&key, Some(REVOKED), RecordPrecondition::Anything).await?;
         tracing::info!(audit = true, id, "token revoked");
-        self.put(&key, None, RecordPrecondition::Anything).await.map(drop)
+
+        self.put(&key, None, RecordPrecondition::Anything).await?;
+        Ok(())
     }
 
-    /// Returns the expired credentials that may be deleted.
-    ///
-    /// If there is no valid administrator, the credential that expired last is retained. Deleting
-    /// every credential would disable authentication.
-    pub(super) fn expired_credentials(&self, kept: Retention) -> Vec<ExpiredRecord> {
+    /// Returns the expired credentials that may be deleted, oldest first.
+    pub(super) fn expired_credentials(&self, retention: Retention) -> Vec<ExpiredRecord> {
         let now = self.replicator.lease_now();
         let credentials = self.access.credentials.latest();
-        let expired = credentials.expiries.iter().take_while(|(at, _)| *at <= now);
-        let count = expired.clone().count();
-        let mut ids = kept.surplus(expired.map(|(at, id)| (*at, id)), count, now);
-        if !ids.is_empty() && ids.len() == count && !credentials.index.has_admin(now, None) {
+        let expired = credentials.expiries.iter().take_while(|(expires_at, _)| *expires_at <= now);
+        let expired_count = expired.clone().count();
+        let expired = expired.map(|(expires_at, id)| (*expires_at, id));
+        let mut ids = retention.surplus(expired, expired_count, now);
+
+        // Deleting every credential would disable authentication. Without a valid administrator,
+        // the credential that expired last is therefore retained.
+        let selects_all_expired = !ids.is_empty() && ids.len() == expired_count;
+        if selects_all_expired && !credentials.index.has_admin(now, None) {
             ids.pop();
         }
-        let ended = |id| {
+
+        let mut records = Vec::new();
+        for id in ids {
+            // The record may be newer than the cache, and contain a valid replacement.
             let key = format!("{RECORDS}{id}");
-            let record = self.record(&key)?;
-            // The record may be newer than the cache.
-            let credential = Credential::decode(&key, record.value.as_bytes())?;
-            credential.is_expired(now).then_some(ExpiredRecord { key, revision: record.revision })
-        };
-        ids.into_iter().filter_map(ended).collect()
+            if let Some(record) = self.record(&key)
+                && let Some(credential) = Credential::decode(&key, record.value.as_bytes())
+                && credential.is_expired(now)
+            {
+                records.push(ExpiredRecord { key, revision: record.revision });
+            }
+        }
+        records
     }
 }
 
-/// Builds the credential for a create request. Returns `None` if this binary cannot parse one of
-/// its permissions.
-fn read(call: CredentialRequest, now: LeaseTime) -> Option<Credential> {
-    let parse = |rights: &[String]| -> Option<Vec<Permission>> {
-        rights.iter().map(|text| text.parse().ok()).collect()
-    };
-    if let CredentialRequest::CreateForWorkload(it) = call {
-        let mut credential = Credential::for_workload(&it.name, it.conditions);
-        credential.rights = parse(&it.rights)?;
-        credential.expires_at = it.ttl_ms.map(|ms| now.plus_ms(ms));
-        for (resource, quota) in it.quotas {
-            *credential.quotas.field(resource)? = Some(quota);
+/// Builds the credential for a create request. Returns `None` if this binary does not know one of
+/// its permissions or quotas, or for any other request.
+fn build_credential(request: CredentialRequest, now: LeaseTime) -> Option<Credential> {
+    match request {
+        CredentialRequest::Create {
+            id,
+            name,
+            hash,
+            rights,
+            ttl_ms,
+            waiting,
+            streams,
+            requests_per_second,
+            locks,
+            sessions,
+            first: _,
+        } => {
+            let proof = match hash {
+                Some(hash) => AuthMethod::Token(hash),
+                None => AuthMethod::Certificate,
+            };
+            let rights = parse_permissions(&rights)?;
+            let expires_at = ttl_ms.map(|ttl_ms| now.plus_ms(ttl_ms));
+            let quotas = Quotas {
+                requests_per_second,
+                waiting,
+                streams,
+                locks,
+                sessions,
+                ..Quotas::default()
+            };
+            Some(Credential { id, name, proof, rights, expires_at, quotas })
         }
-        return Some(credential);
+        CredentialRequest::CreateForWorkload(workload) => {
+            let mut credential = Credential::for_workload(&workload.name, workload.conditions);
+            credential.rights = parse_permissions(&workload.rights)?;
+            credential.expires_at = workload.ttl_ms.map(|ttl_ms| now.plus_ms(ttl_ms));
+            for (resource, quota) in workload.quotas {
+                *credential.quotas.field(resource)? = Some(quota);
+            }
+            Some(credential)
+        }
+        _ => None,
     }
-    let CredentialRequest::Create {
-        id,
-        name,
-        hash,
-        rights,
-        ttl_ms,
-        waiting,
-        streams,
-        requests_per_second,
-        locks,
-        sessions,
-        first: _,
-    } = call
-    else {
-        return None;
-    };
-    let quotas =
-        Quotas { requests_per_second, waiting, streams, locks, sessions, ..Quotas::default() };
-    let proof = hash.map_or(AuthMethod::Certificate, AuthMethod::Token);
-    let expires_at = ttl_ms.map(|ms| now.plus_ms(ms));
-    Some(Credential { id, name, proof, rights: parse(&rights)?, expires_at, quotas })
+}
+
+/// Returns `None` if any of the permissions is invalid.
+fn parse_permissions(rights: &[String]) -> Option<Vec<Permission>> {
+    rights.iter().map(|text| text.parse().ok()).collect()
 }

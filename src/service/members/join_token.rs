@@ -40,19 +40,25 @@ const NOT_A_TOKEN: &str = "invalid join token: expected one word that starts wit
 impl FromStr for JoinToken {
     type Err = &'static str;
 
-    fn from_str(word: &str) -> Result<Self, &'static str> {
-        let parts: Vec<&str> = word.trim().split('-').collect();
-        let [VERSION, cluster, node, secret] = parts[..] else { return Err(NOT_A_TOKEN) };
-        let digits = |text: &str| {
-            let all = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-            all.then(|| u128::from_str_radix(text, 16).ok()).flatten().ok_or(NOT_A_TOKEN)
-        };
+    fn from_str(text: &str) -> Result<Self, &'static str> {
+        let parts: Vec<&str> = text.trim().split('-').collect();
+        let [VERSION, cluster_id, node_id, secret] = parts[..] else { return Err(NOT_A_TOKEN) };
+
         Ok(Self {
-            cluster_id: digits(cluster)?,
-            node_id: node.parse().map_err(|_| NOT_A_TOKEN)?,
-            secret: Secret(digits(secret)?),
+            cluster_id: parse_hex_u128(cluster_id).ok_or(NOT_A_TOKEN)?,
+            node_id: node_id.parse().map_err(|_| NOT_A_TOKEN)?,
+            secret: Secret(parse_hex_u128(secret).ok_or(NOT_A_TOKEN)?),
         })
     }
+}
+
+/// Parses exactly 32 hexadecimal digits.
+fn parse_hex_u128(digits: &str) -> Option<u128> {
+    // `from_str_radix` alone would accept a sign, or a token that was truncated when it was copied.
+    if digits.len() != 32 || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return None;
+    }
+    u128::from_str_radix(digits, 16).ok()
 }
 
 #[cfg(test)]

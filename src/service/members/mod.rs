@@ -29,9 +29,12 @@ pub const STARTED: &str = "started/";
 /// Marks a join request as an address change of an existing member. No invitation has this secret.
 pub(super) const NO_SECRET: Secret = Secret(0);
 
-/// Returns the peer address in a removed member's record. Records from early releases have none.
+/// Returns the peer address in a removed member's record, if it has one.
 pub fn removed_address(record: &Record) -> Option<&str> {
-    std::str::from_utf8(record.value.as_bytes()).ok().filter(|text| text.contains(':'))
+    let text = std::str::from_utf8(record.value.as_bytes()).ok()?;
+
+    // Records from early releases contain `1` instead of `host:port`.
+    if text.contains(':') { Some(text) } else { None }
 }
 
 /// Parses the node id from the key of a removed member's record.
@@ -41,12 +44,15 @@ pub fn removed_id(key: &RecordKey) -> Option<NodeId> {
 
 /// Parses an incarnation record into the node id, the start counter and the random process id.
 pub fn started(key: &RecordKey, record: &Record) -> Option<(NodeId, u64, u64)> {
-    let member = key.as_str().strip_prefix(STARTED)?.parse().ok()?;
-    let (number, process) = std::str::from_utf8(record.value.as_bytes()).ok()?.split_once(' ')?;
-    Some((member, number.parse().ok()?, u64::from_str_radix(process, 16).ok()?))
+    let node_id = key.as_str().strip_prefix(STARTED)?.parse().ok()?;
+
+    let text = std::str::from_utf8(record.value.as_bytes()).ok()?;
+    let (start_counter, process_id) = text.split_once(' ')?;
+    Some((node_id, start_counter.parse().ok()?, u64::from_str_radix(process_id, 16).ok()?))
 }
 
-pub(super) fn known(member: &MemberStatus) -> KnownMember {
+/// Returns the ids and addresses of a member, without its role and replication lag.
+pub(super) fn known_member(member: &MemberStatus) -> KnownMember {
     KnownMember {
         node_id: member.id,
         peer_address: member.peer_address.clone(),

@@ -9,20 +9,26 @@ use std::net::{IpAddr, Ipv4Addr};
 
 /// Maximum length of a DNS name.
 const NAME_BYTES_MAX: usize = 253;
+/// Maximum length of the part of a DNS name between two dots.
+const LABEL_BYTES_MAX: usize = 63;
 
-/// Whether members must not connect to `address`. `others` are the corresponding addresses of the
-/// current members; a loopback address is accepted only if one of them is also on loopback.
+/// Whether members must not connect to `address`. `member_addresses` are the corresponding
+/// addresses of the current members.
 pub(super) fn is_unsafe_for_peers<'a>(
     address: &str,
-    mut others: impl Iterator<Item = &'a str>,
+    mut member_addresses: impl Iterator<Item = &'a str>,
 ) -> bool {
-    let Some(host) = host_of(address) else { return true };
+    let Some(host) = parse_host(address) else { return true };
+
+    // A loopback address leads each member to its own host. That is intended only in a cluster that
+    // already has a member on loopback.
     if is_loopback(address) {
-        return !others.any(is_loopback);
+        return !member_addresses.any(is_loopback);
     }
+
     match host {
-        Host::Name(name) => !is_name(name),
-        Host::Ip(ip) => is_unsafe(ip),
+        Host::Name(name) => !is_dns_name(name),
+        Host::Ip(ip) => is_unsafe_ip(ip),
     }
 }
 
@@ -33,20 +39,31 @@ enum Host<'a> {
     Ip(IpAddr),
 }
 
-/// Parses the host of `host:port`. Returns `None` if the port is missing or invalid.
-fn host_of(address: &str) -> Option<Host<'_>> {
+/// Parses the host of `host:port`. Returns `None` if the port is missing or invalid, or if brackets
+/// do not enclose an IPv6 address.
+fn parse_host(address: &str) -> Option<Host<'_>> {
     let (host, port) = address.rsplit_once(':')?;
-    let is_number = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
-    if !is_number || port.parse::<u16>().ok()? == 0 {
+
+    // `parse` alone would accept a sign.
+    let has_only_digits = port.bytes().all(|byte| byte.is_ascii_digit());
+    if !has_only_digits || port.parse::<u16>().ok()? == 0 {
         return None;
     }
-    if let Some(bare) = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-        return Some(Host::Ip(IpAddr::V6(bare.parse().ok()?).to_canonical()));
+
+    if let Some(rest) = host.strip_prefix('[')
+        && let Some(ipv6) = rest.strip_suffix(']')
+    {
+        // An IPv4 address such as `::ffff:127.0.0.1` must be checked by the rules for IPv4.
+        return Some(Host::Ip(IpAddr::V6(ipv6.parse().ok()?).to_canonical()));
     }
-    Some(host.parse::<Ipv4Addr>().map_or(Host::Name(host), |ip| Host::Ip(IpAddr::V4(ip))))
+
+    match host.parse::<Ipv4Addr>() {
+        Ok(ip) => Some(Host::Ip(IpAddr::V4(ip))),
+        Err(_) => Some(Host::Name(host)),
+    }
 }
 
-fn is_unsafe(ip: IpAddr) -> bool {
+fn is_unsafe_ip(ip: IpAddr) -> bool {
     let is_link_local = match ip {
         // Includes 169.254.169.254, where clouds serve instance credentials.
         IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
@@ -55,20 +72,30 @@ fn is_unsafe(ip: IpAddr) -> bool {
     is_link_local || ip.is_unspecified() || ip.is_multicast()
 }
 
-fn is_name(name: &str) -> bool {
-    let plain = |it: u8| it.is_ascii_alphanumeric() || matches!(it, b'-' | b'_');
+fn is_dns_name(name: &str) -> bool {
     let mut labels = name.strip_suffix('.').unwrap_or(name).split('.');
-    // Resolvers read `127.1`, `2130706433` and `0x7f000001` as IP addresses.
-    let last = labels.clone().next_back().unwrap_or_default();
-    let hex = last.strip_prefix("0x").or_else(|| last.strip_prefix("0X"));
-    let is_numeric = last.bytes().all(|it| it.is_ascii_digit())
-        || hex.is_some_and(|digits| digits.bytes().all(|it| it.is_ascii_hexdigit()));
-    let is_label = |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(plain);
-    name.len() <= NAME_BYTES_MAX && !is_numeric && labels.all(is_label)
+
+    // Resolvers read `127.1`, `2130706433` and `0x7f000001` as IP addresses, which would bypass the
+    // checks for those.
+    let last_label = labels.clone().next_back().unwrap_or_default();
+    name.len() <= NAME_BYTES_MAX && !is_number(last_label) && labels.all(is_dns_label)
+}
+
+/// Whether a label is a decimal or hexadecimal number.
+fn is_number(label: &str) -> bool {
+    match label.strip_prefix("0x").or_else(|| label.strip_prefix("0X")) {
+        Some(digits) => digits.bytes().all(|byte| byte.is_ascii_hexdigit()),
+        None => label.bytes().all(|byte| byte.is_ascii_digit()),
+    }
+}
+
+fn is_dns_label(label: &str) -> bool {
+    (1..=LABEL_BYTES_MAX).contains(&label.len())
+        && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
 }
 
 fn is_loopback(address: &str) -> bool {
-    match host_of(address) {
+    match parse_host(address) {
         Some(Host::Ip(ip)) => ip.is_loopback(),
         Some(Host::Name(name)) => {
             let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();

@@ -2,7 +2,7 @@
 
 use super::unsafe_address;
 use crate::leader::LeaderService;
-use crate::members::{NO_SECRET, known};
+use crate::members::{NO_SECRET, known_member};
 use crate::replicator::{ClusterStatus, MemberChange, Replicator};
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
@@ -12,8 +12,11 @@ use crate::rpc::messages::{
 impl<R: Replicator> LeaderService<R> {
     /// Makes the replicator try a member's new address, before the change is committed.
     pub(super) fn expect_moved_member(&self, join: &JoinRequest) {
+        // The replicator will connect to the address, so the checks of `move_member` apply here
+        // too.
         let status = self.replicator.status();
-        if join.token.secret == NO_SECRET
+        let is_address_change = join.token.secret == NO_SECRET;
+        if is_address_change
             && find_member(join, &status).is_some()
             && unsafe_address(join, &status.members).is_none()
         {
@@ -27,42 +30,57 @@ impl<R: Replicator> LeaderService<R> {
         join: JoinRequest,
         status: &ClusterStatus,
     ) -> Result<MembershipResponse, ServiceError> {
+        // For any node other than a member, this is a join request with an invalid secret.
         let Some(member) = find_member(&join, status) else {
             return Ok(MembershipResponse::Rejected(MembershipError::Token(
                 JoinTokenError::Unknown,
             )));
         };
-        if let Some(refused) = unsafe_address(&join, &status.members) {
+        if let Some(address) = unsafe_address(&join, &status.members) {
             tracing::warn!(
                 node = member.node_id,
-                refused,
+                refused = address,
                 "rejected an address change with an unsafe address"
             );
-            return Ok(MembershipResponse::Rejected(MembershipError::Address(refused.to_owned())));
+            return Ok(MembershipResponse::Rejected(MembershipError::Address(address.to_owned())));
         }
+
+        // The member retries until it has applied the change itself, so it may already be
+        // committed.
         let JoinRequest { peer_address, api_address, .. } = join;
-        let wanted = KnownMember { peer_address, api_address, ..member.clone() };
-        if member == wanted {
+        let moved = KnownMember { peer_address, api_address, ..member.clone() };
+        if moved == member {
             return Ok(MembershipResponse::Changed);
         }
-        let to = wanted.peer_address.clone();
-        let changed = self.apply(MemberChange::Move(wanted)).await?;
-        if changed == MembershipResponse::Changed {
-            let node = member.node_id;
-            let from = member.peer_address;
-            tracing::info!(node, from, to, "member address changed");
+
+        let new_address = moved.peer_address.clone();
+        let response = self.change_membership(MemberChange::Move(moved)).await?;
+        if response == MembershipResponse::Changed {
+            tracing::info!(
+                node = member.node_id,
+                from = member.peer_address,
+                to = new_address,
+                "member address changed"
+            );
         }
-        Ok(changed)
+        Ok(response)
     }
 }
 
 /// Returns the member that sent the request, or `None` if the sender is not a member.
 fn find_member(join: &JoinRequest, status: &ClusterStatus) -> Option<KnownMember> {
-    let is_same = |it: &KnownMember| {
-        it.node_id == join.token.node_id
-            && it.instance_id == join.instance_id
-            && it.instance_id != 0
-    };
-    let is_own_cluster = status.cluster_id == Some(join.token.cluster_id);
-    if is_own_cluster { status.members.iter().map(known).find(is_same) } else { None }
+    if status.cluster_id != Some(join.token.cluster_id) {
+        return None;
+    }
+
+    // The instance id takes the place of the secret. Zero stands for an unknown instance, and
+    // proves nothing.
+    if join.instance_id == 0 {
+        return None;
+    }
+    status
+        .members
+        .iter()
+        .find(|member| member.id == join.token.node_id && member.instance_id == join.instance_id)
+        .map(known_member)
 }

@@ -36,6 +36,7 @@ impl Invitation {
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         let parts: Vec<&str> = std::str::from_utf8(bytes).ok()?.split(' ').collect();
         let [VERSION, hash, expires_at, instance_id] = parts[..] else { return None };
+
         let instance_id = match instance_id {
             "-" => None,
             digits => Some(u128::from_str_radix(digits, 16).ok()?),
@@ -49,19 +50,16 @@ impl Invitation {
 pub(super) struct JoinCheck {
     pub(super) cluster_id: u128,
     pub(super) invitation: Option<Invitation>,
-    pub(super) removed: bool,
+    /// Whether the token's node was removed permanently.
+    pub(super) is_removed: bool,
     /// Whether the token's node is already a voter.
-    pub(super) votes: bool,
+    pub(super) is_voter: bool,
     pub(super) now: LeaseTime,
 }
 
 impl JoinCheck {
     /// Validates a join token. Returns the invitation bound to this instance, which the caller must
     /// store before adding the node, or `None` if it is already bound.
-    ///
-    /// A bound invitation does not expire, because its node may have lost the response and retry.
-    /// It becomes invalid when the node is promoted: a voter that tries to join again has lost its
-    /// log and its vote.
     pub(super) fn accept(
         &self,
         token: &JoinToken,
@@ -70,20 +68,29 @@ impl JoinCheck {
         if token.cluster_id != self.cluster_id {
             return Err(JoinTokenError::OtherCluster);
         }
-        if self.removed {
+        if self.is_removed {
             return Err(JoinTokenError::Removed);
         }
+
         let invitation = self.invitation.as_ref().ok_or(JoinTokenError::Unknown)?;
         if !same(&invitation.hash, &token.secret.hash()) {
             return Err(JoinTokenError::Unknown);
         }
-        match invitation.instance_id {
-            Some(_) if self.votes => Err(JoinTokenError::Used),
-            Some(bound) if bound == instance_id => Ok(None),
-            Some(_) => Err(JoinTokenError::Used),
-            None if self.now >= invitation.expires_at => Err(JoinTokenError::Expired),
-            None => Ok(Some(Invitation { instance_id: Some(instance_id), ..invitation.clone() })),
+
+        // A bound invitation does not expire, because its node may have lost the response and
+        // retry. It becomes invalid when the node is promoted: a voter that tries to join again has
+        // lost its log and its vote.
+        if let Some(bound_instance_id) = invitation.instance_id {
+            if self.is_voter || bound_instance_id != instance_id {
+                return Err(JoinTokenError::Used);
+            }
+            return Ok(None);
         }
+
+        if self.now >= invitation.expires_at {
+            return Err(JoinTokenError::Expired);
+        }
+        Ok(Some(Invitation { instance_id: Some(instance_id), ..invitation.clone() }))
     }
 }
 
@@ -97,19 +104,19 @@ mod tests {
     fn check(instance_id: Option<u128>) -> JoinCheck {
         let hash = TOKEN.secret.hash();
         let invitation = Some(Invitation { hash, expires_at: LeaseTime(1_000), instance_id });
-        let (removed, votes) = (false, false);
-        JoinCheck { cluster_id: 7, invitation, removed, votes, now: LeaseTime(999) }
+        let now = LeaseTime(999);
+        JoinCheck { cluster_id: 7, invitation, is_removed: false, is_voter: false, now }
     }
 
     #[test]
     fn voter_cannot_rejoin_with_old_token() {
-        let voter = JoinCheck { votes: true, ..check(Some(5)) };
+        let voter = JoinCheck { is_voter: true, ..check(Some(5)) };
         assert_eq!(voter.accept(&TOKEN, 5), Err(JoinTokenError::Used));
     }
 
     #[test]
     fn invitation_binds_to_one_instance() {
-        let bound = check(None).accept(&TOKEN, 5).expect("it fits").expect("it is bound now");
+        let bound = check(None).accept(&TOKEN, 5).expect("a valid token").expect("a new binding");
         assert_eq!(bound.instance_id, Some(5));
         assert_eq!(bound.hash, TOKEN.secret.hash());
         assert_eq!(check(Some(5)).accept(&TOKEN, 5), Ok(None), "a repeat by the same");
@@ -135,7 +142,7 @@ mod tests {
         }
         let nobody = JoinCheck { invitation: None, ..check(None) };
         assert_eq!(nobody.accept(&TOKEN, 5), Err(JoinTokenError::Unknown));
-        let removed = JoinCheck { removed: true, ..check(Some(5)) };
+        let removed = JoinCheck { is_removed: true, ..check(Some(5)) };
         assert_eq!(removed.accept(&TOKEN, 5), Err(JoinTokenError::Removed));
     }
 
@@ -147,8 +154,8 @@ mod tests {
         let digits = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
         assert_eq!(open.to_string(), format!("1 {digits} 12 -"));
         assert_eq!(used.to_string(), format!("1 {digits} 12 00000010000000000000000000000000"));
-        for it in [open, used] {
-            assert_eq!(Invitation::parse(it.to_string().as_bytes()), Some(it));
+        for invitation in [open, used] {
+            assert_eq!(Invitation::parse(invitation.to_string().as_bytes()), Some(invitation));
         }
         for bad in ["", "2 00 1 -", &format!("1 {digits} x -"), &format!("1 {digits}0 1 -")] {
             assert_eq!(Invitation::parse(bad.as_bytes()), None, "{bad}");

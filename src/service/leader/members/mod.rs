@@ -30,14 +30,16 @@ mod invitation;
 use std::time::Duration;
 
 use oarlock_core::command::RecordPrecondition;
-use oarlock_core::ids::Revision;
 use oarlock_core::query::utilization::LimitUsage;
+use oarlock_core::system_records::Record;
 
 use self::invitation::{Invitation, JoinCheck};
 use crate::leader::LeaderService;
 use crate::leader::record_gc::{ExpiredRecord, Retention};
 use crate::leader::system_records::unexpected;
-use crate::members::{INVITE, NO_SECRET, REMOVED, STARTED, known, removed_address, removed_id};
+use crate::members::{
+    INVITE, NO_SECRET, REMOVED, STARTED, known_member, removed_address, removed_id,
+};
 use crate::replicator::{MemberChange, MemberStatus, Replicator};
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
@@ -45,8 +47,10 @@ use crate::rpc::messages::{
     NodeId, ResponseBody, RpcResponse, Secret,
 };
 
+/// Key prefix of the records of removals that have started. Persisted.
 const LEAVING: &str = "leaving/";
-const HIGHEST: &str = "member-id";
+/// Key of the record with the highest node id ever used. Persisted.
+const HIGHEST_ID: &str = "member-id";
 
 /// Maximum distance of a requested id from the next free id. Ids are never reused, so large gaps
 /// could exhaust them.
@@ -66,61 +70,70 @@ impl<R: Replicator> LeaderService<R> {
     /// Executes a membership request on the leader.
     pub(super) async fn members(
         &self,
-        call: MembershipRequest,
+        request: MembershipRequest,
     ) -> Result<RpcResponse, ServiceError> {
         // Changes run one at a time, because each depends on the previous result. Invitations may
         // run concurrently, since they reserve their id with a compare-and-set.
         let guard = self.membership_mutex.try_lock();
-        if guard.is_err() && !matches!(call, MembershipRequest::Invite { .. }) {
+        if guard.is_err() && !matches!(request, MembershipRequest::Invite { .. }) {
             let busy = ResponseBody::Members(MembershipResponse::Rejected(MembershipError::Busy));
             return Ok(RpcResponse { now: self.replicator.lease_now(), body: busy });
         }
-        if let MembershipRequest::Join(join) = &call {
+
+        // This precedes the read barrier, which may need the moved member for its quorum.
+        if let MembershipRequest::Join(join) = &request {
             self.expect_moved_member(join);
         }
+
         // The decision must be based on every acknowledged write.
         self.replicator.read_barrier().await?;
-        let reply = match call {
+        let response = match request {
             MembershipRequest::Invite { node_id, ttl_ms } => self.invite(node_id, ttl_ms).await?,
             MembershipRequest::Join(join) => self.join(*join).await?,
             MembershipRequest::Promote(node_id) => {
-                self.apply(MemberChange::Promote(node_id)).await?
+                self.change_membership(MemberChange::Promote(node_id)).await?
             }
             MembershipRequest::Remove { node_id, force } => self.remove(node_id, force).await?,
             MembershipRequest::Replace { old, new } => {
                 self.remove_member(old, MemberChange::Replace { old, new }).await?
             }
         };
-        Ok(RpcResponse { now: self.replicator.lease_now(), body: ResponseBody::Members(reply) })
+        Ok(RpcResponse { now: self.replicator.lease_now(), body: ResponseBody::Members(response) })
     }
 
     /// Returns the number of valid or used join tokens, and their limit.
     pub(crate) fn invitations(&self) -> LimitUsage {
         let count = self.replicator.with_machine(|machine| machine.cluster_records(INVITE).count());
-        let expired = self.expired_invitations(Retention::NONE).len();
-        LimitUsage::of(count.saturating_sub(expired), INVITATIONS_MAX)
+        let expired_count = self.expired_invitations(Retention::NONE).len();
+        LimitUsage::of(count.saturating_sub(expired_count), INVITATIONS_MAX)
     }
 
+    /// Reserves the requested or the next free node id, and creates a join token for it.
     async fn invite(
         &self,
-        wanted: Option<NodeId>,
+        requested_id: Option<NodeId>,
         ttl_ms: u64,
     ) -> Result<MembershipResponse, ServiceError> {
         let cluster_id = self.replicator.status().cluster_id.unwrap_or_default();
+
+        // At the limit, an expired invitation has to give way.
         let count = self.replicator.with_machine(|machine| machine.cluster_records(INVITE).count());
         if count >= INVITATIONS_MAX
-            && !self.remove_first(self.expired_invitations(Retention::NONE)).await?
+            && !self.delete_first(self.expired_invitations(Retention::NONE)).await?
         {
             return Err(ServiceError::Overloaded(format!(
                 "{INVITATIONS_MAX} join tokens are already valid; wait until some expire"
             )));
         }
+
         for _ in 0..INVITE_ATTEMPTS_MAX {
-            let (highest, expected) = self.highest_id()?;
-            let Some(next) = highest.checked_add(1) else {
+            let (highest_id, precondition) = self.highest_id()?;
+            let Some(next) = highest_id.checked_add(1) else {
                 return Err(ServiceError::Overloaded("no node IDs are left".to_owned()));
             };
-            let node_id = wanted.unwrap_or(next);
+
+            // Ids are never reused, so large gaps could exhaust them.
+            let node_id = requested_id.unwrap_or(next);
             if node_id < next {
                 return Ok(MembershipResponse::Rejected(MembershipError::IdUsed { next }));
             }
@@ -128,15 +141,21 @@ impl<R: Replicator> LeaderService<R> {
                 let highest = next.saturating_add(IDS_AHEAD_MAX - 1);
                 return Ok(MembershipResponse::Rejected(MembershipError::IdTooHigh { highest }));
             }
-            if !self.put(HIGHEST, Some(&node_id.to_string()), expected).await? {
+
+            // The write fails if a concurrent invitation has reserved an id meanwhile.
+            let is_reserved =
+                self.put(HIGHEST_ID, Some(&node_id.to_string()), precondition).await?;
+            if !is_reserved {
                 continue;
             }
+
             let secret = Secret((self.ids)());
             let expires_at = self.replicator.lease_now().plus_ms(ttl_ms);
             let invitation = Invitation { hash: secret.hash(), expires_at, instance_id: None };
             let key = format!("{INVITE}{node_id}");
             self.put(&key, Some(&invitation.to_string()), RecordPrecondition::Anything).await?;
             tracing::info!(node = node_id, ttl_ms, "join token created");
+
             let token = JoinToken { cluster_id, node_id, secret };
             return Ok(MembershipResponse::Invited { token, expires_in_ms: ttl_ms });
         }
@@ -145,99 +164,130 @@ impl<R: Replicator> LeaderService<R> {
         ))
     }
 
-    /// Returns the expired invitations that may be deleted. The invitation of a current member is
-    /// retained, because that node may retry its join request.
-    pub(super) fn expired_invitations(&self, kept: Retention) -> Vec<ExpiredRecord> {
+    /// Returns the expired invitations that may be deleted, oldest first.
+    pub(super) fn expired_invitations(&self, retention: Retention) -> Vec<ExpiredRecord> {
         // Parse outside the lock, because no entry can be applied while it is held.
         let records: Vec<_> = self.replicator.with_machine(|machine| {
-            machine.cluster_records(INVITE).map(|(key, it)| (key.clone(), it.clone())).collect()
+            let records = machine.cluster_records(INVITE);
+            records.map(|(key, record)| (key.clone(), record.clone())).collect()
         });
         if records.is_empty() {
             return Vec::new();
         }
+
+        // The invitation of a current member is retained, because that node may retry its join
+        // request.
         let now = self.replicator.lease_now();
         let members = self.replicator.status().members;
-        let in_use: Vec<String> = members.iter().map(|it| format!("{INVITE}{}", it.id)).collect();
-        let over = records.iter().filter_map(|(key, record)| {
-            let at = Invitation::parse(record.value.as_bytes()).map(|it| it.expires_at)?;
+        let keys_of_members: Vec<String> =
+            members.iter().map(|member| format!("{INVITE}{}", member.id)).collect();
+
+        let mut expired = Vec::new();
+        for (key, record) in &records {
             let key = key.to_string();
-            let is_over = at <= now && !in_use.contains(&key);
-            is_over.then_some((at, ExpiredRecord { key, revision: record.revision }))
-        });
-        let mut ended: Vec<_> = over.collect();
-        ended.sort_by_key(|(at, _)| *at);
-        let count = ended.len();
-        kept.surplus(ended.into_iter(), count, now)
+            if let Some(invitation) = Invitation::parse(record.value.as_bytes())
+                && invitation.expires_at <= now
+                && !keys_of_members.contains(&key)
+            {
+                let expired_record = ExpiredRecord { key, revision: record.revision };
+                expired.push((invitation.expires_at, expired_record));
+            }
+        }
+
+        expired.sort_by_key(|(expires_at, _)| *expires_at);
+        let expired_count = expired.len();
+        retention.surplus(expired.into_iter(), expired_count, now)
     }
 
     /// Returns the highest node id ever used, and the precondition for updating its record.
     fn highest_id(&self) -> Result<(NodeId, RecordPrecondition), ServiceError> {
-        let recorded = self.record(HIGHEST);
-        let removed = self.replicator.with_machine(|machine| {
+        // The record covers only invited nodes. The initial members, current or removed, are not
+        // in it.
+        let record = self.record(HIGHEST_ID);
+        let highest_removed = self.replicator.with_machine(|machine| {
             machine.cluster_records(REMOVED).filter_map(|(key, _)| removed_id(key)).max()
         });
-        let text = recorded.as_ref().map(|it| String::from_utf8_lossy(it.value.as_bytes()));
-        let used = text.map(|text| text.parse::<NodeId>().map_err(|_| unexpected(HIGHEST)));
-        let members = self.replicator.status().members.into_iter().map(|member| member.id);
-        let highest = members.chain(removed).chain(used.transpose()?).max().unwrap_or_default();
-        Ok((highest, expected(recorded.map(|record| record.revision))))
+        let member_ids = self.replicator.status().members.into_iter().map(|member| member.id);
+        let mut highest_id = member_ids.chain(highest_removed).max().unwrap_or_default();
+
+        if let Some(record) = &record {
+            let text = String::from_utf8_lossy(record.value.as_bytes());
+            let highest_invited: NodeId = text.parse().map_err(|_| unexpected(HIGHEST_ID))?;
+            highest_id = highest_id.max(highest_invited);
+        }
+        Ok((highest_id, unchanged_since_read(record.as_ref())))
     }
 
+    /// Adds the bearer of a join token as a learner, or changes the addresses of a member.
     async fn join(&self, join: JoinRequest) -> Result<MembershipResponse, ServiceError> {
         let node_id = join.token.node_id;
         let status = self.replicator.status();
+
+        // An address change is sent as a join request without a secret.
         if join.token.secret == NO_SECRET {
             return self.move_member(join, &status).await;
         }
-        let invite = format!("{INVITE}{node_id}");
-        let record = self.record(&invite);
+
+        let invitation_key = format!("{INVITE}{node_id}");
+        let record = self.record(&invitation_key);
         let check = JoinCheck {
             cluster_id: status.cluster_id.unwrap_or_default(),
-            invitation: record.as_ref().and_then(|it| Invitation::parse(it.value.as_bytes())),
-            removed: self.record(&format!("{REMOVED}{node_id}")).is_some(),
-            votes: status.members.iter().any(|it| it.id == node_id && it.voter),
+            invitation: record
+                .as_ref()
+                .and_then(|record| Invitation::parse(record.value.as_bytes())),
+            is_removed: self.record(&format!("{REMOVED}{node_id}")).is_some(),
+            is_voter: status.members.iter().any(|member| member.id == node_id && member.voter),
             now: self.replicator.lease_now(),
         };
-        let bound = match check.accept(&join.token, join.instance_id) {
-            Ok(bound) => bound,
+        let newly_bound = match check.accept(&join.token, join.instance_id) {
+            Ok(newly_bound) => newly_bound,
             Err(problem) => {
                 tracing::warn!(node = node_id, %problem, "rejected a join request with an invalid \
                                                           join token");
                 return Ok(MembershipResponse::Rejected(MembershipError::Token(problem)));
             }
         };
-        if let Some(refused) = unsafe_address(&join, &status.members) {
+
+        if let Some(address) = unsafe_address(&join, &status.members) {
             tracing::warn!(
                 node = node_id,
-                refused,
+                refused = address,
                 "rejected a join request with an unsafe address"
             );
-            return Ok(MembershipResponse::Rejected(MembershipError::Address(refused.to_owned())));
+            return Ok(MembershipResponse::Rejected(MembershipError::Address(address.to_owned())));
         }
-        if let Some(bound) = bound {
-            let expected = expected(record.map(|record| record.revision));
-            if !self.put(&invite, Some(&bound.to_string()), expected).await? {
+
+        // Bind the token to this instance before adding it, so that no second instance can join
+        // under the same node id.
+        if let Some(invitation) = newly_bound {
+            let precondition = unchanged_since_read(record.as_ref());
+            if !self.put(&invitation_key, Some(&invitation.to_string()), precondition).await? {
                 // A concurrent request with this token won. It may have come from the same node, so
                 // the error is retryable.
                 return Ok(MembershipResponse::Rejected(MembershipError::Busy));
             }
         }
-        let wanted = KnownMember {
+
+        // A node that retries after a lost response is already a member.
+        let new_member = KnownMember {
             node_id,
             peer_address: join.peer_address,
             api_address: join.api_address,
             instance_id: join.instance_id,
         };
-        if !status.members.iter().map(known).any(|member| member == wanted) {
-            let changed = self.apply(MemberChange::Add(wanted)).await?;
-            if changed != MembershipResponse::Changed {
-                return Ok(changed);
+        if !status.members.iter().map(known_member).any(|member| member == new_member) {
+            let response = self.change_membership(MemberChange::Add(new_member)).await?;
+            if response != MembershipResponse::Changed {
+                return Ok(response);
             }
             tracing::info!(node = node_id, "new member joined as a learner");
         }
-        Ok(MembershipResponse::Joined(self.replicator.status().members.iter().map(known).collect()))
+
+        let members = self.replicator.status().members.iter().map(known_member).collect();
+        Ok(MembershipResponse::Joined(members))
     }
 
+    /// Removes a node permanently, whether or not it is still a member.
     async fn remove(
         &self,
         node_id: NodeId,
@@ -246,10 +296,13 @@ impl<R: Replicator> LeaderService<R> {
         if self.is_member(node_id) {
             return self.remove_member(node_id, MemberChange::Remove { node_id, force }).await;
         }
-        let (highest, _) = self.highest_id()?;
-        if node_id == 0 || node_id > highest {
+
+        // No node has ever had this id.
+        let (highest_id, _) = self.highest_id()?;
+        if node_id == 0 || node_id > highest_id {
             return Ok(MembershipResponse::Rejected(MembershipError::NoSuchMember(node_id)));
         }
+
         // The node is no longer a member, but the leader that removed it may have failed before it
         // recorded the removal.
         self.record_removed(node_id).await
@@ -265,23 +318,25 @@ impl<R: Replicator> LeaderService<R> {
         node_id: NodeId,
         change: MemberChange,
     ) -> Result<MembershipResponse, ServiceError> {
-        let leaving = format!("{LEAVING}{node_id}");
+        let leaving_key = format!("{LEAVING}{node_id}");
         let members = self.replicator.status().members;
         let member = members.iter().find(|member| member.id == node_id);
         if let Some(member) = member
-            && self.record(&leaving).is_none()
+            && self.record(&leaving_key).is_none()
         {
-            self.put(&leaving, Some(&member.peer_address), RecordPrecondition::Anything).await?;
+            self.put(&leaving_key, Some(&member.peer_address), RecordPrecondition::Anything)
+                .await?;
         }
-        let changed = self.apply(change).await?;
-        if changed != MembershipResponse::Changed {
-            return Ok(changed);
+
+        let response = self.change_membership(change).await?;
+        if response != MembershipResponse::Changed {
+            return Ok(response);
         }
         self.record_removed(node_id).await
     }
 
     fn is_member(&self, node_id: NodeId) -> bool {
-        self.replicator.status().members.iter().any(|it| it.id == node_id)
+        self.replicator.status().members.iter().any(|member| member.id == node_id)
     }
 
     /// Finishes removals whose leader failed between the membership change and the `removed`
@@ -291,15 +346,21 @@ impl<R: Replicator> LeaderService<R> {
     pub(super) async fn finish_removals(&self) {
         loop {
             tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
-            let leaving: Vec<NodeId> = self.replicator.with_machine(|machine| {
-                let leaving = machine.cluster_records(LEAVING);
-                leaving
+            let leaving_ids: Vec<NodeId> = self.replicator.with_machine(|machine| {
+                machine
+                    .cluster_records(LEAVING)
                     .filter_map(|(key, _)| key.as_str().strip_prefix(LEAVING)?.parse().ok())
                     .collect()
             });
-            for node_id in leaving.into_iter().filter(|id| !self.is_member(*id)) {
+
+            for node_id in leaving_ids {
+                // The removal of a current member is still in progress, or was rejected.
+                if self.is_member(node_id) {
+                    continue;
+                }
+
+                // If another change is running, or the write fails, the next poll retries.
                 if let Ok(_guard) = self.membership_mutex.try_lock() {
-                    // A failure is retried at the next poll.
                     let _ = self.record_removed(node_id).await;
                 }
             }
@@ -308,39 +369,54 @@ impl<R: Replicator> LeaderService<R> {
 
     /// Records a removal. From then on, peers reject the node and its join token is invalid.
     async fn record_removed(&self, node_id: NodeId) -> Result<MembershipResponse, ServiceError> {
-        let removed = format!("{REMOVED}{node_id}");
-        if self.record(&removed).is_none() {
+        let removed_key = format!("{REMOVED}{node_id}");
+        if self.record(&removed_key).is_none() {
+            // Without a known address, the record gets the value that the first releases wrote.
             let leaving = self.record(&format!("{LEAVING}{node_id}"));
             let address = leaving.as_ref().and_then(removed_address).unwrap_or("1");
-            self.put(&removed, Some(address), RecordPrecondition::Anything).await?;
+            self.put(&removed_key, Some(address), RecordPrecondition::Anything).await?;
             tracing::info!(node = node_id, "member removed permanently");
         }
+
         for prefix in [INVITE, LEAVING, STARTED] {
-            let obsolete = format!("{prefix}{node_id}");
-            if self.record(&obsolete).is_some() {
-                self.put(&obsolete, None, RecordPrecondition::Anything).await?;
+            let obsolete_key = format!("{prefix}{node_id}");
+            if self.record(&obsolete_key).is_some() {
+                self.put(&obsolete_key, None, RecordPrecondition::Anything).await?;
             }
         }
         Ok(MembershipResponse::Changed)
     }
 
-    async fn apply(&self, change: MemberChange) -> Result<MembershipResponse, ServiceError> {
-        let changed = self.replicator.change_members(change).await?;
-        Ok(changed.map_or_else(MembershipResponse::Rejected, |()| MembershipResponse::Changed))
+    /// Commits a change of the Raft membership, unless the replicator rejects it.
+    async fn change_membership(
+        &self,
+        change: MemberChange,
+    ) -> Result<MembershipResponse, ServiceError> {
+        match self.replicator.change_members(change).await? {
+            Ok(()) => Ok(MembershipResponse::Changed),
+            Err(error) => Ok(MembershipResponse::Rejected(error)),
+        }
     }
 }
 
 /// Returns the address in a join request that is unsafe for members to connect to, if any.
 fn unsafe_address<'a>(join: &'a JoinRequest, members: &[MemberStatus]) -> Option<&'a str> {
-    let peers = members.iter().map(|it| it.peer_address.as_str());
-    let apis = members.iter().map(|it| it.api_address.as_str());
-    let peer =
-        Some(join.peer_address.as_str()).filter(|it| address::is_unsafe_for_peers(it, peers));
-    peer.or_else(|| {
-        Some(join.api_address.as_str()).filter(|it| address::is_unsafe_for_peers(it, apis))
-    })
+    let peer_addresses = members.iter().map(|member| member.peer_address.as_str());
+    if address::is_unsafe_for_peers(&join.peer_address, peer_addresses) {
+        return Some(&join.peer_address);
+    }
+
+    let api_addresses = members.iter().map(|member| member.api_address.as_str());
+    if address::is_unsafe_for_peers(&join.api_address, api_addresses) {
+        return Some(&join.api_address);
+    }
+    None
 }
 
-fn expected(revision: Option<Revision>) -> RecordPrecondition {
-    revision.map_or(RecordPrecondition::Absent, RecordPrecondition::At)
+/// Returns the precondition under which a write fails if the record has changed since it was read.
+fn unchanged_since_read(record: Option<&Record>) -> RecordPrecondition {
+    match record {
+        Some(record) => RecordPrecondition::At(record.revision),
+        None => RecordPrecondition::Absent,
+    }
 }
