@@ -64,33 +64,49 @@ impl<R: Replicator> Service<R> {
     /// Changes or removes identities, together with all their credentials.
     pub async fn change_identities(
         &self,
-        request: &RequestContext,
-        change: IdentitiesRequest,
+        context: &RequestContext,
+        request: IdentitiesRequest,
     ) -> Result<IdentitiesResponse, ServiceError> {
-        let stored = if change.dry_run { Vec::new() } else { change.edits.clone() };
-        let is_dry_run = change.dry_run;
-        let changes = self.send(request, typed::identities(change)).await?.body;
-        if !is_dry_run && let Ok(changes) = &changes {
-            let removals = changes.iter().filter(|change| change.kind == ChangeKind::Remove);
-            let removed: BTreeSet<&String> = removals.map(|change| &change.name).collect();
-            // The leader writes the identity records last.
-            let settings_of = |name: &str| {
-                let record = record(self.replicator.as_ref(), &key_of(name));
-                record.and_then(|it| IdentitySettings::decode(it.value.as_bytes()))
-            };
-            let is_stored = |edit: &IdentityEdit| {
-                let settings = settings_of(&edit.name).unwrap_or_default();
-                edit.apply_to_settings(&settings) == settings
-            };
-            let are_gone = || {
-                let credentials = self.access.credentials.current();
-                removed.iter().all(|name| settings_of(name).is_none())
-                    && credentials.index.all().all(|it| !removed.contains(&it.name))
-            };
-            // From the back, so that a poll ends early while this node is behind.
-            wait_until_applied(|| stored.iter().rev().all(is_stored) && are_gone()).await;
+        let is_dry_run = request.dry_run;
+        let edits = if is_dry_run { Vec::new() } else { request.edits.clone() };
+        let changes = match self.send(context, typed::identities(request)).await?.body {
+            Ok(changes) => changes,
+            Err(error) => return Ok(IdentitiesResponse::Rejected(error)),
+        };
+        if is_dry_run {
+            return Ok(IdentitiesResponse::Accepted(changes));
         }
-        Ok(changes.map_or_else(IdentitiesResponse::Rejected, IdentitiesResponse::Accepted))
+
+        // The client expects its next request to this node to see the change. Only the response
+        // lists the identities that `prune` has removed.
+        let removals = changes.iter().filter(|change| change.kind == ChangeKind::Remove);
+        let removed_names: BTreeSet<&String> = removals.map(|change| &change.name).collect();
+        wait_until_applied(|| self.has_applied_edits(&edits) && self.has_removed(&removed_names))
+            .await;
+
+        Ok(IdentitiesResponse::Accepted(changes))
+    }
+
+    /// Whether the local state contains these edits. The leader writes the identity records last,
+    /// so the credentials need no check.
+    fn has_applied_edits(&self, edits: &[IdentityEdit]) -> bool {
+        // From the back, so that a poll ends early while this node is behind.
+        edits.iter().rev().all(|edit| {
+            let settings = self.identity_settings(&edit.name).unwrap_or_default();
+            edit.apply_to_settings(&settings) == settings
+        })
+    }
+
+    /// Whether the local state has neither settings nor credentials of these identities.
+    fn has_removed(&self, identity_names: &BTreeSet<&String>) -> bool {
+        let credentials = self.access.credentials.current();
+        identity_names.iter().all(|name| self.identity_settings(name).is_none())
+            && credentials.index.all().all(|credential| !identity_names.contains(&credential.name))
+    }
+
+    fn identity_settings(&self, name: &str) -> Option<IdentitySettings> {
+        let record = record(self.replicator.as_ref(), &key_of(name))?;
+        IdentitySettings::decode(record.value.as_bytes())
     }
 
     /// Returns the identities with stored settings in the local state, ordered by name.
@@ -104,62 +120,82 @@ impl<R: Replicator> Service<R> {
     }
 
     /// Whether the identity `name` has valid credentials, none of which shares a lock name with
-    /// `rights`. Most likely, another team uses the same name.
-    pub fn is_name_used_elsewhere(&self, name: &str, rights: &[Permission]) -> bool {
-        let now = self.replicator.lease_now();
-        let credentials = self.access.credentials.current();
-        let namesakes = credentials.index.all().filter(|it| it.name == name && !it.is_expired(now));
-        let mut theirs = namesakes.flat_map(|it| &it.rights).peekable();
-        theirs.peek().is_some() && !theirs.any(|it| rights.iter().any(|own| own.overlaps(it)))
+    /// `permissions`. Most likely, another team uses the same name.
+    pub fn is_name_used_elsewhere(&self, name: &str, permissions: &[Permission]) -> bool {
+        let credentials = self.valid_credentials_of(name);
+        let existing: Vec<&Permission> =
+            credentials.iter().flat_map(|credential| &credential.rights).collect();
+
+        let has_overlap =
+            existing.iter().any(|other| permissions.iter().any(|new| new.overlaps(other)));
+        !existing.is_empty() && !has_overlap
     }
 
     /// Returns the quotas that another valid credential of the same identity has, and that
     /// `credential` lacks.
     pub fn missing_quotas(&self, credential: &Credential) -> Vec<Resource> {
-        let now = self.replicator.lease_now();
-        let credentials = self.access.credentials.current();
-        let namesakes =
-            credentials.index.all().filter(|it| it.name == credential.name && !it.is_expired(now));
-        let limited: BTreeSet<_> =
-            namesakes.flat_map(|it| it.quotas.set()).map(|(it, _)| it).collect();
-        limited.into_iter().filter(|it| credential.quotas.of(*it).is_none()).collect()
+        let mut missing = BTreeSet::new();
+        for other in self.valid_credentials_of(&credential.name) {
+            for (resource, _) in other.quotas.set() {
+                if credential.quotas.of(resource).is_none() {
+                    missing.insert(resource);
+                }
+            }
+        }
+        missing.into_iter().collect()
     }
 
-    /// Creates a credential. Returns its id and, if it has one, its access token.
+    /// Returns the unexpired credentials of an identity from the local state.
+    fn valid_credentials_of(&self, name: &str) -> Vec<Arc<Credential>> {
+        let now = self.replicator.lease_now();
+        let credentials = self.access.credentials.current();
+        let of_identity = credentials.index.all().filter(|credential| credential.name == name);
+        of_identity.filter(|credential| !credential.is_expired(now)).cloned().collect()
+    }
+
+    /// Creates a credential. Returns its id and, if it has one, its access token. `is_first` marks
+    /// the first administrator, whose creation requires no credential.
     pub async fn create_credential(
         &self,
-        request: &RequestContext,
+        context: &RequestContext,
         params: NewCredential,
-        first: bool,
+        is_first: bool,
     ) -> Result<Result<(String, Option<AccessToken>), CredentialError>, ServiceError> {
-        let (id, key) = match params.kind {
+        let (id, token) = match params.kind {
             CredentialKind::Token => {
-                let key = AccessToken::new((self.ids)(), (self.ids)());
-                (key.id.clone(), Some(key))
+                let token = AccessToken::new((self.ids)(), (self.ids)());
+                (token.id.clone(), Some(token))
             }
             CredentialKind::Certificate => (format!("{CERTIFICATE}{}", params.name), None),
             CredentialKind::Jwt(_) => (format!("{WORKLOAD}{}", params.name), None),
         };
-        let call = create_request(id.clone(), key.as_ref().map(AccessToken::hash), params, first);
-        let created = self.send(request, typed::tokens(call)).await?.body;
-        if created.is_ok() {
-            wait_until_applied(|| self.access.credentials.credential(&id).is_some()).await;
+
+        // Only the hash goes to the leader and into the log.
+        let hash = token.as_ref().map(AccessToken::hash);
+        let request = create_request(id.clone(), hash, params, is_first);
+        if let Err(error) = self.send(context, typed::tokens(request)).await?.body {
+            return Ok(Err(error));
         }
-        Ok(created.map(|_| (id, key)))
+
+        // The client expects its next request to this node to see the change.
+        wait_until_applied(|| self.access.credentials.credential(&id).is_some()).await;
+        Ok(Ok((id, token)))
     }
 
     /// Revokes a credential. Returns whether it existed.
     pub async fn revoke_credential(
         &self,
-        request: &RequestContext,
+        context: &RequestContext,
         id: &str,
     ) -> Result<Result<bool, CredentialError>, ServiceError> {
-        let revoke = typed::tokens(CredentialRequest::Revoke { id: id.to_owned() });
-        let revoked = self.send(request, revoke).await?.body;
-        if revoked.is_ok() {
+        let request = typed::tokens(CredentialRequest::Revoke { id: id.to_owned() });
+        let decision = self.send(context, request).await?.body;
+
+        // The client expects its next request to this node to see the change.
+        if decision.is_ok() {
             wait_until_applied(|| self.access.credentials.credential(id).is_none()).await;
         }
-        Ok(revoked)
+        Ok(decision)
     }
 
     /// Returns the credentials in the local state, each with its remaining lifetime in
@@ -167,8 +203,11 @@ impl<R: Replicator> Service<R> {
     pub fn credentials(&self) -> Vec<(Arc<Credential>, Option<u64>)> {
         let now = self.replicator.lease_now();
         let credentials = self.access.credentials.latest();
-        let left = |it: &Arc<Credential>| it.expires_at.map(|at| at.ms_since(now));
-        credentials.index.all().map(|it| (Arc::clone(it), left(it))).collect()
+        let with_lifetimes = credentials.index.all().map(|credential| {
+            let left_ms = credential.expires_at.map(|expires_at| expires_at.ms_since(now));
+            (Arc::clone(credential), left_ms)
+        });
+        with_lifetimes.collect()
     }
 }
 
@@ -177,27 +216,30 @@ fn create_request(
     id: String,
     hash: Option<Hash>,
     params: NewCredential,
-    first: bool,
+    is_first: bool,
 ) -> CredentialRequest {
     let NewCredential { name, rights, ttl_ms, quotas, kind } = params;
-    let texts = rights.iter().map(ToString::to_string).collect();
+    let rights = rights.iter().map(ToString::to_string).collect();
+
     if let CredentialKind::Jwt(conditions) = kind {
         let quotas = quotas.set().collect();
-        let request = WorkloadRequest { name, conditions, rights: texts, ttl_ms, quotas };
+        let request = WorkloadRequest { name, conditions, rights, ttl_ms, quotas };
         return CredentialRequest::CreateForWorkload(Box::new(request));
     }
+
+    // This released message has no fields for the quotas that level 7 has added.
     let Quotas { requests_per_second, waiting, streams, locks, sessions, .. } = quotas;
     CredentialRequest::Create {
         id,
         name,
         hash,
-        rights: texts,
+        rights,
         ttl_ms,
         waiting,
         streams,
         requests_per_second,
         locks,
         sessions,
-        first,
+        first: is_first,
     }
 }

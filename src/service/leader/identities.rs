@@ -9,11 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::try_join_all;
 use oarlock_core::command::RecordPrecondition;
 use oarlock_core::limits::RECORD_BYTES_MAX;
+use oarlock_core::time::LeaseTime;
 use tokio::task::yield_now;
 
 use crate::accounts::Resource;
 use crate::auth::credential::Credential;
 use crate::auth::identity::{IdentityEdit, IdentitySettings, JwtEdit, key_of};
+use crate::auth::index::CredentialIndex;
 use crate::auth::jwt_conditions::JwtConditions;
 use crate::auth::permission::{Action, Scope};
 use crate::leader::LeaderService;
@@ -39,70 +41,64 @@ const DETAILS_BYTES_MAX: usize = 4 * 1024 * 1024;
 #[derive(Default)]
 struct Plan {
     /// The key and the new value of each identity record; `None` deletes it.
-    identities: Vec<(String, Option<String>)>,
-    rewritten: Vec<Credential>,
-    /// The ids of the credentials to revoke.
-    revoked: Vec<String>,
+    identity_records: Vec<(String, Option<String>)>,
+    /// The credentials to create or overwrite.
+    written: Vec<Credential>,
+    revoked_ids: Vec<String>,
     changes: Vec<IdentityChange>,
 }
 
 impl<R: Replicator> LeaderService<R> {
-    /// Must run [`exclusively`](Self::exclusively).
+    /// Executes a request to change or remove identities. Must run
+    /// [`exclusively`](Self::exclusively).
     pub(super) async fn change_identities(
         &self,
         request: &IdentitiesRequest,
     ) -> Result<CredentialResponse, ServiceError> {
-        let plan = match self.plan(request).await {
+        let plan = match self.plan_identity_changes(request).await {
             Ok(plan) => plan,
             Err(error) => return Ok(CredentialResponse::Rejected(error)),
         };
         if !request.dry_run {
-            self.write(&plan).await?;
+            self.write_identity_changes(&plan).await?;
         }
         Ok(CredentialResponse::IdentitiesChanged(with_bounded_details(plan.changes)))
     }
 
-    async fn plan(&self, request: &IdentitiesRequest) -> Result<Plan, CredentialError> {
+    /// Lists the writes for a request, and checks the state that would result from them.
+    async fn plan_identity_changes(
+        &self,
+        request: &IdentitiesRequest,
+    ) -> Result<Plan, CredentialError> {
         let stored = BTreeMap::from_iter(all_identities(self.replicator.as_ref()));
         let credentials = self.access.credentials.latest();
-        let mut by_name: BTreeMap<&str, Vec<&Credential>> = BTreeMap::new();
-        for credential in credentials.index.all() {
-            by_name.entry(&credential.name).or_default().push(credential);
-        }
-        let credentials_of = |name: &str| by_name.get(name).map_or(&[][..], Vec::as_slice);
+        let by_name = CredentialsByName::of(&credentials.index);
 
         let mut plan = Plan::default();
         for edit in &request.edits {
-            plan.edit(edit, stored.get(&edit.name), credentials_of(&edit.name))?;
+            plan.edit(edit, stored.get(&edit.name), by_name.get(&edit.name))?;
             // A large request must not keep Raft from this thread.
             yield_now().await;
         }
-        let listed: BTreeSet<&String> = request.edits.iter().map(|edit| &edit.name).collect();
-        let unlisted = stored.iter().filter(|(name, settings)| {
-            request.prune && settings.rights.is_some() && !listed.contains(name)
-        });
-        let removed: BTreeSet<_> = unlisted.map(|(name, _)| name).chain(&request.remove).collect();
-        for name in removed {
-            plan.remove(name, stored.contains_key(name), credentials_of(name));
+        for name in names_to_remove(request, &stored) {
+            plan.remove(name, stored.contains_key(name), by_name.get(name));
         }
 
-        let now = self.replicator.lease_now();
-        let is_admin = |it: &Credential| !it.is_expired(now) && it.may(Action::Admin, Scope::Any);
         // The new administrators are written first, so that there is one at every moment.
-        plan.rewritten.sort_by_key(|credential| !is_admin(credential));
-        let touched: BTreeSet<_> =
-            plan.rewritten.iter().map(|it| &it.id).chain(&plan.revoked).collect();
-        let untouched = credentials.index.all().filter(|it| !touched.contains(&it.id));
-        if !touched.is_empty() && !untouched.map(AsRef::as_ref).chain(&plan.rewritten).any(is_admin)
-        {
+        let now = self.replicator.lease_now();
+        plan.written.sort_by_key(|credential| !is_valid_admin(credential, now));
+        let changes_credentials = !plan.written.is_empty() || !plan.revoked_ids.is_empty();
+        if changes_credentials && !plan.leaves_admin(&credentials.index, now) {
             return Err(CredentialError::LastAdmin);
         }
-        check_workloads(&credentials, &plan.rewritten, &plan.revoked, request.assumed_issuers())
+
+        check_workloads(&credentials, &plan.written, &plan.revoked_ids, request.assumed_issuers())
             .map_err(CredentialError::Invalid)?;
-        let added = request.edits.iter().filter(|it| !stored.contains_key(&it.name)).count();
-        let deleted = plan.identities.iter().filter(|(_, value)| value.is_none()).count();
+
         // Deletions are written first, so that the limit also holds in between.
-        plan.identities.sort_by_key(|(_, value)| value.is_some());
+        plan.identity_records.sort_by_key(|(_, value)| value.is_some());
+        let added = request.edits.iter().filter(|edit| !stored.contains_key(&edit.name)).count();
+        let deleted = plan.identity_records.iter().filter(|(_, value)| value.is_none()).count();
         if added > 0 && stored.len() + added > IDENTITIES_MAX + deleted {
             return Err(CredentialError::Invalid(format!(
                 "a cluster stores the settings of at most {IDENTITIES_MAX} identities; remove \
@@ -112,106 +108,194 @@ impl<R: Replicator> LeaderService<R> {
         Ok(plan)
     }
 
-    async fn write(&self, plan: &Plan) -> Result<(), ServiceError> {
-        // A deadline or a failover can interrupt the writes, and a retry reports only the rest.
+    async fn write_identity_changes(&self, plan: &Plan) -> Result<(), ServiceError> {
+        // Log all changes in advance. A deadline or a failover can interrupt the writes, and a
+        // retry reports only the rest.
         for IdentityChange { name, kind, details } in &plan.changes {
             tracing::info!(audit = true, name, ?kind, ?details, "changing identity");
             yield_now().await;
         }
-        let put = |key: String, value: Option<String>| async move {
-            self.put(&key, value.as_deref(), RecordPrecondition::Anything).await
-        };
-        for batch in plan.rewritten.chunks(WRITES_PER_BATCH) {
-            try_join_all(batch.iter().map(|it| put(it.record(), Some(it.encode())))).await?;
+
+        // Revocations follow the writes, which may include the next administrator.
+        for batch in plan.written.chunks(WRITES_PER_BATCH) {
+            let writes = batch.iter().map(|credential| self.write_credential(credential));
+            try_join_all(writes).await?;
         }
-        for batch in plan.revoked.chunks(WRITES_PER_BATCH) {
+        for batch in plan.revoked_ids.chunks(WRITES_PER_BATCH) {
             try_join_all(batch.iter().map(|id| self.delete_credential(id))).await?;
         }
+
         // Last, because a repeated `prune` finds the identities to remove by these records.
-        for batch in plan.identities.chunks(WRITES_PER_BATCH) {
-            try_join_all(batch.iter().cloned().map(|(key, value)| put(key, value))).await?;
+        for batch in plan.identity_records.chunks(WRITES_PER_BATCH) {
+            let mut writes = Vec::new();
+            for (key, value) in batch {
+                writes.push(self.put(key, value.as_deref(), RecordPrecondition::Anything));
+            }
+            try_join_all(writes).await?;
         }
+
         for IdentityChange { name, kind, details } in &plan.changes {
             tracing::info!(audit = true, name, ?kind, ?details, "identity changed");
         }
         Ok(())
     }
+
+    async fn write_credential(&self, credential: &Credential) -> Result<(), ServiceError> {
+        let value = credential.encode();
+        self.put(&credential.record(), Some(&value), RecordPrecondition::Anything).await?;
+        Ok(())
+    }
 }
 
 impl Plan {
+    /// Adds the edit of one identity, given its stored settings and its credentials.
     fn edit(
         &mut self,
         edit: &IdentityEdit,
         stored: Option<&IdentitySettings>,
         credentials: &[&Credential],
     ) -> Result<(), CredentialError> {
+        // Only permissions create an identity, so that a mistyped name does not.
         let name = &edit.name;
-        if stored.is_none() && credentials.is_empty() && edit.rights.is_none() {
+        let is_new = stored.is_none() && credentials.is_empty();
+        if is_new && edit.rights.is_none() {
             return Err(CredentialError::Invalid(format!(
                 "there is no identity `{name}`; check the name, or give it permissions to create it"
             )));
         }
-        let before = stored.cloned().unwrap_or_default();
-        let after = edit.apply_to_settings(&before);
-        let record = after.encode();
-        let mut sizes = vec![record.as_ref().map_or(0, String::len) + CREDENTIAL_OVERHEAD_BYTES];
-        let mut details = differences(&before, &after);
-        let common = details.clone();
-        let rewritten_before = self.rewritten.len();
-        let workload = credentials.iter().find(|it| it.jwt_conditions().is_some());
-        let revoked = if before.jwt.is_some() && after.jwt.is_none() { workload } else { None };
+
+        let old_settings = stored.cloned().unwrap_or_default();
+        let new_settings = edit.apply_to_settings(&old_settings);
+        let identity_details = differences(&old_settings, &new_settings);
+        let mut details = identity_details.clone();
+        let mut written = Vec::new();
+
+        // The identity's JWT credential, of which it has at most one, follows the JWT conditions in
+        // its settings. One that was created on its own is not revoked.
+        let workload = credentials.iter().find(|credential| credential.jwt_conditions().is_some());
+        let loses_jwt = old_settings.jwt.is_some() && new_settings.jwt.is_none();
+        let revoked = if loses_jwt { workload } else { None };
         if let Some(credential) = revoked {
             details.push(format!("token {}: revoked", credential.id));
-            self.revoked.push(credential.id.clone());
+            self.revoked_ids.push(credential.id.clone());
         }
-        if let (JwtEdit::Set(conditions), None) = (&edit.jwt, workload) {
-            let credential = new_workload(name, conditions, &after)?;
+        if let JwtEdit::Set(conditions) = &edit.jwt
+            && workload.is_none()
+        {
+            let credential = new_workload(name, conditions, &new_settings)?;
             details.push(format!("token {}: created", credential.id));
-            sizes.push(credential.encode().len());
-            self.rewritten.push(credential);
+            written.push(credential);
         }
-        for credential in credentials.iter().filter(|it| Some(*it) != revoked) {
+
+        // Requests are authorized by the credential alone, so each gets a copy of the settings.
+        for credential in credentials.iter().filter(|credential| Some(*credential) != revoked) {
             let edited = edit.apply_to_credential(credential);
-            let own = differences(&settings_of(credential), &settings_of(&edited));
-            if own.is_empty() {
+            let own_details = differences(&settings_of(credential), &settings_of(&edited));
+            if own_details.is_empty() {
                 continue;
             }
-            if own.iter().any(|line| !common.contains(line)) {
-                details.push(format!("token {}: {}", credential.id, own.join(", ")));
+
+            // A credential gets a line only if the identity's lines do not describe its change.
+            if own_details.iter().any(|line| !identity_details.contains(line)) {
+                details.push(format!("token {}: {}", credential.id, own_details.join(", ")));
             }
-            sizes.push(edited.encode().len());
-            self.rewritten.push(edited);
+            written.push(edited);
         }
-        if sizes.into_iter().any(|size| size > RECORD_BYTES_MAX) {
+
+        let record = new_settings.encode();
+        if exceeds_record_size(record.as_deref(), &written) {
             return Err(CredentialError::Invalid(format!(
                 "the permissions and claims of `{name}` are too long; they must total at most about \
                  3,500 bytes"
             )));
         }
-        if after != before {
-            self.identities.push((key_of(name), record));
+
+        if new_settings != old_settings {
+            self.identity_records.push((key_of(name), record));
         }
-        if !details.is_empty() || self.rewritten.len() > rewritten_before {
-            let is_new = stored.is_none() && credentials.is_empty();
+        if !details.is_empty() || !written.is_empty() {
             let kind = if is_new { ChangeKind::Add } else { ChangeKind::Change };
             self.changes.push(IdentityChange { name: name.clone(), kind, details });
         }
+        self.written.extend(written);
         Ok(())
     }
 
-    fn remove(&mut self, name: &str, is_stored: bool, credentials: &[&Credential]) {
-        if !is_stored && credentials.is_empty() {
+    /// Adds the removal of one identity with all its credentials.
+    fn remove(&mut self, name: &str, has_record: bool, credentials: &[&Credential]) {
+        // An unknown identity is no error, so that the request can be retried.
+        if !has_record && credentials.is_empty() {
             return;
         }
-        self.identities.extend(is_stored.then(|| (key_of(name), None)));
-        self.revoked.extend(credentials.iter().map(|it| it.id.clone()));
-        let details = credentials.iter().map(|it| format!("token {}: revoked", it.id)).collect();
-        self.changes.push(IdentityChange {
-            name: name.to_owned(),
-            kind: ChangeKind::Remove,
-            details,
-        });
+
+        if has_record {
+            self.identity_records.push((key_of(name), None));
+        }
+        let mut details = Vec::new();
+        for credential in credentials {
+            self.revoked_ids.push(credential.id.clone());
+            details.push(format!("token {}: revoked", credential.id));
+        }
+        let kind = ChangeKind::Remove;
+        self.changes.push(IdentityChange { name: name.to_owned(), kind, details });
     }
+
+    /// Whether the cluster has a valid administrator after this plan.
+    fn leaves_admin(&self, stored: &CredentialIndex, now: LeaseTime) -> bool {
+        let written_ids = self.written.iter().map(|credential| &credential.id);
+        let changed_ids: BTreeSet<&String> = written_ids.chain(&self.revoked_ids).collect();
+        let mut unchanged = stored.all().filter(|credential| !changed_ids.contains(&credential.id));
+
+        unchanged.any(|credential| is_valid_admin(credential, now))
+            || self.written.iter().any(|credential| is_valid_admin(credential, now))
+    }
+}
+
+/// The credentials of each identity.
+struct CredentialsByName<'a>(BTreeMap<&'a str, Vec<&'a Credential>>);
+
+impl<'a> CredentialsByName<'a> {
+    fn of(index: &'a CredentialIndex) -> Self {
+        let mut by_name: BTreeMap<&str, Vec<&Credential>> = BTreeMap::new();
+        for credential in index.all() {
+            by_name.entry(&credential.name).or_default().push(credential);
+        }
+        Self(by_name)
+    }
+
+    fn get(&self, name: &str) -> &[&'a Credential] {
+        self.0.get(name).map(Vec::as_slice).unwrap_or_default()
+    }
+}
+
+/// Returns the identities that a request removes, by name or through `prune`.
+fn names_to_remove<'a>(
+    request: &'a IdentitiesRequest,
+    stored: &'a BTreeMap<String, IdentitySettings>,
+) -> BTreeSet<&'a String> {
+    let mut names: BTreeSet<&String> = request.remove.iter().collect();
+    if request.prune {
+        // Only identities with stored permissions are pruned, and not those that only have quotas.
+        let listed: BTreeSet<&String> = request.edits.iter().map(|edit| &edit.name).collect();
+        for (name, settings) in stored {
+            if settings.rights.is_some() && !listed.contains(name) {
+                names.insert(name);
+            }
+        }
+    }
+    names
+}
+
+fn is_valid_admin(credential: &Credential, now: LeaseTime) -> bool {
+    !credential.is_expired(now) && credential.may(Action::Admin, Scope::Any)
+}
+
+/// Whether one of these credentials is too large for a record, or a future credential that inherits
+/// the settings in `identity_record` would be.
+fn exceeds_record_size(identity_record: Option<&str>, credentials: &[Credential]) -> bool {
+    let settings_bytes = identity_record.unwrap_or_default().len();
+    settings_bytes + CREDENTIAL_OVERHEAD_BYTES > RECORD_BYTES_MAX
+        || credentials.iter().any(|credential| credential.encode().len() > RECORD_BYTES_MAX)
 }
 
 /// Replaces the details by their number, from the change on at which they exceed the limit.
@@ -249,23 +333,46 @@ fn new_workload(
 
 /// Describes a change of settings, such as `+ inspect:shop/` and `locks: 5 -> 10`.
 fn differences(old: &IdentitySettings, new: &IdentitySettings) -> Vec<String> {
-    let lines = |settings: &IdentitySettings| -> Vec<String> {
-        let conditions = settings.jwt.iter().flat_map(JwtConditions::lines);
-        settings.rights.iter().flatten().cloned().chain(conditions).collect()
-    };
-    let old_lines = lines(old);
-    let new_lines = lines(new);
-    let removed = old_lines.iter().filter(|it| !new_lines.contains(it));
-    let added = new_lines.iter().filter(|it| !old_lines.contains(it));
-    let shown = |quota: Option<u32>| quota.map_or_else(|| "none".to_owned(), |it| it.to_string());
-    let quotas = Resource::WITH_QUOTA.into_iter().filter_map(|resource| {
-        let before = old.quotas.of(resource);
-        let after = new.quotas.of(resource);
-        (before != after)
-            .then(|| format!("{}: {} -> {}", resource.label(), shown(before), shown(after)))
-    });
-    let changed = removed.map(|it| format!("- {it}")).chain(added.map(|it| format!("+ {it}")));
-    changed.chain(quotas).collect()
+    let old_lines = access_lines(old);
+    let new_lines = access_lines(new);
+
+    let mut differences = Vec::new();
+    for line in old_lines.iter().filter(|line| !new_lines.contains(line)) {
+        differences.push(format!("- {line}"));
+    }
+    for line in new_lines.iter().filter(|line| !old_lines.contains(line)) {
+        differences.push(format!("+ {line}"));
+    }
+
+    for resource in Resource::WITH_QUOTA {
+        let old_quota = old.quotas.of(resource);
+        let new_quota = new.quotas.of(resource);
+        if old_quota != new_quota {
+            let label = resource.label();
+            differences.push(format!(
+                "{label}: {} -> {}",
+                quota_text(old_quota),
+                quota_text(new_quota)
+            ));
+        }
+    }
+    differences
+}
+
+/// Returns one line for each permission and each JWT condition.
+fn access_lines(settings: &IdentitySettings) -> Vec<String> {
+    let mut lines = settings.rights.clone().unwrap_or_default();
+    if let Some(conditions) = &settings.jwt {
+        lines.extend(conditions.lines());
+    }
+    lines
+}
+
+fn quota_text(quota: Option<u32>) -> String {
+    match quota {
+        Some(quota) => quota.to_string(),
+        None => "none".to_owned(),
+    }
 }
 
 #[cfg(test)]
