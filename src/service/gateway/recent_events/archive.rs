@@ -3,8 +3,8 @@
 //! Events do not say which identity caused them, and teams do not separate their names at a fixed
 //! depth: compare `shop/deploy`, `teams/shop/deploy` and `redis/0/shop:deploy`. A full archive
 //! therefore finds the busy prefixes in a sample of its events, and evicts at least half of all
-//! events from those. Adding an event only appends it, and the cost of an eviction is spread over thousands
-//! of events.
+//! events from those. Adding an event only appends it, and the cost of an eviction is spread over
+//! thousands of events.
 //!
 //! A misleading sample evicts from the wrong prefix, but never hides a loss: each eviction is
 //! recorded with its prefix, and a watcher of an overlapping prefix is notified of a gap.
@@ -26,8 +26,8 @@ const EVICTED_PREFIXES_MAX: usize = 256;
 /// Maximum number of events that one read copies while it holds the buffer's mutex.
 const READ_EVENTS_MAX: usize = 64;
 
-/// A prefix or a whole name, and a revision.
-type KeyRevision<'a> = (&'a [u8], u64);
+/// The key and the revision of a sampled event.
+type Sample<'a> = (&'a [u8], u64);
 
 /// The bounded store of lock events that are older than the ring.
 #[derive(Debug)]
@@ -59,86 +59,112 @@ impl Archive {
     }
 
     /// Returns the first events at or after a revision.
-    pub(super) fn read(&self, from: u64) -> &[Event] {
-        let rest = &self.events[self.events.partition_point(|event| event.revision.0 < from)..];
-        &rest[..rest.len().min(READ_EVENTS_MAX)]
+    pub(super) fn read(&self, from_revision: u64) -> &[Event] {
+        let first_unread = self.events.partition_point(|event| event.revision.0 < from_revision);
+        let unread = &self.events[first_unread..];
+        &unread[..unread.len().min(READ_EVENTS_MAX)]
     }
 
     /// Returns the revision from which no event for a watcher of `prefix` has been evicted.
     pub(super) fn complete_from(&self, prefix: &[u8]) -> u64 {
-        let overlaps = |other: &[u8]| other.starts_with(prefix) || prefix.starts_with(other);
-        let overlapping = self.evicted.iter().filter(|(other, _)| overlaps(other));
-        overlapping.map(|(_, last)| last.saturating_add(1)).max().unwrap_or(0)
+        let mut complete_from = 0;
+        for (evicted_prefix, last_revision) in &self.evicted {
+            // Some names are under both prefixes if either starts with the other.
+            if evicted_prefix.starts_with(prefix) || prefix.starts_with(evicted_prefix) {
+                complete_from = last_revision.saturating_add(1).max(complete_from);
+            }
+        }
+        complete_from
     }
 
     /// Evicts the older events of the busy prefixes. It always evicts at least one event.
     fn evict(&mut self) {
         let step = self.events.len().div_ceil(SAMPLES);
-        let sampled = self.events.iter().step_by(step);
-        let busy = busy_prefixes(sampled.map(|event| (key(event), event.revision.0)).collect());
+        let sampled_events = self.events.iter().step_by(step);
+        let samples = sampled_events.map(|event| (event_key(event), event.revision.0)).collect();
+        let busy = busy_prefixes(samples);
+
         self.events.retain(|event| {
-            let name = key(event);
-            !busy.iter().any(|(prefix, last)| event.revision.0 <= *last && name.starts_with(prefix))
+            let key = event_key(event);
+            let is_evicted = busy.iter().any(|(prefix, last_revision)| {
+                event.revision.0 <= *last_revision && key.starts_with(prefix)
+            });
+            !is_evicted
         });
-        for (prefix, last) in busy {
-            record(&mut self.evicted, prefix, last);
+
+        // Watchers of these prefixes must be notified of the gap.
+        for (prefix, last_revision) in busy {
+            self.record_eviction(prefix, last_revision);
         }
         if self.evicted.len() > EVICTED_PREFIXES_MAX {
             self.merge_prefixes();
         }
     }
 
+    fn record_eviction(&mut self, prefix: Vec<u8>, last_revision: u64) {
+        let recorded = self.evicted.entry(prefix).or_default();
+        *recorded = last_revision.max(*recorded);
+    }
+
     /// Halves the number of recorded prefixes, by replacing the most similar neighbours with their
     /// common prefix. A flood of unique names thus collapses into the prefix of its team.
     fn merge_prefixes(&mut self) {
-        let prefixes: Vec<_> = std::mem::take(&mut self.evicted).into_iter().collect();
-        let similarity =
-            |one: &(Vec<u8>, u64), other: &(Vec<u8>, u64)| common_prefix(&one.0, &other.0).len();
-        let mut lengths: Vec<_> =
-            prefixes.windows(2).map(|it| similarity(&it[0], &it[1])).collect();
-        lengths.sort_unstable();
-        let median = lengths[lengths.len() / 2];
-        for run in prefixes.chunk_by(|one, other| similarity(one, other) >= median) {
-            let prefix = common_prefix(&run[0].0, &run[run.len() - 1].0);
-            let last = run.iter().map(|(_, last)| *last).fold(0, u64::max);
-            record(&mut self.evicted, prefix.to_vec(), last);
+        let evicted: Vec<(Vec<u8>, u64)> = std::mem::take(&mut self.evicted).into_iter().collect();
+
+        // At least half of all pairs of neighbours have this many bytes in common.
+        let mut common_lengths: Vec<usize> =
+            evicted.windows(2).map(|pair| common_prefix(&pair[0].0, &pair[1].0).len()).collect();
+        common_lengths.sort_unstable();
+        let median_length = common_lengths[common_lengths.len() / 2];
+
+        // A merged prefix gets the highest revision of its group, so that it hides no gap.
+        let groups = evicted
+            .chunk_by(|(left, _), (right, _)| common_prefix(left, right).len() >= median_length);
+        for group in groups {
+            let (first_prefix, _) = &group[0];
+            let (last_prefix, _) = &group[group.len() - 1];
+            let last_revision = group.iter().map(|(_, revision)| *revision).fold(0, u64::max);
+            self.record_eviction(common_prefix(first_prefix, last_prefix).to_vec(), last_revision);
         }
     }
 }
 
-fn key(event: &Event) -> &[u8] {
-    watched_lock(&event.kind).map_or(&[], key_of)
+/// Returns the bytes by which an archived event is compared with prefixes.
+fn event_key(event: &Event) -> &[u8] {
+    watched_lock(&event.kind).map(key_of).unwrap_or_default()
 }
 
-fn record(evicted: &mut BTreeMap<Vec<u8>, u64>, prefix: Vec<u8>, last: u64) {
-    let recorded = evicted.entry(prefix).or_default();
-    *recorded = last.max(*recorded);
-}
-
-/// Returns busy prefixes that together cover at least half of the samples, each with the last revision
-/// to evict. Longer prefixes are chosen first, so `teams/shop/` is evicted rather than `teams/`.
-///
-/// Busy prefixes of equal length are chosen together. Otherwise, half of an evenly spread load would
-/// survive each eviction and be scanned again by the next one.
-fn busy_prefixes(mut samples: Vec<KeyRevision<'_>>) -> Vec<(Vec<u8>, u64)> {
+/// Returns busy prefixes that together cover at least half of the samples, each with the last
+/// revision to evict. Longer prefixes are chosen first, so `teams/shop/` is evicted rather than
+/// `teams/`.
+fn busy_prefixes(mut samples: Vec<Sample<'_>>) -> Vec<(Vec<u8>, u64)> {
     samples.sort_unstable();
     let remaining_max = samples.len() / 2;
+
     let mut busy: Vec<(Vec<u8>, u64)> = Vec::new();
     while !samples.is_empty() {
-        // In sorted order, the first and last name of a window determine its common prefix.
+        // Find the longest prefix that enough samples share. In sorted order, the first and last
+        // key of a window determine its common prefix.
         let windows = samples.windows(BUSY_SAMPLES.min(samples.len()));
-        let prefixes = windows.map(|it| common_prefix(it[0].0, it[it.len() - 1].0));
+        let prefixes = windows.map(|window| common_prefix(window[0].0, window[window.len() - 1].0));
         let prefix = prefixes.max_by_key(|prefix| prefix.len()).unwrap_or_default();
+
+        // Busy prefixes of equal length are chosen together. Otherwise, half of an evenly spread
+        // load would survive each eviction and be scanned again by the next one.
         let is_tied = samples.len() >= BUSY_SAMPLES
             && busy.last().is_some_and(|(chosen, _)| chosen.len() == prefix.len());
         if samples.len() <= remaining_max && !is_tied {
             break;
         }
-        let start = samples.partition_point(|(name, _)| *name < prefix);
-        let count = samples[start..].partition_point(|(name, _)| name.starts_with(prefix));
-        let mut revisions: Vec<u64> = samples.drain(start..start + count).map(|it| it.1).collect();
-        let (_, last, _) = revisions.select_nth_unstable(count.saturating_sub(KEPT_SAMPLES + 1));
-        busy.push((prefix.to_vec(), *last));
+
+        // Take the samples under the prefix, and evict up to the one before those that are kept.
+        let start = samples.partition_point(|(key, _)| *key < prefix);
+        let count = samples[start..].partition_point(|(key, _)| key.starts_with(prefix));
+        let mut revisions: Vec<u64> =
+            samples.drain(start..start + count).map(|(_, revision)| revision).collect();
+        let (_, last_revision, _) =
+            revisions.select_nth_unstable(count.saturating_sub(KEPT_SAMPLES + 1));
+        busy.push((prefix.to_vec(), *last_revision));
     }
     busy
 }
@@ -164,7 +190,8 @@ mod tests {
         let busy = ["load/a", "load/b", "load/c", "load/d"].into_iter().cycle().take(200);
         let quiet = ["ads/deploy", "mail/deploy", "shop/deploy"].into_iter().cycle().take(12);
         let samples = busy.chain(quiet).map(str::as_bytes).zip(1..).collect();
-        let mut chosen: Vec<_> = busy_prefixes(samples).into_iter().map(|it| it.0).collect();
+        let mut chosen: Vec<_> =
+            busy_prefixes(samples).into_iter().map(|(prefix, _)| prefix).collect();
         chosen.sort();
         assert_eq!(chosen, [b"load/a", b"load/b", b"load/c", b"load/d"]);
     }

@@ -18,26 +18,31 @@ pub struct Cursor {
     /// The interests, and how often each was added.
     interests: BTreeMap<Interest, usize>,
     /// The next revision to read.
-    from: u64,
+    from_revision: u64,
 }
 
 impl Cursor {
     pub(super) fn open(
-        shared: Arc<Mutex<Buffer>>,
-        from: u64,
+        shared_buffer: Arc<Mutex<Buffer>>,
+        from_revision: u64,
         interests: impl IntoIterator<Item = Interest>,
     ) -> Self {
-        let interests: BTreeMap<_, _> = interests.into_iter().map(|it| (it, 1)).collect();
+        let interests: BTreeMap<_, _> =
+            interests.into_iter().map(|interest| (interest, 1)).collect();
         let wake = Arc::<Notify>::default();
-        let mut buffer = lock(&shared);
+
         // The index has not examined past events for this reader, so any of them may concern it.
-        let pending = (from < buffer.next).then(|| from..=buffer.next - 1);
+        let mut buffer = lock(&shared_buffer);
+        let starts_in_past = from_revision < buffer.next_revision;
+        let pending =
+            if starts_in_past { Some(from_revision..=buffer.next_revision - 1) } else { None };
         let id = buffer.readers.add(pending, Arc::clone(&wake));
         for interest in interests.keys() {
             buffer.readers.add_interest(id, interest.clone());
         }
         drop(buffer);
-        Self { buffer: shared, id, wake, interests, from }
+
+        Self { buffer: shared_buffer, id, wake, interests, from_revision }
     }
 
     /// Adds an interest in future events.
@@ -61,7 +66,8 @@ impl Cursor {
         self.oldest_in(&lock(&self.buffer))
     }
 
-    /// Returns the revision from which a new cursor with the same interests would continue this one.
+    /// Returns the revision from which a new cursor with the same interests would continue this
+    /// one.
     pub fn position(&self) -> u64 {
         self.position_in(&mut lock(&self.buffer))
     }
@@ -69,20 +75,22 @@ impl Cursor {
     /// Returns the next events and moves past them. After a gap, the cursor continues at `oldest`.
     pub fn read(&mut self) -> FoundEvents {
         let mut buffer = lock(&self.buffer);
-        let from = self.position_in(&mut buffer);
-        let found = if from < buffer.oldest {
-            self.read_archive(&buffer, from)
+        let position = self.position_in(&mut buffer);
+        let result = if position < buffer.ring_start_revision {
+            self.read_archive(&buffer, position)
         } else {
-            buffer.read_ring(from)
+            buffer.read_ring(position)
         };
-        self.from = match &found {
+
+        self.from_revision = match &result {
             FoundEvents::Events(unread) => unread.next_revision(),
             FoundEvents::Gap { oldest } => *oldest,
-            FoundEvents::Nothing => from,
+            FoundEvents::Nothing => position,
         };
+
         // The reader may not return for a long time. It must count as idle until its next event.
-        buffer.readers.advance(self.id, self.from);
-        found
+        buffer.readers.advance(self.id, self.from_revision);
+        result
     }
 
     /// Waits until there may be something to read. Call this only after [`Cursor::read`] has found
@@ -91,32 +99,47 @@ impl Cursor {
         self.wake.notified().await;
     }
 
-    /// Skips the revisions that do not concern this cursor.
+    /// Returns the next revision to read, after skipping those that do not concern this cursor.
     fn position_in(&self, buffer: &mut Buffer) -> u64 {
         // The events in a snapshot are unknown, so any of them may have concerned it.
-        if self.from < buffer.start {
-            return self.from;
+        if self.from_revision < buffer.start_revision {
+            return self.from_revision;
         }
-        buffer.readers.advance(self.id, self.from).unwrap_or(self.from.max(buffer.next))
+
+        if let Some(first_pending) = buffer.readers.advance(self.id, self.from_revision) {
+            return first_pending;
+        }
+
+        // No past event concerns this cursor. It may also have been opened at a future revision.
+        self.from_revision.max(buffer.next_revision)
     }
 
     fn oldest_in(&self, buffer: &Buffer) -> u64 {
-        let oldest_of = |interest: &Interest| match interest.kind {
-            InterestKind::LocksUnder => buffer.archive.complete_from(&interest.key),
-            _ => buffer.oldest,
-        };
-        self.interests.keys().map(oldest_of).fold(buffer.start, u64::max)
+        let mut oldest = buffer.start_revision;
+        for interest in self.interests.keys() {
+            // Only the watchers of a prefix are served from the archive.
+            let complete_from = match interest.kind {
+                InterestKind::LocksUnder => buffer.archive.complete_from(&interest.key),
+                _ => buffer.ring_start_revision,
+            };
+            oldest = oldest.max(complete_from);
+        }
+        oldest
     }
 
-    fn read_archive(&self, buffer: &Buffer, from: u64) -> FoundEvents {
+    /// Reads from a revision that has left the ring.
+    fn read_archive(&self, buffer: &Buffer, from_revision: u64) -> FoundEvents {
         let oldest = self.oldest_in(buffer);
-        if from < oldest {
+        if from_revision < oldest {
             return FoundEvents::Gap { oldest };
         }
-        match buffer.archive.read(from) {
-            [] => buffer.read_ring(buffer.oldest),
-            events => FoundEvents::Events(UnreadEvents { batch: Arc::new(events.to_vec()), from }),
+
+        // After the last archived event, the ring continues.
+        let events = buffer.archive.read(from_revision);
+        if events.is_empty() {
+            return buffer.read_ring(buffer.ring_start_revision);
         }
+        FoundEvents::Events(UnreadEvents { batch: Arc::new(events.to_vec()), from_revision })
     }
 }
 

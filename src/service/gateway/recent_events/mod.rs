@@ -9,8 +9,8 @@
 //!
 //! A reader stores only the next revision that it wants, so a slow reader uses no memory and blocks
 //! nothing. If its events have been evicted, it is notified of a gap. The buffer starts at the
-//! revision of the state machine, so events that were skipped by a restart or a snapshot also appear
-//! as a gap. Events are not persisted.
+//! revision of the state machine, so events that were skipped by a restart or a snapshot also
+//! appear as a gap. Events are not persisted.
 //!
 //! All teams share the buffer, which leads to two problems.
 //!
@@ -64,18 +64,21 @@ pub enum FoundEvents {
 #[derive(Debug, Clone)]
 pub struct UnreadEvents {
     batch: Batch,
-    from: u64,
+    from_revision: u64,
 }
 
 impl UnreadEvents {
     /// Returns the events in the order of their revisions.
     pub fn events(&self) -> impl Iterator<Item = &Event> {
-        self.batch.iter().skip_while(|event| event.revision.0 < self.from)
+        self.batch.iter().skip_while(|event| event.revision.0 < self.from_revision)
     }
 
     /// The revision at which to continue after these events.
     pub fn next_revision(&self) -> u64 {
-        self.batch.last().map_or(self.from, |last| last.revision.0.saturating_add(1))
+        match self.batch.last() {
+            Some(last) => last.revision.0.saturating_add(1),
+            None => self.from_revision,
+        }
     }
 }
 
@@ -83,51 +86,56 @@ impl UnreadEvents {
 #[derive(Debug)]
 struct Buffer {
     ring: VecDeque<Batch>,
-    /// The number of events in `ring`.
-    count: usize,
-    events_max: usize,
+    ring_event_count: usize,
+    ring_events_max: usize,
     /// The first revision after the node started or installed its latest snapshot.
-    start: u64,
+    start_revision: u64,
     /// All events from this revision on are in `ring`.
-    oldest: u64,
+    ring_start_revision: u64,
     /// The revision of the next event.
-    next: u64,
+    next_revision: u64,
     archive: Archive,
     readers: Readers,
 }
 
 impl Buffer {
-    /// Discards all events, because those before `next` are unknown.
-    fn restart_at(&mut self, next: u64) {
+    /// Discards all events, because those before `next_revision` are unknown.
+    fn restart_at(&mut self, next_revision: u64) {
         self.ring.clear();
         self.archive.clear();
-        self.count = 0;
-        self.start = next;
-        self.oldest = next;
-        self.next = next;
+        self.ring_event_count = 0;
+        self.start_revision = next_revision;
+        self.ring_start_revision = next_revision;
+        self.next_revision = next_revision;
+
+        // Any reader may have missed an event, and must report the gap.
         self.readers.wake_all();
     }
 
+    /// Moves the oldest batches to the archive until the ring is within its limit.
     fn evict(&mut self) {
-        while self.count > self.events_max && self.ring.len() > 1 {
+        // The latest batch stays even if it exceeds the limit alone, because no reader has seen it.
+        while self.ring_event_count > self.ring_events_max && self.ring.len() > 1 {
             let Some(batch) = self.ring.pop_front() else { break };
-            self.count -= batch.len();
+            self.ring_event_count -= batch.len();
             if let Some(last) = batch.last() {
-                self.oldest = last.revision.0.saturating_add(1);
+                self.ring_start_revision = last.revision.0.saturating_add(1);
             }
             self.archive.add(Arc::unwrap_or_clone(batch));
         }
     }
 
-    fn read_ring(&self, from: u64) -> FoundEvents {
-        if from < self.oldest {
-            return FoundEvents::Gap { oldest: self.oldest };
+    /// Returns the first batch of the ring that has events at or after a revision.
+    fn read_ring(&self, from_revision: u64) -> FoundEvents {
+        if from_revision < self.ring_start_revision {
+            return FoundEvents::Gap { oldest: self.ring_start_revision };
         }
-        let ends_before = |batch: &Batch| batch.last().is_none_or(|last| last.revision.0 < from);
-        match self.ring.get(self.ring.partition_point(ends_before)) {
-            Some(batch) => FoundEvents::Events(UnreadEvents { batch: Arc::clone(batch), from }),
-            None => FoundEvents::Nothing,
-        }
+
+        let first_unread = self.ring.partition_point(|batch| {
+            batch.last().is_none_or(|last| last.revision.0 < from_revision)
+        });
+        let Some(batch) = self.ring.get(first_unread) else { return FoundEvents::Nothing };
+        FoundEvents::Events(UnreadEvents { batch: Arc::clone(batch), from_revision })
     }
 }
 
@@ -140,92 +148,107 @@ fn lock(buffer: &Mutex<Buffer>) -> MutexGuard<'_, Buffer> {
 #[derive(Debug)]
 pub struct RecentEvents {
     buffer: Arc<Mutex<Buffer>>,
-    news: watch::Sender<u64>,
+    next_revision_tx: watch::Sender<u64>,
 }
 
 impl RecentEvents {
     /// Creates an empty buffer that starts after `revision`.
     pub(crate) fn new(revision: u64, events_max: usize) -> Self {
-        let next = revision.saturating_add(1);
+        let next_revision = revision.saturating_add(1);
         let buffer = Buffer {
             ring: VecDeque::new(),
-            count: 0,
-            events_max,
-            start: next,
-            oldest: next,
-            next,
+            ring_event_count: 0,
+            ring_events_max: events_max,
+            start_revision: next_revision,
+            ring_start_revision: next_revision,
+            next_revision,
             archive: Archive::new(events_max / RING_TO_ARCHIVE),
             readers: Readers::default(),
         };
-        Self { buffer: Arc::new(Mutex::new(buffer)), news: watch::Sender::new(next) }
+        Self {
+            buffer: Arc::new(Mutex::new(buffer)),
+            next_revision_tx: watch::Sender::new(next_revision),
+        }
     }
 
     /// Adds the events of one log entry, and wakes the readers that they concern.
     pub(crate) fn push(&self, mut events: Vec<Event>) {
         // The limit counts events, so spare capacity would be unbounded.
         events.shrink_to_fit();
+
+        // An entry without events concerns no reader.
         let (Some(first), Some(last)) = (events.first(), events.last()) else { return };
-        let first = first.revision.0;
-        let next = last.revision.0.saturating_add(1);
-        {
-            let mut buffer = lock(&self.buffer);
-            if first != buffer.next {
-                // An installed snapshot skipped some events.
-                buffer.restart_at(first);
-            }
-            buffer.readers.wake_for(&events);
-            buffer.next = next;
-            buffer.count += events.len();
-            buffer.ring.push_back(Arc::new(events));
-            buffer.evict();
+        let first_revision = first.revision.0;
+        let next_revision = last.revision.0.saturating_add(1);
+
+        let mut buffer = lock(&self.buffer);
+        if first_revision != buffer.next_revision {
+            // An installed snapshot skipped some events.
+            buffer.restart_at(first_revision);
         }
-        self.news.send_replace(next);
+        buffer.readers.wake_for(&events);
+        buffer.next_revision = next_revision;
+        buffer.ring_event_count += events.len();
+        buffer.ring.push_back(Arc::new(events));
+        buffer.evict();
+        drop(buffer);
+
+        self.next_revision_tx.send_replace(next_revision);
     }
 
     /// Skips the events up to `revision`, which came with a snapshot.
     pub(crate) fn skip_to(&self, revision: u64) {
-        let next = revision.saturating_add(1);
-        {
-            let mut buffer = lock(&self.buffer);
-            if buffer.next >= next {
-                return;
-            }
-            buffer.restart_at(next);
+        let next_revision = revision.saturating_add(1);
+
+        // The buffer has received these events, so no snapshot has skipped them.
+        let mut buffer = lock(&self.buffer);
+        if buffer.next_revision >= next_revision {
+            return;
         }
-        self.news.send_replace(next);
+        buffer.restart_at(next_revision);
+        drop(buffer);
+
+        self.next_revision_tx.send_replace(next_revision);
     }
 
     /// The revision of the next event.
     pub fn next_revision(&self) -> u64 {
-        lock(&self.buffer).next
+        lock(&self.buffer).next_revision
     }
 
-    /// Opens a cursor at revision `from`.
-    pub fn cursor(&self, from: u64, interests: impl IntoIterator<Item = Interest>) -> Cursor {
-        Cursor::open(Arc::clone(&self.buffer), from, interests)
+    /// Opens a cursor at a revision.
+    pub fn cursor(
+        &self,
+        from_revision: u64,
+        interests: impl IntoIterator<Item = Interest>,
+    ) -> Cursor {
+        Cursor::open(Arc::clone(&self.buffer), from_revision, interests)
     }
 
-    /// Returns the first events at or after a revision, for a reader that needs every event and polls
-    /// for them. Streams use a [`Cursor`] instead.
-    pub fn read(&self, from: u64) -> FoundEvents {
-        lock(&self.buffer).read_ring(from)
+    /// Returns the first events at or after a revision, for a reader that needs every event and
+    /// polls for them. Streams use a [`Cursor`] instead.
+    pub fn read(&self, from_revision: u64) -> FoundEvents {
+        lock(&self.buffer).read_ring(from_revision)
     }
 
     /// Returns the event for the end of a lease, if it is among the latest `searched_max` events.
     pub(crate) fn end_of(&self, lease_id: LeaseId, searched_max: usize) -> Option<Event> {
-        let is_end = |event: &&Event| match &event.kind {
-            EventKind::Ended { ended, .. } => ended.lease_id == lease_id,
-            _ => false,
-        };
         let buffer = lock(&self.buffer);
         let latest_first = buffer.ring.iter().rev().flat_map(|batch| batch.iter().rev());
-        latest_first.take(searched_max).find(is_end).cloned()
+        for event in latest_first.take(searched_max) {
+            if let EventKind::Ended { ended, .. } = &event.kind
+                && ended.lease_id == lease_id
+            {
+                return Some(event.clone());
+            }
+        }
+        None
     }
 
     /// Returns a receiver that is notified of each log entry with events. Each receiver adds to the
     /// cost of every write, so it is only for short waits.
     pub(crate) fn news(&self) -> watch::Receiver<u64> {
-        self.news.subscribe()
+        self.next_revision_tx.subscribe()
     }
 }
 
@@ -255,6 +278,7 @@ fn key_of(name: &LockName) -> &[u8] {
     }
 }
 
-fn common_prefix<'a>(one: &'a [u8], other: &[u8]) -> &'a [u8] {
-    &one[..one.iter().zip(other).take_while(|(one, other)| one == other).count()]
+fn common_prefix<'a>(left: &'a [u8], right: &[u8]) -> &'a [u8] {
+    let length = left.iter().zip(right).take_while(|(left, right)| left == right).count();
+    &left[..length]
 }

@@ -56,6 +56,20 @@ struct Reader {
     wake: Arc<Notify>,
 }
 
+impl Reader {
+    /// Marks the event with this revision, the latest so far, as unread.
+    fn add_pending(&mut self, revision: u64) {
+        if let Some(pending) = &self.pending {
+            // A reader waits only after it has found nothing pending, so it needs no second
+            // wake-up.
+            self.pending = Some(*pending.start()..=revision);
+        } else {
+            self.pending = Some(revision..=revision);
+            self.wake.notify_one();
+        }
+    }
+}
+
 /// The open cursors, indexed by their interests.
 #[derive(Debug, Default)]
 pub(super) struct Readers {
@@ -93,12 +107,17 @@ impl Readers {
         }
     }
 
-    /// Marks the events before `from` as read, and returns the first revision that may still concern
-    /// the reader.
-    pub(super) fn advance(&mut self, id: ReaderId, from: u64) -> Option<u64> {
-        let pending = &mut self.by_id.get_mut(&id)?.pending;
-        pending.take_if(|pending| *pending.end() < from);
-        pending.as_ref().map(|pending| from.max(*pending.start()))
+    /// Marks the events before `from_revision` as read, and returns the first revision that may
+    /// still concern the reader, or `None` if it has no unread event.
+    pub(super) fn advance(&mut self, id: ReaderId, from_revision: u64) -> Option<u64> {
+        let reader = self.by_id.get_mut(&id)?;
+        let pending = reader.pending.as_ref()?;
+
+        if *pending.end() < from_revision {
+            reader.pending = None;
+            return None;
+        }
+        Some(from_revision.max(*pending.start()))
     }
 
     #[cfg(test)]
@@ -114,19 +133,16 @@ impl Readers {
 
     /// Marks each event as pending for the readers that it concerns, and wakes them.
     pub(super) fn wake_for(&mut self, events: &[Event]) {
+        // Without readers, a write need not pay for any lookup.
         if self.by_id.is_empty() {
             return;
         }
+
         for event in events {
-            let revision = event.revision.0;
             for_each_match(&self.by_interest, &event.kind, |ids| {
                 for id in ids {
-                    let Some(reader) = self.by_id.get_mut(id) else { continue };
-                    let first = reader.pending.as_ref().map(|pending| *pending.start());
-                    reader.pending = Some(first.unwrap_or(revision)..=revision);
-                    // A reader waits only after it has found nothing pending.
-                    if first.is_none() {
-                        reader.wake.notify_one();
+                    if let Some(reader) = self.by_id.get_mut(id) {
+                        reader.add_pending(event.revision.0);
                     }
                 }
             });
@@ -140,59 +156,67 @@ fn for_each_match(
     event: &EventKind,
     mut visit: impl FnMut(&BTreeSet<ReaderId>),
 ) {
-    let index = |kind: InterestKind| &indexes[kind as usize];
     if let EventKind::Published(message) = event {
         let channel = message.channel.as_bytes();
-        let exact = index(InterestKind::Channel).get(channel);
-        let by_prefix = prefixes_of(index(InterestKind::ChannelsUnder), channel);
-        return exact.into_iter().chain(by_prefix).for_each(visit);
+        if let Some(ids) = indexes[InterestKind::Channel as usize].get(channel) {
+            visit(ids);
+        }
+        for_each_prefix(&indexes[InterestKind::ChannelsUnder as usize], channel, visit);
+        return;
     }
+
+    // All other interests are in the watched events of locks and freezes.
     let Some(name) = watched_lock(event) else { return };
     let key = key_of(name);
-    let watches = index(InterestKind::LocksUnder);
-    prefixes_of(watches, key).for_each(&mut visit);
+    let watchers = &indexes[InterestKind::LocksUnder as usize];
+    for_each_prefix(watchers, key, &mut visit);
+
+    // A freeze concerns only watchers. If it covers a prefix, that includes the watchers of all
+    // longer prefixes under it.
     if let Some(frozen) = name.frozen() {
         if frozen.ends_with('/') {
-            let from_key = watches.range::<[u8], _>((Included(key), Unbounded));
-            from_key.take_while(|(prefix, _)| prefix.starts_with(key)).for_each(|it| visit(it.1));
+            let from_key = watchers.range::<[u8], _>((Included(key), Unbounded));
+            for (_, ids) in from_key.take_while(|(prefix, _)| prefix.starts_with(key)) {
+                visit(ids);
+            }
         }
         return;
     }
+
     match event {
         EventKind::Granted { .. } => {
-            index(InterestKind::GrantsOf).get(key).into_iter().for_each(visit);
+            if let Some(ids) = indexes[InterestKind::GrantsOf as usize].get(key) {
+                visit(ids);
+            }
         }
-        EventKind::Ended { ended, .. } if ended.end_reason == EndReason::Expired => {
-            prefixes_of(index(InterestKind::ExpiriesUnder), key).for_each(visit);
-        }
-        EventKind::Ended { ended, .. }
-            if matches!(ended.end_reason, EndReason::Released | EndReason::Forced) =>
-        {
-            prefixes_of(index(InterestKind::ReleasesUnder), key).for_each(visit);
+        EventKind::Ended { ended, .. } => {
+            let kind = match ended.end_reason {
+                EndReason::Expired => InterestKind::ExpiriesUnder,
+                EndReason::Released | EndReason::Forced => InterestKind::ReleasesUnder,
+                _ => return,
+            };
+            for_each_prefix(&indexes[kind as usize], key, visit);
         }
         _ => {}
     }
 }
 
-/// Returns the readers of all keys that are a prefix of `text`, usually with one or two lookups.
-///
-/// Each step finds the greatest key up to the rest of the text. Any smaller prefix of the text is
-/// also a prefix of that key, so the search continues with the part that the two have in common.
-fn prefixes_of<'a>(
-    index: &'a KeyIndex,
-    text: &'a [u8],
-) -> impl Iterator<Item = &'a BTreeSet<ReaderId>> {
-    let mut rest = Some(text);
-    std::iter::from_fn(move || {
-        loop {
-            let text = rest.take()?;
-            let (key, ids) = index.range::<[u8], _>((Unbounded, Included(text))).next_back()?;
-            let common = common_prefix(text, key);
-            if common.len() == key.len() {
-                rest = common.split_last().map(|(_, shorter)| shorter);
-                return Some(ids);
-            }
-            rest = Some(common);
+/// Calls `visit` with the readers of each key that is a prefix of `text`, longest first. It usually
+/// needs one or two lookups.
+fn for_each_prefix(index: &KeyIndex, text: &[u8], mut visit: impl FnMut(&BTreeSet<ReaderId>)) {
+    // Each step finds the greatest key up to `rest`, which is the part of the text whose prefixes
+    // remain to be found.
+    let mut rest = text;
+    while let Some((key, ids)) = index.range::<[u8], _>((Unbounded, Included(rest))).next_back() {
+        if rest.starts_with(key) {
+            visit(ids);
+
+            // Only shorter keys remain, and none is shorter than the empty key.
+            let Some((_, shorter)) = key.split_last() else { return };
+            rest = shorter;
+        } else {
+            // Any smaller prefix of the text is also a prefix of this key.
+            rest = common_prefix(rest, key);
         }
-    })
+    }
 }
