@@ -27,17 +27,22 @@ impl CpuTimer {
 
     /// Returns a timer that expires this much later.
     #[must_use]
-    pub fn extended(self, time: Duration) -> Self {
-        Self { deadline: self.deadline + time, earliest_expiry: self.earliest_expiry + time }
+    pub fn extended(self, extension: Duration) -> Self {
+        Self {
+            deadline: self.deadline + extension,
+            earliest_expiry: self.earliest_expiry + extension,
+        }
     }
 
     pub fn has_expired(&mut self) -> bool {
+        // A thread cannot use more CPU time than has passed, so the system call can wait.
         let now = Instant::now();
         if now < self.earliest_expiry {
             return false;
         }
-        let left = self.deadline.saturating_sub(thread_cpu_time());
-        self.earliest_expiry = now + left;
-        left.is_zero()
+
+        let cpu_time_left = self.deadline.saturating_sub(thread_cpu_time());
+        self.earliest_expiry = now + cpu_time_left;
+        cpu_time_left.is_zero()
     }
 }

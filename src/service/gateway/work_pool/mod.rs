@@ -32,7 +32,7 @@ use tokio::sync::{Mutex as FifoMutex, MutexGuard as FifoGuard, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 pub use self::cpu_timer::{CpuTimer, thread_cpu_time};
-use self::threads::{Job, PoolThreads};
+use self::threads::{Job, JobLength, PoolThreads};
 use crate::access::caller::Caller;
 use crate::accounts::{Account, Resource};
 use crate::rpc::error::ServiceError;
@@ -69,7 +69,23 @@ pub struct WorkPool {
 struct TenantTable {
     by_id: BTreeMap<TenantId, Arc<Tenant>>,
     /// The size of `by_id` after idle tenants were last removed.
-    pruned_len: usize,
+    len_after_pruning: usize,
+}
+
+impl TenantTable {
+    /// Removes the idle tenants whenever the table has doubled, which amortizes the scan.
+    fn prune_if_grown(&mut self) {
+        if self.by_id.len() < TENANTS_PRUNED_FROM.max(2 * self.len_after_pruning) {
+            return;
+        }
+
+        // A tenant with recent work stays, because a new one would get a new budget.
+        self.by_id.retain(|_, tenant| {
+            let is_in_use = Arc::strong_count(tenant) > 1;
+            is_in_use || tenant.account.used(Resource::Cpu) > 0
+        });
+        self.len_after_pruning = self.by_id.len();
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -85,7 +101,23 @@ struct Tenant {
     account: Arc<Account>,
     /// The time at which the tenant's inline work will have been repaid.
     inline_repaid_at: Mutex<Option<Instant>>,
-    search_turn: FifoMutex<()>,
+    /// Held by the one search of the tenant that is making progress.
+    search_mutex: FifoMutex<()>,
+}
+
+impl Tenant {
+    fn new(id: TenantId, caller: &Caller) -> Arc<Self> {
+        let account = match caller.account() {
+            Some(account) => Arc::clone(account),
+            None => Arc::new(Account::new("")),
+        };
+        Arc::new(Self {
+            id,
+            account,
+            inline_repaid_at: Mutex::default(),
+            search_mutex: FifoMutex::default(),
+        })
+    }
 }
 
 /// One request's access to the pool.
@@ -104,22 +136,24 @@ struct Payer {
 impl Payer {
     /// Runs `work` and charges its CPU time, which it also returns.
     fn measure<T>(&self, work: impl FnOnce() -> T) -> (T, Duration) {
-        let started = thread_cpu_time();
+        let cpu_time_before = thread_cpu_time();
         let result = work();
-        let time = thread_cpu_time().saturating_sub(started);
+        let cpu_time = thread_cpu_time().saturating_sub(cpu_time_before);
+
         if self.caller.account().is_some() {
-            self.caller.spend_cpu(time);
+            self.caller.spend_cpu(cpu_time);
         } else {
-            let time_us = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-            self.tenant.account.spend(Resource::Cpu, time_us, None);
+            // An anonymous caller has no quota, but its usage determines the order of jobs.
+            let cpu_time_us = u64::try_from(cpu_time.as_micros()).unwrap_or(u64::MAX);
+            self.tenant.account.spend(Resource::Cpu, cpu_time_us, None);
         }
-        (result, time)
+        (result, cpu_time)
     }
 }
 
 impl WorkPool {
-    /// Admits the work of one request, unless the caller has used up its CPU quota. The quota is not
-    /// checked again, so a request that costs more than one second's quota can still finish.
+    /// Admits the work of one request, unless the caller has used up its CPU quota. The quota is
+    /// not checked again, so a request that costs more than one second's quota can still finish.
     ///
     /// `connection` separates anonymous callers. Those without it share one tenant.
     pub fn admit(
@@ -137,22 +171,14 @@ impl WorkPool {
             Some(account) => TenantId::Identity(account.id()),
             None => TenantId::Connection(connection.unwrap_or_default()),
         };
+
         let mut table = lock(&self.tenants);
-        if table.by_id.len() >= TENANTS_PRUNED_FROM.max(2 * table.pruned_len) {
-            let is_active =
-                |it: &Arc<Tenant>| Arc::strong_count(it) > 1 || it.account.used(Resource::Cpu) > 0;
-            table.by_id.retain(|_, tenant| is_active(tenant));
-            table.pruned_len = table.by_id.len();
-        }
-        let new = || {
-            let account = caller.account().cloned().unwrap_or_else(|| Arc::new(Account::new("")));
-            let (inline_repaid_at, search_turn) = Default::default();
-            Arc::new(Tenant { id, account, inline_repaid_at, search_turn })
-        };
-        let tenant = table.by_id.entry(id).or_insert_with(new);
+        table.prune_if_grown();
+        let tenant = table.by_id.entry(id).or_insert_with(|| Tenant::new(id, caller));
+
         // An identity gets a new account if all its credentials were revoked in between.
         if caller.account().is_some_and(|account| !Arc::ptr_eq(account, &tenant.account)) {
-            *tenant = new();
+            *tenant = Tenant::new(id, caller);
         }
         Work { pool: self, payer: Payer { caller: caller.clone(), tenant: Arc::clone(tenant) } }
     }
@@ -160,12 +186,13 @@ impl WorkPool {
 
 impl Work<'_> {
     /// Runs a job on a pool thread. The job should end within tens of milliseconds, because nothing
-    /// preempts it. It must not lock the state machine: Raft would wait for a thread of low priority.
+    /// preempts it. It must not lock the state machine: Raft would wait for a thread of low
+    /// priority.
     pub async fn run<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ServiceError> {
-        self.submit(false, single_step(job)).await
+        self.submit(JobLength::Long, single_step(job)).await
     }
 
     /// Calls `step` on a pool thread until it breaks with a result. Other tenants' jobs can run
@@ -174,7 +201,7 @@ impl Work<'_> {
         &self,
         step: impl FnMut() -> ControlFlow<T> + Send + 'static,
     ) -> Result<T, ServiceError> {
-        self.submit(false, step).await
+        self.submit(JobLength::Long, step).await
     }
 
     /// Runs a job that normally takes less than a millisecond, and for which a change of threads
@@ -186,16 +213,22 @@ impl Work<'_> {
     ) -> Result<T, ServiceError> {
         // A pipeline of short jobs may never have to wait, and would keep the thread.
         tokio::task::consume_budget().await;
-        let repaid_at = &self.payer.tenant.inline_repaid_at;
-        let is_exhausted = lock(repaid_at).is_some_and(|at| at > Instant::now() + INLINE_DEBT_MAX);
-        if is_exhausted {
-            return self.submit(true, single_step(job)).await;
+
+        // A tenant that has used up its share of the runtime's threads must not delay Raft further.
+        let tenant = &self.payer.tenant;
+        let is_budget_exhausted = lock(&tenant.inline_repaid_at)
+            .is_some_and(|repaid_at| repaid_at > Instant::now() + INLINE_DEBT_MAX);
+        if is_budget_exhausted {
+            return self.submit(JobLength::Short, single_step(job)).await;
         }
-        let (result, time) = self.payer.measure(job);
-        if let Some(excess) = time.checked_sub(INLINE_FREE) {
+
+        let (result, cpu_time) = self.payer.measure(job);
+        if let Some(excess) = cpu_time.checked_sub(INLINE_FREE) {
+            // The new debt is repaid after any earlier debt. Idle time earns no credit.
             let now = Instant::now();
-            let mut repaid_at = lock(repaid_at);
-            *repaid_at = Some(repaid_at.map_or(now, |at| at.max(now)) + excess * INLINE_SHARE);
+            let mut repaid_at = lock(&tenant.inline_repaid_at);
+            let repayment_start = repaid_at.unwrap_or(now).max(now);
+            *repaid_at = Some(repayment_start + excess * INLINE_SHARE);
         }
         Ok(result)
     }
@@ -203,7 +236,7 @@ impl Work<'_> {
     /// Waits until the tenant has no other part of a search in progress, for at most `deadline`. A
     /// hundred searches of one tenant then cost others no more than a single one.
     pub async fn search_turn(&self, deadline: Duration) -> Result<FifoGuard<'_, ()>, ServiceError> {
-        timeout(deadline, self.payer.tenant.search_turn.lock())
+        timeout(deadline, self.payer.tenant.search_mutex.lock())
             .await
             .map_err(|_| ServiceError::Overloaded("this identity has too many searches".to_owned()))
     }
@@ -211,45 +244,71 @@ impl Work<'_> {
     /// Runs one chunk of a scan of the state machine on the current thread. The node runs one chunk
     /// at a time, and tenants take turns.
     pub(crate) async fn search_chunk<T>(&self, chunk: impl FnOnce() -> T) -> T {
-        let _turn = self.payer.tenant.search_turn.lock().await;
-        let mut next_at = self.pool.next_chunk_at.lock().await;
-        if let Some(at) = next_at.filter(|at| *at > Instant::now()) {
-            sleep_until(at).await;
+        // The tenant's mutex comes first, so that each tenant has one place in the node's queue.
+        let _tenant_guard = self.payer.tenant.search_mutex.lock().await;
+        let mut next_chunk_at = self.pool.next_chunk_at.lock().await;
+        if let Some(start_at) = *next_chunk_at
+            && start_at > Instant::now()
+        {
+            sleep_until(start_at).await;
         }
-        let (result, time) = self.payer.measure(chunk);
-        *next_at = Some(Instant::now() + SEARCH_PAUSE_MAX.min(time * SEARCH_PAUSE_FACTOR));
+
+        let (result, cpu_time) = self.payer.measure(chunk);
+
+        // The pause leaves the thread and the state machine to other requests.
+        let pause = SEARCH_PAUSE_MAX.min(cpu_time * SEARCH_PAUSE_FACTOR);
+        *next_chunk_at = Some(Instant::now() + pause);
         result
     }
 
+    /// Queues a job for the pool's threads, and waits for its result.
     async fn submit<T: Send + 'static>(
         &self,
-        is_short: bool,
+        length: JobLength,
         mut step: impl FnMut() -> ControlFlow<T> + Send + 'static,
     ) -> Result<T, ServiceError> {
+        // Sending consumes the sender, so each step takes it out of this slot.
         let (sender, receiver) = oneshot::channel();
-        let mut sender = Some(sender);
+        let mut sender_slot = Some(sender);
         let payer = self.payer.clone();
         let job: Job = Box::new(move || {
-            let Some(open) = sender.take().filter(|sender| !sender.is_closed()) else {
+            let Some(sender) = sender_slot.take() else { return ControlFlow::Break(()) };
+            if sender.is_closed() {
+                // The request was cancelled, so nobody needs the result.
                 return ControlFlow::Break(());
-            };
-            match payer.measure(&mut step).0 {
-                ControlFlow::Continue(()) => sender = Some(open),
-                ControlFlow::Break(result) => drop(open.send(result)),
             }
-            if sender.is_some() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+
+            let (progress, _cpu_time) = payer.measure(&mut step);
+            match progress {
+                ControlFlow::Continue(()) => {
+                    sender_slot = Some(sender);
+                    ControlFlow::Continue(())
+                }
+                ControlFlow::Break(result) => {
+                    let _ = sender.send(result);
+                    ControlFlow::Break(())
+                }
+            }
         });
-        if let Err(error) = self.pool.threads.submit(&self.payer.tenant, is_short, job) {
+
+        if let Err(error) = self.pool.threads.submit(&self.payer.tenant, length, job) {
+            // Clients retry immediately, which would keep a runtime thread busy.
             sleep(REJECTION_DELAY).await;
             return Err(error);
         }
+
+        // The channel closes without a result if the job has panicked.
         receiver.await.map_err(|_| ServiceError::Overloaded("a job of the work pool failed".into()))
     }
 }
 
+/// Turns a job into a step function that finishes with its first call.
 fn single_step<T>(job: impl FnOnce() -> T) -> impl FnMut() -> ControlFlow<T> {
     let mut job = Some(job);
-    move || job.take().map_or(ControlFlow::Continue(()), |job| ControlFlow::Break(job()))
+    move || match job.take() {
+        Some(job) => ControlFlow::Break(job()),
+        None => ControlFlow::Continue(()),
+    }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

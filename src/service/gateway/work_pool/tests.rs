@@ -45,8 +45,8 @@ fn burn(time: Duration) {
 async fn tenant_with_least_cpu_runs_first() {
     for (heavy, light) in [(caller("heavy"), caller("light")), Default::default()] {
         let pool = pool();
-        let [heavy, light] =
-            [(heavy, 1), (light, 2)].map(|(it, id)| pool.admit(&it, Some(id)).expect("no quota"));
+        let [heavy, light] = [(heavy, 1), (light, 2)]
+            .map(|(caller, id)| pool.admit(&caller, Some(id)).expect("no quota"));
         heavy.run(|| burn(Duration::from_millis(1))).await.expect("a result");
         let (release, _running) = occupy(&heavy);
         let order = Arc::new(Mutex::new(Vec::new()));
@@ -63,7 +63,7 @@ async fn tenant_with_least_cpu_runs_first() {
 #[tokio::test]
 async fn full_queue_rejects_only_its_tenant() {
     let pool = pool();
-    let [full, other] = ["full", "other"].map(|it| pool.admit_over_quota(&caller(it), None));
+    let [full, other] = ["full", "other"].map(|name| pool.admit_over_quota(&caller(name), None));
     let (release, _running) = occupy(&full);
     let mut jobs: Vec<_> = (0..QUEUED_JOBS_MAX).map(|_| queued(full.run(|| ()))).collect();
     assert!(matches!(full.run(|| ()).await, Err(ServiceError::Overloaded(_))));
@@ -75,7 +75,8 @@ async fn full_queue_rejects_only_its_tenant() {
 #[tokio::test(start_paused = true)]
 async fn short_job_leaves_runtime_thread_until_budget_is_repaid() {
     let (pool, noisy) = (pool(), caller("noisy"));
-    let [work, other] = [&noisy, &caller("other")].map(|it| pool.admit_over_quota(it, None));
+    let [work, other] =
+        [&noisy, &caller("other")].map(|caller| pool.admit_over_quota(caller, None));
     let here = thread::current().id();
     let is_inline = move || thread::current().id() == here;
     work.run_short(|| burn(Duration::from_millis(6))).await.expect("a result");
@@ -98,7 +99,7 @@ async fn endless_or_panicking_job_does_not_block_other_jobs() {
 #[tokio::test(start_paused = true)]
 async fn searches_of_one_tenant_take_one_turn_together() {
     let pool = pool();
-    let [many, one] = ["many", "one"].map(|it| pool.admit_over_quota(&caller(it), None));
+    let [many, one] = ["many", "one"].map(|name| pool.admit_over_quota(&caller(name), None));
     let order = Mutex::new(Vec::new());
     let chunks = [&many; 20].map(|work| (work, "many")).into_iter().chain([(&one, "one")]);
     let chunks = chunks.map(|(work, name)| {

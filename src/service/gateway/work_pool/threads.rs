@@ -24,21 +24,29 @@ pub(super) const QUEUED_JOBS_MAX: usize = 256;
 /// Runs one step of a job, and breaks when the job has finished.
 pub(super) type Job = Box<dyn FnMut() -> ControlFlow<()> + Send>;
 
+/// Selects one of a tenant's two queues. Its short jobs run before its long ones.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum JobLength {
+    Short,
+    Long,
+}
+
 pub(super) struct PoolThreads(Mutex<PoolState>);
 
 struct PoolState {
     /// The queues of all tenants that have a job waiting.
     queues: BTreeMap<TenantId, TenantQueue>,
-    /// Counts insertions into `queues` and steps taken from them.
-    turns: u64,
-    idle: Vec<SyncSender<Shift>>,
+    /// A logical clock, which advances whenever a job is queued or taken.
+    sequence: u64,
+    /// The channels through which the idle threads get their next shift.
+    idle_threads: Vec<SyncSender<Shift>>,
     /// The number of threads that may still be started.
-    unstarted: usize,
+    unstarted_threads: usize,
 }
 
 struct TenantQueue {
     tenant: Arc<Tenant>,
-    /// The value of [`PoolState::turns`] since which the tenant has waited. It breaks ties.
+    /// The value of [`PoolState::sequence`] since which the tenant has waited. It breaks ties.
     waiting_since: u64,
     short: VecDeque<Job>,
     long: VecDeque<Job>,
@@ -48,7 +56,7 @@ struct TenantQueue {
 struct Shift {
     pool: Arc<PoolThreads>,
     /// The thread's own channel, which it adds to the idle list at the end.
-    thread: SyncSender<Shift>,
+    thread_tx: SyncSender<Shift>,
     /// Dropped at the end of the shift.
     _running: SyncSender<()>,
 }
@@ -61,29 +69,40 @@ impl Default for PoolThreads {
 }
 
 impl PoolThreads {
-    pub(super) fn new(count: usize) -> Self {
-        let (queues, idle) = Default::default();
-        Self(Mutex::new(PoolState { queues, turns: 0, idle, unstarted: count }))
+    pub(super) fn new(thread_count: usize) -> Self {
+        Self(Mutex::new(PoolState {
+            queues: BTreeMap::new(),
+            sequence: 0,
+            idle_threads: Vec::new(),
+            unstarted_threads: thread_count,
+        }))
     }
 
     /// Queues a job, and wakes a thread unless all are busy.
     pub(super) fn submit(
         self: &Arc<Self>,
         tenant: &Arc<Tenant>,
-        is_short: bool,
+        length: JobLength,
         job: Job,
     ) -> Result<(), ServiceError> {
+        // Start a thread before queuing the job, so that a failure leaves nothing queued.
         let mut state = lock(&self.0);
-        if state.idle.is_empty() && state.unstarted > 0 {
-            let failed =
-                |error| ServiceError::Overloaded(format!("cannot start a thread: {error}"));
-            state.idle.push(start_thread().map_err(failed)?);
-            state.unstarted -= 1;
+        if state.idle_threads.is_empty() && state.unstarted_threads > 0 {
+            let thread_tx = start_thread().map_err(|error| {
+                ServiceError::Overloaded(format!("cannot start a thread: {error}"))
+            })?;
+            state.idle_threads.push(thread_tx);
+            state.unstarted_threads -= 1;
         }
+
         let queue = state.queue_of(tenant);
-        let jobs = if is_short { &mut queue.short } else { &mut queue.long };
+        let jobs = match length {
+            JobLength::Short => &mut queue.short,
+            JobLength::Long => &mut queue.long,
+        };
         if jobs.len() >= QUEUED_JOBS_MAX {
             drop(state);
+            // The private account of a connection has no identity to warn the operator about.
             if matches!(tenant.id, TenantId::Identity(_)) {
                 tenant.account.record_rejection(Resource::Cpu);
             }
@@ -92,39 +111,49 @@ impl PoolThreads {
             )));
         }
         jobs.push_back(job);
-        let Some(thread) = state.idle.pop() else { return Ok(()) };
+
+        // If all threads are busy, one of them takes the job before its shift ends.
+        let Some(thread_tx) = state.idle_threads.pop() else { return Ok(()) };
         drop(state);
-        let (running, ended) = sync_channel(0);
-        let shift = Shift { pool: Arc::clone(self), thread: thread.clone(), _running: running };
+
+        let (running_tx, running_rx) = sync_channel(0);
+        let shift =
+            Shift { pool: Arc::clone(self), thread_tx: thread_tx.clone(), _running: running_tx };
         // Cannot fail or block: an idle thread waits at its empty channel.
-        let _ = thread.send(shift);
+        let _ = thread_tx.send(shift);
+
         // Tells the runtime that work is in progress. A paused clock would otherwise jump to the
         // next timeout. The jobs cannot run on this blocking thread itself, because storage uses it
         // too, and a process without privileges cannot raise a priority again.
-        tokio::task::spawn_blocking(move || ended.recv());
+        tokio::task::spawn_blocking(move || running_rx.recv());
         Ok(())
     }
 }
 
 impl PoolState {
     fn queue_of(&mut self, tenant: &Arc<Tenant>) -> &mut TenantQueue {
-        self.turns += 1;
+        self.sequence += 1;
         self.queues.entry(tenant.id).or_insert_with(|| TenantQueue {
             tenant: Arc::clone(tenant),
-            waiting_since: self.turns,
+            waiting_since: self.sequence,
             short: VecDeque::new(),
             long: VecDeque::new(),
         })
     }
 
-    /// Takes the next job of the tenant that has recently used the least CPU.
+    /// Takes the next job of the tenant that has recently used the least CPU. Returns `None` if no
+    /// job is waiting.
     fn take_job(&mut self) -> Option<(Arc<Tenant>, Job)> {
-        let rank = |it: &TenantQueue| (it.tenant.account.used(Resource::Cpu), it.waiting_since);
-        let queue = self.queues.values_mut().min_by_key(|queue| rank(queue))?;
+        let queue = self
+            .queues
+            .values_mut()
+            .min_by_key(|queue| (queue.tenant.account.used(Resource::Cpu), queue.waiting_since))?;
         let job = queue.short.pop_front().or_else(|| queue.long.pop_front());
         let tenant = Arc::clone(&queue.tenant);
-        self.turns += 1;
-        queue.waiting_since = self.turns;
+
+        // The tenant moves behind all others with the same usage.
+        self.sequence += 1;
+        queue.waiting_since = self.sequence;
         if queue.short.is_empty() && queue.long.is_empty() {
             self.queues.remove(&tenant.id);
         }
@@ -137,25 +166,34 @@ impl Shift {
         let mut state = lock(&self.pool.0);
         while let Some((tenant, mut job)) = state.take_job() {
             drop(state);
+
             // After a panic the job is dropped, and its request fails.
-            let step = catch_unwind(AssertUnwindSafe(&mut job));
-            let unfinished = matches!(step, Ok(ControlFlow::Continue(()))).then_some(job);
+            let progress = catch_unwind(AssertUnwindSafe(&mut job));
+            let is_unfinished = matches!(progress, Ok(ControlFlow::Continue(())));
+            let unfinished_job = is_unfinished.then_some(job);
+
+            // The next step is queued again, so that other jobs can run before it.
             state = lock(&self.pool.0);
-            if let Some(job) = unfinished {
+            if let Some(job) = unfinished_job {
                 state.queue_of(&tenant).long.push_back(job);
             }
         }
-        state.idle.push(self.thread);
+
+        // The lock has been held since the queues were found empty, so no job can be missed.
+        state.idle_threads.push(self.thread_tx);
     }
 }
 
+/// Starts a thread that runs each shift that it receives, until its channel closes.
 fn start_thread() -> io::Result<SyncSender<Shift>> {
-    let (sender, shifts) = sync_channel(1);
+    let (thread_tx, shifts) = sync_channel::<Shift>(1);
     std::thread::Builder::new().name("oarlock-work".to_owned()).spawn(move || {
         lower_priority();
-        shifts.into_iter().for_each(Shift::run);
+        for shift in shifts {
+            shift.run();
+        }
     })?;
-    Ok(sender)
+    Ok(thread_tx)
 }
 
 /// Gives the current thread a third of the weight of the runtime's threads. With less, a Terraform
