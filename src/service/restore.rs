@@ -8,7 +8,7 @@ use oarlock_core::machine::Machine;
 use oarlock_core::time::LeaseTime;
 
 use crate::auth::credential::{Credential, RECORDS};
-use crate::schedule::key_of;
+use crate::schedule;
 
 /// Whether a restore keeps the access tokens and certificate permissions of the backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,29 +32,41 @@ pub struct RestoredRecords {
 /// expired since. Each expiry is therefore made earlier by the age of the backup.
 pub fn carry_over(machine: &mut Machine, choice: AccessChoice, age_ms: u64) -> RestoredRecords {
     let now = machine.now();
-    let records: Vec<(RecordKey, RecordValue)> =
-        machine.cluster_records(RECORDS).map(|(key, it)| (key.clone(), it.value.clone())).collect();
+    let records: Vec<(RecordKey, RecordValue)> = machine
+        .cluster_records(RECORDS)
+        .map(|(key, record)| (key.clone(), record.value.clone()))
+        .collect();
+
     let mut credentials = Vec::new();
-    for (key, text) in records {
+    for (key, value) in records {
+        // A dropped credential is still listed in the summary.
         if choice == AccessChoice::Drop {
             machine.amend_record(&key, None);
         }
-        let Some(mut credential) = Credential::decode(key.as_str(), text.as_bytes()) else {
+
+        // A record that this binary cannot decode can be neither adjusted nor listed.
+        let Some(mut credential) = Credential::decode(key.as_str(), value.as_bytes()) else {
             continue;
         };
-        if let Some(at) = &mut credential.expires_at {
-            *at = LeaseTime(at.0.saturating_sub(age_ms.saturating_mul(1_000)));
+
+        if let Some(expires_at) = &mut credential.expires_at {
+            let backup_age_us = age_ms.saturating_mul(1_000);
+            *expires_at = LeaseTime(expires_at.0.saturating_sub(backup_age_us));
+
             // Cannot exceed the size limit: the expiry only got smaller.
             if choice == AccessChoice::Keep
-                && let Ok(text) = RecordValue::new(credential.encode().as_bytes())
+                && let Ok(adjusted) = RecordValue::new(credential.encode().as_bytes())
             {
-                machine.amend_record(&key, Some(&text));
+                machine.amend_record(&key, Some(&adjusted));
             }
         }
-        let left_ms = credential.expires_at.map(|at| at.ms_since(now));
+
+        let left_ms = credential.expires_at.map(|expires_at| expires_at.ms_since(now));
         credentials.push((credential, left_ms));
     }
-    RestoredRecords { credentials, plans: machine.cluster_records(&key_of("")).count() }
+
+    let schedule_count = machine.cluster_records(&schedule::key_of("")).count();
+    RestoredRecords { credentials, plans: schedule_count }
 }
 
 /// Prefix of the records that name the clusters which a restore has replaced. They are under
@@ -64,8 +76,10 @@ const REPLACED: &str = "keep/replaced/";
 /// Records that the restored cluster replaces `cluster_id`. Nodes of that cluster exit when they
 /// connect to the restored one.
 pub fn record_replaced_cluster(machine: &mut Machine, cluster_id: u128) {
-    let key = RecordKey::new(&format!("{REPLACED}{cluster_id:032x}"));
-    if let (Ok(key), Ok(value)) = (key, RecordValue::new(b"restored")) {
+    // Cannot fail: the key and the value are far below their size limits.
+    if let Ok(key) = RecordKey::new(&format!("{REPLACED}{cluster_id:032x}"))
+        && let Ok(value) = RecordValue::new(b"restored")
+    {
         machine.amend_record(&key, Some(&value));
     }
 }
@@ -81,8 +95,11 @@ pub fn forget_replaced_clusters(machine: &mut Machine) {
 
 /// Returns the ids of the clusters that this one has replaced.
 pub fn replaced_clusters(machine: &Machine) -> BTreeSet<u128> {
-    let id = |key: &RecordKey| u128::from_str_radix(key.as_str().strip_prefix(REPLACED)?, 16).ok();
-    machine.cluster_records(REPLACED).filter_map(|(key, _)| id(key)).collect()
+    machine
+        .cluster_records(REPLACED)
+        .filter_map(|(key, _)| key.as_str().strip_prefix(REPLACED))
+        .filter_map(|digits| u128::from_str_radix(digits, 16).ok())
+        .collect()
 }
 
 #[cfg(test)]
@@ -123,10 +140,11 @@ mod tests {
 
     fn valid(machine: &Machine) -> Vec<String> {
         let records = machine.cluster_records(RECORDS);
-        let index =
-            CredentialIndex::read(records.map(|(key, it)| (key.as_str(), it.value.as_bytes())));
-        let valid = index.all().filter(|it| !it.is_expired(machine.now()));
-        let mut names: Vec<String> = valid.map(|it| it.name.clone()).collect();
+        let index = CredentialIndex::read(
+            records.map(|(key, record)| (key.as_str(), record.value.as_bytes())),
+        );
+        let valid = index.all().filter(|credential| !credential.is_expired(machine.now()));
+        let mut names: Vec<String> = valid.map(|credential| credential.name.clone()).collect();
         names.sort();
         names
     }

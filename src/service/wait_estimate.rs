@@ -21,9 +21,10 @@ const LOCKS_MAX: usize = 10_000;
 /// has to wait.
 #[derive(Debug, Default)]
 struct RecentHolds {
-    held_ms: HashMap<LockName, VecDeque<u64>>,
+    /// The hold times of each lock in milliseconds, oldest first.
+    by_lock: HashMap<LockName, VecDeque<u64>>,
     /// The locks in the order in which they were added.
-    order: VecDeque<LockName>,
+    eviction_order: VecDeque<LockName>,
 }
 
 /// Recent hold times per lock. The mutex is never held across an await.
@@ -34,30 +35,33 @@ impl HoldTimes {
     /// Records the hold time of an ended grant.
     pub(super) fn add(&self, name: &LockName, held_ms: u64) {
         let mut recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(held) = recent.held_ms.get_mut(name.as_str()) {
-            if held.len() == HOLDS_MAX {
-                held.pop_front();
+        if let Some(hold_times_ms) = recent.by_lock.get_mut(name.as_str()) {
+            if hold_times_ms.len() == HOLDS_MAX {
+                hold_times_ms.pop_front();
             }
-            held.push_back(held_ms);
+            hold_times_ms.push_back(held_ms);
             return;
         }
-        if recent.order.len() == LOCKS_MAX
-            && let Some(oldest) = recent.order.pop_front()
+
+        // The lock is not tracked yet, and may have to replace another.
+        if recent.eviction_order.len() == LOCKS_MAX
+            && let Some(oldest) = recent.eviction_order.pop_front()
         {
-            recent.held_ms.remove(oldest.as_str());
+            recent.by_lock.remove(oldest.as_str());
         }
-        recent.order.push_back(name.clone());
-        recent.held_ms.insert(name.clone(), VecDeque::from([held_ms]));
+        recent.eviction_order.push_back(name.clone());
+        recent.by_lock.insert(name.clone(), VecDeque::from([held_ms]));
     }
 
-    /// The median of the recent hold times.
+    /// The median of the recent hold times, or `None` if the lock has no recorded holds.
     pub(super) fn median_ms(&self, name: &LockName) -> Option<u64> {
-        let mut held: Vec<u64> = {
+        let mut hold_times_ms: Vec<u64> = {
             let recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            recent.held_ms.get(name.as_str())?.iter().copied().collect()
+            recent.by_lock.get(name.as_str())?.iter().copied().collect()
         };
-        held.sort_unstable();
-        held.get(held.len() / 2).copied()
+
+        hold_times_ms.sort_unstable();
+        hold_times_ms.get(hold_times_ms.len() / 2).copied()
     }
 
     /// Estimates the wait at `position`, where 1 is next. `None` if the lock has no recorded holds.
@@ -68,8 +72,13 @@ impl HoldTimes {
         position: u64,
         now: LeaseTime,
     ) -> Option<u64> {
-        let usual = self.median_ms(name)?;
-        let left = holder.map_or(0, |it| usual.saturating_sub(now.ms_since(it.granted_at)));
-        Some(left.saturating_add(position.saturating_sub(1).saturating_mul(usual)))
+        let typical_hold_ms = self.median_ms(name)?;
+
+        let holder_left_ms = match holder {
+            Some(holder) => typical_hold_ms.saturating_sub(now.ms_since(holder.granted_at)),
+            None => 0,
+        };
+        let waiters_ahead = position.saturating_sub(1);
+        Some(holder_left_ms.saturating_add(waiters_ahead.saturating_mul(typical_hold_ms)))
     }
 }

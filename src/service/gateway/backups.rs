@@ -26,13 +26,16 @@ pub struct BackupBacklog {
 impl<R: Replicator> Service<R> {
     /// Creates a backup from the local state. It contains every write that was acknowledged before
     /// the call.
-    pub async fn backup(&self, request: &RequestContext) -> Result<Backup, ServiceError> {
+    pub async fn backup(&self, context: &RequestContext) -> Result<Backup, ServiceError> {
         let backup = async {
-            let applied_index = self.send(request, typed::position()).await?.body;
+            // This node may lag behind, so the copy must reach the leader's log position.
+            let applied_index = self.send(context, typed::position()).await?.body;
             Ok(self.replicator.backup(applied_index).await?)
         };
+
+        // The duration depends on the size of the state, so only a lack of progress is an error.
         tokio::select! {
-            done = backup => done,
+            result = backup => result,
             () = stalled(|| self.backup_backlog()) => Err(ServiceError::Overloaded(
                 "the backup is making no progress; check the disk of this node, or try another \
                  node"
@@ -50,15 +53,18 @@ impl<R: Replicator> Service<R> {
 }
 
 /// Returns when the backlog has not shrunk for two minutes.
-async fn stalled(backlog: impl Fn() -> BackupBacklog) {
-    let mut least = BackupBacklog { entries: u64::MAX, rows: u64::MAX };
+async fn stalled(read_backlog: impl Fn() -> BackupBacklog) {
+    let mut smallest = BackupBacklog { entries: u64::MAX, rows: u64::MAX };
     let mut idle_polls = 0;
     while idle_polls < IDLE_POLLS_MAX {
-        let now = backlog();
-        if now.entries < least.entries {
-            (least, idle_polls) = (now, 0);
-        } else if now.rows < least.rows {
-            (least.rows, idle_polls) = (now.rows, 0);
+        let backlog = read_backlog();
+        if backlog.entries < smallest.entries {
+            // Applied entries add rows, so the rows are measured from their new number.
+            smallest = backlog;
+            idle_polls = 0;
+        } else if backlog.rows < smallest.rows {
+            smallest.rows = backlog.rows;
+            idle_polls = 0;
         } else {
             idle_polls += 1;
         }

@@ -28,8 +28,11 @@ impl<R: Replicator> Service<R> {
         query: &[Vec<u8>],
         deadline: Duration,
     ) -> Result<Vec<Vec<u8>>, ServiceError> {
-        let own = Ok(self.leader.query_local_clients(query));
-        std::iter::once(own).chain(self.query_other_nodes(query, deadline).await).collect()
+        let mut responses = vec![self.leader.query_local_clients(query)];
+        for result in self.query_other_nodes(query, deadline).await {
+            responses.push(result?);
+        }
+        Ok(responses)
     }
 
     /// Queries the other nodes, and returns a separate result for each.
@@ -39,16 +42,16 @@ impl<R: Replicator> Service<R> {
         deadline: Duration,
     ) -> Vec<Result<Vec<u8>, ServiceError>> {
         let status = self.replicator.status();
-        let others = status.members.iter().map(|member| member.id);
-        let responses = others.filter(|id| *id != status.node_id).map(|id| async move {
-            let call = RpcRequest::ClientQuery(query.to_vec());
-            match timeout(deadline, self.replicator.forward(id, None, call)).await {
+        let member_ids = status.members.iter().map(|member| member.id);
+        let requests = member_ids.filter(|id| *id != status.node_id).map(|id| async move {
+            let request = RpcRequest::ClientQuery(query.to_vec());
+            match timeout(deadline, self.replicator.forward(id, None, request)).await {
                 Ok(Ok(RpcResponse { body: ResponseBody::ClientQuery(response), .. })) => {
                     Ok(response)
                 }
                 _ => Err(ServiceError::Unknown(format!("node {id} did not report its clients"))),
             }
         });
-        join_all(responses).await
+        join_all(requests).await
     }
 }

@@ -38,7 +38,7 @@ impl<R: Replicator> Service<R> {
 
     /// Proposes a transaction without waiting for its outcome. Does nothing unless this node is the
     /// leader.
-    pub fn propose_as_node(&self, transact: Txn) {
-        self.replicator.propose_detached(transact.into());
+    pub fn propose_as_node(&self, txn: Txn) {
+        self.replicator.propose_detached(txn.into());
     }
 }

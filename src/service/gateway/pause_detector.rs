@@ -20,10 +20,10 @@ const CATCH_UP: Duration = Duration::from_secs(2);
 #[derive(Debug, Default)]
 pub struct ProcessPauseDetector {
     /// The time of the first tick.
-    started: OnceLock<Instant>,
-    /// The time of the last tick, in milliseconds since `started`.
+    started_at: OnceLock<Instant>,
+    /// The time of the last tick, in milliseconds since `started_at`.
     last_tick_ms: AtomicU64,
-    /// The end of the catch-up period after the last pause, in milliseconds since `started`.
+    /// The end of the catch-up period after the last pause, in milliseconds since `started_at`.
     caught_up_at_ms: AtomicU64,
 }
 
@@ -38,22 +38,27 @@ impl ProcessPauseDetector {
 
     fn tick(&self) {
         let now = Instant::now();
-        let now_ms = ms(now - *self.started.get_or_init(|| now));
-        if self.is_late(now_ms) {
+        let started_at = *self.started_at.get_or_init(|| now);
+        let now_ms = ms(now - started_at);
+
+        if self.is_tick_overdue(now_ms) {
             self.caught_up_at_ms.store(now_ms + ms(CATCH_UP), Relaxed);
         }
         self.last_tick_ms.store(now_ms, Relaxed);
     }
 
-    fn is_late(&self, now_ms: u64) -> bool {
+    fn is_tick_overdue(&self, now_ms: u64) -> bool {
         now_ms > self.last_tick_ms.load(Relaxed) + ms(POLL_INTERVAL + PAUSE_MIN)
     }
 
     /// Whether a request that is read now may have waited during a pause.
     pub fn is_catching_up(&self) -> bool {
-        let Some(started) = self.started.get() else { return false };
-        let now_ms = ms(Instant::now() - *started);
-        now_ms < self.caught_up_at_ms.load(Relaxed) || self.is_late(now_ms)
+        // No pause can be detected before `watch` runs.
+        let Some(started_at) = self.started_at.get() else { return false };
+        let now_ms = ms(Instant::now() - *started_at);
+
+        // Right after a pause, a request can be read before the overdue tick has run.
+        now_ms < self.caught_up_at_ms.load(Relaxed) || self.is_tick_overdue(now_ms)
     }
 }
 
@@ -66,7 +71,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn pause_is_detected_immediately_and_until_caught_up() {
         let pauses = ProcessPauseDetector::default();
-        assert!(!pauses.is_catching_up(), "nothing watches it");
+        assert!(!pauses.is_catching_up(), "the detector has not started");
         pauses.tick();
         advance(POLL_INTERVAL + PAUSE_MIN).await;
         assert!(!pauses.is_catching_up(), "a busy machine is no pause");

@@ -64,9 +64,12 @@ impl<R: Replicator> Service<R> {
         let credentials = self.credential_expiry_report();
         let fills = self.replicator.with_machine(Machine::fills);
         let calls_waiting = self.leader.calls_waiting();
+
         let replicator = self.replicator.as_ref();
-        let record_count =
-            |prefix: &str| replicator.with_machine(|it| it.cluster_records(prefix).count());
+        let schedule_count = count_records(replicator, &key_of(""));
+        let identity_count = count_records(replicator, identity::RECORDS);
+        let issuer_record_count = count_records(replicator, issuer::RECORDS);
+
         NodeState {
             status: self.replicator.status(),
             leadership,
@@ -90,12 +93,9 @@ impl<R: Replicator> Service<R> {
                 ("streams", self.streams_open()),
                 ("builds", fills.builds),
                 ("freezes", limits::freezes(replicator, false)),
-                (
-                    "scheduled-freezes",
-                    limits::schedules(replicator, record_count(&key_of("")), false),
-                ),
-                ("identities", LimitUsage::of(record_count(identity::RECORDS), IDENTITIES_MAX)),
-                ("issuer-keys", LimitUsage::of(record_count(issuer::RECORDS), ISSUER_RECORDS_MAX)),
+                ("scheduled-freezes", limits::schedules(replicator, schedule_count, false)),
+                ("identities", LimitUsage::of(identity_count, IDENTITIES_MAX)),
+                ("issuer-keys", LimitUsage::of(issuer_record_count, ISSUER_RECORDS_MAX)),
             ],
             credentials,
             issuers: self.key_freshness(),
@@ -116,10 +116,8 @@ impl<R: Replicator> Service<R> {
     fn credential_expiry_report(&self) -> ExpiryReport {
         let credentials = self.access.credentials.current();
         let now = self.replicator.lease_now();
-        self.long_lived
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .report(&credentials.index, now)
+        let mut long_lived = self.long_lived.lock().unwrap_or_else(PoisonError::into_inner);
+        long_lived.report(&credentials.index, now)
     }
 
     /// Periodically scans for long-lived credentials, so that they are reported on their last day
@@ -148,13 +146,22 @@ impl<R: Replicator> Service<R> {
         if self.replicator.is_commit_stalled() {
             return Err(Alarm::CommitStalled.detail());
         }
-        match self.replicator.staleness() {
-            None => Err("this node has had no contact with a leader that has a quorum"),
-            Some(age) if age > READY_STALENESS_MAX => {
-                Err("this node lost contact with the leader, or the leader lost its quorum or \
-                     cannot commit")
-            }
-            Some(_) => Ok(()),
+
+        // A node remembers its leader even when it is cut off, so the age of its state decides.
+        let Some(staleness) = self.replicator.staleness() else {
+            return Err("this node has had no contact with a leader that has a quorum");
+        };
+        if staleness > READY_STALENESS_MAX {
+            return Err(
+                "this node lost contact with the leader, or the leader lost its quorum or \
+                        cannot commit",
+            );
         }
+        Ok(())
     }
+}
+
+/// Counts the system records under a key prefix in the local state.
+fn count_records(replicator: &impl Replicator, prefix: &str) -> usize {
+    replicator.with_machine(|machine| machine.cluster_records(prefix).count())
 }

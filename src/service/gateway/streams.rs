@@ -28,14 +28,19 @@ pub struct StreamPermit {
 impl<R: Replicator> Service<R> {
     /// Reserves capacity for one stream of the caller.
     pub fn stream_permit(&self, caller: &Caller) -> Result<StreamPermit, ServiceError> {
+        // A node that is stopping would end the stream immediately.
         if self.is_stopping() {
             return Err(ServiceError::ShuttingDown);
         }
+
+        // The caller's quota and share apply first, and then the limit of the node.
         let charge = caller.admit(Resource::Streams, self.streams_open())?;
-        let slot = Arc::clone(&self.free_streams).try_acquire_owned().map_err(|_full| {
+        let Ok(slot) = Arc::clone(&self.free_streams).try_acquire_owned() else {
             let limit = self.options.streams_max;
-            ServiceError::Overloaded(format!("{limit} streams are open; try another node"))
-        })?;
+            return Err(ServiceError::Overloaded(format!(
+                "{limit} streams are open; try another node"
+            )));
+        };
         Ok(StreamPermit { _slot: slot, _charge: charge })
     }
 
@@ -51,17 +56,19 @@ impl<R: Replicator> Service<R> {
     /// because clients would otherwise conclude that nothing is happening.
     pub async fn streams_end(&self, caller: &Caller) -> &'static str {
         let mut shutdown = self.shutdown.subscribe();
-        let mut revision = 0;
+
         // A snapshot advances the revision without events. By the next check, all events up to the
         // revision that is read here are in the buffer, unless a snapshot skipped them.
-        let detect_snapshot = || {
-            self.recent_events.skip_to(revision);
-            revision = self.replicator.with_machine(|machine| machine.revision().0);
-        };
+        let mut revision_at_last_check = 0;
+        let contact_lost = self.poll_contact(|| {
+            self.recent_events.skip_to(revision_at_last_check);
+            revision_at_last_check = self.replicator.with_machine(|machine| machine.revision().0);
+        });
+
         tokio::select! {
             biased;
             _ = shutdown.wait_for(|phase| phase.is_stopping()) => "this node is shutting down",
-            why = self.poll_contact(detect_snapshot) => why,
+            reason = contact_lost => reason,
             () = self.access.revoked(caller) => "the credential of this stream expired or was revoked",
         }
     }
@@ -72,21 +79,22 @@ impl<R: Replicator> Service<R> {
         self.poll_contact(|| {}).await
     }
 
-    /// Like [`Service::contact_lost`], and runs `on_check` at each check, so that an idle stream needs
-    /// no second timer.
+    /// Like [`Service::contact_lost`], and runs `on_check` at each check, so that an idle stream
+    /// needs no second timer.
     async fn poll_contact(&self, mut on_check: impl FnMut()) -> &'static str {
-        let mut failed = 0;
+        let mut failed_checks = 0;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             on_check();
-            match self.readiness() {
-                Ok(()) => failed = 0,
-                Err(why) => {
-                    failed += 1;
-                    if failed >= FAILED_CHECKS_MAX {
-                        return why;
-                    }
-                }
+
+            // Only consecutive failures count, so that an election does not end every stream.
+            let Err(reason) = self.readiness() else {
+                failed_checks = 0;
+                continue;
+            };
+            failed_checks += 1;
+            if failed_checks >= FAILED_CHECKS_MAX {
+                return reason;
             }
         }
     }
