@@ -236,8 +236,11 @@ impl ScheduledFreeze {
     /// Builds the command that freezes one window. Its lease id is deterministic, so two leaders
     /// cannot create two freezes.
     pub(crate) fn freeze(&self, window: Window, now_ms: u64) -> Option<Command> {
-        let rest_ms = window.until_ms.saturating_sub(now_ms).min(MAX_HOLD_MS_MAX);
-        let rest = MaxHold::new(rest_ms).ok()?;
+        // The maximum hold time ends the freeze even if no scheduler does. It must be at least a
+        // second, so a window with less time left is not frozen.
+        let remaining_ms = window.until_ms.saturating_sub(now_ms).min(MAX_HOLD_MS_MAX);
+        let max_hold = MaxHold::new(remaining_ms).ok()?;
+
         let claim = Claim {
             lease_id: self.lease_id(window),
             name: self.covers.of_freeze(),
@@ -249,7 +252,7 @@ impl ScheduledFreeze {
             ..Acquire::new(Claims::One(claim), self.owner.clone(), LeaseLifetime::Forever)
         };
         let options = AcquireOptions {
-            max_hold: Some(rest),
+            max_hold: Some(max_hold),
             except: self.except.clone(),
             ..AcquireOptions::default()
         };
