@@ -63,7 +63,7 @@ impl<'a> ApiRequest<'a> {
         request_head(&self.method, self.path)
     }
 
-    pub(super) fn is_write(&self) -> bool {
+    pub(crate) fn is_write(&self) -> bool {
         self.method != Method::GET
     }
 }

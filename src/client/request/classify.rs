@@ -13,55 +13,73 @@ impl Client {
     /// client does not wait for upgrades, and retries the rejection of an expired ID token. While
     /// the cluster fetches the key of the JWT, which can take longer than a short TTL, the retry
     /// uses the last accepted JWT.
-    pub(crate) fn classify(&self, reply: RawResponse) -> Result<RawResponse, AttemptError> {
-        let (status, body) = &reply;
+    pub(crate) fn classify(&self, response: RawResponse) -> Result<RawResponse, AttemptError> {
+        let (status, body) = &response;
+        let credentials = &self.nodes.credentials;
+
+        // Only a client that fetches its own ID tokens can expect a new one before the deadline.
         if *status == StatusCode::UNAUTHORIZED
-            && let Some(id_token) = self.nodes.credentials.get().id_token
-            && let Some(retry) = retry_if_expired(&id_token, body)
+            && let Some(id_token) = credentials.get().id_token
+            && let Some(retryable_error) = retry_if_expired(&id_token, body)
         {
-            return Err(retry);
+            return Err(retryable_error);
         }
-        if *status == StatusCode::SERVICE_UNAVAILABLE && is_fetching_keys(body) {
-            let credentials = &self.nodes.credentials;
-            credentials.fall_back(credentials.generation());
+
+        if *status == StatusCode::SERVICE_UNAVAILABLE {
+            if is_fetching_keys(body) {
+                credentials.fall_back(credentials.generation());
+            }
+
+            // The caller has an older form of the request, and sends that instead of retrying.
+            if !self.waits_for_upgrade && response_error(*status, body).may_be_unsupported() {
+                return Ok(response);
+            }
         }
-        let is_final = !self.waits_for_upgrade
-            && *status == StatusCode::SERVICE_UNAVAILABLE
-            && response_error(*status, body).may_be_unsupported();
-        if is_final { Ok(reply) } else { classify(reply) }
+
+        classify(response)
     }
 }
 
 /// Passes final responses through, and converts retryable ones to errors: the node is at a limit,
 /// has no leader, is shutting down or lost track of the request, or a proxy lost its upstream.
-pub(crate) fn classify(reply: RawResponse) -> Result<RawResponse, AttemptError> {
-    let (status, body) = reply;
+pub(crate) fn classify(response: RawResponse) -> Result<RawResponse, AttemptError> {
+    let (status, body) = response;
+
+    // Whether a 429 is final depends on the other attempts, so the retry loop decides.
     if status == StatusCode::TOO_MANY_REQUESTS {
         return Err(AttemptError::Busy((status, body)));
     }
     if !status.is_server_error() {
         return Ok((status, body));
     }
-    match serde_json::from_slice::<Problem>(&body) {
-        Ok(_) if !(502..=504).contains(&status.as_u16()) => Ok((status, body)),
-        Ok(problem) if problem.outcome == Fate::Unknown => {
-            Err(AttemptError::Ambiguous(problem.detail))
-        }
-        Ok(Problem { kind, detail, .. }) => Err(AttemptError::NotApplied(match kind.as_str() {
-            "overloaded" => format!("{OVERLOADED}{detail}"),
-            "not-upgraded" => format!("{NOT_UPGRADED}{detail}"),
-            _ => detail,
-        })),
-        // The error came from a proxy, which may have forwarded the request.
-        Err(_) => {
-            Err(AttemptError::Ambiguous(format!("a proxy or gateway returned status {status}")))
-        }
+
+    // A body that is not a problem came from a proxy, which may have forwarded the request.
+    let Ok(problem) = serde_json::from_slice::<Problem>(&body) else {
+        let reason = format!("a proxy or gateway returned status {status}");
+        return Err(AttemptError::Ambiguous(reason));
+    };
+
+    // Other server errors, such as 501 for a missing feature, are not temporary.
+    let is_temporary = (502..=504).contains(&status.as_u16());
+    if !is_temporary {
+        return Ok((status, body));
     }
+    if problem.outcome == Fate::Unknown {
+        return Err(AttemptError::Ambiguous(problem.detail));
+    }
+
+    // `ClientError::is_overloaded` and `is_not_upgraded` search the message for these prefixes.
+    let reason = match problem.kind.as_str() {
+        "overloaded" => format!("{OVERLOADED}{}", problem.detail),
+        "not-upgraded" => format!("{NOT_UPGRADED}{}", problem.detail),
+        _ => problem.detail,
+    };
+    Err(AttemptError::NotApplied(reason))
 }
 
 /// Whether the nodes rejected the client's access token or certificate.
-pub(crate) fn is_unauthenticated(reply: &Result<RawResponse, ClientError>) -> bool {
-    match reply {
+pub(crate) fn is_unauthenticated(result: &Result<RawResponse, ClientError>) -> bool {
+    match result {
         Ok((status, _)) => *status == StatusCode::UNAUTHORIZED,
         Err(error) => error.is_certificate_rejected(),
     }
@@ -74,19 +92,26 @@ pub(crate) fn is_unauthenticated(reply: &Result<RawResponse, ClientError>) -> bo
 /// even if the cluster does not know its request yet. Any other 401, such as that of a revoked
 /// credential, is final.
 fn retry_if_expired(id_token: &RefreshedIdToken, body: &[u8]) -> Option<AttemptError> {
+    // A body that is not a problem did not come from a node.
     let Problem { detail, outcome, .. } = serde_json::from_slice(body).ok()?;
     if !has_auth_error(body, ProblemExtensions::JWT_EXPIRED, "JWT has expired") {
         return None;
     }
+
     id_token.refresh_early();
-    let cause = id_token.error().map(|error| format!("; {error}")).unwrap_or_default();
-    let reason = format!("{ID_TOKEN_EXPIRED}{detail}{cause}");
-    let is_ambiguous = outcome == Fate::Unknown;
-    Some(if is_ambiguous {
-        AttemptError::Ambiguous(reason)
+
+    // If no new token arrives in time, the user needs to know why the refreshes fail.
+    let reason = match id_token.error() {
+        Some(refresh_error) => format!("{ID_TOKEN_EXPIRED}{detail}; {refresh_error}"),
+        None => format!("{ID_TOKEN_EXPIRED}{detail}"),
+    };
+
+    // A token that expires during a wait leaves the request queued.
+    if outcome == Fate::Unknown {
+        Some(AttemptError::Ambiguous(reason))
     } else {
-        AttemptError::NotApplied(reason)
-    })
+        Some(AttemptError::NotApplied(reason))
+    }
 }
 
 /// Whether the body of a 503 response says that the cluster is fetching the key of the JWT.
@@ -97,11 +122,12 @@ fn is_fetching_keys(body: &[u8]) -> bool {
 /// Whether an error response has this `auth_error`. An older node omits the field, and has the
 /// phrase in `detail` instead.
 fn has_auth_error(body: &[u8], auth_error: &str, phrase: &str) -> bool {
-    match serde_json::from_slice(body) {
-        Ok(ProblemExtensions { auth_error: Some(reported), .. }) => reported == auth_error,
-        _ => serde_json::from_slice::<Problem>(body).is_ok_and(|problem| {
-            ["unauthenticated", "jwt-undecided"].contains(&problem.kind.as_str())
-                && problem.detail.contains(phrase)
-        }),
+    // The field takes precedence, because `detail` can quote a claim that contains the phrase.
+    if let Ok(ProblemExtensions { auth_error: Some(reported), .. }) = serde_json::from_slice(body) {
+        return reported == auth_error;
     }
+
+    let Ok(problem) = serde_json::from_slice::<Problem>(body) else { return false };
+    matches!(problem.kind.as_str(), "unauthenticated" | "jwt-undecided")
+        && problem.detail.contains(phrase)
 }

@@ -16,6 +16,8 @@ pub fn request_id() -> String {
 
 fn request_id_at(time: SystemTime) -> String {
     let since_epoch = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+
+    // A version 7 UUID is a random one whose first 48 bits are the time in milliseconds.
     let mut bytes = uuid::Uuid::new_v4().into_bytes();
     bytes[..6].copy_from_slice(&ms(since_epoch).to_be_bytes()[2..]);
     uuid::Builder::from_bytes(bytes).with_version(uuid::Version::SortRand).into_uuid().to_string()
@@ -34,7 +36,10 @@ mod tests {
         let time = UNIX_EPOCH + Duration::from_millis(1_800_000_000_123);
         let id = Uuid::parse_str(&request_id_at(time)).expect("a UUID");
         assert_eq!((id.get_version_num(), id.get_variant()), (7, Variant::RFC4122));
-        assert_eq!(id.get_timestamp().map(|it| it.to_unix()), Some((1_800_000_000, 123_000_000)));
+        assert_eq!(
+            id.get_timestamp().map(|time| time.to_unix()),
+            Some((1_800_000_000, 123_000_000))
+        );
         assert_ne!(request_id_at(time), id.to_string());
     }
 }

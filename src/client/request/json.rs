@@ -8,16 +8,19 @@ use serde::de::DeserializeOwned;
 use crate::error::{ClientError, response_error};
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Bytes, ClientError> {
-    let encoded = serde_json::to_vec(value);
-    encoded.map(Bytes::from).map_err(|error| ClientError::Protocol(error.to_string()))
+    match serde_json::to_vec(value) {
+        Ok(json) => Ok(Bytes::from(json)),
+        Err(error) => Err(ClientError::Protocol(error.to_string())),
+    }
 }
 
+/// Decodes the body of a successful response, and converts any other response to its error.
 pub(crate) fn decode<T: DeserializeOwned>(
     status: StatusCode,
     body: &[u8],
 ) -> Result<T, ClientError> {
-    if status.is_success() {
-        return serde_json::from_slice(body).map_err(|e| ClientError::Protocol(e.to_string()));
+    if !status.is_success() {
+        return Err(response_error(status, body));
     }
-    Err(response_error(status, body))
+    serde_json::from_slice(body).map_err(|error| ClientError::Protocol(error.to_string()))
 }

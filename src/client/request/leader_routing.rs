@@ -13,23 +13,30 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 impl Client {
     /// Looks up the leader in a background task, if a lookup is due.
     pub(crate) fn follow_leader(&self) {
-        let now = ms(since_boot());
-        let last = &self.nodes.leader_lookup_at_ms;
-        let before = last.load(Relaxed);
-        let is_due = now.saturating_sub(before) >= ms(POLL_INTERVAL);
-        // Only the task that wins the exchange performs the lookup.
-        if self.nodes.count() < 2
-            || !is_due
-            || last.compare_exchange(before, now, Relaxed, Relaxed).is_err()
-        {
+        // With one endpoint, there is no other node to prefer.
+        if self.nodes.count() < 2 {
             return;
         }
+
+        let now_ms = ms(since_boot());
+        let lookup_at_ms = &self.nodes.leader_lookup_at_ms;
+        let last_lookup_ms = lookup_at_ms.load(Relaxed);
+        if now_ms.saturating_sub(last_lookup_ms) < ms(POLL_INTERVAL) {
+            return;
+        }
+
+        // Many tasks get here concurrently. Only the one that wins the exchange performs the
+        // lookup.
+        if lookup_at_ms.compare_exchange(last_lookup_ms, now_ms, Relaxed, Relaxed).is_err() {
+            return;
+        }
+
         let client = self.clone();
         tokio::spawn(async move {
             // A client without permission to read the cluster status keeps its current node.
             let Ok(cluster) = client.cluster().await else { return };
-            let leader = cluster.members.iter().find(|it| Some(it.id) == cluster.leader_id);
-            client.nodes.prefer_leader(leader.map(|it| it.api_address.as_str()));
+            let leader = cluster.members.iter().find(|member| Some(member.id) == cluster.leader_id);
+            client.nodes.prefer_leader(leader.map(|leader| leader.api_address.as_str()));
         });
     }
 }

@@ -43,7 +43,7 @@ const IDENTITY_RETRIES_MAX: usize = 3;
 struct StallGuard<'a> {
     nodes: &'a Nodes,
     node: usize,
-    /// `None` once the request has a response.
+    /// The time from which a drop discards the connections. `None` once the request has a response.
     stalled_at: Option<Instant>,
 }
 
@@ -56,15 +56,17 @@ impl<'a> StallGuard<'a> {
         mut self,
         request: impl Future<Output = Result<T, AttemptError>>,
     ) -> Result<T, AttemptError> {
-        let reply = request.await;
-        self.stalled_at = reply.is_err().then(Instant::now);
-        reply
+        let result = request.await;
+
+        // A broken connection counts as stalled immediately.
+        self.stalled_at = if result.is_ok() { None } else { Some(Instant::now()) };
+        result
     }
 }
 
 impl Drop for StallGuard<'_> {
     fn drop(&mut self) {
-        if self.stalled_at.is_some_and(|at| Instant::now() >= at) {
+        if self.stalled_at.is_some_and(|stalled_at| Instant::now() >= stalled_at) {
             self.nodes.discard_connections(self.node);
         }
     }
@@ -75,6 +77,7 @@ impl Client {
         self.send(Method::GET, path, Bytes::new(), RetryPolicy::Hedged).await
     }
 
+    /// Sends a request under this retry policy, and decodes the response.
     pub(crate) async fn send<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -82,30 +85,34 @@ impl Client {
         body: Bytes,
         retry_policy: RetryPolicy,
     ) -> Result<T, ClientError> {
-        let (status, body) =
-            self.execute(&ApiRequest::new(method, path, body, retry_policy)).await?;
-        decode(status, &body)
+        let request = ApiRequest::new(method, path, body, retry_policy);
+        let (status, response_body) = self.execute(&request).await?;
+        decode(status, &response_body)
     }
 
     /// Sends a renewal, with a hedging delay short enough to reach another node well before the
     /// lease expires.
-    pub(crate) async fn keep_alive<T: DeserializeOwned>(
+    pub(crate) async fn send_renewal<T: DeserializeOwned>(
         &self,
         path: &str,
     ) -> Result<T, ClientError> {
-        let hedge_delay = Duration::from_millis(self.renewal_hedge_ms.load(Relaxed));
-        let request = ApiRequest::new(Method::POST, path, Bytes::new(), RetryPolicy::Hedged);
-        let (status, body) = self.execute(&ApiRequest { hedge_delay, ..request }).await?;
+        let mut request = ApiRequest::new(Method::POST, path, Bytes::new(), RetryPolicy::Hedged);
+        request.hedge_delay = Duration::from_millis(self.renewal_hedge_ms.load(Relaxed));
+
+        let (status, body) = self.execute(&request).await?;
         decode(status, &body)
     }
 
     /// Lowers the hedging delay of renewals to suit the shortest TTL that this client has seen.
     pub(crate) fn observe_ttl(&self, ttl_ms: Option<u64>) {
+        // A lease without a TTL cannot expire during a slow renewal.
         let Some(ttl_ms) = ttl_ms else { return };
         let hedge_delay = Duration::from_millis(ttl_ms) / HEDGES_PER_TTL;
-        let delay_ms = ms(hedge_delay.clamp(HEDGE_DELAY_MIN, HEDGE_DELAY));
-        if delay_ms < self.renewal_hedge_ms.load(Relaxed) {
-            self.renewal_hedge_ms.fetch_min(delay_ms, Relaxed);
+        let hedge_delay_ms = ms(hedge_delay.clamp(HEDGE_DELAY_MIN, HEDGE_DELAY));
+
+        // The delay rarely changes, so most calls need no write to the value that all tasks share.
+        if hedge_delay_ms < self.renewal_hedge_ms.load(Relaxed) {
+            self.renewal_hedge_ms.fetch_min(hedge_delay_ms, Relaxed);
         }
     }
 
@@ -121,11 +128,17 @@ impl Client {
         HedgeConfig { deadline, hedge_delay, idle_timeout, is_write }
     }
 
+    /// Sends a request under its retry policy, and returns the final response, which may be a
+    /// rejection.
     pub(crate) async fn execute(
         &self,
         request: &ApiRequest<'_>,
     ) -> Result<RawResponse, ClientError> {
-        self.retry_unauthenticated(|| self.execute_once(request), is_unauthenticated).await
+        self.retry_unauthenticated(
+            || self.execute_with_current_identity(request),
+            is_unauthenticated,
+        )
+        .await
     }
 
     /// Runs a request, and runs it again with another identity if the nodes reject the current one.
@@ -135,24 +148,36 @@ impl Client {
         is_rejected: impl Fn(&F::Output) -> bool,
     ) -> F::Output {
         self.nodes.refresh_identity_if_due();
-        let mut retries = 0..IDENTITY_RETRIES_MAX;
+
+        let mut retries = 0;
         loop {
+            // Read the generation first: another task may replace the identity during the request.
             let generation = self.nodes.credentials.generation();
             let result = send().await;
-            if !is_rejected(&result)
-                || retries.next().is_none()
-                || !self.nodes.replace_rejected_identity(generation).await
-            {
+            if !is_rejected(&result) || retries == IDENTITY_RETRIES_MAX {
                 return result;
             }
+
+            // The nodes would reject the same identity again.
+            let is_replaced = self.nodes.replace_rejected_identity(generation).await;
+            if !is_replaced {
+                return result;
+            }
+            retries += 1;
         }
     }
 
-    async fn execute_once(&self, request: &ApiRequest<'_>) -> Result<RawResponse, ClientError> {
+    async fn execute_with_current_identity(
+        &self,
+        request: &ApiRequest<'_>,
+    ) -> Result<RawResponse, ClientError> {
+        // The box keeps this rare case from enlarging the future of every request.
         if request.retry_policy != RetryPolicy::Hedged {
             return Box::pin(self.send_sequentially(request)).await;
         }
-        self.send_hedged(request).await.map(|(reply, _)| reply)
+
+        let (response, _has_other_copies) = self.send_hedged(request).await?;
+        Ok(response)
     }
 
     /// Sends a hedged request. Also returns whether another copy of it may still take effect.
@@ -162,29 +187,37 @@ impl Client {
     ) -> Result<(RawResponse, bool), ClientError> {
         let deadline = deadline_after(self.options.deadline);
         let _admission_guard = self.nodes.request_budget.admit(request.lane, deadline).await?;
+
         let hedge_config =
             self.hedge_config(deadline, request.hedge_delay, IDLE_TIMEOUT, request.is_write());
         let mut attempt_log = AttemptLog::default();
-        let attempt = |context| self.attempt_request(request, context);
-        let (_, reply) = hedge(&self.nodes, hedge_config, &mut attempt_log, attempt).await?;
-        Ok((reply, attempt_log.is_ambiguous))
+        let (_node, response) = hedge(&self.nodes, hedge_config, &mut attempt_log, |context| {
+            self.attempt_request(request, context)
+        })
+        .await?;
+        Ok((response, attempt_log.is_ambiguous))
     }
 
+    /// Sends a request to one node, on its multiplexed connection if possible.
     pub(crate) async fn attempt_request(
         &self,
         request: &ApiRequest<'_>,
         context: AttemptContext,
     ) -> Result<RawResponse, AttemptError> {
         // A hedged attempt avoids the multiplexed connection, which may be dead as well.
-        if !context.is_hedged
-            && request.may_multiplex.load(Relaxed)
-            && let Some(reply) =
+        let may_multiplex = !context.is_hedged && request.may_multiplex.load(Relaxed);
+        if may_multiplex
+            && let Some(result) =
                 self.send_multiplexed(request, context.node, &context.send_state).await
         {
-            let reply = reply.and_then(|it| self.classify(it));
-            request.may_multiplex.store(reply.is_ok(), Relaxed);
-            return reply;
+            let result = result.and_then(|response| self.classify(response));
+
+            // After a pause, a node rejects acquires on multiplexed connections for a while. All
+            // nodes may do so at once, so further attempts use dedicated connections.
+            request.may_multiplex.store(result.is_ok(), Relaxed);
+            return result;
         }
+
         self.within_budget(request, &context, self.exchange(request, &context)).await
     }
 
@@ -195,8 +228,9 @@ impl Client {
         context: &AttemptContext,
         attempt: impl Future<Output = Result<T, AttemptError>>,
     ) -> Result<T, AttemptError> {
-        // Short hedging delays must not cut off a TLS handshake or a slow commit.
-        let hedge_delay = context.is_hedged.then_some(HEDGE_DELAY);
+        // The budget evicts a hedged attempt after a few hedging delays. It gets the default delay,
+        // because the short one of a renewal would cut off a TLS handshake or a slow commit.
+        let hedge_delay = if context.is_hedged { Some(HEDGE_DELAY) } else { None };
         self.nodes.budget(context.node).run(request.lane, hedge_delay, Box::pin(attempt)).await
     }
 
@@ -208,9 +242,9 @@ impl Client {
     ) -> Result<RawResponse, AttemptError> {
         let (connection, response) =
             self.send_and_read_head(request, ConnectionPurpose::Responses, context).await?;
-        let reply = read_response(response).await?;
+        let response = read_response(response).await?;
         self.nodes.return_to_pool(context.node, connection);
-        self.classify(reply)
+        self.classify(response)
     }
 
     /// Sends a request over the node's multiplexed connection. Returns `None` if there is no such
@@ -224,16 +258,23 @@ impl Client {
         if !can_multiplex(&request.method, request.path, &request.body) {
             return None;
         }
+
+        // Only a busy client has this connection, and it can close at any time. In both cases
+        // nothing was sent.
         let connection = self.nodes.multiplexed_connection(node)?;
-        let answered = connection.send(
+        let response = connection.send(
             &request.method,
             request.path,
             &request.body,
             request.waits_briefly,
             send_state,
         )?;
+
+        // A client that is busy enough to multiplex also gains from avoiding followers.
         self.follow_leader();
-        Some(StallGuard::new(&self.nodes, node, request.hedge_delay).watch(answered).await)
+
+        let stall_guard = StallGuard::new(&self.nodes, node, request.hedge_delay);
+        Some(stall_guard.watch(response).await)
     }
 
     /// Sends an idempotent request, over a pooled connection if there is one, and reads the
@@ -244,19 +285,20 @@ impl Client {
         purpose: ConnectionPurpose,
         context: &AttemptContext,
     ) -> Result<(HttpConnection, Response<Incoming>), AttemptError> {
-        let idle =
-            if context.is_hedged { None } else { self.nodes.take_from_pool(context.node, purpose) };
-        if let Some(mut idle) = idle {
+        // A hedged attempt avoids the pool. The first attempt may be unanswered because a load
+        // balancer has silently dropped all pooled connections.
+        if !context.is_hedged
+            && let Some(mut pooled) = self.nodes.take_from_pool(context.node, purpose)
+        {
             let stall_guard = StallGuard::new(&self.nodes, context.node, request.hedge_delay);
-            match stall_guard
-                .watch(idle.send(request.head(), &request.body, &context.send_state))
-                .await
-            {
-                Ok(response) => return Ok((idle, response)),
+            let sending = pooled.send(request.head(), &request.body, &context.send_state);
+            match stall_guard.watch(sending).await {
+                Ok(response) => return Ok((pooled, response)),
                 // Nodes close idle connections, so this does not indicate a node failure.
                 Err(_closed) => context.send_state.record_lost(),
             }
         }
+
         context.send_state.record_new_connection();
         let mut connection =
             self.nodes.open(context.node, context.attempts_in_flight, purpose).await?;
@@ -271,67 +313,93 @@ impl Client {
         deadline: Instant,
         attempt_log: &mut AttemptLog,
     ) -> Result<(usize, HttpConnection), ClientError> {
-        let hedge_config = self.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, false);
-        let probe = ApiRequest::new(Method::GET, "/livez", Bytes::new(), RetryPolicy::Hedged);
-        let request = ApiRequest { lane, ..probe };
-        let attempt = |context| self.probe(&request, context);
-        hedge(&self.nodes, hedge_config, attempt_log, attempt).await
+        // The probe opens the connection for the caller's request, and so uses that request's lane.
+        let mut request = ApiRequest::new(Method::GET, "/livez", Bytes::new(), RetryPolicy::Hedged);
+        request.lane = lane;
+
+        let hedge_config =
+            self.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, request.is_write());
+        hedge(&self.nodes, hedge_config, attempt_log, |context| self.probe(&request, context)).await
     }
 
+    /// Sends a liveness probe to one node, and returns its connection instead of pooling it.
     async fn probe(
         &self,
         request: &ApiRequest<'_>,
         context: AttemptContext,
     ) -> Result<HttpConnection, AttemptError> {
-        let begun = self.send_and_read_head(request, ConnectionPurpose::Responses, &context);
-        let (connection, response) = self.within_budget(request, &context, begun).await?;
+        let sending = self.send_and_read_head(request, ConnectionPurpose::Responses, &context);
+        let (connection, response) = self.within_budget(request, &context, sending).await?;
+
+        // Any final response shows that the node is alive.
         classify(read_response(response).await?)?;
         Ok(connection)
     }
 
+    /// Sends a request that is not idempotent to one node at a time.
     async fn send_sequentially(
         &self,
         request: &ApiRequest<'_>,
     ) -> Result<RawResponse, ClientError> {
         let deadline = deadline_after(self.options.deadline);
         let _admission_guard = self.nodes.request_budget.admit(request.lane, deadline).await?;
+
         let mut attempt_log = AttemptLog::default();
         let mut backoff = Backoff::new();
         let hedge_config =
             self.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, request.is_write());
         while !hedge_config.is_too_late(&attempt_log, Instant::now()) {
+            // Probe first, because a request to a dead node would have an unknown outcome.
             let (node, mut connection) =
                 self.live_connection(request.lane, deadline, &mut attempt_log).await?;
-            let began = Instant::now();
-            let send_state = SendState::default();
-            let asked = async {
-                read_response(connection.send(request.head(), &request.body, &send_state).await?)
-                    .await
-            };
-            let reply = match timeout_at(deadline, asked).await {
-                Ok(reply) => reply.and_then(|it| self.classify(it)),
-                Err(_) => Err(AttemptError::Ambiguous(no_response_message(began))),
-            };
-            match reply {
-                Ok(reply) => {
+            let error = match self.attempt_on(&mut connection, request, deadline).await {
+                Ok(response) => {
                     self.nodes.return_to_pool(node, connection);
-                    return Ok(reply);
+                    return Ok(response);
                 }
-                Err(AttemptError::Busy((status, body))) if !attempt_log.is_ambiguous => {
-                    return Err(response_error(status, &body));
-                }
-                Err(lost) => {
-                    let is_ambiguous = matches!(lost, AttemptError::Ambiguous(_));
-                    attempt_log.add(node, lost.to_string());
-                    attempt_log.is_ambiguous |= is_ambiguous && request.is_write();
-                    if is_ambiguous && request.retry_policy == RetryPolicy::Never {
-                        return Err(attempt_log.error(&self.nodes));
-                    }
+                Err(error) => error,
+            };
+
+            // A 429 is final only if no earlier attempt can have taken effect.
+            if let AttemptError::Busy((status, body)) = &error
+                && !attempt_log.is_ambiguous
+            {
+                return Err(response_error(*status, body));
+            }
+
+            attempt_log.add(node, error.to_string());
+            if matches!(error, AttemptError::Ambiguous(_)) {
+                attempt_log.is_ambiguous |= request.is_write();
+
+                // The request may have been applied, and a retry would take effect again.
+                if request.retry_policy == RetryPolicy::Never {
+                    return Err(attempt_log.error(&self.nodes));
                 }
             }
+
             self.nodes.demote(node);
             backoff.after_failure(&self.nodes).await;
         }
         Err(attempt_log.error(&self.nodes))
+    }
+
+    /// Sends a request on this connection, and waits for the whole response until the deadline.
+    async fn attempt_on(
+        &self,
+        connection: &mut HttpConnection,
+        request: &ApiRequest<'_>,
+        deadline: Instant,
+    ) -> Result<RawResponse, AttemptError> {
+        let started_at = Instant::now();
+        let send_state = SendState::default();
+        let exchange = async {
+            let response = connection.send(request.head(), &request.body, &send_state).await?;
+            read_response(response).await
+        };
+
+        match timeout_at(deadline, exchange).await {
+            Ok(response) => self.classify(response?),
+            Err(_elapsed) => Err(AttemptError::Ambiguous(no_response_message(started_at))),
+        }
     }
 }

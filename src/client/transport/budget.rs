@@ -28,7 +28,7 @@ const HEDGED_ATTEMPTS_MAX: usize = 8;
 /// Cancelled acquires that are cleaned up concurrently. Each needs a connection for a moment.
 const CLEANUPS_MAX: usize = 32;
 /// Number of hedging delays after which a hedged attempt yields its connection to a queued one.
-const YIELD_AFTER: u32 = 4;
+const YIELD_AFTER_DELAYS: u32 = 4;
 
 /// A kind of traffic with budgets of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,8 +44,9 @@ pub(crate) enum Lane {
 impl Lane {
     /// The lane of a request that does not wait.
     pub(crate) fn of(method: &Method, path: &str) -> Self {
-        let is_about_lease =
-            ["/v1/leases/", "/v1/sessions/", "/v1/holders/"].iter().any(|it| path.starts_with(it));
+        let is_about_lease = ["/v1/leases/", "/v1/sessions/", "/v1/holders/"]
+            .iter()
+            .any(|prefix| path.starts_with(prefix));
         let renews_or_releases =
             *method == Method::DELETE || path.ends_with("/renew") || path.ends_with("/release");
         if is_about_lease && renews_or_releases { Self::Holding } else { Self::Ordinary }
@@ -68,19 +69,23 @@ impl RequestBudget {
         }
     }
 
-    /// Waits until a request may start.
+    /// Waits until a request may start. The request counts against its lane until the permit is
+    /// dropped.
     pub(crate) async fn admit(
         &self,
         lane: Lane,
         deadline: Instant,
     ) -> Result<SemaphorePermit<'_>, ClientError> {
-        let requests = if lane == Lane::Holding { &self.holding } else { &self.ordinary };
-        timeout_at(deadline, requests.acquire()).await.ok().and_then(Result::ok).ok_or_else(|| {
-            ClientError::Unreachable(format!(
+        let budget = if lane == Lane::Holding { &self.holding } else { &self.ordinary };
+
+        // The semaphore is never closed, so only the deadline can fail this.
+        match timeout_at(deadline, budget.acquire()).await {
+            Ok(Ok(permit)) => Ok(permit),
+            Ok(Err(_)) | Err(_) => Err(ClientError::Unreachable(format!(
                 "the request was not sent, because {REQUESTS_MAX} earlier requests of this client \
                  were still in progress"
-            ))
-        })
+            ))),
+        }
     }
 }
 
@@ -111,20 +116,23 @@ impl ConnectionBudget {
         let budgets = if hedge_delay.is_some() { &self.hedged } else { &self.first };
         let budget = &budgets[lane as usize];
         let _permit_guard = budget.acquire().await;
-        // Behind a load balancer, attempts at one hung node could otherwise fill the budget.
-        let crowded_out = async {
+
+        // A slow hedged attempt gives up while the budget is exhausted. Behind a load balancer,
+        // attempts at one hung node could otherwise fill it. A first attempt never gives up.
+        let evicted = async {
             let Some(hedge_delay) = hedge_delay else { return std::future::pending().await };
             loop {
-                sleep(hedge_delay * YIELD_AFTER).await;
+                sleep(hedge_delay * YIELD_AFTER_DELAYS).await;
                 if budget.available_permits() == 0 {
                     return Err(AttemptError::Ambiguous("no response in time".to_owned()));
                 }
             }
         };
+
         tokio::select! {
             biased;
-            reply = attempt => reply,
-            failure = crowded_out => failure,
+            result = attempt => result,
+            failure = evicted => failure,
         }
     }
 }

@@ -24,7 +24,7 @@ use crate::net::tls::rejected_certificate_advice;
 /// Maximum size of a response body. A page of a listing is far smaller.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Time limit for draining an event stream after its last event, before the connection is reused.
-const REST_DEADLINE: Duration = Duration::from_millis(100);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 /// Media type of server-sent events.
 pub(crate) const EVENT_STREAM: &str = "text/event-stream";
 
@@ -115,13 +115,13 @@ pub(crate) struct HttpConnection {
     headers: HeaderMap,
     /// Generation of the identity that opened the connection.
     pub(crate) identity_generation: u64,
-    /// Tells the credentials that a node accepts this connection's token. It is used up by the first
-    /// successful response to a request that needs authentication.
+    /// Tells the credentials that a node accepts this connection's token. It is used up by the
+    /// first successful response to a request that needs authentication.
     pub(crate) acceptance: Option<AcceptanceReport>,
     /// Body of an event stream whose last event was read, but not its end.
-    rest: Option<Incoming>,
+    unread_body: Option<Incoming>,
     /// Reference that counts this connection towards its endpoint.
-    _count: Arc<()>,
+    _connection_count: Arc<()>,
 }
 
 pub(crate) fn not_applied(error: impl std::fmt::Display) -> AttemptError {
@@ -142,33 +142,37 @@ async fn start_http(
 }
 
 impl HttpConnection {
+    /// Connects to the endpoint, or to the in-memory fake. All requests on the connection present
+    /// this identity.
     pub(crate) async fn open(
         endpoint: &Endpoint,
         address_offset: usize,
         identity: &Identity,
         purpose: ConnectionPurpose,
-        count: Arc<()>,
+        connection_count: Arc<()>,
     ) -> Result<Self, AttemptError> {
         let mut headers = HeaderMap::new();
         for (name, value) in identity.headers(endpoint) {
             let mut value = HeaderValue::try_from(value).map_err(not_applied)?;
+            // All other headers are credentials.
             value.set_sensitive(name != "host");
             headers.insert(HeaderName::from_static(name), value);
         }
+
         let sender = match &identity.in_memory {
             Some(connect) => start_http(connect()).await?,
             None => start_http(identity.open(endpoint, address_offset).await?).await?,
         };
-        let target_prefix = identity.target_prefix(endpoint);
+
         Ok(Self {
             purpose,
             sender,
-            target_prefix,
+            target_prefix: identity.target_prefix(endpoint),
             headers,
             identity_generation: identity.generation,
             acceptance: None,
-            rest: None,
-            _count: count,
+            unread_body: None,
+            _connection_count: connection_count,
         })
     }
 
@@ -177,8 +181,8 @@ impl HttpConnection {
     }
 
     /// Stores the unread rest of a response, which is drained before the next request.
-    pub(crate) fn drain_before_next_request(&mut self, rest: Incoming) {
-        self.rest = Some(rest);
+    pub(crate) fn drain_before_next_request(&mut self, unread_body: Incoming) {
+        self.unread_body = Some(unread_body);
     }
 
     /// Sends a request and reads the response head.
@@ -196,23 +200,32 @@ impl HttpConnection {
             .body(Full::new(body.clone()))
             .map_err(not_applied)?;
         request.headers_mut().extend(self.headers.clone());
-        // Other paths, such as `/livez`, succeed with any token.
+
+        // Other paths, such as `/livez`, succeed with any token. Check before the prefix is added.
         let needs_authentication = request.uri().path().starts_with("/v1/");
         if !self.target_prefix.is_empty() {
             let target = format!("{}{}", self.target_prefix, request.uri());
             *request.uri_mut() = target.parse().map_err(not_applied)?;
         }
-        if let Some(rest) = self.rest.take() {
-            // If draining times out, the connection closes and `ready` fails.
-            let _ = timeout(REST_DEADLINE, rest.collect()).await;
+
+        // HTTP/1.1 allows the next request only after the end of the previous response. If draining
+        // times out, the connection closes and `ready` fails.
+        if let Some(unread_body) = self.unread_body.take() {
+            let _ = timeout(DRAIN_TIMEOUT, unread_body.collect()).await;
         }
         self.sender.ready().await.map_err(not_applied)?;
+
+        // From here on, the node may receive the request even if this future fails or is dropped.
         send_state.record_sent();
         let response = self.sender.send_request(request).await.map_err(|error| {
-            // A node that rejects the certificate has not read the request.
-            let refused = rejected_certificate_advice(&error).map(str::to_owned);
-            refused.map_or_else(|| ambiguous(&error), AttemptError::CertRejected)
+            match rejected_certificate_advice(&error) {
+                // A node that rejects the certificate has not read the request.
+                Some(advice) => AttemptError::CertRejected(advice.to_owned()),
+                None => ambiguous(&error),
+            }
         })?;
+
+        // An accepted JWT is the one to fall back to if the cluster rejects a later one.
         if needs_authentication
             && response.status().is_success()
             && let Some(report) = self.acceptance.take()
@@ -226,19 +239,21 @@ impl HttpConnection {
 /// Status and body of a complete response.
 pub(crate) type RawResponse = (StatusCode, Bytes);
 
-/// Reads a response body to its end.
+/// Reads a response body to its end. A failure is ambiguous, because the node has the request.
 pub(crate) async fn read_response(
     response: Response<Incoming>,
 ) -> Result<RawResponse, AttemptError> {
     let status = response.status();
-    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-    Ok((status, body.map_err(ambiguous)?.to_bytes()))
+    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
+    let collected = body.collect().await.map_err(ambiguous)?;
+    Ok((status, collected.to_bytes()))
 }
 
 /// Whether the response is a successful event stream.
-pub(crate) fn is_events(response: &Response<Incoming>) -> bool {
-    let kind = response.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
-    response.status().is_success() && kind.is_some_and(|kind| kind.starts_with(EVENT_STREAM))
+pub(crate) fn is_event_stream(response: &Response<Incoming>) -> bool {
+    let Some(content_type) = response.headers().get(CONTENT_TYPE) else { return false };
+    response.status().is_success()
+        && content_type.to_str().is_ok_and(|media_type| media_type.starts_with(EVENT_STREAM))
 }
 
 /// Creates a request builder.

@@ -35,19 +35,23 @@ pub(crate) enum StreamError {
 /// waits for a lock.
 pub(crate) struct EventStream {
     pub(crate) body: Incoming,
-    reader: Reader,
-    /// When the last bytes came.
+    parser: EventParser,
+    /// When the last bytes arrived.
     received_at: Instant,
 }
 
 impl EventStream {
     pub(crate) fn new(body: Incoming) -> Self {
-        Self { body, reader: Reader::default(), received_at: Instant::now() }
+        Self { body, parser: EventParser::default(), received_at: Instant::now() }
     }
 
     /// The revision up to which all events have been returned, if the stream has reported one.
     pub(crate) fn complete_to(&self) -> Option<u64> {
-        if self.reader.ready.is_empty() { self.reader.complete_to } else { None }
+        // The parser's revision includes events that the caller has not received yet.
+        if !self.parser.events.is_empty() {
+            return None;
+        }
+        self.parser.complete_to
     }
 
     /// Returns the next event. SSE comments are skipped, but reset the idle timeout. This is
@@ -57,25 +61,27 @@ impl EventStream {
         idle_timeout: Duration,
     ) -> Result<StreamEvent, StreamError> {
         loop {
-            if let Some(event) = self.reader.ready.pop_front() {
+            if let Some(event) = self.parser.events.pop_front() {
                 return Ok(event);
             }
-            let silent = |_| {
-                StreamError::Disconnected(format!(
-                    "no heartbeat on the event stream within {} s",
-                    idle_timeout.as_secs()
-                ))
+
+            let idle_deadline = self.received_at + idle_timeout;
+            let Ok(frame) = timeout_at(idle_deadline, self.body.frame()).await else {
+                let seconds = idle_timeout.as_secs();
+                let reason = format!("no heartbeat on the event stream within {seconds} s");
+                return Err(StreamError::Disconnected(reason));
             };
-            let until = self.received_at + idle_timeout;
-            let frame = timeout_at(until, self.body.frame()).await.map_err(silent)?;
             self.received_at = Instant::now();
+
+            // A caller stops reading at the last event, so even a clean end is unexpected here.
             let Some(Ok(frame)) = frame else {
-                return Err(StreamError::Disconnected(
-                    "the event stream was interrupted".to_owned(),
-                ));
+                let reason = "the event stream was interrupted".to_owned();
+                return Err(StreamError::Disconnected(reason));
             };
+
+            // A frame without data has HTTP trailers.
             let Ok(bytes) = frame.into_data() else { continue };
-            self.reader.take(&bytes).map_err(StreamError::Malformed)?;
+            self.parser.feed(&bytes).map_err(StreamError::Malformed)?;
         }
     }
 }
@@ -83,34 +89,42 @@ impl EventStream {
 /// The client's incremental parser for server-sent events. It accepts input that is split at any
 /// byte.
 #[derive(Default)]
-struct Reader {
-    bytes: Vec<u8>,
+struct EventParser {
+    /// Input after the last complete line.
+    unparsed: Vec<u8>,
+    // The fields of the event that is being parsed.
     kind: String,
     revision: Option<u64>,
     data: String,
-    ready: VecDeque<StreamEvent>,
+    /// Complete events that have not been returned yet.
+    events: VecDeque<StreamEvent>,
     /// The last id, which may be that of a comment.
     complete_to: Option<u64>,
 }
 
-impl Reader {
-    fn take(&mut self, bytes: &[u8]) -> Result<(), String> {
-        self.bytes.extend_from_slice(bytes);
-        while let Some(end) = self.bytes.iter().position(|byte| *byte == b'\n') {
-            let bytes: Vec<u8> = self.bytes.drain(..=end).collect();
-            let line = String::from_utf8_lossy(&bytes);
-            self.line(line.trim_end_matches(['\n', '\r']))?;
+impl EventParser {
+    /// Parses the lines that `bytes` completes, and buffers the rest.
+    fn feed(&mut self, bytes: &[u8]) -> Result<(), String> {
+        self.unparsed.extend_from_slice(bytes);
+        while let Some(newline) = self.unparsed.iter().position(|byte| *byte == b'\n') {
+            let line_bytes: Vec<u8> = self.unparsed.drain(..=newline).collect();
+            let line = String::from_utf8_lossy(&line_bytes);
+            self.parse_line(line.trim_end_matches(['\n', '\r']))?;
         }
-        if self.bytes.len() + self.data.len() > EVENT_BYTES_MAX {
+
+        // An event that never ends would otherwise use up the memory.
+        if self.unparsed.len() + self.data.len() > EVENT_BYTES_MAX {
             return Err(format!("an event is longer than {EVENT_BYTES_MAX} bytes"));
         }
         Ok(())
     }
 
-    fn line(&mut self, line: &str) -> Result<(), String> {
+    /// Parses a line of the form `field: value`, or the empty line that ends an event.
+    fn parse_line(&mut self, line: &str) -> Result<(), String> {
         if line.is_empty() {
-            return self.end();
+            return self.finish_event();
         }
+
         let (field, value) = line.split_once(':').unwrap_or((line, ""));
         let value = value.strip_prefix(' ').unwrap_or(value);
         match field {
@@ -123,17 +137,22 @@ impl Reader {
         Ok(())
     }
 
-    fn end(&mut self) -> Result<(), String> {
+    fn finish_event(&mut self) -> Result<(), String> {
         let kind = std::mem::take(&mut self.kind);
         let data = std::mem::take(&mut self.data);
         let revision = self.revision.take();
-        self.complete_to = revision.or(self.complete_to);
+        if revision.is_some() {
+            self.complete_to = revision;
+        }
+
+        // A heartbeat has no data, and only advances the revision.
         if data.is_empty() {
             return Ok(());
         }
+
         let data = serde_json::from_str(&data)
             .map_err(|error| format!("malformed `{kind}` event: {error}"))?;
-        self.ready.push_back(StreamEvent { kind, revision, data });
+        self.events.push_back(StreamEvent { kind, revision, data });
         Ok(())
     }
 }
@@ -147,15 +166,15 @@ mod tests {
     #[test]
     fn events_parse_at_any_chunk_boundary() {
         for size in 1..TWO.len() {
-            let mut reader = Reader::default();
-            TWO.as_bytes().chunks(size).for_each(|part| reader.take(part).expect("events"));
+            let mut parser = EventParser::default();
+            TWO.as_bytes().chunks(size).for_each(|part| parser.feed(part).expect("events"));
             let kinds: Vec<_> =
-                reader.ready.iter().map(|e| (e.kind.as_str(), e.revision)).collect();
+                parser.events.iter().map(|e| (e.kind.as_str(), e.revision)).collect();
             assert_eq!(kinds, [("granted", Some(7)), ("gap", None)]);
         }
-        assert!(Reader::default().take(b"data: nonsense\n\n").is_err());
-        let mut reader = Reader::default();
-        reader.take(b"id: 7\n: ping\n\n").expect("a comment");
-        assert_eq!((reader.ready.len(), reader.complete_to), (0, Some(7)));
+        assert!(EventParser::default().feed(b"data: nonsense\n\n").is_err());
+        let mut parser = EventParser::default();
+        parser.feed(b"id: 7\n: ping\n\n").expect("a comment");
+        assert_eq!((parser.events.len(), parser.complete_to), (0, Some(7)));
     }
 }

@@ -44,9 +44,9 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const ATTEMPTS_MIN: usize = 3;
 /// Number of hedging delays before a node that is unresponsive on a new connection gets the request
 /// on another one. On a reused connection, one hedging delay is enough.
-const AGAIN_AFTER: u32 = 4;
+const RECONNECT_AFTER_DELAYS: u32 = 4;
 /// Time that must remain for another attempt of a write, unless the hedging delay is shorter.
-const LAST_TRY: Duration = Duration::from_millis(200);
+const WRITE_TIME_LEFT_MIN: Duration = Duration::from_millis(200);
 
 /// The timeouts of one hedged client request: when to try the next node as well, when an attempt
 /// has failed, and when to give up.
@@ -66,9 +66,11 @@ impl HedgeConfig {
     /// Whether another attempt of a write would probably be cut off by the deadline. That would
     /// turn a definite failure into an unknown outcome.
     pub(crate) fn is_too_late(&self, attempt_log: &AttemptLog, now: Instant) -> bool {
-        self.is_write
-            && !attempt_log.reasons.is_empty()
-            && now + self.hedge_delay.min(LAST_TRY) > self.deadline
+        // A read has no outcome to lose, and every request gets at least one attempt.
+        if !self.is_write || attempt_log.reasons.is_empty() {
+            return false;
+        }
+        now + self.hedge_delay.min(WRITE_TIME_LEFT_MIN) > self.deadline
     }
 }
 
@@ -94,90 +96,109 @@ pub(crate) struct AttemptLog {
 }
 
 impl AttemptLog {
+    /// Records the failure of an attempt, which replaces any earlier failure of the same node.
     pub(crate) fn add(&mut self, node: usize, reason: String) {
-        match self.reasons.iter_mut().find(|(it, _)| *it == node) {
-            Some((_, last)) => *last = reason,
+        match self.reasons.iter_mut().find(|(failed_node, _)| *failed_node == node) {
+            Some((_, last_reason)) => *last_reason = reason,
             None => self.reasons.push((node, reason)),
         }
     }
 
-    fn names(&self, node: usize) -> bool {
-        self.reasons.iter().any(|(it, _)| *it == node)
+    fn has_failure_of(&self, node: usize) -> bool {
+        self.reasons.iter().any(|(failed_node, _)| *failed_node == node)
     }
 
-    /// Builds the error for a request that got no final response. Adjacent nodes with the same
-    /// error are listed together.
+    /// Builds the error for a request that got no final response.
     pub(crate) fn error(&self, nodes: &Nodes) -> ClientError {
-        let each = |alike: &[(usize, String)]| {
-            let addresses: Vec<&str> = alike.iter().map(|(node, _)| nodes.address(*node)).collect();
-            format!("{}: {}", addresses.join(", "), alike[0].1)
-        };
-        let reason = match self.reasons.as_slice() {
-            [] if nodes.count() == 0 => "no endpoint is configured".to_owned(),
-            [] => "the timeout elapsed before the first attempt".to_owned(),
-            reasons => reasons.chunk_by(|a, b| a.1 == b.1).map(each).collect::<Vec<_>>().join("; "),
-        };
         // A JWT may have been given as an endpoint.
-        let masked = jwt::mask(&reason).into_owned();
+        let message = jwt::mask(&self.describe(nodes)).into_owned();
         if self.is_ambiguous {
-            ClientError::Unknown(masked)
+            ClientError::Unknown(message)
         } else {
-            ClientError::Unreachable(masked)
+            ClientError::Unreachable(message)
         }
     }
-}
 
-/// Returns the instant `span` from now, capped to avoid overflow.
-pub(crate) fn deadline_after(span: Duration) -> Instant {
-    // Longer than the longest wait in a queue, and short enough not to overflow.
-    const TWENTY_YEARS: Duration = Duration::from_hours(20 * 365 * 24);
-    Instant::now() + span.min(TWENTY_YEARS)
-}
+    /// Lists the last failure of each node. Adjacent nodes with the same error are listed together:
+    /// "a:1, b:1: no leader; c:1: connection refused".
+    fn describe(&self, nodes: &Nodes) -> String {
+        if self.reasons.is_empty() {
+            let reason = if nodes.count() == 0 {
+                "no endpoint is configured"
+            } else {
+                "the timeout elapsed before the first attempt"
+            };
+            return reason.to_owned();
+        }
 
-/// Formats the error for a node that has not responded since `began`.
-pub(crate) fn no_response_message(began: Instant) -> String {
-    let silence = began.elapsed();
-    match silence.as_secs_f64().round() {
-        seconds if seconds >= 1.0 => format!("no response within {seconds} s"),
-        _ => format!("no response within {} ms", silence.as_millis()),
+        let mut descriptions = Vec::new();
+        for group in self.reasons.chunk_by(|(_, left), (_, right)| left == right) {
+            let addresses: Vec<&str> = group.iter().map(|(node, _)| nodes.address(*node)).collect();
+            let (_, reason) = &group[0];
+            descriptions.push(format!("{}: {reason}", addresses.join(", ")));
+        }
+        descriptions.join("; ")
     }
 }
 
-/// Returns a random duration between 50 % and 100 % of `pause`, so that clients do not retry in
+/// Returns the instant `duration` from now, capped to avoid overflow.
+pub(crate) fn deadline_after(duration: Duration) -> Instant {
+    // Longer than the longest wait in a queue, and short enough not to overflow.
+    const TWENTY_YEARS: Duration = Duration::from_hours(20 * 365 * 24);
+    Instant::now() + duration.min(TWENTY_YEARS)
+}
+
+/// Formats the error for a node that has not responded since `started_at`.
+pub(crate) fn no_response_message(started_at: Instant) -> String {
+    let elapsed = started_at.elapsed();
+    let seconds = elapsed.as_secs_f64().round();
+    if seconds >= 1.0 {
+        format!("no response within {seconds} s")
+    } else {
+        format!("no response within {} ms", elapsed.as_millis())
+    }
+}
+
+/// Returns a random duration between 50 % and 100 % of `delay`, so that clients do not retry in
 /// lockstep.
-pub(crate) fn jitter(pause: Duration) -> Duration {
-    let mut byte = [255; 1];
-    // If this fails, the full duration is used.
-    let _ = getrandom::fill(&mut byte);
-    pause / 2 + pause * u32::from(byte[0]) / 510
+pub(crate) fn jitter(delay: Duration) -> Duration {
+    // If there is no randomness, the byte stays at its maximum, and the full delay is used.
+    let mut random = [255; 1];
+    let _ = getrandom::fill(&mut random);
+
+    // The byte scales the second half of the delay.
+    delay / 2 + delay * u32::from(random[0]) / (2 * 255)
 }
 
 /// The exponentially growing delay before the client retries a request after it has failed at all
 /// nodes.
 pub(crate) struct Backoff {
-    next: Duration,
-    tries: usize,
+    /// The next delay, before jitter.
+    delay: Duration,
+    failures: usize,
 }
 
 impl Backoff {
     pub(crate) fn new() -> Self {
-        Self { next: BACKOFF_MIN, tries: 0 }
+        Self { delay: BACKOFF_MIN, failures: 0 }
     }
 
-    fn draw(&self) -> Duration {
-        jitter(self.next)
+    fn jittered_delay(&self) -> Duration {
+        jitter(self.delay)
     }
 
-    fn lengthen(&mut self) {
-        self.next = BACKOFF_MAX.min(self.next * 2);
+    fn double(&mut self) {
+        self.delay = BACKOFF_MAX.min(self.delay * 2);
     }
 
-    /// Counts a failure, and sleeps if it completes a round.
+    /// Counts a failure, and sleeps if it completes a round over all nodes. Within a round, the
+    /// next node may be healthy, so it is tried immediately.
     pub(crate) async fn after_failure(&mut self, nodes: &Nodes) {
-        self.tries += 1;
-        if self.tries.is_multiple_of(nodes.count().max(1)) {
-            sleep(self.draw()).await;
-            self.lengthen();
+        self.failures += 1;
+        let is_round_complete = self.failures.is_multiple_of(nodes.count().max(1));
+        if is_round_complete {
+            sleep(self.jittered_delay()).await;
+            self.double();
         }
     }
 }
@@ -187,30 +208,31 @@ impl Backoff {
 struct Attempt<F> {
     node: usize,
     is_hedged: bool,
-    began: Instant,
+    started_at: Instant,
     send_state: Arc<SendState>,
-    reply: Pin<Box<F>>,
+    response: Pin<Box<F>>,
 }
 
 /// The state of one hedged client request. If a node is slow or fails, the request is also sent to
 /// the next node while earlier attempts continue, and the first final response wins.
 struct HedgedCall<'a, F> {
     nodes: &'a Nodes,
-    hedge_config: HedgeConfig,
+    config: HedgeConfig,
     attempt_log: &'a mut AttemptLog,
-    running: Vec<Attempt<F>>,
-    /// Nodes already tried in this round.
-    tried: Vec<usize>,
+    in_flight: Vec<Attempt<F>>,
+    tried_this_round: Vec<usize>,
     /// Nodes that would expose the access token, with the error message.
-    barred: Vec<(usize, String)>,
+    insecure_nodes: Vec<(usize, String)>,
     /// Nodes that rejected the client certificate, with the error message.
-    uncertified: Vec<(usize, String)>,
+    certificate_rejections: Vec<(usize, String)>,
     /// Whether some node has read the request, and thus accepts the certificate.
-    is_accepted: bool,
+    is_certificate_accepted: bool,
     /// A status 429 response to return as the final result.
-    busy: Option<RawResponse>,
-    next: Option<Instant>,
+    busy_response: Option<RawResponse>,
+    /// `None` if no further attempt starts until a running one fails.
+    next_attempt_at: Option<Instant>,
     backoff: Backoff,
+    /// The node whose response is the result.
     winner: Option<usize>,
 }
 
@@ -218,77 +240,67 @@ struct HedgedCall<'a, F> {
 /// unresponsive nodes are still demoted.
 pub(crate) async fn hedge<T, F>(
     nodes: &Nodes,
-    hedge_config: HedgeConfig,
+    config: HedgeConfig,
     attempt_log: &mut AttemptLog,
     attempt: impl Fn(AttemptContext) -> F,
 ) -> Result<(usize, T), ClientError>
 where
     F: Future<Output = Result<T, AttemptError>>,
 {
-    let mut hedge = HedgedCall {
+    let mut call = HedgedCall {
         nodes,
-        hedge_config,
+        config,
         attempt_log,
-        running: Vec::new(),
-        tried: Vec::new(),
-        barred: Vec::new(),
-        uncertified: Vec::new(),
-        is_accepted: false,
-        busy: None,
-        next: Some(Instant::now()),
+        in_flight: Vec::new(),
+        tried_this_round: Vec::new(),
+        insecure_nodes: Vec::new(),
+        certificate_rejections: Vec::new(),
+        is_certificate_accepted: false,
+        busy_response: None,
+        next_attempt_at: Some(Instant::now()),
         backoff: Backoff::new(),
         winner: None,
     };
+
     loop {
         let now = Instant::now();
-        if let Some((status, body)) = hedge.busy.take() {
+        if let Some((status, body)) = call.busy_response.take() {
             return Err(response_error(status, &body));
         }
-        hedge.fail_timed_out(now);
-        if hedge.running.is_empty()
-            && let Some((_, reason)) = hedge.barred.pop()
-        {
-            let error = if hedge.attempt_log.is_ambiguous {
-                ClientError::Unknown
-            } else {
-                ClientError::Insecure
-            };
-            return Err(error(reason));
+
+        call.fail_timed_out_attempts(now);
+        if let Some(error) = call.configuration_error(now) {
+            return Err(error);
         }
-        if let Some(reason) = hedge.no_certificate(now) {
-            let error = if hedge.attempt_log.is_ambiguous {
-                ClientError::Unknown
-            } else {
-                ClientError::certificate_rejected
-            };
-            return Err(error(reason));
+        if now >= config.deadline || nodes.count() == 0 {
+            call.log_unfinished_attempts();
+            return Err(call.attempt_log.error(nodes));
         }
-        if now >= hedge_config.deadline || nodes.count() == 0 {
-            hedge.give_up();
-            return Err(hedge.attempt_log.error(nodes));
+
+        if call.next_attempt_at.is_some_and(|next_attempt_at| next_attempt_at <= now) {
+            call.start_attempt(now, &attempt);
         }
-        if hedge.next.is_some_and(|next| next <= now) {
-            hedge.start(now, &attempt);
-        }
-        let wake = hedge.wake(now);
+
+        // A response that has arrived takes precedence over a timer that has also expired.
+        let wake_at = call.next_timer(now);
         tokio::select! {
             biased;
-            (at, reply) = reply(&mut hedge.running) => {
-                if let Some(won) = hedge.take(at, reply) {
-                    return Ok(won);
+            (index, result) = first_finished(&mut call.in_flight) => {
+                if let Some(success) = call.finish_attempt(index, result) {
+                    return Ok(success);
                 }
             }
-            () = sleep_until(wake) => {}
+            () = sleep_until(wake_at) => {}
         }
     }
 }
 
 /// Returns the index and result of the first attempt that finishes.
-async fn reply<F: Future>(running: &mut [Attempt<F>]) -> (usize, F::Output) {
+async fn first_finished<F: Future>(attempts: &mut [Attempt<F>]) -> (usize, F::Output) {
     poll_fn(|context| {
-        for (at, one) in running.iter_mut().enumerate() {
-            if let Poll::Ready(reply) = one.reply.as_mut().poll(context) {
-                return Poll::Ready((at, reply));
+        for (index, attempt) in attempts.iter_mut().enumerate() {
+            if let Poll::Ready(result) = attempt.response.as_mut().poll(context) {
+                return Poll::Ready((index, result));
             }
         }
         Poll::Pending
@@ -299,166 +311,276 @@ async fn reply<F: Future>(running: &mut [Attempt<F>]) -> (usize, F::Output) {
 impl<F> HedgedCall<'_, F> {
     /// Whether the node is usable and has no attempt in flight.
     fn is_idle(&self, node: usize) -> bool {
-        !self.is_barred(node) && self.running.iter().all(|one| one.node != node)
+        self.is_usable(node) && self.in_flight.iter().all(|attempt| attempt.node != node)
     }
 
-    fn is_barred(&self, node: usize) -> bool {
-        self.barred.iter().chain(&self.uncertified).any(|(it, _)| *it == node)
+    /// Whether the node has not failed in a way that a retry would repeat.
+    fn is_usable(&self, node: usize) -> bool {
+        let mut excluded = self.insecure_nodes.iter().chain(&self.certificate_rejections);
+        excluded.all(|(excluded_node, _)| *excluded_node != node)
     }
 
-    /// Returns the certificate error once every node was tried and none can still accept the
-    /// certificate. A node to which the request could not be sent within one hedging delay is
-    /// treated as down.
-    fn no_certificate(&self, now: Instant) -> Option<String> {
-        let (node, reason) = self.uncertified.first()?;
-        let may_accept = |one: &Attempt<F>| {
-            one.send_state.was_sent() || now < one.began + self.hedge_config.hedge_delay
-        };
-        let is_open = self.is_accepted
-            || self.nodes.most_preferred(|node| self.is_due(node)).is_some()
-            || self.running.iter().any(may_accept);
-        (!is_open).then(|| format!("{}: {reason}", self.nodes.address(*node)))
+    /// Returns the most preferred idle node that has not been tried in this round.
+    fn untried_node(&self) -> Option<usize> {
+        self.nodes
+            .most_preferred(|node| self.is_idle(node) && !self.tried_this_round.contains(&node))
     }
 
-    fn is_due(&self, node: usize) -> bool {
-        self.is_idle(node) && !self.tried.contains(&node)
+    /// Returns the most preferred idle node.
+    fn idle_node(&self) -> Option<usize> {
+        self.nodes.most_preferred(|node| self.is_idle(node))
     }
 
-    fn start(&mut self, now: Instant, attempt: &impl Fn(AttemptContext) -> F) {
-        if self.hedge_config.is_too_late(self.attempt_log, now) {
-            self.next = None;
-            return;
-        }
-        let mut node = self.nodes.most_preferred(|node| self.is_due(node));
-        if node.is_none() {
-            // The next round.
-            self.tried.clear();
-            self.backoff.lengthen();
-            node = self.nodes.most_preferred(|node| self.is_idle(node));
-        }
-        let Some(node) = node.or_else(|| self.nodes.most_preferred(|node| !self.is_barred(node)))
-        else {
-            self.next = None;
-            return;
-        };
-        let attempts_in_flight = self.running.iter().filter(|one| one.node == node).count();
-        if let [only] = self.running.as_slice()
-            && attempts_in_flight == 1
-            && only.send_state.has_new_connection()
+    /// Returns an error if the client's own settings make further attempts pointless.
+    ///
+    /// Both `Insecure` and a rejected certificate promise that nothing was applied, so after an
+    /// ambiguous attempt the error is `Unknown` instead.
+    fn configuration_error(&mut self, now: Instant) -> Option<ClientError> {
+        // An attempt that is in flight at another endpoint may still succeed.
+        if self.in_flight.is_empty()
+            && let Some((_, reason)) = self.insecure_nodes.pop()
         {
-            let again_at = only.began + self.hedge_config.hedge_delay * AGAIN_AFTER;
-            if now < again_at {
-                self.next = Some(again_at);
+            if self.attempt_log.is_ambiguous {
+                return Some(ClientError::Unknown(reason));
+            }
+            return Some(ClientError::Insecure(reason));
+        }
+
+        if let Some(reason) = self.final_certificate_rejection(now) {
+            if self.attempt_log.is_ambiguous {
+                return Some(ClientError::Unknown(reason));
+            }
+            return Some(ClientError::certificate_rejected(reason));
+        }
+        None
+    }
+
+    /// Returns the first rejection of the client certificate, once every node was tried and none
+    /// can still accept the certificate.
+    fn final_certificate_rejection(&self, now: Instant) -> Option<String> {
+        let (node, reason) = self.certificate_rejections.first()?;
+
+        // A node that accepts the certificate may fail for a temporary reason, such as an election.
+        if self.is_certificate_accepted || self.untried_node().is_some() {
+            return None;
+        }
+
+        // A node to which the request could not be sent within one hedging delay is treated as
+        // down.
+        let may_be_accepted = self.in_flight.iter().any(|attempt| {
+            attempt.send_state.was_sent() || now < attempt.started_at + self.config.hedge_delay
+        });
+        if may_be_accepted {
+            return None;
+        }
+        Some(format!("{}: {reason}", self.nodes.address(*node)))
+    }
+
+    /// Starts the next attempt, unless it has to be postponed or there is none to start.
+    fn start_attempt(&mut self, now: Instant, attempt: &impl Fn(AttemptContext) -> F) {
+        // The deadline would cut the attempt off, and make the outcome of a write unknown.
+        if self.config.is_too_late(self.attempt_log, now) {
+            self.next_attempt_at = None;
+            return;
+        }
+
+        // Every node would expose the access token or has rejected the certificate.
+        let Some(node) = self.choose_node() else {
+            self.next_attempt_at = None;
+            return;
+        };
+
+        // A second attempt at the same node replaces a connection that was silently dropped. That
+        // is unlikely for a new connection, so such an attempt gets more time.
+        if let [only_attempt] = self.in_flight.as_slice()
+            && only_attempt.node == node
+            && only_attempt.send_state.has_new_connection()
+        {
+            let reconnect_at =
+                only_attempt.started_at + self.config.hedge_delay * RECONNECT_AFTER_DELAYS;
+            if now < reconnect_at {
+                self.next_attempt_at = Some(reconnect_at);
                 return;
             }
         }
-        let is_hedged = self.running.iter().any(|one| !one.is_hedged);
+
+        let attempts_in_flight = self.in_flight.iter().filter(|other| other.node == node).count();
+        let is_hedged = self.in_flight.iter().any(|other| !other.is_hedged);
         let send_state = Arc::new(SendState::default());
-        let reply = Box::pin(attempt(AttemptContext {
+        let response = Box::pin(attempt(AttemptContext {
             node,
             attempts_in_flight,
             is_hedged,
             send_state: Arc::clone(&send_state),
         }));
-        self.running.push(Attempt { node, is_hedged, began: now, send_state, reply });
-        self.tried.push(node);
-        self.plan(now, self.hedge_config.hedge_delay);
+        self.in_flight.push(Attempt { node, is_hedged, started_at: now, send_state, response });
+
+        self.tried_this_round.push(node);
+        self.schedule_next_attempt(now, self.config.hedge_delay);
     }
 
-    /// Schedules the next attempt, no earlier than `wait` from now.
-    fn plan(&mut self, now: Instant, wait: Duration) {
-        let wait = if self.nodes.most_preferred(|node| self.is_due(node)).is_some() {
-            Some(wait)
-        } else if self.nodes.most_preferred(|node| self.is_idle(node)).is_some() {
-            Some(wait.max(self.backoff.draw()))
-        } else if self.running.len() == 1 {
-            Some(self.hedge_config.hedge_delay)
-        } else if self.running.len() < ATTEMPTS_MIN {
-            let silent = u32::try_from(self.running.len()).unwrap_or(u32::MAX);
-            Some(self.hedge_config.hedge_delay * AGAIN_AFTER * silent)
+    /// Returns the node for the next attempt, and starts a new round if this one is complete.
+    fn choose_node(&mut self) -> Option<usize> {
+        if let Some(node) = self.untried_node() {
+            return Some(node);
+        }
+
+        self.tried_this_round.clear();
+        self.backoff.double();
+        if let Some(node) = self.idle_node() {
+            return Some(node);
+        }
+
+        // Every usable node has an attempt in flight. If the endpoint is a load balancer, another
+        // connection to it may reach another node.
+        self.nodes.most_preferred(|node| self.is_usable(node))
+    }
+
+    /// Schedules the next attempt. If a node is left in this round, it starts after `delay`.
+    fn schedule_next_attempt(&mut self, now: Instant, delay: Duration) {
+        let in_flight = self.in_flight.len();
+        self.next_attempt_at = if self.untried_node().is_some() {
+            Some(now + delay)
+        } else if self.idle_node().is_some() {
+            // The next attempt starts a new round.
+            Some(now + delay.max(self.backoff.jittered_delay()))
+        } else if in_flight == 1 {
+            // The only usable node has not responded, perhaps because its connection is dead.
+            Some(now + self.config.hedge_delay)
+        } else if in_flight < ATTEMPTS_MIN {
+            // Each unanswered attempt postpones a further connection to the same nodes.
+            let unanswered = u32::try_from(in_flight).unwrap_or(u32::MAX);
+            Some(now + self.config.hedge_delay * RECONNECT_AFTER_DELAYS * unanswered)
         } else {
             None
         };
-        self.next = wait.map(|wait| now + wait);
     }
 
-    fn take<T>(&mut self, at: usize, reply: Result<T, AttemptError>) -> Option<(usize, T)> {
-        let Attempt { node, send_state, .. } = self.running.swap_remove(at);
-        let lost = match reply {
-            Ok(reply) => {
-                let others = self.running.iter().any(|one| one.send_state.was_sent());
-                self.attempt_log.is_ambiguous |=
-                    self.hedge_config.is_write && (others || send_state.was_lost());
+    /// Removes the finished attempt at `index`. Returns its node and value if it has succeeded.
+    fn finish_attempt<T>(
+        &mut self,
+        index: usize,
+        result: Result<T, AttemptError>,
+    ) -> Option<(usize, T)> {
+        let Attempt { node, send_state, .. } = self.in_flight.swap_remove(index);
+        match result {
+            Ok(value) => {
+                // The response covers only this copy of the request. If it is a rejection, the
+                // caller must know that another copy can still be applied.
+                let has_other_copy = send_state.was_lost()
+                    || self.in_flight.iter().any(|attempt| attempt.send_state.was_sent());
+                if has_other_copy {
+                    self.record_unanswered_copy();
+                }
+
                 self.winner = Some(node);
                 self.nodes.promote(node);
-                return Some((node, reply));
+                Some((node, value))
             }
-            Err(lost) => lost,
-        };
-        let may_be_done = matches!(lost, AttemptError::Ambiguous(_)) || send_state.was_lost();
-        self.attempt_log.is_ambiguous |= self.hedge_config.is_write && may_be_done;
-        let reason = lost.to_string();
-        match lost {
-            // A 429 is final only if no other copy can take effect. Otherwise keep retrying: the
-            // limit may clear.
-            AttemptError::Busy(reply)
-                if !self.attempt_log.is_ambiguous && self.running.is_empty() =>
-            {
-                self.nodes.promote(node);
-                self.busy = Some(reply);
-                return None;
-            }
-            AttemptError::Busy(_) => self.is_accepted = true,
-            AttemptError::Insecure(reason) => self.barred.push((node, reason)),
-            AttemptError::CertRejected(reason) => self.uncertified.push((node, reason)),
-            AttemptError::NotApplied(_) | AttemptError::Ambiguous(_) => {
-                self.is_accepted |= send_state.was_sent()
+            Err(error) => {
+                self.handle_error(node, &send_state, error);
+                None
             }
         }
-        self.fail(node, reason);
-        None
     }
 
-    fn fail(&mut self, node: usize, reason: String) {
+    /// Records what the error of an attempt means for the outcome and for further attempts.
+    fn handle_error(&mut self, node: usize, send_state: &SendState, error: AttemptError) {
+        if matches!(error, AttemptError::Ambiguous(_)) || send_state.was_lost() {
+            self.record_unanswered_copy();
+        }
+
+        let reason = error.to_string();
+        match error {
+            AttemptError::Busy(response) => {
+                // A 429 is final only if no other copy can take effect. Otherwise keep retrying:
+                // the limit may clear.
+                if !self.attempt_log.is_ambiguous && self.in_flight.is_empty() {
+                    self.nodes.promote(node);
+                    self.busy_response = Some(response);
+                    return;
+                }
+                self.is_certificate_accepted = true;
+            }
+            AttemptError::Insecure(reason) => self.insecure_nodes.push((node, reason)),
+            AttemptError::CertRejected(reason) => self.certificate_rejections.push((node, reason)),
+            AttemptError::NotApplied(_) | AttemptError::Ambiguous(_) => {
+                self.is_certificate_accepted |= send_state.was_sent();
+            }
+        }
+        self.record_failure(node, reason);
+    }
+
+    /// Records that a node may have a copy of the request whose result is unknown. That makes the
+    /// outcome of a write ambiguous, and is harmless for a read.
+    fn record_unanswered_copy(&mut self) {
+        self.attempt_log.is_ambiguous |= self.config.is_write;
+    }
+
+    /// Logs a failed attempt, and continues at the next node without a hedging delay.
+    fn record_failure(&mut self, node: usize, reason: String) {
         self.attempt_log.add(node, reason);
         self.nodes.demote(node);
-        self.plan(Instant::now(), Duration::ZERO);
+        self.schedule_next_attempt(Instant::now(), Duration::ZERO);
     }
 
-    fn fail_timed_out(&mut self, now: Instant) {
-        let idle_timeout = self.hedge_config.idle_timeout;
-        while let Some(at) = self.running.iter().position(|one| one.began + idle_timeout <= now) {
-            let Attempt { node, began, send_state, .. } = self.running.swap_remove(at);
-            self.attempt_log.is_ambiguous |= self.hedge_config.is_write && send_state.was_sent();
-            self.fail(node, no_response_message(began));
+    /// Cancels the attempts that have reached the idle timeout.
+    fn fail_timed_out_attempts(&mut self, now: Instant) {
+        let idle_timeout = self.config.idle_timeout;
+        while let Some(index) =
+            self.in_flight.iter().position(|attempt| attempt.started_at + idle_timeout <= now)
+        {
+            let Attempt { node, started_at, send_state, .. } = self.in_flight.swap_remove(index);
+            if send_state.was_sent() {
+                self.record_unanswered_copy();
+            }
+            self.record_failure(node, no_response_message(started_at));
         }
     }
 
-    fn give_up(&mut self) {
-        for one in &self.running {
-            self.attempt_log.is_ambiguous |=
-                self.hedge_config.is_write && one.send_state.was_sent();
-            let tries = self.running.iter().filter(|it| it.node == one.node);
-            let began = tries.map(|it| it.began).min().unwrap_or(one.began);
+    /// Logs the attempts that are still in flight at the deadline.
+    fn log_unfinished_attempts(&mut self) {
+        if self.in_flight.iter().any(|attempt| attempt.send_state.was_sent()) {
+            self.record_unanswered_copy();
+        }
+
+        for attempt in &self.in_flight {
+            // The node has been unresponsive since the oldest of its attempts.
+            let node = attempt.node;
+            let attempts_at_node = self.in_flight.iter().filter(|other| other.node == node);
+            let unresponsive_since =
+                attempts_at_node.map(|other| other.started_at).min().unwrap_or(attempt.started_at);
+
             // Do not let an attempt that has only just started overwrite the node's earlier error.
-            if self.had_time(began) || !self.attempt_log.names(one.node) {
-                self.attempt_log.add(one.node, no_response_message(began));
+            if self.had_fair_time(unresponsive_since) || !self.attempt_log.has_failure_of(node) {
+                self.attempt_log.add(node, no_response_message(unresponsive_since));
             }
         }
     }
 
-    /// Whether an attempt started at `began` has had a fair time to complete: 20 % of the hedging
-    /// delay.
-    fn had_time(&self, began: Instant) -> bool {
-        began.elapsed() >= self.hedge_config.hedge_delay / 5
+    /// Whether an attempt has had a fair time to complete: 20 % of the hedging delay.
+    fn had_fair_time(&self, started_at: Instant) -> bool {
+        started_at.elapsed() >= self.config.hedge_delay / 5
     }
 
-    /// The next time at which a timer needs attention.
-    fn wake(&self, now: Instant) -> Instant {
-        let HedgeConfig { deadline, hedge_delay, idle_timeout, .. } = self.hedge_config;
-        let ends = |one: &Attempt<F>| [one.began + hedge_delay, one.began + idle_timeout];
-        let judged = self.running.iter().flat_map(ends).filter(|at| *at > now);
-        judged.chain(self.next).fold(deadline, Instant::min)
+    /// The next time at which [`hedge`] has something to do even without a response.
+    fn next_timer(&self, now: Instant) -> Instant {
+        let mut wake_at = self.config.deadline;
+        if let Some(next_attempt_at) = self.next_attempt_at {
+            wake_at = wake_at.min(next_attempt_at);
+        }
+
+        // After the hedging delay, an unsent attempt no longer postpones a certificate error. After
+        // the idle timeout, any attempt has failed.
+        for attempt in &self.in_flight {
+            for timeout in [self.config.hedge_delay, self.config.idle_timeout] {
+                let expires_at = attempt.started_at + timeout;
+                if expires_at > now {
+                    wake_at = wake_at.min(expires_at);
+                }
+            }
+        }
+        wake_at
     }
 }
 
@@ -466,13 +588,21 @@ impl<F> Drop for HedgedCall<'_, F> {
     /// Demotes the nodes that did not respond, so that later requests start elsewhere. A node that
     /// had very little time keeps its rank, unless this happens repeatedly.
     fn drop(&mut self) {
-        for one in self.running.iter().filter(|one| self.winner != Some(one.node)) {
-            let began = match self.winner {
-                Some(_) => one.began,
-                None => self.nodes.record_no_response(one.node, one.began),
+        for attempt in &self.in_flight {
+            // The node has responded on another connection.
+            if self.winner == Some(attempt.node) {
+                continue;
+            }
+
+            // A caller with a very short timeout never gives a hung node a fair time, so its
+            // consecutive cancellations are added up.
+            let unresponsive_since = if self.winner.is_some() {
+                attempt.started_at
+            } else {
+                self.nodes.record_no_response(attempt.node, attempt.started_at)
             };
-            if self.had_time(began) {
-                self.nodes.demote(one.node);
+            if self.had_fair_time(unresponsive_since) {
+                self.nodes.demote(attempt.node);
             }
         }
     }

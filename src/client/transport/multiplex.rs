@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use hyper::{Method, StatusCode};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, split};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf, split};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::yield_now;
 use tokio::time::timeout;
@@ -42,28 +42,33 @@ const HEADERS_MAX: usize = 16;
 const UNUSED_MAX: Duration = Duration::from_mins(1);
 /// Header with the number of a request and its response. A node advertises support by including it
 /// in the upgrade response.
-const NUMBER: &str = "oarlock-call";
+const CALL_NUMBER_HEADER: &str = "oarlock-call";
 /// Request numbers wrap here, because a node reads at most eight digits. No request is in flight
 /// for a full cycle.
-const NUMBERS: usize = 100_000_000;
+const CALL_NUMBER_MODULUS: usize = 100_000_000;
 /// Buffer space reserved for each read.
 const READ_BYTES: usize = 16 * 1024;
 
 /// Whether the request can be multiplexed: a small acquire, inspect, renew or release.
 pub(crate) fn can_multiplex(method: &Method, path: &str, body: &Bytes) -> bool {
-    let is_frequent = match *method {
+    // A node closes a multiplexed connection on any other request.
+    let is_supported = match *method {
         Method::POST => path.starts_with("/v1/locks/") || path.ends_with("/renew"),
         Method::GET => path.starts_with("/v1/locks/"),
         Method::DELETE => path.starts_with("/v1/leases/"),
         _ => false,
     };
+    if !is_supported || path.contains('?') {
+        return false;
+    }
+
     // A path with an empty name or id gets its response on a regular connection.
-    let is_whole = !path.ends_with('/') && !path.contains("//");
+    if path.ends_with('/') || path.contains("//") {
+        return false;
+    }
+
     // Method, version and headers need less than 100 bytes.
-    is_frequent
-        && is_whole
-        && !path.contains('?')
-        && path.len() + body.len() + 100 <= REQUEST_BYTES_MAX
+    path.len() + body.len() + 100 <= REQUEST_BYTES_MAX
 }
 
 /// The send buffer and the in-flight requests of a multiplexed client connection. The connection's
@@ -74,7 +79,7 @@ struct PipelineState {
     unsent: Vec<u8>,
     /// Response channels in request order, one per in-flight request. The node serves 256 at a
     /// time, which takes a few milliseconds.
-    waiting: VecDeque<oneshot::Sender<RawResponse>>,
+    ordered: VecDeque<oneshot::Sender<RawResponse>>,
     /// Response channels of numbered requests, whose responses may arrive out of order.
     numbered: HashMap<usize, oneshot::Sender<RawResponse>>,
     /// The last number used, or `None` if the node does not support numbered requests.
@@ -82,7 +87,7 @@ struct PipelineState {
     /// Time of the last request, since boot.
     used_at: Duration,
     /// Set when the connection accepts no more requests.
-    is_over: bool,
+    is_closed: bool,
 }
 
 /// The state that callers share with the I/O task of a multiplexed client connection, and the
@@ -91,7 +96,7 @@ struct PipelineState {
 struct MultiplexInner {
     // The standard mutex: it is never held across an await.
     state: Mutex<PipelineState>,
-    news: Notify,
+    wake_writer: Notify,
 }
 
 impl MultiplexInner {
@@ -105,8 +110,8 @@ pub(crate) struct MultiplexedConnection(Arc<MultiplexInner>);
 
 impl Drop for MultiplexedConnection {
     fn drop(&mut self) {
-        self.0.state().is_over = true;
-        self.0.news.notify_one();
+        self.0.state().is_closed = true;
+        self.0.wake_writer.notify_one();
     }
 }
 
@@ -117,71 +122,94 @@ impl MultiplexedConnection {
         address_offset: usize,
         identity: &Identity,
     ) -> Option<Self> {
-        // Requests on this connection have plain paths, which a gateway or proxy could not route.
+        // The in-memory fake has no socket. Requests on this connection have plain paths, which a
+        // gateway or proxy could not route.
         if identity.in_memory.is_some() || !identity.target_prefix(endpoint).is_empty() {
             return None;
         }
+
+        // The cause of a failure does not matter: requests continue on dedicated connections.
         let mut socket = identity.open(endpoint, address_offset).await.ok()?;
         let upgrading = upgrade(&mut socket, endpoint.address(), identity);
-        let agreed = timeout(UPGRADE_TIMEOUT, upgrading).await;
-        let head = agreed.ok()?.ok().filter(|head| head.starts_with("HTTP/1.1 101 "))?;
-        let line = Arc::<MultiplexInner>::default();
-        line.state().last_number = head.contains(&format!("\n{NUMBER}:")).then_some(0);
-        line.state().used_at = since_boot();
-        tokio::spawn(serve(CloseGuard(Arc::clone(&line)), socket));
-        Some(Self(line))
+        let Ok(Ok(head)) = timeout(UPGRADE_TIMEOUT, upgrading).await else { return None };
+        if !head.starts_with("HTTP/1.1 101 ") {
+            return None;
+        }
+
+        let supports_numbers = head.contains(&format!("\n{CALL_NUMBER_HEADER}:"));
+        let inner = Arc::<MultiplexInner>::default();
+        inner.state().last_number = supports_numbers.then_some(0);
+        inner.state().used_at = since_boot();
+
+        tokio::spawn(serve(CloseGuard(Arc::clone(&inner)), socket));
+        Some(Self(inner))
     }
 
     /// Whether the connection accepts requests.
     pub(crate) fn is_open(&self) -> bool {
         let state = self.0.state();
-        !state.is_over && since_boot().saturating_sub(state.used_at) < UNUSED_MAX
+        !state.is_closed && since_boot().saturating_sub(state.used_at) < UNUSED_MAX
     }
 
     /// Queues a request and returns a future for its response, or `None` if the connection is
-    /// closed.
+    /// closed. `waits_briefly` is for an acquire that may wait for its lock.
     pub(crate) fn send(
         &self,
         method: &Method,
         path: &str,
         body: &Bytes,
-        is_out_of_turn: bool,
+        waits_briefly: bool,
         send_state: &SendState,
     ) -> Option<impl Future<Output = Result<RawResponse, AttemptError>> + use<>> {
-        let (reply, answered) = oneshot::channel();
+        let (response_sender, response) = oneshot::channel();
         let mut state = self.0.state();
-        if state.is_over {
+        if state.is_closed {
             return None;
         }
+
+        // Writing to a vector cannot fail.
         let length = body.len();
-        let head = format_args!("{method} {path} HTTP/1.1\r\ncontent-length: {length}\r\n");
-        let _ = state.unsent.write_fmt(head);
-        if is_out_of_turn && let Some(last) = state.last_number {
-            let number = (last + 1) % NUMBERS;
-            let _ = write!(state.unsent, "{NUMBER}: {number}\r\n");
+        let _ = write!(state.unsent, "{method} {path} HTTP/1.1\r\ncontent-length: {length}\r\n");
+
+        // A node lets only a numbered request wait, because the wait of an ordered request would
+        // delay all later responses.
+        if waits_briefly && let Some(last_number) = state.last_number {
+            let number = (last_number + 1) % CALL_NUMBER_MODULUS;
+            let _ = write!(state.unsent, "{CALL_NUMBER_HEADER}: {number}\r\n");
             state.last_number = Some(number);
-            state.numbered.insert(number, reply);
+            state.numbered.insert(number, response_sender);
         } else {
-            state.waiting.push_back(reply);
+            state.ordered.push_back(response_sender);
         }
+
         state.unsent.extend_from_slice(b"\r\n");
         state.unsent.extend_from_slice(body);
         state.used_at = since_boot();
         drop(state);
+
+        // The request counts as sent from now on, because cancelling it leaves it in the buffer.
         send_state.record_sent();
-        self.0.news.notify_one();
-        let lost =
-            |_| AttemptError::Ambiguous("the connection closed before the response".to_owned());
-        Some(async move { answered.await.map_err(lost) })
+        self.0.wake_writer.notify_one();
+
+        Some(async move {
+            response.await.map_err(|_| {
+                AttemptError::Ambiguous("the connection closed before the response".to_owned())
+            })
+        })
     }
 }
 
 /// Sends the upgrade request, and returns the response head.
 async fn upgrade(socket: &mut Socket, address: &str, identity: &Identity) -> io::Result<String> {
-    let token = identity.bearer().map(|it| format!("authorization: {it}\r\n")).unwrap_or_default();
+    let authorization = match identity.bearer() {
+        Some(bearer) => format!("authorization: {bearer}\r\n"),
+        None => String::new(),
+    };
     let request = format!(
-        "GET /v1/calls HTTP/1.1\r\nhost: {address}\r\nconnection: upgrade\r\nupgrade: oarlock-calls\r\n{token}\r\n"
+        "GET /v1/calls HTTP/1.1\r\nhost: {address}\r\nconnection: upgrade\r\n\
+         upgrade: oarlock-calls\r\n{authorization}\r\n"
     );
+
     socket.write_all(request.as_bytes()).await?;
     socket.flush().await?;
     read_head(socket).await
@@ -195,73 +223,107 @@ impl Drop for CloseGuard {
     /// Fails all in-flight requests.
     fn drop(&mut self) {
         let mut state = self.0.state();
-        state.is_over = true;
-        state.waiting.clear();
+        state.is_closed = true;
+        state.ordered.clear();
         state.numbered.clear();
     }
 }
 
-async fn serve(served: CloseGuard, socket: Socket) {
+/// The I/O task of a connection. It ends when the handle is dropped or the socket fails, and its
+/// guard then fails the requests that have no response.
+async fn serve(close_guard: CloseGuard, socket: Socket) {
     let (mut reader, mut writer) = split(socket);
-    let sending = async {
-        loop {
-            served.0.news.notified().await;
-            // Let other ready tasks add their requests to this write.
-            yield_now().await;
-            let (unsent, is_over) = {
-                let mut state = served.0.state();
-                (std::mem::take(&mut state.unsent), state.is_over)
-            };
-            writer.write_all(&unsent).await?;
-            writer.flush().await?;
-            if is_over {
-                return Ok::<_, io::Error>(());
-            }
-        }
-    };
-    let reading = async {
-        let mut input = BytesMut::new();
-        loop {
-            input.reserve(READ_BYTES);
-            if reader.read_buf(&mut input).await? == 0 {
-                return Err::<Infallible, io::Error>(io::ErrorKind::UnexpectedEof.into());
-            }
-            while let Some((number, reply)) = parse_response(&mut input)? {
-                let waiting = match number {
-                    Some(number) => served.0.state().numbered.remove(&number),
-                    None => served.0.state().waiting.pop_front(),
-                };
-                // The request may have been cancelled.
-                let _ = waiting.ok_or(io::ErrorKind::InvalidData)?.send(reply);
-            }
-        }
-    };
     tokio::select! {
-        _over = sending => {}
-        _broken = reading => {}
+        _closed = write_requests(&close_guard.0, &mut writer) => {}
+        _broken = read_responses(&close_guard.0, &mut reader) => {}
     }
 }
 
-/// Removes the next complete response from `input`, and returns it with its number, if any.
+/// Writes the send buffer whenever it has requests, until the connection is closed.
+async fn write_requests(inner: &MultiplexInner, writer: &mut WriteHalf<Socket>) -> io::Result<()> {
+    loop {
+        inner.wake_writer.notified().await;
+        // Let other ready tasks add their requests to this write.
+        yield_now().await;
+
+        let (unsent, is_closed) = {
+            let mut state = inner.state();
+            (std::mem::take(&mut state.unsent), state.is_closed)
+        };
+        writer.write_all(&unsent).await?;
+        writer.flush().await?;
+
+        if is_closed {
+            return Ok(());
+        }
+    }
+}
+
+/// Delivers each response to the caller that waits for it, until the connection fails.
+async fn read_responses(
+    inner: &MultiplexInner,
+    reader: &mut ReadHalf<Socket>,
+) -> io::Result<Infallible> {
+    let mut input = BytesMut::new();
+    loop {
+        input.reserve(READ_BYTES);
+        if reader.read_buf(&mut input).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+
+        while let Some((number, response)) = parse_response(&mut input)? {
+            let response_sender = match number {
+                Some(number) => inner.state().numbered.remove(&number),
+                None => inner.state().ordered.pop_front(),
+            };
+            // After a response without a request, later responses could reach the wrong callers.
+            let Some(response_sender) = response_sender else { return Err(malformed()) };
+
+            // The request may have been cancelled.
+            let _ = response_sender.send(response);
+        }
+    }
+}
+
+/// Removes the next response from `input`, and returns it with its number, if any. Returns `None`
+/// and leaves `input` unchanged if the response has not arrived completely.
 fn parse_response(input: &mut BytesMut) -> io::Result<Option<(Option<usize>, RawResponse)>> {
-    let nonsense = || io::Error::from(io::ErrorKind::InvalidData);
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
-    let mut response = httparse::Response::new(&mut headers);
-    let Ok(parsed) = response.parse(input) else { return Err(nonsense()) };
-    let httparse::Status::Complete(head) = parsed else { return Ok(None) };
-    let number_in = |name| {
-        let header = response.headers.iter().find(|it| it.name.eq_ignore_ascii_case(name))?;
-        let number = std::str::from_utf8(header.value).ok().and_then(|it| it.parse::<usize>().ok());
-        Some(number.ok_or_else(nonsense))
+    let mut head = httparse::Response::new(&mut headers);
+    let head_length = match head.parse(input) {
+        Ok(httparse::Status::Complete(head_length)) => head_length,
+        Ok(httparse::Status::Partial) => return Ok(None),
+        Err(_) => return Err(malformed()),
     };
-    let number = number_in(NUMBER).transpose()?;
-    let length = number_in("content-length").transpose()?;
-    let status = response.code.and_then(|code| StatusCode::from_u16(code).ok());
-    let length = length.filter(|length| *length <= RESPONSE_BYTES_MAX);
-    let (length, status) = length.zip(status).ok_or_else(nonsense)?;
-    if input.len().saturating_sub(head) < length {
+
+    let code = head.code.ok_or_else(malformed)?;
+    let status = StatusCode::from_u16(code).map_err(|_| malformed())?;
+    let number = numeric_header(head.headers, CALL_NUMBER_HEADER)?;
+
+    // Only the length tells where the next response starts.
+    let body_length = numeric_header(head.headers, "content-length")?.ok_or_else(malformed)?;
+    if body_length > RESPONSE_BYTES_MAX {
+        return Err(malformed());
+    }
+    if input.len().saturating_sub(head_length) < body_length {
         return Ok(None);
     }
-    input.advance(head);
-    Ok(Some((number, (status, input.split_to(length).freeze()))))
+
+    input.advance(head_length);
+    let body = input.split_to(body_length).freeze();
+    Ok(Some((number, (status, body))))
+}
+
+/// Returns the value of a header, or `None` if it is absent. Fails if the value is not a number.
+fn numeric_header(headers: &[httparse::Header<'_>], name: &str) -> io::Result<Option<usize>> {
+    let Some(header) = headers.iter().find(|header| header.name.eq_ignore_ascii_case(name)) else {
+        return Ok(None);
+    };
+    let text = std::str::from_utf8(header.value).map_err(|_| malformed())?;
+    let number = text.parse().map_err(|_| malformed())?;
+    Ok(Some(number))
+}
+
+fn malformed() -> io::Error {
+    io::ErrorKind::InvalidData.into()
 }

@@ -29,22 +29,23 @@ const MULTIPLEX_FROM: usize = 4;
 const UPGRADE_RETRY_INTERVAL: Duration = Duration::from_mins(1);
 /// Time for which a failed endpoint is not preferred even if it is the leader. It may be reachable
 /// for its peers but not for this client.
-const FAILED_FOR: Duration = Duration::from_mins(1);
+const FAILURE_PENALTY: Duration = Duration::from_mins(1);
 /// Cancelled requests that are at most this far apart count as one unresponsive period.
-const SILENCE_GAP: Duration = Duration::from_secs(1);
+const UNRESPONSIVE_GAP_MAX: Duration = Duration::from_secs(1);
 
 /// An endpoint and the limits of its connections.
 struct Node {
     endpoint: Endpoint,
     budget: ConnectionBudget,
     /// Each connection holds a clone, so the reference count tracks the number of connections.
-    count: Arc<()>,
+    connection_count: Arc<()>,
 }
 
 impl Node {
+    /// Returns `None` for an endpoint without an address, such as an empty string.
     fn new(text: &str) -> Option<Self> {
         let endpoint = Endpoint::unchecked(text)?;
-        Some(Self { endpoint, budget: ConnectionBudget::new(), count: Arc::default() })
+        Some(Self { endpoint, budget: ConnectionBudget::new(), connection_count: Arc::default() })
     }
 }
 
@@ -71,7 +72,7 @@ struct EndpointState {
     /// When it failed last, as time since boot.
     failed_at: Option<Duration>,
     /// Start and end of the current run of requests that were cancelled without a response.
-    silence: Option<(Instant, Instant)>,
+    unresponsive_period: Option<(Instant, Instant)>,
     multiplex_state: MultiplexState,
 }
 
@@ -83,7 +84,7 @@ struct NodesState {
     /// Indexed by endpoint.
     endpoint_states: Vec<EndpointState>,
     /// Pooled connections, most recently used last.
-    idle: Vec<(usize, HttpConnection)>,
+    pool: Vec<(usize, HttpConnection)>,
     /// The leader's endpoint, if known. Responses from other nodes do not displace it from first
     /// place.
     leader: Option<usize>,
@@ -107,15 +108,19 @@ pub(crate) struct Nodes {
 impl Nodes {
     pub(crate) fn new(endpoints: &[String], identity: Identity) -> Self {
         let endpoints: Vec<_> = endpoints.iter().filter_map(|text| Node::new(text)).collect();
-        let order = (0..endpoints.len()).collect();
-        let endpoint_states = endpoints.iter().map(|_| EndpointState::default()).collect();
-        let state =
-            Mutex::new(NodesState { order, endpoint_states, idle: Vec::new(), leader: None });
-        let mut renewal_phase = [0; 4];
-        // If this fails, the phase is zero, and renewals merely coincide with those of other
-        // clients.
-        let _ = getrandom::fill(&mut renewal_phase);
-        let renewal_phase = Duration::from_millis(u32::from_le_bytes(renewal_phase).into());
+        let state = NodesState {
+            order: (0..endpoints.len()).collect(),
+            endpoint_states: endpoints.iter().map(|_| EndpointState::default()).collect(),
+            pool: Vec::new(),
+            leader: None,
+        };
+
+        // If there is no randomness, the phase is zero, and renewals merely coincide with those of
+        // other clients.
+        let mut random = [0; 4];
+        let _ = getrandom::fill(&mut random);
+        let renewal_phase = Duration::from_millis(u32::from_le_bytes(random).into());
+
         Self {
             endpoints,
             request_budget: RequestBudget::new(),
@@ -123,7 +128,7 @@ impl Nodes {
             renewal_phase,
             leader_lookup_at_ms: AtomicU64::new(0),
             last_wait_ms: AtomicU64::new(0),
-            state,
+            state: Mutex::new(state),
         }
     }
 
@@ -144,45 +149,62 @@ impl Nodes {
     }
 
     /// Returns the most preferred node that satisfies the predicate.
-    pub(crate) fn most_preferred(&self, suits: impl Fn(usize) -> bool) -> Option<usize> {
-        self.state().order.iter().copied().find(|node| suits(*node))
+    pub(crate) fn most_preferred(&self, predicate: impl Fn(usize) -> bool) -> Option<usize> {
+        self.state().order.iter().copied().find(|node| predicate(*node))
     }
 
     /// Records a response, and prefers the node unless another one is the known leader.
     pub(crate) fn promote(&self, node: usize) {
         let mut state = self.state();
-        state.endpoint_states[node].silence = None;
-        if state.order.first() != Some(&node) && state.leader.is_none_or(|leader| leader == node) {
-            state.order.retain(|it| *it != node);
-            state.order.insert(0, node);
+        state.endpoint_states[node].unresponsive_period = None;
+
+        // A follower has to forward each request, so it does not displace the leader.
+        let is_first = state.order.first() == Some(&node);
+        let has_other_leader = state.leader.is_some_and(|leader| leader != node);
+        if is_first || has_other_leader {
+            return;
+        }
+        state.order.retain(|other| *other != node);
+        state.order.insert(0, node);
+    }
+
+    /// Prefers the leader at this address until it fails. An address that is not an endpoint of
+    /// this client counts as no leader.
+    pub(crate) fn prefer_leader(&self, address: Option<&str>) {
+        let leader =
+            self.endpoints.iter().position(|node| Some(node.endpoint.address()) == address);
+
+        // The leader may be reachable for its peers, but not for this client.
+        if let Some(leader) = leader
+            && !self.has_failed_recently(leader)
+        {
+            self.state().leader = Some(leader);
+            self.promote(leader);
+        } else {
+            self.state().leader = None;
         }
     }
 
-    /// Prefers the leader at this address until it fails.
-    pub(crate) fn prefer_leader(&self, address: Option<&str>) {
-        let is_there = |node: &Node| Some(node.endpoint.address()) == address;
-        let has_failed = |node: &usize| {
-            let failed_at = self.state().endpoint_states[*node].failed_at;
-            failed_at.is_some_and(|at| since_boot().saturating_sub(at) < FAILED_FOR)
-        };
-        let leader = self.endpoints.iter().position(is_there).filter(|node| !has_failed(node));
-        self.state().leader = leader;
-        if let Some(leader) = leader {
-            self.promote(leader);
-        }
+    fn has_failed_recently(&self, node: usize) -> bool {
+        let failed_at = self.state().endpoint_states[node].failed_at;
+        failed_at.is_some_and(|failed_at| since_boot().saturating_sub(failed_at) < FAILURE_PENALTY)
     }
 
     /// Records a failure or timeout: moves the node to the end of the order and discards its
     /// connections.
     pub(crate) fn demote(&self, node: usize) {
         let mut state = self.state();
-        state.order.retain(|it| *it != node);
+        state.order.retain(|other| *other != node);
         state.order.push(node);
+        if state.leader == Some(node) {
+            state.leader = None;
+        }
+
         let endpoint_state = &mut state.endpoint_states[node];
         endpoint_state.failures = endpoint_state.failures.wrapping_add(1);
         endpoint_state.failed_at = Some(since_boot());
-        endpoint_state.silence = None;
-        state.leader = state.leader.filter(|leader| *leader != node);
+        endpoint_state.unresponsive_period = None;
+
         drop(state);
         self.discard_connections(node);
     }
@@ -191,39 +213,46 @@ impl Nodes {
     /// silently dropped one connection, it has probably dropped all of them.
     pub(crate) fn discard_connections(&self, node: usize) {
         let mut state = self.state();
+
+        // In-flight requests keep the multiplexed connection alive until they finish. `Requested`
+        // stays, because it limits how often an upgrade is retried.
         let multiplex_state = &mut state.endpoint_states[node].multiplex_state;
-        // In-flight requests keep the multiplexed connection alive until they finish.
         if matches!(multiplex_state, MultiplexState::Open(..)) {
             *multiplex_state = MultiplexState::None;
         }
-        state.idle.retain(|(it, _)| *it != node);
+
+        state.pool.retain(|(pooled_node, _)| *pooled_node != node);
     }
 
     /// Records a request that was cancelled without a response. Returns since when the node has
     /// been unresponsive.
-    pub(crate) fn record_no_response(&self, node: usize, began: Instant) -> Instant {
-        let silence = &mut self.state().endpoint_states[node].silence;
-        let since = silence
-            .filter(|(_, last)| last.elapsed() < SILENCE_GAP)
-            .map_or(began, |(since, _)| since);
-        *silence = Some((since, Instant::now()));
-        since
+    pub(crate) fn record_no_response(&self, node: usize, started_at: Instant) -> Instant {
+        let mut state = self.state();
+        let period = &mut state.endpoint_states[node].unresponsive_period;
+
+        // A cancellation that closely follows another continues its period.
+        let unresponsive_since = match *period {
+            Some((start, end)) if end.elapsed() < UNRESPONSIVE_GAP_MAX => start,
+            _ => started_at,
+        };
+        *period = Some((unresponsive_since, Instant::now()));
+        unresponsive_since
     }
 
     /// Returns the node's multiplexed connection, if it is open and has the current identity.
     pub(crate) fn multiplexed_connection(&self, node: usize) -> Option<Arc<MultiplexedConnection>> {
-        let current = self.credentials.generation();
+        let current_generation = self.credentials.generation();
         let mut state = self.state();
         let multiplex_state = &mut state.endpoint_states[node].multiplex_state;
-        match multiplex_state {
-            MultiplexState::Open(connection, generation)
-                if *generation == current && connection.is_open() =>
-            {
-                return Some(Arc::clone(connection));
-            }
-            MultiplexState::Open(..) => *multiplex_state = MultiplexState::None,
-            MultiplexState::None | MultiplexState::Requested(_) => {}
+        let MultiplexState::Open(connection, generation) = multiplex_state else { return None };
+
+        // The node authenticates every request with the identity that opened the connection.
+        if *generation == current_generation && connection.is_open() {
+            return Some(Arc::clone(connection));
         }
+
+        // Forget the unusable connection, so that `multiplex_if_busy` can open another.
+        *multiplex_state = MultiplexState::None;
         None
     }
 
@@ -231,38 +260,45 @@ impl Nodes {
     /// flight.
     fn multiplex_if_busy(self: &Arc<Self>, node: usize) {
         let mut state = self.state();
-        let idle = state.idle.iter().filter(|(it, _)| *it == node).count();
-        // One reference belongs to the endpoint itself.
-        if Arc::strong_count(&self.endpoints[node].count) <= MULTIPLEX_FROM + idle {
+
+        // Each connection that is not in the pool carries one request. One reference belongs to the
+        // endpoint itself.
+        let pooled = state.pool.iter().filter(|(pooled_node, _)| *pooled_node == node).count();
+        let connections = Arc::strong_count(&self.endpoints[node].connection_count) - 1;
+        if connections < MULTIPLEX_FROM + pooled {
             return;
         }
+
         let multiplex_state = &mut state.endpoint_states[node].multiplex_state;
-        let may_ask = match multiplex_state {
+        let may_upgrade = match multiplex_state {
             MultiplexState::None => true,
-            MultiplexState::Requested(at) => {
-                since_boot().saturating_sub(*at) >= UPGRADE_RETRY_INTERVAL
+            // That upgrade is still in progress, or the node has rejected it.
+            MultiplexState::Requested(requested_at) => {
+                since_boot().saturating_sub(*requested_at) >= UPGRADE_RETRY_INTERVAL
             }
             MultiplexState::Open(..) => false,
         };
-        if may_ask {
+        if may_upgrade {
             *multiplex_state = MultiplexState::Requested(since_boot());
             tokio::spawn(Arc::clone(self).open_multiplexed(node));
         }
     }
 
+    /// Opens the node's multiplexed connection. After a failure the state stays `Requested`, which
+    /// delays the next upgrade.
     async fn open_multiplexed(self: Arc<Self>, node: usize) {
+        let endpoint = &self.endpoints[node].endpoint;
         let address_offset = self.state().endpoint_states[node].failures;
         let identity = self.credentials.get();
-        let opened =
-            MultiplexedConnection::open(&self.endpoints[node].endpoint, address_offset, &identity)
-                .await;
-        if let Some(connection) = opened {
+
+        let connection = MultiplexedConnection::open(endpoint, address_offset, &identity).await;
+        if let Some(connection) = connection {
             self.state().endpoint_states[node].multiplex_state =
                 MultiplexState::Open(Arc::new(connection), identity.generation);
         }
     }
 
-    /// Takes an idle connection to the node from the pool.
+    /// Takes the node's most recently used open connection from the pool, if there is one.
     pub(crate) fn take_from_pool(
         &self,
         node: usize,
@@ -270,29 +306,34 @@ impl Nodes {
     ) -> Option<HttpConnection> {
         let generation = self.credentials.generation();
         let mut state = self.state();
+
         // Connections with an earlier token would count against the identity's connection quota.
-        state.idle.retain(|(_, idle)| idle.identity_generation >= generation);
-        loop {
-            let suits =
-                |(it, idle): &(usize, HttpConnection)| *it == node && idle.purpose == purpose;
-            let at = state.idle.iter().rposition(suits)?;
-            let (_, connection) = state.idle.remove(at);
+        state.pool.retain(|(_, connection)| connection.identity_generation >= generation);
+
+        while let Some(index) = state.pool.iter().rposition(|(pooled_node, connection)| {
+            *pooled_node == node && connection.purpose == purpose
+        }) {
+            // The node may have closed the connection while it was idle.
+            let (_, connection) = state.pool.remove(index);
             if connection.is_open() {
                 return Some(connection);
             }
         }
+        None
     }
 
-    /// Returns a connection to the pool.
+    /// Returns a connection to the pool, unless it has closed. A full pool evicts its least
+    /// recently used connection.
     pub(crate) fn return_to_pool(&self, node: usize, connection: HttpConnection) {
         if !connection.is_open() {
             return;
         }
+
         let mut state = self.state();
-        if state.idle.len() >= IDLE_MAX {
-            state.idle.remove(0);
+        if state.pool.len() >= IDLE_MAX {
+            state.pool.remove(0);
         }
-        state.idle.push((node, connection));
+        state.pool.push((node, connection));
     }
 
     /// Opens a connection. `attempts_in_flight` is the number of this request's earlier attempts at
@@ -303,14 +344,21 @@ impl Nodes {
         attempts_in_flight: usize,
         purpose: ConnectionPurpose,
     ) -> Result<HttpConnection, AttemptError> {
-        let Node { endpoint, count, .. } = &self.endpoints[node];
+        let Node { endpoint, connection_count, .. } = &self.endpoints[node];
         let identity = self.credentials.get();
+
+        // A host name may resolve to multiple nodes. Skip one address for each attempt that has
+        // failed or is still waiting for a response.
         let failures = self.state().endpoint_states[node].failures;
         let address_offset = failures.wrapping_add(attempts_in_flight);
-        let count = Arc::clone(count);
+
+        // The new connection already counts for the decision to multiplex.
+        let connection_count = Arc::clone(connection_count);
         self.multiplex_if_busy(node);
+
         let mut connection =
-            HttpConnection::open(endpoint, address_offset, &identity, purpose, count).await?;
+            HttpConnection::open(endpoint, address_offset, &identity, purpose, connection_count)
+                .await?;
         connection.acceptance = Some(self.credentials.acceptance_report(identity.generation));
         Ok(connection)
     }
@@ -330,14 +378,14 @@ impl Nodes {
         }
     }
 
-    /// Looks for another identity after the nodes have rejected generation `rejected`, and returns
-    /// whether there is one.
-    pub(crate) async fn replace_rejected_identity(&self, rejected: u64) -> bool {
-        let is_new = self.credentials.replace_rejected(rejected).await;
-        if is_new {
+    /// Looks for another identity after the nodes have rejected the one of this generation, and
+    /// returns whether there is one.
+    pub(crate) async fn replace_rejected_identity(&self, rejected_generation: u64) -> bool {
+        let is_replaced = self.credentials.replace_rejected(rejected_generation).await;
+        if is_replaced {
             self.reset_multiplexing();
         }
-        is_new
+        is_replaced
     }
 
     /// Closes the multiplexed connections, and allows new ones even where an upgrade was rejected.
@@ -356,7 +404,7 @@ mod tests {
     use super::*;
 
     fn nodes(endpoints: &[&str]) -> Arc<Nodes> {
-        let endpoints: Vec<String> = endpoints.iter().map(|&it| it.to_owned()).collect();
+        let endpoints: Vec<String> = endpoints.iter().map(|&text| text.to_owned()).collect();
         Arc::new(Nodes::new(&endpoints, Identity::default()))
     }
 

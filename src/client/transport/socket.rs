@@ -24,7 +24,7 @@ use crate::transport::connection::{AttemptError, not_applied};
 
 /// Time limit for DNS resolution plus connect, and separately for a proxy's tunnel and for the TLS
 /// handshake.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Idle time before the first TCP keepalive probe.
 const PROBE_AFTER: Duration = Duration::from_secs(10);
 /// Time between two probes.
@@ -44,7 +44,7 @@ pub enum Socket {
 }
 
 /// Builds the error for a token that would be sent in plaintext.
-fn leaks(address: &str) -> AttemptError {
+fn insecure_error(address: &str) -> AttemptError {
     AttemptError::Insecure(format!(
         "the access token was not sent, because the connection to the remote host {address} is not \
          encrypted. Use TLS (https://, --ca, `Identity::with_tls`), or allow plaintext on a private \
@@ -56,8 +56,10 @@ fn leaks(address: &str) -> AttemptError {
 /// address that is tried first.
 async fn dial(address: &str, address_offset: usize) -> io::Result<TcpStream> {
     let mut addresses: Vec<SocketAddr> = lookup_host(address).await?.collect();
-    let first = address_offset % addresses.len().max(1);
-    addresses.rotate_left(first);
+    let first_index = address_offset % addresses.len().max(1);
+    addresses.rotate_left(first_index);
+
+    // This tries the addresses in order, and returns the last error.
     TcpStream::connect(addresses.as_slice()).await
 }
 
@@ -84,11 +86,17 @@ fn is_loopback_host(address: &str) -> bool {
         || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
 }
 
-/// Runs one step of connecting under [`CONNECT_DEADLINE`], and describes its failure.
-async fn step<T>(name: &str, work: impl Future<Output = io::Result<T>>) -> Result<T, String> {
-    let result = timeout(CONNECT_DEADLINE, work).await;
-    let timed_out = |_| format!("{name} timed out after {} s", CONNECT_DEADLINE.as_secs());
-    result.map_err(timed_out)?.map_err(|error| match Errno::from_io_error(&error) {
+/// Runs one step of connecting under [`CONNECT_TIMEOUT`], and describes its failure.
+async fn connect_step<T>(
+    name: &str,
+    step: impl Future<Output = io::Result<T>>,
+) -> Result<T, String> {
+    let Ok(result) = timeout(CONNECT_TIMEOUT, step).await else {
+        return Err(format!("{name} timed out after {} s", CONNECT_TIMEOUT.as_secs()));
+    };
+
+    result.map_err(|error| match Errno::from_io_error(&error) {
+        // The fault is in this process, so the message must not blame the node.
         Some(Errno::MFILE | Errno::NFILE) => format!("{OUT_OF_DESCRIPTORS}: {error}"),
         _ => error.to_string(),
     })
@@ -98,12 +106,15 @@ impl Identity {
     /// Connects to an [endpoint](Endpoint), through the proxy if there is one. Fails with
     /// [`ClientError::Insecure`] if the access token would be sent to a remote host in plaintext.
     pub async fn connect(&self, address: &str) -> Result<Socket, ClientError> {
-        let endpoint = Endpoint::unchecked(address)
-            .ok_or_else(|| ClientError::Unreachable("the endpoint is empty".to_owned()))?;
-        self.open(&endpoint, 0).await.map_err(|lost| match lost {
-            AttemptError::Insecure(reason) => ClientError::Insecure(reason),
-            lost => ClientError::Unreachable(format!("{address}: {lost}")),
-        })
+        let Some(endpoint) = Endpoint::unchecked(address) else {
+            return Err(ClientError::Unreachable("the endpoint is empty".to_owned()));
+        };
+
+        match self.open(&endpoint, 0).await {
+            Ok(socket) => Ok(socket),
+            Err(AttemptError::Insecure(reason)) => Err(ClientError::Insecure(reason)),
+            Err(error) => Err(ClientError::Unreachable(format!("{address}: {error}"))),
+        }
     }
 
     /// Connects to the node. `address_offset` selects among the addresses of a host name.
@@ -113,38 +124,58 @@ impl Identity {
         address_offset: usize,
     ) -> Result<Socket, AttemptError> {
         let address = endpoint.address();
-        let first_hop = self.proxy.as_ref().map_or(address, |proxy| &proxy.address);
+        let first_hop = match &self.proxy {
+            Some(proxy) => proxy.address.as_str(),
+            None => address,
+        };
+
+        // A plaintext token must stay on this host, both on its way to the proxy and behind it.
         let must_stay_local = self.would_leak() && !endpoint.is_https();
         if must_stay_local && self.proxy.is_some() && !is_loopback_host(address) {
-            return Err(leaks(address));
+            return Err(insecure_error(address));
         }
         if must_stay_local && is_remote_ip(first_hop) {
-            return Err(leaks(first_hop));
+            return Err(insecure_error(first_hop));
         }
-        let at_first_hop = |reason: String| match &self.proxy {
-            Some(proxy) => not_applied(format!("proxy {}: {reason}", proxy.address)),
-            None => not_applied(reason),
-        };
-        let mut stream =
-            step("connecting", dial(first_hop, address_offset)).await.map_err(at_first_hop)?;
+
+        let mut stream = connect_step("connecting", dial(first_hop, address_offset))
+            .await
+            .map_err(|reason| self.first_hop_error(reason))?;
         tune(&stream).map_err(not_applied)?;
+
         // A host name may resolve to any address, so check the actual peer.
         let peer = stream.peer_addr().map_err(not_applied)?;
         if must_stay_local && !peer.ip().to_canonical().is_loopback() {
-            return Err(leaks(first_hop));
+            return Err(insecure_error(first_hop));
         }
-        let config = match &self.tls {
+
+        let tls_config = match &self.tls {
             Some(config) => config.clone(),
-            None if endpoint.is_https() => tls::system_roots()
-                .and_then(|roots| tls::config(roots, None))
-                .map_err(not_applied)?,
+            None if endpoint.is_https() => {
+                let roots = tls::system_roots().map_err(not_applied)?;
+                tls::config(roots, None).map_err(not_applied)?
+            }
+            // A proxy forwards plaintext requests itself, so they need no tunnel.
             None => return Ok(Socket::Plain(stream)),
         };
+
         if let Some(proxy) = &self.proxy {
-            step("CONNECT", proxy.tunnel(&mut stream, address)).await.map_err(at_first_hop)?;
+            connect_step("CONNECT", proxy.tunnel(&mut stream, address))
+                .await
+                .map_err(|reason| self.first_hop_error(reason))?;
         }
-        let secured = step("the TLS handshake", tls_handshake(&config, address, stream)).await;
-        Ok(Socket::Secured(Box::new(secured.map_err(not_applied)?)))
+        let handshake = tls_handshake(&tls_config, address, stream);
+        let tls_stream = connect_step("the TLS handshake", handshake).await.map_err(not_applied)?;
+        Ok(Socket::Secured(Box::new(tls_stream)))
+    }
+
+    /// Builds the error for a failure at the first hop. It names the proxy if there is one, because
+    /// the caller reports the error under the node's address.
+    fn first_hop_error(&self, reason: String) -> AttemptError {
+        match &self.proxy {
+            Some(proxy) => AttemptError::NotApplied(format!("proxy {}: {reason}", proxy.address)),
+            None => AttemptError::NotApplied(reason),
+        }
     }
 }
 
@@ -194,7 +225,7 @@ mod tests {
 
     #[tokio::test]
     async fn exhausted_descriptors_are_not_reported_as_node_failure() {
-        let failed = step::<()>("connecting", async { Err(Errno::MFILE.into()) }).await;
+        let failed = connect_step::<()>("connecting", async { Err(Errno::MFILE.into()) }).await;
         let error = ClientError::Unreachable(failed.expect_err("no descriptor"));
         assert!(error.is_out_of_descriptors() && !error.to_string().contains("node"), "{error}");
     }

@@ -22,9 +22,12 @@ const CONNECTIONS_MAX: usize = 4_096;
 /// Time between two polls of the whole process: at most 200 per second.
 const POLL_SPACING: Duration = Duration::from_millis(5);
 
-static PROCESS: LazyLock<Arc<WaitQueue>> = LazyLock::new(|| {
-    let descriptors = getrlimit(Resource::Nofile).current.and_then(|it| usize::try_from(it).ok());
-    WaitQueue::new((descriptors.unwrap_or(usize::MAX) / 4).clamp(CONNECTIONS_MIN, CONNECTIONS_MAX))
+static PROCESS_QUEUE: LazyLock<Arc<WaitQueue>> = LazyLock::new(|| {
+    let descriptor_limit = match getrlimit(Resource::Nofile).current {
+        Some(limit) => usize::try_from(limit).unwrap_or(usize::MAX),
+        None => usize::MAX,
+    };
+    WaitQueue::new((descriptor_limit / 4).clamp(CONNECTIONS_MIN, CONNECTIONS_MAX))
 });
 
 /// Hash of a cluster's endpoints and the names of the requested locks.
@@ -44,11 +47,11 @@ pub(crate) struct WaitQueue {
 #[derive(Default)]
 struct QueueState {
     /// Unused wait connections. Zero while there is a local waiter.
-    free: usize,
+    free_connections: usize,
     last_ticket: u64,
     locks: HashMap<LockKey, LockWaits>,
     /// The locks with local waiters, in the order in which they get a connection.
-    next: BTreeSet<Rank>,
+    ranking: BTreeSet<Rank>,
 }
 
 /// The acquires of this process that wait for one lock, either in the cluster or locally for a free
@@ -71,6 +74,7 @@ struct Rank {
 }
 
 impl LockWaits {
+    /// Returns `None` if the lock has no local waiter, and so needs no connection.
     fn rank(&self, key: LockKey) -> Option<Rank> {
         let first_ticket = *self.local.keys().next()?;
         Some(Rank { has_connection: self.connected > 0, first_ticket, key })
@@ -81,25 +85,33 @@ impl QueueState {
     /// Changes the waits of a lock, updates its rank, and wakes its first local waiter.
     fn edit<T>(&mut self, key: LockKey, change: impl FnOnce(&mut LockWaits) -> T) -> T {
         let waits = self.locks.entry(key).or_default();
-        if let Some(rank) = waits.rank(key) {
-            self.next.remove(&rank);
+
+        // The rank is derived from the waits, so remove the old one while it can still be computed.
+        if let Some(old_rank) = waits.rank(key) {
+            self.ranking.remove(&old_rank);
         }
         let result = change(waits);
-        self.next.extend(waits.rank(key));
-        match waits.local.values().next() {
-            Some(first) => first.notify_one(),
-            None if waits.connected == 0 => drop(self.locks.remove(&key)),
-            None => {}
+        if let Some(new_rank) = waits.rank(key) {
+            self.ranking.insert(new_rank);
+        }
+
+        // The change may have made it the first waiter's turn to poll.
+        if let Some(first_waiter) = waits.local.values().next() {
+            first_waiter.notify_one();
+        } else if waits.connected == 0 {
+            self.locks.remove(&key);
         }
         result
     }
 
     /// Gives unused connections to local waiters.
     fn dispatch(&mut self) {
-        while self.free > 0
-            && let Some(&Rank { key, .. }) = self.next.first()
+        while self.free_connections > 0
+            && let Some(&Rank { key, .. }) = self.ranking.first()
         {
-            self.free -= 1;
+            self.free_connections -= 1;
+
+            // A ticket that is no longer among the local waiters has a connection.
             self.edit(key, |waits| {
                 waits.connected += 1;
                 if let Some((_, waiter)) = waits.local.pop_first() {
@@ -112,11 +124,12 @@ impl QueueState {
 
 impl WaitQueue {
     pub(crate) fn of_process() -> Arc<Self> {
-        Arc::clone(&PROCESS)
+        Arc::clone(&PROCESS_QUEUE)
     }
 
     pub(crate) fn new(connections: usize) -> Arc<Self> {
-        let state = Mutex::new(QueueState { free: connections, ..QueueState::default() });
+        let state =
+            Mutex::new(QueueState { free_connections: connections, ..QueueState::default() });
         Arc::new(Self { state, poll_mutex: tokio::sync::Mutex::default() })
     }
 
@@ -130,6 +143,7 @@ impl WaitQueue {
         let mut state = self.state();
         state.last_ticket += 1;
         let number = state.last_ticket;
+
         state.edit(key, |waits| waits.local.insert(number, Arc::clone(&changed)));
         state.dispatch();
         Ticket { queue: self, key, number, changed }
@@ -158,31 +172,38 @@ impl Ticket<'_> {
     pub(crate) fn action(&self) -> Option<WaitAction> {
         let state = self.queue.state();
         let waits = state.locks.get(&self.key)?;
+
+        // `dispatch` removes a waiter from the local queue when it assigns a connection.
         if !waits.local.contains_key(&self.number) {
             return Some(WaitAction::Connect);
         }
+
+        // Earlier waiters go first, whether they wait in the cluster's queue or in this one.
         let is_first = waits.connected == 0 && waits.local.keys().next() == Some(&self.number);
-        is_first.then_some(WaitAction::Poll)
+        if is_first { Some(WaitAction::Poll) } else { None }
     }
 
-    async fn until(&self, is_wanted: impl Fn(Option<WaitAction>) -> bool) {
-        while !is_wanted(self.action()) {
+    async fn wait_for_action(&self, predicate: impl Fn(Option<WaitAction>) -> bool) {
+        while !predicate(self.action()) {
             self.changed.notified().await;
         }
     }
 
-    /// Waits for the next action. A poll is delayed by `pause` and by the process's rate limit.
-    pub(crate) async fn next_action(&self, pause: Duration) -> WaitAction {
-        self.until(|action| action.is_some()).await;
-        let may_poll = async {
-            sleep(pause).await;
+    /// Waits for the next action. A poll is delayed by `backoff` and by the process's rate limit.
+    pub(crate) async fn next_action(&self, backoff: Duration) -> WaitAction {
+        self.wait_for_action(|action| action.is_some()).await;
+
+        // A connection that is assigned during the delay makes the poll unnecessary.
+        let connected = self.wait_for_action(|action| action == Some(WaitAction::Connect));
+        let poll_due = async {
+            sleep(backoff).await;
             let _poll_guard = self.queue.poll_mutex.lock().await;
             sleep(POLL_SPACING).await;
         };
         tokio::select! {
             biased;
-            () = self.until(|action| action == Some(WaitAction::Connect)) => WaitAction::Connect,
-            () = may_poll => WaitAction::Poll,
+            () = connected => WaitAction::Connect,
+            () = poll_due => WaitAction::Poll,
         }
     }
 }
@@ -190,12 +211,18 @@ impl Ticket<'_> {
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
         let mut state = self.queue.state();
-        let freed = state.edit(self.key, |waits| {
-            let freed = usize::from(waits.local.remove(&self.number).is_none());
-            waits.connected -= freed;
-            freed
+        let had_connection = state.edit(self.key, |waits| {
+            // A ticket is either among the local waiters or has a connection.
+            let had_connection = waits.local.remove(&self.number).is_none();
+            if had_connection {
+                waits.connected -= 1;
+            }
+            had_connection
         });
-        state.free += freed;
+
+        if had_connection {
+            state.free_connections += 1;
+        }
         state.dispatch();
     }
 }
@@ -225,6 +252,6 @@ mod tests {
         assert_eq!(behind.action(), Some(WaitAction::Poll));
         drop((connected, behind));
         let state = queue.state();
-        assert_eq!((state.free, state.locks.len(), state.next.len()), (1, 0, 0));
+        assert_eq!((state.free_connections, state.locks.len(), state.ranking.len()), (1, 0, 0));
     }
 }
