@@ -36,12 +36,14 @@ impl Client {
 
     /// Runs a cleanup in a background task. Without a runtime it is skipped: a waiter then expires
     /// with its grace period, and a lock with its TTL.
-    pub(crate) fn spawn_cleanup(&self, giving: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn_cleanup(&self, cleanup: impl Future<Output = ()> + Send + 'static) {
         let Ok(runtime) = Handle::try_current() else { return };
-        let returned = self.begin_cleanup();
+
+        // Register before the task starts, so that `given_back` cannot miss it.
+        let cleanup_guard = self.begin_cleanup();
         runtime.spawn(async move {
-            giving.await;
-            drop(returned);
+            cleanup.await;
+            drop(cleanup_guard);
         });
     }
 
@@ -65,11 +67,12 @@ impl Client {
 }
 
 /// The lease ids of a queued request, by lock name.
-type Places = BTreeMap<String, String>;
+type QueuedLeases = BTreeMap<String, String>;
 
-fn note(places: &mut Places, queued: &Queued) {
+fn record_lease_id(queued_leases: &mut QueuedLeases, queued: &Queued) {
+    // Nodes of the first release do not send the lease id.
     if let Some(lease_id) = &queued.lease_id {
-        places.insert(queued.place.lock.clone(), lease_id.clone());
+        queued_leases.insert(queued.place.lock.clone(), lease_id.clone());
     }
 }
 
@@ -77,22 +80,29 @@ fn note(places: &mut Places, queued: &Queued) {
 /// any grants.
 pub(crate) struct PendingAcquire<'a, F: Fn() -> WithTerms<AcquireManyRequest>> {
     client: &'a Client,
-    /// Makes a copy of the request.
-    request: F,
+    /// Copies the request. Only a cleanup calls it, so a successful acquire needs no copy.
+    copy_request: F,
     route: Route,
-    places: Mutex<Places>,
+    queued_leases: Mutex<QueuedLeases>,
     is_disarmed: bool,
 }
 
 impl<'a, F: Fn() -> WithTerms<AcquireManyRequest>> PendingAcquire<'a, F> {
-    pub(crate) fn new(client: &'a Client, id_source: IdSource, route: Route, request: F) -> Self {
+    pub(crate) fn new(
+        client: &'a Client,
+        id_source: IdSource,
+        route: Route,
+        copy_request: F,
+    ) -> Self {
         // An application that supplied the id may retry, so its request is never cleaned up.
         let is_disarmed = id_source == IdSource::Application;
-        Self { client, request, route, places: Mutex::default(), is_disarmed }
+        Self { client, copy_request, route, queued_leases: Mutex::default(), is_disarmed }
     }
 
+    /// Keeps the lease id of a queue position, with which a cleanup can leave that queue.
     pub(crate) fn record_queued(&self, queued: &Queued) {
-        note(&mut self.places.lock().unwrap_or_else(PoisonError::into_inner), queued);
+        let mut queued_leases = self.queued_leases.lock().unwrap_or_else(PoisonError::into_inner);
+        record_lease_id(&mut queued_leases, queued);
     }
 
     /// Disables the cleanup, because the caller has the outcome.
@@ -101,55 +111,82 @@ impl<'a, F: Fn() -> WithTerms<AcquireManyRequest>> PendingAcquire<'a, F> {
     }
 
     /// Records an error. The cleanup stays enabled only if the locks may have been granted.
-    pub(crate) fn record_error(&mut self, failed: &AcquireError) {
-        self.is_disarmed |=
-            !matches!(failed.error, ClientError::Unknown(_) | ClientError::Protocol(_));
+    pub(crate) fn record_error(&mut self, failure: &AcquireError) {
+        // A response that the client could not decode may have been a grant.
+        let may_be_granted =
+            matches!(failure.error, ClientError::Unknown(_) | ClientError::Protocol(_));
+        if !may_be_granted {
+            self.disarm();
+        }
     }
 }
 
 impl<F: Fn() -> WithTerms<AcquireManyRequest>> Drop for PendingAcquire<'_, F> {
     fn drop(&mut self) {
-        if !self.is_disarmed {
-            let places = self.places.get_mut().unwrap_or_else(PoisonError::into_inner);
-            let client = self.client.clone();
-            let places = std::mem::take(places);
-            self.client.spawn_cleanup(cancel_acquire(client, (self.request)(), self.route, places));
+        if self.is_disarmed {
+            return;
         }
+
+        let queued_leases = self.queued_leases.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let queued_leases = std::mem::take(queued_leases);
+        let request = (self.copy_request)();
+        let cleanup = cancel_acquire(self.client.clone(), request, self.route, queued_leases);
+        self.client.spawn_cleanup(cleanup);
     }
 }
 
+/// Releases every lease of a cancelled acquire, whether it is still queued or has been granted.
 async fn cancel_acquire(
     client: Client,
-    mut request: WithTerms<AcquireManyRequest>,
+    request: WithTerms<AcquireManyRequest>,
     route: Route,
-    places: Places,
+    queued_leases: QueuedLeases,
 ) {
-    let is_any = request.terms.any == Some(true);
-    let count = request.request.locks.len();
-    // Only a request with a wait is recorded for deduplication, which stops a delayed copy from
-    // acquiring later.
-    request.request.wait_ms = Some(SHORTEST_WAIT_MS);
-    let mut lease_ids: Vec<String> = places.values().cloned().collect();
     // With `any`, a lock may be granted under the lease id that was queued for another lock.
-    if lease_ids.len() < count || is_any {
-        let _cleanup_guard = client.nodes.request_budget.cleanups.acquire().await;
-        let places = watch::Sender::new(places);
-        let mut known = places.subscribe();
-        // A retry with the same request id returns the leases of the original request.
-        let on_queued = |queued| places.send_modify(|places| note(places, &queued));
-        let again = acquire_by_route(&client, &request, IdSource::Cleanup, route, on_queued);
-        lease_ids = tokio::select! {
-            reply = again => match reply {
-                Ok((granted, _)) => granted.leases.into_iter().map(|it| it.lease_id).collect(),
-                Err(_) => return,
-            },
-            Ok(places) = known.wait_for(|places| places.len() >= count) => {
-                places.values().cloned().collect()
-            }
-        };
-    }
+    let has_all_lease_ids =
+        queued_leases.len() >= request.request.locks.len() && request.terms.any != Some(true);
+    let lease_ids = if has_all_lease_ids {
+        queued_leases.into_values().collect()
+    } else {
+        find_lease_ids(&client, request, route, queued_leases).await
+    };
+
     for lease_id in lease_ids {
         // If this fails, the lease ends with its grace or TTL.
         let _ = client.release(&lease_id).await;
+    }
+}
+
+/// Sends a cancelled acquire again to learn its lease ids. A retry with the same request id returns
+/// the leases of the original request.
+async fn find_lease_ids(
+    client: &Client,
+    mut request: WithTerms<AcquireManyRequest>,
+    route: Route,
+    queued_leases: QueuedLeases,
+) -> Vec<String> {
+    // Each retry needs a connection, and thousands of acquires may be cancelled at once.
+    let _cleanup_permit = client.nodes.request_budget.cleanups.acquire().await;
+
+    // Only a request with a wait is recorded for deduplication, which stops a delayed copy from
+    // acquiring later.
+    request.request.wait_ms = Some(SHORTEST_WAIT_MS);
+
+    let lock_count = request.request.locks.len();
+    let (sender, mut receiver) = watch::channel(queued_leases);
+    let on_queued = |queued| sender.send_modify(|leases| record_lease_id(leases, &queued));
+    let retry = acquire_by_route(client, &request, IdSource::Cleanup, route, on_queued);
+
+    tokio::select! {
+        result = retry => match result {
+            Ok((granted, _)) => granted.leases.into_iter().map(|lease| lease.lease_id).collect(),
+            // A rejected request holds nothing. After any other error, its leases end with their
+            // grace or TTL.
+            Err(_) => Vec::new(),
+        },
+        // If the original request is still queued, its events report the ids long before a grant.
+        Ok(leases) = receiver.wait_for(|leases| leases.len() >= lock_count) => {
+            leases.values().cloned().collect()
+        }
     }
 }

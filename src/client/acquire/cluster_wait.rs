@@ -29,7 +29,7 @@ use crate::request::json::{decode, encode};
 use crate::stream::Place;
 use crate::transport::budget::Lane;
 use crate::transport::connection::{
-    AttemptError, ConnectionPurpose, HttpConnection, RawResponse, SendState, is_events,
+    AttemptError, ConnectionPurpose, HttpConnection, RawResponse, SendState, is_event_stream,
     read_response,
 };
 use crate::transport::event_stream::{EventStream, StreamError};
@@ -44,7 +44,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
 /// detect a hung node and reach another.
 pub(crate) const GRACE_MS: u64 = 20_000;
 /// Interval at which a queued request checks for a rotated credential.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const ROTATION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// After a wait of this length, the next acquires skip the multiplexed connection, on which a node
 /// ends a wait after 150 ms.
 const LONG_WAIT_MS: u64 = 120;
@@ -61,7 +61,8 @@ pub struct Queued {
     /// Pass this id to [`Client::release`] to leave the queue, or to release the lock if it was
     /// granted meanwhile. Nodes of the first release do not send it.
     pub lease_id: Option<String>,
-    /// The freezes that cover the lock, the widest first. `None` from nodes up to release 0.2.0, which do not send them.
+    /// The freezes that cover the lock, the widest first. `None` from nodes up to release 0.2.0,
+    /// which do not send them.
     pub freezes: Option<Vec<Freeze>>,
 }
 
@@ -77,8 +78,18 @@ pub(crate) type OnQueued<'a> = &'a mut (dyn FnMut(Queued) + Send);
 
 /// A node's initial response to a waiting acquire: a final result or an event stream.
 enum WaitStart {
-    Over(RawResponse),
-    Waits(Box<(HttpConnection, EventStream)>),
+    Finished(RawResponse),
+    Streaming(Box<(HttpConnection, EventStream)>),
+}
+
+/// The result of a brief wait on the multiplexed connection.
+enum FastPathOutcome {
+    Finished(RawResponse),
+    /// The caller must continue with a full wait. If `is_ambiguous`, the request may already have
+    /// been granted or queued.
+    MustWait {
+        is_ambiguous: bool,
+    },
 }
 
 impl Client {
@@ -94,18 +105,25 @@ impl Client {
         on_queued: OnQueued<'_>,
         id_source: IdSource,
     ) -> Result<RawResponse, ClientError> {
-        let reply =
+        let (status, response_body) =
             self.acquire_with_reauth(path, body.clone(), wait, on_queued, id_source).await?;
-        let (status, response_body) = &reply;
-        let may_be_too_long = *status == StatusCode::BAD_REQUEST && ms(wait) > WAIT_MS_MAX;
-        if !may_be_too_long || !response_error(*status, response_body).may_be_unsupported() {
-            return Ok(reply);
+
+        // A current cluster accepts long waits, so its `bad-request` has another cause.
+        let may_be_too_long = status == StatusCode::BAD_REQUEST
+            && ms(wait) > WAIT_MS_MAX
+            && response_error(status, &response_body).may_be_unsupported();
+        if !may_be_too_long {
+            return Ok((status, response_body));
         }
-        let shortened = with_wait(&body, WAIT_MS_MAX)?;
+
+        let shortened_body = with_wait(&body, WAIT_MS_MAX)?;
         let hour = Duration::from_millis(WAIT_MS_MAX);
-        Box::pin(self.acquire_with_reauth(path, shortened, hour, on_queued, id_source)).await
+        Box::pin(self.acquire_with_reauth(path, shortened_body, hour, on_queued, id_source)).await
     }
 
+    /// Sends an acquire, and sends it again with another identity if the nodes reject the current
+    /// one. Unlike other requests, a queued acquire also waits for such an identity, because giving
+    /// up would cost its queue position.
     async fn acquire_with_reauth(
         &self,
         path: &str,
@@ -115,47 +133,55 @@ impl Client {
         id_source: IdSource,
     ) -> Result<RawResponse, ClientError> {
         self.nodes.refresh_identity_if_due();
+
         let credentials = &self.nodes.credentials;
-        let mut has_place = false;
-        let mut refused_at = None;
+        let mut may_be_queued = false;
+        let mut first_rejected_at = None;
         loop {
             let generation = credentials.generation();
-            let mut is_placed = false;
+            let mut has_queued_event = false;
             let mut on_queued = |queued| {
-                is_placed = true;
+                has_queued_event = true;
                 on_queued(queued);
             };
-            let reply =
-                self.acquire_attempt(path, body.clone(), wait, &mut on_queued, id_source).await;
-            if !is_unauthenticated(&reply) {
-                return reply;
+            let result = self
+                .acquire_with_current_identity(path, body.clone(), wait, &mut on_queued, id_source)
+                .await;
+            if !is_unauthenticated(&result) {
+                return result;
             }
+
             // If the credential expires during a wait, the request may still be queued, even if no
-            // event has arrived.
-            if is_placed || reply.as_ref().is_ok_and(|(_, body)| is_open(body)) {
-                has_place = true;
-                refused_at = None;
+            // event has arrived. Its grace period starts with this rejection.
+            if has_queued_event || result.as_ref().is_ok_and(|(_, body)| is_outcome_unknown(body)) {
+                may_be_queued = true;
+                first_rejected_at = None;
             }
-            let is_first = refused_at.is_none();
+            let is_first_rejection = first_rejected_at.is_none();
             let now = Instant::now();
-            let refused_for = now.saturating_duration_since(*refused_at.get_or_insert(now));
-            let is_new = self.nodes.replace_rejected_identity(generation).await;
-            // A JWT that arrives during the pause below would end a fallback before it is used.
-            if is_new && (is_first || credentials.is_falling_back()) {
+            let rejected_for = now.saturating_duration_since(*first_rejected_at.get_or_insert(now));
+
+            // Retry the first rejection without a pause. The same goes for a fallback to the last
+            // accepted JWT: a JWT that arrives during the pause would end it before it is used.
+            let is_replaced = self.nodes.replace_rejected_identity(generation).await;
+            if is_replaced && (is_first_rejection || credentials.is_falling_back()) {
                 continue;
             }
+
             // The request stays queued for the grace period, during which the credential may be
             // rotated. A new ID token would only prove the same credential.
             let may_rotate = credentials.can_change() && credentials.get().id_token.is_none();
-            let may_change = is_new || has_place && may_rotate;
-            if !may_change || ms(refused_for) >= GRACE_MS {
-                return reply;
+            let may_succeed_later = is_replaced || (may_be_queued && may_rotate);
+            if !may_succeed_later || ms(rejected_for) >= GRACE_MS {
+                return result;
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(ROTATION_POLL_INTERVAL).await;
         }
     }
 
-    async fn acquire_attempt(
+    /// Sends an acquire in the cheapest way that its wait allows: as a plain request, as a brief
+    /// wait on the multiplexed connection, or with an event stream.
+    async fn acquire_with_current_identity(
         &self,
         path: &str,
         body: Bytes,
@@ -164,24 +190,32 @@ impl Client {
         id_source: IdSource,
     ) -> Result<RawResponse, ClientError> {
         let mut request = ApiRequest::new(Method::POST, path, body, RetryPolicy::Hedged);
-        if !wait.is_zero() {
-            let mut ambiguous = false;
-            request.waits_briefly = true;
-            if id_source == IdSource::Generated
-                && self.nodes.last_wait_ms.load(Relaxed) < LONG_WAIT_MS
-                && let Some(reply) = self.try_fast_path(&request, &mut ambiguous).await
-            {
-                return Ok(reply);
+        let has_new_id = id_source == IdSource::Generated;
+
+        if wait.is_zero() {
+            // A delayed copy could acquire the lock after this rejection. An application that
+            // supplied the id may retry with it, so only a generated id is made final.
+            let (response, has_other_copies) = self.send_hedged(&request).await?;
+            if has_other_copies && has_new_id && is_held_or_frozen(&response) {
+                return Box::pin(self.finalize_rejection(&request, response)).await;
             }
-            let request =
-                ApiRequest { may_multiplex: false.into(), lane: Lane::Waiting, ..request };
-            return Box::pin(self.wait_on_stream(&request, wait, on_queued, ambiguous)).await;
+            return Ok(response);
         }
-        let (reply, has_copies) = self.send_hedged(&request).await?;
-        if has_copies && id_source == IdSource::Generated && is_held(&reply) {
-            return Box::pin(self.finalize_rejection(&request, reply)).await;
+
+        // A brief wait helps only if the lock is free soon. That is unlikely after a long wait, and
+        // for a retry, which may be queued already.
+        request.waits_briefly = true;
+        let mut was_ambiguous = false;
+        if has_new_id && self.nodes.last_wait_ms.load(Relaxed) < LONG_WAIT_MS {
+            match self.try_fast_path(&request).await {
+                FastPathOutcome::Finished(response) => return Ok(response),
+                FastPathOutcome::MustWait { is_ambiguous } => was_ambiguous = is_ambiguous,
+            }
         }
-        Ok(reply)
+
+        request.may_multiplex = false.into();
+        request.lane = Lane::Waiting;
+        Box::pin(self.wait_on_stream(&request, wait, on_queued, was_ambiguous)).await
     }
 
     /// Makes a rejection final while hedged copies of the request may still be in flight.
@@ -193,83 +227,98 @@ impl Client {
     pub(crate) async fn finalize_rejection(
         &self,
         request: &ApiRequest<'_>,
-        refused: RawResponse,
+        rejection: RawResponse,
     ) -> Result<RawResponse, ClientError> {
+        // A node would ignore the wait of an ordered request on the multiplexed connection.
         let body = with_wait(&request.body, SHORTEST_WAIT_MS)?;
-        let mut again = ApiRequest::new(Method::POST, request.path, body, RetryPolicy::Hedged);
-        again.may_multiplex = false.into();
-        match self.execute(&again).await {
-            Ok(reply) if reply.0.is_success() => Ok(reply),
-            Ok(_wait_timeout) => Ok(refused),
+        let mut retry = ApiRequest::new(Method::POST, request.path, body, RetryPolicy::Hedged);
+        retry.may_multiplex = false.into();
+
+        match self.execute(&retry).await {
+            // The lock has become free, or one of the copies has acquired it.
+            Ok((status, body)) if status.is_success() => Ok((status, body)),
+            // The caller has not asked for this wait, and expects the original rejection.
+            Ok(_wait_timeout) => Ok(rejection),
             Err(error) => Err(ClientError::Unknown(format!(
                 "the lock was held, but one node did not respond and may still grant this request: {error}"
             ))),
         }
     }
 
-    /// Tries to acquire a free or soon-free lock over the multiplexed connection. Returns `None` if
-    /// the caller must fall back to a full wait, which has the same request id and so cannot
-    /// acquire twice. Sets `ambiguous` if this attempt may have been granted or queued.
-    async fn try_fast_path(
-        &self,
-        request: &ApiRequest<'_>,
-        ambiguous: &mut bool,
-    ) -> Option<RawResponse> {
-        let node = self.nodes.most_preferred(|_| true)?;
+    /// Tries to acquire a free or soon-free lock over the multiplexed connection. A full wait that
+    /// follows has the same request id, and so cannot acquire twice.
+    async fn try_fast_path(&self, request: &ApiRequest<'_>) -> FastPathOutcome {
+        // The full wait reports that no endpoint is configured.
+        let Some(node) = self.nodes.most_preferred(|_| true) else {
+            return FastPathOutcome::MustWait { is_ambiguous: false };
+        };
+
+        // This attempt is not hedged, so after one hedging delay the full wait takes over.
         let send_state = SendState::default();
-        let reply =
-            match timeout(HEDGE_DELAY, self.send_multiplexed(request, node, &send_state)).await {
-                Ok(reply) => reply?.and_then(|it| self.classify(it)),
-                Err(_) => Err(AttemptError::Ambiguous("no response".to_owned())),
-            };
-        if reply.is_ok() {
-            self.nodes.promote(node);
-        }
-        match reply {
-            // Waiting may resolve any conflict, including a different permit limit.
-            Ok((StatusCode::CONFLICT, body)) => {
-                self.nodes.last_wait_ms.store(LONG_WAIT_MS, Relaxed);
-                *ambiguous = is_open(&body);
-                None
+        let sending = self.send_multiplexed(request, node, &send_state);
+        let result = match timeout(HEDGE_DELAY, sending).await {
+            Ok(Some(result)) => result.and_then(|response| self.classify(response)),
+            // The request could not be multiplexed, and was not sent.
+            Ok(None) => return FastPathOutcome::MustWait { is_ambiguous: false },
+            Err(_elapsed) => return FastPathOutcome::MustWait { is_ambiguous: true },
+        };
+        let (status, body) = match result {
+            Ok(response) => response,
+            Err(error) => {
+                let is_ambiguous = matches!(error, AttemptError::Ambiguous(_));
+                return FastPathOutcome::MustWait { is_ambiguous };
             }
-            Ok(reply) => Some(reply),
-            Err(lost) => {
-                *ambiguous = matches!(lost, AttemptError::Ambiguous(_));
-                None
-            }
+        };
+        self.nodes.promote(node);
+
+        // Waiting may resolve any conflict, including a different permit limit. The next acquires
+        // probably have to wait too, so they skip the fast path.
+        if status == StatusCode::CONFLICT {
+            self.nodes.last_wait_ms.store(LONG_WAIT_MS, Relaxed);
+            return FastPathOutcome::MustWait { is_ambiguous: is_outcome_unknown(&body) };
         }
+        FastPathOutcome::Finished((status, body))
     }
 
+    /// Waits in the cluster's queue, and continues at another node whenever the stream fails.
+    /// `was_ambiguous` says that an earlier attempt may have been granted or queued.
     async fn wait_on_stream(
         &self,
         request: &ApiRequest<'_>,
         wait: Duration,
         on_queued: OnQueued<'_>,
-        ambiguous: bool,
+        was_ambiguous: bool,
     ) -> Result<RawResponse, ClientError> {
         let deadline = deadline_after(self.options.deadline.saturating_add(wait));
-        let hedge_config = self.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, true);
+        let hedge_config =
+            self.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, request.is_write());
         let mut attempt_log = AttemptLog::default();
+        attempt_log.is_ambiguous = was_ambiguous;
         let mut backoff = Backoff::new();
-        attempt_log.is_ambiguous |= ambiguous;
+
+        // The loop is bounded, because `hedge` fails once the deadline has passed.
         loop {
-            let attempt = |context| self.enqueue(request, context);
-            let (node, begun) = hedge(&self.nodes, hedge_config, &mut attempt_log, attempt).await?;
-            let (mut connection, mut events) = match begun {
-                WaitStart::Over(reply) => return Ok(reply),
-                WaitStart::Waits(begun) => *begun,
+            let (node, start) = hedge(&self.nodes, hedge_config, &mut attempt_log, |context| {
+                self.enqueue(request, context)
+            })
+            .await?;
+            let (mut connection, mut events) = match start {
+                WaitStart::Finished(response) => return Ok(response),
+                WaitStart::Streaming(stream) => *stream,
             };
-            let reply = match timeout_at(deadline, last_event(&mut events, &mut *on_queued)).await {
-                Ok(reply) => reply.and_then(|it| self.classify(it)),
-                Err(_) => {
+
+            let result = match timeout_at(deadline, last_event(&mut events, on_queued)).await {
+                Ok(result) => result.and_then(|response| self.classify(response)),
+                Err(_elapsed) => {
                     Err(AttemptError::Ambiguous("no response by the end of the wait".to_owned()))
                 }
             };
-            match reply {
-                Ok(reply) => {
+            match result {
+                // The caller does not have to wait for the end of the stream.
+                Ok(response) => {
                     connection.drain_before_next_request(events.body);
                     self.nodes.return_to_pool(node, connection);
-                    return Ok(reply);
+                    return Ok(response);
                 }
                 // The node may have queued the request before it failed.
                 Err(AttemptError::Ambiguous(reason) | AttemptError::Insecure(reason)) => {
@@ -279,16 +328,19 @@ impl Client {
                 Err(AttemptError::NotApplied(reason) | AttemptError::CertRejected(reason)) => {
                     attempt_log.add(node, reason);
                 }
+                // A 429 is final only if no earlier attempt can be queued.
                 Err(AttemptError::Busy((status, body))) if !attempt_log.is_ambiguous => {
                     return Err(response_error(status, &body));
                 }
                 Err(busy @ AttemptError::Busy(_)) => attempt_log.add(node, busy.to_string()),
             }
+
             self.nodes.demote(node);
             backoff.after_failure(&self.nodes).await;
         }
     }
 
+    /// Starts a wait at one node, within the node's budget of connections.
     async fn enqueue(
         &self,
         request: &ApiRequest<'_>,
@@ -297,6 +349,8 @@ impl Client {
         self.within_budget(request, &context, self.start_wait(request, &context)).await
     }
 
+    /// Requests an event stream from one node. If the node has no capacity for a stream, waits with
+    /// a plain request instead.
     async fn start_wait(
         &self,
         request: &ApiRequest<'_>,
@@ -304,25 +358,28 @@ impl Client {
     ) -> Result<WaitStart, AttemptError> {
         let (connection, response) =
             self.send_and_read_head(request, ConnectionPurpose::Events, context).await?;
-        if is_events(&response) {
+        if is_event_stream(&response) {
             let events = EventStream::new(response.into_body());
-            return Ok(WaitStart::Waits(Box::new((connection, events))));
+            return Ok(WaitStart::Streaming(Box::new((connection, events))));
         }
-        let reply = read_response(response).await?;
-        // Streams have separate limits per node and per credential, so a plain request may still
-        // succeed.
-        let has_no_room =
-            [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(&reply.0);
-        if !has_no_room {
+
+        let (status, body) = read_response(response).await?;
+        let may_be_at_stream_limit =
+            matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
+        if !may_be_at_stream_limit {
             self.nodes.return_to_pool(context.node, connection);
-            return self.classify(reply).map(WaitStart::Over);
+            return self.classify((status, body)).map(WaitStart::Finished);
         }
-        // A proxy may have forwarded the request.
-        if matches!(self.classify(reply), Err(AttemptError::Ambiguous(_))) {
+
+        // If the response came from a proxy, the proxy may have forwarded the request.
+        if matches!(self.classify((status, body)), Err(AttemptError::Ambiguous(_))) {
             context.send_state.record_lost();
         }
+
+        // Streams have separate limits per node and per credential, so a plain request may still
+        // succeed. Close this connection first, because the budget allows one for each wait.
         drop(connection);
-        self.exchange(request, context).await.map(WaitStart::Over)
+        self.exchange(request, context).await.map(WaitStart::Finished)
     }
 }
 
@@ -334,15 +391,19 @@ pub(crate) fn with_wait(body: &[u8], wait_ms: u64) -> Result<Bytes, ClientError>
 }
 
 /// Whether an error response reports an unknown outcome.
-fn is_open(body: &[u8]) -> bool {
-    serde_json::from_slice::<Problem>(body).is_ok_and(|it| it.outcome == Fate::Unknown)
+fn is_outcome_unknown(body: &[u8]) -> bool {
+    serde_json::from_slice::<Problem>(body).is_ok_and(|problem| problem.outcome == Fate::Unknown)
 }
 
-fn is_held(reply: &RawResponse) -> bool {
-    let (status, body) = reply;
-    let problem = || serde_json::from_slice::<Problem>(body);
-    *status == StatusCode::CONFLICT
-        && problem().is_ok_and(|it| ["lock-held", "frozen"].contains(&it.kind.as_str()))
+/// Whether an acquire was rejected because the lock is held or frozen.
+fn is_held_or_frozen(response: &RawResponse) -> bool {
+    let (status, body) = response;
+    if *status != StatusCode::CONFLICT {
+        return false;
+    }
+
+    let Ok(problem) = serde_json::from_slice::<Problem>(body) else { return false };
+    matches!(problem.kind.as_str(), "lock-held" | "frozen")
 }
 
 /// Reads events until the wait ends, and converts the last one to a regular response.
@@ -351,31 +412,42 @@ async fn last_event(
     on_queued: OnQueued<'_>,
 ) -> Result<RawResponse, AttemptError> {
     loop {
-        let event = events.next(IDLE_TIMEOUT).await.map_err(|broken| match broken {
-            StreamError::Disconnected(reason) | StreamError::Malformed(reason) => {
-                AttemptError::Ambiguous(reason)
+        // The node has accepted the request, so it may be queued or granted despite a failure.
+        let event = match events.next(IDLE_TIMEOUT).await {
+            Ok(event) => event,
+            Err(StreamError::Disconnected(reason) | StreamError::Malformed(reason)) => {
+                return Err(AttemptError::Ambiguous(reason));
             }
-        })?;
-        let status = match event.kind.as_str() {
-            "granted" => StatusCode::OK,
-            "refused" => {
-                let problem = serde_json::from_value::<Problem>(event.data.clone());
-                let status = problem.ok().and_then(|it| StatusCode::from_u16(it.status).ok());
-                status.ok_or_else(|| {
-                    AttemptError::Ambiguous("received a rejection without a status".to_owned())
-                })?
-            }
-            "queued" => {
-                let lease_id = event.data["lease_id"].as_str().map(str::to_owned);
-                let freezes = serde_json::from_value(event.data["freezes"].clone()).ok();
-                if let Ok(place) = serde_json::from_value(event.data) {
-                    on_queued(Queued { place, lease_id, freezes });
-                }
-                continue;
-            }
-            // An event type added by a newer node.
-            _ => continue,
         };
-        return Ok((status, event.data.to_string().into()));
+
+        match event.kind.as_str() {
+            "granted" => return Ok((StatusCode::OK, event.data.to_string().into())),
+            "refused" => return rejection_response(&event.data),
+            "queued" => report_position(event.data, on_queued),
+            // An event type added by a newer node.
+            _ => {}
+        }
+    }
+}
+
+/// Converts the data of a `refused` event to the response that a plain request would get.
+fn rejection_response(data: &Value) -> Result<RawResponse, AttemptError> {
+    if let Ok(problem) = serde_json::from_value::<Problem>(data.clone())
+        && let Ok(status) = StatusCode::from_u16(problem.status)
+    {
+        return Ok((status, data.to_string().into()));
+    }
+    Err(AttemptError::Ambiguous("received a rejection without a status".to_owned()))
+}
+
+/// Passes the data of a `queued` event to the application.
+fn report_position(data: Value, on_queued: OnQueued<'_>) {
+    // Older nodes send neither of these fields.
+    let lease_id = data["lease_id"].as_str().map(str::to_owned);
+    let freezes = serde_json::from_value(data["freezes"].clone()).ok();
+
+    // A position is only information, so an unreadable one does not end the wait.
+    if let Ok(place) = serde_json::from_value(data) {
+        on_queued(Queued { place, lease_id, freezes });
     }
 }

@@ -30,7 +30,7 @@ impl IdSource {
     }
 
     /// Computes the local deadline of a lease that was granted to such a request.
-    pub(crate) fn trust(self, sent_at: Duration, lease: &Lease) -> Trust {
+    pub(crate) fn lease_deadline(self, sent_at: Duration, lease: &Lease) -> Trust {
         match self {
             Self::Generated => Trust::of_grant(sent_at, lease),
             Self::Application | Self::Cleanup => Trust::of_retry(sent_at, lease),

@@ -25,9 +25,9 @@ use crate::transport::hedge::deadline_after;
 use crate::transport::wait_budget::{LockKey, Ticket, WaitAction};
 use crate::wire::Problem;
 
-/// Bounds of the pause between two polls of one waiter, which doubles with each poll.
-const POLL_PAUSE_MIN: Duration = Duration::from_millis(10);
-const POLL_PAUSE_MAX: Duration = Duration::from_millis(500);
+/// Bounds of the backoff between two polls of one waiter, which doubles with each poll.
+const POLL_BACKOFF_MIN: Duration = Duration::from_millis(10);
+const POLL_BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// An acquire request with its HTTP path and JSON body, which the client may send repeatedly while
 /// it waits for the lock.
@@ -70,98 +70,141 @@ impl Client {
         on_queued: OnQueued<'_>,
     ) -> Result<TimedResponse, ClientError> {
         let EncodedAcquire { path, mut body, mut wait, id_source, key } = acquire;
+
+        // Only a wait occupies a connection for long. Cleanups have a budget of their own. The
+        // ticket reserves the connection until this function returns.
         let needs_ticket = !wait.is_zero() && id_source != IdSource::Cleanup;
-        let ticket = needs_ticket.then(|| self.wait_queue.join(key));
+        let ticket = if needs_ticket { Some(self.wait_queue.join(key)) } else { None };
+
+        // If all connections are in use, wait in this process first.
         let mut was_ambiguous = false;
-        if let Some(ticket) = ticket.as_ref().filter(|it| it.action() != Some(WaitAction::Connect))
+        if let Some(ticket) = &ticket
+            && ticket.action() != Some(WaitAction::Connect)
         {
-            let until = deadline_after(wait);
-            match Box::pin(self.wait_locally(path, &body, ticket, until)).await? {
+            let deadline = deadline_after(wait);
+            match Box::pin(self.wait_locally(path, &body, ticket, deadline)).await? {
                 LocalOutcome::Finished(response) => return Ok(response),
                 LocalOutcome::Connected { is_ambiguous } => was_ambiguous = is_ambiguous,
             }
-            let left_ms = ms(until.saturating_duration_since(Instant::now())).max(SHORTEST_WAIT_MS);
-            body = with_wait(&body, left_ms)?;
-            wait = Duration::from_millis(left_ms);
+
+            // The cluster gets the rest of the wait. With a wait of zero, it would not record the
+            // request id, and a delayed poll could acquire the lock after a rejection.
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let remaining_ms = ms(remaining).max(SHORTEST_WAIT_MS);
+            body = with_wait(&body, remaining_ms)?;
+            wait = Duration::from_millis(remaining_ms);
         }
+
         let sent_at = since_boot();
         match self.acquire_in_cluster(path, body, wait, on_queued, id_source).await {
+            Ok(response) => Ok((response, sent_at)),
+            // `Unreachable` promises that nothing was applied, but an earlier poll may have been.
             Err(ClientError::Unreachable(reason)) if was_ambiguous => {
                 Err(ClientError::Unknown(reason))
             }
-            reply => reply.map(|reply| (reply, sent_at)),
+            Err(error) => Err(error),
         }
     }
 
+    /// Polls the lock with requests that do not wait, until one has a final response, the ticket
+    /// gets a connection, or the deadline passes.
     async fn wait_locally(
         &self,
         path: &str,
         body: &Bytes,
         ticket: &Ticket<'_>,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<LocalOutcome, ClientError> {
         let request = ApiRequest::new(Method::POST, path, with_wait(body, 0)?, RetryPolicy::Hedged);
         let mut is_ambiguous = false;
-        let mut pause = Duration::ZERO;
+        let mut backoff = Duration::ZERO;
+
+        // The first poll does not wait for its turn, so that a free lock is granted immediately.
         loop {
             self.nodes.refresh_identity_if_due();
             let generation = self.nodes.credentials.generation();
             let sent_at = since_boot();
-            let result = self.send_hedged(&request).await;
-            is_ambiguous |= matches!(result, Ok((_, true)) | Err(ClientError::Unknown(_)));
-            let last = result.map(|(reply, _)| reply);
-            if is_unauthenticated(&last) && self.nodes.replace_rejected_identity(generation).await {
+            let result = match self.send_hedged(&request).await {
+                Ok((response, has_other_copies)) => {
+                    is_ambiguous |= has_other_copies;
+                    Ok(response)
+                }
+                Err(error) => {
+                    is_ambiguous |= matches!(error, ClientError::Unknown(_));
+                    Err(error)
+                }
+            };
+
+            // The poll has not reached the lock, so repeat it at once if there is another identity.
+            if is_unauthenticated(&result) && self.nodes.replace_rejected_identity(generation).await
+            {
                 continue;
             }
-            match &last {
-                Ok(reply) if is_resolved_by_waiting(reply) => {}
-                Err(ClientError::Unreachable(_) | ClientError::Unknown(_)) => {}
-                Ok(_) | Err(_) => return last.map(|it| LocalOutcome::Finished((it, sent_at))),
+
+            // Like a wait in the cluster's queue, a local wait outlasts an outage.
+            let keeps_waiting = match &result {
+                Ok(response) => is_resolved_by_waiting(response),
+                Err(error) => {
+                    matches!(error, ClientError::Unreachable(_) | ClientError::Unknown(_))
+                }
+            };
+            if !keeps_waiting {
+                return Ok(LocalOutcome::Finished((result?, sent_at)));
             }
-            match timeout_at(until, ticket.next_action(pause)).await {
+
+            match timeout_at(deadline, ticket.next_action(backoff)).await {
                 Ok(WaitAction::Connect) => return Ok(LocalOutcome::Connected { is_ambiguous }),
-                Ok(WaitAction::Poll) => pause = (pause * 2).clamp(POLL_PAUSE_MIN, POLL_PAUSE_MAX),
+                Ok(WaitAction::Poll) => {
+                    backoff = (backoff * 2).clamp(POLL_BACKOFF_MIN, POLL_BACKOFF_MAX);
+                }
                 Err(_elapsed) => {
-                    return self
-                        .time_out(&request, last, is_ambiguous)
-                        .await
-                        .map(LocalOutcome::Finished);
+                    let response = self.time_out(&request, result, is_ambiguous).await?;
+                    return Ok(LocalOutcome::Finished(response));
                 }
             }
         }
     }
 
-    /// Ends a local wait whose time is up. `last` is the result of its latest request.
+    /// Ends a local wait whose time is up. `last_poll` is the result of its latest request.
     async fn time_out(
         &self,
         request: &ApiRequest<'_>,
-        last: Result<RawResponse, ClientError>,
+        last_poll: Result<RawResponse, ClientError>,
         is_ambiguous: bool,
     ) -> Result<TimedResponse, ClientError> {
-        let (status, body) = match last {
+        let (status, body) = match last_poll {
+            Ok(rejection) => rejection,
+            // `Unreachable` promises that nothing was applied, but an earlier poll may have been.
             Err(ClientError::Unreachable(reason)) if is_ambiguous => {
-                Err(ClientError::Unknown(reason))
+                return Err(ClientError::Unknown(reason));
             }
-            last => last,
-        }?;
+            Err(error) => return Err(error),
+        };
+
         // The rejection has the holders and freezes that a `wait-timeout` from a node would have.
         let mut problem: Value = decode(StatusCode::OK, &body)?;
         let cause = problem["detail"].as_str().unwrap_or_default();
         problem["detail"] = format!("timed out waiting for the lock: {cause}").into();
         problem["type"] = "wait-timeout".into();
         problem["title"] = "The wait timed out".into();
-        let timed_out = (status, encode(&problem)?);
+        let mut response = (status, encode(&problem)?);
+
+        // A delayed poll must not acquire the lock after the caller has given up.
         let sent_at = since_boot();
         if is_ambiguous {
-            return Ok((self.finalize_rejection(request, timed_out).await?, sent_at));
+            response = self.finalize_rejection(request, response).await?;
         }
-        Ok((timed_out, sent_at))
+        Ok((response, sent_at))
     }
 }
 
 /// Whether the cluster would have queued the rejected request if it had asked to wait.
-fn is_resolved_by_waiting(reply: &RawResponse) -> bool {
-    let kinds = ["lock-held", "frozen", "permit-limit-differs"];
-    reply.0 == StatusCode::CONFLICT
-        && serde_json::from_slice::<Problem>(&reply.1).is_ok_and(|it| kinds.contains(&&*it.kind))
+fn is_resolved_by_waiting(response: &RawResponse) -> bool {
+    let (status, body) = response;
+    if *status != StatusCode::CONFLICT {
+        return false;
+    }
+
+    let Ok(problem) = serde_json::from_slice::<Problem>(body) else { return false };
+    matches!(problem.kind.as_str(), "lock-held" | "frozen" | "permit-limit-differs")
 }

@@ -62,6 +62,7 @@ impl Client {
         self.acquire_by(Route::PreferSingleLock, request, on_queued).await
     }
 
+    /// Sends an acquire, and cleans up in the background if the caller does not get its outcome.
     async fn acquire_by(
         &self,
         route: Route,
@@ -69,24 +70,30 @@ impl Client {
         mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Leases, Trust), AcquireError> {
         let mut id_source = IdSource::of(&mut request.request.request_id);
+        request.request.grace_ms.get_or_insert(GRACE_MS);
+
         // A named holder's persistent lease may stem from an earlier request, so cancellation must
         // not release it.
-        if request.terms.holder.is_some() && request.terms.inside != Some(true) {
+        let is_persistent = request.terms.holder.is_some() && request.terms.inside != Some(true);
+        if is_persistent {
             id_source = IdSource::Application;
         }
-        request.request.grace_ms.get_or_insert(GRACE_MS);
+
         let mut pending = PendingAcquire::new(self, id_source, route, || request.clone());
         let on_queued = |queued: Queued| {
             pending.record_queued(&queued);
             on_queued(queued);
         };
-        let reply = acquire_by_route(self, &request, id_source, route, on_queued).await;
-        let granted = reply.inspect_err(|failed| pending.record_error(failed))?;
-        pending.disarm();
-        Ok(granted)
+        let result = acquire_by_route(self, &request, id_source, route, on_queued).await;
+
+        match &result {
+            Ok(_) => pending.disarm(),
+            Err(failure) => pending.record_error(failure),
+        }
+        result
     }
 
-    /// Sends a request that has a request id.
+    /// Sends a request that has a request id. The caller is responsible for any cleanup.
     pub(crate) async fn acquire_all(
         &self,
         request: &WithTerms<AcquireManyRequest>,
@@ -94,22 +101,29 @@ impl Client {
         mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Leases, Trust), AcquireError> {
         check_acquire_many(&request.request).map_err(ClientError::invalid)?;
-        let wait = Duration::from_millis(request.request.wait_ms.unwrap_or(0));
-        let key = self.lock_key(request.request.locks.iter().map(|claim| claim.name.as_str()));
-        let acquire =
-            EncodedAcquire { path: "/v1/locks", body: encode(request)?, wait, id_source, key };
+
+        let acquire = EncodedAcquire {
+            path: "/v1/locks",
+            body: encode(request)?,
+            wait: Duration::from_millis(request.request.wait_ms.unwrap_or(0)),
+            id_source,
+            key: self.lock_key(request.request.locks.iter().map(|claim| claim.name.as_str())),
+        };
         let ((status, body), sent_at) = self.send_acquire(acquire, &mut on_queued).await?;
         let granted: Leases = decode(status, &body)
             .map_err(|error| AcquireError::new(explain_self_conflict(error), &body))?;
-        granted.leases.iter().for_each(|lease| self.observe_ttl(lease.ttl_ms));
+        for lease in &granted.leases {
+            self.observe_ttl(lease.ttl_ms);
+        }
+
         // A named holder may have been queued by an earlier request, so its queue time does not
         // count.
-        let waited_by =
+        let id_source =
             if request.terms.holder.is_some() { IdSource::Application } else { id_source };
-        let each = granted.leases.iter().map(|lease| waited_by.trust(sent_at, lease));
-        let all = each
-            .reduce(Trust::earlier_of)
-            .ok_or_else(|| ClientError::Protocol("the grant contains no lease".to_owned()))?;
-        Ok((granted, all))
+        let deadlines = granted.leases.iter().map(|lease| id_source.lease_deadline(sent_at, lease));
+        let Some(earliest_deadline) = deadlines.reduce(Trust::earlier_of) else {
+            return Err(ClientError::Protocol("the grant contains no lease".to_owned()).into());
+        };
+        Ok((granted, earliest_deadline))
     }
 }

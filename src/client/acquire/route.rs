@@ -24,42 +24,50 @@ pub(crate) async fn acquire_by_route(
     route: Route,
     on_queued: impl FnMut(Queued) + Send,
 ) -> Result<(Leases, Trust), AcquireError> {
-    let WithTerms { request: many, terms } = request;
-    let claim = match many.locks.as_slice() {
-        [claim] if route == Route::PreferSingleLock && *terms == Terms::default() => claim,
-        _ => return client.acquire_all(request, id_source, on_queued).await,
-    };
-    let one = AcquireRequest {
-        owner: many.owner.clone(),
-        ttl_ms: many.ttl_ms,
-        wait_ms: many.wait_ms,
+    if route == Route::PreferSingleLock
+        && request.terms == Terms::default()
+        && let [claim] = request.request.locks.as_slice()
+    {
+        let single_request = to_single_lock(claim, &request.request);
+        let (lease, lease_deadline) =
+            client.acquire_one(&claim.name, &single_request, id_source, on_queued).await?;
+        return Ok((Leases { leases: vec![lease] }, lease_deadline));
+    }
+
+    client.acquire_all(request, id_source, on_queued).await
+}
+
+/// Converts a multi-lock request, whose only lock is `claim`, to the single-lock form.
+fn to_single_lock(claim: &ClaimRequest, request: &AcquireManyRequest) -> AcquireRequest {
+    AcquireRequest {
+        owner: request.owner.clone(),
+        ttl_ms: request.ttl_ms,
+        wait_ms: request.wait_ms,
         mode: claim.mode,
         permits: claim.permits,
         limit: claim.limit,
         lock_delay_ms: claim.lock_delay_ms,
-        session_id: many.session_id.clone(),
-        request_id: many.request_id.clone(),
-        grace_ms: many.grace_ms,
-        metadata: many.metadata.clone(),
-    };
-    let (lease, trust) = client.acquire_one(&claim.name, &one, id_source, on_queued).await?;
-    Ok((Leases { leases: vec![lease] }, trust))
+        session_id: request.session_id.clone(),
+        request_id: request.request_id.clone(),
+        grace_ms: request.grace_ms,
+        metadata: request.metadata.clone(),
+    }
 }
 
 /// Converts a single-lock request to the multi-lock form.
 pub(crate) fn to_multi_lock(name: &str, request: &AcquireRequest) -> WithTerms<AcquireManyRequest> {
     let AcquireRequest { mode, permits, limit, lock_delay_ms, .. } = *request;
     let claim = ClaimRequest { name: name.to_owned(), mode, permits, limit, lock_delay_ms };
-    let one = request.clone();
-    let many = AcquireManyRequest {
+
+    let request = AcquireManyRequest {
         locks: vec![claim],
-        owner: one.owner,
-        ttl_ms: one.ttl_ms,
-        wait_ms: one.wait_ms,
-        session_id: one.session_id,
-        request_id: one.request_id,
-        grace_ms: one.grace_ms,
-        metadata: one.metadata,
+        owner: request.owner.clone(),
+        ttl_ms: request.ttl_ms,
+        wait_ms: request.wait_ms,
+        session_id: request.session_id.clone(),
+        request_id: request.request_id.clone(),
+        grace_ms: request.grace_ms,
+        metadata: request.metadata.clone(),
     };
-    WithTerms { request: many, terms: Terms::default() }
+    WithTerms { request, terms: Terms::default() }
 }

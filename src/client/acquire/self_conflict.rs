@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::error::{ClientError, HELD_BY_CALLER};
-use crate::wire::{Holder, Lease};
+use crate::wire::{Lease, Problem};
 
 /// A grant. The owner distinguishes equal fencing tokens of different clusters.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,11 +17,17 @@ struct Grant {
     owner: String,
 }
 
-/// The number of guards of each grant. Guards of a named holder share one grant.
-static GRANTS: Mutex<BTreeMap<Grant, usize>> = Mutex::new(BTreeMap::new());
+impl Grant {
+    fn of(lease: &Lease) -> Self {
+        Self { token: lease.token, lock: lease.lock.clone(), owner: lease.owner.clone() }
+    }
+}
 
-fn grants() -> MutexGuard<'static, BTreeMap<Grant, usize>> {
-    GRANTS.lock().unwrap_or_else(PoisonError::into_inner)
+/// The number of guards of each grant. Guards of a named holder share one grant.
+static GUARD_COUNTS: Mutex<BTreeMap<Grant, usize>> = Mutex::new(BTreeMap::new());
+
+fn guard_counts() -> MutexGuard<'static, BTreeMap<Grant, usize>> {
+    GUARD_COUNTS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Registers leases as held by this process until it is dropped.
@@ -29,23 +35,25 @@ pub(crate) struct HeldGuard(Vec<Grant>);
 
 impl HeldGuard {
     pub(crate) fn new(leases: &[Lease]) -> Self {
-        let grant =
-            |it: &Lease| Grant { token: it.token, lock: it.lock.clone(), owner: it.owner.clone() };
-        let own: Vec<Grant> = leases.iter().map(grant).collect();
-        let mut all = grants();
-        for grant in &own {
-            *all.entry(grant.clone()).or_default() += 1;
+        let grants: Vec<Grant> = leases.iter().map(Grant::of).collect();
+
+        let mut counts = guard_counts();
+        for grant in &grants {
+            *counts.entry(grant.clone()).or_default() += 1;
         }
-        Self(own)
+        Self(grants)
     }
 }
 
 impl Drop for HeldGuard {
     fn drop(&mut self) {
-        let mut all = grants();
+        let mut counts = guard_counts();
         for grant in self.0.drain(..) {
-            if let Some(count @ 2..) = all.remove(&grant) {
-                all.insert(grant, count - 1);
+            // The grant stays registered while other guards share it.
+            if let Some(count) = counts.remove(&grant)
+                && count > 1
+            {
+                counts.insert(grant, count - 1);
             }
         }
     }
@@ -54,17 +62,25 @@ impl Drop for HeldGuard {
 /// Extends the message of a rejected acquire if this process is among the lock's holders.
 pub(crate) fn explain_self_conflict(mut error: ClientError) -> ClientError {
     if let ClientError::Refused(problem) = &mut error
-        && ["lock-held", "wait-timeout"].contains(&problem.kind.as_str())
-        && let Some(lock) = &problem.lock
+        && matches!(problem.kind.as_str(), "lock-held" | "wait-timeout")
+        && is_held_by_this_process(problem)
     {
-        let is_own = |it: &Holder| {
-            let grant = Grant { token: it.token, lock: lock.clone(), owner: it.owner.clone() };
-            grants().contains_key(&grant)
-        };
-        let explained = problem.why.iter().flat_map(|why| &why.holders);
-        if problem.holders.iter().flatten().chain(explained).any(is_own) {
-            problem.detail.push_str(HELD_BY_CALLER);
-        }
+        problem.detail.push_str(HELD_BY_CALLER);
     }
     error
+}
+
+/// Whether a guard of this process has one of the grants that a rejection lists.
+fn is_held_by_this_process(problem: &Problem) -> bool {
+    let Some(lock) = &problem.lock else { return false };
+
+    // A rejection may list the holders in either field.
+    let explained_holders = problem.why.iter().flat_map(|why| &why.holders);
+    for holder in problem.holders.iter().flatten().chain(explained_holders) {
+        let grant = Grant { token: holder.token, lock: lock.clone(), owner: holder.owner.clone() };
+        if guard_counts().contains_key(&grant) {
+            return true;
+        }
+    }
+    false
 }

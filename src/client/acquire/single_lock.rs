@@ -49,6 +49,8 @@ impl Client {
     ) -> Result<(Lease, Trust), ClientError> {
         let id_source = IdSource::of(&mut request.request_id);
         request.grace_ms.get_or_insert(GRACE_MS);
+
+        // `pending` cleans up if this future is dropped, or if the outcome stays unknown.
         let mut pending = PendingAcquire::new(self, id_source, Route::PreferSingleLock, || {
             to_multi_lock(name, &request)
         });
@@ -56,13 +58,16 @@ impl Client {
             pending.record_queued(&queued);
             on_queued(queued);
         };
-        let reply = self.acquire_one(name, &request, id_source, on_queued).await;
-        let granted = reply.inspect_err(|failed| pending.record_error(failed))?;
-        pending.disarm();
-        Ok(granted)
+        let result = self.acquire_one(name, &request, id_source, on_queued).await;
+
+        match &result {
+            Ok(_) => pending.disarm(),
+            Err(failure) => pending.record_error(failure),
+        }
+        Ok(result?)
     }
 
-    /// Sends a request that has a request id.
+    /// Sends a request that has a request id. The caller is responsible for any cleanup.
     pub(crate) async fn acquire_one(
         &self,
         name: &str,
@@ -71,6 +76,7 @@ impl Client {
         mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Lease, Trust), AcquireError> {
         check_acquire(name, request).map_err(ClientError::invalid)?;
+
         let wait = Duration::from_millis(request.wait_ms.unwrap_or(0));
         let path = lock_path(name);
         let key = self.lock_key([name]);
@@ -79,10 +85,13 @@ impl Client {
         let lease: Lease = decode(status, &body)
             .map_err(|error| AcquireError::new(explain_self_conflict(error), &body))?;
         self.observe_ttl(lease.ttl_ms);
+
+        // The length of this wait decides whether the next one tries the multiplexed connection.
         if !wait.is_zero() {
             self.nodes.last_wait_ms.store(lease.waited_ms, Relaxed);
         }
-        let trust = id_source.trust(sent_at, &lease);
-        Ok((lease, trust))
+
+        let lease_deadline = id_source.lease_deadline(sent_at, &lease);
+        Ok((lease, lease_deadline))
     }
 }

@@ -28,10 +28,10 @@ const RESERVED_KEYS: [&str; 10] = [
     SUBJECT_KEY,
 ];
 
-type Checked = Result<(), Box<Problem>>;
+type ValidationResult = Result<(), Box<Problem>>;
 
 /// Checks an acquire of one lock.
-pub(crate) fn check_acquire(name: &str, request: &AcquireRequest) -> Checked {
+pub(crate) fn check_acquire(name: &str, request: &AcquireRequest) -> ValidationResult {
     check_new_name(name)?;
     check_metadata(request.metadata.as_ref())?;
     check_permits(request.mode, request.permits, request.limit)?;
@@ -39,12 +39,13 @@ pub(crate) fn check_acquire(name: &str, request: &AcquireRequest) -> Checked {
 }
 
 /// Checks a multi-lock acquire.
-pub(crate) fn check_acquire_many(request: &AcquireManyRequest) -> Checked {
+pub(crate) fn check_acquire_many(request: &AcquireManyRequest) -> ValidationResult {
     let count = request.locks.len();
     if !(1..=LOCKS_PER_ACQUIRE_MAX).contains(&count) {
         let detail = format!("`locks` must have 1 to {LOCKS_PER_ACQUIRE_MAX} entries, got {count}");
         return Err(bad_request(detail));
     }
+
     for claim in &request.locks {
         check_new_name(&claim.name)?;
         check_permits(claim.mode, claim.permits, claim.limit)?;
@@ -54,47 +55,64 @@ pub(crate) fn check_acquire_many(request: &AcquireManyRequest) -> Checked {
 }
 
 /// Checks the name of a lock that may already exist.
-pub(crate) fn check_name(name: &str) -> Checked {
+pub(crate) fn check_name(name: &str) -> ValidationResult {
     if name.split('/').any(|segment| matches!(segment, "" | "." | "..")) {
         let detail = "a lock name must not have an empty, `.` or `..` segment between slashes, \
                       because proxies and clients rewrite such paths";
         return Err(bad_name(detail.to_owned()));
     }
-    LockName::new(name).map(drop).map_err(|ValidationError(detail)| bad_name(detail))
+
+    match LockName::new(name) {
+        Ok(_) => Ok(()),
+        Err(ValidationError(detail)) => Err(bad_name(detail)),
+    }
 }
 
 /// Checks the name of a lock to acquire, which must also not look like another name.
-fn check_new_name(name: &str) -> Checked {
+fn check_new_name(name: &str) -> ValidationResult {
     check_name(name)?;
     name_validation::check(name).map_err(bad_name)
 }
 
-fn check_owner(owner: Option<&str>) -> Checked {
-    owner.map_or(Ok(()), |owner| check(Owner::new(owner)))
-}
-
-fn check_permits(mode: Option<Mode>, permits: Option<u64>, limit: Option<u64>) -> Checked {
-    match (mode, limit) {
-        (Some(Mode::Permits), Some(limit)) => check(Permits::new(permits.unwrap_or(1), limit)),
-        _ => Ok(()),
+fn check_owner(owner: Option<&str>) -> ValidationResult {
+    match owner {
+        Some(owner) => check(Owner::new(owner)),
+        None => Ok(()),
     }
 }
 
-fn check_metadata(metadata: Option<&Metadata>) -> Checked {
+/// Checks the numbers of a request for permits. Fields that are missing, or that do not fit the
+/// mode, are left to the node.
+fn check_permits(mode: Option<Mode>, permits: Option<u64>, limit: Option<u64>) -> ValidationResult {
+    if mode == Some(Mode::Permits)
+        && let Some(limit) = limit
+    {
+        return check(Permits::new(permits.unwrap_or(1), limit));
+    }
+    Ok(())
+}
+
+fn check_metadata(metadata: Option<&Metadata>) -> ValidationResult {
     let Some(metadata) = metadata else { return Ok(()) };
+
     // Almost all metadata is far below the limit, and needs no copy.
     let bytes: usize = metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
     if bytes <= METADATA_BYTES_MAX {
         return Ok(());
     }
+
+    // A node drops the reserved keys first, so the rest may still fit.
     let mut stored = metadata.clone();
     stored.retain(|key, _| !RESERVED_KEYS.contains(&key.as_str()));
     check(ids::Metadata::try_from(stored))
 }
 
 /// Turns the error of a validating constructor into the problem `bad-request`.
-pub(crate) fn check<T>(constructed: Result<T, ValidationError>) -> Checked {
-    constructed.map(drop).map_err(|ValidationError(detail)| bad_request(detail))
+pub(crate) fn check<T>(result: Result<T, ValidationError>) -> ValidationResult {
+    match result {
+        Ok(_) => Ok(()),
+        Err(ValidationError(detail)) => Err(bad_request(detail)),
+    }
 }
 
 pub(crate) fn bad_request(detail: String) -> Box<Problem> {
