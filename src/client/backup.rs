@@ -25,7 +25,7 @@ use crate::wire::BackupProgress;
 /// minutes.
 const STALL_TIMEOUT: Duration = Duration::from_secs(150);
 /// Interval between progress queries.
-const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The download fails after this long without data.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -43,8 +43,8 @@ pub struct Backup {
 
 /// A node's initial response to the client's backup request: the body to download, or a rejection.
 enum BackupStart {
-    Copy(Incoming),
-    Refused(RawResponse),
+    Download(Incoming),
+    Rejected(RawResponse),
 }
 
 impl Client {
@@ -62,49 +62,49 @@ impl Client {
         &self,
         mut observe: impl FnMut(&str, u64) + Send,
     ) -> Result<Backup, ClientError> {
-        let mut attempt_log = AttemptLog::default();
         self.nodes.reload_identity().await;
         let mut generation = self.nodes.credentials.generation();
+        let mut attempt_log = AttemptLog::default();
+
+        // Allow one attempt for each node, and one more, such as a retry with another identity.
         for _ in 0..=self.nodes.count() {
             let deadline = deadline_after(self.options.deadline);
             let (node, mut connection) =
                 self.live_connection(Lane::Ordinary, deadline, &mut attempt_log).await?;
-            let head = request_head(&Method::POST, "/v1/backup");
-            let send_state = SendState::default();
-            let asking = async {
-                let response = connection.send(head, &Bytes::new(), &send_state).await?;
-                if response.status().is_success() {
-                    return Ok(BackupStart::Copy(response.into_body()));
+
+            // A large backup takes long to prepare, so only a lack of progress ends the attempt.
+            let result = tokio::select! {
+                result = request_backup(&mut connection) => result,
+                () = self.wait_for_stall(node, &mut observe) => {
+                    let seconds = STALL_TIMEOUT.as_secs();
+                    let reason = format!("the backup made no progress within {seconds} s");
+                    Err(AttemptError::NotApplied(reason))
                 }
-                read_response(response).await.map(BackupStart::Refused)
             };
-            let stalled = || {
-                AttemptError::NotApplied(format!(
-                    "the backup made no progress within {} s",
-                    STALL_TIMEOUT.as_secs()
-                ))
-            };
-            let asked = tokio::select! {
-                asked = asking => asked,
-                () = self.wait_for_stall(node, &mut observe) => Err(stalled()),
-            };
-            let reason = match asked {
-                Ok(BackupStart::Copy(body)) => {
+
+            let reason = match result {
+                Ok(BackupStart::Download(body)) => {
                     let bytes = body.size_hint().exact().unwrap_or_default();
                     let address = self.nodes.address(node).to_owned();
                     return Ok(Backup { bytes, done: 0, address, body, _connection: connection });
                 }
-                Ok(BackupStart::Refused((status, body))) => match response_error(status, &body) {
-                    _ if status == StatusCode::UNAUTHORIZED
-                        && self.nodes.replace_rejected_identity(generation).await =>
+                Ok(BackupStart::Rejected((status, body))) => {
+                    // The node is healthy, so it keeps its rank for the retry.
+                    if status == StatusCode::UNAUTHORIZED
+                        && self.nodes.replace_rejected_identity(generation).await
                     {
                         generation = self.nodes.credentials.generation();
                         continue;
                     }
-                    error if status.is_client_error() => return Err(error),
-                    error => error.to_string(),
-                },
-                Err(lost) => lost.to_string(),
+
+                    // Every node would return the same client error.
+                    let error = response_error(status, &body);
+                    if status.is_client_error() {
+                        return Err(error);
+                    }
+                    error.to_string()
+                }
+                Err(error) => error.to_string(),
             };
             attempt_log.add(node, reason);
             self.nodes.demote(node);
@@ -123,24 +123,30 @@ impl Client {
 
     /// Completes once the node has made no progress for [`STALL_TIMEOUT`].
     async fn wait_for_stall(&self, node: usize, observe: &mut (impl FnMut(&str, u64) + Send)) {
-        let mut least = (u64::MAX, u64::MAX);
-        let mut since = Instant::now();
-        while since.elapsed() < STALL_TIMEOUT {
-            sleep(PROGRESS_EVERY).await;
+        // What was left when the node last made progress.
+        let mut entries_left = u64::MAX;
+        let mut rows_left = u64::MAX;
+        let mut progressed_at = Instant::now();
+
+        while progressed_at.elapsed() < STALL_TIMEOUT {
+            sleep(PROGRESS_INTERVAL).await;
+
             // Older releases do not report progress.
-            let Ok(Ok(left)) = timeout(PROGRESS_EVERY, self.left(node)).await else {
-                continue;
-            };
-            observe(self.nodes.address(node), left.rows_left);
-            let left = (left.entries_left, left.rows_left);
-            if left.0 < least.0 || left.1 < least.1 {
-                least = left;
-                since = Instant::now();
+            let query = self.backup_progress(node);
+            let Ok(Ok(progress)) = timeout(PROGRESS_INTERVAL, query).await else { continue };
+            observe(self.nodes.address(node), progress.rows_left);
+
+            if progress.entries_left < entries_left || progress.rows_left < rows_left {
+                entries_left = progress.entries_left;
+                rows_left = progress.rows_left;
+                progressed_at = Instant::now();
             }
         }
     }
 
-    async fn left(&self, node: usize) -> Result<BackupProgress, ClientError> {
+    /// Queries the node that prepares the backup. No other node knows its progress, so the request
+    /// is not hedged.
+    async fn backup_progress(&self, node: usize) -> Result<BackupProgress, ClientError> {
         let request = ApiRequest::new(Method::GET, "/v1/backup", Bytes::new(), RetryPolicy::Hedged);
         let context = AttemptContext {
             node,
@@ -148,14 +154,26 @@ impl Client {
             is_hedged: false,
             send_state: Arc::default(),
         };
-        let reply = self.attempt_request(&request, context).await;
-        let (status, body) = reply.map_err(|lost| ClientError::Unreachable(lost.to_string()))?;
-        decode(status, &body)
+
+        match self.attempt_request(&request, context).await {
+            Ok((status, body)) => decode(status, &body),
+            Err(error) => Err(ClientError::Unreachable(error.to_string())),
+        }
     }
 }
 
+/// Requests a backup. The node responds when it has prepared the backup.
+async fn request_backup(connection: &mut HttpConnection) -> Result<BackupStart, AttemptError> {
+    let head = request_head(&Method::POST, "/v1/backup");
+    let response = connection.send(head, &Bytes::new(), &SendState::default()).await?;
+    if response.status().is_success() {
+        return Ok(BackupStart::Download(response.into_body()));
+    }
+    Ok(BackupStart::Rejected(read_response(response).await?))
+}
+
 impl Backup {
-    fn lost(&self, reason: &str) -> ClientError {
+    fn download_error(&self, reason: &str) -> ClientError {
         let Self { address, done, bytes, .. } = self;
         ClientError::Unreachable(format!("{address}: {reason} after {done} of {bytes} bytes"))
     }
@@ -164,16 +182,20 @@ impl Backup {
     pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
         loop {
             let Ok(frame) = timeout(IDLE_TIMEOUT, self.body.frame()).await else {
-                return Err(self.lost("the backup download stalled"));
+                return Err(self.download_error("the backup download stalled"));
             };
-            match frame {
+            let frame = match frame {
+                Some(Ok(frame)) => frame,
                 None if self.done == self.bytes => return Ok(None),
-                None | Some(Err(_)) => return Err(self.lost("the backup download was interrupted")),
-                Some(Ok(frame)) => {
-                    let Ok(piece) = frame.into_data() else { continue };
-                    self.done += piece.len() as u64;
-                    return Ok(Some(piece));
+                None | Some(Err(_)) => {
+                    return Err(self.download_error("the backup download was interrupted"));
                 }
+            };
+
+            // A frame without data has HTTP trailers.
+            if let Ok(chunk) = frame.into_data() {
+                self.done += chunk.len() as u64;
+                return Ok(Some(chunk));
             }
         }
     }

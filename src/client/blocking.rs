@@ -36,7 +36,7 @@ use crate::lock::builder::LockBuilder;
 use crate::lock::guard;
 
 /// Maximum time for which dropping a guard blocks until the release is confirmed.
-const DROP_DEADLINE: Duration = Duration::from_secs(5);
+const DROP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One runtime per process, because a lock may outlive the client that acquired it.
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
@@ -77,7 +77,7 @@ impl Deref for LockGuard {
     type Target = guard::LockGuard;
 
     fn deref(&self) -> &guard::LockGuard {
-        self.lock.as_ref().expect("it is there until `release` or `drop` takes it")
+        self.lock.as_ref().expect("only `release` and `drop` take the lock, and both end the guard")
     }
 }
 
@@ -85,17 +85,24 @@ impl LockGuard {
     /// Releases the lock and waits for confirmation. Fails with `lease-gone` if the lease had
     /// already ended.
     pub fn release(mut self) -> Result<(), ClientError> {
-        self.lock.take().map_or(Ok(()), |lock| wait(lock.release()))
+        match self.lock.take() {
+            Some(lock) => wait(lock.release()),
+            None => Ok(()),
+        }
     }
 }
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
+        // `release` has already released the lock.
         let Some(lock) = self.lock.take() else { return };
-        // An async task must not block; there the lock is released in the background.
-        if Handle::try_current().is_err() {
-            // If this fails, the lock is free after its TTL.
-            let _ = wait(async { timeout(DROP_DEADLINE, lock.release()).await });
+
+        // An async task must not block. There, dropping `lock` releases it in the background.
+        if Handle::try_current().is_ok() {
+            return;
         }
+
+        // If this fails, the lock is free after its TTL.
+        let _ = wait(async { timeout(DROP_TIMEOUT, lock.release()).await });
     }
 }

@@ -58,13 +58,10 @@ impl Client {
     /// store unless the identity has a CA.
     pub fn new(options: Options) -> Self {
         let nodes = Nodes::new(&options.endpoints, options.identity.clone());
-        let renewal_hedge_ms = Arc::new(AtomicU64::new(ms(HEDGE_DELAY)));
-        let options = Arc::new(options);
-        let nodes = Arc::new(nodes);
         Self {
-            options,
-            nodes,
-            renewal_hedge_ms,
+            options: Arc::new(options),
+            nodes: Arc::new(nodes),
+            renewal_hedge_ms: Arc::new(AtomicU64::new(ms(HEDGE_DELAY))),
             pending_cleanups: Arc::default(),
             waits_for_upgrade: true,
             wait_queue: WaitQueue::of_process(),
@@ -87,8 +84,9 @@ impl Client {
     /// Returns the last JWT that the cluster has accepted from this client. A child process can
     /// pass it to [`Identity::with_former_jwt`].
     ///
-    /// Until a request has succeeded, this is the former JWT of the client's identity if it has one,
-    /// and otherwise its first JWT. Returns `None` if the client does not authenticate with a JWT.
+    /// Until a request has succeeded, this is the former JWT of the client's identity if it has
+    /// one, and otherwise its first JWT. Returns `None` if the client does not authenticate with a
+    /// JWT.
     ///
     /// [`Identity::with_former_jwt`]: crate::Identity::with_former_jwt
     pub fn last_accepted_jwt(&self) -> Option<String> {

@@ -21,10 +21,10 @@ pub fn since_boot() -> Duration {
 /// Sleeps until that time since boot. After a suspension it wakes within a second.
 pub async fn sleep_until(since_boot: Duration) {
     loop {
-        let left = since_boot.saturating_sub(self::since_boot());
-        if left.is_zero() {
+        let remaining = since_boot.saturating_sub(self::since_boot());
+        if remaining.is_zero() {
             return;
         }
-        sleep(left.min(POLL_INTERVAL)).await;
+        sleep(remaining.min(POLL_INTERVAL)).await;
     }
 }

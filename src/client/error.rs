@@ -86,7 +86,8 @@ impl ClientError {
     /// Whether the client could not connect because the process has no free file descriptor. The
     /// cluster may be healthy.
     pub fn is_out_of_descriptors(&self) -> bool {
-        matches!(self, Self::Unreachable(reason) | Self::Unknown(reason) if reason.contains(OUT_OF_DESCRIPTORS))
+        let (Self::Unreachable(reason) | Self::Unknown(reason)) = self else { return false };
+        reason.contains(OUT_OF_DESCRIPTORS)
     }
 
     /// Whether an acquire was rejected or timed out while a [`LockGuard`](crate::LockGuard) of this
@@ -110,8 +111,15 @@ impl ClientError {
     /// the older form of an invalid request, with another meaning.
     pub fn may_be_unsupported(&self) -> bool {
         let Self::Refused(problem) = self else { return false };
-        has_feature_level(problem)
-            && recorded_feature_level(problem).is_none_or(|level| level < LEVEL_OF_HOLDER_RULES)
+        if !has_feature_level(problem) {
+            return false;
+        }
+
+        match recorded_feature_level(problem) {
+            Some(level) => level < LEVEL_OF_HOLDER_RULES,
+            // Only an old node omits the level.
+            None => true,
+        }
     }
 
     /// Whether retries cannot succeed with the current client certificate.
@@ -151,11 +159,17 @@ impl std::error::Error for ClientError {}
 /// Returns the reason of a force release. [`Problem`] cannot gain a field, so the reason is read
 /// from `detail`, where nodes of all releases put it.
 pub(crate) fn force_reason(problem: &Problem) -> Option<&str> {
-    // The lock name comes first, and may contain any text.
-    let quoted = format!("`{}`", problem.lock.as_deref().unwrap_or_default());
-    let rest = problem.detail.split_once(&quoted).map_or(&*problem.detail, |(_, rest)| rest);
-    let (_, reason) = rest.split_once(FORCED)?;
-    (problem.how.as_deref() == Some("forced")).then_some(reason)
+    if problem.how.as_deref() != Some("forced") {
+        return None;
+    }
+
+    // The lock name comes first, and may contain any text, including the marker.
+    let quoted_lock = format!("`{}`", problem.lock.as_deref().unwrap_or_default());
+    let after_lock = match problem.detail.split_once(&quoted_lock) {
+        Some((_, after_lock)) => after_lock,
+        None => &problem.detail,
+    };
+    after_lock.split_once(FORCED).map(|(_, reason)| reason)
 }
 
 /// The `detail` of `lease-gone` after a force release.
@@ -212,6 +226,7 @@ pub(crate) fn response_error(status: StatusCode, body: &[u8]) -> ClientError {
     let text = String::from_utf8_lossy(body);
     let masked = jwt::mask(&text);
     let body = masked.as_bytes();
+
     match serde_json::from_slice::<Problem>(body) {
         Ok(problem) if status.is_server_error() && problem.outcome == Fate::Unknown => {
             ClientError::Unknown(problem.detail)
@@ -220,12 +235,14 @@ pub(crate) fn response_error(status: StatusCode, body: &[u8]) -> ClientError {
             let problem = with_feature_level(problem, body);
             ClientError::Refused(Box::new(with_force_reason(problem, body)))
         }
+        // The proxy has not forwarded the request.
         Err(_) if status == StatusCode::PROXY_AUTHENTICATION_REQUIRED => {
             ClientError::Unreachable(PROXY_LOGIN.to_owned())
         }
+        // The response is not from a node. Its start helps the user to identify the service.
         Err(_) => {
-            let start = String::from_utf8_lossy(&body[..body.len().min(120)]).into_owned();
-            ClientError::Protocol(format!("status {status}: {start}"))
+            let excerpt = String::from_utf8_lossy(&body[..body.len().min(120)]);
+            ClientError::Protocol(format!("status {status}: {excerpt}"))
         }
     }
 }
@@ -256,8 +273,8 @@ impl From<ClientError> for AcquireError {
 }
 
 impl From<AcquireError> for ClientError {
-    fn from(failed: AcquireError) -> Self {
-        failed.error
+    fn from(failure: AcquireError) -> Self {
+        failure.error
     }
 }
 

@@ -34,17 +34,23 @@ impl Trust {
     }
 
     pub(crate) fn new(sent_at: Duration, waited_ms: u64, remaining_ms: Option<u64>) -> Self {
-        let until = remaining_ms.map(|remaining_ms| {
-            let span_ms = waited_ms.saturating_add(remaining_ms);
-            let sure = Duration::from_millis(span_ms - span_ms.div_ceil(100));
-            sent_at + sure.saturating_sub(MARGIN)
-        });
-        Self { until }
+        // A lease without expiry has no deadline.
+        let Some(remaining_ms) = remaining_ms else { return Self { until: None } };
+
+        // The leader measured both times with its own clock, which may be 1 % faster than this one.
+        let lifetime_ms = waited_ms.saturating_add(remaining_ms);
+        let drift_ms = lifetime_ms.div_ceil(100);
+        let safe_lifetime = Duration::from_millis(lifetime_ms - drift_ms).saturating_sub(MARGIN);
+        Self { until: Some(sent_at + safe_lifetime) }
     }
 
-    /// Returns the earlier of two deadlines.
+    /// Returns the earlier of two deadlines. Any deadline is earlier than none.
     pub(crate) fn earlier_of(self, other: Self) -> Self {
-        Self { until: self.until.into_iter().chain(other.until).min() }
+        match (self.until, other.until) {
+            (Some(own), Some(others)) => Self { until: Some(own.min(others)) },
+            (Some(_), None) => self,
+            (None, _) => other,
+        }
     }
 
     /// The deadline as time [since boot](since_boot); `None` for a lease without expiry.

@@ -30,7 +30,9 @@ impl Client {
             #[serde(default)]
             silent: Vec<u64>,
         }
-        self.get("/v1/cluster").await.map(|it: Reachability| it.silent)
+
+        let reachability: Reachability = self.get("/v1/cluster").await?;
+        Ok(reachability.silent)
     }
 
     /// Returns the leader's active alarms ("stoppages"): conditions that block all grants.
@@ -41,6 +43,8 @@ impl Client {
     /// Transfers leadership to the given node, or to the most up-to-date voter.
     pub async fn transfer_leader(&self, node_id: Option<u64>) -> Result<Leader, ClientError> {
         let body = encode(&LeaderRequest { node_id })?;
+
+        // Without a target, a retry would move the leadership a second time.
         let retry_policy =
             if node_id.is_some() { RetryPolicy::Sequential } else { RetryPolicy::Never };
         self.send(Method::POST, "/v1/cluster/leader", body, retry_policy).await
@@ -49,10 +53,10 @@ impl Client {
     /// Returns the metrics of the responding node in the Prometheus text format.
     pub async fn metrics(&self) -> Result<String, ClientError> {
         let request = ApiRequest::new(Method::GET, "/metrics", Bytes::new(), RetryPolicy::Hedged);
-        let (status, page) = self.execute(&request).await?;
+        let (status, body) = self.execute(&request).await?;
         if !status.is_success() {
-            return Err(response_error(status, &page));
+            return Err(response_error(status, &body));
         }
-        Ok(String::from_utf8_lossy(&page).into_owned())
+        Ok(String::from_utf8_lossy(&body).into_owned())
     }
 }

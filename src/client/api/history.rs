@@ -35,9 +35,10 @@ impl Client {
     /// Returns recent grants from the node's local state: of one lock, or of all locks under `name`
     /// if it ends in a slash. `/` selects all locks. Releases before 0.2 reject this request.
     pub async fn recent_grants(&self, name: &str) -> Result<RecentGrants, ClientError> {
-        let asked = if name.ends_with('/') { "prefix" } else { "lock" };
+        let selector = if name.ends_with('/') { "prefix" } else { "lock" };
+        // No lock name starts with a slash, so the prefix of all locks is the empty one.
         let name = if name == "/" { "" } else { name };
-        self.get(&format!("/v1/history?{asked}={}", utf8_percent_encode(name, QUERY))).await
+        self.get(&format!("/v1/history?{selector}={}", utf8_percent_encode(name, QUERY))).await
     }
 
     /// The grant with a token, held or ended.

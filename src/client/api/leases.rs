@@ -22,27 +22,29 @@ pub(crate) struct RenewResponse {
     #[serde(flatten)]
     pub(crate) lease: Lease,
     #[serde(flatten)]
-    pub(crate) wanted: Option<Wanted>,
+    pub(crate) competing_request: Option<Wanted>,
 }
 
 impl Client {
     /// Renews a lease, and returns it with its new local deadline.
     pub async fn renew(&self, lease_id: &str) -> Result<(Lease, Trust), ClientError> {
-        let (renewed, trust) = self.renew_wanted(lease_id).await?;
-        Ok((renewed.lease, trust))
+        let (response, lease_deadline) = self.renew_with_details(lease_id).await?;
+        Ok((response.lease, lease_deadline))
     }
 
     /// Renews a lease. The response also reports a competing request.
-    pub(crate) async fn renew_wanted(
+    pub(crate) async fn renew_with_details(
         &self,
         lease_id: &str,
     ) -> Result<(RenewResponse, Trust), ClientError> {
         let sent_at = since_boot();
         let path = format!("/v1/leases/{}/renew", utf8_percent_encode(lease_id, QUERY));
-        let renewed: RenewResponse = self.keep_alive(&path).await?;
-        self.observe_ttl(renewed.lease.ttl_ms);
-        let trust = Trust::of_retry(sent_at, &renewed.lease);
-        Ok((renewed, trust))
+        let response: RenewResponse = self.send_renewal(&path).await?;
+        self.observe_ttl(response.lease.ttl_ms);
+
+        // Any time in the queue was spent before this request, and does not extend the deadline.
+        let lease_deadline = Trust::of_retry(sent_at, &response.lease);
+        Ok((response, lease_deadline))
     }
 
     /// Changes the end or the reason of a lock or a freeze, without a gap and with the same token.
@@ -90,13 +92,16 @@ impl Client {
         lease_id: &str,
         mut request: WithTerms<HandOverRequest>,
     ) -> Result<(Lease, Trust), ClientError> {
+        // With a request id, a retry returns the same new lease although the old one has ended.
         request.request.request_id.get_or_insert_with(request_id);
+
         let sent_at = since_boot();
         let path = format!("/v1/leases/{}/hand-over", utf8_percent_encode(lease_id, QUERY));
         let lease: Lease =
             self.send(Method::POST, &path, encode(&request)?, RetryPolicy::Hedged).await?;
         self.observe_ttl(lease.ttl_ms);
-        let trust = Trust::of_retry(sent_at, &lease);
-        Ok((lease, trust))
+
+        let lease_deadline = Trust::of_retry(sent_at, &lease);
+        Ok((lease, lease_deadline))
     }
 }

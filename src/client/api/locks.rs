@@ -33,8 +33,8 @@ impl Client {
 
     /// Returns the state of one lock, with its freezes and its latest build number.
     pub async fn inspect_all(&self, name: &str, stale: bool) -> Result<InspectedLock, ClientError> {
-        let path = format!("{}{}", lock_path(name), if stale { "?consistency=stale" } else { "" });
-        self.get(&path).await
+        let query = if stale { "?consistency=stale" } else { "" };
+        self.get(&format!("{}{query}", lock_path(name))).await
     }
 
     /// One page of the locks whose names start with a prefix.
@@ -55,7 +55,7 @@ impl Client {
         limit: u32,
         cursor: Option<&str>,
     ) -> Result<ListedLocks, ClientError> {
-        self.get(&listing(prefix, &format!("limit={limit}"), cursor)).await
+        self.get(&listing_path(prefix, &format!("limit={limit}"), cursor)).await
     }
 
     /// Like [`Client::list`], but reads the node's local state, which may be stale.
@@ -64,7 +64,7 @@ impl Client {
         prefix: &str,
         cursor: Option<&str>,
     ) -> Result<Locks, ClientError> {
-        require_complete(self.get(&listing(prefix, "consistency=stale", cursor)).await?)
+        require_complete(self.get(&listing_path(prefix, "consistency=stale", cursor)).await?)
     }
 
     /// Counts the locks under a prefix, and lists `limit` of them after the first `skip`, longest
@@ -88,10 +88,14 @@ impl Client {
         reason: &str,
         lock_delay_ms: Option<u64>,
     ) -> Result<ForceReleased, ClientError> {
-        let target = token.map_or_else(|| "all=true".to_owned(), |token| format!("token={token}"));
+        let target = match token {
+            Some(token) => format!("token={token}"),
+            None => "all=true".to_owned(),
+        };
         let reason = utf8_percent_encode(reason, QUERY);
         let delay = parameter("lock_delay_ms", lock_delay_ms);
         let path = format!("{}?{target}&reason={reason}{delay}", lock_path(name));
+
         // Without a token, a retry could revoke a grant that was made in the meantime.
         let retry_policy =
             if token.is_some() { RetryPolicy::Sequential } else { RetryPolicy::Never };
@@ -109,7 +113,8 @@ impl Client {
         waiter_id: &str,
         reason: &str,
     ) -> Result<ForceReleased, ClientError> {
-        let [waiter_id, reason] = [waiter_id, reason].map(|it| utf8_percent_encode(it, QUERY));
+        let waiter_id = utf8_percent_encode(waiter_id, QUERY);
+        let reason = utf8_percent_encode(reason, QUERY);
         let path = format!("{}?waiter={waiter_id}&reason={reason}", lock_path(name));
         self.send(Method::DELETE, &path, Bytes::new(), RetryPolicy::Sequential).await
     }
@@ -121,18 +126,20 @@ fn require_complete(listed: ListedLocks) -> Result<Locks, ClientError> {
     if listed.only.is_empty() {
         return Ok(listed.page);
     }
-    let only = listed.only.join(", ");
+
+    let prefixes = listed.only.join(", ");
     let detail = format!(
-        "permission denied: the access token may list only the locks that start with {only}"
+        "permission denied: the access token may list only the locks that start with {prefixes}"
     );
     let problem = Problem::new("forbidden", "Permission denied", 403, detail);
     Err(ClientError::Refused(Box::new(problem)))
 }
 
-/// The path of a page of locks.
-fn listing(prefix: &str, option: &str, cursor: Option<&str>) -> String {
-    let cursor = parameter("cursor", cursor.map(|it| utf8_percent_encode(it, QUERY)));
-    format!("/v1/locks?prefix={}&{option}{cursor}", utf8_percent_encode(prefix, QUERY))
+/// The path of a page of locks. `option` is one further query parameter, such as `limit=10`.
+fn listing_path(prefix: &str, option: &str, cursor: Option<&str>) -> String {
+    let prefix = utf8_percent_encode(prefix, QUERY);
+    let cursor = parameter("cursor", cursor.map(|cursor| utf8_percent_encode(cursor, QUERY)));
+    format!("/v1/locks?prefix={prefix}&{option}{cursor}")
 }
 
 pub(crate) fn lock_path(name: &str) -> String {

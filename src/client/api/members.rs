@@ -34,20 +34,15 @@ impl Client {
         node_id: u64,
         force: bool,
     ) -> Result<MembersChanged, ClientError> {
-        let force = if force { "?force=true" } else { "" };
-        let path = format!("/v1/members/{node_id}{force}");
+        let query = if force { "?force=true" } else { "" };
+        let path = format!("/v1/members/{node_id}{query}");
         self.send(Method::DELETE, &path, Bytes::new(), RetryPolicy::Sequential).await
     }
 
     /// Promotes `new` to voter and removes `old` in one membership change.
     pub async fn replace_member(&self, old: u64, new: u64) -> Result<MembersChanged, ClientError> {
+        let path = format!("/v1/members/{old}/replace");
         let body = encode(&ReplaceRequest { with: new })?;
-        self.send(
-            Method::POST,
-            &format!("/v1/members/{old}/replace"),
-            body,
-            RetryPolicy::Sequential,
-        )
-        .await
+        self.send(Method::POST, &path, body, RetryPolicy::Sequential).await
     }
 }

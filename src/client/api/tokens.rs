@@ -85,7 +85,7 @@ impl Client {
     /// Returns the name of the access token or certificate of this client; `None` without access
     /// control.
     pub async fn whoami(&self) -> Result<Option<String>, ClientError> {
-        self.credential().await.map(|reply| reply.name)
+        self.credential().await.map(|credential| credential.name)
     }
 
     /// Returns the name and permissions of this client's access token or certificate.
@@ -95,10 +95,12 @@ impl Client {
 }
 
 /// Extracts the id from a full token. The secret must not appear in the URL, which proxies log.
-fn id_of(text: &str) -> &str {
-    let text = text.trim();
-    let after_kind = text.strip_prefix("oarkey1-");
-    after_kind.map_or(text, |rest| rest.split('-').next().unwrap_or_default())
+fn id_of(token_or_id: &str) -> &str {
+    let token_or_id = token_or_id.trim();
+
+    // A full token has the form `oarkey1-ID-SECRET`. Anything else is an id already.
+    let Some(id_and_secret) = token_or_id.strip_prefix("oarkey1-") else { return token_or_id };
+    id_and_secret.split('-').next().unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ use crate::transport::hedge::{
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum delay before reopening a stream. Prevents a busy loop if a node closes each stream
 /// immediately.
-const PAUSE: Duration = Duration::from_millis(200);
+const RECONNECT_DELAY_MAX: Duration = Duration::from_millis(200);
 
 /// Events of one lock, or of the locks whose names start with a prefix. An open watch uses one
 /// connection.
@@ -37,8 +37,9 @@ pub struct Watch<'a> {
     /// Whether `prefix` is the full name of the only lock to report.
     is_exact: bool,
     from_revision: Option<u64>,
-    last: Option<u64>,
-    open: Option<Open>,
+    /// The revision after which a new stream resumes.
+    last_revision: Option<u64>,
+    stream: Option<WatchStream>,
     /// Whether events were missed, and [`Watch::next_change`] has not reported that yet.
     has_gap: bool,
 }
@@ -55,7 +56,7 @@ pub enum Change {
 
 /// An established `GET /v1/watch` event stream from one node. The client's watch replaces it with a
 /// new stream when it breaks or stalls.
-struct Open {
+struct WatchStream {
     node: usize,
     // Dropping it would close the stream.
     _connection: HttpConnection,
@@ -65,22 +66,21 @@ struct Open {
 /// A node's final response when the client opens a watch: an event stream, or a rejection that a
 /// retry would not change.
 enum OpenResult {
-    Open(Box<Open>),
+    Opened(Box<WatchStream>),
     /// A rejection that every node would return.
-    Refused(ClientError),
+    Rejected(ClientError),
 }
 
 impl Client {
     /// Watches the locks whose names start with a prefix, from a revision on or from now on.
     pub fn watch(&self, prefix: &str, from_revision: Option<u64>) -> Watch<'_> {
-        let prefix = prefix.to_owned();
         Watch {
             client: self,
-            prefix,
+            prefix: prefix.to_owned(),
             is_exact: false,
             from_revision,
-            last: None,
-            open: None,
+            last_revision: None,
+            stream: None,
             has_gap: false,
         }
     }
@@ -92,12 +92,23 @@ impl Client {
     }
 }
 
+/// Whether the nodes rejected the client's access token or certificate.
+fn is_unauthenticated(result: &Result<WatchStream, ClientError>) -> bool {
+    matches!(result, Err(ClientError::Refused(problem)) if problem.status == 401)
+}
+
 /// Whether an event belongs in the watch of the single lock `name`. Nodes match only by prefix.
 fn concerns(event: &StreamEvent, name: &str) -> bool {
+    // An event without a lock, such as `gap`, is about the whole watch.
     let Some(lock) = event.data["lock"].as_str() else { return true };
+    if lock == name {
+        return true;
+    }
+
+    // In the event of a freeze, `lock` can be a prefix. `/` covers all locks.
     let is_freeze = matches!(event.kind.as_str(), "frozen" | "thawed");
-    let covers = lock == "/" || (lock.ends_with('/') && name.starts_with(lock));
-    lock == name || (is_freeze && covers)
+    let covers_name = lock == "/" || (lock.ends_with('/') && name.starts_with(lock));
+    is_freeze && covers_name
 }
 
 impl Watch<'_> {
@@ -116,19 +127,24 @@ impl Watch<'_> {
     pub async fn next_change(&mut self) -> Result<Change, ClientError> {
         loop {
             // The caller reads the locks after a gap, so the stream must be open by then.
-            if self.is_open() && std::mem::take(&mut self.has_gap) {
+            if self.has_gap && self.is_open() {
+                self.has_gap = false;
                 return Ok(Change::Gap);
             }
+
             match self.advance().await {
                 Ok(Some(event)) if event.kind == "gap" => return Ok(Change::Gap),
                 Ok(Some(event)) if event.data["lock"].is_string() => {
-                    let parsed = serde_json::from_value(event.data).map(Change::Lock);
-                    return parsed.map_err(|error| ClientError::Protocol(error.to_string()));
+                    let watch_event = serde_json::from_value(event.data)
+                        .map_err(|error| ClientError::Protocol(error.to_string()))?;
+                    return Ok(Change::Lock(watch_event));
                 }
+                // A stream has been opened, or the event is not about a lock.
                 Ok(_) => {}
+                // The nodes no longer have the missed events, so continue with new ones.
                 Err(ClientError::Refused(problem)) if problem.kind == "revision-gone" => {
                     self.from_revision = None;
-                    self.last = None;
+                    self.last_revision = None;
                     self.has_gap = true;
                 }
                 Err(error) => return Err(error),
@@ -139,81 +155,106 @@ impl Watch<'_> {
     /// The revision up to which all events have been returned, as reported by the nodes. A later
     /// watch can resume after it.
     pub fn revision(&self) -> Option<u64> {
-        self.open.as_ref().and_then(|open| open.events.complete_to()).or(self.last)
+        // Heartbeats advance the revision of the stream beyond that of the last event.
+        if let Some(stream) = &self.stream
+            && let Some(revision) = stream.events.complete_to()
+        {
+            return Some(revision);
+        }
+        self.last_revision
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        self.open.is_some()
+        self.stream.is_some()
     }
 
     /// Returns the next event, or `None` after opening a stream. The stream resumes after the last
     /// event; before the first event, it starts as originally requested.
     pub(crate) async fn advance(&mut self) -> Result<Option<StreamEvent>, ClientError> {
         loop {
-            let Some(open) = &mut self.open else {
-                self.open = Some(self.connect().await?);
+            let Some(stream) = &mut self.stream else {
+                self.stream = Some(self.connect().await?);
                 return Ok(None);
             };
-            match open.events.next(IDLE_TIMEOUT).await {
+
+            match stream.events.next(IDLE_TIMEOUT).await {
                 Ok(event) if event.kind != "end" => {
-                    self.last = event.revision.or(self.last);
+                    // An event that is filtered out still advances the revision.
+                    self.last_revision = event.revision.or(self.last_revision);
                     if self.is_exact && !concerns(&event, &self.prefix) {
                         continue;
                     }
                     return Ok(Some(event));
                 }
+                // The node has ended the stream, or has failed.
                 Ok(_) | Err(StreamError::Disconnected(_)) => {}
                 Err(StreamError::Malformed(reason)) => return Err(ClientError::Protocol(reason)),
             }
-            self.client.nodes.demote(open.node);
-            self.last = self.revision();
-            self.has_gap |= self.last.or(self.from_revision).is_none();
-            self.open = None;
-            sleep(jitter(PAUSE)).await;
+
+            // Resume at another node. Without a revision to resume from, the new stream starts at
+            // the present, and misses what happens until then.
+            self.client.nodes.demote(stream.node);
+            self.last_revision = self.revision();
+            if self.last_revision.is_none() && self.from_revision.is_none() {
+                self.has_gap = true;
+            }
+            self.stream = None;
+            sleep(jitter(RECONNECT_DELAY_MAX)).await;
         }
     }
 
-    async fn connect(&self) -> Result<Open, ClientError> {
-        let is_rejected = |result: &Result<Open, ClientError>| matches!(result, Err(ClientError::Refused(problem)) if problem.status == 401);
-        self.client.retry_unauthenticated(|| self.connect_once(), is_rejected).await
+    /// Opens a stream at any node, with another identity if the nodes reject the current one.
+    async fn connect(&self) -> Result<WatchStream, ClientError> {
+        self.client
+            .retry_unauthenticated(|| self.connect_with_current_identity(), is_unauthenticated)
+            .await
     }
 
-    async fn connect_once(&self) -> Result<Open, ClientError> {
+    async fn connect_with_current_identity(&self) -> Result<WatchStream, ClientError> {
         let deadline = deadline_after(self.client.options.deadline);
-        let hedge_config = self.client.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, false);
-        let attempt = |context| self.attempt(context);
-        let (_, opening) =
-            hedge(&self.client.nodes, hedge_config, &mut AttemptLog::default(), attempt).await?;
-        match opening {
-            OpenResult::Open(open) => Ok(*open),
-            OpenResult::Refused(error) => Err(error),
+        let is_write = false;
+        let hedge_config = self.client.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, is_write);
+        let mut attempt_log = AttemptLog::default();
+
+        let (_node, result) =
+            hedge(&self.client.nodes, hedge_config, &mut attempt_log, |context| {
+                self.attempt(context)
+            })
+            .await?;
+        match result {
+            OpenResult::Opened(stream) => Ok(*stream),
+            OpenResult::Rejected(error) => Err(error),
         }
     }
 
     /// Opens a stream at one node.
     async fn attempt(&self, context: AttemptContext) -> Result<OpenResult, AttemptError> {
-        let node = context.node;
-        context.send_state.record_new_connection();
-        let mut connection = self
-            .client
-            .nodes
-            .open(node, context.attempts_in_flight, ConnectionPurpose::Events)
-            .await?;
-        let from = parameter("from_revision", self.from_revision);
-        let path = format!("/v1/watch?prefix={}{from}", utf8_percent_encode(&self.prefix, QUERY));
+        let AttemptContext { node, attempts_in_flight, send_state, .. } = context;
+        send_state.record_new_connection();
+        let mut connection =
+            self.client.nodes.open(node, attempts_in_flight, ConnectionPurpose::Events).await?;
+
+        let prefix = utf8_percent_encode(&self.prefix, QUERY);
+        let from_revision = parameter("from_revision", self.from_revision);
+        let path = format!("/v1/watch?prefix={prefix}{from_revision}");
         let mut head = request_head(&Method::GET, &path);
-        if let Some(id) = self.last {
-            head = head.header("last-event-id", id);
+        if let Some(last_revision) = self.last_revision {
+            head = head.header("last-event-id", last_revision);
         }
-        let response = connection.send(head, &Bytes::new(), &context.send_state).await?;
+
+        let response = connection.send(head, &Bytes::new(), &send_state).await?;
         if response.status().is_success() {
             let events = EventStream::new(response.into_body());
-            return Ok(OpenResult::Open(Box::new(Open { node, _connection: connection, events })));
+            let stream = WatchStream { node, _connection: connection, events };
+            return Ok(OpenResult::Opened(Box::new(stream)));
         }
+
+        // Every node would return the same client error, but another node may not have this node's
+        // server error.
         let (status, body) = self.client.classify(read_response(response).await?)?;
         let error = response_error(status, &body);
         if status.is_client_error() {
-            Ok(OpenResult::Refused(error))
+            Ok(OpenResult::Rejected(error))
         } else {
             Err(AttemptError::NotApplied(error.to_string()))
         }
@@ -242,12 +283,12 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
         let task = tokio::spawn(async move {
-            let mut asked = Vec::new();
+            let mut requests = Vec::new();
             for step in steps {
                 let (mut stream, _) = listener.accept().await.expect("a client");
                 let mut bytes = vec![0; 4096];
                 let count = stream.read(&mut bytes).await.expect("a request");
-                asked.push(String::from_utf8_lossy(&bytes[..count]).into_owned());
+                requests.push(String::from_utf8_lossy(&bytes[..count]).into_owned());
                 let Step::SendsEvent(revision, silence) = step else { continue };
                 let event = format!(
                     "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\nid: {revision}\nevent: released\ndata: {{}}\n\n"
@@ -255,7 +296,7 @@ mod tests {
                 stream.write_all(event.as_bytes()).await.expect("written");
                 sleep(silence).await;
             }
-            asked
+            requests
         });
         (address, task)
     }
@@ -269,9 +310,12 @@ mod tests {
         let mut watch = client.watch("a/b", Some(5));
         assert_eq!(watch.next().await.expect("an event").revision, Some(7));
         assert_eq!(watch.next().await.expect("an event").revision, Some(8));
-        let asked = node.await.expect("it ended");
-        assert!(asked[0].starts_with("GET /v1/watch?prefix=a%2Fb&from_revision=5 "), "{asked:?}");
-        assert!(asked[1].contains("last-event-id: 7\r\n"), "{asked:?}");
+        let requests = node.await.expect("the fake node has finished");
+        assert!(
+            requests[0].starts_with("GET /v1/watch?prefix=a%2Fb&from_revision=5 "),
+            "{requests:?}"
+        );
+        assert!(requests[1].contains("last-event-id: 7\r\n"), "{requests:?}");
     }
 
     #[tokio::test]
@@ -289,8 +333,11 @@ mod tests {
         let mut watch = client.watch("", None);
         assert_eq!(watch.next().await.expect("an event").revision, Some(7));
         assert_eq!(watch.next().await.expect("an event").revision, Some(8));
-        let asked = node.await.expect("it ended");
-        assert!(asked[1..].iter().all(|it| it.contains("last-event-id: 7\r\n")), "{asked:?}");
+        let requests = node.await.expect("the fake node has finished");
+        assert!(
+            requests[1..].iter().all(|head| head.contains("last-event-id: 7\r\n")),
+            "{requests:?}"
+        );
         // The node is down, so the watch retries until the deadline and then fails.
         let broke = Instant::now();
         let lost = watch.next().await;

@@ -84,38 +84,39 @@ impl Terms {
          `ttl_scope`, `under`";
 
     /// Reads the value of the field `name`. Returns false if it is not an acquire option.
-    fn read<'de, A: MapAccess<'de>>(&mut self, name: &str, from: &mut A) -> Result<bool, A::Error> {
+    fn read<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<bool, A::Error> {
         match name {
-            "max_hold_ms" => once(&mut self.max_hold_ms, name, from)?,
-            "min_hold_ms" => once(&mut self.min_hold_ms, name, from)?,
-            "build" => once(&mut self.build, name, from)?,
-            "priority" => once(&mut self.priority, name, from)?,
-            "any" => once(&mut self.any, name, from)?,
-            "count" => once(&mut self.count, name, from)?,
-            "under" => once(&mut self.under, name, from)?,
-            "override" => once(&mut self.overrides, name, from)?,
-            "as" => once(&mut self.holder, name, from)?,
-            "inside" => once(&mut self.inside, name, from)?,
-            "held" => once(&mut self.held, name, from)?,
-            "background" => once(&mut self.background, name, from)?,
-            "take_over" => once(&mut self.take_over, name, from)?,
-            "now" => once(&mut self.now, name, from)?,
-            "inherited" => once(&mut self.inherited, name, from)?,
-            "enclosing" => once(&mut self.enclosing, name, from)?,
-            "ttl_scope" => once(&mut self.ttl_scope, name, from)?,
-            "once" => once(&mut self.once, name, from)?,
+            "max_hold_ms" => read_field(&mut self.max_hold_ms, name, map)?,
+            "min_hold_ms" => read_field(&mut self.min_hold_ms, name, map)?,
+            "build" => read_field(&mut self.build, name, map)?,
+            "priority" => read_field(&mut self.priority, name, map)?,
+            "any" => read_field(&mut self.any, name, map)?,
+            "count" => read_field(&mut self.count, name, map)?,
+            "under" => read_field(&mut self.under, name, map)?,
+            "override" => read_field(&mut self.overrides, name, map)?,
+            "as" => read_field(&mut self.holder, name, map)?,
+            "inside" => read_field(&mut self.inside, name, map)?,
+            "held" => read_field(&mut self.held, name, map)?,
+            "background" => read_field(&mut self.background, name, map)?,
+            "take_over" => read_field(&mut self.take_over, name, map)?,
+            "now" => read_field(&mut self.now, name, map)?,
+            "inherited" => read_field(&mut self.inherited, name, map)?,
+            "enclosing" => read_field(&mut self.enclosing, name, map)?,
+            "ttl_scope" => read_field(&mut self.ttl_scope, name, map)?,
+            "once" => read_field(&mut self.once, name, map)?,
             _ => return Ok(false),
         }
         Ok(true)
     }
 }
 
-fn once<'de, T: Deserialize<'de>, A: MapAccess<'de>>(
+/// Reads the next value of `map` into `field`. Fails if an earlier key has already set the field.
+fn read_field<'de, T: Deserialize<'de>, A: MapAccess<'de>>(
     field: &mut Option<T>,
     name: &str,
-    from: &mut A,
+    map: &mut A,
 ) -> Result<(), A::Error> {
-    let value = from.next_value::<Option<T>>()?;
+    let value = map.next_value::<Option<T>>()?;
     if field.is_some() {
         return Err(de::Error::custom(format!("duplicate field `{name}`")));
     }
@@ -148,10 +149,10 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for WithTerms<T> {
             }
 
             fn visit_map<A: MapAccess<'de>>(self, fields: A) -> Result<Self::Value, A::Error> {
-                let mut terms = Terms::default();
-                let others = Others { fields, terms: &mut terms };
-                let request = T::deserialize(MapAccessDeserializer::new(others))?;
-                Ok(WithTerms { request, terms })
+                let mut options = Terms::default();
+                let request_fields = RequestFields { fields, options: &mut options };
+                let request = T::deserialize(MapAccessDeserializer::new(request_fields))?;
+                Ok(WithTerms { request, terms: options })
             }
         }
         deserializer.deserialize_map(WithTermsVisitor(PhantomData))
@@ -160,9 +161,9 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for WithTerms<T> {
 
 /// Filters the acquire options out of an object and passes the other fields on, so that the inner
 /// request still rejects unknown fields.
-struct Others<'t, A> {
+struct RequestFields<'t, A> {
     fields: A,
-    terms: &'t mut Terms,
+    options: &'t mut Terms,
 }
 
 /// The name of a field, which borrows from the input where it can.
@@ -170,7 +171,7 @@ struct Others<'t, A> {
 #[serde(transparent)]
 struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
 
-impl<'de, A: MapAccess<'de>> MapAccess<'de> for Others<'_, A> {
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for RequestFields<'_, A> {
     type Error = A::Error;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(
@@ -178,15 +179,20 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Others<'_, A> {
         seed: K,
     ) -> Result<Option<K::Value>, A::Error> {
         while let Some(FieldName(name)) = self.fields.next_key()? {
-            if !self.terms.read(&name, &mut self.fields)? {
-                let field = seed.deserialize(StrDeserializer::<value::Error>::new(&name));
-                return field.map(Some).map_err(|unknown| {
-                    de::Error::custom(format!(
-                        "{unknown}, or one of the acquire options {}",
-                        Terms::NAMES
-                    ))
-                });
+            let is_option = self.options.read(&name, &mut self.fields)?;
+            if is_option {
+                continue;
             }
+
+            // The error for an unknown field lists only the request's own fields, so add the
+            // options.
+            return match seed.deserialize(StrDeserializer::<value::Error>::new(&name)) {
+                Ok(field) => Ok(Some(field)),
+                Err(unknown_field) => Err(de::Error::custom(format!(
+                    "{unknown_field}, or one of the acquire options {}",
+                    Terms::NAMES
+                ))),
+            };
         }
         Ok(None)
     }

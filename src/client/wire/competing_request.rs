@@ -26,7 +26,9 @@ impl Wanted {
 
     /// Whether both name the same request and the same build.
     pub fn is_same(&self, other: &Self) -> bool {
-        let who = |it: &Self| (it.wanted_by.owner.clone(), it.wanted_by.metadata.clone());
-        who(self) == who(other) && self.waiting_build == other.waiting_build
+        // The other fields, such as the waiting time, change while a request waits.
+        self.wanted_by.owner == other.wanted_by.owner
+            && self.wanted_by.metadata == other.wanted_by.metadata
+            && self.waiting_build == other.waiting_build
     }
 }
