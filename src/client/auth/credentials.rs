@@ -12,9 +12,9 @@ use crate::auth::identity::{Identity, IdentitySource};
 use crate::clock::{ms, since_boot};
 
 /// Age at which an active client reloads its identity.
-const FRESH: Duration = Duration::from_secs(5);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// Time limit for a reload, so that a hung disk does not block requests.
-const READ_MAX: Duration = Duration::from_secs(1);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The client's access token and TLS identity, with an optional source from which they are
 /// reloaded. When a node rejects them, the client reloads them, so that they can be rotated without
@@ -38,9 +38,9 @@ struct CurrentIdentity {
 }
 
 /// Clears the in-progress flag when the source returns or panics.
-struct RefreshGuard(Arc<CurrentIdentity>);
+struct ReloadGuard(Arc<CurrentIdentity>);
 
-impl Drop for RefreshGuard {
+impl Drop for ReloadGuard {
     fn drop(&mut self) {
         self.0.is_reloading.store(false, Relaxed);
     }
@@ -54,6 +54,7 @@ pub(crate) struct AcceptanceReport {
 
 impl AcceptanceReport {
     pub(crate) fn send(self) {
+        // The acceptance of an earlier identity says nothing about the current one.
         let mut identity = self.current.identity();
         if identity.generation == self.generation {
             identity.jwt_fallback.on_accepted();
@@ -62,6 +63,8 @@ impl AcceptanceReport {
 }
 
 impl CurrentIdentity {
+    /// Locks the identity, and first applies the changes that happen without a reload: a refreshed
+    /// ID token, and the end of a fallback.
     fn identity(&self) -> MutexGuard<'_, Identity> {
         let mut identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
         identity.use_latest_id_token();
@@ -70,19 +73,52 @@ impl CurrentIdentity {
         }
         identity
     }
+
+    /// Replaces the identity with one that the source has returned, as a new generation.
+    fn replace(&self, mut reloaded: Identity) {
+        // Most reloads find the same credentials, and a new generation would discard connections.
+        let mut identity = self.identity();
+        if reloaded.fingerprint == identity.fingerprint {
+            return;
+        }
+        reloaded.generation = identity.generation + 1;
+        reloaded.source = None;
+
+        // A source that only reloads credentials must not remove the proxy, and one that only
+        // reloads certificates must not remove the ID token.
+        if reloaded.proxy.is_none() {
+            reloaded.proxy.clone_from(&identity.proxy);
+        }
+        if reloaded.authorization.is_none() && identity.id_token.is_some() {
+            reloaded.authorization.clone_from(&identity.authorization);
+            reloaded.id_token = identity.id_token.take();
+        }
+
+        // The cluster may not know the key of a new JWT, so keep the last accepted one.
+        reloaded.jwt_fallback = std::mem::take(&mut identity.jwt_fallback);
+        let old_token = identity.authorization.as_ref();
+        reloaded.jwt_fallback.on_new_token(old_token, reloaded.authorization.as_ref());
+
+        *identity = reloaded;
+    }
 }
 
 impl Credentials {
     pub(crate) fn new(mut identity: Identity) -> Self {
         let source = identity.source.take();
-        let identity = Mutex::new(identity);
-        let is_reloading = AtomicBool::new(false);
-        let current = Arc::new(CurrentIdentity { identity, is_reloading });
-        let reloaded_at_ms = ms(since_boot()).into();
-        let reload_mutex = tokio::sync::Mutex::default();
-        Self { current, source, reloaded_at_ms, reload_mutex }
+        let current = CurrentIdentity {
+            identity: Mutex::new(identity),
+            is_reloading: AtomicBool::new(false),
+        };
+        Self {
+            current: Arc::new(current),
+            source,
+            reloaded_at_ms: ms(since_boot()).into(),
+            reload_mutex: tokio::sync::Mutex::default(),
+        }
     }
 
+    /// Returns the identity to present. During a fallback, its token is the last accepted JWT.
     pub(crate) fn get(&self) -> Identity {
         let mut identity = self.current.identity().clone();
         if let Some(accepted) = identity.jwt_fallback.presented() {
@@ -100,10 +136,14 @@ impl Credentials {
         AcceptanceReport { current: Arc::clone(&self.current), generation }
     }
 
+    /// Returns `None` if the client does not authenticate with a JWT.
     pub(crate) fn last_accepted_jwt(&self) -> Option<String> {
         let identity = self.current.identity();
         let header = identity.jwt_fallback.last_accepted(identity.authorization.as_ref())?;
-        jwt::find_all(header.to_str().ok()?).next().map(str::to_owned)
+
+        // The header has the form `Bearer JWT`.
+        let bearer = header.to_str().ok()?;
+        jwt::find_all(bearer).next().map(str::to_owned)
     }
 
     /// Whether the client presents the last accepted JWT instead of its latest JWT.
@@ -119,59 +159,63 @@ impl Credentials {
     /// Whether a periodic reload is due.
     pub(crate) fn is_reload_due(&self) -> bool {
         let age_ms = ms(since_boot()).saturating_sub(self.reloaded_at_ms.load(Relaxed));
-        self.source.is_some() && age_ms >= ms(FRESH)
+        self.source.is_some() && age_ms >= ms(RELOAD_INTERVAL)
     }
 
-    /// Reacts to a rejection of generation `rejected`: reloads the identity, and otherwise starts a
+    /// Reacts to the rejection of a generation: reloads the identity, and otherwise starts a
     /// [`JwtFallback`](crate::auth::jwt_fallback::JwtFallback). Returns whether there is now a
     /// newer generation.
-    pub(crate) async fn replace_rejected(&self, rejected: u64) -> bool {
-        self.reload(rejected).await;
-        self.fall_back(rejected)
+    pub(crate) async fn replace_rejected(&self, rejected_generation: u64) -> bool {
+        self.reload(rejected_generation).await;
+        self.fall_back(rejected_generation)
     }
 
-    /// Starts a fallback if generation `rejected` is still current, and there is another JWT.
+    /// Starts a fallback if the rejected generation is still current, and there is another JWT.
     /// Returns whether there is now a newer generation.
-    pub(crate) fn fall_back(&self, rejected: u64) -> bool {
-        let Identity { generation, authorization, jwt_fallback, .. } =
-            &mut *self.current.identity();
-        if *generation == rejected && jwt_fallback.start(authorization.as_ref(), since_boot()) {
-            *generation += 1;
+    pub(crate) fn fall_back(&self, rejected_generation: u64) -> bool {
+        let identity = &mut *self.current.identity();
+
+        // A reload or another request has already replaced the rejected identity.
+        if identity.generation != rejected_generation {
+            return true;
         }
-        *generation != rejected
+
+        let has_started =
+            identity.jwt_fallback.start(identity.authorization.as_ref(), since_boot());
+        if has_started {
+            identity.generation += 1;
+        }
+        has_started
     }
 
-    /// Reloads the identity. Returns whether there is now a generation newer than `known`.
-    pub(crate) async fn reload(&self, known: u64) -> bool {
-        let Some(source) = &self.source else { return self.generation() != known };
-        let _reload_guard = self.reload_mutex.lock().await;
-        if self.generation() == known && !self.current.is_reloading.swap(true, Relaxed) {
+    /// Reloads the identity. Returns whether there is now a generation newer than the known one.
+    pub(crate) async fn reload(&self, known_generation: u64) -> bool {
+        // Without a source, a refreshed ID token or a fallback can still start a generation.
+        let Some(source) = &self.source else { return self.generation() != known_generation };
+
+        // Another request may have replaced the identity while this one waited for the mutex.
+        let _serial_guard = self.reload_mutex.lock().await;
+        if self.generation() != known_generation {
+            return true;
+        }
+
+        // An earlier call to the source may have timed out, and still block its thread.
+        let is_source_busy = self.current.is_reloading.swap(true, Relaxed);
+        if !is_source_busy {
             self.reloaded_at_ms.store(ms(since_boot()), Relaxed);
             let source = Arc::clone(source);
-            let asking = RefreshGuard(Arc::clone(&self.current));
+            let reload_guard = ReloadGuard(Arc::clone(&self.current));
+
             // A result that arrives after the timeout is still stored, for later requests.
-            let asked = spawn_blocking(move || {
-                let Some(mut new) = source() else { return };
-                let mut identity = asking.0.identity();
-                if new.fingerprint != identity.fingerprint {
-                    new.generation = identity.generation + 1;
-                    new.source = None;
-                    // A source that only reloads credentials must not remove the proxy, and one that
-                    // only reloads certificates must not remove the ID token.
-                    new.proxy = new.proxy.or_else(|| identity.proxy.clone());
-                    if new.authorization.is_none() && identity.id_token.is_some() {
-                        new.authorization.clone_from(&identity.authorization);
-                        new.id_token = identity.id_token.take();
-                    }
-                    new.jwt_fallback = std::mem::take(&mut identity.jwt_fallback);
-                    let old = identity.authorization.as_ref();
-                    new.jwt_fallback.on_new_token(old, new.authorization.as_ref());
-                    *identity = new;
+            let reload = spawn_blocking(move || {
+                if let Some(reloaded) = source() {
+                    reload_guard.0.replace(reloaded);
                 }
             });
-            let _ = timeout(READ_MAX, asked).await;
+            let _ = timeout(RELOAD_TIMEOUT, reload).await;
         }
-        self.generation() != known
+
+        self.generation() != known_generation
     }
 }
 
@@ -183,7 +227,8 @@ mod tests {
         Identity::default().with_token(text).expect("a token")
     }
 
-    /// A paused clock does not advance during a blocking task, so no reload times out on a slow host.
+    /// A paused clock does not advance during a blocking task, so no reload times out on a slow
+    /// host.
     #[tokio::test(start_paused = true)]
     async fn refresh_detects_changed_identity() {
         let next = Arc::new(Mutex::new("oarkey1-a"));
@@ -195,7 +240,10 @@ mod tests {
         });
         let credentials = Credentials::new(identity);
         let bearer = || credentials.get().bearer().map(str::to_owned);
-        assert!(!credentials.is_reload_due() && !credentials.reload(0).await, "it is the same one");
+        assert!(
+            !credentials.is_reload_due() && !credentials.reload(0).await,
+            "the token is unchanged"
+        );
         *next.lock().expect("one") = "";
         assert!(!credentials.reload(0).await);
         next.clear_poison();
@@ -203,6 +251,6 @@ mod tests {
         // Two requests were rejected with generation 0, and both see the new one.
         assert!(credentials.reload(0).await && credentials.reload(0).await);
         assert_eq!(bearer().as_deref(), Some("Bearer oarkey1-b"));
-        assert!(!credentials.reload(1).await, "there is no other one");
+        assert!(!credentials.reload(1).await, "the source has no newer token");
     }
 }

@@ -1,10 +1,10 @@
 //! Keeps a current ID token (a JWT) of GitHub Actions.
 //!
 //! GitHub's ID tokens last five minutes, which is less than many deployments. A thread therefore
-//! fetches a new one after half of that time. Requests only read the latest token, so an issuer that
-//! is down or hangs cannot delay a renewal. The cluster accepts an expired token for leases and
-//! waits that already exist. If it rejects a token as expired, for example because the issuer has
-//! retired its key, the thread fetches the next one early.
+//! fetches a new one after half of that time. Requests only read the latest token, so an issuer
+//! that is down or hangs cannot delay a renewal. The cluster accepts an expired token for leases
+//! and waits that already exist. If it rejects a token as expired, for example because the issuer
+//! has retired its key, the thread fetches the next one early.
 //!
 //! The thread has its own runtime, because an identity can be created outside of a runtime, and can
 //! outlive one.
@@ -66,31 +66,40 @@ impl RefreshedIdToken {
         fetch: impl AsyncFn() -> Result<IdToken, IdTokenError> + Send + 'static,
     ) -> Result<Self, IdTokenError> {
         let state = Arc::<Mutex<RefreshState>>::default();
-        let (stop_guard, stopped) = oneshot::channel();
-        let (report, first) = sync_channel(1);
-        let shared = Arc::clone(&state);
         let rejections = Arc::<Notify>::default();
-        let rejected = Arc::clone(&rejections);
-        let run = move || {
+        let (stop_guard, stopped) = oneshot::channel();
+        let (first_sender, first_receiver) = sync_channel(1);
+
+        let thread_state = Arc::clone(&state);
+        let thread_rejections = Arc::clone(&rejections);
+        let thread = std::thread::Builder::new().name("oarlock-id-token".to_owned());
+        let _ = thread.spawn(move || {
             let Ok(runtime) = Builder::new_current_thread().enable_all().build() else { return };
             runtime.block_on(async {
                 tokio::select! {
                     _ = stopped => {}
-                    () = keep_fresh(&fetch, &shared, &rejected, report) => {}
+                    () = keep_fresh(&fetch, &thread_state, &thread_rejections, first_sender) => {}
                 }
             });
-        };
-        // A failure drops `report`, which is detected below.
-        let _ = std::thread::Builder::new().name("oarlock-id-token".to_owned()).spawn(run);
-        first.recv().map_err(|_| {
-            IdTokenError::transient("cannot start the thread that fetches ID tokens")
-        })??;
-        Ok(Self { state, rejections, _stop_guard: stop_guard })
+        });
+
+        // If the thread or its runtime cannot start, the sender is dropped without a result.
+        match first_receiver.recv() {
+            Ok(Ok(())) => Ok(Self { state, rejections, _stop_guard: stop_guard }),
+            Ok(Err(error)) => Err(error),
+            Err(_) => {
+                Err(IdTokenError::transient("cannot start the thread that fetches ID tokens"))
+            }
+        }
     }
 
     /// Returns the header with the latest token, unless that is `known`.
     pub(crate) fn newer_than(&self, known: Option<&HeaderValue>) -> Option<HeaderValue> {
-        lock(&self.state).authorization.as_ref().filter(|latest| Some(*latest) != known).cloned()
+        let state = lock(&self.state);
+        if state.authorization.as_ref() == known {
+            return None;
+        }
+        state.authorization.clone()
     }
 
     /// Reports that the cluster has rejected a token as expired.
@@ -104,49 +113,58 @@ impl RefreshedIdToken {
     }
 }
 
-/// Fetches tokens until it is cancelled. Returns if there is no first token.
+/// Fetches tokens until it is cancelled. Reports to `first_sender` whether there is a first token,
+/// and returns if there is none.
 async fn keep_fresh(
     fetch: &impl AsyncFn() -> Result<IdToken, IdTokenError>,
     state: &Mutex<RefreshState>,
     rejections: &Notify,
-    report_first: SyncSender<Result<(), IdTokenError>>,
+    first_sender: SyncSender<Result<(), IdTokenError>>,
 ) {
-    let mut report_first = Some(report_first);
-    let started = since_boot();
+    let mut first_sender = Some(first_sender);
+    let started_at = since_boot();
     let mut failures = 0_u32;
-    let mut was_early = false;
+    let mut was_refreshed_early = false;
+
     loop {
-        let error = match fetch().await {
+        match fetch().await {
             Ok(IdToken { authorization, lifetime }) => {
                 // This future sees every rejection from now on, even before it is polled.
                 let rejection = rejections.notified();
                 *lock(state) = RefreshState { authorization: Some(authorization), error: None };
-                if let Some(report) = report_first.take() {
-                    let _ = report.send(Ok(()));
+                if let Some(sender) = first_sender.take() {
+                    let _ = sender.send(Ok(()));
                 }
                 failures = 0;
-                let due = since_boot() + (lifetime / 2).clamp(REFRESH_MIN, REFRESH_MAX);
-                // If the cluster rejects the new tokens too, the issuer must not be flooded.
-                let pause = sleep(if was_early { BACKOFF_MAX } else { REFRESH_MIN });
-                was_early = tokio::select! {
-                    () = sleep_until(due) => false,
+
+                // Refresh after half of the lifetime, or earlier after a rejection. If the cluster
+                // rejects the new tokens too, the issuer must not be flooded.
+                let refresh_at = since_boot() + (lifetime / 2).clamp(REFRESH_MIN, REFRESH_MAX);
+                let pause = sleep(if was_refreshed_early { BACKOFF_MAX } else { REFRESH_MIN });
+                was_refreshed_early = tokio::select! {
+                    () = sleep_until(refresh_at) => false,
                     _ = async { tokio::join!(pause, rejection) } => true,
                 };
-                continue;
             }
-            Err(error) => error,
-        };
-        let backoff = BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(failures)).min(BACKOFF_MAX);
-        failures = failures.saturating_add(1);
-        let is_final = !error.is_transient()
-            || failures >= FIRST_ATTEMPTS_MAX
-            || since_boot() + backoff > started + FIRST_RETRIES_FOR;
-        if let Some(report) = report_first.take_if(|_| is_final) {
-            let _ = report.send(Err(error));
-            return;
+            Err(error) => {
+                let factor = 2_u32.saturating_pow(failures);
+                let backoff = BACKOFF_MIN.saturating_mul(factor).min(BACKOFF_MAX);
+                failures = failures.saturating_add(1);
+
+                // The application blocks until it has the first token, so those attempts are
+                // limited. Later ones continue forever, while the client uses the last token.
+                let is_final = !error.is_transient()
+                    || failures >= FIRST_ATTEMPTS_MAX
+                    || since_boot() + backoff > started_at + FIRST_RETRIES_FOR;
+                if is_final && let Some(sender) = first_sender.take() {
+                    let _ = sender.send(Err(error));
+                    return;
+                }
+
+                lock(state).error = Some(error);
+                sleep(backoff).await;
+            }
         }
-        lock(state).error = Some(error);
-        sleep(backoff).await;
     }
 }
 

@@ -48,9 +48,9 @@ pub struct Identity {
 }
 
 /// Hashes byte strings. The result is only stable within one process.
-fn fingerprint_of(texts: &[&[u8]]) -> u64 {
+fn fingerprint_of(parts: &[&[u8]]) -> u64 {
     let mut hasher = DefaultHasher::new();
-    texts.hash(&mut hasher);
+    parts.hash(&mut hasher);
     hasher.finish()
 }
 
@@ -59,6 +59,12 @@ pub(crate) fn bearer_header(token: &str) -> Option<HeaderValue> {
     let mut header = HeaderValue::from_str(&format!("Bearer {token}")).ok()?;
     header.set_sensitive(true);
     Some(header)
+}
+
+/// The error for text without a usable token. It omits the text, which may be a secret.
+fn invalid_token() -> BadIdentity {
+    let message = "invalid access token: expected one word that starts with `oarkey1-`, or one JWT";
+    BadIdentity(message.to_owned())
 }
 
 impl fmt::Debug for Identity {
@@ -76,21 +82,20 @@ impl Identity {
     /// Sets the access token, as printed by `oarlock tokens create`, or a JWT. Byte order marks,
     /// white space, quotes and surrounding lines are ignored. An empty string means no token.
     pub fn with_token(mut self, token: &str) -> Result<Self, BadIdentity> {
+        // Zero bytes indicate a UTF-16 file, as older versions of PowerShell write it.
         if token.contains('\0') {
             return Err(BadIdentity(format!("invalid access token: {}", DecodeError::Utf16)));
         }
-        let bad = || {
-            let text =
-                "invalid access token: expected one word that starts with `oarkey1-`, or one JWT";
-            BadIdentity(text.to_owned())
-        };
-        let token = text::access_token(token).ok_or_else(bad)?;
+        let token = text::access_token(token).ok_or_else(invalid_token)?;
+
+        // The next refresh of an ID token would overwrite this token.
         self.id_token = None;
         if token.is_empty() {
             self.authorization = None;
             return Ok(self);
         }
-        self.authorization = Some(bearer_header(token).ok_or_else(bad)?);
+
+        self.authorization = Some(bearer_header(token).ok_or_else(invalid_token)?);
         self.fingerprint ^= fingerprint_of(&[b"token", token.as_bytes()]);
         Ok(self)
     }
@@ -113,32 +118,35 @@ impl Identity {
         authority: &[u8],
         certified: Option<Certified<'_>>,
     ) -> Result<Self, BadIdentity> {
-        Ok(self.with_config(tls::config(tls::roots(authority)?, certified)?, authority, certified))
+        let config = tls::config(tls::roots(authority)?, certified)?;
+        Ok(self.with_tls_config(config, authority, certified))
     }
 
     /// Like [`Identity::with_tls`], but trusts the CAs in the system's trust store, or those in
     /// `SSL_CERT_FILE` and `SSL_CERT_DIR`. An `https://` endpoint needs this call only for a client
     /// certificate.
     pub fn with_system_tls(self, certified: Option<Certified<'_>>) -> Result<Self, BadIdentity> {
-        Ok(self.with_config(tls::config(tls::system_roots()?, certified)?, b"", certified))
+        let config = tls::config(tls::system_roots()?, certified)?;
+        Ok(self.with_tls_config(config, b"", certified))
     }
 
-    fn with_config(
+    /// Sets the TLS configuration, and adds the PEM from which it was built to the fingerprint.
+    fn with_tls_config(
         mut self,
         config: Arc<ClientConfig>,
         authority: &[u8],
         certified: Option<Certified<'_>>,
     ) -> Self {
-        self.tls = Some(config);
-        let (certificate, key) =
-            certified.map_or((&b""[..], &b""[..]), |it| (it.certificate, it.key));
+        let Certified { certificate, key } =
+            certified.unwrap_or(Certified { certificate: b"", key: b"" });
         self.fingerprint ^= fingerprint_of(&[b"tls", authority, certificate, key]);
+        self.tls = Some(config);
         self
     }
 
-    /// Connects through the HTTP proxy at `http://[user:password@]host:port`. Percent-encode special
-    /// characters in the login. An empty string means no proxy. `HTTP_PROXY`, `HTTPS_PROXY` and
-    /// `NO_PROXY` never apply to nodes.
+    /// Connects through the HTTP proxy at `http://[user:password@]host:port`. Percent-encode
+    /// special characters in the login. An empty string means no proxy. `HTTP_PROXY`, `HTTPS_PROXY`
+    /// and `NO_PROXY` never apply to nodes.
     pub fn with_proxy(mut self, url: &str) -> Result<Self, BadIdentity> {
         self.proxy = if text::value(url).is_empty() { None } else { Some(Proxy::parse(url)?) };
         Ok(self)
@@ -176,18 +184,19 @@ impl Identity {
 
     /// Switches to the latest ID token, as a new generation, if it has been refreshed.
     pub(crate) fn use_latest_id_token(&mut self) {
-        let known = self.authorization.as_ref();
-        if let Some(latest) = self.id_token.as_ref().and_then(|it| it.newer_than(known)) {
-            self.jwt_fallback.on_new_token(known, Some(&latest));
-            self.authorization = Some(latest);
-            self.generation += 1;
-        }
+        let Some(id_token) = &self.id_token else { return };
+        let current = self.authorization.as_ref();
+        let Some(latest) = id_token.newer_than(current) else { return };
+
+        self.jwt_fallback.on_new_token(current, Some(&latest));
+        self.authorization = Some(latest);
+        self.generation += 1;
     }
 
-    /// Whether it has an access token or a client certificate.
+    /// Whether the identity has an access token or a client certificate.
     pub(crate) fn has_credential(&self) -> bool {
-        let is_certified = |tls: &Arc<ClientConfig>| tls.client_auth_cert_resolver.has_certs();
-        self.authorization.is_some() || self.tls.as_ref().is_some_and(is_certified)
+        self.authorization.is_some()
+            || self.tls.as_ref().is_some_and(|tls| tls.client_auth_cert_resolver.has_certs())
     }
 
     pub(crate) fn uses_tls(&self, endpoint: &Endpoint) -> bool {
@@ -220,11 +229,19 @@ impl Identity {
         // Gateways select a virtual host by this header, and may not expect the default port.
         let default_port = if self.uses_tls(endpoint) { ":443" } else { ":80" };
         let host = endpoint.address().strip_suffix(default_port).unwrap_or(endpoint.address());
-        let login = self.forwarding_proxy(endpoint).and_then(|it| it.authorization.as_deref());
-        [("host", Some(host)), ("authorization", self.bearer()), ("proxy-authorization", login)]
-            .into_iter()
-            .filter_map(|(name, value)| Some((name, value?.to_owned())))
-            .collect()
+        let mut headers = vec![("host", host.to_owned())];
+
+        if let Some(bearer) = self.bearer() {
+            headers.push(("authorization", bearer.to_owned()));
+        }
+
+        // In a tunnel, the proxy's login would reach the node. `CONNECT` has already sent it.
+        if let Some(proxy) = self.forwarding_proxy(endpoint)
+            && let Some(login) = &proxy.authorization
+        {
+            headers.push(("proxy-authorization", login.clone()));
+        }
+        headers
     }
 
     /// The value of the `Authorization` header, if there is a token. This is a secret.

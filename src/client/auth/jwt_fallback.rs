@@ -26,9 +26,10 @@ pub(crate) struct JwtFallback {
 }
 
 impl JwtFallback {
-    /// Records that the client has a new token. That ends a fallback, because the cluster may accept
-    /// the new token.
+    /// Records that the client has a new token. That ends a fallback, because the cluster may
+    /// accept the new token.
     pub(crate) fn on_new_token(&mut self, old: Option<&HeaderValue>, new: Option<&HeaderValue>) {
+        // Only a JWT can be rejected for an unknown key, so an access token needs no fallback.
         let accepted =
             if new.is_some_and(is_jwt) { self.last_accepted(old).cloned() } else { None };
         *self = Self { accepted, ..Self::default() };
@@ -41,33 +42,48 @@ impl JwtFallback {
         &'a self,
         latest: Option<&'a HeaderValue>,
     ) -> Option<&'a HeaderValue> {
-        let last = if self.is_latest_accepted { latest } else { self.accepted.as_ref().or(latest) };
-        last.filter(|it| is_jwt(it))
+        let token = match &self.accepted {
+            Some(accepted) if !self.is_latest_accepted => accepted,
+            _ => latest?,
+        };
+        if is_jwt(token) { Some(token) } else { None }
     }
 
     /// Records that the cluster has accepted the token that the client currently presents.
     pub(crate) fn on_accepted(&mut self) {
-        self.is_latest_accepted |= self.presented_until.is_none();
+        // During a fallback, that token is the earlier JWT, not the latest one.
+        if self.presented_until.is_none() {
+            self.is_latest_accepted = true;
+        }
     }
 
     /// Starts a fallback after a rejection. Returns false if there is no other JWT to present.
     pub(crate) fn start(&mut self, latest: Option<&HeaderValue>, now: Duration) -> bool {
-        let has_other = self.accepted.as_ref().is_some_and(|it| Some(it) != latest);
-        let can_start = has_other && self.presented_until.is_none();
-        if can_start {
+        // The cluster has rejected the earlier JWT as well.
+        if self.presented_until.is_some() {
+            return false;
+        }
+
+        let has_other_jwt = self.accepted.is_some() && self.accepted.as_ref() != latest;
+        if has_other_jwt {
             self.presented_until = Some(now + FALLBACK_DURATION);
         }
-        can_start
+        has_other_jwt
     }
 
-    /// Ends a fallback whose time has passed, and returns whether it did.
+    /// Ends a fallback whose time has passed, and returns whether it did. Every request calls this,
+    /// so the clock is read only during a fallback.
     pub(crate) fn end_if_due(&mut self, now: impl FnOnce() -> Duration) -> bool {
-        self.presented_until.take_if(|until| *until <= now()).is_some()
+        let is_due = self.presented_until.is_some_and(|until| until <= now());
+        if is_due {
+            self.presented_until = None;
+        }
+        is_due
     }
 
     /// Returns the token to present instead of the latest token, during a fallback.
     pub(crate) fn presented(&self) -> Option<&HeaderValue> {
-        self.presented_until.and(self.accepted.as_ref())
+        if self.presented_until.is_some() { self.accepted.as_ref() } else { None }
     }
 }
 

@@ -29,67 +29,94 @@ impl Options {
         if let Some(endpoints) = variable("OARLOCK_ENDPOINTS") {
             options.endpoints = text::list(&endpoints).map(str::to_owned).collect();
         }
-        let is_https = |it: &String| Endpoint::parse(it).is_some_and(|it| it.is_https());
-        let has_https = options.endpoints.iter().any(is_https);
-        let first = identity(has_https)?;
-        let needs_token = first.bearer().is_some();
+        let has_https = options
+            .endpoints
+            .iter()
+            .filter_map(|endpoint| Endpoint::parse(endpoint))
+            .any(|endpoint| endpoint.is_https());
+
+        let identity = read_identity(has_https)?;
+        let has_token = identity.bearer().is_some();
+
+        // A token file conflicts even if it is empty now, because a reload may find a token in it.
         let audience = variable("OARLOCK_AUDIENCE");
-        if audience.is_some() && (needs_token || variable("OARLOCK_TOKEN_FILE").is_some()) {
+        if audience.is_some() && (has_token || variable("OARLOCK_TOKEN_FILE").is_some()) {
             let advice = "OARLOCK_AUDIENCE conflicts with OARLOCK_ACCESS_TOKEN and \
                           OARLOCK_TOKEN_FILE; set only one of them";
             return Err(BadIdentity(advice.to_owned()));
         }
-        options.identity =
-            first.with_audience(&audience.unwrap_or_default())?.renewed_by(move || {
-                // A token file can be briefly empty while it is rewritten.
-                identity(has_https).ok().filter(|it| it.bearer().is_some() || !needs_token)
-            });
+        let identity = identity.with_audience(&audience.unwrap_or_default())?;
+
+        // A file can be briefly invalid or empty while it is rewritten. The client then keeps its
+        // current identity.
+        options.identity = identity.renewed_by(move || {
+            let reloaded = read_identity(has_https).ok()?;
+            let has_lost_token = has_token && reloaded.bearer().is_none();
+            if has_lost_token { None } else { Some(reloaded) }
+        });
         Ok(options)
     }
 }
 
-fn identity(has_https: bool) -> Result<Identity, BadIdentity> {
-    let certificate = pem("OARLOCK_CERT")?;
-    let key = pem("OARLOCK_KEY")?;
+/// Builds an identity from the variables and the current content of their files. `has_https` says
+/// that some endpoint has `https://`, which enables TLS even without a CA.
+fn read_identity(has_https: bool) -> Result<Identity, BadIdentity> {
+    let certificate = read_pem("OARLOCK_CERT")?;
+    let key = read_pem("OARLOCK_KEY")?;
     let certified = match (&certificate, &key) {
         (Some(certificate), Some(key)) => Some(Certified { certificate, key }),
         (None, None) => None,
         _ => return Err(BadIdentity("set both OARLOCK_CERT and OARLOCK_KEY, or neither".into())),
     };
-    let mut identity = match pem("OARLOCK_CA")? {
-        Some(ca) => Identity::default().with_tls(&ca, certified)?,
-        None if has_https => Identity::default().with_system_tls(certified)?,
-        None if certified.is_none() => Identity::default(),
-        None => {
-            let advice = "OARLOCK_CERT requires TLS: set OARLOCK_CA, or use https:// endpoints";
-            return Err(BadIdentity(advice.to_owned()));
-        }
-    };
-    let token_file = file("OARLOCK_TOKEN_FILE")?.map(|bytes| text::of_token_file(&bytes));
-    if let Some(token) = token_file.or_else(|| variable("OARLOCK_ACCESS_TOKEN")) {
+
+    let mut identity = Identity::default();
+    if let Some(ca) = read_pem("OARLOCK_CA")? {
+        identity = identity.with_tls(&ca, certified)?;
+    } else if has_https {
+        identity = identity.with_system_tls(certified)?;
+    } else if certified.is_some() {
+        let advice = "OARLOCK_CERT requires TLS: set OARLOCK_CA, or use https:// endpoints";
+        return Err(BadIdentity(advice.to_owned()));
+    }
+
+    if let Some(bytes) = read_file("OARLOCK_TOKEN_FILE")? {
+        identity = identity.with_token(&text::of_token_file(&bytes))?;
+    } else if let Some(token) = variable("OARLOCK_ACCESS_TOKEN") {
         identity = identity.with_token(&token)?;
     }
-    match variable("OARLOCK_INSECURE").map(|value| text::truth(&value)) {
-        Some(Some(true)) => identity = identity.insecure(),
-        Some(None) => return Err(BadIdentity("OARLOCK_INSECURE must be true or false".into())),
-        Some(Some(false)) | None => {}
+
+    if let Some(value) = variable("OARLOCK_INSECURE") {
+        let Some(is_insecure) = text::truth(&value) else {
+            return Err(BadIdentity("OARLOCK_INSECURE must be true or false".into()));
+        };
+        if is_insecure {
+            identity = identity.insecure();
+        }
     }
+
     identity.with_proxy(&variable("OARLOCK_PROXY").unwrap_or_default())
 }
 
+/// Returns the value of a variable, or `None` if it is unset or empty.
 fn variable(name: &str) -> Option<String> {
     env::var(name).ok().filter(|value| !text::value(value).is_empty())
 }
 
 /// Reads the file that a variable names. The error omits the path, which may be a pasted secret.
-fn file(name: &str) -> Result<Option<Vec<u8>>, BadIdentity> {
-    let content = variable(name).map(|path| fs::read(text::value(&path))).transpose();
-    content.map_err(|error| BadIdentity(format!("cannot read the file in {name}: {error}")))
+fn read_file(name: &str) -> Result<Option<Vec<u8>>, BadIdentity> {
+    let Some(path) = variable(name) else { return Ok(None) };
+    match fs::read(text::value(&path)) {
+        Ok(content) => Ok(Some(content)),
+        Err(error) => Err(BadIdentity(format!("cannot read the file in {name}: {error}"))),
+    }
 }
 
-fn pem(name: &str) -> Result<Option<Vec<u8>>, BadIdentity> {
-    match variable(name) {
-        Some(value) if value.contains(text::PEM_MARKER) => Ok(Some(value.into_bytes())),
-        Some(_) | None => file(name),
+/// Reads a variable that has either PEM text or the path of a PEM file.
+fn read_pem(name: &str) -> Result<Option<Vec<u8>>, BadIdentity> {
+    if let Some(value) = variable(name)
+        && value.contains(text::PEM_MARKER)
+    {
+        return Ok(Some(value.into_bytes()));
     }
+    read_file(name)
 }

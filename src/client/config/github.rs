@@ -60,10 +60,13 @@ impl Identity {
         if self.authorization.is_some() {
             return Err(IdTokenError::permanent("set an audience or an access token, not both"));
         }
-        let variable = |name: &str| {
-            environment(name).map(|it| text::value(&it).to_owned()).filter(|it| !it.is_empty())
-        };
-        let request = TokenRequest::new(audience, &variable)?;
+
+        // An empty variable counts as unset.
+        let request = TokenRequest::new(audience, &|name| {
+            let value = text::value(&environment(name)?).to_owned();
+            if value.is_empty() { None } else { Some(value) }
+        })?;
+
         let id_token = RefreshedIdToken::start(async move || request.send().await)?;
         self.authorization = id_token.newer_than(None);
         self.id_token = Some(Arc::new(id_token));
@@ -85,81 +88,117 @@ impl TokenRequest {
         audience: &str,
         variable: &dyn Fn(&str) -> Option<String>,
     ) -> Result<Self, IdTokenError> {
+        // The audience becomes part of a URL, where a secret must not appear.
         if text::is_secret(audience) {
             return Err(IdTokenError::permanent(
                 "the audience is a token; expected the name from `oarlock tokens create --audience`",
             ));
         }
         let (Some(url), Some(token)) = (variable(URL_VARIABLE), variable(TOKEN_VARIABLE)) else {
-            return Err(unavailable(variable("GITHUB_ACTIONS").is_some()));
+            return Err(missing_variables(variable("GITHUB_ACTIONS").is_some()));
         };
-        let invalid = |name| IdTokenError::permanent(format!("{name} has an invalid value"));
-        let (endpoint, target) = split_url(&url).ok_or_else(|| invalid(URL_VARIABLE))?;
+
+        let (endpoint, target) = split_url(&url).ok_or_else(|| invalid_variable(URL_VARIABLE))?;
         let separator = if target.contains('?') { '&' } else { '?' };
-        let target =
-            format!("{target}{separator}audience={}", utf8_percent_encode(audience, QUERY));
-        // The runner chooses the scheme.
+        let audience = utf8_percent_encode(audience, QUERY);
+        let target = format!("{target}{separator}audience={audience}");
+
+        // The runner chooses the scheme, so the request token may be sent in plaintext.
+        let header = bearer_header(&token).ok_or_else(|| invalid_variable(TOKEN_VARIABLE))?;
         let mut identity = Identity::default().insecure();
-        identity.authorization =
-            Some(bearer_header(&token).ok_or_else(|| invalid(TOKEN_VARIABLE))?);
+        identity.authorization = Some(header);
         if endpoint.is_https() {
-            let unusable = |error: BadIdentity| IdTokenError::permanent(failure(&error.0));
-            identity.tls = Some(tls::public_config().map_err(unusable)?);
-            identity.proxy = Proxy::for_https(endpoint.address(), variable).map_err(unusable)?;
+            identity.tls = Some(tls::public_config().map_err(invalid_settings)?);
+            identity.proxy =
+                Proxy::for_https(endpoint.address(), variable).map_err(invalid_settings)?;
         }
+
         Ok(Self { endpoint, target, identity })
     }
 
+    /// Fetches one token. The error says whether a retry can succeed.
     async fn send(&self) -> Result<IdToken, IdTokenError> {
-        let timed_out = |_| Err(format!("no response within {} s", FETCH_TIMEOUT.as_secs()));
-        let response = timeout(FETCH_TIMEOUT, self.exchange()).await.unwrap_or_else(timed_out);
-        let (status, body) =
-            response.map_err(|reason| IdTokenError::transient(failure(&reason)))?;
-        let status_is = |advice: &str| failure(&format!("status {}{advice}", status.as_u16()));
-        match status.as_u16() {
-            200..=299 => parse_response(&body)
-                .ok_or_else(|| IdTokenError::transient(failure("the response contains no JWT"))),
-            300..=399 => Err(IdTokenError::permanent(status_is("; redirects are not followed"))),
-            401 | 403 => Err(IdTokenError::permanent(status_is(
-                "; check that the job is still running, and has `permissions: id-token: write`",
-            ))),
-            408 | 429 | 500.. => Err(IdTokenError::transient(status_is(""))),
-            _ => Err(IdTokenError::permanent(status_is(""))),
+        let (status, body) = match timeout(FETCH_TIMEOUT, self.exchange()).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(reason)) => return Err(IdTokenError::transient(failure_message(&reason))),
+            Err(_elapsed) => {
+                let reason = format!("no response within {} s", FETCH_TIMEOUT.as_secs());
+                return Err(IdTokenError::transient(failure_message(&reason)));
+            }
+        };
+
+        if !status.is_success() {
+            return Err(status_error(status));
         }
+        parse_response(&body)
+            .ok_or_else(|| IdTokenError::transient(failure_message("the response contains no JWT")))
     }
 
+    /// Sends the request on a new connection, and reads the response.
     async fn exchange(&self) -> Result<(StatusCode, Bytes), String> {
         let Self { endpoint, target, identity } = self;
-        let opened = HttpConnection::open(
-            endpoint,
-            0,
-            identity,
-            ConnectionPurpose::Responses,
-            Arc::default(),
-        );
-        let mut connection = opened.await.map_err(|error| error.to_string())?;
+        let purpose = ConnectionPurpose::Responses;
+        let mut connection = HttpConnection::open(endpoint, 0, identity, purpose, Arc::default())
+            .await
+            .map_err(|error| error.to_string())?;
+
         let head = request_head(&Method::GET, target)
             .header(ACCEPT, "application/json")
             .header(USER_AGENT, concat!("oarlock/", env!("CARGO_PKG_VERSION")));
-        let sent = connection.send(head, &Bytes::new(), &SendState::default()).await;
-        let response = sent.map_err(|error| error.to_string())?;
+        let response = connection
+            .send(head, &Bytes::new(), &SendState::default())
+            .await
+            .map_err(|error| error.to_string())?;
+
+        // An error never quotes the response, so its body is not needed.
         let status = response.status();
         if !status.is_success() {
             return Ok((status, Bytes::new()));
         }
-        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-        Ok((status, body.map_err(|error| format!("cannot read the response: {error}"))?.to_bytes()))
+
+        match Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await {
+            Ok(body) => Ok((status, body.to_bytes())),
+            Err(error) => Err(format!("cannot read the response: {error}")),
+        }
     }
 }
 
-fn failure(reason: &str) -> String {
+fn failure_message(reason: &str) -> String {
     format!("cannot get an ID token from GitHub Actions: {reason}")
 }
 
+/// The error for an unsuccessful response. Only timeouts, rate limits and server errors are
+/// transient.
+fn status_error(status: StatusCode) -> IdTokenError {
+    let status = status.as_u16();
+    let advice = match status {
+        300..=399 => "; redirects are not followed",
+        401 | 403 => {
+            "; check that the job is still running, and has `permissions: id-token: write`"
+        }
+        _ => "",
+    };
+
+    let message = failure_message(&format!("status {status}{advice}"));
+    match status {
+        408 | 429 | 500.. => IdTokenError::transient(message),
+        _ => IdTokenError::permanent(message),
+    }
+}
+
+/// The error for an unusable trust store or proxy.
+fn invalid_settings(BadIdentity(reason): BadIdentity) -> IdTokenError {
+    IdTokenError::permanent(failure_message(&reason))
+}
+
+fn invalid_variable(name: &str) -> IdTokenError {
+    IdTokenError::permanent(format!("{name} has an invalid value"))
+}
+
 /// The error for a process that lacks GitHub's variables.
-fn unavailable(is_on_github: bool) -> IdTokenError {
+fn missing_variables(is_on_github: bool) -> IdTokenError {
     IdTokenError::permanent(if is_on_github {
-        failure(&format!(
+        failure_message(&format!(
             "{URL_VARIABLE} or {TOKEN_VARIABLE} is not set; add `permissions: id-token: write` to \
              the job (pull requests from forks never get it)"
         ))
@@ -172,27 +211,41 @@ fn unavailable(is_on_github: bool) -> IdTokenError {
     })
 }
 
-/// Splits a URL into its origin, and its path with the query.
+/// Splits a URL into its origin, and its path with the query. Returns `None` unless it is an
+/// absolute HTTP or HTTPS URL.
 fn split_url(url: &str) -> Option<(Endpoint, String)> {
     let url: Uri = url.parse().ok()?;
     let endpoint = Endpoint::parse(&format!("{}://{}", url.scheme()?, url.authority()?))?;
-    let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
-    Some((endpoint, format!("{}{query}", url.path())))
+    let target = match url.query() {
+        Some(query) => format!("{}?{query}", url.path()),
+        None => url.path().to_owned(),
+    };
+    Some((endpoint, target))
 }
 
-/// Reads the token from `{"value": "…"}`. Its lifetime is `exp - iat`, so that the local wall clock
-/// does not matter.
+/// Reads the token from `{"value": "…"}`. Returns `None` if the body has another form, or if the
+/// value is not a JWT.
 fn parse_response(body: &[u8]) -> Option<IdToken> {
     let response: Value = serde_json::from_str(text::decode(body).ok()?).ok()?;
     let jwt = response["value"].as_str()?.trim();
-    let [_, payload, _] = jwt.split('.').collect::<Vec<_>>()[..] else { return None };
+
+    // The cluster verifies the signature. The client reads the claims only to plan the refresh.
+    let parts: Vec<&str> = jwt.split('.').collect();
+    let [_header, payload, _signature] = parts[..] else { return None };
     let claims: Value = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(payload).ok()?).ok()?;
-    let seconds = claims["exp"].as_f64().zip(claims["iat"].as_f64()).map(|(exp, iat)| exp - iat);
-    let lifetime = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    Some(IdToken {
-        authorization: bearer_header(jwt)?,
-        lifetime: lifetime.unwrap_or(DEFAULT_LIFETIME),
-    })
+
+    Some(IdToken { authorization: bearer_header(jwt)?, lifetime: lifetime_of(&claims) })
+}
+
+/// Returns the lifetime of a JWT. It is `exp - iat`, so that the local wall clock does not matter.
+fn lifetime_of(claims: &Value) -> Duration {
+    if let Some(expires_at) = claims["exp"].as_f64()
+        && let Some(issued_at) = claims["iat"].as_f64()
+        && let Ok(lifetime) = Duration::try_from_secs_f64(expires_at - issued_at)
+    {
+        return lifetime;
+    }
+    DEFAULT_LIFETIME
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ pub struct Options {
 impl fmt::Debug for Options {
     /// Masks a JWT that was given as an endpoint.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let endpoints: Vec<_> = self.endpoints.iter().map(|it| jwt::mask(it)).collect();
+        let endpoints: Vec<_> = self.endpoints.iter().map(|endpoint| jwt::mask(endpoint)).collect();
         f.debug_struct("Options")
             .field("endpoints", &endpoints)
             .field("deadline", &self.deadline)

@@ -19,10 +19,13 @@ impl Endpoint {
     /// Parses `[http://|https://]host:port[/prefix]`. With a scheme, the port is optional.
     /// Surrounding white space and quotes are ignored. Returns `None` for anything else.
     pub fn parse(text: &str) -> Option<Self> {
-        let has_known_scheme = text::value(text).split_once("://").is_none_or(|(scheme, _)| {
-            ["http", "https"].iter().any(|known| scheme.eq_ignore_ascii_case(known))
-        });
-        Self::unchecked(text).filter(|endpoint| has_known_scheme && endpoint.is_valid())
+        if let Some((scheme, _)) = text::value(text).split_once("://")
+            && !scheme.eq_ignore_ascii_case("http")
+            && !scheme.eq_ignore_ascii_case("https")
+        {
+            return None;
+        }
+        Self::unchecked(text).filter(Self::is_valid)
     }
 
     /// Splits an endpoint without validating it, so that a malformed one fails like an unreachable
@@ -31,23 +34,36 @@ impl Endpoint {
         let text = text::value(text);
         let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        if authority.is_empty() {
+            return None;
+        }
+
+        // Only a scheme implies a port. The colons of an IPv6 address such as `[::1]` are no port.
         let is_https = scheme.eq_ignore_ascii_case("https");
         let has_port = authority.contains(':') && !authority.ends_with(']');
         let address = if has_port || scheme.is_empty() {
             authority.to_owned()
         } else {
-            format!("{authority}:{}", if is_https { 443 } else { 80 })
+            let default_port = if is_https { 443 } else { 80 };
+            format!("{authority}:{default_port}")
         };
+
+        // Every request path starts with a slash of its own.
         let path_prefix = path.trim_end_matches('/').to_owned();
-        (!authority.is_empty()).then_some(Self { address, path_prefix, is_https })
+        Some(Self { address, path_prefix, is_https })
     }
 
     fn is_valid(&self) -> bool {
-        let has_host_and_port = self.address.rsplit_once(':').is_some_and(|(host, port)| {
-            port.parse::<u16>().is_ok() && !host.is_empty() && !host.contains(['@', '?', '#'])
-        });
+        let Some((host, port)) = self.address.rsplit_once(':') else { return false };
+
+        // In a host, these characters indicate a login, a query or a fragment.
+        if host.is_empty() || host.contains(['@', '?', '#']) || port.parse::<u16>().is_err() {
+            return false;
+        }
+
+        // A request path is appended to the prefix, so it must not end up in a query or a fragment.
         let path = format!("{}/", self.path_prefix);
-        has_host_and_port && !path.contains(['?', '#']) && path.parse::<PathAndQuery>().is_ok()
+        !path.contains(['?', '#']) && path.parse::<PathAndQuery>().is_ok()
     }
 
     /// `host:port`.

@@ -30,18 +30,17 @@ pub(crate) struct Proxy {
 impl Proxy {
     /// Parses `http://[user:password@]host:port`. Errors never include the input.
     pub(crate) fn parse(url: &str) -> Result<Self, BadIdentity> {
-        let invalid =
-            || BadIdentity("invalid proxy URL: expected http://[user:password@]host:port".into());
-        let (scheme, rest) = text::value(url).split_once("://").ok_or_else(invalid)?;
+        // Split at the last `@`, because the password may contain one.
+        let (scheme, rest) = text::value(url).split_once("://").ok_or_else(invalid_url)?;
         let (login, host) = rest.rsplit_once('@').unwrap_or(("", rest));
-        let endpoint = Endpoint::parse(&format!("{scheme}://{host}"))
-            .filter(|it| !it.is_https() && it.path_prefix().is_empty())
-            .ok_or_else(invalid)?;
-        let authorization = (!login.is_empty()).then(|| {
-            let (user, password) = login.split_once(':').unwrap_or((login, ""));
-            let pair: Vec<u8> = percent_decode_str(&format!("{user}:{password}")).collect();
-            format!("Basic {}", STANDARD.encode(pair))
-        });
+
+        // The connection to the proxy itself is always plaintext.
+        let endpoint = Endpoint::parse(&format!("{scheme}://{host}")).ok_or_else(invalid_url)?;
+        if endpoint.is_https() || !endpoint.path_prefix().is_empty() {
+            return Err(invalid_url());
+        }
+
+        let authorization = if login.is_empty() { None } else { Some(basic_authorization(login)) };
         Ok(Self { address: endpoint.address().to_owned(), authorization })
     }
 
@@ -51,38 +50,64 @@ impl Proxy {
         address: &str,
         variable: &dyn Fn(&str) -> Option<String>,
     ) -> Result<Option<Self>, BadIdentity> {
-        let either_case = |name: &str| variable(name).or_else(|| variable(&name.to_uppercase()));
-        let Some(url) = either_case("https_proxy") else { return Ok(None) };
-        let host = format!(".{}", text::host(address)).to_lowercase();
-        let host_and_port = format!(".{address}").to_lowercase();
-        let exempts = |entry: &str| {
-            let suffix = format!(".{}", entry.trim_start_matches(['*', '.'])).to_lowercase();
-            entry == "*" || host.ends_with(&suffix) || host_and_port.ends_with(&suffix)
+        let Some(url) = variable("https_proxy").or_else(|| variable("HTTPS_PROXY")) else {
+            return Ok(None);
         };
-        if text::list(&either_case("no_proxy").unwrap_or_default()).any(exempts) {
+        let no_proxy = variable("no_proxy").or_else(|| variable("NO_PROXY")).unwrap_or_default();
+        if is_exempt(address, &no_proxy) {
             return Ok(None);
         }
+
+        // The variable may have only `host:port`.
         let scheme = if url.contains("://") { "" } else { "http://" };
-        let proxy = Self::parse(&format!("{scheme}{url}"));
-        proxy.map(Some).map_err(|error| BadIdentity(format!("HTTPS_PROXY: {error}")))
+        match Self::parse(&format!("{scheme}{url}")) {
+            Ok(proxy) => Ok(Some(proxy)),
+            Err(error) => Err(BadIdentity(format!("HTTPS_PROXY: {error}"))),
+        }
     }
 
     /// Turns a connection to the proxy into a tunnel to `target`, which is `host:port`.
     pub(crate) async fn tunnel(&self, stream: &mut TcpStream, target: &str) -> io::Result<()> {
-        let login = self.authorization.as_ref().map(|it| format!("proxy-authorization: {it}\r\n"));
-        let request = format!(
-            "CONNECT {target} HTTP/1.1\r\nhost: {target}\r\n{}\r\n",
-            login.unwrap_or_default()
-        );
+        let login = match &self.authorization {
+            Some(authorization) => format!("proxy-authorization: {authorization}\r\n"),
+            None => String::new(),
+        };
+        let request = format!("CONNECT {target} HTTP/1.1\r\nhost: {target}\r\n{login}\r\n");
         stream.write_all(request.as_bytes()).await?;
+
+        // The head starts with a line such as `HTTP/1.1 200 OK`.
         let head = read_head(stream).await?;
-        match head.split(' ').nth(1).and_then(|status| status.trim().parse::<u16>().ok()) {
-            Some(200..300) => Ok(()),
-            Some(407) => Err(io::Error::other(PROXY_LOGIN)),
-            Some(status) => Err(io::Error::other(format!("CONNECT failed with status {status}"))),
-            None => Err(io::Error::other("the response to CONNECT is not HTTP")),
+        let status = head.split(' ').nth(1).unwrap_or_default();
+        match status.trim().parse::<u16>() {
+            Ok(200..300) => Ok(()),
+            Ok(407) => Err(io::Error::other(PROXY_LOGIN)),
+            Ok(status) => Err(io::Error::other(format!("CONNECT failed with status {status}"))),
+            Err(_) => Err(io::Error::other("the response to CONNECT is not HTTP")),
         }
     }
+}
+
+fn invalid_url() -> BadIdentity {
+    BadIdentity("invalid proxy URL: expected http://[user:password@]host:port".to_owned())
+}
+
+/// Converts the percent-encoded `user[:password]` of a URL to a header value.
+fn basic_authorization(login: &str) -> String {
+    let (user, password) = login.split_once(':').unwrap_or((login, ""));
+    let decoded: Vec<u8> = percent_decode_str(&format!("{user}:{password}")).collect();
+    format!("Basic {}", STANDARD.encode(decoded))
+}
+
+/// Whether a `NO_PROXY` list covers `host:port`. An entry is `*`, or a domain with an optional
+/// port, which includes its subdomains.
+fn is_exempt(address: &str, no_proxy: &str) -> bool {
+    // With the leading dots, only whole labels match: `i.example` does not cover `ci.example`.
+    let host = format!(".{}", text::host(address)).to_lowercase();
+    let host_and_port = format!(".{address}").to_lowercase();
+    text::list(no_proxy).any(|entry| {
+        let suffix = format!(".{}", entry.trim_start_matches(['*', '.'])).to_lowercase();
+        entry == "*" || host.ends_with(&suffix) || host_and_port.ends_with(&suffix)
+    })
 }
 
 /// Reads a response head byte by byte, so as not to consume the data that follows it.

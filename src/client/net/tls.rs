@@ -27,43 +27,47 @@ pub struct Certified<'a> {
     pub key: &'a [u8],
 }
 
-fn bad(what: &str) -> impl FnOnce(&dyn Display) -> BadIdentity {
-    move |reason| BadIdentity(format!("invalid {what}: {reason}"))
+/// Builds the error for an unusable part of the configuration, such as the "CA certificate".
+fn invalid(subject: &str, reason: impl Display) -> BadIdentity {
+    BadIdentity(format!("invalid {subject}: {reason}"))
 }
 
 /// Normalizes PEM by removing what editors and other tools add.
-fn clean(bytes: &[u8], what: &str) -> Result<Vec<u8>, BadIdentity> {
-    pem::clean(bytes).map_err(|error| bad(what)(&error))
+fn clean(bytes: &[u8], subject: &str) -> Result<Vec<u8>, BadIdentity> {
+    pem::clean(bytes).map_err(|error| invalid(subject, error))
 }
 
-fn certificates(bytes: &[u8], what: &str) -> Result<Vec<CertificateDer<'static>>, BadIdentity> {
-    let text = clean(bytes, what)?;
-    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
-    match all {
-        Ok(all) if all.is_empty() => Err(bad(what)(&"no PEM certificate found")),
-        Ok(all) => Ok(all),
-        Err(_) => Err(bad(what)(&"malformed PEM certificate")),
+/// Parses one or more PEM certificates. `subject` names them in an error.
+fn certificates(bytes: &[u8], subject: &str) -> Result<Vec<CertificateDer<'static>>, BadIdentity> {
+    let text = clean(bytes, subject)?;
+    let certificates: Vec<_> = CertificateDer::pem_slice_iter(&text)
+        .collect::<Result<_, _>>()
+        .map_err(|_| invalid(subject, "malformed PEM certificate"))?;
+
+    if certificates.is_empty() {
+        return Err(invalid(subject, "no PEM certificate found"));
     }
+    Ok(certificates)
 }
 
 /// Parses a PEM private key. Errors never include the input.
 fn private_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, BadIdentity> {
     let text = clean(bytes, "private key")?;
-    let key = PrivateKeyDer::from_pem_slice(&text);
-    key.map_err(|_| bad("private key")(&pem::why_no_key(&text)))
+    PrivateKeyDer::from_pem_slice(&text).map_err(|_| invalid("private key", pem::why_no_key(&text)))
 }
 
 /// Builds a TLS 1.3 configuration that trusts only the first certificate in this PEM input.
 pub(crate) fn pinned(certificate: &[u8]) -> Result<Arc<ClientConfig>, BadIdentity> {
-    let what = "node certificate";
-    let certificate = certificates(certificate, what)?.swap_remove(0);
+    // The list is never empty. Any further certificates are intermediates.
+    let certificate = certificates(certificate, "node certificate")?.swap_remove(0);
     let provider = provider();
-    let pinned = Arc::new(PinnedVerifier { certificate, provider: Arc::clone(&provider) });
+    let verifier = Arc::new(PinnedVerifier { certificate, provider: Arc::clone(&provider) });
+
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| bad("TLS settings")(&error))?
+        .map_err(|error| invalid("TLS settings", error))?
         .dangerous()
-        .with_custom_certificate_verifier(pinned)
+        .with_custom_certificate_verifier(verifier)
         .with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
@@ -73,7 +77,7 @@ pub(crate) fn pinned(certificate: &[u8]) -> Result<Arc<ClientConfig>, BadIdentit
 pub(crate) fn roots(authority: &[u8]) -> Result<Arc<RootCertStore>, BadIdentity> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(authority, "CA certificate")? {
-        roots.add(certificate).map_err(|error| bad("CA certificate")(&error))?;
+        roots.add(certificate).map_err(|error| invalid("CA certificate", error))?;
     }
     Ok(Arc::new(roots))
 }
@@ -84,11 +88,18 @@ pub(crate) fn system_roots() -> Result<Arc<RootCertStore>, BadIdentity> {
     if let Some(roots) = LOADED.get() {
         return Ok(Arc::clone(roots));
     }
-    let found = rustls_native_certs::load_native_certs();
+
+    // One unreadable certificate must not make the whole store unusable.
+    let native = rustls_native_certs::load_native_certs();
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(found.certs);
+    roots.add_parsable_certificates(native.certs);
+
+    // An empty store is not cached, so the next call reads it again.
     if roots.is_empty() {
-        let cause = found.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
+        let cause = match native.errors.first() {
+            Some(error) => format!(" ({error})"),
+            None => String::new(),
+        };
         return Err(BadIdentity(format!(
             "the system's trust store has no CA certificates{cause}; install them, set \
              SSL_CERT_FILE, or specify the cluster's CA (--ca, `Identity::with_tls`)"
@@ -104,14 +115,16 @@ pub(crate) fn config(
 ) -> Result<Arc<ClientConfig>, BadIdentity> {
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| bad("TLS settings")(&error))?
+        .map_err(|error| invalid("TLS settings", error))?
         .with_root_certificates(roots);
+
     let mut config = match certified {
         None => builder.with_no_client_auth(),
         Some(Certified { certificate, key }) => {
             let chain = certificates(certificate, "client certificate")?;
-            let config = builder.with_client_auth_cert(chain, private_key(key)?);
-            config.map_err(|error| bad("client certificate or key")(&error))?
+            builder
+                .with_client_auth_cert(chain, private_key(key)?)
+                .map_err(|error| invalid("client certificate or key", error))?
         }
     };
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -120,12 +133,16 @@ pub(crate) fn config(
 
 /// Builds the configuration for a server that is not a node, with the system's trust store.
 pub(crate) fn public_config() -> Result<Arc<ClientConfig>, BadIdentity> {
+    // GitHub's token service may be behind a proxy that has only TLS 1.2.
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
-        .map_err(|error| bad("TLS settings")(&error))?;
-    let no_roots =
-        |_| bad("trust store")(&"no CA certificates; install them, or set SSL_CERT_FILE");
-    let roots = system_roots().map_err(no_roots)?;
+        .map_err(|error| invalid("TLS settings", error))?;
+
+    // The original error recommends the cluster's CA, which does not help with another server.
+    let Ok(roots) = system_roots() else {
+        let advice = "no CA certificates; install them, or set SSL_CERT_FILE";
+        return Err(invalid("trust store", advice));
+    };
     Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()))
 }
 
@@ -142,10 +159,11 @@ pub(crate) async fn tls_handshake(
 /// Returns advice if a request failed because the node rejected the client certificate. With TLS
 /// 1.3 the client receives that alert when it reads the first response, not during the handshake.
 pub(crate) fn rejected_certificate_advice(error: &hyper::Error) -> Option<&'static str> {
-    let error = error.source()?.downcast_ref::<io::Error>()?;
-    let Some(rustls::Error::AlertReceived(alert)) = error.get_ref()?.downcast_ref() else {
-        return None;
-    };
+    // An alert arrives as a TLS error inside an I/O error. Any other error has another cause.
+    let io_error = error.source()?.downcast_ref::<io::Error>()?;
+    let tls_error = io_error.get_ref()?.downcast_ref::<rustls::Error>()?;
+    let rustls::Error::AlertReceived(alert) = tls_error else { return None };
+
     Some(match alert {
         AlertDescription::CertificateExpired => {
             "the client certificate has expired or is not valid yet; renew it, or check the clocks"

@@ -14,5 +14,8 @@ pub(crate) const QUERY: &AsciiSet = &PATH.add(b'/');
 
 /// Formats `&name=value`, or an empty string if there is no value.
 pub(crate) fn parameter(name: &str, value: Option<impl Display>) -> String {
-    value.map(|value| format!("&{name}={value}")).unwrap_or_default()
+    match value {
+        Some(value) => format!("&{name}={value}"),
+        None => String::new(),
+    }
 }
