@@ -30,7 +30,7 @@ type OnQueued = Box<dyn FnMut(Queued) + Send>;
 pub struct LockBuilder {
     client: Client,
     request: AcquireManyRequest,
-    terms: Terms,
+    options: Terms,
     wait: Duration,
     stop_before: Option<Duration>,
     on_queued: OnQueued,
@@ -56,18 +56,22 @@ impl Client {
 
     /// Returns a builder for multiple locks, which are granted atomically: all or none.
     pub fn locks<N: Into<String>>(&self, names: impl IntoIterator<Item = N>) -> LockBuilder {
-        let claim = |name: N| ClaimRequest { name: name.into(), ..ClaimRequest::default() };
+        let locks = names
+            .into_iter()
+            .map(|name| ClaimRequest { name: name.into(), ..ClaimRequest::default() })
+            .collect();
         let request = AcquireManyRequest {
-            locks: names.into_iter().map(claim).collect(),
+            locks,
             ttl_ms: TtlMs::Ms(ms(TTL)),
             grace_ms: Some(GRACE_MS),
             metadata: Some(Metadata::new()),
             ..AcquireManyRequest::default()
         };
+
         LockBuilder {
             client: self.clone(),
             request,
-            terms: Terms::default(),
+            options: Terms::default(),
             wait: Duration::ZERO,
             stop_before: None,
             on_queued: Box::new(|_| {}),
@@ -92,7 +96,9 @@ impl LockBuilder {
 
     /// Shares the lock with other shared holders.
     pub fn shared(mut self) -> Self {
-        self.request.locks.iter_mut().for_each(|claim| claim.mode = Some(Mode::Shared));
+        for claim in &mut self.request.locks {
+            claim.mode = Some(Mode::Shared);
+        }
         self
     }
 
@@ -127,60 +133,63 @@ impl LockBuilder {
     /// Sets the build number of a deployment. The request replaces waiting older builds, and older
     /// builds cannot follow it: they are rejected with `superseded`.
     pub fn build(mut self, build: u64) -> Self {
-        self.terms.build = Some(build);
+        self.options.build = Some(build);
         self
     }
 
     /// Sets the priority, from 0 to 9. Higher priorities are served first, equal ones in FIFO
     /// order.
     pub fn priority(mut self, priority: u8) -> Self {
-        self.terms.priority = Some(priority);
+        self.options.priority = Some(priority);
         self
     }
 
     /// Sets the maximum hold time, after which the lock is lost regardless of renewals.
     pub fn max_hold(mut self, span: Duration) -> Self {
-        self.terms.max_hold_ms = Some(ms(span));
+        self.options.max_hold_ms = Some(ms(span));
         self
     }
 
     /// Sets the minimum hold time: no other client acquires the lock for this long after the grant,
     /// even if it is released earlier.
     pub fn min_hold(mut self, span: Duration) -> Self {
-        self.terms.min_hold_ms = Some(ms(span));
+        self.options.min_hold_ms = Some(ms(span));
         self
     }
 
     /// Acquires only the first of the locks that is free. The lease identifies it.
     pub fn any(mut self) -> Self {
-        self.terms.any = Some(true);
+        self.options.any = Some(true);
         self
     }
 
     /// Acquires any `count` of the locks atomically, and holds none while waiting. The leases
     /// identify them.
     pub fn any_of(mut self, count: u64) -> Self {
-        self.terms.count = (count != 1).then_some(count);
+        // One lock is the default of `any`, and needs no `count`.
+        self.options.count = if count == 1 { None } else { Some(count) };
         self.any()
     }
 
     /// Bypasses the freeze with this lease id.
     pub fn under(mut self, lease_id: impl Into<String>) -> Self {
-        self.terms.under = Some(lease_id.into());
+        self.options.under = Some(lease_id.into());
         self
     }
 
     /// Bypasses all freezes and newer builds. The reason is written to the audit log. Requires the
     /// `force` permission.
     pub fn overriding(mut self, reason: impl Into<String>) -> Self {
-        self.terms.overrides = Some(reason.into());
+        self.options.overrides = Some(reason.into());
         self
     }
 
     /// Sets the lock-delay: how long the lock stays unavailable if its holder is lost without
     /// releasing it.
     pub fn lock_delay(mut self, delay: Duration) -> Self {
-        self.request.locks.iter_mut().for_each(|claim| claim.lock_delay_ms = Some(ms(delay)));
+        for claim in &mut self.request.locks {
+            claim.lock_delay_ms = Some(ms(delay));
+        }
         self
     }
 
@@ -195,15 +204,15 @@ impl LockBuilder {
     /// lock, the guard immediately shares its grant and token, and releases only its own share.
     /// Guards with the same name do not exclude each other.
     pub fn holder(mut self, name: impl Into<String>) -> Self {
-        self.terms.holder = Some(name.into());
-        self.terms.inside = Some(true);
+        self.options.holder = Some(name.into());
+        self.options.inside = Some(true);
         self
     }
 
     /// Fails with `not-held` unless the [holder](Self::holder) still has the lock, instead of
     /// acquiring it again.
     pub fn held(mut self) -> Self {
-        self.terms.held = Some(true);
+        self.options.held = Some(true);
         self
     }
 
@@ -226,79 +235,89 @@ impl LockBuilder {
     /// Dropping this future leaves the queue and releases any grant in a background task, which
     /// [`Client::given_back`] waits for.
     pub async fn acquire(mut self) -> Result<LockGuard, ClientError> {
-        let until = since_boot().saturating_add(self.wait);
+        let deadline = since_boot().saturating_add(self.wait);
+
+        // A wait can end in the cluster before the deadline, and then continues with a new request.
         loop {
-            let left = until.saturating_sub(since_boot());
-            let reply = self.ask(left.min(Duration::from_millis(LONG_WAIT_MS_MAX))).await;
-            let Err(ClientError::Refused(problem)) = &reply else { return reply };
-            let is_over = match problem.kind.as_str() {
+            let remaining = deadline.saturating_sub(since_boot());
+            let wait = remaining.min(Duration::from_millis(LONG_WAIT_MS_MAX));
+            let result = self.acquire_with_new_request(wait).await;
+            let Err(ClientError::Refused(problem)) = &result else { return result };
+
+            let may_queue_again = match problem.kind.as_str() {
                 // Below feature level 7, a wait ends after an hour.
-                "wait-timeout" => ms(left) <= WAIT_MS_MAX,
+                "wait-timeout" => ms(remaining) > WAIT_MS_MAX,
                 // The application cancelled the wait, with the lease id from `on_queued`.
-                "lease-gone" if problem.how.as_deref() == Some("released") => true,
+                "lease-gone" if problem.how.as_deref() == Some("released") => false,
                 // No node was reachable for longer than the grace period, so queue again if time
                 // remains.
-                "lease-gone" | "lease-unknown" => since_boot() >= until,
-                _ => true,
+                "lease-gone" | "lease-unknown" => since_boot() < deadline,
+                _ => false,
             };
-            if is_over {
-                return reply;
+            if !may_queue_again {
+                return result;
             }
         }
     }
 
-    async fn ask(&mut self, wait: Duration) -> Result<LockGuard, ClientError> {
-        let mut request = self.request.clone();
-        request.wait_ms = Some(ms(wait));
-        request.request_id = Some(request_id());
-        if request.session_id.is_some() {
-            request.ttl_ms = TtlMs::Absent;
-        } else {
-            default_owner::set_owner(
-                &mut request,
-                self.terms.holder.is_some(),
-                &self.client.options.identity,
-            );
-        }
-        let request = WithTerms { request, terms: self.terms.clone() };
-        let mut pending =
-            PendingAcquire::new(&self.client, IdSource::Generated, Route::PreferSingleLock, || {
-                request.clone()
-            });
+    /// Sends one acquire with a new request id, and wraps its grant in a guard.
+    async fn acquire_with_new_request(&mut self, wait: Duration) -> Result<LockGuard, ClientError> {
+        let request = self.new_request(wait);
+        let id_source = IdSource::Generated;
+        let route = Route::PreferSingleLock;
+
+        let mut pending = PendingAcquire::new(&self.client, id_source, route, || request.clone());
         let on_queued = |queued: Queued| {
             pending.record_queued(&queued);
             (self.on_queued)(queued);
         };
-        let taking = acquire_by_route(
-            &self.client,
-            &request,
-            IdSource::Generated,
-            Route::PreferSingleLock,
-            on_queued,
-        );
-        let reply = tokio::select! {
+        let acquiring = acquire_by_route(&self.client, &request, id_source, route, on_queued);
+        let result = tokio::select! {
             biased;
-            reply = taking => reply,
+            result = acquiring => result,
             never = keep_session(&self.client, &self.request, wait) => match never {},
         };
-        // Until a guard owns the locks, dropping this future releases them.
-        let (granted, trust) = reply.inspect_err(|failed| pending.record_error(failed))?;
-        let kept = self.client.keep(granted.leases, trust, self.stop_before).await;
+        let (granted, lease_deadline) =
+            result.inspect_err(|failure| pending.record_error(failure))?;
+
+        // `keep` may have to renew first. Until it returns, dropping this future must still release
+        // the locks. If it fails, it has released them itself.
+        let guard = self.client.keep(granted.leases, lease_deadline, self.stop_before).await;
         pending.disarm();
-        kept
+        guard
+    }
+
+    /// Completes the builder's request with a wait, a new request id and the default owner.
+    fn new_request(&self, wait: Duration) -> WithTerms<AcquireManyRequest> {
+        let mut request = self.request.clone();
+        request.wait_ms = Some(ms(wait));
+        request.request_id = Some(request_id());
+
+        // A lock in a session has the session's TTL, and by default its owner.
+        if request.session_id.is_some() {
+            request.ttl_ms = TtlMs::Absent;
+        } else {
+            let has_holder = self.options.holder.is_some();
+            default_owner::set_owner(&mut request, has_holder, &self.client.options.identity);
+        }
+
+        WithTerms { request, terms: self.options.clone() }
     }
 }
 
 /// Renews a session during the wait for a lock. Afterwards the guard renews it.
 async fn keep_session(client: &Client, request: &AcquireManyRequest, wait: Duration) -> Infallible {
-    let session_id = match &request.session_id {
-        Some(session_id) if !wait.is_zero() => session_id,
-        _ => return std::future::pending().await,
-    };
-    loop {
-        let renewed = client.renew_session(session_id).await;
-        // Errors are ignored here: if the session has ended, the acquire fails too.
-        let pause = renewed.map_or(HEDGE_DELAY, |it| Duration::from_millis(it.ttl_ms) / 3);
-        sleep(pause).await;
+    if let Some(session_id) = &request.session_id
+        && !wait.is_zero()
+    {
+        loop {
+            let interval = match client.renew_session(session_id).await {
+                Ok(session) => Duration::from_millis(session.ttl_ms) / 3,
+                // Retry soon. If the session has ended, the acquire fails too, and reports that.
+                Err(_) => HEDGE_DELAY,
+            };
+            sleep(interval).await;
+        }
     }
+    std::future::pending().await
 }

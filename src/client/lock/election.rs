@@ -60,7 +60,7 @@ pub struct Observer<'a> {
     /// Whether something may have changed since the lock was last read.
     is_stale: bool,
     /// The leader that was returned last, or `None` before the first call.
-    returned: Option<LeaderId>,
+    last_returned: Option<LeaderId>,
 }
 
 /// Identifies a leader. The term is not enough, because a cluster that was recreated empty issues
@@ -88,14 +88,15 @@ impl Client {
     /// Returns the current leader of the election with this lock name, if there is one. Its
     /// `token` is the term.
     pub async fn leader(&self, name: &str) -> Result<Option<Holder>, ClientError> {
-        Ok(self.inspect(name, false).await?.holders.into_iter().next())
+        let lock = self.inspect(name, false).await?;
+        Ok(lock.holders.into_iter().next())
     }
 
     /// Observes the election with this lock name.
     pub fn observe(&self, name: impl Into<String>) -> Observer<'_> {
         let name = name.into();
         let watch = self.watch_lock(&name, None);
-        Observer { client: self, name, watch, is_stale: true, returned: None }
+        Observer { client: self, name, watch, is_stale: true, last_returned: None }
     }
 }
 
@@ -109,18 +110,24 @@ impl Observer<'_> {
             if self.is_stale && self.watch.is_open() {
                 let leader = self.client.leader(&self.name).await?;
                 self.is_stale = false;
-                let current = Some(leader.as_ref().map(LeaderId::of).unwrap_or_default());
-                if self.returned != current {
-                    self.returned = current;
+
+                // Many events, such as that of a new candidate, leave the leader unchanged.
+                let leader_id = leader.as_ref().map(LeaderId::of).unwrap_or_default();
+                if self.last_returned.as_ref() != Some(&leader_id) {
+                    self.last_returned = Some(leader_id);
                     return Ok(leader);
                 }
             }
+
             match self.watch.advance().await {
+                // The watch also reports the freezes of prefixes, which change no leader.
                 Ok(Some(event)) => {
                     self.is_stale |= event.kind == "gap" || event.data["lock"] == *self.name;
                 }
                 // A new stream may lead to another cluster, whose earlier events are never sent.
                 Ok(None) => self.is_stale = true,
+                // The missed events do not matter, because the lock is read once the new watch is
+                // open.
                 Err(ClientError::Refused(problem)) if problem.kind == "revision-gone" => {
                     self.watch = self.client.watch_lock(&self.name, None);
                 }

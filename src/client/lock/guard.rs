@@ -28,7 +28,7 @@ use crate::lock::loss_timer;
 use crate::wire::{Lease, Wanted};
 
 /// Time limit for releasing locks whose initial renewal failed.
-const RELEASE_MAX: Duration = Duration::from_secs(2);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Holds one or more locks, which a background task renews on the runtime that acquired them.
 ///
@@ -45,7 +45,7 @@ pub struct LockGuard {
     state: watch::Receiver<GuardState>,
     /// Signals the keep-alive task to release the locks.
     release_sender: Option<oneshot::Sender<ReleaseRequest>>,
-    _held: HeldGuard,
+    _held_guard: HeldGuard,
 }
 
 impl fmt::Debug for LockGuard {
@@ -66,30 +66,44 @@ impl Client {
         mut trust: Trust,
         stop_before: Option<Duration>,
     ) -> Result<LockGuard, ClientError> {
-        let lease_ids: Arc<[String]> = leases.iter().map(|it| it.lease_id.clone()).collect();
-        let ttl = leases.iter().filter_map(|lease| lease.remaining_ms).min();
-        // The allowance for clock drift grows with the time spent in the queue, so a long wait
-        // shortens the local deadline.
-        let fresh = ttl.map(|ms| Duration::from_millis(ms) * 9 / 10);
-        if trust.left() < fresh {
-            let renewed = Box::pin(renew_all(self.clone(), Arc::clone(&lease_ids))).await;
-            if renewed.is_err() {
-                // If this fails, the locks are free after their TTL.
-                let _ = timeout(RELEASE_MAX, release_all(self, &lease_ids)).await;
+        let lease_ids: Arc<[String]> = leases.iter().map(|lease| lease.lease_id.clone()).collect();
+
+        if needs_initial_renewal(&leases, trust) {
+            match Box::pin(renew_all(self.clone(), Arc::clone(&lease_ids))).await {
+                Ok((lease_deadline, _competing_request)) => trust = lease_deadline,
+                Err(error) => {
+                    // The caller gets no guard that could release the locks. If this fails too,
+                    // they are free after their TTL.
+                    let _ = timeout(RELEASE_TIMEOUT, release_all(self, &lease_ids)).await;
+                    return Err(error);
+                }
             }
-            trust = renewed?.0;
         }
-        let (task, state) = KeepAlive::new(self.clone(), lease_ids, trust, stop_before);
-        let (release_sender, end) = oneshot::channel();
-        tokio::spawn(task.run(leases.iter().map(|lease| lease.token).collect(), end));
+
+        let (keep_alive, state) = KeepAlive::new(self.clone(), lease_ids, trust, stop_before);
+        let (release_sender, release_receiver) = oneshot::channel();
+        let tokens = leases.iter().map(|lease| lease.token).collect();
+        tokio::spawn(keep_alive.run(tokens, release_receiver));
+
         Ok(LockGuard {
             client: self.clone(),
-            _held: HeldGuard::new(&leases),
+            _held_guard: HeldGuard::new(&leases),
             leases,
             state,
             release_sender: Some(release_sender),
         })
     }
+}
+
+/// Whether the local deadline leaves less than 90 % of the leases' remaining time. That happens
+/// after a long wait, because the allowance for clock drift grows with the time in the queue.
+fn needs_initial_renewal(leases: &[Lease], lease_deadline: Trust) -> bool {
+    // Leases without expiry need no renewal.
+    let Some(remaining_ms) = leases.iter().filter_map(|lease| lease.remaining_ms).min() else {
+        return false;
+    };
+    let required = Duration::from_millis(remaining_ms) * 9 / 10;
+    lease_deadline.left().is_none_or(|left| left < required)
 }
 
 impl LockGuard {
@@ -107,24 +121,31 @@ impl LockGuard {
 
     /// The local deadline until which the lock may be assumed held. Each renewal extends it.
     pub fn trust(&self) -> Trust {
-        self.state.borrow().trust
+        self.state.borrow().lease_deadline
     }
 
     /// Whether the lock is held and not about to be lost.
     pub fn is_held(&self) -> bool {
-        let is_revoked = self.client.revocations.as_ref().is_some_and(|revocations| {
-            self.leases.iter().any(|lease| revocations.borrow().contains_key(&lease.token))
-        });
+        // A test expects a force release to take effect before the keep-alive task has run.
+        if let Some(revocations) = &self.client.revocations
+            && self.leases.iter().any(|lease| revocations.borrow().contains_key(&lease.token))
+        {
+            return false;
+        }
+
         let state = self.state.borrow();
-        !is_revoked
-            && state.loss.is_none()
-            && state.assume_lost_at.is_none_or(|assume_lost_at| since_boot() < assume_lost_at)
+        if state.loss.is_some() {
+            return false;
+        }
+
+        // The keep-alive task reports nothing while its runtime is blocked, so check the clock too.
+        state.assume_lost_at.is_none_or(|assume_lost_at| since_boot() < assume_lost_at)
     }
 
     /// Reports other clients that wait for these locks, so that the application can yield. The
     /// information is updated with each renewal.
     pub fn requests(&self) -> Requests {
-        Requests { state: self.state.clone(), returned: None }
+        Requests { state: self.state.clone(), last_seen: None }
     }
 
     /// Completes when the lock is lost, early enough to stop work before another client can acquire
@@ -146,27 +167,32 @@ impl LockGuard {
     /// Releases the lock and waits for confirmation. Fails with `lease-gone` if the lease had
     /// already ended. Dropping this future does not cancel the release.
     pub async fn release(mut self) -> Result<(), ClientError> {
-        let (reply, released) = oneshot::channel();
-        let end = (reply, self.client.begin_cleanup());
-        let is_asked = self
-            .release_sender
-            .take()
-            .is_some_and(|release_sender| release_sender.send(end).is_ok());
-        if is_asked && let Ok(released) = released.await {
-            return released;
+        // The keep-alive task sends the release, so that it continues if this future is dropped.
+        let (result_sender, result_receiver) = oneshot::channel();
+        let is_requested = self.request_release(result_sender);
+        if is_requested && let Ok(result) = result_receiver.await {
+            return result;
         }
+
         // The runtime of the keep-alive task has shut down, so release directly.
         let lease_ids: Vec<_> = self.leases.iter().map(|lease| lease.lease_id.clone()).collect();
         release_all(&self.client, &lease_ids).await
+    }
+
+    /// Tells the keep-alive task to release the locks. Returns false if it has been told before, or
+    /// if its runtime has shut down.
+    fn request_release(&mut self, result_sender: oneshot::Sender<Result<(), ClientError>>) -> bool {
+        let Some(release_sender) = self.release_sender.take() else { return false };
+        release_sender.send((result_sender, self.client.begin_cleanup())).is_ok()
     }
 }
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
-        if let Some(release_sender) = self.release_sender.take() {
-            let (reply, _) = oneshot::channel();
-            // This fails if the runtime of the keep-alive task has shut down.
-            let _ = release_sender.send((reply, self.client.begin_cleanup()));
+        // After `release`, there is nothing left to do. Otherwise no caller waits for the result.
+        if self.release_sender.is_some() {
+            let (result_sender, _) = oneshot::channel();
+            self.request_release(result_sender);
         }
     }
 }
@@ -194,32 +220,42 @@ impl Future for UntilLost {
     type Output = Loss;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Loss> {
-        let mut state = self.state.clone();
-        let slot = self.wait.get_mut().unwrap_or_else(PoisonError::into_inner);
-        let wait = slot.get_or_insert_with(|| {
-            Box::pin(async move {
-                loop {
-                    let GuardState { assume_lost_at, loss, .. } = state.borrow_and_update().clone();
-                    if let Some(loss) = loss {
-                        return loss;
-                    }
-                    let reason = tokio::select! {
-                        biased;
-                        changed = state.changed() => match changed {
-                            Ok(()) => continue,
-                            Err(_) => "the runtime that renews the lock has shut down",
-                        },
-                        () = loss_timer::reached(assume_lost_at) => "the process was paused, or the runtime that renews the lock is busy; use `spawn_blocking` for blocking work",
-                    };
-                    return Loss::NotRenewed(reason.to_owned());
-                }
-            })
-        });
-        let loss = wait.as_mut().poll(context);
-        if loss.is_ready() {
+        let Self { state, wait } = &mut *self;
+        let slot = wait.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let future = slot.get_or_insert_with(|| Box::pin(wait_for_loss(state.clone())));
+
+        // A finished future must not be polled again, so a later poll starts a new one.
+        let poll = future.as_mut().poll(context);
+        if poll.is_ready() {
             *slot = None;
         }
-        loss
+        poll
+    }
+}
+
+/// Waits until the keep-alive task reports a loss, or fails to report anything in time.
+async fn wait_for_loss(mut state: watch::Receiver<GuardState>) -> Loss {
+    loop {
+        let GuardState { assume_lost_at, loss, .. } = state.borrow_and_update().clone();
+        if let Some(loss) = loss {
+            return loss;
+        }
+
+        // A report takes precedence over the timer: it has a later deadline or the exact reason.
+        tokio::select! {
+            biased;
+            changed = state.changed() => {
+                if changed.is_err() {
+                    let reason = "the runtime that renews the lock has shut down";
+                    return Loss::NotRenewed(reason.to_owned());
+                }
+            }
+            () = loss_timer::reached(assume_lost_at) => {
+                let reason = "the process was paused, or the runtime that renews the lock is busy; \
+                              use `spawn_blocking` for blocking work";
+                return Loss::NotRenewed(reason.to_owned());
+            }
+        }
     }
 }
 
@@ -227,7 +263,8 @@ impl Future for UntilLost {
 #[derive(Debug, Clone)]
 pub struct Requests {
     state: watch::Receiver<GuardState>,
-    returned: Option<Wanted>,
+    /// The competing request of the last renewal that `next` has seen.
+    last_seen: Option<Wanted>,
 }
 
 impl Requests {
@@ -235,18 +272,20 @@ impl Requests {
     /// is lost or released.
     pub async fn next(&mut self) -> Option<Wanted> {
         loop {
-            let GuardState { loss, wanted, .. } = self.state.borrow_and_update().clone();
+            let GuardState { loss, competing_request, .. } = self.state.borrow_and_update().clone();
             if loss.is_some() {
                 return None;
             }
-            let is_news = match (&wanted, &self.returned) {
-                (Some(wanted), Some(returned)) => !wanted.is_same(returned),
-                (wanted, _) => wanted.is_some(),
-            };
-            self.returned.clone_from(&wanted);
-            if is_news {
-                return wanted;
+
+            // Every renewal reports the first waiter again, with a longer waiting time.
+            let previous = std::mem::replace(&mut self.last_seen, competing_request.clone());
+            if let Some(current) = competing_request
+                && previous.is_none_or(|previous| !current.is_same(&previous))
+            {
+                return Some(current);
             }
+
+            // This fails if the runtime of the keep-alive task has shut down.
             self.state.changed().await.ok()?;
         }
     }
@@ -261,8 +300,10 @@ impl Renewals {
     /// Returns the local deadline after the next renewal, or `None` once the lock is lost or
     /// released.
     pub async fn next(&mut self) -> Option<Trust> {
+        // This fails once the keep-alive task has ended.
         self.0.changed().await.ok()?;
+
         let state = self.0.borrow_and_update();
-        state.loss.is_none().then_some(state.trust)
+        if state.loss.is_some() { None } else { Some(state.lease_deadline) }
     }
 }

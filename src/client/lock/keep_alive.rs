@@ -24,9 +24,9 @@ use crate::wire::{Problem, Wanted};
 /// Renewal interval for a lock without a TTL, which serves only to detect a force-release.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum time between two renewals or renewal attempts.
-const PAUSE_MIN: Duration = Duration::from_millis(5);
+const INTERVAL_MIN: Duration = Duration::from_millis(5);
 /// Minimum renewal interval for which renewals are aligned; see [`align_renewal`].
-const STEP_MIN: Duration = Duration::from_millis(200);
+const ALIGNED_INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// Maximum time between two attempts of one renewal. Without it, a lease with a TTL of a day would
 /// stay unrenewed for half an hour after an outage.
 const HEDGE_DELAY_MAX: Duration = Duration::from_millis(2_500);
@@ -76,35 +76,37 @@ pub(crate) type ReleaseRequest = (oneshot::Sender<Result<(), ClientError>>, Clea
 
 /// Maximum head start of the keep-alive task over the fallback timer. The task's report is
 /// preferred because it has the precise reason.
-const REPORT_MAX: Duration = Duration::from_millis(100);
+const REPORT_HEAD_START_MAX: Duration = Duration::from_millis(100);
 
 /// The state that the client's keep-alive task publishes to a lock guard: the local lease deadline,
 /// whether the lock was lost, and whether another client is waiting for it.
 #[derive(Debug, Clone)]
 pub(crate) struct GuardState {
-    pub(crate) trust: Trust,
+    pub(crate) lease_deadline: Trust,
     /// Time at which the locks are treated as lost even without a report from the task, whose
     /// runtime may be busy.
     pub(crate) assume_lost_at: Option<Duration>,
     pub(crate) loss: Option<Loss>,
-    /// A competing request for one of the locks.
-    pub(crate) wanted: Option<Wanted>,
+    /// Another client's request for one of the locks.
+    pub(crate) competing_request: Option<Wanted>,
 }
 
 /// Result of a renewal: the new local deadline, and a competing request if there is one.
-pub(crate) type AfterRenewal = (Trust, Option<Wanted>);
+pub(crate) type Renewed = (Trust, Option<Wanted>);
 
 impl GuardState {
-    fn new(trust: Trust, wanted: Option<Wanted>, plan: RenewalPlan) -> Self {
-        let assume_lost_at = |(lost_at, until): (Duration, Duration)| {
-            lost_at + (until.saturating_sub(lost_at) / 8).min(REPORT_MAX)
-        };
-        Self {
-            trust,
-            assume_lost_at: plan.lost_at.zip(trust.until()).map(assume_lost_at),
-            loss: None,
-            wanted,
+    fn new(lease_deadline: Trust, competing_request: Option<Wanted>, plan: RenewalPlan) -> Self {
+        // The task reports a loss at `lost_at`. Give it a head start over the timer, but leave most
+        // of the notice to the application. A lease without expiry is never lost by time.
+        let mut assume_lost_at = None;
+        if let Some(lost_at) = plan.lost_at
+            && let Some(until) = lease_deadline.until()
+        {
+            let head_start = (until.saturating_sub(lost_at) / 8).min(REPORT_HEAD_START_MAX);
+            assume_lost_at = Some(lost_at + head_start);
         }
+
+        Self { lease_deadline, assume_lost_at, loss: None, competing_request }
     }
 }
 
@@ -114,7 +116,7 @@ pub(crate) struct KeepAlive {
     client: Client,
     lease_ids: Arc<[String]>,
     stop_before: Option<Duration>,
-    plan: RenewalPlan,
+    first_plan: RenewalPlan,
     state: watch::Sender<GuardState>,
 }
 
@@ -122,7 +124,7 @@ pub(crate) struct KeepAlive {
 /// and when to report the lock as lost if it has not succeeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct RenewalPlan {
-    begin_at: Duration,
+    renew_at: Duration,
     /// The lock is reported as lost at this time unless the renewal has succeeded.
     lost_at: Option<Duration>,
     /// Time between `lost_at` and the local deadline.
@@ -132,48 +134,60 @@ struct RenewalPlan {
 impl RenewalPlan {
     /// By default the renewal starts after a third of the TTL, and has another third to succeed.
     ///
-    /// The notice is at least `before`, that of the previous plan. Renewals do not extend a maximum
-    /// hold time, so a notice computed as a fraction of the remaining time would shrink to zero.
-    fn new(now: Duration, trust: Trust, stop_before: Option<Duration>, before: Duration) -> Self {
-        let Some(until) = trust.until() else {
-            return Self { begin_at: now + POLL_INTERVAL, lost_at: None, notice: before };
+    /// The notice is at least that of the previous plan. Renewals do not extend a maximum hold
+    /// time, so a notice computed as a fraction of the remaining time would shrink to zero.
+    fn new(
+        now: Duration,
+        lease_deadline: Trust,
+        stop_before: Option<Duration>,
+        previous_notice: Duration,
+    ) -> Self {
+        // A lease without expiry is renewed only to detect a force release.
+        let Some(until) = lease_deadline.until() else {
+            return Self { renew_at: now + POLL_INTERVAL, lost_at: None, notice: previous_notice };
         };
-        let left = until.saturating_sub(now);
-        let notice = stop_before.unwrap_or(left / 3).min(left / 2).max(before);
+
+        // A notice of more than half would leave too little time for the renewal.
+        let remaining = until.saturating_sub(now);
+        let notice = stop_before.unwrap_or(remaining / 3).min(remaining / 2).max(previous_notice);
         let lost_at = until.saturating_sub(notice);
-        let begin_at = now + (lost_at.saturating_sub(now) / 2).max(PAUSE_MIN);
-        Self { begin_at, lost_at: Some(lost_at), notice }
+
+        let renew_at = now + (lost_at.saturating_sub(now) / 2).max(INTERVAL_MIN);
+        Self { renew_at, lost_at: Some(lost_at), notice }
     }
 
     /// The time between two attempts of the renewal: 25 % of the time that it has to succeed.
     fn hedge_delay(self) -> Duration {
-        let time = self.lost_at.unwrap_or(Duration::MAX).saturating_sub(self.begin_at);
-        (time / 4).clamp(PAUSE_MIN, HEDGE_DELAY_MAX)
+        let time_to_succeed = self.lost_at.unwrap_or(Duration::MAX).saturating_sub(self.renew_at);
+        (time_to_succeed / 4).clamp(INTERVAL_MIN, HEDGE_DELAY_MAX)
     }
 }
 
 /// Whether a renewal extended the deadline by less than half the elapsed time, which indicates that
 /// the maximum hold time caps it.
-fn is_capped(before: Trust, after: Trust, since_before: Duration) -> bool {
-    let moved = before.until().zip(after.until()).map(|(one, other)| other.saturating_sub(one));
-    moved.is_some_and(|moved| moved < since_before / 2)
+fn is_capped(old_deadline: Trust, new_deadline: Trust, elapsed: Duration) -> bool {
+    let (Some(old_until), Some(new_until)) = (old_deadline.until(), new_deadline.until()) else {
+        return false;
+    };
+    new_until.saturating_sub(old_until) < elapsed / 2
 }
 
-/// Rounds `begin_at` down to a grid that all of the client's locks with this TTL share. Aligned
+/// Rounds `renew_at` down to a grid that all of the client's locks with this TTL share. Aligned
 /// renewals are batched into the same packets, log entries and fsyncs. `phase` is random per
 /// client, so that different clients do not align.
-fn align_renewal(now: Duration, begin_at: Duration, phase: Duration) -> Duration {
-    let span_ms = ms(begin_at.saturating_sub(now));
-    // The intervals of equal locks differ by a few milliseconds, so keep only the five most
-    // significant bits.
-    let rest = u64::MAX.checked_shr(span_ms.leading_zeros() + 5).unwrap_or_default();
-    let step_ms = span_ms & !rest;
-    match ms(begin_at.saturating_add(phase)).checked_rem(step_ms) {
-        Some(behind) if step_ms >= ms(STEP_MIN) => {
-            begin_at.saturating_sub(Duration::from_millis(behind)).max(now)
-        }
-        Some(_) | None => begin_at,
+fn align_renewal(now: Duration, renew_at: Duration, phase: Duration) -> Duration {
+    // The step of the grid is the renewal interval. The intervals of equal locks differ by a few
+    // milliseconds, so keep only the five most significant bits.
+    let interval_ms = ms(renew_at.saturating_sub(now));
+    let low_bits = u64::MAX.checked_shr(interval_ms.leading_zeros() + 5).unwrap_or_default();
+    let step_ms = interval_ms & !low_bits;
+    if step_ms < ms(ALIGNED_INTERVAL_MIN) {
+        return renew_at;
     }
+
+    // Only round down, because a later renewal would have less time to succeed.
+    let past_grid_ms = ms(renew_at.saturating_add(phase)) % step_ms;
+    renew_at.saturating_sub(Duration::from_millis(past_grid_ms)).max(now)
 }
 
 impl KeepAlive {
@@ -181,17 +195,22 @@ impl KeepAlive {
     pub(crate) fn new(
         client: Client,
         lease_ids: Arc<[String]>,
-        trust: Trust,
+        lease_deadline: Trust,
         stop_before: Option<Duration>,
     ) -> (Self, watch::Receiver<GuardState>) {
-        let plan = RenewalPlan::new(since_boot(), trust, stop_before, Duration::ZERO);
-        let (state, receiver) = watch::channel(GuardState::new(trust, None, plan));
-        (Self { client, lease_ids, stop_before, plan, state }, receiver)
+        let first_plan =
+            RenewalPlan::new(since_boot(), lease_deadline, stop_before, Duration::ZERO);
+        let (state, receiver) = watch::channel(GuardState::new(lease_deadline, None, first_plan));
+        (Self { client, lease_ids, stop_before, first_plan, state }, receiver)
     }
 
     /// Renews until the guard is released or dropped, and then releases the locks. `tokens` are
     /// their fencing tokens.
-    pub(crate) async fn run(self, tokens: Vec<u64>, mut end: oneshot::Receiver<ReleaseRequest>) {
+    pub(crate) async fn run(
+        self,
+        tokens: Vec<u64>,
+        mut release_receiver: oneshot::Receiver<ReleaseRequest>,
+    ) {
         let until_lost = async {
             tokio::select! {
                 biased;
@@ -199,107 +218,126 @@ impl KeepAlive {
                 loss = self.renew_until_lost() => loss,
             }
         };
-        let reply = tokio::select! {
+        let release_request = tokio::select! {
             biased;
-            reply = &mut end => {
-                self.lose(Loss::Released);
-                reply
+            release_request = &mut release_receiver => {
+                // Other tasks may still work under the lock, so tell them before it becomes free.
+                self.report_loss(Loss::Released);
+                release_request
             }
             loss = until_lost => {
-                self.lose(loss);
+                self.report_loss(loss);
                 // Do not release yet: the lease may still protect work that is stopping.
-                end.await
+                release_receiver.await
             }
         };
-        let released = release_all(&self.client, &self.lease_ids).await;
-        if let Ok((reply, _returned)) = reply {
-            let _ = reply.send(released);
+
+        // The cleanup guard in the request makes `Client::given_back` wait for this release.
+        let result = release_all(&self.client, &self.lease_ids).await;
+        if let Ok((result_sender, _cleanup_guard)) = release_request {
+            // A guard that was dropped does not wait for the result.
+            let _ = result_sender.send(result);
         }
     }
 
-    fn lose(&self, loss: Loss) {
+    fn report_loss(&self, loss: Loss) {
         self.state.send_modify(|state| state.loss = Some(loss));
     }
 
     /// Completes when a test cluster reports the force release of one of these grants.
     async fn until_revoked(&self, tokens: &[u64]) -> Loss {
-        if let Some(mut revocations) = self.client.revocations.clone() {
-            loop {
-                let found =
-                    tokens.iter().find_map(|token| revocations.borrow().get(token).cloned());
-                if let Some(problem) = found {
-                    return Loss::Ended(Box::new(problem));
-                }
-                if revocations.changed().await.is_err() {
-                    break;
-                }
+        // Only the clients of a test cluster have this channel.
+        let Some(mut revocations) = self.client.revocations.clone() else {
+            return std::future::pending().await;
+        };
+
+        loop {
+            let problem = tokens.iter().find_map(|token| revocations.borrow().get(token).cloned());
+            if let Some(problem) = problem {
+                return Loss::Ended(Box::new(problem));
+            }
+
+            // The test cluster has been dropped, and revokes nothing any more.
+            if revocations.changed().await.is_err() {
+                return std::future::pending().await;
             }
         }
-        std::future::pending().await
     }
 
+    /// Renews the leases on schedule, and publishes each new deadline, until a renewal fails.
     async fn renew_until_lost(&self) -> Loss {
-        let mut plan = self.plan;
-        let mut trust = self.state.borrow().trust;
-        let mut moved_at = since_boot();
+        let mut plan = self.first_plan;
+        // The last deadline that a renewal has extended, and the time of that renewal.
+        let mut extended_deadline = self.state.borrow().lease_deadline;
+        let mut extended_at = since_boot();
         // Set when renewals succeed but no longer extend the deadline.
-        let mut is_last = false;
+        let mut is_at_max_hold = false;
+
         loop {
-            sleep_until(align_renewal(
-                since_boot(),
-                plan.begin_at,
-                self.client.nodes.renewal_phase,
-            ))
-            .await;
-            let began = since_boot();
-            let (renewed, wanted) = match self.renewed(plan, is_last).await {
+            let phase = self.client.nodes.renewal_phase;
+            sleep_until(align_renewal(since_boot(), plan.renew_at, phase)).await;
+
+            let sent_at = since_boot();
+            let (lease_deadline, competing_request) = match self.renew(plan, is_at_max_hold).await {
                 Ok(renewed) => renewed,
                 Err(loss) => return loss,
             };
             let now = since_boot();
+
             // Discount the latency, so that a slow response is not mistaken for a capped deadline.
-            let slow = 2 * now.saturating_sub(began);
-            let since = began.saturating_sub(moved_at).saturating_sub(slow);
-            is_last = is_capped(trust, renewed, since);
-            plan = RenewalPlan::new(now, renewed, self.stop_before, plan.notice);
-            if !is_last {
-                trust = renewed;
-                moved_at = now;
+            let latency = now.saturating_sub(sent_at);
+            let elapsed = sent_at.saturating_sub(extended_at).saturating_sub(2 * latency);
+            is_at_max_hold = is_capped(extended_deadline, lease_deadline, elapsed);
+            if !is_at_max_hold {
+                extended_deadline = lease_deadline;
+                extended_at = now;
             }
-            self.state.send_replace(GuardState::new(renewed, wanted, plan));
+
+            plan = RenewalPlan::new(now, lease_deadline, self.stop_before, plan.notice);
+            self.state.send_replace(GuardState::new(lease_deadline, competing_request, plan));
         }
     }
 
     /// Performs one renewal. Attempts overlap, so an unresponsive one does not delay the next.
-    async fn renewed(&self, plan: RenewalPlan, is_last: bool) -> Result<AfterRenewal, Loss> {
+    async fn renew(&self, plan: RenewalPlan, is_at_max_hold: bool) -> Result<Renewed, Loss> {
         let hedge_delay = plan.hedge_delay();
-        let mut tries = JoinSet::new();
-        let mut next = Instant::now();
-        let mut reason = "no node responded".to_owned();
-        let credentials = &self.client.nodes.credentials;
+        let mut attempts = JoinSet::new();
+        let mut next_attempt_at = Instant::now();
+        let mut last_error = "no node responded".to_owned();
+
         loop {
             tokio::select! {
+                // The deadline goes first. After a process pause, the guard may already have
+                // reported the loss, and a late response must not undo that.
                 biased;
                 () = sleep_until(plan.lost_at.unwrap_or(Duration::MAX)) => {
-                    return Err(if is_last { Loss::MaxHoldOver } else { Loss::NotRenewed(reason) });
+                    if is_at_max_hold {
+                        return Err(Loss::MaxHoldOver);
+                    }
+                    return Err(Loss::NotRenewed(last_error));
                 }
-                Some(result) = tries.join_next() => match result {
+                Some(result) = attempts.join_next() => match result {
                     Ok(Ok(renewed)) => return Ok(renewed),
-                    Ok(Err(ClientError::Refused(problem))) if is_end(&problem.kind) => {
+                    Ok(Err(ClientError::Refused(problem))) if has_lease_ended(&problem) => {
                         return Err(Loss::Ended(problem));
                     }
-                    Ok(Err(error)) if error.is_certificate_rejected() && !credentials.can_change() => {
-                        return Err(Loss::NotRenewed(error.to_string()));
-                    }
                     Ok(Err(error)) => {
-                        reason = error.to_string();
-                        next = next.min(Instant::now() + (hedge_delay / 4).max(PAUSE_MIN));
+                        // Without a source for another certificate, every retry would fail too.
+                        let credentials = &self.client.nodes.credentials;
+                        if error.is_certificate_rejected() && !credentials.can_change() {
+                            return Err(Loss::NotRenewed(error.to_string()));
+                        }
+
+                        // A failed attempt is replaced sooner than a slow one.
+                        last_error = error.to_string();
+                        let retry_delay = (hedge_delay / 4).max(INTERVAL_MIN);
+                        next_attempt_at = next_attempt_at.min(Instant::now() + retry_delay);
                     }
-                    Err(error) => reason = error.to_string(),
+                    Err(join_error) => last_error = join_error.to_string(),
                 },
-                () = sleep_until_instant(next), if tries.len() < ATTEMPTS_MAX => {
-                    tries.spawn(renew_all(self.client.clone(), Arc::clone(&self.lease_ids)));
-                    next = Instant::now() + hedge_delay;
+                () = sleep_until_instant(next_attempt_at), if attempts.len() < ATTEMPTS_MAX => {
+                    attempts.spawn(renew_all(self.client.clone(), Arc::clone(&self.lease_ids)));
+                    next_attempt_at = Instant::now() + hedge_delay;
                 }
             }
         }
@@ -309,8 +347,11 @@ impl KeepAlive {
 /// Whether a rejected renewal means that the lease has ended. Other rejections may be transient,
 /// such as that of a token that is about to be replaced. A rejected client certificate is handled
 /// separately.
-fn is_end(kind: &str) -> bool {
-    ["lease-gone", "lease-unknown", "session-gone", "session-unknown"].contains(&kind)
+fn has_lease_ended(problem: &Problem) -> bool {
+    matches!(
+        problem.kind.as_str(),
+        "lease-gone" | "lease-unknown" | "session-gone" | "session-unknown"
+    )
 }
 
 /// Renews leases concurrently. Returns their earliest local deadline, and a competing request if
@@ -318,45 +359,63 @@ fn is_end(kind: &str) -> bool {
 pub(crate) async fn renew_all(
     client: Client,
     lease_ids: Arc<[String]>,
-) -> Result<AfterRenewal, ClientError> {
+) -> Result<Renewed, ClientError> {
+    // Most guards have one lease, which needs no further task.
     if let [lease_id] = &*lease_ids {
-        let (renewed, trust) = client.renew_wanted(lease_id).await?;
-        return Ok((trust, renewed.wanted));
+        let (response, lease_deadline) = client.renew_with_details(lease_id).await?;
+        return Ok((lease_deadline, response.competing_request));
     }
+
     let mut renewals = JoinSet::new();
     for lease_id in lease_ids.iter() {
         let client = client.clone();
         let lease_id = lease_id.clone();
-        renewals.spawn(async move { client.renew_wanted(&lease_id).await });
+        renewals.spawn(async move { client.renew_with_details(&lease_id).await });
     }
-    let mut all: Option<Trust> = None;
-    let mut wanted = None;
-    while let Some(result) = renewals.join_next().await {
-        let (renewed, trust) =
-            result.map_err(|error| ClientError::Unknown(error.to_string()))??;
-        all = Some(all.map_or(trust, |all| all.earlier_of(trust)));
-        // Responses arrive in any order, so choose by rank to keep the result stable.
-        let rank = |it: &Wanted| (it.waiting_build, it.wanted_by.owner.clone());
-        wanted = wanted.into_iter().chain(renewed.wanted).max_by_key(rank);
+
+    // The guard needs all of its locks, so the first error fails the whole renewal.
+    let mut deadlines = Vec::new();
+    let mut competing_requests = Vec::new();
+    while let Some(joined) = renewals.join_next().await {
+        let result = joined.map_err(|error| ClientError::Unknown(error.to_string()))?;
+        let (response, lease_deadline) = result?;
+        deadlines.push(lease_deadline);
+        competing_requests.extend(response.competing_request);
     }
-    all.map(|all| (all, wanted))
-        .ok_or_else(|| ClientError::Protocol("the guard has no lease to renew".to_owned()))
+
+    let Some(earliest_deadline) = deadlines.into_iter().reduce(Trust::earlier_of) else {
+        return Err(ClientError::Protocol("the guard has no lease to renew".to_owned()));
+    };
+
+    // Responses arrive in any order, so choose by build and owner to keep the result stable.
+    let competing_request = competing_requests
+        .into_iter()
+        .max_by_key(|request| (request.waiting_build, request.wanted_by.owner.clone()));
+    Ok((earliest_deadline, competing_request))
 }
 
 /// Releases all leases concurrently, and returns the first error.
 pub(crate) async fn release_all(client: &Client, lease_ids: &[String]) -> Result<(), ClientError> {
-    let mut tasks = JoinSet::new();
+    let mut releases = JoinSet::new();
     for lease_id in lease_ids {
         let client = client.clone();
         let lease_id = lease_id.clone();
-        tasks.spawn(async move { client.release(&lease_id).await });
+        releases.spawn(async move { client.release(&lease_id).await });
     }
-    let mut all = Ok(());
-    while let Some(released) = tasks.join_next().await {
-        let released = released.map_err(|error| ClientError::Unknown(error.to_string()));
-        all = all.and(released.and_then(|released| released.map(|_| ())));
+
+    // Continue after an error, because dropping the set would cancel the other releases.
+    let mut result = Ok(());
+    while let Some(joined) = releases.join_next().await {
+        let error = match joined {
+            Ok(Ok(_released)) => continue,
+            Ok(Err(error)) => error,
+            Err(join_error) => ClientError::Unknown(join_error.to_string()),
+        };
+        if result.is_ok() {
+            result = Err(error);
+        }
     }
-    all
+    result
 }
 
 #[cfg(test)]
@@ -382,15 +441,15 @@ mod tests {
     #[test]
     fn renewal_starts_at_one_third_and_fails_at_two_thirds_of_ttl() {
         // A TTL of 30 s gives a local deadline of 29.65 s.
-        let RenewalPlan { begin_at, lost_at, .. } = plan(Some(30_000), None);
-        assert!((ms(9_800)..ms(10_000)).contains(&begin_at), "{begin_at:?}");
-        assert!(lost_at.is_some_and(|it| (ms(19_700)..ms(20_000)).contains(&it)), "{lost_at:?}");
+        let RenewalPlan { renew_at, lost_at, .. } = plan(Some(30_000), None);
+        assert!((ms(9_800)..ms(10_000)).contains(&renew_at), "{renew_at:?}");
+        assert!(lost_at.is_some_and(|at| (ms(19_700)..ms(20_000)).contains(&at)), "{lost_at:?}");
     }
 
     #[test]
     fn stop_before_advances_renewal_and_is_capped_at_half() {
-        let RenewalPlan { begin_at, lost_at, .. } = plan(Some(30_000), Some(ms(14_000)));
-        assert_eq!((begin_at, lost_at), (ms(7_825), Some(ms(15_650))));
+        let RenewalPlan { renew_at, lost_at, .. } = plan(Some(30_000), Some(ms(14_000)));
+        assert_eq!((renew_at, lost_at), (ms(7_825), Some(ms(15_650))));
         assert_eq!(plan(Some(30_000), Some(ms(60_000))).lost_at, Some(ms(14_825)));
     }
 
@@ -410,14 +469,21 @@ mod tests {
             let (mut now, span) = (ms(1_000_000 + taken_at), ms(9_870 + taken_at % 20));
             for nth in 0..5 {
                 let renewed_at = align_renewal(now, now + span, phase);
-                assert!(renewed_at <= now + span, "none is later than alone");
-                assert!(nth == 0 || renewed_at > now + span * 9 / 10, "and few are much earlier");
+                assert!(renewed_at <= now + span, "alignment never delays a renewal");
+                assert!(
+                    nth == 0 || renewed_at > now + span * 9 / 10,
+                    "only the first renewal moves far"
+                );
                 now = renewed_at;
             }
             moments.insert(now);
         }
         assert!(moments.len() <= 2, "{moments:?}");
-        assert_eq!(align_renewal(ms(5), ms(105), phase), ms(105), "short ones go alone");
+        assert_eq!(
+            align_renewal(ms(5), ms(105), phase),
+            ms(105),
+            "a short interval is not aligned"
+        );
     }
 
     #[test]
@@ -430,7 +496,7 @@ mod tests {
 
     #[test]
     fn lock_without_ttl_is_polled_and_never_times_out() {
-        let wanted = RenewalPlan { begin_at: POLL_INTERVAL, lost_at: None, notice: ms(0) };
+        let wanted = RenewalPlan { renew_at: POLL_INTERVAL, lost_at: None, notice: ms(0) };
         assert_eq!(plan(None, None), wanted);
     }
 

@@ -20,6 +20,7 @@ const READABLE_BYTES_MAX: usize = 128;
 /// assert_eq!(oarlock_client::lock_name("files/", "/tmp/a b"), "files/%2Ftmp%2Fa%20b");
 /// ```
 pub fn lock_name(prefix: &str, text: &str) -> String {
+    // A segment must not be empty, `.` or `..`. No other text encodes to their replacements.
     let segment = match text {
         "" => "%".to_owned(),
         "." | ".." => "%2E".repeat(text.len()),
@@ -28,7 +29,15 @@ pub fn lock_name(prefix: &str, text: &str) -> String {
     if segment.len() <= SEGMENT_BYTES_MAX {
         return format!("{prefix}{segment}");
     }
-    let start = &segment[..READABLE_BYTES_MAX];
-    let split_escape = start.rfind('%').filter(|at| at + 3 > start.len());
-    format!("{prefix}{}%%{}", &start[..split_escape.unwrap_or(start.len())], sha256_hex(text))
+
+    // Do not cut in the middle of an escape such as `%2F`.
+    let mut readable = &segment[..READABLE_BYTES_MAX];
+    if let Some(escape_start) = readable.rfind('%')
+        && escape_start + 3 > readable.len()
+    {
+        readable = &readable[..escape_start];
+    }
+
+    // Percent-encoding never produces `%%`, so a shortened name cannot equal a complete one.
+    format!("{prefix}{readable}%%{}", sha256_hex(text))
 }

@@ -103,12 +103,13 @@ impl HolderClient {
             ..AcquireManyRequest::default()
         };
         default_owner::set_owner(&mut request, true, &self.client.options.identity);
+
         let request = WithTerms { request, terms: Terms::default() };
         let (mut granted, _) = self.acquire_locks(request, |_| {}).await?;
-        granted
-            .leases
-            .pop()
-            .ok_or_else(|| ClientError::Protocol("the grant contains no lease".to_owned()))
+        let Some(lease) = granted.leases.pop() else {
+            return Err(ClientError::Protocol("the grant contains no lease".to_owned()));
+        };
+        Ok(lease)
     }
 
     /// Acquires one or more locks with any terms, and calls `on_queued` with each new queue
@@ -119,29 +120,43 @@ impl HolderClient {
         request: WithTerms<AcquireManyRequest>,
         mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Leases, Trust), AcquireError> {
-        let mut left_ms = request.request.wait_ms.unwrap_or_default();
-        let until = since_boot().saturating_add(Duration::from_millis(left_ms));
+        let mut remaining_ms = request.request.wait_ms.unwrap_or_default();
+        let deadline = since_boot().saturating_add(Duration::from_millis(remaining_ms));
+
         // With the caller's id, an ended lease may be the result of an earlier call.
-        let mut may_requeue = request.request.request_id.is_none();
-        let mut named = self.named(request);
-        named.request.grace_ms.get_or_insert(GRACE_MS);
+        let mut may_queue_again = request.request.request_id.is_none();
+        let mut request = self.with_holder_name(request);
+        request.request.grace_ms.get_or_insert(GRACE_MS);
+
         loop {
             // The server reads a take-over that waits for exactly one hour as one without a limit.
-            let extra_ms = u64::from(left_ms == WAIT_MS_MAX && named.terms.take_over.is_some());
-            named.request.wait_ms = Some(left_ms.min(LONG_WAIT_MS_MAX) + extra_ms);
-            // JWTs need feature level 7, and an expired one could not start a new request.
-            let resends = left_ms > WAIT_MS_MAX && !self.client.nodes.credentials.get().has_jwt();
-            let patience = if resends { RESEND_AFTER } else { Duration::MAX };
-            let acquiring = self.client.acquire_all(&named, IdSource::Application, &mut on_queued);
-            match timeout(patience, acquiring).await {
-                Ok(Err(failed))
-                    if may_requeue && since_boot() < until && has_lost_its_place(&failed) => {}
-                Ok(result) => return result,
-                Err(_elapsed) => {}
+            let mut wait_ms = remaining_ms.min(LONG_WAIT_MS_MAX);
+            if remaining_ms == WAIT_MS_MAX && request.terms.take_over.is_some() {
+                wait_ms += 1;
             }
-            left_ms = ms(until.saturating_sub(since_boot()));
-            named.request.request_id = Some(request_id());
-            may_requeue = true;
+            request.request.wait_ms = Some(wait_ms);
+
+            // A wait of more than an hour is resent, in case the cluster is below feature level 7.
+            // JWTs need that level, and an expired one could not start a new request.
+            let must_resend =
+                remaining_ms > WAIT_MS_MAX && !self.client.nodes.credentials.get().has_jwt();
+            let resend_after = if must_resend { RESEND_AFTER } else { Duration::MAX };
+
+            // Nothing cleans up after a timeout, so the next request finds the holder still queued.
+            let acquiring =
+                self.client.acquire_all(&request, IdSource::Application, &mut on_queued);
+            if let Ok(result) = timeout(resend_after, acquiring).await {
+                let has_dropped_out = result.as_ref().is_err_and(has_lost_queue_position);
+                let queues_again = has_dropped_out && may_queue_again && since_boot() < deadline;
+                if !queues_again {
+                    return result;
+                }
+            }
+
+            // With the old id, the cluster would only repeat the result of the old request.
+            remaining_ms = ms(deadline.saturating_sub(since_boot()));
+            request.request.request_id = Some(request_id());
+            may_queue_again = true;
         }
     }
 
@@ -151,18 +166,19 @@ impl HolderClient {
         &self,
         request: WithTerms<AcquireManyRequest>,
     ) -> Result<Enqueued, AcquireError> {
-        let mut named = self.named(request);
-        named.request.wait_ms = None;
-        named.terms.background = Some(true);
-        let request =
-            ApiRequest::new(Method::POST, "/v1/locks", encode(&named)?, RetryPolicy::Hedged);
-        let (status, body) = self.client.execute(&request).await?;
-        let reply = if status == StatusCode::ACCEPTED {
+        let mut request = self.with_holder_name(request);
+        request.request.wait_ms = None;
+        request.terms.background = Some(true);
+
+        let api_request =
+            ApiRequest::new(Method::POST, "/v1/locks", encode(&request)?, RetryPolicy::Hedged);
+        let (status, body) = self.client.execute(&api_request).await?;
+        let result = if status == StatusCode::ACCEPTED {
             decode(status, &body).map(Enqueued::Waiting)
         } else {
             decode(status, &body).map(Enqueued::Granted)
         };
-        reply.map_err(|error| AcquireError::new(error, &body))
+        result.map_err(|error| AcquireError::new(error, &body))
     }
 
     /// Renews the holder, and with it all its locks. Fails with `holder-unknown` if it has none.
@@ -170,7 +186,8 @@ impl HolderClient {
         self.renew_with(None, TtlMs::Absent).await
     }
 
-    /// Renews the holder with a new TTL, unless that is absent. Fails with `not-held` if it does not hold `lock`.
+    /// Renews the holder with a new TTL, unless that is absent. Fails with `not-held` if it does
+    /// not hold `lock`.
     pub async fn renew_with(
         &self,
         lock: Option<&str>,
@@ -180,15 +197,16 @@ impl HolderClient {
         request.lock = lock.map(str::to_owned);
         request.ttl_ms = ttl_ms;
         let path = "/v1/holders/renew";
+
+        // A renewal that keeps the TTL is idempotent, and needs no request id.
         if ttl_ms == TtlMs::Absent {
-            return self
-                .client
-                .send(Method::POST, path, encode(&request)?, RetryPolicy::Hedged)
-                .await;
+            let body = encode(&request)?;
+            return self.client.send(Method::POST, path, body, RetryPolicy::Hedged).await;
         }
+
         // A delayed duplicate must not restore an old TTL.
-        let identified = RenewHolderRequest { request_id: Some(request_id()), ..request.clone() };
-        self.send_once(path, &identified, &request, RetryPolicy::Sequential).await
+        let with_id = RenewHolderRequest { request_id: Some(request_id()), ..request.clone() };
+        self.send_deduplicated(path, &with_id, &request, RetryPolicy::Sequential).await
     }
 
     /// Returns the grants to this holder among the latest `limit` grants of a lock, newest first.
@@ -212,7 +230,7 @@ impl HolderClient {
         let path = format!("/v1/holders?as={}", utf8_percent_encode(&self.name, QUERY));
         match self.client.get(&path).await {
             Err(ClientError::Refused(problem)) if problem.kind == "holder-unknown" => Ok(None),
-            reply => reply.map(Some),
+            result => result.map(Some),
         }
     }
 
@@ -240,6 +258,8 @@ impl HolderClient {
         request.lock = Some(lock.to_owned());
         request.abandoned = true;
         request.request_id = Some(request_id());
+
+        // There is no older form of this request, and a cleanup should not wait for an upgrade.
         let client = self.client.without_upgrade_wait();
         client.send(Method::POST, RELEASE_PATH, encode(&request)?, RetryPolicy::Hedged).await
     }
@@ -249,28 +269,34 @@ impl HolderClient {
         request: &ReleaseHolderRequest,
     ) -> Result<HolderReleased, ClientError> {
         // Without the id, a duplicate could end a lock that the holder has acquired since.
-        let identified = ReleaseHolderRequest { request_id: Some(request_id()), ..request.clone() };
-        self.send_once(RELEASE_PATH, &identified, request, RetryPolicy::Never).await
+        let with_id = ReleaseHolderRequest { request_id: Some(request_id()), ..request.clone() };
+        self.send_deduplicated(RELEASE_PATH, &with_id, request, RetryPolicy::Never).await
     }
 
     /// Sends a request with a request id, which makes it safe to retry. If the cluster is below
-    /// feature level 7, sends `legacy`, the same request without an id, under a stricter policy.
-    async fn send_once<B: Serialize + Sync, T: DeserializeOwned>(
+    /// feature level 7, sends the same request without an id, under the stricter `legacy_policy`.
+    async fn send_deduplicated<B: Serialize + Sync, T: DeserializeOwned>(
         &self,
         path: &str,
-        identified: &B,
-        legacy: &B,
+        with_id: &B,
+        without_id: &B,
         legacy_policy: RetryPolicy,
     ) -> Result<T, ClientError> {
         let client = self.client.without_upgrade_wait();
-        match client.send(Method::POST, path, encode(identified)?, RetryPolicy::Hedged).await {
+        match client.send(Method::POST, path, encode(with_id)?, RetryPolicy::Hedged).await {
+            // The cluster has applied nothing, so the older form cannot take effect twice.
             Err(error) if error.may_be_unsupported() => {}
             result => return result,
         }
-        self.client.send(Method::POST, path, encode(legacy)?, legacy_policy).await
+
+        self.client.send(Method::POST, path, encode(without_id)?, legacy_policy).await
     }
 
-    fn named(&self, mut request: WithTerms<AcquireManyRequest>) -> WithTerms<AcquireManyRequest> {
+    /// Adds the holder's name to a request, and a request id if it has none.
+    fn with_holder_name(
+        &self,
+        mut request: WithTerms<AcquireManyRequest>,
+    ) -> WithTerms<AcquireManyRequest> {
         request.terms.holder = Some(self.name.clone());
         request.request.request_id.get_or_insert_with(request_id);
         request
@@ -279,8 +305,9 @@ impl HolderClient {
 
 /// Whether the request dropped out of the queue because no node was reachable for too long. An
 /// explicit release does not count, because it must cancel the wait permanently.
-fn has_lost_its_place(failed: &AcquireError) -> bool {
-    let ClientError::Refused(problem) = &failed.error else { return false };
-    ["lease-gone", "lease-unknown"].contains(&problem.kind.as_str())
-        && problem.how.as_deref() != Some("released")
+fn has_lost_queue_position(failure: &AcquireError) -> bool {
+    let ClientError::Refused(problem) = &failure.error else { return false };
+    let has_ended = matches!(problem.kind.as_str(), "lease-gone" | "lease-unknown");
+    let was_released = problem.how.as_deref() == Some("released");
+    has_ended && !was_released
 }

@@ -48,22 +48,29 @@ impl Client {
             ..AcquireManyRequest::default()
         };
         default_owner::set_owner(&mut request, false, &self.options.identity);
-        let terms = Terms { once: Some(tick_of_now(every)), ..Terms::default() };
-        let by_tick = WithTerms { request: request.clone(), terms };
-        let mut result = self.without_upgrade_wait().acquire_locks(by_tick, |_| {}).await;
-        let is_legacy = result.as_ref().is_err_and(|failed| failed.error.may_be_unsupported());
+
+        let options = Terms { once: Some(tick_of_now(every)), ..Terms::default() };
+        let tick_request = WithTerms { request: request.clone(), terms: options };
+        let mut result = self.without_upgrade_wait().acquire_locks(tick_request, |_| {}).await;
+
+        // An older cluster has no ticks. A minimum hold time keeps the other starts out instead.
+        let is_legacy = result.as_ref().is_err_and(|failure| failure.error.may_be_unsupported());
         if is_legacy {
-            let terms = Terms { min_hold_ms: Some(ms(shortest_hold(every))), ..Terms::default() };
-            result = self.acquire_locks(WithTerms { request, terms }, |_| {}).await;
+            let options = Terms { min_hold_ms: Some(ms(shortest_hold(every))), ..Terms::default() };
+            result = self.acquire_locks(WithTerms { request, terms: options }, |_| {}).await;
         }
+
         match result {
-            Ok((granted, trust)) => self.keep(granted.leases, trust, None).await.map(Some),
+            Ok((granted, lease_deadline)) => {
+                let guard = self.keep(granted.leases, lease_deadline, None).await?;
+                Ok(Some(guard))
+            }
             Err(AcquireError { error: ClientError::Refused(problem), extensions })
                 if is_tick_taken(&problem, &extensions, is_legacy) =>
             {
                 Ok(None)
             }
-            Err(failed) => Err(failed.error),
+            Err(failure) => Err(failure.error),
         }
     }
 }
@@ -87,13 +94,25 @@ pub fn shortest_hold(every: Duration) -> Duration {
 /// `is_legacy` says that the request had a minimum hold time instead of [`Terms::once`]. Nodes that
 /// need this form do not mark scheduled runs, so any holder without a name is taken for one.
 pub fn is_tick_taken(problem: &Problem, extensions: &ProblemExtensions, is_legacy: bool) -> bool {
-    let is_scheduled_run = problem.holders.iter().flatten().any(|holder| {
-        holder.metadata.contains_key(ONCE_KEY)
-            || is_legacy && !holder.metadata.contains_key(HOLDER_KEY)
-    });
-    match problem.kind.as_str() {
-        "tick-done" => true,
-        "lock-held" => extensions.tick.is_some() || extensions.in_shortest_hold || is_scheduled_run,
-        _ => false,
+    if problem.kind == "tick-done" {
+        return true;
     }
+
+    // After any other rejection, such as `frozen` or `tick-failed`, no client does the job.
+    if problem.kind != "lock-held" {
+        return false;
+    }
+
+    // The run of the previous tick still has the lock, or the minimum hold time of a run still
+    // lasts.
+    if extensions.tick.is_some() || extensions.in_shortest_hold {
+        return true;
+    }
+
+    // Otherwise the holder may be another program, which does not do the job.
+    problem.holders.iter().flatten().any(|holder| {
+        let is_scheduled_run = holder.metadata.contains_key(ONCE_KEY);
+        let is_named_holder = holder.metadata.contains_key(HOLDER_KEY);
+        is_scheduled_run || (is_legacy && !is_named_holder)
+    })
 }
