@@ -10,6 +10,7 @@ use std::env;
 use std::io;
 use std::mem;
 use std::process::ExitCode;
+use std::str::FromStr;
 use std::thread;
 use std::time::Duration;
 
@@ -22,10 +23,10 @@ use tokio::time::timeout;
 
 /// Time limit for leaving queues at exit. The cluster drops a disconnected waiter after this long
 /// anyway.
-const GIVE_BACK_MAX: Duration = Duration::from_secs(20);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An unknown command or option.
-struct Unusable(String);
+struct UsageError(String);
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -33,9 +34,10 @@ async fn main() -> ExitCode {
         serve_fake(commands()).await.expect("the fake listens on loopback");
         return ExitCode::SUCCESS;
     }
-    match follow(commands()).await {
+
+    match execute(commands()).await {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Unusable(text)) => {
+        Err(UsageError(text)) => {
             eprintln!(
                 "unknown command or option `{text}`; see the README of the conformance suite"
             );
@@ -49,47 +51,55 @@ async fn main() -> ExitCode {
 fn commands() -> mpsc::Receiver<String> {
     let (sender, lines) = mpsc::channel(1);
     thread::spawn(move || {
-        let mut read = io::stdin().lines().map_while(Result::ok);
-        while read.next().is_some_and(|line| sender.blocking_send(line).is_ok()) {}
+        for line in io::stdin().lines().map_while(Result::ok) {
+            // The driver has stopped, for example after `quit`.
+            if sender.blocking_send(line).is_err() {
+                break;
+            }
+        }
     });
     lines
 }
 
 /// Executes commands until `quit` or end of input, then releases all locks.
-async fn follow(mut commands: mpsc::Receiver<String>) -> Result<(), Unusable> {
+async fn execute(mut commands: mpsc::Receiver<String>) -> Result<(), UsageError> {
+    // Invalid settings are reported for each command, instead of ending the driver.
     let client = Options::from_env().map(Client::new);
     let mut tasks = JoinSet::new();
-    let mut locks: HashMap<String, oneshot::Sender<()>> = HashMap::new();
+    // By label. Dropping a sender makes the lock's task release it.
+    let mut release_senders: HashMap<String, oneshot::Sender<()>> = HashMap::new();
+
     while let Some(line) = commands.recv().await {
         match line.split_whitespace().collect::<Vec<_>>().as_slice() {
             [] => {}
             ["quit"] => break,
-            ["release", label] => drop(locks.remove(*label)),
+            ["release", label] => drop(release_senders.remove(*label)),
             ["lock", label, names, options @ ..] => {
                 let Ok(client) = &client else {
-                    refused(label, "settings");
+                    print_refused(label, "settings");
                     continue;
                 };
-                let (release, released) = oneshot::channel();
-                locks.insert((*label).to_owned(), release);
-                let lock = wanted(client, label, names, options)?;
-                tasks.spawn(hold((*label).to_owned(), lock, released));
+                let (release_sender, release_receiver) = oneshot::channel();
+                release_senders.insert((*label).to_owned(), release_sender);
+                let lock = parse_lock(client, label, names, options)?;
+                tasks.spawn(hold((*label).to_owned(), lock, release_receiver));
             }
             ["inspect", label, name] => {
                 let Ok(client) = client.clone() else {
-                    refused(label, "settings");
+                    print_refused(label, "settings");
                     continue;
                 };
                 tasks.spawn(inspect(client, (*label).to_owned(), (*name).to_owned()));
             }
-            _ => return Err(Unusable(line)),
+            _ => return Err(UsageError(line)),
         }
     }
-    drop(locks);
+
+    drop(release_senders);
     tasks.join_all().await;
     if let Ok(client) = client {
         // Runtime shutdown would cancel the tasks that leave queues.
-        let _in_time = timeout(GIVE_BACK_MAX, client.given_back()).await;
+        let _ = timeout(CLEANUP_TIMEOUT, client.given_back()).await;
     }
     Ok(())
 }
@@ -113,37 +123,38 @@ async fn serve_fake(mut input: mpsc::Receiver<String>) -> io::Result<()> {
 
 /// Parses the arguments of a `lock` command.
 #[expect(clippy::disallowed_methods, reason = "`busy` stands for a callback that blocks")]
-fn wanted(
+fn parse_lock(
     client: &Client,
     label: &str,
     names: &str,
     options: &[&str],
-) -> Result<LockBuilder, Unusable> {
+) -> Result<LockBuilder, UsageError> {
     let mut lock = client.locks(names.split(','));
-    let (mut permits, mut limit) = (None, None);
+    let mut permits = None;
+    let mut limit = None;
     let mut busy = Duration::ZERO;
     for option in options {
-        let bad = || Unusable((*option).to_owned());
         let (name, value) = option.split_once('=').unwrap_or((option, ""));
-        let seconds = || {
-            let seconds = value.parse().map_err(|_| bad())?;
-            Duration::try_from_secs_f64(seconds).map_err(|_| bad())
-        };
         match name {
             "shared" => lock = lock.shared(),
-            "ttl" => lock = lock.ttl(seconds()?),
-            "wait" => lock = lock.wait(seconds()?),
-            "busy" => busy = seconds()?,
-            "build" => lock = lock.build(value.parse().map_err(|_| bad())?),
-            "max-hold" => lock = lock.max_hold(seconds()?),
-            "permits" => permits = Some(value.parse().map_err(|_| bad())?),
-            "limit" => limit = Some(value.parse().map_err(|_| bad())?),
-            _ => lock = lock.metadata(name.strip_prefix("metadata.").ok_or_else(bad)?, value),
+            "ttl" => lock = lock.ttl(parse_seconds(option, value)?),
+            "wait" => lock = lock.wait(parse_seconds(option, value)?),
+            "busy" => busy = parse_seconds(option, value)?,
+            "build" => lock = lock.build(parse_number(option, value)?),
+            "max-hold" => lock = lock.max_hold(parse_seconds(option, value)?),
+            "permits" => permits = Some(parse_number(option, value)?),
+            "limit" => limit = Some(parse_number(option, value)?),
+            _ => match name.strip_prefix("metadata.") {
+                Some(key) => lock = lock.metadata(key, value),
+                None => return Err(UsageError((*option).to_owned())),
+            },
         }
     }
     if let (Some(permits), Some(limit)) = (permits, limit) {
         lock = lock.permits(permits, limit);
     }
+
+    // Only the first call of the callback blocks.
     let label = label.to_owned();
     Ok(lock.on_queued(move |queued| {
         println!("{label} waiting {}", queued.place.position);
@@ -151,38 +162,55 @@ fn wanted(
     }))
 }
 
+fn parse_number<T: FromStr>(option: &str, value: &str) -> Result<T, UsageError> {
+    value.parse().map_err(|_| UsageError(option.to_owned()))
+}
+
+fn parse_seconds(option: &str, value: &str) -> Result<Duration, UsageError> {
+    let seconds = parse_number(option, value)?;
+    Duration::try_from_secs_f64(seconds).map_err(|_| UsageError(option.to_owned()))
+}
+
 /// Acquires a lock and holds it until it is released or lost.
-async fn hold(label: String, lock: LockBuilder, mut released: oneshot::Receiver<()>) {
-    let taken = tokio::select! {
-        taken = lock.acquire() => taken,
-        _ = &mut released => return refused(&label, "ended"),
+async fn hold(label: String, lock: LockBuilder, mut release_receiver: oneshot::Receiver<()>) {
+    // A `release` command during the wait cancels the acquire.
+    let result = tokio::select! {
+        result = lock.acquire() => result,
+        _ = &mut release_receiver => return print_refused(&label, "ended"),
     };
-    let guard = match taken {
+    let guard = match result {
         Ok(guard) => guard,
-        Err(error) => return refused(&label, kind(&error)),
+        Err(error) => return print_refused(&label, kind(&error)),
     };
+
     let tokens: Vec<_> = guard.leases().iter().map(|lease| lease.token.to_string()).collect();
     println!("{label} held {} {}", tokens.join(","), now());
+
     tokio::select! {
         biased;
-        why = guard.lost() => {
-            println!("{label} lost {} {}", now(), why.to_string().replace('\n', " "));
+        loss = guard.lost() => {
+            println!("{label} lost {} {}", now(), loss.to_string().replace('\n', " "));
             // The lease may still be valid. Work has stopped, so release it instead of letting it
             // expire.
             drop(guard);
-            let _ends_with_the_label = released.await;
+
+            // The `release` command of a lost lock still gets its event.
+            let _ = release_receiver.await;
             println!("{label} gone {}", now());
         }
-        _ = &mut released => give_back(&label, guard).await,
+        _ = &mut release_receiver => release(&label, guard).await,
     }
 }
 
-async fn give_back(label: &str, guard: LockGuard) {
-    let (was_held, at) = (guard.is_held(), now());
-    let answer = guard.release().await;
-    // Without a response the lock expires with its TTL, but it was still held until `at`.
-    let is_gone = matches!(answer, Err(ClientError::Refused(_)));
-    println!("{label} {} {at}", if was_held && !is_gone { "released" } else { "gone" });
+async fn release(label: &str, guard: LockGuard) {
+    let was_held = guard.is_held();
+    let stopped_at = now();
+    let result = guard.release().await;
+
+    // Without a response the lock expires with its TTL, but it was still held until `stopped_at`.
+    let is_gone = matches!(result, Err(ClientError::Refused(_)));
+    let event = if was_held && !is_gone { "released" } else { "gone" };
+    println!("{label} {event} {stopped_at}");
 }
 
 async fn inspect(client: Client, label: String, name: String) {
@@ -192,11 +220,11 @@ async fn inspect(client: Client, label: String, name: String) {
             let owners: Vec<_> = lock.holders.into_iter().map(|holder| holder.owner).collect();
             println!("{label} sees {}", owners.join(","));
         }
-        Err(error) => refused(&label, kind(&error)),
+        Err(error) => print_refused(&label, kind(&error)),
     }
 }
 
-fn refused(label: &str, kind: &str) {
+fn print_refused(label: &str, kind: &str) {
     println!("{label} refused {kind} {}", now());
 }
 

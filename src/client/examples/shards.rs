@@ -15,12 +15,13 @@ struct Shards(Vec<(String, Client)>);
 
 impl Shards {
     fn new(clusters: &[(&str, &[&str])]) -> Self {
-        let client = |endpoints: &[&str]| {
+        let mut shards = Vec::new();
+        for &(name, endpoints) in clusters {
             let endpoints = endpoints.iter().map(|&endpoint| endpoint.to_owned()).collect();
-            Client::new(Options { endpoints, ..Options::default() })
-        };
-        let named = |(name, endpoints): &(&str, &[&str])| ((*name).to_owned(), client(endpoints));
-        Self(clusters.iter().map(named).collect())
+            let client = Client::new(Options { endpoints, ..Options::default() });
+            shards.push((name.to_owned(), client));
+        }
+        Self(shards)
     }
 
     /// Returns the name and client of the cluster that stores `lock`.
@@ -58,30 +59,53 @@ const FOURTH: (&str, &[&str]) = ("amber", &["10.0.4.1:7400", "10.0.4.2:7400", "1
 const NAMES: u32 = 100_000;
 
 fn cluster_of<'a>(shards: &'a Shards, lock: &str) -> &'a str {
-    shards.of(lock).map_or("", |(cluster, _)| cluster)
+    match shards.of(lock) {
+        Some((cluster, _)) => cluster,
+        None => "",
+    }
+}
+
+fn sample_names() -> impl Iterator<Item = String> {
+    (0..NAMES).map(|number| format!("service-{number}/deploy"))
 }
 
 /// Counts the names assigned to each cluster, in list order.
 fn shares(shards: &Shards) -> Vec<(&str, usize)> {
-    let names: Vec<String> = (0..NAMES).map(|number| format!("service-{number}/deploy")).collect();
-    let count =
-        |cluster: &str| names.iter().filter(|name| cluster_of(shards, name) == cluster).count();
-    shards.0.iter().map(|(cluster, _)| (cluster.as_str(), count(cluster))).collect()
+    let assigned: Vec<&str> = sample_names().map(|name| cluster_of(shards, &name)).collect();
+
+    let mut shares = Vec::new();
+    for (cluster, _) in &shards.0 {
+        let count = assigned.iter().filter(|other| *other == cluster).count();
+        shares.push((cluster.as_str(), count));
+    }
+    shares
 }
 
 /// Returns how many names move between the two configurations, and how many of those move to
 /// `cluster`.
 fn moved(from: &Shards, to: &Shards, cluster: &str) -> (usize, usize) {
-    let names = (0..NAMES).map(|number| format!("service-{number}/deploy"));
-    let moves = names.filter(|name| cluster_of(from, name) != cluster_of(to, name));
-    let moves: Vec<String> = moves.collect();
-    (moves.len(), moves.iter().filter(|name| cluster_of(to, name) == cluster).count())
+    let mut moved = 0;
+    let mut moved_to_cluster = 0;
+    for name in sample_names() {
+        let new_cluster = cluster_of(to, &name);
+        if new_cluster == cluster_of(from, &name) {
+            continue;
+        }
+
+        moved += 1;
+        if new_cluster == cluster {
+            moved_to_cluster += 1;
+        }
+    }
+    (moved, moved_to_cluster)
 }
 
 fn main() {
-    let (three, four) = (Shards::new(&THREE), Shards::new(&[&THREE[..], &[FOURTH]].concat()));
+    let three = Shards::new(&THREE);
+    let four = Shards::new(&[&THREE[..], &[FOURTH]].concat());
     println!("{NAMES} names over three clusters: {:?}", shares(&three));
     println!("and over four:                  {:?}", shares(&four));
+
     let (all, to_fourth) = moved(&three, &four, FOURTH.0);
     println!("{all} names moved, {to_fourth} of them to {}", FOURTH.0);
 }
@@ -113,7 +137,7 @@ mod tests {
             }
         }
         let (all, to_fourth) = moved(&three, &four, FOURTH.0);
-        assert_eq!(all, to_fourth, "none moves between the old ones");
+        assert_eq!(all, to_fourth, "no name moves between the old clusters");
         assert!(all.abs_diff(NAMES as usize / 4) < NAMES as usize / 200);
     }
 }

@@ -14,42 +14,52 @@ pub(super) struct TokenFile {
     path: PathBuf,
     /// Excludes other processes. This is a separate file, because replacing the token file would
     /// discard a lock on it.
-    _locked: File,
+    _lock_file: File,
 }
 
 impl TokenFile {
     /// Locks the file and loads its tokens.
     pub(super) fn open(path: PathBuf) -> io::Result<(Self, BTreeMap<String, u64>)> {
+        // Two processes would overwrite each other's tokens.
         let lock_path = path.with_added_extension("lock");
-        let locked = File::options().create(true).truncate(false).write(true).open(&lock_path)?;
-        match locked.try_lock() {
+        let lock_file =
+            File::options().create(true).truncate(false).write(true).open(&lock_path)?;
+        match lock_file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                let why = format!("{} is in use by another process", path.display());
-                return Err(io::Error::new(io::ErrorKind::ResourceBusy, why));
+                let message = format!("{} is in use by another process", path.display());
+                return Err(io::Error::new(io::ErrorKind::ResourceBusy, message));
             }
             Err(TryLockError::Error(error)) => return Err(error),
         }
-        let newest = match fs::read(&path) {
+
+        // Only a missing file counts as empty. Ignoring a corrupt one would admit former holders.
+        let tokens = match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| {
-                let why =
+                let message =
                     format!("{} is not a valid file of fencing tokens: {error}", path.display());
-                io::Error::new(io::ErrorKind::InvalidData, why)
+                io::Error::new(io::ErrorKind::InvalidData, message)
             })?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
             Err(error) => return Err(error),
         };
-        Ok((Self { path, _locked: locked }, newest))
+        Ok((Self { path, _lock_file: lock_file }, tokens))
     }
 
     /// Returns after the tokens are on disk.
-    pub(super) fn write(&self, newest: &BTreeMap<String, u64>) -> io::Result<()> {
-        let next = self.path.with_added_extension("next");
-        let mut file = File::create(&next)?;
-        file.write_all(&serde_json::to_vec(newest)?)?;
+    pub(super) fn write(&self, tokens: &BTreeMap<String, u64>) -> io::Result<()> {
+        let temporary_path = self.path.with_added_extension("next");
+        let mut file = File::create(&temporary_path)?;
+        file.write_all(&serde_json::to_vec(tokens)?)?;
         file.sync_all()?;
-        fs::rename(&next, &self.path)?;
-        let folder = self.path.parent().filter(|it| !it.as_os_str().is_empty());
-        File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+        fs::rename(&temporary_path, &self.path)?;
+
+        // The rename is durable only once the directory is synced. The parent of a bare file name
+        // is the empty path, which cannot be opened.
+        let directory = match self.path.parent() {
+            Some(parent) if !parent.as_os_str().is_empty() => parent,
+            _ => Path::new("."),
+        };
+        File::open(directory)?.sync_all()
     }
 }

@@ -64,13 +64,14 @@ where
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         // Use the instance that was polled ready for this request. Its clone is not ready yet.
-        let next = self.inner.clone();
-        let mut inner = std::mem::replace(&mut self.inner, next);
+        let unready = self.inner.clone();
+        let mut inner = std::mem::replace(&mut self.inner, unready);
         let FenceLayer { lock, fences } = self.layer.clone();
+
         Box::pin(async move {
-            match fences.admit(&lock, shown(&request).as_deref()).await {
+            match fences.admit(&lock, presented_token(&request).as_deref()).await {
                 Ok(_) => inner.call(request).await,
-                Err(refused) => Ok(answer(&refused)),
+                Err(rejection) => Ok(problem_response(&rejection)),
             }
         })
     }
@@ -78,14 +79,15 @@ where
 
 /// Returns the token header. Multiple values are joined and thus rejected as malformed, because a
 /// proxy may have added one.
-fn shown<B>(request: &Request<B>) -> Option<String> {
-    let values = request.headers().get_all(TOKEN_HEADER).iter();
-    let all: Vec<_> = values.map(|value| String::from_utf8_lossy(value.as_bytes())).collect();
-    (!all.is_empty()).then(|| all.join(","))
+fn presented_token<B>(request: &Request<B>) -> Option<String> {
+    let headers = request.headers().get_all(TOKEN_HEADER).iter();
+    let values: Vec<_> = headers.map(|value| String::from_utf8_lossy(value.as_bytes())).collect();
+    if values.is_empty() { None } else { Some(values.join(",")) }
 }
 
-fn answer<A: From<String>>(refused: &Refused) -> Response<A> {
-    let (status, kind, title) = match refused.flaw {
+/// Converts a rejection to a problem response (RFC 9457).
+fn problem_response<A: From<String>>(rejection: &Refused) -> Response<A> {
+    let (status, kind, title) = match rejection.flaw {
         Flaw::Missing | Flaw::Malformed => {
             (StatusCode::BAD_REQUEST, "bad-token", "The fencing token is missing or malformed")
         }
@@ -100,13 +102,14 @@ fn answer<A: From<String>>(refused: &Refused) -> Response<A> {
         "type": kind,
         "title": title,
         "status": status.as_u16(),
-        "detail": refused.to_string(),
-        "lock": refused.lock,
-        "newest_token": refused.newest,
+        "detail": rejection.to_string(),
+        "lock": rejection.lock,
+        "newest_token": rejection.newest,
     });
+
     let mut response = Response::new(A::from(problem.to_string()));
     *response.status_mut() = status;
-    let json = HeaderValue::from_static("application/problem+json");
-    response.headers_mut().insert(CONTENT_TYPE, json);
+    let content_type = HeaderValue::from_static("application/problem+json");
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
     response
 }

@@ -82,68 +82,95 @@ impl Fences {
 
     /// The latest token seen for a lock, if any.
     pub fn newest(&self, lock: &str) -> Option<u64> {
-        held(&self.0.newest).get(lock).copied()
+        lock_mutex(&self.0.newest).get(lock).copied()
     }
 
     /// Accepts a token that is at least the latest one seen, and records it. With a file, the first
     /// call with a greater token blocks until the file is synced; use [`Self::admit`] in async
     /// code.
     pub fn check(&self, lock: &str, token: Option<&str>) -> Result<u64, Refused> {
-        let (token, is_known) = self.compare(lock, token)?;
-        if is_known { Ok(token) } else { self.remember(lock, token) }
+        // Only the first request of a new holder has to write.
+        let (token, is_recorded) = self.compare(lock, token)?;
+        if is_recorded { Ok(token) } else { self.record(lock, token) }
     }
 
     /// Async version of [`Self::check`], which writes the file on a blocking thread.
     pub async fn admit(&self, lock: &str, token: Option<&str>) -> Result<u64, Refused> {
-        let (token, is_known) = self.compare(lock, token)?;
-        if is_known {
+        // Only the first request of a new holder has to write.
+        let (token, is_recorded) = self.compare(lock, token)?;
+        if is_recorded {
             return Ok(token);
         }
+
         let fences = self.clone();
         let name = lock.to_owned();
-        let remembered = tokio::task::spawn_blocking(move || fences.remember(&name, token)).await;
-        remembered.unwrap_or_else(|error| {
-            Err(self.refused(lock, Flaw::NotRemembered(io::Error::other(error).to_string())))
-        })
+        match tokio::task::spawn_blocking(move || fences.record(&name, token)).await {
+            Ok(result) => result,
+            Err(join_error) => {
+                let reason = io::Error::other(join_error).to_string();
+                Err(self.rejection(lock, Flaw::NotRemembered(reason)))
+            }
+        }
     }
 
     /// Parses and validates a token. Also returns whether it is already recorded as the latest.
     fn compare(&self, lock: &str, token: Option<&str>) -> Result<(u64, bool), Refused> {
-        let Some(text) = token.map(str::trim).filter(|text| !text.is_empty()) else {
-            return Err(self.refused(lock, Flaw::Missing));
-        };
-        let is_plain = text.bytes().all(|byte| byte.is_ascii_digit());
-        // Recording a token above `TOKEN_MAX` would lock out every real holder.
-        let token = text.parse().ok().filter(|token| is_plain && (1..=TOKEN_MAX).contains(token));
-        let Some(token) = token else { return Err(self.refused(lock, Flaw::Malformed)) };
-        match self.newest(lock) {
-            Some(newest) if token < newest => Err(self.refused(lock, Flaw::Stale(token))),
-            newest => Ok((token, newest == Some(token))),
+        let token = parse_token(token).map_err(|flaw| self.rejection(lock, flaw))?;
+
+        let newest = self.newest(lock);
+        if newest.is_some_and(|newest| token < newest) {
+            return Err(self.rejection(lock, Flaw::Stale(token)));
         }
+        Ok((token, newest == Some(token)))
     }
 
-    fn remember(&self, lock: &str, token: u64) -> Result<u64, Refused> {
-        let file = held(&self.0.file);
-        let mut all = held(&self.0.newest).clone();
-        if all.get(lock).is_some_and(|newest| token < *newest) {
-            return Err(self.refused(lock, Flaw::Stale(token)));
+    /// Records a token as the latest one of its lock.
+    fn record(&self, lock: &str, token: u64) -> Result<u64, Refused> {
+        // Compare again: another request may have recorded a greater token in the meantime.
+        let file = lock_mutex(&self.0.file);
+        let mut tokens = lock_mutex(&self.0.newest).clone();
+        if tokens.get(lock).is_some_and(|newest| token < *newest) {
+            return Err(self.rejection(lock, Flaw::Stale(token)));
         }
-        all.insert(lock.to_owned(), token);
-        if let Some(file) = file.as_ref() {
-            let written = file.write(&all);
-            written.map_err(|error| self.refused(lock, Flaw::NotRemembered(error.to_string())))?;
+
+        // Publish the token only after it is on disk. Otherwise a concurrent request would be
+        // admitted with a token that a restart can lose.
+        tokens.insert(lock.to_owned(), token);
+        if let Some(file) = file.as_ref()
+            && let Err(error) = file.write(&tokens)
+        {
+            return Err(self.rejection(lock, Flaw::NotRemembered(error.to_string())));
         }
-        *held(&self.0.newest) = all;
+        *lock_mutex(&self.0.newest) = tokens;
         Ok(token)
     }
 
-    fn refused(&self, lock: &str, flaw: Flaw) -> Refused {
+    fn rejection(&self, lock: &str, flaw: Flaw) -> Refused {
         Refused { lock: lock.to_owned(), flaw, newest: self.newest(lock) }
     }
 }
 
+/// Parses the text of a fencing token.
+fn parse_token(text: Option<&str>) -> Result<u64, Flaw> {
+    let text = text.unwrap_or_default().trim();
+    if text.is_empty() {
+        return Err(Flaw::Missing);
+    }
+
+    // `parse` would also accept a plus sign.
+    if !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err(Flaw::Malformed);
+    }
+
+    // Recording a token above `TOKEN_MAX` would lock out every real holder.
+    match text.parse() {
+        Ok(token) if (1..=TOKEN_MAX).contains(&token) => Ok(token),
+        _ => Err(Flaw::Malformed),
+    }
+}
+
 /// Locks the mutex and ignores poisoning: the data is consistent at every point.
-fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock_mutex<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -181,8 +208,8 @@ impl fmt::Display for Refused {
             Flaw::Missing => write!(f, "the fencing token of `{lock}` is missing")?,
             Flaw::Malformed => write!(f, "the fencing token of `{lock}` is malformed")?,
             Flaw::Stale(token) => write!(f, "token {token} of `{lock}` is stale")?,
-            Flaw::NotRemembered(why) => {
-                write!(f, "the fencing token of `{lock}` could not be written to disk ({why})")?;
+            Flaw::NotRemembered(reason) => {
+                write!(f, "the fencing token of `{lock}` could not be written to disk ({reason})")?;
             }
         }
         match self.newest {

@@ -72,13 +72,19 @@ impl TokenError {
 
     /// Recognizes the messages of the current scripts and of all earlier ones.
     fn from_message(message: &str) -> Option<Self> {
+        // Every message of the scripts has this marker. A driver may put its own text before it.
         let (_, text) = message.split_once("oarlock: ")?;
-        let starts = |starts: &[&str]| starts.iter().any(|start| text.starts_with(start));
-        // The state follows the lock name, which may contain any text.
-        let is_stale =
-            text.rsplit_once(", the newest is ").is_some_and(|(it, _)| it.ends_with(" is stale"));
-        let malformed = ["missing ", "malformed ", "the token of lock ", "the name of the lock "];
-        if is_stale { Some(Self::Stale) } else { starts(&malformed).then_some(Self::Malformed) }
+
+        // The state follows the lock name, which may contain any text, so search from the end.
+        if let Some((state, _)) = text.rsplit_once(", the newest is ")
+            && state.ends_with(" is stale")
+        {
+            return Some(Self::Stale);
+        }
+
+        let prefixes = ["missing ", "malformed ", "the token of lock ", "the name of the lock "];
+        let is_malformed = prefixes.iter().any(|prefix| text.starts_with(prefix));
+        if is_malformed { Some(Self::Malformed) } else { None }
     }
 }
 
@@ -101,7 +107,7 @@ mod tests {
     fn every_error_of_sqlite_script_is_recognized() {
         let raised = Database::Sqlite.schema().split("RAISE(ABORT, '").skip(1);
         let kinds: Vec<_> =
-            raised.filter_map(|it| TokenError::from_message(it.split('\'').next()?)).collect();
+            raised.filter_map(|rest| TokenError::from_message(rest.split('\'').next()?)).collect();
         let malformed = TokenError::Malformed;
         assert_eq!(kinds, [malformed, malformed, malformed, TokenError::Stale]);
     }

@@ -45,6 +45,7 @@ impl TestCluster {
         static CREATED: AtomicU64 = AtomicU64::new(0);
         let endpoints = vec![format!("fake-{}.invalid:0", CREATED.fetch_add(1, Relaxed))];
         let mut options = Options { endpoints, ..Options::default() };
+
         let node = FakeNode::default();
         options.identity.in_memory = Some(Arc::new(move || {
             let (client_end, node_end) = duplex(PIPE_BYTES);
@@ -80,8 +81,10 @@ impl TestCluster {
             ttl_ms: TtlMs::Forever,
             ..AcquireRequest::default()
         };
-        let granted = self.client().acquire(name, request).await;
-        granted.unwrap_or_else(|error| panic!("cannot hold `{name}`: {error}")).0
+        match self.client().acquire(name, request).await {
+            Ok((lease, _)) => lease,
+            Err(error) => panic!("cannot hold `{name}`: {error}"),
+        }
     }
 
     /// Releases a lease from [`TestCluster::hold`].
@@ -93,20 +96,28 @@ impl TestCluster {
 
     /// Force-releases a held lock, without a lock-delay. Its guards notice the loss immediately.
     pub async fn lose(&self, name: &str, reason: &str) {
-        let forced = self.client().force_release(name, None, reason, Some(0)).await;
-        let grants =
-            forced.unwrap_or_else(|error| panic!("cannot lose `{name}`: {error}")).released;
+        let grants = match self.client().force_release(name, None, reason, Some(0)).await {
+            Ok(response) => response.released,
+            Err(error) => panic!("cannot lose `{name}`: {error}"),
+        };
         assert!(!grants.is_empty(), "cannot lose `{name}`: the lock is not held");
+
+        // Tell the guards directly. They would otherwise notice the loss only at their next
+        // renewal.
         let problem = table::lease_gone(name, "forced", Some(reason));
-        let tokens = grants.iter().filter_map(|grant| grant.token);
-        self.revocations
-            .send_modify(|all| all.extend(tokens.map(|token| (token, problem.clone()))));
+        self.revocations.send_modify(|revocations| {
+            for token in grants.iter().filter_map(|grant| grant.token) {
+                revocations.insert(token, problem.clone());
+            }
+        });
     }
 
     /// Returns the holders of a lock.
     pub async fn holders(&self, name: &str) -> Vec<Holder> {
-        let lock = self.client().inspect(name, false).await;
-        lock.unwrap_or_else(|error| panic!("cannot inspect `{name}`: {error}")).holders
+        match self.client().inspect(name, false).await {
+            Ok(lock) => lock.holders,
+            Err(error) => panic!("cannot inspect `{name}`: {error}"),
+        }
     }
 
     /// Returns the names of all held locks, sorted.
@@ -115,9 +126,14 @@ impl TestCluster {
         let mut names = Vec::new();
         let mut cursor = None;
         loop {
-            let listed = client.list("", PAGE_LOCKS, cursor.as_deref()).await;
-            let page = listed.unwrap_or_else(|error| panic!("cannot list the locks: {error}"));
-            names.extend(page.locks.into_iter().filter(|it| it.held).map(|it| it.lock));
+            let page = match client.list("", PAGE_LOCKS, cursor.as_deref()).await {
+                Ok(page) => page,
+                Err(error) => panic!("cannot list the locks: {error}"),
+            };
+
+            // A listing also has the locks that only have waiters.
+            names.extend(page.locks.into_iter().filter(|lock| lock.held).map(|lock| lock.lock));
+
             cursor = page.cursor;
             if cursor.is_none() {
                 return names;

@@ -20,33 +20,42 @@ pub(super) struct DevProcess {
 }
 
 impl DevProcess {
+    /// Starts the node, and blocks until it is ready. The error has the output of the last attempt.
     pub(super) fn start() -> io::Result<Self> {
-        let mut output = String::new();
+        let mut error_output = String::new();
         for _ in 0..STARTS_MAX {
             let mut process = Self::spawn(free_ports()?)?;
+
             // `oarlock dev` writes to standard output only once it is ready, and exits if it
             // cannot get ready in time.
-            if process.child.stdout.as_mut().is_some_and(|it| it.read_exact(&mut [0]).is_ok()) {
+            if let Some(stdout) = &mut process.child.stdout
+                && stdout.read_exact(&mut [0]).is_ok()
+            {
                 return Ok(process);
             }
-            output.clear();
+
+            error_output.clear();
             if let Some(stderr) = &mut process.child.stderr {
-                stderr.read_to_string(&mut output)?;
+                stderr.read_to_string(&mut error_output)?;
             }
         }
-        Err(io::Error::other(format!("`oarlock dev` failed to start: {}", output.trim())))
+        Err(io::Error::other(format!("`oarlock dev` failed to start: {}", error_output.trim())))
     }
 
     fn spawn(port: u16) -> io::Result<Self> {
-        let program = std::env::var_os("OARLOCK_BIN").filter(|path| !path.is_empty());
-        let mut command = Command::new(program.unwrap_or_else(|| "oarlock".into()));
+        let mut command = match std::env::var_os("OARLOCK_BIN") {
+            Some(path) if !path.is_empty() => Command::new(path),
+            _ => Command::new("oarlock"),
+        };
         command.args(["dev", "--nodes", "1", "--port-base", &port.to_string()]);
+
         // The node would read these variables as its settings.
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("OARLOCK_") {
                 command.env_remove(name);
             }
         }
+
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let child = command.spawn().map_err(|error| {
             let program = command.get_program().display();
@@ -71,13 +80,17 @@ impl Drop for DevProcess {
 
 /// Returns the first of three consecutive free ports: for HTTP, for peers and for Redis.
 fn free_ports() -> io::Result<u16> {
-    let bind = |port: u16| TcpListener::bind(("127.0.0.1", port));
     for _ in 0..PORT_TRIES_MAX {
-        let first = bind(0)?;
-        let port = first.local_addr()?.port();
-        if port <= PORT_BASE_MAX && bind(port + 1).is_ok() && bind(port + 2).is_ok() {
+        // The system chooses the first port, which stays bound while the other two are checked.
+        let listener = TcpListener::bind(("127.0.0.1", 0))?;
+        let port = listener.local_addr()?.port();
+        if port <= PORT_BASE_MAX && is_free(port + 1) && is_free(port + 2) {
             return Ok(port);
         }
     }
     Err(io::Error::other("found no three consecutive free ports on 127.0.0.1"))
+}
+
+fn is_free(port: u16) -> bool {
+    TcpListener::bind(("127.0.0.1", port)).is_ok()
 }

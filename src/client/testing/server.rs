@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Either, Full};
 use hyper::body::{Body, Frame, Incoming};
-use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderValue};
+use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderMap, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
@@ -35,12 +35,39 @@ use crate::transport::connection::EVENT_STREAM;
 use crate::wire::{AcquireManyRequest, AcquireRequest, Lease, Problem, Terms, WithTerms};
 
 /// Interval at which a stream checks for expired leases and sends a heartbeat.
-const TICK: Duration = Duration::from_millis(100);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// The largest page of a listing that a node returns.
 const PAGE_LOCKS_MAX: u64 = 1_000;
 
-type Reply = Response<Either<Full<Bytes>, EventBody>>;
-type Query = BTreeMap<String, String>;
+type HttpResponse = Response<Either<Full<Bytes>, EventBody>>;
+
+/// The decoded query parameters of a request.
+struct Query(BTreeMap<String, String>);
+
+impl Query {
+    fn parse(query: &str) -> Self {
+        let mut parameters = BTreeMap::new();
+        for (key, value) in query.split('&').filter_map(|pair| pair.split_once('=')) {
+            // In a query, a plus sign stands for a space.
+            parameters.insert(key.to_owned(), percent_decode(&value.replace('+', " ")));
+        }
+        Self(parameters)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn text(&self, key: &str) -> Option<&str> {
+        self.0.get(key).map(String::as_str)
+    }
+
+    /// Returns `None` if the parameter is absent, and fails if it is not a number.
+    fn number(&self, key: &str) -> Outcome<Option<u64>> {
+        let Some(text) = self.text(key) else { return Ok(None) };
+        text.parse().map(Some).map_err(bad_request)
+    }
+}
 
 /// The request handler of the in-memory fake. Clones share their locks. Most tests use
 /// [`TestCluster::in_memory`](super::TestCluster::in_memory) instead.
@@ -58,10 +85,11 @@ impl FakeNode {
         let handler = service_fn(|request| {
             let node = self.clone();
             async move {
-                let reply = node.route(request).await;
-                Ok::<_, Infallible>(reply.unwrap_or_else(|problem| error_reply(&problem)))
+                let result = node.route(request).await;
+                Ok::<_, Infallible>(result.unwrap_or_else(|problem| error_response(&problem)))
             }
         });
+
         // A client that disconnects is not an error of the fake.
         let _ = http1::Builder::new().serve_connection(TokioIo::new(connection), handler).await;
     }
@@ -69,134 +97,157 @@ impl FakeNode {
     /// Runs an operation on the table at the current time.
     fn with_table<T>(&self, operation: impl FnOnce(&mut Table) -> T) -> T {
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+
+        // The fake has no timer, so expire leases first. Afterwards, grant what the operation
+        // freed.
         let now = ms(since_boot());
         table.advance(now);
         let result = operation(&mut table);
         table.advance(now);
+
+        // Wake the streams only for new events. They call this function too, and would otherwise
+        // wake each other forever.
         let latest = table.events.len();
-        self.revision.send_if_modified(|known| std::mem::replace(known, latest) != latest);
+        self.revision.send_if_modified(|revision| std::mem::replace(revision, latest) != latest);
         result
     }
 
-    async fn route(&self, request: Request<Incoming>) -> Outcome<Reply> {
+    async fn route(&self, request: Request<Incoming>) -> Outcome<HttpResponse> {
         let (head, incoming) = request.into_parts();
         let body = incoming.collect().await.map_err(bad_request)?.to_bytes();
-        let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
-        let pairs =
-            head.uri.query().unwrap_or_default().split('&').filter_map(|it| it.split_once('='));
-        let query: Query =
-            pairs.map(|(key, value)| (key.to_owned(), decode(&value.replace('+', " ")))).collect();
-        let number =
-            |key: &str| query.get(key).map(|it| it.parse::<u64>().map_err(bad_request)).transpose();
-        let prefix = query.get("prefix").cloned().unwrap_or_default();
-        let wants_stream = head.headers.get(ACCEPT).is_some_and(|it| it == EVENT_STREAM);
-        let path = decode(head.uri.path());
+        let query = Query::parse(head.uri.query().unwrap_or_default());
+        let wants_stream = head.headers.get(ACCEPT).is_some_and(|accept| accept == EVENT_STREAM);
+
+        // The third segment is the rest of the path, because a lock name may contain slashes.
+        let path = percent_decode(head.uri.path());
         let segments: Vec<&str> = path.splitn(4, '/').skip(1).collect();
         if let ["v1", "locks", name] = segments.as_slice() {
             check_name(name)?;
         }
+
+        let prefix = query.text("prefix").unwrap_or_default();
         if prefix.len() > NAME_BYTES_MAX {
             return Err(bad_request("`prefix` exceeds the maximum length of a lock name"));
         }
+
         let value = match (head.method.as_str(), segments.as_slice()) {
             ("GET", ["livez"]) => json!({}),
             ("POST", ["v1", "locks"]) => {
-                return self.acquire(parse(&body)?, false, wants_stream).await;
+                return self.acquire(parse(&body)?, multi_lock_body, wants_stream).await;
             }
+            // The fake supports no query here, such as that of a dry run.
             ("POST", ["v1", "locks", name]) if query.is_empty() => {
                 let WithTerms { request, terms } = parse::<WithTerms<AcquireRequest>>(&body)?;
                 let request = WithTerms { terms, ..to_multi_lock(name, &request) };
-                return self.acquire(request, true, wants_stream).await;
+                return self.acquire(request, single_lock_body, wants_stream).await;
             }
             ("GET", ["v1", "locks", name]) => json!(self.with_table(|table| table.inspect(name))),
             ("GET", ["v1", "locks"]) => {
-                self.list(&prefix, query.get("cursor"), number("limit")?)?
+                self.list(prefix, query.text("cursor"), query.number("limit")?)?
             }
-            ("DELETE", ["v1", "locks", name]) => {
-                let reason =
-                    query.get("reason").ok_or_else(|| bad_request("`reason` is required"))?;
-                let token = number("token")?;
-                let delay_ms = number("lock_delay_ms")?;
-                check(LockDelay::new(delay_ms.unwrap_or(0)))?;
-                check(Reason::new(reason))?;
-                let released =
-                    self.with_table(|table| table.force_release(name, token, reason, delay_ms));
-                json!({ "lock": name, "released": released })
-            }
+            ("DELETE", ["v1", "locks", name]) => self.force_release(name, &query)?,
             ("POST", ["v1", "leases", rest]) if rest.ends_with("/renew") => {
-                json!(self.with_table(|table| table.renew(rest.trim_end_matches("/renew")))?)
+                let lease_id = rest.trim_end_matches("/renew");
+                json!(self.with_table(|table| table.renew(lease_id))?)
             }
-            ("DELETE", ["v1", "leases", id]) => json!(self.with_table(|table| table.release(id))?),
+            ("DELETE", ["v1", "leases", lease_id]) => {
+                json!(self.with_table(|table| table.release(lease_id))?)
+            }
             ("GET", ["v1", "watch"]) => {
-                let resumed =
-                    head.headers.get("last-event-id").and_then(|it| it.to_str().ok()?.parse().ok());
-                let before_first = number("from_revision")?.map(|it| it.saturating_sub(1));
-                return Ok(self.watch(prefix, resumed.or(before_first)));
+                let after_revision = watch_start(&head.headers, &query)?;
+                return Ok(self.watch(prefix.to_owned(), after_revision));
             }
             (method, _) => return Err(unsupported(&format!("{method} {}", head.uri))),
         };
-        Ok(json_reply(200, &value))
+        Ok(json_response(200, &value))
     }
 
-    fn list(&self, prefix: &str, cursor: Option<&String>, limit: Option<u64>) -> Outcome<Value> {
-        if limit.is_some_and(|limit| !(1..=PAGE_LOCKS_MAX).contains(&limit)) {
-            return Err(bad_request(format!("`limit` must be 1 to {PAGE_LOCKS_MAX}")));
-        }
-        let limit = limit.and_then(|it| usize::try_from(it).ok()).unwrap_or(usize::MAX);
+    fn force_release(&self, name: &str, query: &Query) -> Outcome<Value> {
+        let reason = query.text("reason").ok_or_else(|| bad_request("`reason` is required"))?;
+        let token = query.number("token")?;
+        let lock_delay_ms = query.number("lock_delay_ms")?;
+        check(LockDelay::new(lock_delay_ms.unwrap_or(0)))?;
+        check(Reason::new(reason))?;
+
+        let released =
+            self.with_table(|table| table.force_release(name, token, reason, lock_delay_ms));
+        Ok(json!({ "lock": name, "released": released }))
+    }
+
+    /// Returns one page of locks. The cursor is the last name of the previous page.
+    fn list(&self, prefix: &str, cursor: Option<&str>, limit: Option<u64>) -> Outcome<Value> {
+        let limit = match limit {
+            Some(limit @ 1..=PAGE_LOCKS_MAX) => usize::try_from(limit).unwrap_or(usize::MAX),
+            Some(_) => return Err(bad_request(format!("`limit` must be 1 to {PAGE_LOCKS_MAX}"))),
+            None => usize::MAX,
+        };
+
         self.with_table(|table| {
-            let is_wanted = |name: &&str| {
-                name.starts_with(prefix) && cursor.is_none_or(|it| *name > it.as_str())
-            };
-            let names: Vec<&str> = table.names().into_iter().filter(is_wanted).collect();
+            let mut names = table.names();
+            names.retain(|name| name.starts_with(prefix));
+            if let Some(cursor) = cursor {
+                names.retain(|name| *name > cursor);
+            }
+
             let locks: Vec<_> = names.iter().take(limit).map(|name| table.inspect(name)).collect();
-            let next = if names.len() > limit { locks.last().map(|it| &it.lock) } else { None };
-            Ok(json!({ "cursor": next, "locks": locks }))
+            let has_next_page = names.len() > limit;
+            let next_cursor =
+                if has_next_page { locks.last().map(|last| &last.lock) } else { None };
+            Ok(json!({ "cursor": next_cursor, "locks": locks }))
         })
     }
 
+    /// Handles an acquire at either endpoint. `grant_body` encodes a grant for that endpoint.
     async fn acquire(
         &self,
         request: WithTerms<AcquireManyRequest>,
-        is_single: bool,
+        grant_body: fn(&[Lease]) -> Value,
         wants_stream: bool,
-    ) -> Outcome<Reply> {
-        let others = Terms { once: None, ..request.terms };
-        if others != Terms::default() {
-            return Err(unsupported(&format!("the acquire options {}", json!(others))));
+    ) -> Outcome<HttpResponse> {
+        // Ignoring an option would let a test pass for code that behaves differently in production.
+        let other_options = Terms { once: None, ..request.terms };
+        if other_options != Terms::default() {
+            return Err(unsupported(&format!("the acquire options {}", json!(other_options))));
         }
         if request.request.session_id.is_some() {
             return Err(unsupported("sessions"));
         }
+
         let once = request.terms.once;
-        let id = self.with_table(|table| table.acquire(request.request, once))?;
-        let body = move |leases: Vec<Lease>| {
-            if is_single { json!(leases.first()) } else { json!({ "leases": leases }) }
-        };
+        let request_id = self.with_table(|table| table.acquire(request.request, once))?;
         if !wants_stream {
-            return Ok(json_reply(200, &body(self.wait(&id, None).await?)));
+            let leases = self.wait(&request_id, None).await?;
+            return Ok(json_response(200, &grant_body(&leases)));
         }
+
         let node = self.clone();
         Ok(stream(move |events| async move {
-            let last = match node.wait(&id, Some(&events)).await {
-                Ok(leases) => event("granted", &body(leases)),
+            let last_event = match node.wait(&request_id, Some(&events)).await {
+                Ok(leases) => event("granted", &grant_body(&leases)),
                 Err(problem) => event("refused", &json!(problem)),
             };
-            send(&events, last).await;
+            send(&events, last_event).await;
         }))
     }
 
     /// Waits for the outcome of an accepted acquire, and reports each new queue position.
-    async fn wait(&self, id: &str, events: Option<&mpsc::Sender<Bytes>>) -> Outcome<Vec<Lease>> {
+    async fn wait(
+        &self,
+        request_id: &str,
+        events: Option<&mpsc::Sender<Bytes>>,
+    ) -> Outcome<Vec<Lease>> {
         let mut revision = self.revision.subscribe();
-        let mut reported = BTreeMap::new();
+        let mut reported_positions = BTreeMap::new();
         loop {
-            let places = match self.with_table(|table| table.progress(id))? {
+            let places = match self.with_table(|table| table.progress(request_id))? {
                 Progress::Granted(leases) => return Ok(leases),
                 Progress::Queued(places) => places,
             };
+
             let mut text = ": heartbeat\n\n".to_owned();
             for (lease_id, place) in places {
-                if reported.insert(lease_id.clone(), place.position) != Some(place.position) {
+                let last_position = reported_positions.insert(lease_id.clone(), place.position);
+                if last_position != Some(place.position) {
                     let mut data = json!(place);
                     data["lease_id"] = lease_id.into();
                     text += &event("queued", &data);
@@ -205,39 +256,79 @@ impl FakeNode {
             if let Some(events) = events {
                 send(events, text).await;
             }
-            let _ = timeout(TICK, revision.changed()).await;
+
+            // Continue even without an event, because leases expire only when the table is used.
+            let _ = timeout(HEARTBEAT_INTERVAL, revision.changed()).await;
         }
     }
 
     /// Streams the events after a revision, or from now on.
-    fn watch(&self, prefix: String, after: Option<u64>) -> Reply {
+    fn watch(&self, prefix: String, after_revision: Option<u64>) -> HttpResponse {
         let mut revision = self.revision.subscribe();
-        let after = after.and_then(|it| usize::try_from(it).ok());
-        let mut sent = after.unwrap_or_else(|| self.with_table(|table| table.events.len()));
+
+        // A revision is also the index of the event that follows it.
+        let mut last_revision = match after_revision.map(usize::try_from) {
+            Some(Ok(after_revision)) => after_revision,
+            Some(Err(_)) | None => self.with_table(|table| table.events.len()),
+        };
+
         let node = self.clone();
         stream(move |events| async move {
             loop {
-                let new =
-                    node.with_table(|table| table.events.get(sent..).unwrap_or_default().to_vec());
-                sent += new.len();
-                for change in new.iter().filter(|it| it.lock.starts_with(&prefix)) {
+                let changes = node.with_table(|table| {
+                    table.events.get(last_revision..).unwrap_or_default().to_vec()
+                });
+                last_revision += changes.len();
+                for change in changes.iter().filter(|change| change.lock.starts_with(&prefix)) {
                     let text = event(&change.kind, &json!(change));
                     send(&events, format!("id: {}\n{text}", change.revision)).await;
                 }
-                send(&events, format!("id: {sent}\n: heartbeat\n\n")).await;
-                let _ = timeout(TICK, revision.changed()).await;
+
+                // The id lets the client resume after the events that the prefix has filtered out.
+                send(&events, format!("id: {last_revision}\n: heartbeat\n\n")).await;
+                let _ = timeout(HEARTBEAT_INTERVAL, revision.changed()).await;
             }
         })
     }
+}
+
+/// Returns the revision after which a watch starts, or `None` if it starts now.
+fn watch_start(headers: &HeaderMap, query: &Query) -> Outcome<Option<u64>> {
+    let from_revision = query.number("from_revision")?;
+
+    // A client that resumes repeats its original query, so the header takes precedence.
+    if let Some(header) = headers.get("last-event-id")
+        && let Ok(text) = header.to_str()
+        && let Ok(last_revision) = text.parse()
+    {
+        return Ok(Some(last_revision));
+    }
+    Ok(from_revision.map(|first_revision| first_revision.saturating_sub(1)))
+}
+
+fn single_lock_body(leases: &[Lease]) -> Value {
+    json!(leases.first())
+}
+
+fn multi_lock_body(leases: &[Lease]) -> Value {
+    json!({ "leases": leases })
+}
+
+fn percent_decode(text: &str) -> String {
+    percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 fn bad_request(error: impl std::fmt::Display) -> Box<Problem> {
     validation::bad_request(error.to_string())
 }
 
-fn unsupported(what: &str) -> Box<Problem> {
+fn unsupported(feature: &str) -> Box<Problem> {
     let advice = "use a real node, such as that of `TestCluster::start`";
-    problem("not-implemented", 501, format!("the in-memory fake does not support {what}; {advice}"))
+    problem(
+        "not-implemented",
+        501,
+        format!("the in-memory fake does not support {feature}; {advice}"),
+    )
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Outcome<T> {
@@ -245,19 +336,20 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Outcome<T> {
 }
 
 /// Encodes an error like a node of a current cluster.
-fn error_reply(problem: &Problem) -> Reply {
+fn error_response(problem: &Problem) -> HttpResponse {
     let mut body = json!(problem);
     if has_feature_level(problem) {
         body["feature_level"] = LEVEL.into();
     }
-    json_reply(problem.status, &body)
+    json_response(problem.status, &body)
 }
 
-fn json_reply(status: u16, value: &Value) -> Reply {
-    let mut reply = Response::new(Either::Left(Full::from(value.to_string())));
-    *reply.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    reply.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    reply
+fn json_response(status: u16, value: &Value) -> HttpResponse {
+    let mut response = Response::new(Either::Left(Full::from(value.to_string())));
+    *response.status_mut() =
+        StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
 }
 
 fn event(kind: &str, data: &Value) -> String {
@@ -272,18 +364,20 @@ async fn send(events: &mpsc::Sender<Bytes>, text: String) {
 /// Responds with an event stream, which a task fills until the client disconnects.
 fn stream<F: Future<Output = ()> + Send + 'static>(
     fill: impl FnOnce(mpsc::Sender<Bytes>) -> F,
-) -> Reply {
+) -> HttpResponse {
     let (events, receiver) = mpsc::channel(1);
     let filling = fill(events.clone());
+
     tokio::spawn(async move {
         tokio::select! {
             () = filling => {}
             () = events.closed() => {}
         }
     });
-    let mut reply = Response::new(Either::Right(EventBody(receiver)));
-    reply.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(EVENT_STREAM));
-    reply
+
+    let mut response = Response::new(Either::Right(EventBody(receiver)));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(EVENT_STREAM));
+    response
 }
 
 /// The streaming response body through which the fake server for unit tests sends server-sent

@@ -20,14 +20,15 @@ pub(super) fn problem(kind: &str, status: u16, detail: String) -> Box<Problem> {
     Box::new(Problem::new(kind, kind, status, detail))
 }
 
-/// The error for a lease that ended. `reason` is that of a force release.
-pub(super) fn lease_gone(lock: &str, how: &str, reason: Option<&str>) -> Problem {
-    let detail = reason.map_or_else(
-        || format!("the lease on `{lock}` ended: {how}"),
-        |it| forced_detail(lock, it),
-    );
-    let gone = Problem::new("lease-gone", "The lease ended", 410, detail);
-    Problem { lock: Some(lock.to_owned()), how: Some(how.to_owned()), ..gone }
+/// The error for a lease that ended. `cause` is the problem's `how`, such as `expired`, and
+/// `reason` is that of a force release.
+pub(super) fn lease_gone(lock: &str, cause: &str, reason: Option<&str>) -> Problem {
+    let detail = match reason {
+        Some(reason) => forced_detail(lock, reason),
+        None => format!("the lease on `{lock}` ended: {cause}"),
+    };
+    let problem = Problem::new("lease-gone", "The lease ended", 410, detail);
+    Problem { lock: Some(lock.to_owned()), how: Some(cause.to_owned()), ..problem }
 }
 
 /// A held or waiting lease. Times are in milliseconds on the table's clock.
@@ -49,19 +50,29 @@ impl Entry {
         self.lease.token > 0
     }
 
+    /// The fencing token, once the lease is granted.
+    fn token(&self) -> Option<u64> {
+        self.is_held().then_some(self.lease.token)
+    }
+
     fn remaining_ms(&self, now: u64) -> Option<u64> {
         self.lease.ttl_ms.map(|ttl_ms| (self.seen_at + ttl_ms).saturating_sub(now))
     }
 
     /// The cause of the lease's end, if its time is up.
-    fn due(&self, now: u64) -> Option<&'static str> {
+    fn expiry_cause(&self, now: u64) -> Option<&'static str> {
         if self.is_held() {
-            (self.remaining_ms(now) == Some(0)).then_some("expired")
-        } else if now - self.since >= self.wait_ms {
-            Some("wait-timeout")
-        } else {
-            (now - self.seen_at > self.grace_ms).then_some("abandoned")
+            let has_expired = self.remaining_ms(now) == Some(0);
+            return has_expired.then_some("expired");
         }
+
+        if now - self.since >= self.wait_ms {
+            return Some("wait-timeout");
+        }
+
+        // A waiter without a connection keeps its position for the grace period.
+        let is_abandoned = now - self.seen_at > self.grace_ms;
+        is_abandoned.then_some("abandoned")
     }
 }
 
@@ -91,7 +102,8 @@ pub(super) struct Table {
     /// The error for each ended lease, by lease id.
     ended: BTreeMap<String, Problem>,
     /// The end of each lock-delay.
-    delayed: BTreeMap<String, u64>,
+    lock_delays: BTreeMap<String, u64>,
+    /// The latest scheduled run, by lock name.
     runs: BTreeMap<String, ScheduledRun>,
     /// All events. The revision of an event is its index plus one.
     pub(super) events: Vec<WatchEvent>,
@@ -101,14 +113,25 @@ impl Table {
     /// Sets the clock, ends the leases whose time is up, and grants locks to waiters.
     pub(super) fn advance(&mut self, now: u64) {
         self.now = now;
-        self.delayed.retain(|_, until| *until > now);
-        while let Some((at, how)) =
-            self.entries.iter().enumerate().find_map(|(at, it)| Some((at, it.due(now)?)))
-        {
-            let delay_ms = self.entries[at].lock_delay_ms;
-            self.end(at, how, None, delay_ms);
+        self.lock_delays.retain(|_, ends_at| *ends_at > now);
+
+        // Ending a waiter also removes the other entries of its request, so search again each time.
+        while let Some((index, cause)) = self.first_expired() {
+            let lock_delay_ms = self.entries[index].lock_delay_ms;
+            self.end(index, cause, None, lock_delay_ms);
         }
+
         self.grant_waiters();
+    }
+
+    /// Returns the index of the first lease whose time is up, and the cause of its end.
+    fn first_expired(&self) -> Option<(usize, &'static str)> {
+        for (index, entry) in self.entries.iter().enumerate() {
+            if let Some(cause) = entry.expiry_cause(self.now) {
+                return Some((index, cause));
+            }
+        }
+        None
     }
 
     /// Grants or queues a request, and returns its request id. A duplicate changes nothing.
@@ -121,47 +144,70 @@ impl Table {
         if self.requests.contains_key(&id) {
             return Ok(id);
         }
+
         validate(&request, once)?;
         if once.is_some() {
             request.metadata.get_or_insert_default().insert(ONCE_KEY.into(), "true".into());
         }
-        let new: Vec<Entry> = request.locks.iter().map(|it| self.entry(&request, it)).collect();
-        for entry in &new {
+
+        // Check every lock before the first change, because a request gets all locks or none.
+        let new_entries: Vec<Entry> =
+            request.locks.iter().map(|claim| self.new_entry(&request, claim)).collect();
+        for entry in &new_entries {
             self.check_tick(&entry.lease.lock, once)?;
-            let is_blocked = self.is_blocked(entry) || self.waiting(&entry.lease.lock).count() > 0;
-            if entry.wait_ms == 0 && is_blocked {
-                let limits = self.held(&entry.lease.lock).filter_map(|it| it.lease.limit);
-                let differs = entry.lease.limit.zip(limits.last()).is_some_and(|(a, b)| a != b);
-                let kind = if differs { "permit-limit-differs" } else { "lock-held" };
-                return Err(self.conflict(kind, &entry.lease.lock));
+            if entry.wait_ms == 0 {
+                self.check_available(entry)?;
             }
         }
-        let lease_ids = new.iter().map(|it| it.lease.lease_id.clone()).collect();
+
+        let lease_ids = new_entries.iter().map(|entry| entry.lease.lease_id.clone()).collect();
         self.requests.insert(id.clone(), lease_ids);
-        if let Some(started_ms) = once.and_then(|once| once.started_ms) {
-            let run = |it: &Entry| ScheduledRun { started_ms, lease_id: it.lease.lease_id.clone() };
-            self.runs.extend(new.iter().map(|it| (it.lease.lock.clone(), run(it))));
+        if let Some(Once { started_ms: Some(started_ms), .. }) = once {
+            for Entry { lease, .. } in &new_entries {
+                let run = ScheduledRun { started_ms, lease_id: lease.lease_id.clone() };
+                self.runs.insert(lease.lock.clone(), run);
+            }
         }
-        let first = self.entries.len();
-        self.entries.extend(new);
+
+        // Every request passes through the queue, but only one that stays there has that event.
+        let first_index = self.entries.len();
+        self.entries.extend(new_entries);
         self.grant_waiters();
-        for at in first..self.entries.len() {
-            if !self.entries[at].is_held() {
-                self.emit("queued", at, None);
+        for index in first_index..self.entries.len() {
+            if !self.entries[index].is_held() {
+                self.emit("queued", index, None);
             }
         }
         Ok(id)
     }
 
-    fn entry(&self, request: &AcquireManyRequest, claim: &ClaimRequest) -> Entry {
-        let small = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
+    /// Rejects a new lease that cannot be granted immediately.
+    fn check_available(&self, entry: &Entry) -> Outcome<()> {
+        // A new request never overtakes a waiter, even if it is compatible with the holders.
+        let lock = &entry.lease.lock;
+        if !self.is_blocked(entry) && self.waiters(lock).count() == 0 {
+            return Ok(());
+        }
+
+        if let Some(limit) = entry.lease.limit
+            && let Some(held_limit) = self.holders(lock).find_map(|holder| holder.lease.limit)
+            && limit != held_limit
+        {
+            return Err(self.conflict("permit-limit-differs", lock));
+        }
+        Err(self.conflict("lock-held", lock))
+    }
+
+    /// Creates a waiting lease for one lock of a request.
+    fn new_entry(&self, request: &AcquireManyRequest, claim: &ClaimRequest) -> Entry {
         let mode = claim.mode.unwrap_or_default();
+        let permits = if mode == Mode::Permits { Some(claim.permits.unwrap_or(1)) } else { None };
         let lease = Lease {
             lease_id: request_id().replace('-', ""),
             lock: claim.name.clone(),
             mode,
-            permits: (mode == Mode::Permits).then(|| small(claim.permits.unwrap_or(1))),
-            limit: claim.limit.map(small),
+            permits: permits.map(saturating_u32),
+            limit: claim.limit.map(saturating_u32),
             owner: request.owner.clone().unwrap_or_default(),
             token: 0,
             ttl_ms: if let TtlMs::Ms(ms) = request.ttl_ms { Some(ms) } else { None },
@@ -170,6 +216,7 @@ impl Table {
             session_id: None,
             metadata: request.metadata.clone().unwrap_or_default(),
         };
+
         Entry {
             lease,
             request_id: request.request_id.clone().unwrap_or_default(),
@@ -184,28 +231,35 @@ impl Table {
     /// Rejects a scheduled start that belongs to the same tick as the lock's last run. Unlike a
     /// node, this makes no allowance for daylight saving time.
     fn check_tick(&self, lock: &str, once: Option<Once>) -> Outcome<()> {
-        let Some((once, run)) = once.zip(self.runs.get(lock)) else { return Ok(()) };
+        let Some(once) = once else { return Ok(()) };
+        let Some(last_run) = self.runs.get(lock) else { return Ok(()) };
         let period_ms = once.period_ms.max(1);
-        let started_ms = once.started_ms.unwrap_or(run.started_ms);
-        let needed_ms = if started_ms / period_ms <= run.started_ms / period_ms {
+        let started_ms = once.started_ms.unwrap_or(last_run.started_ms);
+
+        // Periods are aligned to the Unix epoch, as most schedules are.
+        let gap_min_ms = if started_ms / period_ms <= last_run.started_ms / period_ms {
+            // In the period of the last run, only a start that is early for the next tick counts.
             period_ms / 10 * 9
         } else if started_ms % period_ms < period_ms / 10 {
+            // The start is punctual, so the last run was a late start of the previous tick.
             period_ms / 10
         } else {
+            // Two starts that are closer could belong to one tick near the boundary.
             period_ms / 2
         };
-        if started_ms.saturating_sub(run.started_ms) >= needed_ms {
+        if started_ms.saturating_sub(last_run.started_ms) >= gap_min_ms {
             return Ok(());
         }
-        let how = self.ended.get(&run.lease_id).and_then(|it| it.how.as_deref());
-        Err(match how {
-            None | Some("released") => {
-                problem("tick-done", 409, format!("`{lock}` already ran in this tick"))
-            }
-            Some(how) => {
-                problem("tick-failed", 409, format!("this tick's run of `{lock}` failed: {how}"))
-            }
-        })
+
+        // The tick has failed if its run has lost the lock, instead of holding or releasing it.
+        if let Some(ended) = self.ended.get(&last_run.lease_id)
+            && let Some(cause) = &ended.how
+            && cause != "released"
+        {
+            let detail = format!("this tick's run of `{lock}` failed: {cause}");
+            return Err(problem("tick-failed", 409, detail));
+        }
+        Err(problem("tick-done", 409, format!("`{lock}` already ran in this tick")))
     }
 
     /// Reports the state of an accepted request, and records that its client is connected.
@@ -213,50 +267,66 @@ impl Table {
         let mut leases = Vec::new();
         let mut places = Vec::new();
         for lease_id in self.requests.get(request_id).cloned().unwrap_or_default() {
-            let at =
-                self.find(&lease_id).map_err(|gone| match (gone.how.as_deref(), &gone.lock) {
-                    (Some("wait-timeout"), Some(lock)) => self.conflict("wait-timeout", lock),
-                    _ => gone.clone(),
-                })?;
-            if self.entries[at].is_held() {
-                leases.push(self.lease(at));
+            let index = self.find(&lease_id).map_err(|gone| self.wait_error(gone))?;
+            if self.entries[index].is_held() {
+                leases.push(self.lease(index));
                 continue;
             }
-            self.entries[at].seen_at = self.now;
-            let lock = self.entries[at].lease.lock.clone();
-            let ahead = self.waiting(&lock).take_while(|it| it.lease.lease_id != lease_id).count();
+
+            // This restarts the waiter's grace period.
+            self.entries[index].seen_at = self.now;
+
+            let lock = self.entries[index].lease.lock.clone();
+            let ahead =
+                self.waiters(&lock).take_while(|waiter| waiter.lease.lease_id != lease_id).count();
             let why = Why { ahead: ahead as u64, ..self.why(&lock) };
-            places
-                .push((lease_id, Place { lock, position: why.ahead + 1, estimate_ms: None, why }));
+            let place = Place { lock, position: why.ahead + 1, estimate_ms: None, why };
+            places.push((lease_id, place));
         }
+
         Ok(if places.is_empty() { Progress::Granted(leases) } else { Progress::Queued(places) })
     }
 
+    /// Converts the error for an ended lease to the response of its acquire. A node reports a
+    /// timeout as a conflict that lists the holders.
+    fn wait_error(&self, gone: Box<Problem>) -> Box<Problem> {
+        if gone.how.as_deref() == Some("wait-timeout")
+            && let Some(lock) = &gone.lock
+        {
+            return self.conflict("wait-timeout", lock);
+        }
+        gone
+    }
+
     pub(super) fn renew(&mut self, lease_id: &str) -> Outcome<Lease> {
-        let at = self.find(lease_id)?;
-        if !self.entries[at].is_held() {
+        let index = self.find(lease_id)?;
+        if !self.entries[index].is_held() {
             return Err(problem("lease-waiting", 409, "the lease is not granted yet".to_owned()));
         }
-        self.entries[at].seen_at = self.now;
-        Ok(self.lease(at))
+
+        self.entries[index].seen_at = self.now;
+        Ok(self.lease(index))
     }
 
     /// Releases a lease or cancels its wait. A duplicate succeeds too.
     pub(super) fn release(&mut self, lease_id: &str) -> Outcome<Released> {
-        if let Ok(at) = self.find(lease_id) {
-            self.end(at, "released", None, 0);
+        if let Ok(index) = self.find(lease_id) {
+            self.end(index, "released", None, 0);
         }
-        match self.ended.get(lease_id) {
-            Some(Problem { how: Some(how), lock: Some(lock), token, .. }) if how == "released" => {
-                Ok(Released {
-                    released: true,
-                    lease_id: lease_id.into(),
-                    lock: lock.clone(),
-                    token: *token,
-                })
-            }
-            _ => Err(self.gone(lease_id)),
+
+        // The response comes from the record of the end, so that a duplicate gets the same one.
+        if let Some(ended) = self.ended.get(lease_id)
+            && ended.how.as_deref() == Some("released")
+            && let Some(lock) = &ended.lock
+        {
+            return Ok(Released {
+                released: true,
+                lease_id: lease_id.into(),
+                lock: lock.clone(),
+                token: ended.token,
+            });
         }
+        Err(self.gone(lease_id))
     }
 
     /// Ends the grant with this fencing token, or all grants of the lock. By default the lock stays
@@ -266,45 +336,52 @@ impl Table {
         lock: &str,
         token: Option<u64>,
         reason: &str,
-        delay_ms: Option<u64>,
+        lock_delay_ms: Option<u64>,
     ) -> Vec<Taken> {
-        let is_target = |it: &Entry| {
-            it.is_held()
-                && it.lease.lock == lock
-                && token.is_none_or(|token| token == it.lease.token)
-        };
         let mut released = Vec::new();
-        while let Some(at) = self.entries.iter().position(is_target) {
-            let entry = &self.entries[at];
-            let default_ms = entry.remaining_ms(self.now).unwrap_or(0).max(entry.lock_delay_ms);
+        while let Some(index) = self.entries.iter().position(|entry| {
+            entry.is_held()
+                && entry.lease.lock == lock
+                && token.is_none_or(|token| token == entry.lease.token)
+        }) {
+            let entry = &self.entries[index];
             released.push(Taken { token: Some(entry.lease.token) });
-            self.end(at, "forced", Some(reason), delay_ms.unwrap_or(default_ms));
+
+            // The holder may continue until its lease would have expired.
+            let default_ms = entry.remaining_ms(self.now).unwrap_or(0).max(entry.lock_delay_ms);
+            self.end(index, "forced", Some(reason), lock_delay_ms.unwrap_or(default_ms));
         }
         released
     }
 
     pub(super) fn inspect(&self, lock: &str) -> Lock {
+        let mut waiters = Vec::new();
+        for (position, entry) in (1..).zip(self.waiters(lock)) {
+            waiters.push(Waiter {
+                owner: entry.lease.owner.clone(),
+                mode: entry.lease.mode,
+                permits: entry.lease.permits,
+                position,
+                waiting_ms: self.now - entry.since,
+                attached: true,
+                metadata: entry.lease.metadata.clone(),
+            });
+        }
+
+        let last_event = self.events.iter().rfind(|event| event.lock == lock);
+        let last_grant =
+            self.events.iter().rfind(|event| event.lock == lock && event.kind == "granted");
         let why = self.why(lock);
-        let waiter = |(it, position): (&Entry, u64)| Waiter {
-            owner: it.lease.owner.clone(),
-            mode: it.lease.mode,
-            permits: it.lease.permits,
-            position,
-            waiting_ms: self.now - it.since,
-            attached: true,
-            metadata: it.lease.metadata.clone(),
-        };
-        let events = || self.events.iter().rev().filter(|event| event.lock == lock);
         Lock {
             lock: lock.to_owned(),
             held: !why.holders.is_empty(),
             holders: why.holders.clone(),
             holder_count: why.holders.len() as u64,
-            waiters: self.waiting(lock).zip(1..).map(waiter).collect(),
+            waiters,
             queue_length: why.ahead,
-            last_token: events().find(|it| it.kind == "granted").and_then(|it| it.token),
+            last_token: last_grant.and_then(|event| event.token),
             token_ceiling: self.last_token,
-            revision: events().next().map(|event| event.revision),
+            revision: last_event.map(|event| event.revision),
             why: Some(why),
             value: None,
             staleness_ms: None,
@@ -313,122 +390,159 @@ impl Table {
 
     /// The names of the locks that have a holder or a waiter.
     pub(super) fn names(&self) -> BTreeSet<&str> {
-        self.entries.iter().map(|it| it.lease.lock.as_str()).collect()
+        self.entries.iter().map(|entry| entry.lease.lock.as_str()).collect()
     }
 
-    fn held(&self, lock: &str) -> impl Iterator<Item = &Entry> {
-        self.entries.iter().filter(move |it| it.is_held() && it.lease.lock == lock)
+    fn holders(&self, lock: &str) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().filter(move |entry| entry.is_held() && entry.lease.lock == lock)
     }
 
-    fn waiting(&self, lock: &str) -> impl Iterator<Item = &Entry> {
-        self.entries.iter().filter(move |it| !it.is_held() && it.lease.lock == lock)
+    fn waiters(&self, lock: &str) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().filter(move |entry| !entry.is_held() && entry.lease.lock == lock)
     }
 
     /// Whether a holder or a lock-delay excludes this lease.
     fn is_blocked(&self, entry: &Entry) -> bool {
         let Lease { lock, mode, permits, limit, .. } = &entry.lease;
-        let conflicts = |it: &Entry| {
-            *mode == Mode::Exclusive || it.lease.mode != *mode || it.lease.limit != *limit
-        };
-        let used: u32 = self.held(lock).filter_map(|it| it.lease.permits).chain(*permits).sum();
-        self.delayed.contains_key(lock)
-            || self.held(lock).any(conflicts)
-            || limit.is_some_and(|limit| used > limit)
+        if self.lock_delays.contains_key(lock) {
+            return true;
+        }
+
+        // Only shared leases, or permits with the same limit, can hold a lock together.
+        let mut permits_needed = permits.unwrap_or(0);
+        for Entry { lease: holder, .. } in self.holders(lock) {
+            if *mode == Mode::Exclusive || holder.mode != *mode || holder.limit != *limit {
+                return true;
+            }
+            permits_needed += holder.permits.unwrap_or(0);
+        }
+        limit.is_some_and(|limit| permits_needed > limit)
     }
 
     /// Grants each waiting request that no holder and no earlier waiter blocks.
     fn grant_waiters(&mut self) {
-        let waiting: Vec<usize> =
-            (0..self.entries.len()).filter(|at| !self.entries[*at].is_held()).collect();
-        let same_request =
-            |a: &usize, b: &usize| self.entries[*a].request_id == self.entries[*b].request_id;
-        let requests: Vec<&[usize]> = waiting.chunk_by(same_request).collect();
-        let mut awaited = BTreeSet::new();
-        for request in requests {
-            let entries = || request.iter().map(|at| &self.entries[*at]);
-            if entries().any(|it| awaited.contains(&it.lease.lock) || self.is_blocked(it)) {
-                awaited.extend(entries().map(|it| it.lease.lock.clone()));
-                continue;
-            }
-            for &at in request {
-                self.last_token += 1;
-                let entry = &mut self.entries[at];
-                entry.lease.token = self.last_token;
-                entry.lease.waited_ms = self.now - entry.since;
-                entry.since = self.now;
-                entry.seen_at = self.now;
-                self.emit("granted", at, None);
+        // The entries of one request are adjacent, and are granted together.
+        let waiter_indexes: Vec<usize> =
+            (0..self.entries.len()).filter(|index| !self.entries[*index].is_held()).collect();
+        let requests: Vec<&[usize]> = waiter_indexes
+            .chunk_by(|left, right| {
+                self.entries[*left].request_id == self.entries[*right].request_id
+            })
+            .collect();
+
+        let mut reserved_locks = BTreeSet::new();
+        for indexes in requests {
+            let must_wait = indexes.iter().any(|index| {
+                let entry = &self.entries[*index];
+                reserved_locks.contains(&entry.lease.lock) || self.is_blocked(entry)
+            });
+
+            for &index in indexes {
+                if must_wait {
+                    // Later requests must not overtake this one, even at a lock that is free.
+                    reserved_locks.insert(self.entries[index].lease.lock.clone());
+                } else {
+                    self.grant(index);
+                }
             }
         }
+    }
+
+    fn grant(&mut self, index: usize) {
+        self.last_token += 1;
+
+        let entry = &mut self.entries[index];
+        entry.lease.token = self.last_token;
+        entry.lease.waited_ms = self.now - entry.since;
+        entry.since = self.now;
+        entry.seen_at = self.now;
+        self.emit("granted", index, None);
     }
 
     /// Ends a lease. A waiter's request leaves all its queues.
-    fn end(&mut self, at: usize, how: &str, reason: Option<&str>, delay_ms: u64) {
-        self.emit(how, at, reason);
-        let entry = self.entries.remove(at);
-        let Lease { lease_id, lock, token, .. } = &entry.lease;
-        let gone =
-            Problem { token: entry.is_held().then_some(*token), ..lease_gone(lock, how, reason) };
+    fn end(&mut self, index: usize, cause: &str, reason: Option<&str>, lock_delay_ms: u64) {
+        self.emit(cause, index, reason);
+        let entry = self.entries.remove(index);
+        let Lease { lease_id, lock, .. } = &entry.lease;
+        let gone = Problem { token: entry.token(), ..lease_gone(lock, cause, reason) };
         self.ended.insert(lease_id.clone(), gone);
+
         if entry.is_held() {
-            if delay_ms > 0 {
-                self.delayed.insert(lock.clone(), self.now.saturating_add(delay_ms));
+            if lock_delay_ms > 0 {
+                self.lock_delays.insert(lock.clone(), self.now.saturating_add(lock_delay_ms));
             }
-        } else if let Some(at) =
-            self.entries.iter().position(|it| it.request_id == entry.request_id)
-        {
-            self.end(at, how, None, 0);
+            return;
+        }
+
+        // The request can no longer get all its locks. Each call ends one more of its entries.
+        let sibling = self.entries.iter().position(|other| other.request_id == entry.request_id);
+        if let Some(sibling) = sibling {
+            self.end(sibling, cause, None, 0);
         }
     }
 
-    fn emit(&mut self, kind: &str, at: usize, reason: Option<&str>) {
-        let entry = &self.entries[at];
-        let leaves_queue = !entry.is_held() && kind != "queued";
-        self.events.push(WatchEvent {
-            kind: if leaves_queue { "left-queue" } else { kind }.to_owned(),
+    /// Appends an event about the entry at `index`.
+    fn emit(&mut self, kind: &str, index: usize, reason: Option<&str>) {
+        let entry = &self.entries[index];
+        let mut event = WatchEvent {
+            kind: kind.to_owned(),
             lock: entry.lease.lock.clone(),
             revision: self.events.len() as u64 + 1,
-            token: entry.is_held().then_some(entry.lease.token),
+            token: entry.token(),
             owner: Some(entry.lease.owner.clone()),
             mode: Some(entry.lease.mode),
-            how: leaves_queue.then(|| kind.to_owned()),
             reason: reason.map(str::to_owned),
             ..WatchEvent::default()
-        });
+        };
+
+        // Every end of a waiter has the same event type, with the cause in `how`.
+        if !entry.is_held() && kind != "queued" {
+            "left-queue".clone_into(&mut event.kind);
+            event.how = Some(kind.to_owned());
+        }
+        self.events.push(event);
     }
 
+    /// Returns the index of a held or waiting lease.
     fn find(&self, lease_id: &str) -> Outcome<usize> {
-        let at = self.entries.iter().position(|it| it.lease.lease_id == lease_id);
-        at.ok_or_else(|| self.gone(lease_id))
+        let index = self.entries.iter().position(|entry| entry.lease.lease_id == lease_id);
+        index.ok_or_else(|| self.gone(lease_id))
     }
 
+    /// The error for a lease that neither holds nor waits.
     fn gone(&self, lease_id: &str) -> Box<Problem> {
-        let unknown = || problem("lease-unknown", 404, "no lease has this ID".to_owned());
-        self.ended.get(lease_id).cloned().map_or_else(unknown, Box::new)
+        match self.ended.get(lease_id) {
+            Some(ended) => Box::new(ended.clone()),
+            None => problem("lease-unknown", 404, "no lease has this ID".to_owned()),
+        }
     }
 
-    fn lease(&self, at: usize) -> Lease {
-        let entry = &self.entries[at];
+    fn lease(&self, index: usize) -> Lease {
+        let entry = &self.entries[index];
         Lease { remaining_ms: entry.remaining_ms(self.now), ..entry.lease.clone() }
     }
 
+    /// Explains what a new request for the lock would have to wait for.
     fn why(&self, lock: &str) -> Why {
-        let holder = |it: &Entry| Holder {
-            owner: it.lease.owner.clone(),
-            mode: it.lease.mode,
-            permits: it.lease.permits,
-            limit: it.lease.limit,
-            token: it.lease.token,
-            since: "1970-01-01T00:00:00Z".to_owned(),
-            held_ms: self.now - it.since,
-            renewed_ms_ago: self.now - it.seen_at,
-            remaining_ms: it.remaining_ms(self.now),
-            in_session: false,
-            metadata: it.lease.metadata.clone(),
-        };
-        let holders: Vec<Holder> = self.held(lock).map(holder).collect();
-        let ahead = self.waiting(lock).count() as u64;
-        let reopens_in_ms = self.delayed.get(lock).map(|until| until - self.now);
+        let mut holders = Vec::new();
+        for entry in self.holders(lock) {
+            holders.push(Holder {
+                owner: entry.lease.owner.clone(),
+                mode: entry.lease.mode,
+                permits: entry.lease.permits,
+                limit: entry.lease.limit,
+                token: entry.lease.token,
+                since: "1970-01-01T00:00:00Z".to_owned(),
+                held_ms: self.now - entry.since,
+                renewed_ms_ago: self.now - entry.seen_at,
+                remaining_ms: entry.remaining_ms(self.now),
+                in_session: false,
+                metadata: entry.lease.metadata.clone(),
+            });
+        }
+
+        let ahead = self.waiters(lock).count() as u64;
+        let reopens_in_ms = self.lock_delays.get(lock).map(|ends_at| ends_at - self.now);
         let (cause, text) = match holders.first() {
             Some(first) => (Cause::Held, format!("held by {}", first.owner)),
             None if reopens_in_ms.is_some() => (Cause::LockDelay, "in its lock-delay".to_owned()),
@@ -438,6 +552,7 @@ impl Table {
         Why { cause, text, holders, ahead, reopens_in_ms, estimate_ms: None }
     }
 
+    /// Builds a status 409 rejection of this type, with the holders and the queue of the lock.
     fn conflict(&self, kind: &str, lock: &str) -> Box<Problem> {
         let why = self.why(lock);
         let mut conflict = problem(kind, 409, format!("`{lock}` is {}", why.text));
@@ -452,15 +567,13 @@ impl Table {
 
 /// Rejects the requests that a node would reject as invalid.
 fn validate(request: &AcquireManyRequest, once: Option<Once>) -> Outcome<()> {
-    let require = |holds: bool, rule: &str| {
-        if holds { Ok(()) } else { Err(bad_request(rule.to_owned())) }
-    };
     check_acquire_many(request)?;
+
     for claim in &request.locks {
         let has_valid_permits = if claim.mode == Some(Mode::Permits) {
             claim.limit.is_some()
         } else {
-            claim.limit.or(claim.permits).is_none()
+            claim.limit.is_none() && claim.permits.is_none()
         };
         require(
             has_valid_permits,
@@ -468,10 +581,14 @@ fn validate(request: &AcquireManyRequest, once: Option<Once>) -> Outcome<()> {
         )?;
         check(LockDelay::new(claim.lock_delay_ms.unwrap_or(0)))?;
     }
+
     let names: BTreeSet<_> = request.locks.iter().map(|claim| &claim.name).collect();
     require(names.len() == request.locks.len(), "a lock is requested twice")?;
+
+    // The fake has no sessions or named holders, which could supply these fields.
     require(request.owner.is_some(), "`owner` is required")?;
     require(request.ttl_ms != TtlMs::Absent, "`ttl_ms` is required")?;
+
     if let TtlMs::Ms(ttl_ms) = request.ttl_ms {
         check(Ttl::new(ttl_ms))?;
     }
@@ -480,4 +597,12 @@ fn validate(request: &AcquireManyRequest, once: Option<Once>) -> Outcome<()> {
     }
     check(Wait::new(request.wait_ms.unwrap_or(0)))?;
     check(Grace::new(request.grace_ms.unwrap_or(GRACE_MS_DEFAULT)))
+}
+
+fn require(is_valid: bool, message: &str) -> Outcome<()> {
+    if is_valid { Ok(()) } else { Err(bad_request(message.to_owned())) }
+}
+
+fn saturating_u32(number: u64) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
 }
