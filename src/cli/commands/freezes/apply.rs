@@ -5,6 +5,7 @@
 //! an entry leaves no gap. A run that fails halfway can be retried.
 
 use std::collections::BTreeSet;
+use std::fmt::Write as _;
 use std::path::Path;
 
 use jiff::Timestamp;
@@ -38,7 +39,7 @@ struct FreezeChange {
     holder: String,
     /// The id of the scheduled freeze to remove.
     #[serde(skip)]
-    plan: Option<String>,
+    plan_id: Option<String>,
 }
 
 /// The holder, the frozen name, and whether the freeze is scheduled. Applying an entry updates the
@@ -46,12 +47,34 @@ struct FreezeChange {
 type FreezeKey<'a> = (&'a str, &'a str, bool);
 
 impl FreezeChange {
+    /// Returns the line of the report for an entry of the file.
+    fn for_entry(entry: &FileEntry) -> Self {
+        let action = if entry.is_expired {
+            "over"
+        } else if entry.is_plan() {
+            "planned"
+        } else {
+            "frozen"
+        };
+        Self {
+            action,
+            name: entry.request.name.clone(),
+            holder: entry.holder.clone(),
+            plan_id: None,
+        }
+    }
+
+    /// Returns the change that lifts a freeze or, with `plan_id`, removes a scheduled freeze.
+    fn removal(name: String, holder: String, plan_id: Option<String>) -> Self {
+        Self { action: "lifted", name, holder, plan_id }
+    }
+
     fn key(&self) -> FreezeKey<'_> {
-        (&self.holder, &self.name, self.plan.is_some())
+        (&self.holder, &self.name, self.plan_id.is_some())
     }
 }
 
-fn key_of(entry: &FileEntry) -> FreezeKey<'_> {
+fn entry_key(entry: &FileEntry) -> FreezeKey<'_> {
     (&entry.holder, &entry.request.name, entry.is_plan())
 }
 
@@ -60,125 +83,135 @@ pub(super) async fn apply(
     path: &Path,
     dry_run: bool,
 ) -> Result<(), CliError> {
-    let wrong = |why: String| CliError::usage(escape_line(&format!("{}: {why}", path.display())));
-    let bytes = std::fs::read(path).map_err(|error| wrong(error.to_string()))?;
-    let file = file::read(&bytes, Timestamp::now()).map_err(wrong)?;
+    let bytes = std::fs::read(path).map_err(|error| file_error(path, &error.to_string()))?;
+    let file = file::read(&bytes, Timestamp::now()).map_err(|reason| file_error(path, &reason))?;
+
+    // Compare the file with the cluster. An expired entry counts as removed from the file.
     let client = globals.client();
-    let existing = existing_entries(&client, &file).await?;
-    let wanted = || file.entries.iter().filter(|entry| !entry.is_over);
+    let existing = existing_freezes(&client, &file).await?;
+    let desired: Vec<&FileEntry> = file.entries.iter().filter(|entry| !entry.is_expired).collect();
     let existing_keys: BTreeSet<_> = existing.iter().map(FreezeChange::key).collect();
-    let wanted_keys: BTreeSet<_> = wanted().map(key_of).collect();
-    let added: Vec<&FileEntry> =
-        wanted().filter(|entry| !existing_keys.contains(&key_of(entry))).collect();
-    let left: Vec<FreezeChange> =
-        existing.into_iter().filter(|old| !wanted_keys.contains(&old.key())).collect();
+    let desired_keys: BTreeSet<_> = desired.iter().copied().map(entry_key).collect();
+    let mut new_entries = desired.clone();
+    new_entries.retain(|entry| !existing_keys.contains(&entry_key(entry)));
+    let mut removals = existing;
+    removals.retain(|freeze| !desired_keys.contains(&freeze.key()));
+
     // Lifting a freeze needs the same permission as creating it. Removing a schedule does not.
-    let lifted = left.iter().filter(|old| old.plan.is_none()).map(|old| (&old.holder, &old.name));
-    let scopes: Vec<_> = wanted().map(|it| (&it.holder, &it.request.name)).chain(lifted).collect();
-    preflight::check(&client, &scopes, &added).await?;
-    if !dry_run {
-        for entry in wanted() {
-            paced(|| make(&client, entry))
-                .await
-                .map_err(|error| partial_failure(&entry.holder, error))?;
-        }
-        for old in &left {
-            paced(|| lift(&client, old))
-                .await
-                .map_err(|error| partial_failure(&old.holder, error))?;
+    let mut scopes: Vec<_> =
+        desired.iter().map(|entry| (&entry.holder, &entry.request.name)).collect();
+    for removal in &removals {
+        if removal.plan_id.is_none() {
+            scopes.push((&removal.holder, &removal.name));
         }
     }
-    let changes = file.entries.iter().map(made).chain(left).collect();
-    globals.show(&ApplyReport { dry_run, changes }, human_readable);
-    let names = wanted().flat_map(|it| it.request.except.iter().chain([&it.request.name]));
-    warn_of_missing_slash(&client, &names.cloned().collect::<Vec<_>>()).await;
+    preflight::check(&client, &scopes, &new_entries).await?;
+
+    // Existing entries are sent too, because their times or reasons may have changed. Removals come
+    // last, so that a renamed entry leaves no gap.
+    if !dry_run {
+        for entry in &desired {
+            let result = paced(|| create_or_update(&client, entry)).await;
+            result.map_err(|error| partial_failure(&entry.holder, error))?;
+        }
+        for removal in &removals {
+            let result = paced(|| remove(&client, removal)).await;
+            result.map_err(|error| partial_failure(&removal.holder, error))?;
+        }
+    }
+
+    let changes = file.entries.iter().map(FreezeChange::for_entry).chain(removals).collect();
+    globals.show(&ApplyReport { dry_run, changes }, format_report);
+
+    let mut names = Vec::new();
+    for entry in desired {
+        names.extend_from_slice(&entry.request.except);
+        names.push(entry.request.name.clone());
+    }
+    warn_of_missing_slash(&client, &names).await;
     Ok(())
+}
+
+fn file_error(path: &Path, reason: &str) -> CliError {
+    CliError::usage(escape_line(&format!("{}: {reason}", path.display())))
 }
 
 /// Returns the scheduled and active freezes that an earlier version of the file created, each as
 /// the change that would lift it. Freezes of other identities belong to other files, even if they
 /// have the same `as`.
-async fn existing_entries(
+async fn existing_freezes(
     client: &Client,
     file: &FreezeFile,
 ) -> Result<Vec<FreezeChange>, CliError> {
     let Freezes { freezes, plans, .. } = paced(|| client.freezes("")).await?;
+
     let mut existing = Vec::new();
-    for plan in plans.into_iter().filter(|plan| plan.own) {
-        let Some(holder) = plan.holder.filter(|it| it.starts_with(&file.prefix)) else { continue };
-        existing.push(FreezeChange {
-            action: "lifted",
-            name: plan.name,
-            holder,
-            plan: Some(plan.plan),
-        });
+    for plan in plans {
+        if plan.own
+            && let Some(holder) = plan.holder
+            && holder.starts_with(&file.holder_prefix)
+        {
+            existing.push(FreezeChange::removal(plan.name, holder, Some(plan.plan)));
+        }
     }
+
     // The metadata contains only the holder name. Inspecting the holder shows which freezes belong
     // to this credential and do not come from a schedule.
-    let named = freezes.iter().filter_map(|freeze| freeze.metadata.get(HOLDER_KEY));
-    let holders: BTreeSet<&String> = named.filter(|it| it.starts_with(&file.prefix)).collect();
+    let holders: BTreeSet<&String> = freezes
+        .iter()
+        .filter_map(|freeze| freeze.metadata.get(HOLDER_KEY))
+        .filter(|holder| holder.starts_with(&file.holder_prefix))
+        .collect();
     for holder in holders {
         let named_holder = client.holder(holder);
-        let leases = paced(|| named_holder.inspect()).await?.into_iter().flat_map(|it| it.leases);
-        for name in leases.filter_map(|it| it.freeze) {
-            existing.push(FreezeChange {
-                action: "lifted",
-                name,
-                holder: holder.clone(),
-                plan: None,
-            });
+        let Some(holdings) = paced(|| named_holder.inspect()).await? else { continue };
+        for name in holdings.leases.into_iter().filter_map(|lease| lease.freeze) {
+            existing.push(FreezeChange::removal(name, holder.clone(), None));
         }
     }
     Ok(existing)
 }
 
-async fn make(client: &Client, entry: &FileEntry) -> Result<(), ClientError> {
+/// Sends the request of an entry. It replaces a freeze with the same [`FreezeKey`].
+async fn create_or_update(client: &Client, entry: &FileEntry) -> Result<(), ClientError> {
     let request = entry.request.clone();
     if entry.is_plan() {
-        client.plan_freeze(request).await.map(drop)
+        client.plan_freeze(request).await?;
     } else {
-        client.freeze(request).await.map(drop)
+        client.freeze(request).await?;
     }
+    Ok(())
 }
 
-async fn lift(client: &Client, old: &FreezeChange) -> Result<(), ClientError> {
-    match &old.plan {
-        Some(plan) => client.remove_plan(plan).await.map(drop),
-        None => client.holder(&old.holder).lift(&old.name).await.map(drop),
+async fn remove(client: &Client, removal: &FreezeChange) -> Result<(), ClientError> {
+    if let Some(plan_id) = &removal.plan_id {
+        client.remove_plan(plan_id).await?;
+    } else {
+        client.holder(&removal.holder).lift(&removal.name).await?;
     }
+    Ok(())
 }
 
 fn partial_failure(holder: &str, error: ClientError) -> CliError {
-    let failure = CliError::from(error);
-    let text = format!(
+    let error = CliError::from(error);
+    let message = format!(
         "{holder}: {}; the file may be partially applied, so apply it again",
-        failure.message
+        error.message
     );
-    failure.with_message(text)
+    error.with_message(message)
 }
 
-fn made(entry: &FileEntry) -> FreezeChange {
-    let action = match (entry.is_over, entry.is_plan()) {
-        (true, _) => "over",
-        (false, true) => "planned",
-        (false, false) => "frozen",
-    };
-    FreezeChange {
-        action,
-        name: entry.request.name.clone(),
-        holder: entry.holder.clone(),
-        plan: None,
+fn format_report(report: &ApplyReport) -> String {
+    if report.changes.is_empty() {
+        return "no changes: the file defines no freezes, and there are none to lift\n".to_owned();
     }
-}
 
-fn human_readable(report: &ApplyReport) -> String {
-    let line = |it: &FreezeChange| format!("{:<8} {}  ({})\n", it.action, it.name, it.holder);
-    let lines: String = report.changes.iter().map(line).collect();
-    match (lines.is_empty(), report.dry_run) {
-        (true, _) => {
-            "no changes: the file defines no freezes, and there are none to lift\n".to_owned()
-        }
-        (false, true) => lines + "dry run: nothing was changed\n",
-        (false, false) => lines,
+    let mut text = String::new();
+    for change in &report.changes {
+        let _ = writeln!(text, "{:<8} {}  ({})", change.action, change.name, change.holder);
     }
+    if report.dry_run {
+        text.push_str("dry run: nothing was changed\n");
+    }
+    text
 }

@@ -32,7 +32,7 @@ use crate::cli::flags::parsers::freeze_scope;
 
 /// A freeze that ends within this time is treated as expired, because the cluster could reject it
 /// by the time it arrives.
-const NEARLY_OVER: SignedDuration = SignedDuration::from_secs(5);
+const EXPIRY_MARGIN: SignedDuration = SignedDuration::from_secs(5);
 /// Bytes that a node adds to the request when it stores a scheduled freeze, besides a second copy
 /// of the holder name: the id, the secret, the identity and the last window.
 const PLAN_OVERHEAD_BYTES: usize = 350;
@@ -43,7 +43,7 @@ const PLAN_OVERHEAD_BYTES: usize = 350;
 pub(super) struct FreezeFile {
     /// The common prefix of the holder names of all entries, including those of earlier versions of
     /// the file.
-    pub(super) prefix: String,
+    pub(super) holder_prefix: String,
     pub(super) entries: Vec<FileEntry>,
 }
 
@@ -54,10 +54,12 @@ pub(super) struct FileEntry {
     /// Each entry has a dedicated holder, so that one lock name can have multiple freezes.
     pub(super) holder: String,
     pub(super) request: FreezeRequest,
-    pub(super) is_over: bool,
+    /// True if the window has passed. Such an entry is reported, but not sent.
+    pub(super) is_expired: bool,
 }
 
 impl FileEntry {
+    /// Returns true for a scheduled freeze, and false for one that lasts until it is lifted.
     pub(super) fn is_plan(&self) -> bool {
         self.request.every.is_some() || self.request.from.is_some()
     }
@@ -90,8 +92,9 @@ struct FreezeTable {
     #[serde(default)]
     until_lifted: bool,
     zone: Option<String>,
+    /// Not supported. It is parsed only to reject it with advice.
     #[serde(rename = "for")]
-    span: Option<Value>,
+    duration: Option<Value>,
 }
 
 /// Parses the file. The error lists the problems of all invalid entries.
@@ -100,43 +103,61 @@ pub(super) fn read(bytes: &[u8], now: Timestamp) -> Result<FreezeFile, String> {
 }
 
 fn parse(text: &str, now: Timestamp) -> Result<FreezeFile, String> {
-    let written: RawFile =
-        toml::from_str(text).map_err(|error| describe_syntax_error(text, &error))?;
+    let raw: RawFile = toml::from_str(text).map_err(|error| describe_syntax_error(text, &error))?;
+
     // Requiring `as` prevents an empty or truncated file from lifting all freezes.
-    let given = written.holder.ok_or(
+    let set_name = raw.holder.ok_or(
         "`as` is missing: name this set of freezes in the first line, such as as = \"shop\"",
     )?;
-    let holder = holder_name(&given).map_err(|why| format!("`as`: {why}"))?;
-    if holder.contains(':') {
+    let set_name = holder_name(&set_name).map_err(|reason| format!("`as`: {reason}"))?;
+
+    // A file owns the holders that start with its prefix. If a colon were allowed, the file `shop`
+    // would lift the freezes of the file `shop: eu`.
+    if set_name.contains(':') {
         return Err("`as` must not contain a colon".to_owned());
     }
-    let prefix = format!("{holder}: ");
+    let holder_prefix = format!("{set_name}: ");
+
     let mut entries = Vec::new();
     let mut errors = Vec::new();
-    for (key, mut entry) in written.freeze {
-        entry.zone = entry.zone.or_else(|| written.zone.clone());
-        match entry.checked(format!("{prefix}{key}"), now) {
+    for (key, mut table) in raw.freeze {
+        if table.zone.is_none() {
+            table.zone.clone_from(&raw.zone);
+        }
+        match table.into_entry(format!("{holder_prefix}{key}"), now) {
             Ok(entry) => entries.push(entry),
-            Err(why) => errors.push(format!("[freeze.{key}]: {why}")),
+            Err(reason) => errors.push(format!("[freeze.{key}]: {reason}")),
         }
     }
-    if errors.is_empty() { Ok(FreezeFile { prefix, entries }) } else { Err(errors.join("; ")) }
+
+    if !errors.is_empty() {
+        return Err(errors.join("; "));
+    }
+    Ok(FreezeFile { holder_prefix, entries })
 }
 
-/// Parses the scope of a freeze or an exception by the rules that nodes apply to new names.
-fn new_scope(given: &str) -> Result<String, String> {
-    let scope = freeze_scope(given)?;
+/// Parses a value of `name` or `except`. An error names the key and quotes the value.
+fn parse_scope(key: &str, text: &str) -> Result<String, String> {
+    validate_scope(text.trim()).map_err(|reason| format!("`{key}` {text:?}: {reason}"))
+}
+
+/// Validates the scope of a freeze or an exception by the rules that nodes apply to new names.
+fn validate_scope(text: &str) -> Result<String, String> {
+    let scope = freeze_scope(text)?;
     LockName::new(&scope).map_err(|invalid| invalid.0)?;
     name_validation::check(&scope)?;
     Ok(scope)
 }
 
 impl FreezeTable {
-    fn checked(self, holder: String, now: Timestamp) -> Result<FileEntry, String> {
+    /// Validates the table, and converts it to a request of `holder`. It repeats the checks of the
+    /// nodes, because a rejection during the run would leave the file partially applied.
+    fn into_entry(self, holder: String, now: Timestamp) -> Result<FileEntry, String> {
+        // `holder_name` trims the name, and the entry's own name is at its end.
         if holder_name(&holder)? != holder {
             return Err("the name of an entry must not be empty or end with a space".to_owned());
         }
-        if self.span.is_some() {
+        if self.duration.is_some() {
             return Err(
                 "`for` is not supported, because the end would move each time the file is \
                  applied; use `from` and `until`"
@@ -149,93 +170,119 @@ impl FreezeTable {
         if let Some(reason) = &self.reason {
             Reason::new(reason).map_err(|invalid| invalid.0)?;
         }
-        let name = |key: &str, given: &str| {
-            new_scope(given.trim()).map_err(|why| format!("`{key}` {given:?}: {why}"))
-        };
+
         let mut request = FreezeRequest::default();
-        request.name = name("name", &self.name)?;
-        request.except =
-            self.except.iter().map(|it| name("except", it)).collect::<Result<_, _>>()?;
-        let covers = LockName::new(&request.name).map_err(|invalid| invalid.0)?;
-        let is_below = |name: &str| LockName::new(name).is_ok_and(|name| covers.covers(&name));
-        if let Some(outside) = request.except.iter().find(|it| !is_below(it)) {
-            return Err(format!("`except` {outside:?} is not under the prefix in `name`"));
+        request.name = parse_scope("name", &self.name)?;
+        for exception in &self.except {
+            request.except.push(parse_scope("except", exception)?);
         }
+
+        // An exception can only exempt something that the freeze would block.
+        let scope = LockName::new(&request.name).map_err(|invalid| invalid.0)?;
+        for exception in &request.except {
+            let is_covered = LockName::new(exception).is_ok_and(|name| scope.covers(&name));
+            if !is_covered {
+                return Err(format!("`except` {exception:?} is not under the prefix in `name`"));
+            }
+        }
+
         request.holder = Some(holder.clone());
         request.reason.clone_from(&self.reason);
-        let is_over = self.add_times(&mut request, now)?;
-        let bytes = serde_json::to_string(&request).map_or(0, |json| json.len()) + holder.len();
-        let entry = FileEntry { holder, request, is_over };
-        if entry.is_plan() && !is_over && bytes + PLAN_OVERHEAD_BYTES > RECORD_BYTES_MAX {
+        let is_expired = self.add_times(&mut request, now)?;
+
+        // A scheduled freeze must fit into one system record. An expired one is never stored.
+        let request_bytes = serde_json::to_string(&request).unwrap_or_default().len();
+        let record_bytes = request_bytes + holder.len() + PLAN_OVERHEAD_BYTES;
+        let entry = FileEntry { holder, request, is_expired };
+        if entry.is_plan() && !is_expired && record_bytes > RECORD_BYTES_MAX {
             return Err("the names and the reason must total at most about 3,500 bytes".to_owned());
         }
         Ok(entry)
     }
 
     /// Writes the entry's schedule into the request. Returns true if the freeze has already
-    /// expired.
+    /// expired, which only a one-time window can.
     fn add_times(&self, request: &mut FreezeRequest, now: Timestamp) -> Result<bool, String> {
+        // Each of the three kinds of freeze excludes the keys of the other two.
         match (&self.every, &self.from, &self.until, self.until_lifted) {
-            (None, None, None, true) => request.for_ms = TtlMs::Forever,
+            (None, None, None, true) => {
+                request.for_ms = TtlMs::Forever;
+                Ok(false)
+            }
             (Some(every), None, None, false) => {
                 let (every, zone) = weekly(every, self.zone.as_deref().map(str::trim))?;
                 request.every = Some(every);
                 request.zone = Some(zone);
+                Ok(false)
             }
             (None, Some(from), Some(until), false) => {
-                let from = self.moment("from", from, now)?;
-                let until = self.moment("until", until, now)?;
-                if until.duration_since(from).as_millis() < MAX_HOLD_MS_MIN.into() {
-                    return Err("`until` must be later than `from`".to_owned());
-                }
-                if from < Timestamp::UNIX_EPOCH {
-                    return Err("`from` must not be before 1970".to_owned());
-                }
-                let lasts = until.duration_since(from.max(now));
-                if lasts.is_positive() && ms(lasts.unsigned_abs()) > MAX_HOLD_MS_MAX {
-                    return Err(
-                        "a freeze with an end time can last at most 366 days; use until_lifted = \
-                         true"
-                            .to_owned(),
-                    );
-                }
+                let from = self.parse_time("from", from, now)?;
+                let until = self.parse_time("until", until, now)?;
+                check_window(from, until, now)?;
                 request.from = Some(from.to_string());
                 request.until = Some(until.to_string());
-                return Ok(until.duration_since(now) < NEARLY_OVER);
+                Ok(until.duration_since(now) < EXPIRY_MARGIN)
             }
-            _ => {
-                return Err(
-                    "specify exactly one of `every`, `from` with `until`, or until_lifted = true"
-                        .to_owned(),
-                );
-            }
+            _ => Err("specify exactly one of `every`, `from` with `until`, or until_lifted = true"
+                .to_owned()),
         }
-        Ok(false)
     }
 
-    fn moment(&self, key: &str, value: &Value, now: Timestamp) -> Result<Timestamp, String> {
+    /// Parses the value of `from` or `until`.
+    fn parse_time(&self, key: &str, value: &Value, now: Timestamp) -> Result<Timestamp, String> {
+        // A TOML date-time is converted to text, so that one parser handles both forms.
         let text = match value {
             Value::String(text) => text.trim().to_owned(),
             other => other.to_string(),
         };
-        let invalid = |why: String| format!("`{key}` {text:?}: {why}");
-        let written = WrittenTime::parse(&text).map_err(invalid)?;
+        let with_key = |reason: String| format!("`{key}` {text:?}: {reason}");
+        let time = WrittenTime::parse(&text).map_err(with_key)?;
+
         // A date alone does not say whether that day is included, and a time alone moves each day.
-        if !matches!(written.local, LocalTime::DateTime(_)) {
-            return Err(invalid("expected a date and a time, such as \"2026-12-24 18:00\"".into()));
+        if !matches!(time.local, LocalTime::DateTime(_)) {
+            return Err(with_key(
+                "expected a date and a time, such as \"2026-12-24 18:00\"".into(),
+            ));
         }
-        let zone = written.zone.clone().map_or_else(|| self.default_zone(key), Ok)?;
-        written.resolve(&zone, now).map_err(invalid)
+
+        let zone = match &time.zone {
+            Some(zone) => zone.clone(),
+            None => self.default_zone(key)?,
+        };
+        time.resolve(&zone, now).map_err(with_key)
     }
 
+    /// Returns the zone for a time that specifies none. The host's zone is no fallback, because the
+    /// file must have the same meaning on every host.
     fn default_zone(&self, key: &str) -> Result<TimeZone, String> {
-        let name = self.zone.as_deref().ok_or_else(|| {
-            format!("`{key}` requires a UTC offset or a `zone`, such as \"Europe/Berlin\"")
-        })?;
+        let Some(name) = &self.zone else {
+            return Err(format!(
+                "`{key}` requires a UTC offset or a `zone`, such as \"Europe/Berlin\""
+            ));
+        };
         time_zone(name.trim()).ok_or_else(|| {
             format!("`zone` {name:?}: unknown time zone; use an IANA name such as Europe/Berlin")
         })
     }
+}
+
+/// Validates a one-time window. A window in the past is valid, so that a file can still be applied
+/// after one of its freezes has ended.
+fn check_window(from: Timestamp, until: Timestamp, now: Timestamp) -> Result<(), String> {
+    if until.duration_since(from).as_millis() < MAX_HOLD_MS_MIN.into() {
+        return Err("`until` must be later than `from`".to_owned());
+    }
+    if from < Timestamp::UNIX_EPOCH {
+        return Err("`from` must not be before 1970".to_owned());
+    }
+
+    // Only the part of the window that lies in the future counts towards the limit.
+    let remaining = until.duration_since(from.max(now));
+    if remaining.is_positive() && ms(remaining.unsigned_abs()) > MAX_HOLD_MS_MAX {
+        return Err("a freeze with an end time can last at most 366 days; use until_lifted = true"
+            .to_owned());
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -266,9 +313,11 @@ mod tests {
             let entry = one(&format!("{FROM}until = {time}")).expect(time);
             assert_eq!(entry.request.until.as_deref(), Some("2026-12-24T17:00:00Z"));
             assert_eq!(entry.holder, "shop: a");
-            assert!(!entry.is_over && entry.is_plan());
+            assert!(!entry.is_expired && entry.is_plan());
         }
-        assert!(one(&format!("{FROM}until = '2026-11-30 18:00'")).expect("a past freeze").is_over);
+        assert!(
+            one(&format!("{FROM}until = '2026-11-30 18:00'")).expect("a past freeze").is_expired
+        );
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `schedule` | scheduled and recurring freezes |
-//! | `scope` | the warning about a prefix without its trailing slash |
+//! | `scope` | the locks that a freeze covers, and the warning about a missing slash |
 //! | `table` | the terminal output of `oarlock freezes` |
 //! | `apply`, `file`, `preflight`, `pacing` | `oarlock freeze --apply` |
 
@@ -22,8 +22,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use oarlock_client::wire::{
-    EditFreezeRequest, EditLeaseRequest, Freeze as Shown, FreezeRequest, Freezes, Frozen, TtlMs,
-    who,
+    EditFreezeRequest, EditLeaseRequest, Freeze, FreezeRequest, Freezes, Frozen, TtlMs, who,
 };
 use oarlock_client::{Client, ClientError};
 use oarlock_core::limits;
@@ -32,7 +31,7 @@ use tokio::time::timeout;
 use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::freezes::schedule::ScheduleArgs;
-use crate::cli::commands::freezes::scope::warn_of_missing_slash;
+use crate::cli::commands::freezes::scope::{overlaps, warn_of_missing_slash};
 use crate::cli::commands::locks::renew_release;
 use crate::cli::flags::duration::{self, ms};
 use crate::cli::flags::holder::{holder_name, quoted};
@@ -43,9 +42,9 @@ use crate::cli::output::time_format::Clock;
 use crate::cli::{CliError, note};
 
 /// Maximum time that recording the reason may delay `oarlock thaw --lease`.
-const REASON_DEADLINE: Duration = Duration::from_secs(3);
+const REASON_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time that fetching the last known freezes may delay an error.
-const STALE_DEADLINE: Duration = Duration::from_secs(1);
+const STALE_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Block new grants of a lock, or of all locks under a prefix
 ///
@@ -67,7 +66,7 @@ pub(crate) struct FreezeArgs {
     name: Option<String>,
     /// Lift the freeze automatically this long after it starts
     #[arg(long = "for", value_name = "TIME", group = "end", value_parser = duration::between(limits::MAX_HOLD_MS_MIN, limits::MAX_HOLD_MS_MAX))]
-    span: Option<Duration>,
+    duration: Option<Duration>,
     /// Keep the freeze until `oarlock thaw` lifts it
     #[arg(long, group = "end")]
     until_lifted: bool,
@@ -86,7 +85,7 @@ pub(crate) struct FreezeArgs {
     #[arg(long = "as", id = "as", value_name = "HOLDER", value_parser = holder_name)]
     holder: Option<String>,
     #[command(flatten)]
-    plan: ScheduleArgs,
+    schedule: ScheduleArgs,
     #[command(flatten)]
     change: ChangeArgs,
 }
@@ -116,137 +115,154 @@ struct ChangeArgs {
 }
 
 impl FreezeArgs {
+    /// Returns the request's `for_ms`, as set by `--for` or `--until-lifted`.
     fn for_ms(&self) -> TtlMs {
-        match self.span {
-            Some(span) => TtlMs::Ms(ms(span)),
+        match self.duration {
+            Some(duration) => TtlMs::Ms(ms(duration)),
             None if self.until_lifted => TtlMs::Forever,
             None => TtlMs::Absent,
         }
     }
 }
 
-pub(crate) async fn freeze(globals: &GlobalArgs, freeze: FreezeArgs) -> Result<(), CliError> {
-    if let Some(path) = &freeze.change.apply {
-        return apply::apply(globals, path, freeze.change.dry_run).await;
+pub(crate) async fn freeze(globals: &GlobalArgs, args: FreezeArgs) -> Result<(), CliError> {
+    if let Some(path) = &args.change.apply {
+        return apply::apply(globals, path, args.change.dry_run).await;
     }
-    if freeze.change.edit {
-        return edit(globals, freeze).await;
+    if args.change.edit {
+        return edit(globals, args).await;
     }
+
     let mut request = FreezeRequest::default();
-    request.for_ms = freeze.for_ms();
-    let Caller { owner, holder, .. } = Caller::new(globals, freeze.owner, freeze.holder);
-    request.name = freeze.name.unwrap_or_default();
+    request.for_ms = args.for_ms();
+    let Caller { owner, holder, .. } = Caller::new(globals, args.owner, args.holder);
+    request.name = args.name.unwrap_or_default();
     request.owner = owner.unwrap_or_default();
     request.holder.clone_from(&holder);
-    request.reason = freeze.reason;
-    request.except = freeze.except;
-    let clock = freeze.plan.clock()?;
+    request.reason = args.reason;
+    request.except = args.except;
+
+    let clock = args.schedule.clock()?;
     let client = globals.client();
-    let names: Vec<String> = request.except.iter().chain([&request.name]).cloned().collect();
-    if freeze.plan.add_to(&mut request)? {
+    let mut scopes = request.except.clone();
+    scopes.push(request.name.clone());
+
+    let is_scheduled = args.schedule.add_to(&mut request)?;
+    if is_scheduled {
         let plan = client.plan_freeze(request).await?;
-        globals.show(&plan, |plan| schedule::describe_schedule(plan, &clock));
-        warn_of_missing_slash(&client, &names).await;
-        return Ok(());
+        globals.show(&plan, |plan| schedule::describe_new_plan(plan, &clock));
+    } else {
+        // A freeze has no default duration.
+        if request.for_ms == TtlMs::Absent && request.until.is_none() {
+            return Err(CliError::usage(
+                "specify when the freeze ends: --for TIME, --until-lifted, --until TIME or --every \
+                 WHEN",
+            ));
+        }
+        let frozen = client.freeze(request).await?;
+        globals.show(&frozen, |frozen| describe_frozen(globals, frozen, holder.as_deref(), &clock));
     }
-    if request.for_ms == TtlMs::Absent && request.until.is_none() {
-        return Err(CliError::usage(
-            "specify when the freeze ends: --for TIME, --until-lifted, --until TIME or --every \
-             WHEN",
-        ));
-    }
-    let frozen = client.freeze(request).await?;
-    globals.show(&frozen, |frozen| describe_frozen(globals, frozen, holder.as_deref(), &clock));
-    warn_of_missing_slash(&client, &names).await;
+
+    warn_of_missing_slash(&client, &scopes).await;
     Ok(())
 }
 
-async fn edit(globals: &GlobalArgs, freeze: FreezeArgs) -> Result<(), CliError> {
-    let for_ms = freeze.for_ms();
-    if for_ms == TtlMs::Absent && freeze.reason.is_none() {
+/// Changes the end or the reason of an active freeze, for `oarlock freeze --edit`.
+async fn edit(globals: &GlobalArgs, args: FreezeArgs) -> Result<(), CliError> {
+    let for_ms = args.for_ms();
+    if for_ms == TtlMs::Absent && args.reason.is_none() {
         return Err(CliError::usage("--edit requires --for, --until-lifted or --reason"));
     }
+
+    // The creator of a freeze edits it through its lease, which needs no `force` permission.
     let client = globals.client();
-    let name = freeze.name.unwrap_or_default();
-    let own = match &freeze.holder {
-        Some(holder) => Some(lease_of(&client, holder, &name).await?),
-        None => freeze.change.lease,
+    let name = args.name.unwrap_or_default();
+    let own_lease_id = match &args.holder {
+        Some(holder) => Some(find_lease_id(&client, holder, &name).await?),
+        None => args.change.lease,
     };
-    if let Some(lease_id) = own {
+    if let Some(lease_id) = own_lease_id {
         let mut request = EditLeaseRequest::default();
         request.for_ms = for_ms;
-        request.reason = freeze.reason;
+        request.reason = args.reason;
         let lease = client.edit_lease(&lease_id, request).await?;
         globals.show(&lease, |lease| headline(&lease.lock, lease.remaining_ms, &Clock::local()));
         return Ok(());
     }
+
+    // Everybody else identifies the freeze by its name.
     let mut request = EditFreezeRequest::default();
     request.name = name;
-    request.token = freeze.change.token;
+    request.token = args.change.token;
     request.for_ms = for_ms;
-    request.reason = freeze.reason;
-    globals.show(&client.edit_freeze(request).await.map_err(by_name)?, line);
+    request.reason = args.reason;
+    let freeze = client.edit_freeze(request).await.map_err(with_selection_advice)?;
+    globals.show(&freeze, format_freeze);
     Ok(())
 }
 
 /// Adds advice to the rejection of a request that identified a freeze by name.
-fn by_name(error: ClientError) -> CliError {
-    let failure = CliError::from(error);
-    let advice = match failure.kind() {
+fn with_selection_advice(error: ClientError) -> CliError {
+    let error = CliError::from(error);
+    let advice = match error.kind() {
         Some("forbidden") => {
             "your own freeze does not require this permission: select it with --lease, or with \
              --as if you created it with --as"
         }
-        Some("bad-request") if failure.message.contains("`token`") => {
+        // Multiple freezes have this name. The node's message refers to a field, not to the flag.
+        Some("bad-request") if error.message.contains("`token`") => {
             "select the freeze with --token"
         }
-        Some(_) | None => return failure,
+        Some(_) | None => return error,
     };
-    let text = format!("{}; {advice}", failure.message);
-    failure.with_message(text)
+    let message = format!("{}; {advice}", error.message);
+    error.with_message(message)
 }
 
-/// Returns the id of the lease with which a holder freezes `name`.
-async fn lease_of(client: &Client, holder: &str, name: &str) -> Result<String, CliError> {
-    let mut leases = client.holder(holder).inspect().await?.into_iter().flat_map(|it| it.leases);
-    let found = leases.find(|it| it.freeze.as_deref() == Some(name)).ok_or_else(|| {
-        CliError::rejected(format!(
-            "{holder} has no freeze of {name}; `oarlock freezes` lists all freezes"
-        ))
-    })?;
-    Ok(found.lease.lease_id)
+/// Returns the id of the lease with which a named holder freezes `name`.
+async fn find_lease_id(client: &Client, holder: &str, name: &str) -> Result<String, CliError> {
+    if let Some(holdings) = client.holder(holder).inspect().await? {
+        for held in holdings.leases {
+            if held.freeze.as_deref() == Some(name) {
+                return Ok(held.lease.lease_id);
+            }
+        }
+    }
+    Err(CliError::rejected(format!(
+        "{holder} has no freeze of {name}; `oarlock freezes` lists all freezes"
+    )))
 }
 
 fn headline(name: &str, ends_in_ms: Option<u64>, clock: &Clock) -> String {
     format!("{name} is frozen {}\n", clock.until_lifted(ends_in_ms))
 }
 
+/// Describes a new freeze, with the commands that lift and bypass it.
 fn describe_frozen(
     globals: &GlobalArgs,
     frozen: &Frozen,
-    holder: Option<&str>,
+    holder_name: Option<&str>,
     clock: &Clock,
 ) -> String {
     let mut text = headline(&frozen.name, frozen.ends_in_ms, clock);
-    let running = frozen
-        .running
-        .iter()
-        .map(|running| {
-            let holder = &running.holder;
-            format!("{} ({})", running.lock, globals.display_name(&holder.owner, &holder.metadata))
-        })
-        .collect::<Vec<_>>()
-        .join(", ");
-    if !running.is_empty() {
-        let _ = writeln!(text, "  still held: {}", escape_line(&running));
+
+    // A freeze does not stop the current holders, so their work may still be running.
+    let mut held_locks = Vec::new();
+    for running in &frozen.running {
+        let owner = globals.display_name(&running.holder.owner, &running.holder.metadata);
+        held_locks.push(format!("{} ({owner})", running.lock));
     }
-    let lease = &frozen.lease_id;
-    let which = match holder {
-        Some(holder) => format!("{} --as {}", quoted(&frozen.name), quoted(holder)),
-        None => format!("--lease {lease}"),
+    if !held_locks.is_empty() {
+        let _ = writeln!(text, "  still held: {}", escape_line(&held_locks.join(", ")));
+    }
+
+    let lease_id = &frozen.lease_id;
+    let thaw_arguments = match holder_name {
+        Some(holder_name) => format!("{} --as {}", quoted(&frozen.name), quoted(holder_name)),
+        None => format!("--lease {lease_id}"),
     };
-    let _ = writeln!(text, "  lift it: oarlock thaw {which}");
-    let _ = writeln!(text, "  bypass it: oarlock run LOCK --under {lease} -- COMMAND");
+    let _ = writeln!(text, "  lift it: oarlock thaw {thaw_arguments}");
+    let _ = writeln!(text, "  bypass it: oarlock run LOCK --under {lease_id} -- COMMAND");
     text
 }
 
@@ -279,43 +295,51 @@ pub(crate) struct ThawArgs {
     plan: Option<String>,
 }
 
-pub(crate) async fn thaw(globals: &GlobalArgs, thaw: ThawArgs) -> Result<(), CliError> {
+pub(crate) async fn thaw(globals: &GlobalArgs, args: ThawArgs) -> Result<(), CliError> {
     let client = globals.client();
-    if let Some(plan) = thaw.plan {
-        let removed = client.remove_plan(&plan).await?;
-        globals.show(&removed, |it| format!("removed the scheduled freeze {}\n", it.plan));
+    if let Some(plan_id) = args.plan {
+        let removed = client.remove_plan(&plan_id).await?;
+        globals
+            .show(&removed, |removed| format!("removed the scheduled freeze {}\n", removed.plan));
         return Ok(());
     }
-    let Some(name) = thaw.name else {
-        let lease_id = thaw.lease.unwrap_or_default();
-        if let Some(reason) = thaw.reason {
-            add_reason(&client, &lease_id, reason).await;
+
+    // clap requires one of --plan, NAME and --lease, so only --lease remains without a name.
+    let Some(name) = args.name else {
+        let lease_id = args.lease.unwrap_or_default();
+        if let Some(reason) = args.reason {
+            record_reason(&client, &lease_id, reason).await;
         }
         let released = client.release(&lease_id).await?;
-        globals.show(&released, |it| format!("{} is no longer frozen by you\n", it.lock));
+        globals
+            .show(&released, |released| format!("{} is no longer frozen by you\n", released.lock));
         return Ok(());
     };
-    if let Some(holder) = thaw.holder {
-        let lifted = client.holder(holder).lift(&name).await?;
-        globals.show(&lifted, |lifted| renew_release::released(globals, lifted));
+
+    if let Some(holder_name) = args.holder {
+        let released = client.holder(holder_name).lift(&name).await?;
+        globals.show(&released, |released| renew_release::released(globals, released));
         return Ok(());
     }
-    let reason = thaw.reason.unwrap_or_default();
-    let lifted = client.lift_freezes(&name, &reason).await.map_err(by_name)?;
-    globals.show(&lifted, |it| match it.lifted {
-        0 => format!("{} was not frozen; `oarlock freezes` lists all freezes\n", it.name),
-        1 => format!("{} is no longer frozen\n", it.name),
-        more => format!("{} is no longer frozen; lifted {more} freezes\n", it.name),
+
+    // A name alone selects the freezes of all clients, which needs the `force` permission.
+    let reason = args.reason.unwrap_or_default();
+    let response = client.lift_freezes(&name, &reason).await.map_err(with_selection_advice)?;
+    globals.show(&response, |response| match response.lifted {
+        0 => format!("{} was not frozen; `oarlock freezes` lists all freezes\n", response.name),
+        1 => format!("{} is no longer frozen\n", response.name),
+        count => format!("{} is no longer frozen; lifted {count} freezes\n", response.name),
     });
     Ok(())
 }
 
 /// Records the reason on the freeze before it is lifted, because a release has no reason field. The
 /// freeze is lifted even if this fails.
-async fn add_reason(client: &Client, lease_id: &str, reason: String) {
+async fn record_reason(client: &Client, lease_id: &str, reason: String) {
     let mut request = EditLeaseRequest::default();
     request.reason = Some(reason);
-    if !matches!(timeout(REASON_DEADLINE, client.edit_lease(lease_id, request)).await, Ok(Ok(_))) {
+    let result = timeout(REASON_TIMEOUT, client.edit_lease(lease_id, request)).await;
+    if !matches!(result, Ok(Ok(_))) {
         note("oarlock: the cluster did not record --reason");
     }
 }
@@ -330,55 +354,62 @@ pub(crate) struct FreezesArgs {
     prefix: String,
 }
 
-pub(crate) async fn list(globals: &GlobalArgs, list: FreezesArgs) -> Result<(), CliError> {
-    let prefix = list.prefix.as_str();
-    let is_above = |name: &str| name == "/" || name.ends_with('/') && prefix.starts_with(name);
-    let concerns = |name: &str| is_above(name) || name.starts_with(prefix);
+pub(crate) async fn list(globals: &GlobalArgs, args: FreezesArgs) -> Result<(), CliError> {
+    // A node would match the prefix only against the names of the freezes, and so omit a freeze of
+    // `prod/` for the prefix `prod/eu/`. The command therefore reads all freezes, and filters them.
     let client = globals.client();
-    let mut freezes = match client.freezes("").await {
-        Ok(freezes) => freezes,
-        Err(error) => return Err(with_last_known(&client, error.into(), concerns).await),
+    let mut listing = match client.freezes("").await {
+        Ok(listing) => listing,
+        Err(error) => return Err(with_last_known(&client, error.into(), &args.prefix).await),
     };
-    freezes.freezes.retain(|freeze| concerns(&freeze.name));
-    freezes.plans.retain(|plan| concerns(&plan.name));
-    globals.draw(&freezes, table::draw, |Freezes { freezes, plans, only, .. }| {
-        let frozen = match (freezes.as_slice(), only.as_slice()) {
-            ([], []) => "nothing is frozen\n".to_owned(),
-            ([], _) => "no freezes on the locks that you may inspect\n".to_owned(),
-            (freezes, _) => freezes.iter().map(line).collect(),
-        };
-        let planned: String = plans.iter().map(schedule::line).collect();
-        frozen + &planned + &partial_view_note(only)
-    });
+    listing.freezes.retain(|freeze| overlaps(&freeze.name, &args.prefix));
+    listing.plans.retain(|plan| overlaps(&plan.name, &args.prefix));
+
+    globals.draw(&listing, table::draw, format_listing);
     Ok(())
 }
 
 /// Appends the freezes from a stale read to the error. The command still fails, because stale state
 /// may be missing a freeze.
-async fn with_last_known(
-    client: &Client,
-    failure: CliError,
-    concerns: impl Fn(&str) -> bool,
-) -> CliError {
-    let Ok(Ok(old)) = timeout(STALE_DEADLINE, client.stale_freezes("")).await else {
-        return failure;
+async fn with_last_known(client: &Client, error: CliError, prefix: &str) -> CliError {
+    // A stale read needs no leader, so it can succeed although the first read has failed.
+    let Ok(Ok(stale)) = timeout(STALE_READ_TIMEOUT, client.stale_freezes("")).await else {
+        return error;
     };
-    let concerned = old.freezes.iter().filter(|freeze| concerns(&freeze.name));
-    let lines: String =
-        concerned.map(|freeze| "  last known: ".to_owned() + &line(freeze)).collect();
-    let text = format!("{}\n{lines}", failure.message);
-    failure.with_message(text.trim_end())
+
+    let mut message = format!("{}\n", error.message);
+    for freeze in &stale.freezes {
+        if overlaps(&freeze.name, prefix) {
+            let _ = write!(message, "  last known: {}", format_freeze(freeze));
+        }
+    }
+    error.with_message(message.trim_end())
 }
 
-fn line(freeze: &Shown) -> String {
+/// Formats the output of `oarlock freezes` for a pipe.
+fn format_listing(listing: &Freezes) -> String {
+    let mut text = String::new();
+    if listing.freezes.is_empty() {
+        text.push_str(table::no_freezes_line(listing));
+    }
+    text.extend(listing.freezes.iter().map(format_freeze));
+    text.extend(listing.plans.iter().map(schedule::format_plan));
+    text + &partial_view_note(&listing.only)
+}
+
+/// Formats an active freeze as one line of a list.
+fn format_freeze(freeze: &Freeze) -> String {
+    let mut line = freeze.name.clone();
+    let exceptions = freeze.except.join(", ");
+    if !exceptions.is_empty() {
+        let _ = write!(line, ", except {exceptions}");
+    }
+
+    let owner = who(&freeze.owner, &freeze.metadata);
     let end = Clock::local().until_lifted(freeze.ends_in_ms);
-    let reason = freeze.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-    let open = freeze.except.join(", ");
-    let except = if open.is_empty() { open } else { format!(", except {open}") };
-    let text = format!(
-        "{}{except}  by {}, {end}{reason}",
-        freeze.name,
-        who(&freeze.owner, &freeze.metadata)
-    );
-    format!("{}\n", escape_line(&text))
+    let _ = write!(line, "  by {owner}, {end}");
+    if let Some(reason) = &freeze.reason {
+        let _ = write!(line, ": {reason}");
+    }
+    format!("{}\n", escape_line(&line))
 }

@@ -26,6 +26,8 @@ pub(super) async fn paced<T, F: Future<Output = Result<T, ClientError>>>(
             result => return result,
         }
     }
+
+    // The result of the last attempt is final, even if it is another rejection.
     request().await
 }
 

@@ -15,15 +15,17 @@ use crate::cli::commands::freezes::pacing::paced;
 use crate::cli::flags::warning::warn;
 
 /// Fails if the cluster would reject a change. `scopes` has the holder and the name of each freeze
-/// that is created, updated or lifted, and `added` the entries that do not exist yet.
+/// that is created, updated or lifted, and `new_entries` the entries that do not exist yet.
 pub(super) async fn check(
     client: &Client,
     scopes: &[(&String, &String)],
-    added: &[&FileEntry],
+    new_entries: &[&FileEntry],
 ) -> Result<(), CliError> {
     let caller = paced(|| client.credential()).await?;
     check_permissions(&caller, scopes)?;
-    if added.is_empty() {
+
+    // Updating or lifting a freeze takes nothing from a limit.
+    if new_entries.is_empty() {
         return Ok(());
     }
     let usage = match paced(|| client.usage()).await {
@@ -34,32 +36,44 @@ pub(super) async fn check(
         }
         Err(error) => return Err(error.into()),
     };
-    let plans = added.iter().filter(|entry| entry.is_plan()).count();
-    check_limit(&usage, &caller, Resource::ScheduledFreezes, plans)?;
+
+    let plan_count = new_entries.iter().filter(|entry| entry.is_plan()).count();
+    check_limit(&usage, &caller, Resource::ScheduledFreezes, plan_count)?;
+
     // An `until_lifted` entry is a freeze, which is stored as a lock of a dedicated named holder.
-    [Resource::Freezes, Resource::Locks, Resource::Sessions]
-        .into_iter()
-        .try_for_each(|resource| check_limit(&usage, &caller, resource, added.len() - plans))
+    let freeze_count = new_entries.len() - plan_count;
+    for resource in [Resource::Freezes, Resource::Locks, Resource::Sessions] {
+        check_limit(&usage, &caller, resource, freeze_count)?;
+    }
+    Ok(())
 }
 
+/// Fails with a list of the scopes for which the caller lacks the `acquire` permission.
 fn check_permissions(caller: &WhoAmI, scopes: &[(&String, &String)]) -> Result<(), CliError> {
-    // Without access control there is no identity, and earlier releases report no permissions.
-    let (Some(identity), [_, ..]) = (&caller.name, caller.rights.as_slice()) else {
+    // Without access control there is no identity, and everything is allowed.
+    let Some(identity) = &caller.name else { return Ok(()) };
+    // Earlier releases report no permissions, so nothing can be predicted.
+    if caller.rights.is_empty() {
         return Ok(());
-    };
-    let rights: Vec<Permission> = caller.rights.iter().filter_map(|it| it.parse().ok()).collect();
-    let is_denied = |name: &str| {
-        !allow(&rights, Action::Acquire, Scope::Prefix(if name == "/" { "" } else { name }))
-    };
-    let missing = scopes.iter().filter(|(_, name)| is_denied(name));
-    let denied: Vec<String> =
-        missing.map(|(holder, name)| format!("`{name}` ({holder})")).collect();
-    if denied.is_empty() {
+    }
+
+    let permissions: Vec<Permission> =
+        caller.rights.iter().filter_map(|permission| permission.parse().ok()).collect();
+    let mut denied_scopes = Vec::new();
+    for &(holder, name) in scopes {
+        // A freeze of `/` covers all locks, which a permission expresses as the empty prefix.
+        let prefix = if name == "/" { "" } else { name.as_str() };
+        if !allow(&permissions, Action::Acquire, Scope::Prefix(prefix)) {
+            denied_scopes.push(format!("`{name}` ({holder})"));
+        }
+    }
+
+    if denied_scopes.is_empty() {
         return Ok(());
     }
     Err(CliError::usage(format!(
         "`{identity}` lacks the permission acquire for {}; nothing was changed",
-        denied.join(", ")
+        denied_scopes.join(", ")
     )))
 }
 
@@ -70,21 +84,34 @@ fn check_limit(
     resource: Resource,
     needed: usize,
 ) -> Result<(), CliError> {
+    // If the cluster reports no limit, the nodes decide when the requests arrive.
     let label = resource.label();
-    let identity = usage.identities.iter().find(|it| Some(&it.name) == caller.name.as_ref());
-    let own = identity.and_then(|it| it.usage.get(label)).and_then(|it| it.available);
-    let shared = usage.limits.get(label).map(|it| it.limit.saturating_sub(it.used));
-    match own.or(shared) {
-        Some(available) if usize::try_from(available).is_ok_and(|it| it < needed) => {
-            Err(CliError::rejected(format!(
-                "the file needs {needed} more {}, but quotas and limits allow {available}; nothing \
-                 was changed. New entries are created before removed ones are lifted, and `oarlock \
-                 usage` shows what is in use",
-                label.replace('_', " ")
-            )))
-        }
-        Some(_) | None => Ok(()),
+    let Some(available) = available_units(usage, caller, label) else { return Ok(()) };
+    if available >= needed as u64 {
+        return Ok(());
     }
+
+    Err(CliError::rejected(format!(
+        "the file needs {needed} more {}, but quotas and limits allow {available}; nothing was \
+         changed. New entries are created before removed ones are lifted, and `oarlock usage` \
+         shows what is in use",
+        label.replace('_', " ")
+    )))
+}
+
+/// Returns how much more of a resource the caller can take, or `None` if no limit is reported.
+fn available_units(usage: &Usage, caller: &WhoAmI, label: &str) -> Option<u64> {
+    if let Some(name) = &caller.name
+        && let Some(identity) = usage.identities.iter().find(|identity| identity.name == *name)
+        && let Some(own_usage) = identity.usage.get(label)
+        && let Some(available) = own_usage.available
+    {
+        return Some(available);
+    }
+
+    // Without a figure for the identity, as without access control, the cluster's limit applies.
+    let shared = usage.limits.get(label)?;
+    Some(shared.limit.saturating_sub(shared.used))
 }
 
 #[cfg(test)]

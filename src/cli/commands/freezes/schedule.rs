@@ -1,5 +1,6 @@
 //! Scheduled and recurring freezes ("plans" in the API): their flags and their text output.
 
+use std::fmt::Write as _;
 use std::time::Duration;
 
 use clap::Args;
@@ -10,6 +11,7 @@ use oarlock_client::wire::{FreezeRequest, Freezes, Plan, PlanState, PlannedWindo
 use oarlock_core::limits::{MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN};
 use oarlock_service::schedule::zone::zone as time_zone;
 
+use crate::cli::commands::freezes::table::{effective_window, parse_window};
 use crate::cli::flags::date_time::{LocalTime, WrittenTime, weekly};
 use crate::cli::flags::warning::warn;
 use crate::cli::output::escape::escape_line;
@@ -17,7 +19,7 @@ use crate::cli::output::time_format::{Clock, span_ms};
 use crate::cli::{CliError, note};
 
 /// Lead time within which `oarlock run` warns about a scheduled freeze.
-const SOON: SignedDuration = SignedDuration::from_hours(1);
+const WARNING_LEAD_TIME: SignedDuration = SignedDuration::from_hours(1);
 
 // The flags of `oarlock freeze` that schedule a freeze for a later time or repeat it weekly.
 #[derive(Debug, Args)]
@@ -40,8 +42,10 @@ pub(crate) struct ScheduleArgs {
 impl ScheduleArgs {
     /// Returns the clock for formatting the response: that of `--zone`, or otherwise the local one.
     pub(crate) fn clock(&self) -> Result<Clock, CliError> {
-        let named = self.zone.as_deref().map(|name| zone(Some(name))).transpose()?;
-        Ok(named.map_or_else(Clock::local, Clock::of))
+        match &self.zone {
+            Some(name) => Ok(Clock::of(parse_zone(Some(name))?)),
+            None => Ok(Clock::local()),
+        }
     }
 
     /// Writes the schedule into the request. Returns true if the freeze is scheduled, and false if
@@ -50,31 +54,40 @@ impl ScheduleArgs {
         if self.every.is_none() && self.until.is_none() && self.from.is_none() {
             return Ok(false);
         }
-        let zone = zone(self.zone.as_deref())?;
+        let zone = parse_zone(self.zone.as_deref())?;
+
+        // A weekly schedule is complete by itself, and clap rejects --from and --until with it.
         if let Some(every) = self.every {
-            let (every, name) = weekly(&every, zone.iana_name()).map_err(|why| {
-                CliError::usage(
-                    why.replacen("`every`", "--every", 1).replacen("`zone`", "--zone", 1),
-                )
+            let (every, zone_name) = weekly(&every, zone.iana_name()).map_err(|reason| {
+                // The parser names the keys of a freeze file, but the user has typed flags.
+                let reason = reason.replacen("`every`", "--every", 1);
+                CliError::usage(reason.replacen("`zone`", "--zone", 1))
             })?;
             request.every = Some(every);
-            request.zone = Some(name);
+            request.zone = Some(zone_name);
             return Ok(true);
         }
+
+        // The freeze has one window, which ends at --until, or --for after its start.
         let now = Timestamp::now();
-        let from = self.from.map(|text| moment("--from", &text, &zone, now)).transpose()?;
-        let until = match (self.until, from, request.for_ms) {
-            (Some(text), ..) => moment("--until", &text, &zone, from.unwrap_or(now))?,
-            (None, Some(from), TtlMs::Ms(ms)) => {
-                from.checked_add(Duration::from_millis(ms)).unwrap_or(Timestamp::MAX)
-            }
-            (None, ..) => {
-                return Err(CliError::usage("--from requires an end: add --until or --for"));
-            }
+        let from = match &self.from {
+            Some(text) => Some(parse_time("--from", text, &zone, now)?),
+            None => None,
+        };
+        let until = if let Some(text) = &self.until {
+            parse_time("--until", text, &zone, from.unwrap_or(now))?
+        } else if let Some(from) = from
+            && let TtlMs::Ms(duration_ms) = request.for_ms
+        {
+            from.checked_add(Duration::from_millis(duration_ms)).unwrap_or(Timestamp::MAX)
+        } else {
+            return Err(CliError::usage("--from requires an end: add --until or --for"));
         };
         check_end(from, until, &Clock::of(zone))?;
+
+        // `until` now includes --for. With --until alone, the freeze starts immediately.
         request.for_ms = TtlMs::Absent;
-        request.from = from.map(|at| at.to_string());
+        request.from = from.map(|from| from.to_string());
         request.until = Some(until.to_string());
         Ok(from.is_some())
     }
@@ -82,56 +95,59 @@ impl ScheduleArgs {
 
 /// Validates the end time as the server would, so that the error can refer to flags.
 fn check_end(from: Option<Timestamp>, until: Timestamp, clock: &Clock) -> Result<(), CliError> {
-    let begin = from.map_or(clock.now(), |from| from.max(clock.now()));
-    let lasts_ms = u64::try_from(until.duration_since(begin).as_millis()).unwrap_or(0);
-    let why = if lasts_ms > MAX_HOLD_MS_MAX {
+    // Only the part of the window that lies in the future counts towards the limits.
+    let now = clock.now();
+    let start = from.unwrap_or(now).max(now);
+    let duration_ms = u64::try_from(until.duration_since(start).as_millis()).unwrap_or(0);
+    if (MAX_HOLD_MS_MIN..=MAX_HOLD_MS_MAX).contains(&duration_ms) {
+        return Ok(());
+    }
+
+    let reason = if duration_ms > MAX_HOLD_MS_MAX {
         format!(
             "a freeze with an end time can last at most {}: use an earlier --until, or \
              --until-lifted",
             span_ms(MAX_HOLD_MS_MAX)
         )
-    } else if lasts_ms >= MAX_HOLD_MS_MIN {
-        return Ok(());
-    } else if begin > clock.now() {
+    } else if start > now {
         "--until must be later than --from".to_owned()
     } else {
-        format!("it is {} now: use a later --from or --until", clock.moment(clock.now()))
+        format!("it is {} now: use a later --from or --until", clock.moment(now))
     };
-    Err(CliError::usage(format!("the freeze would end at {}, but {why}", clock.moment(until))))
+    Err(CliError::usage(format!("the freeze would end at {}, but {reason}", clock.moment(until))))
 }
 
-fn zone(name: Option<&str>) -> Result<TimeZone, CliError> {
-    match name {
-        None => Ok(TimeZone::system()),
-        Some(name) => time_zone(name.trim()).ok_or_else(|| {
-            CliError::usage(format!(
-                "--zone {name}: unknown time zone; use an IANA name such as Europe/Berlin"
-            ))
-        }),
-    }
+/// Returns the time zone of `--zone`, or the local one without that flag.
+fn parse_zone(name: Option<&str>) -> Result<TimeZone, CliError> {
+    let Some(name) = name else { return Ok(TimeZone::system()) };
+    time_zone(name.trim()).ok_or_else(|| {
+        CliError::usage(format!(
+            "--zone {name}: unknown time zone; use an IANA name such as Europe/Berlin"
+        ))
+    })
 }
 
 /// Parses the value of `--from` or `--until`. A bare time of day means its next occurrence after
 /// `after`.
-fn moment(
+fn parse_time(
     flag: &str,
     text: &str,
     zone: &TimeZone,
     after: Timestamp,
 ) -> Result<Timestamp, CliError> {
-    let invalid = |why| CliError::usage(format!("{flag} {}: {why}", text.trim()));
-    let written = WrittenTime::parse(text).map_err(invalid)?;
-    if let ("--until", LocalTime::Date(date)) = (flag, written.local) {
+    let usage_error = |reason| CliError::usage(format!("{flag} {}: {reason}", text.trim()));
+    let time = WrittenTime::parse(text).map_err(usage_error)?;
+
+    // "Until the 27th" can be meant to include that day.
+    if flag == "--until"
+        && let LocalTime::Date(date) = time.local
+    {
         warn(&format!(
             "--until {date} has no time, so the freeze ends at 00:00, when that day starts; to \
              include the day, write \"{date} 24:00\""
         ));
     }
-    written.resolve(zone, after).map_err(invalid)
-}
-
-fn is_later(from: &str) -> bool {
-    from.parse::<Timestamp>().is_ok_and(|from| from > Timestamp::now())
+    time.resolve(zone, after).map_err(usage_error)
 }
 
 /// Prints a warning if a scheduled freeze of `lock` starts soon. Current holders are not affected
@@ -139,75 +155,95 @@ fn is_later(from: &str) -> bool {
 pub(crate) async fn warn_of_next(client: Client, lock: String) {
     // Errors are ignored, because earlier releases do not support freezes.
     let Ok(Freezes { plans, .. }) = client.freezes_over(&lock).await else { return };
+
     for plan in plans {
-        let Some(next) = plan.windows.iter().find(|window| is_later(&window.from)) else {
-            continue;
-        };
-        let begins = next.from.parse::<Timestamp>();
-        if begins.is_ok_and(|at| at.duration_since(Timestamp::now()) < SOON) {
-            let times = shown(next, &clock_of(&plan));
-            let text = escape_line(&format!("{} will be frozen {times}", plan.name));
-            note(&format!("oarlock: {text}"));
+        if let Some((window, start)) = next_window(&plan)
+            && start.duration_since(Timestamp::now()) < WARNING_LEAD_TIME
+        {
+            let times = format_window(window, &plan_clock(&plan));
+            let warning = escape_line(&format!("{} will be frozen {times}", plan.name));
+            note(&format!("oarlock: {warning}"));
         }
     }
+}
+
+/// Returns the first window that has not started yet, and its start.
+fn next_window(plan: &Plan) -> Option<(&PlannedWindow, Timestamp)> {
+    for window in &plan.windows {
+        if let Ok(start) = window.from.parse::<Timestamp>()
+            && start > Timestamp::now()
+        {
+            return Some((window, start));
+        }
+    }
+    None
 }
 
 /// Describes a newly scheduled freeze, in the time zone in which the user specified it.
-pub(crate) fn describe_schedule(plan: &Plan, clock: &Clock) -> String {
+pub(super) fn describe_new_plan(plan: &Plan, clock: &Clock) -> String {
     let name = &plan.name;
-    let id = &plan.plan;
-    format!(
-        "scheduled a freeze of {name} {}\n  remove it: oarlock thaw --plan {id}\n",
-        times(plan, clock)
-    )
+    let schedule = format_schedule(plan, clock);
+    let plan_id = &plan.plan;
+    format!("scheduled a freeze of {name} {schedule}\n  remove it: oarlock thaw --plan {plan_id}\n")
 }
 
 /// Formats a scheduled freeze as one line of a list.
-pub(crate) fn line(plan: &Plan) -> String {
-    let reason = plan.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-    let open = plan.except.join(", ");
-    let except = if open.is_empty() { open } else { format!(", except {open}") };
-    let name = &plan.name;
+pub(super) fn format_plan(plan: &Plan) -> String {
+    let mut line = plan.name.clone();
+    let exceptions = plan.except.join(", ");
+    if !exceptions.is_empty() {
+        let _ = write!(line, ", except {exceptions}");
+    }
+
     let owner = who(&plan.owner, &plan.metadata);
-    let id = &plan.plan;
-    let text = format!(
-        "{name}{except}  planned by {owner}, {}{reason}  (plan {id})",
-        times(plan, &clock_of(plan))
-    );
-    format!("{}\n", escape_line(&text))
+    let schedule = format_schedule(plan, &plan_clock(plan));
+    let _ = write!(line, "  planned by {owner}, {schedule}");
+    if let Some(reason) = &plan.reason {
+        let _ = write!(line, ": {reason}");
+    }
+    let _ = write!(line, "  (plan {})", plan.plan);
+    format!("{}\n", escape_line(&line))
 }
 
 /// Returns the clock for the zone of a recurring freeze, or otherwise the local one.
-fn clock_of(plan: &Plan) -> Clock {
-    plan.zone.as_deref().and_then(time_zone).map_or_else(Clock::local, Clock::of)
+fn plan_clock(plan: &Plan) -> Clock {
+    match plan.zone.as_deref().and_then(time_zone) {
+        Some(zone) => Clock::of(zone),
+        None => Clock::local(),
+    }
 }
 
 /// Formats a schedule, such as `fri 17:00 to mon 08:00 (Europe/Berlin): from … to …`.
-fn times(plan: &Plan, clock: &Clock) -> String {
-    let shown = |window: Option<&PlannedWindow>| {
-        window.map(|window| shown(window, clock)).unwrap_or_default()
-    };
-    let window = match (plan.state, &plan.problem) {
-        (_, Some(problem)) => format!("NOT ACTIVE AS SCHEDULED: {problem}"),
-        (PlanState::Lifted, None) => match plan.windows.get(1) {
+fn format_schedule(plan: &Plan, clock: &Clock) -> String {
+    let window = effective_window(plan).map(|window| format_window(window, clock));
+    let status = if let Some(problem) = &plan.problem {
+        format!("NOT ACTIVE AS SCHEDULED: {problem}")
+    } else if plan.state == PlanState::Lifted {
+        match window {
+            Some(window) => format!("lifted; next {window}"),
             None => "lifted".to_owned(),
-            next => format!("lifted; next {}", shown(next)),
-        },
-        _ => shown(plan.windows.first()),
+        }
+    } else {
+        window.unwrap_or_default()
     };
-    match (&plan.every, &plan.zone) {
-        (Some(every), Some(zone)) => format!("{every} ({zone}): {window}"),
-        _ => window,
+
+    // Only a recurring freeze has these two fields.
+    if let Some(every) = &plan.every
+        && let Some(zone) = &plan.zone
+    {
+        return format!("{every} ({zone}): {status}");
     }
+    status
 }
 
-fn shown(window: &PlannedWindow, clock: &Clock) -> String {
-    match (window.from.parse::<Timestamp>(), window.until.parse()) {
-        (Ok(from), Ok(until)) if from > clock.now() => {
-            format!("from {}", clock.window(from, until))
-        }
-        _ => format!("now, until {}", clock.moment_of(&window.until)),
+/// Formats a window as `from … to …`, or as `now, until …` if it has started.
+fn format_window(window: &PlannedWindow, clock: &Clock) -> String {
+    if let Some((from, until)) = parse_window(window)
+        && from > clock.now()
+    {
+        return format!("from {}", clock.window(from, until));
     }
+    format!("now, until {}", clock.moment_of(&window.until))
 }
 
 #[cfg(test)]
@@ -246,7 +282,7 @@ mod tests {
 
     #[test]
     fn time_without_offset_uses_given_zone() {
-        let berlin = zone(Some("Europe/Berlin")).expect("a zone");
+        let berlin = parse_zone(Some("Europe/Berlin")).expect("a zone");
         for text in [
             "2026-12-24 18:00",
             "2026-12-24T18:00:00",
@@ -254,16 +290,16 @@ mod tests {
             " 2026-12-24T18:00:00+01:00 ",
         ] {
             assert_eq!(
-                moment("--from", text, &berlin, Timestamp::now()).expect(text).to_string(),
+                parse_time("--from", text, &berlin, Timestamp::now()).expect(text).to_string(),
                 "2026-12-24T17:00:00Z"
             );
         }
         assert!(
-            moment("--from", "tomorrow", &berlin, Timestamp::now())
+            parse_time("--from", "tomorrow", &berlin, Timestamp::now())
                 .expect_err("a word")
                 .message
                 .contains("--from tomorrow")
         );
-        assert!(zone(Some("Berlin")).expect_err("a city").message.contains("Europe/Berlin"));
+        assert!(parse_zone(Some("Berlin")).expect_err("a city").message.contains("Europe/Berlin"));
     }
 }
