@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use clap::Args;
 use oarlock_client::stream::Cause;
 use oarlock_client::wire::{
-    HOLDER_KEY, Holder, InspectedLock, Lock, Metadata, Mode, Staleness, Waiter, who,
+    HOLDER_KEY, Holder, InspectedLock, Lock, Metadata, Mode, Staleness, Value, Waiter, who,
 };
 
 use crate::cli::CliError;
@@ -28,39 +28,44 @@ pub(crate) struct InspectArgs {
     stale: bool,
 }
 
-pub(crate) async fn inspect(globals: &GlobalArgs, inspect: InspectArgs) -> Result<(), CliError> {
-    let inspected = globals.client().inspect_all(&inspect.name, inspect.stale).await?;
+pub(crate) async fn inspect(globals: &GlobalArgs, args: InspectArgs) -> Result<(), CliError> {
+    let inspected = globals.client().inspect_all(&args.name, args.stale).await?;
     globals.show(&inspected, |inspected| describe(inspected, &Clock::local()));
     Ok(())
 }
 
 fn describe(inspected: &InspectedLock, clock: &Clock) -> String {
     let lock = &inspected.lock;
-    let mut text = format!("{}  {}\n", lock.lock, states(inspected, clock).join("\n  "));
-    if let Some(builds) = builds(inspected) {
+    let mut text = format!("{}  {}\n", lock.lock, state_lines(inspected, clock).join("\n  "));
+    if let Some(builds) = describe_builds(inspected) {
         let _ = writeln!(text, "  {builds}");
     }
+
     for holder in &lock.holders {
-        add_holder(&mut text, holder, clock);
+        write_holder(&mut text, holder, clock);
     }
-    add_more(&mut text, "holders", lock.holder_count, lock.holders.len());
-    if let (true, Some(token)) = (lock.holders.is_empty(), lock.last_token) {
+    write_omitted(&mut text, "holders", lock.holder_count, lock.holders.len());
+    // While the lock has holders, their lines show the current tokens.
+    if lock.holders.is_empty()
+        && let Some(token) = lock.last_token
+    {
         let _ = writeln!(text, "  last    token {token}");
     }
+
+    // Clusters below feature level 7 report no waiter ids.
     for (index, waiter) in lock.waiters.iter().enumerate() {
-        add_waiter(&mut text, waiter, inspected.waiter_ids.get(index));
+        write_waiter(&mut text, waiter, inspected.waiter_ids.get(index));
     }
-    add_more(&mut text, "waiters", lock.queue_length, lock.waiters.len());
+    write_omitted(&mut text, "waiters", lock.queue_length, lock.waiters.len());
+
     if let Some(value) = &lock.value {
-        let writer = if value.current { "the current holder" } else { "a former holder" };
-        let shown = escape_line(&value.value);
-        let written = clock.moment_of(&value.written);
-        let _ = writeln!(text, "  value   {shown}  (by {writer}, {}, {written})", value.owner);
+        write_value(&mut text, value, clock);
     }
+
     match lock.staleness_ms {
         None => {}
-        Some(Staleness::Ms(age)) => {
-            let _ = writeln!(text, "  stale read: up to {} old", span_ms(age));
+        Some(Staleness::Ms(age_ms)) => {
+            let _ = writeln!(text, "  stale read: up to {} old", span_ms(age_ms));
         }
         Some(Staleness::Unknown) => {
             text.push_str("  stale read of unknown age: the node has no leader\n");
@@ -71,83 +76,107 @@ fn describe(inspected: &InspectedLock, clock: &Clock) -> String {
 
 /// Returns one line for each state that applies: held, frozen, in lock-delay. The server reports
 /// the cause `lock-delay` for both of the last two.
-fn states(inspected: &InspectedLock, clock: &Clock) -> Vec<String> {
+fn state_lines(inspected: &InspectedLock, clock: &Clock) -> Vec<String> {
+    // Without a freeze, that cause is unambiguous. A lock in lock-delay has no holders, but must
+    // not be shown as free.
     let lock = &inspected.lock;
     if inspected.freezes.is_empty() {
-        let why = lock.why.as_ref().filter(|why| why.cause == Cause::LockDelay);
-        return vec![why.map_or_else(|| held(lock), |why| escape_line(&why.text))];
+        let line = match &lock.why {
+            Some(why) if why.cause == Cause::LockDelay => escape_line(&why.text),
+            _ => describe_hold(lock),
+        };
+        return vec![line];
     }
-    let mut states = Vec::from_iter(lock.held.then(|| held(lock)));
-    states.push(format!("frozen: {}", frozen(&inspected.freezes, clock)));
-    let delayed_ms = lock.why.as_ref().and_then(|why| why.reopens_in_ms);
-    states.extend(delayed_ms.map(|ms| DelayCause::of(inspected).describe(ms)));
-    states
+
+    // A frozen lock can also be held, or in a delay.
+    let mut lines = Vec::new();
+    if lock.held {
+        lines.push(describe_hold(lock));
+    }
+    lines.push(format!("frozen: {}", frozen(&inspected.freezes, clock)));
+    if let Some(why) = &lock.why
+        && let Some(remaining_ms) = why.reopens_in_ms
+    {
+        lines.push(DelayCause::of(inspected).describe(remaining_ms));
+    }
+    lines
 }
 
-/// Describes which build numbers the lock rejects.
-fn builds(inspected: &InspectedLock) -> Option<String> {
-    Some(match (inspected.newest_build, inspected.waiting_build) {
+/// Describes which build numbers the lock rejects, or returns `None` if it knows no build.
+fn describe_builds(inspected: &InspectedLock) -> Option<String> {
+    let text = match (inspected.newest_build, inspected.waiting_build) {
         (None, None) => return None,
         (Some(granted), None) => format!("newest build {granted}; older ones are rejected"),
         (None, Some(waiting)) => format!("build {waiting} is waiting; older ones are rejected"),
-        (Some(granted), Some(waiting)) => {
-            format!(
-                "newest build {granted}, and build {waiting} is waiting; those older than {waiting} are rejected"
-            )
-        }
-    })
+        (Some(granted), Some(waiting)) => format!(
+            "newest build {granted}, and build {waiting} is waiting; those older than {waiting} \
+             are rejected"
+        ),
+    };
+    Some(text)
 }
 
-fn held(lock: &Lock) -> String {
-    match lock.holders.first() {
-        None if lock.held => "held".to_owned(),
-        None => "free".to_owned(),
-        Some(first) => match first.mode {
-            Mode::Exclusive => "held, exclusive".to_owned(),
-            Mode::Shared => "held, shared".to_owned(),
-            Mode::Permits => {
-                let taken: u32 = lock.holders.iter().filter_map(|holder| holder.permits).sum();
-                let or_more = if lock.holder_count > lock.holders.len() as u64 { "+" } else { "" };
-                let limit = first.limit.unwrap_or(taken);
-                format!("held, {taken}{or_more} of {limit} permits taken")
-            }
-        },
+/// Describes whether the lock is held, and in which mode.
+fn describe_hold(lock: &Lock) -> String {
+    let Some(first_holder) = lock.holders.first() else {
+        return if lock.held { "held" } else { "free" }.to_owned();
+    };
+
+    // All holders of a lock have the same mode.
+    match first_holder.mode {
+        Mode::Exclusive => "held, exclusive".to_owned(),
+        Mode::Shared => "held, shared".to_owned(),
+        Mode::Permits => {
+            // If the response omits holders, the sum is only a lower bound.
+            let taken: u32 = lock.holders.iter().filter_map(|holder| holder.permits).sum();
+            let or_more = if lock.holder_count > lock.holders.len() as u64 { "+" } else { "" };
+            let limit = first_holder.limit.unwrap_or(taken);
+            format!("held, {taken}{or_more} of {limit} permits taken")
+        }
     }
 }
 
-fn add_holder(text: &mut String, holder: &Holder, clock: &Clock) {
-    let left = holder
-        .remaining_ms
-        .map_or_else(|| "no expiry".to_owned(), |ms| format!("{} left", span_ms(ms)));
+fn write_holder(text: &mut String, holder: &Holder, clock: &Clock) {
+    let expiry = match holder.remaining_ms {
+        Some(remaining_ms) => format!("{} left", span_ms(remaining_ms)),
+        None => "no expiry".to_owned(),
+    };
     let _ = writeln!(
         text,
-        "  holder  {}  token {}  since {}  {left}{}",
+        "  holder  {}  token {}  since {}  {expiry}{}",
         who(&holder.owner, &holder.metadata),
         holder.token,
         clock.moment_of(&holder.since),
-        permits(holder.permits)
+        permits_suffix(holder.permits)
     );
-    add_metadata(text, &holder.metadata);
+    write_metadata(text, &holder.metadata);
 }
 
-fn add_waiter(text: &mut String, waiter: &Waiter, id: Option<&String>) {
-    let id = id.map(|id| format!("  ID {id}")).unwrap_or_default();
-    let mode = match waiter.mode {
-        Mode::Exclusive => String::new(),
-        Mode::Shared => "  shared".to_owned(),
-        Mode::Permits => permits(waiter.permits),
-    };
-    let position = waiter.position;
-    let time = span_ms(waiter.waiting_ms);
-    let _ = writeln!(
-        text,
-        "  waiter {position}  {}  for {time}{mode}{id}",
-        who(&waiter.owner, &waiter.metadata)
-    );
-    add_metadata(text, &waiter.metadata);
+fn write_waiter(text: &mut String, waiter: &Waiter, waiter_id: Option<&String>) {
+    let owner = who(&waiter.owner, &waiter.metadata);
+    let wait_time = span_ms(waiter.waiting_ms);
+    let _ = write!(text, "  waiter {}  {owner}  for {wait_time}", waiter.position);
+    match waiter.mode {
+        Mode::Exclusive => {}
+        Mode::Shared => text.push_str("  shared"),
+        Mode::Permits => text.push_str(&permits_suffix(waiter.permits)),
+    }
+    if let Some(waiter_id) = waiter_id {
+        let _ = write!(text, "  ID {waiter_id}");
+    }
+    text.push('\n');
+
+    write_metadata(text, &waiter.metadata);
 }
 
-fn permits(count: Option<u32>) -> String {
+fn write_value(text: &mut String, value: &Value, clock: &Clock) {
+    let content = escape_line(&value.value);
+    let writer = if value.current { "the current holder" } else { "a former holder" };
+    let written_at = clock.moment_of(&value.written);
+    let _ = writeln!(text, "  value   {content}  (by {writer}, {}, {written_at})", value.owner);
+}
+
+fn permits_suffix(count: Option<u32>) -> String {
     match count {
         None => String::new(),
         Some(1) => "  1 permit".to_owned(),
@@ -155,17 +184,20 @@ fn permits(count: Option<u32>) -> String {
     }
 }
 
-fn add_metadata(text: &mut String, metadata: &Metadata) {
-    for (key, value) in metadata.iter().filter(|(key, _)| *key != HOLDER_KEY) {
-        let _ = writeln!(text, "          {}: {}", escape_line(key), escape_line(value));
+fn write_metadata(text: &mut String, metadata: &Metadata) {
+    for (key, value) in metadata {
+        // The holder name is already part of the line above.
+        if key != HOLDER_KEY {
+            let _ = writeln!(text, "          {}: {}", escape_line(key), escape_line(value));
+        }
     }
 }
 
 /// Appends the number of items that the response omitted.
-fn add_more(text: &mut String, what: &str, all: u64, shown: usize) {
-    let more = all.saturating_sub(shown as u64);
-    if more > 0 {
-        let _ = writeln!(text, "  and {more} more {what}");
+fn write_omitted(text: &mut String, noun: &str, total_count: u64, listed_count: usize) {
+    let omitted_count = total_count.saturating_sub(listed_count as u64);
+    if omitted_count > 0 {
+        let _ = writeln!(text, "  and {omitted_count} more {noun}");
     }
 }
 

@@ -34,28 +34,35 @@ pub(crate) struct WatchArgs {
     count: Option<u64>,
 }
 
-pub(crate) async fn run(globals: &GlobalArgs, watch: WatchArgs) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &GlobalArgs, args: WatchArgs) -> Result<(), CliError> {
     let client = globals.client();
-    let mut events = client.watch(&watch.prefix, watch.from_revision);
+    let mut events = client.watch(&args.prefix, args.from_revision);
     let stopped = stop_signal();
     tokio::pin!(stopped);
-    let mut left = watch.count;
-    while left != Some(0) {
-        tokio::select! {
+
+    let mut printed_count = 0;
+    while args.count.is_none_or(|count| printed_count < count) {
+        let event = tokio::select! {
             () = &mut stopped => return Ok(()),
-            event = events.next() => {
-                let event = event?;
-                if event.kind == "only" {
-                    let only = serde_json::from_value(event.data).map(|Only { only }| only);
-                    note(partial_view_note(&only.unwrap_or_default()).trim_end());
-                    continue;
-                }
-                globals.show(&event.data, |_| format!("{}  {}", time(&event, &Clock::local()), line(&event)));
-                left = left.map(|left| left - 1);
-                if is_stdout_broken() {
-                    return Ok(());
-                }
-            }
+            event = events.next() => event?,
+        };
+
+        // This is no lock event. It lists the prefixes to which the caller's permissions restrict
+        // the stream, so it goes to stderr and does not count.
+        if event.kind == "only" {
+            let prefixes = serde_json::from_value(event.data).map(|Only { only }| only);
+            note(partial_view_note(&prefixes.unwrap_or_default()).trim_end());
+            continue;
+        }
+
+        globals.show(&event.data, |_| {
+            format!("{}  {}", format_time(&event, &Clock::local()), format_event(&event))
+        });
+        printed_count += 1;
+
+        // A reader such as `head` has exited, and the stream would never end by itself.
+        if is_stdout_broken() {
+            return Ok(());
         }
     }
     Ok(())
@@ -63,37 +70,41 @@ pub(crate) async fn run(globals: &GlobalArgs, watch: WatchArgs) -> Result<(), Cl
 
 /// Formats the time of an event. Gaps and events from earlier releases have none, and use the
 /// current time.
-fn time(event: &StreamEvent, clock: &Clock) -> String {
-    let at = event.data["at"].as_str().and_then(|at| at.parse().ok());
-    clock.stamp(at.unwrap_or_else(|| clock.now()))
+fn format_time(event: &StreamEvent, clock: &Clock) -> String {
+    let time = event.data["at"].as_str().and_then(|text| text.parse().ok());
+    clock.stamp(time.unwrap_or_else(|| clock.now()))
 }
 
-fn line(event: &StreamEvent) -> String {
+/// Formats an event as one line, with the fields that it has.
+fn format_event(event: &StreamEvent) -> String {
+    let data = &event.data;
     if event.kind == "gap" {
-        let oldest = &event.data["oldest_revision"];
+        let oldest = &data["oldest_revision"];
         return format!(
             "missed the events before revision {oldest}; `oarlock list` shows the current state\n"
         );
     }
-    let text = |field: &str| event.data[field].as_str().unwrap_or_default().to_owned();
-    let mut line = format!("{:<16} {:<32}", event.kind, text("lock"));
-    for (field, word) in [("token", "token"), ("queue_length", "waiting")] {
-        if let Some(number) = event.data[field].as_u64() {
-            let _ = write!(line, "  {word} {number}");
+
+    let lock = data["lock"].as_str().unwrap_or_default();
+    let mut line = format!("{:<16} {lock:<32}", event.kind);
+    for (field, label) in [("token", "token"), ("queue_length", "waiting")] {
+        if let Some(number) = data[field].as_u64() {
+            let _ = write!(line, "  {label} {number}");
         }
     }
-    if let Some(held_ms) = event.data["held_ms"].as_u64() {
-        let _ = write!(line, "  held {}", compact(held_ms));
-    }
-    if let Some(ends_in_ms) = event.data["ends_in_ms"].as_u64() {
-        let _ = write!(line, "  ends in {}", compact(ends_in_ms));
+    for (field, label) in [("held_ms", "held"), ("ends_in_ms", "ends in")] {
+        if let Some(duration_ms) = data[field].as_u64() {
+            let _ = write!(line, "  {label} {}", compact(duration_ms));
+        }
     }
     for field in ["as", "owner", "how", "reason"] {
-        let text = text(field);
+        let text = data[field].as_str().unwrap_or_default();
         if !text.is_empty() {
             let _ = write!(line, "  {field} {text}");
         }
     }
+
+    // A line break in another client's text could otherwise imitate a further event.
     format!("{}\n", escape_line(line.trim_end()))
 }
 
@@ -106,8 +117,8 @@ mod tests {
     fn event_time_falls_back_to_current_time() {
         let event = |data| StreamEvent { kind: "granted".to_owned(), revision: Some(7), data };
         let old = event(serde_json::json!({ "at": "2026-12-21T08:00:05.123Z" }));
-        assert_eq!(time(&old, &berlin()), "2026-12-21 09:00:05");
-        assert_eq!(time(&event(serde_json::json!({})), &berlin()), "2026-12-22 12:44:03");
+        assert_eq!(format_time(&old, &berlin()), "2026-12-21 09:00:05");
+        assert_eq!(format_time(&event(serde_json::json!({})), &berlin()), "2026-12-22 12:44:03");
     }
 
     #[test]
@@ -117,12 +128,12 @@ mod tests {
             revision: Some(7),
             data: serde_json::from_str(data).expect("JSON"),
         };
-        let granted = line(&event("granted", r#"{"lock":"a","token":5,"owner":"me"}"#));
+        let granted = format_event(&event("granted", r#"{"lock":"a","token":5,"owner":"me"}"#));
         assert!(granted.starts_with("granted") && granted.ends_with("  token 5  owner me\n"));
-        let ended = line(&event("released", r#"{"lock":"a","token":5,"held_ms":61000}"#));
+        let ended = format_event(&event("released", r#"{"lock":"a","token":5,"held_ms":61000}"#));
         assert!(ended.ends_with("  token 5  held 1m 1s\n"), "{ended}");
-        let frozen = line(&event("frozen", r#"{"lock":"a","reason":"b\ngranted c"}"#));
+        let frozen = format_event(&event("frozen", r#"{"lock":"a","reason":"b\ngranted c"}"#));
         assert!(frozen.ends_with("  reason b\\ngranted c\n"), "{frozen}");
-        assert!(line(&event("gap", r#"{"oldest_revision":9}"#)).contains("oarlock list"));
+        assert!(format_event(&event("gap", r#"{"oldest_revision":9}"#)).contains("oarlock list"));
     }
 }

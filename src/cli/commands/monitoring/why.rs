@@ -107,11 +107,13 @@ impl WhyArgs {
 }
 
 pub(crate) async fn why(globals: &GlobalArgs, mut args: WhyArgs) -> Result<(), CliError> {
+    // With --ci, the request gets the same build number as that of `oarlock run`.
     let WhyArgs { names, mode, options, .. } = &mut args;
-    let ordered = options.ordered_lock(names, mode.mode());
-    ci_build::complete(&globals.client(), ordered, None, options, &mut Vec::new()).await?;
+    let ordered_lock = options.ordered_lock(names, mode.mode());
+    ci_build::complete(&globals.client(), ordered_lock, None, options, &mut Vec::new()).await?;
     let request = args.into_request(globals)?;
 
+    // A pool needs some of its locks, and any other request needs all of them.
     let needed = match request.options.any {
         Some(count) => usize::try_from(count).unwrap_or(usize::MAX),
         None => request.names.len(),
@@ -123,29 +125,34 @@ pub(crate) async fn why(globals: &GlobalArgs, mut args: WhyArgs) -> Result<(), C
     }
 
     let client = globals.client();
-    let mut locks = Vec::new();
+    let mut results = Vec::new();
     for name in &request.names {
-        locks.push(dry_run(&client, name, &request).await?);
+        results.push(dry_run(&client, name, &request).await?);
     }
-    for lock in &mut locks {
+
+    // The additions are for people, and JSON keeps the server's texts. If one of their requests
+    // fails, the text stays as it is.
+    for result in &mut results {
         if globals.screen().is_some() {
-            use_local_times(&client, lock).await;
+            use_local_times(&client, result).await;
         }
         if !globals.is_json() {
-            add_delay_advice(&client, lock).await;
-            add_release_advice(&client, lock).await;
+            add_delay_advice(&client, result).await;
+            add_release_advice(&client, result).await;
         }
     }
 
-    let would_get = locks.iter().filter(|lock| lock.would_get).count() >= needed;
-    match locks.as_slice() {
-        [lock] => globals.show(lock, human_readable),
-        _ => globals.show(&MultiLockReport { would_get, needed, locks }, describe_report),
+    let would_get = results.iter().filter(|result| result.would_get).count() >= needed;
+    match results.as_slice() {
+        [result] => globals.show(result, format_result),
+        _ => globals.show(&MultiLockReport { would_get, needed, locks: results }, format_report),
     }
     if would_get {
         return Ok(());
     }
-    Err(CliError::exit(rejection::RETRY_LATER, "").with_result())
+
+    // The report has explained the obstacles, so the error has no message.
+    Err(CliError::status(rejection::RETRY_LATER))
 }
 
 /// Checks what would block the request at one of its locks.
@@ -166,10 +173,11 @@ async fn dry_run(client: &Client, lock: &str, request: &LockRequest) -> Result<D
 
 /// Rewrites the description of a freeze with local times, as in rejections. This is done only for a
 /// single freeze, because only the server can tell which of multiple freezes block the request.
-async fn use_local_times(client: &Client, found: &mut DryRun) {
-    let mut frozen: Vec<_> = found.obstacles.iter_mut().filter(|it| it.kind == "frozen").collect();
-    if let [obstacle] = frozen.as_mut_slice()
-        && let Ok(Freezes { freezes, .. }) = client.freezes_over(&found.lock).await
+async fn use_local_times(client: &Client, result: &mut DryRun) {
+    let mut freeze_obstacles: Vec<_> =
+        result.obstacles.iter_mut().filter(|obstacle| obstacle.kind == "frozen").collect();
+    if let [obstacle] = freeze_obstacles.as_mut_slice()
+        && let Ok(Freezes { freezes, .. }) = client.freezes_over(&result.lock).await
         && freezes.len() == 1
     {
         obstacle.text = rejection::frozen(&freezes, &Clock::local());
@@ -177,49 +185,55 @@ async fn use_local_times(client: &Client, found: &mut DryRun) {
 }
 
 /// Adds the command that ends a lock-delay or a minimum hold time.
-async fn add_delay_advice(client: &Client, found: &mut DryRun) {
-    if let Some(obstacle) = found.obstacles.iter_mut().find(|it| it.kind == "lock-delay")
-        && let Ok(inspected) = client.inspect_all(&found.lock, false).await
-        // With holders, the command would revoke the grant that has this token.
-        && !inspected.lock.held
-        && let Some(token) = inspected.lock.last_token
-    {
-        let when = match DelayCause::of(&inspected) {
-            DelayCause::MinimumHold => "wait, or if the work may be repeated sooner, end it",
-            DelayCause::LockDelay | DelayCause::Unknown => {
-                "if the former holder has stopped, end the lock-delay"
-            }
-        };
-        let _ = write!(
-            obstacle.text,
-            "; {when}: oarlock force-release {} --token {token} --lock-delay 0s --reason TEXT",
-            quoted(&found.lock)
-        );
+async fn add_delay_advice(client: &Client, result: &mut DryRun) {
+    let delay = result.obstacles.iter_mut().find(|obstacle| obstacle.kind == "lock-delay");
+    let Some(obstacle) = delay else { return };
+
+    // The command needs the last fencing token, which a dry run does not report.
+    let Ok(inspected) = client.inspect_all(&result.lock, false).await else { return };
+    let Some(token) = inspected.lock.last_token else { return };
+    // With holders, the command would revoke the grant that has this token.
+    if inspected.lock.held {
+        return;
     }
+
+    let advice = match DelayCause::of(&inspected) {
+        DelayCause::MinimumHold => "wait, or if the work may be repeated sooner, end it",
+        DelayCause::LockDelay | DelayCause::Unknown => {
+            "if the former holder has stopped, end the lock-delay"
+        }
+    };
+    let _ = write!(
+        obstacle.text,
+        "; {advice}: oarlock force-release {} --token {token} --lock-delay 0s --reason TEXT",
+        quoted(&result.lock)
+    );
 }
 
 /// Adds the command that releases a lock which a failed job has kept.
-async fn add_release_advice(client: &Client, found: &mut DryRun) {
-    if let Some(obstacle) = found.obstacles.iter_mut().find(|obstacle| obstacle.kind == "held")
-        && let Ok(lock) = client.inspect(&found.lock, false).await
-        && let Some(advice) = rejection::release_advice(&found.lock, &lock.holders)
+async fn add_release_advice(client: &Client, result: &mut DryRun) {
+    if let Some(obstacle) = result.obstacles.iter_mut().find(|obstacle| obstacle.kind == "held")
+        && let Ok(lock) = client.inspect(&result.lock, false).await
+        && let Some(advice) = rejection::release_advice(&result.lock, &lock.holders)
     {
         let _ = write!(obstacle.text, "; {advice}");
     }
 }
 
-fn describe_report(MultiLockReport { needed, locks, .. }: &MultiLockReport) -> String {
-    let free = locks.iter().filter(|lock| lock.would_get).count();
-    let each: String = locks.iter().map(human_readable).collect();
-    format!("{each}{free} of {} free; the request needs {needed}\n", locks.len())
+fn format_report(report: &MultiLockReport) -> String {
+    let MultiLockReport { needed, locks, .. } = report;
+    let details: String = locks.iter().map(format_result).collect();
+    let free_count = locks.iter().filter(|lock| lock.would_get).count();
+    format!("{details}{free_count} of {} free; the request needs {needed}\n", locks.len())
 }
 
-fn human_readable(found: &DryRun) -> String {
-    if found.would_get {
-        return format!("{} is free for this request\n", found.lock);
+fn format_result(result: &DryRun) -> String {
+    if result.would_get {
+        return format!("{} is free for this request\n", result.lock);
     }
-    let mut text = format!("{} is not free for this request\n", found.lock);
-    for obstacle in &found.obstacles {
+
+    let mut text = format!("{} is not free for this request\n", result.lock);
+    for obstacle in &result.obstacles {
         let reason = escape_line(&obstacle.text);
         let _ = match obstacle.kind.as_str() {
             // These descriptions begin with the state of the lock.

@@ -4,10 +4,11 @@ mod table;
 mod timeline;
 
 use std::fmt::Write as _;
+use std::slice;
 use std::time::Duration;
 
 use clap::Args;
-use oarlock_client::wire::{PastGrant, who};
+use oarlock_client::wire::{History, PastGrant, who};
 
 use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
@@ -46,61 +47,74 @@ pub(crate) struct HistoryArgs {
 }
 
 pub(crate) async fn history(globals: &GlobalArgs, args: HistoryArgs) -> Result<(), CliError> {
+    // A fencing token identifies one grant in the whole cluster, so it needs no lock name.
     let client = globals.client();
-    match (args.name, args.token) {
-        (_, Some(token)) => {
-            let grant = client.grant_of_token(token).await?;
-            globals.show(&grant, |grant| format!("{}\n{}", grant.lock, grants(&[grant])));
-        }
-        (Some(name), None) if args.timeline => timeline::show(globals, &name, args.last).await?,
-        (Some(name), None) if name.ends_with('/') => {
-            return Err(CliError::usage(
-                "history requires the name of one lock; for all locks under a prefix, add \
-                 --timeline",
-            ));
-        }
-        (Some(name), None) => {
-            let page = client.history(&name, args.before, args.limit).await?;
-            if let (Some(screen), false) = (globals.screen(), page.grants.is_empty()) {
-                Screen::print(&table::draw(&page, &screen));
-                return Ok(());
-            }
-            globals.show(&page, |page| {
-                if page.grants.is_empty() {
-                    return format!("no history for {}\n", page.lock);
-                }
-                let mut text = grants(&page.grants.iter().collect::<Vec<_>>());
-                if let Some(next) = page.next {
-                    let _ = writeln!(text, "more: --before {next}");
-                }
-                text
-            });
-        }
-        (None, None) => return Err(CliError::usage("specify a lock or --token")),
+    if let Some(token) = args.token {
+        let grant = client.grant_of_token(token).await?;
+        globals.show(&grant, |grant| {
+            format!("{}\n{}", grant.lock, format_grants(slice::from_ref(grant)))
+        });
+        return Ok(());
+    }
+
+    // Only the timeline can show multiple locks.
+    let Some(name) = args.name else { return Err(CliError::usage("specify a lock or --token")) };
+    if args.timeline {
+        return timeline::show(globals, &name, args.last).await;
+    }
+    if name.ends_with('/') {
+        return Err(CliError::usage(
+            "history requires the name of one lock; for all locks under a prefix, add --timeline",
+        ));
+    }
+
+    // A table without rows would print nothing, so an empty page uses the plain text.
+    let page = client.history(&name, args.before, args.limit).await?;
+    match globals.screen() {
+        Some(screen) if !page.grants.is_empty() => Screen::print(&table::draw(&page, &screen)),
+        _ => globals.show(&page, format_page),
     }
     Ok(())
 }
 
+fn format_page(page: &History) -> String {
+    if page.grants.is_empty() {
+        return format!("no history for {}\n", page.lock);
+    }
+
+    let mut text = format_grants(&page.grants);
+    if let Some(next) = page.next {
+        let _ = writeln!(text, "more: --before {next}");
+    }
+    text
+}
+
 /// Formats the plain text table that scripts parse. It keeps the columns of the first release;
 /// build and reason appear only on a terminal. The verified subject of a workload ends its line.
-fn grants(grants: &[&PastGrant]) -> String {
-    let row = |[token, owner, since, held, ended]: [&str; 5]| {
-        let line = format!("{token:>10}  {owner:<24} {since:<26} {held:<14} {ended}");
-        format!("{}\n", escape_line(&line))
-    };
-    let mut text = row(["TOKEN", "OWNER", "SINCE", "HELD", "ENDED"]);
+fn format_grants(grants: &[PastGrant]) -> String {
+    let mut text = format_row(["TOKEN", "OWNER", "SINCE", "HELD", "ENDED"]);
     for grant in grants {
-        let how = grant.how.as_deref().unwrap_or("still held");
-        let reason = grant.reason.as_ref().map_or(String::new(), |why| format!(": {why}"));
+        let mut last_column = grant.how.as_deref().unwrap_or("still held").to_owned();
+        if let Some(reason) = &grant.reason {
+            let _ = write!(last_column, ": {reason}");
+        }
         let workload = owners::workload(&grant.metadata);
-        let origin = if workload.is_empty() { workload } else { format!("  ({workload})") };
-        text += &row([
+        if !workload.is_empty() {
+            let _ = write!(last_column, "  ({workload})");
+        }
+
+        text += &format_row([
             &grant.token.to_string(),
             &who(&grant.owner, &grant.metadata),
             &grant.since,
             &compact(grant.held_ms),
-            &format!("{how}{reason}{origin}"),
+            &last_column,
         ]);
     }
     text
+}
+
+fn format_row([token, owner, since, held, ended]: [&str; 5]) -> String {
+    let line = format!("{token:>10}  {owner:<24} {since:<26} {held:<14} {ended}");
+    format!("{}\n", escape_line(&line))
 }

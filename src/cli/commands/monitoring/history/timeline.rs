@@ -10,80 +10,99 @@ use oarlock_client::wire::{Freeze, Lock, PastGrant, RecentGrants};
 
 use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::commands::freezes::scope::blocks;
 use crate::cli::flags::duration::ms;
 use crate::cli::output::escape::{escape_line, partial_view_note};
 use crate::cli::output::screen::{Screen, Style};
 use crate::cli::output::time_format::{Clock, from_wall_ms, now_ms, span_ms, wall_ms};
 
-/// Maximum number of locks in the chart, and of locks that are listed to find current waiters.
+/// Maximum number of locks in the chart.
 const ROWS_MAX: usize = 20;
+/// Maximum number of locks that are listed to find current waiters.
 const LOCKS_MAX: u32 = 1_000;
 /// Maximum number of current grants that a node returns. If it is reached, there may be more.
-const HELD_MAX: usize = 1_000;
-/// The default width without a terminal, and the range to which a terminal's width is clamped.
-const WIDTH: usize = 80;
-const WIDTHS: Range<usize> = 40..200;
+const HELD_GRANTS_MAX: usize = 1_000;
+/// The width of the chart without a terminal.
+const WIDTH_DEFAULT: usize = 80;
+/// The range to which a terminal's width is clamped.
+const WIDTH_MIN: usize = 40;
+const WIDTH_MAX: usize = 200;
 /// Width of the label column.
-const MARGIN: usize = 10;
+const LABEL_WIDTH: usize = 10;
 /// Minimum number of characters between two labels of the time axis.
-const TICK: u64 = 10;
-/// The possible intervals between axis labels, in minutes. Longer intervals are whole days.
-const STEPS: [u64; 11] = [1, 2, 5, 10, 15, 30, 60, 120, 180, 360, 720];
+const TICK_DISTANCE_MIN: u64 = 10;
+/// The possible intervals between axis labels. Longer intervals are whole days.
+const TICK_INTERVALS_MINUTES: [u64; 11] = [1, 2, 5, 10, 15, 30, 60, 120, 180, 360, 720];
 const DAY_MS: u64 = 86_400_000;
 /// The letters for holders. Current holders get one first, then those with the longest total hold
 /// time.
 const LETTERS: &str = "abcdefgh";
 /// Shorter waits are not drawn, because they do not explain a slow deployment.
-const WAIT_MS: u64 = 1_000;
+const WAIT_MS_MIN: u64 = 1_000;
 
 /// Draws the recent history of a lock or, if `name` ends with a slash, of all locks under it.
 pub(crate) async fn show(
     globals: &GlobalArgs,
     name: &str,
-    at_most: Duration,
+    range_max: Duration,
 ) -> Result<(), CliError> {
+    // The history has neither the current waiters nor the active freezes, so they are read too.
     let client = globals.client();
-    let prefix = if name == "/" { "" } else { name };
     let locks = if name.ends_with('/') {
+        let prefix = if name == "/" { "" } else { name };
         client.list_visible(prefix, LOCKS_MAX, None).await?.page.locks
     } else {
         vec![client.inspect(name, false).await?]
     };
     let freezes = client.freezes("").await?.freezes;
     let recent = client.recent_grants(name).await?;
-    let size = rustix::termios::tcgetwinsize(std::io::stdout());
-    let width = size.ok().map(|size| usize::from(size.ws_col)).filter(|width| *width > 0);
-    let width = width.unwrap_or(WIDTH).clamp(WIDTHS.start, WIDTHS.end);
-    let text = |recent: &RecentGrants| {
+
+    let width = chart_width();
+    let draw_chart = |recent: &RecentGrants| {
         let mut recent = recent.clone();
         let mut locks = locks.clone();
-        show_holders(globals, &mut recent, &mut locks);
-        let recent = &recent;
-        let now_ms = now_ms();
-        let picture =
-            Picture { recent, locks: &locks, freezes: &freezes, now_ms, clock: Clock::local() };
-        picture.draw(name, ms(at_most), width) + &partial_view_note(&recent.only)
+        use_display_names(globals, &mut recent, &mut locks);
+        let timeline = Timeline {
+            recent: &recent,
+            locks: &locks,
+            freezes: &freezes,
+            now_ms: now_ms(),
+            clock: Clock::local(),
+        };
+        timeline.draw(name, ms(range_max), width) + &partial_view_note(&recent.only)
     };
-    globals.draw(&recent, |recent, screen| painted_timeline(&text(recent), screen), text);
+    globals.draw(&recent, |recent, screen| paint_chart(&draw_chart(recent), screen), draw_chart);
     Ok(())
 }
 
+fn chart_width() -> usize {
+    // A pipe has no size, and a terminal that does not know its size reports 0.
+    match rustix::termios::tcgetwinsize(std::io::stdout()) {
+        Ok(size) if size.ws_col > 0 => usize::from(size.ws_col).clamp(WIDTH_MIN, WIDTH_MAX),
+        _ => WIDTH_DEFAULT,
+    }
+}
+
 /// Replaces each owner with its display name, which includes the holder name.
-fn show_holders(globals: &GlobalArgs, recent: &mut RecentGrants, locks: &mut [Lock]) {
-    let grants = recent.grants.iter_mut().map(|it| (&mut it.owner, &it.metadata));
-    let present = locks.iter_mut().flat_map(|lock| {
-        let holders = lock.holders.iter_mut().map(|it| (&mut it.owner, &it.metadata));
-        holders.chain(lock.waiters.iter_mut().map(|it| (&mut it.owner, &it.metadata)))
-    });
-    for (owner, metadata) in grants.chain(present) {
-        *owner = globals.display_name(owner, metadata);
+fn use_display_names(globals: &GlobalArgs, recent: &mut RecentGrants, locks: &mut [Lock]) {
+    for grant in &mut recent.grants {
+        grant.owner = globals.display_name(&grant.owner, &grant.metadata);
+    }
+    for lock in locks {
+        for holder in &mut lock.holders {
+            holder.owner = globals.display_name(&holder.owner, &holder.metadata);
+        }
+        for waiter in &mut lock.waiters {
+            waiter.owner = globals.display_name(&waiter.owner, &waiter.metadata);
+        }
     }
 }
 
 /// The inputs of a timeline: history, current state, and the reader's clock.
-struct Picture<'a> {
+struct Timeline<'a> {
     recent: &'a RecentGrants,
     locks: &'a [Lock],
+    /// The active freezes. Those that have ended are in `recent`.
     freezes: &'a [Freeze],
     now_ms: u64,
     clock: Clock,
@@ -92,11 +111,11 @@ struct Picture<'a> {
 /// One hold, wait or freeze, with times in milliseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Span<'a> {
-    from: u64,
-    until: u64,
+    from_ms: u64,
+    until_ms: u64,
     owner: &'a str,
     /// The total duration. `None` for a hold or freeze that has not ended.
-    whole_ms: Option<u64>,
+    duration_ms: Option<u64>,
 }
 
 /// The holds and waits of one lock, as drawn in the ASCII chart of `oarlock history --timeline`.
@@ -104,297 +123,400 @@ struct Span<'a> {
 struct Row<'a> {
     holds: Vec<Span<'a>>,
     waits: Vec<Span<'a>>,
-    present: Option<&'a Lock>,
+    /// The current state, or `None` if only the history knows the lock.
+    current: Option<&'a Lock>,
 }
 
-impl<'a> Picture<'a> {
-    fn draw(&self, name: &str, at_most_ms: u64, width: usize) -> String {
+impl<'a> Timeline<'a> {
+    /// Renders the chart without colours: a heading, the rows of each lock, the axis and a legend.
+    fn draw(&self, name: &str, range_ms_max: u64, width: usize) -> String {
+        // The chart ends now. It starts at the earliest span, unless that exceeds the range.
         let mut rows = self.rows();
         let spans = rows.values().flat_map(|row| row.holds.iter().chain(&row.waits));
-        let earliest = spans.map(|span| span.from).min().unwrap_or(self.now_ms);
-        let range_ms = (self.now_ms - earliest.min(self.now_ms)).min(at_most_ms);
-        let scale = Scale::new(range_ms, self.now_ms, width - MARGIN);
+        let earliest_ms = spans.map(|span| span.from_ms).min().unwrap_or(self.now_ms);
+        let range_ms = self.now_ms.saturating_sub(earliest_ms).min(range_ms_max);
+        let scale = Scale::new(range_ms, self.now_ms, width - LABEL_WIDTH);
+
+        // Drop the spans that ended before the chart starts, and the locks that have no others.
         for row in rows.values_mut() {
-            row.holds.retain(|span| span.until > scale.from);
-            row.waits.retain(|span| span.until > scale.from);
+            row.holds.retain(|span| span.until_ms > scale.from_ms);
+            row.waits.retain(|span| span.until_ms > scale.from_ms);
         }
         rows.retain(|_, row| !row.holds.is_empty() || !row.waits.is_empty());
         if rows.is_empty() {
             return format!("no history for {name}\n");
         }
+
+        // Keep the most contended locks: sort by the current wait, then by the longest wait.
         let mut rows: Vec<_> = rows.into_iter().collect();
-        // Sort by the current wait, then by the longest wait.
-        rows.sort_by_key(|(_, row)| Reverse((row.waiting_ms(), row.longest().map(|it| it.0))));
-        let left = rows.len().saturating_sub(ROWS_MAX);
+        rows.sort_by_key(|(_, row)| {
+            let longest_wait_ms = row.longest_wait().map(|(wait_ms, _)| wait_ms);
+            Reverse((row.current_wait_ms(), longest_wait_ms))
+        });
+        let omitted_count = rows.len().saturating_sub(ROWS_MAX);
         rows.truncate(ROWS_MAX);
-        let letters = letters(&rows);
-        let each = span_ms(scale.cell_ms);
+
+        let letters = assign_letters(&rows);
+        let column_time = span_ms(scale.column_ms);
         let zone = self.clock.zone();
-        let mut text = format!("{name}: each character is {each}, up to now, in {zone}\n");
+        let mut text = format!("{name}: each character is {column_time}, up to now, in {zone}\n");
         for (lock, row) in &rows {
-            let _infallible =
-                writeln!(text, "\n{}", escape_line(&format!("{lock}  {}", row.facts())));
-            line(&mut text, "held", &scale.held(row, &letters, self.complete_from()));
-            line(&mut text, "waiting", &scale.waiting(row));
-            line(&mut text, "frozen", &scale.frozen(&self.freezes_over(lock)));
+            let _ = writeln!(text, "\n{}", escape_line(&format!("{lock}  {}", row.summary())));
+            write_row(&mut text, "held", &scale.draw_holds(row, &letters, self.complete_from_ms()));
+            write_row(&mut text, "waiting", &scale.draw_waits(row));
+            write_row(&mut text, "frozen", &scale.draw_freezes(&self.freezes_over(lock)));
         }
-        line(&mut text, "", &scale.axis(&self.clock));
-        if left > 0 {
-            let held = self.recent.grants.iter().filter(|grant| grant.until.is_none()).count();
-            let least = if held < HELD_MAX { "" } else { "at least " };
-            let _infallible = writeln!(text, "{least}{left} more locks: use a longer prefix");
+        write_row(&mut text, "", &scale.draw_axis(&self.clock));
+
+        // If the node has truncated its response, even more locks may be missing.
+        if omitted_count > 0 {
+            let held_grants = self.recent.grants.iter().filter(|grant| grant.until.is_none());
+            let at_least = if held_grants.count() < HELD_GRANTS_MAX { "" } else { "at least " };
+            let _ = writeln!(text, "{at_least}{omitted_count} more locks: use a longer prefix");
         }
+
         text.push('\n');
-        let mut letters: Vec<_> = letters.into_iter().collect();
-        letters.sort_by_key(|(_, letter)| *letter);
-        for (owner, letter) in letters {
-            let _infallible = writeln!(text, "{letter} {}", escape_line(owner));
-        }
-        text.push_str("# others, * multiple, . free, ? unknown; digits count the waiters\n");
+        write_legend(&mut text, &letters);
         text
     }
 
     /// Returns the time before which the history may be incomplete.
-    fn complete_from(&self) -> u64 {
+    fn complete_from_ms(&self) -> u64 {
         self.recent.complete_from.as_deref().and_then(wall_ms).unwrap_or(0)
     }
 
+    /// Collects the holds and waits of each lock, by its name.
     fn rows(&self) -> BTreeMap<&'a str, Row<'a>> {
         let mut rows: BTreeMap<&str, Row<'_>> = BTreeMap::new();
-        let mut known = BTreeSet::new();
+
         // A grant that ended during the server's scan is listed twice, and the ended copy wins.
-        let (held, ended): (Vec<_>, Vec<_>) =
+        let (current, ended): (Vec<_>, Vec<_>) =
             self.recent.grants.iter().partition(|grant| grant.until.is_none());
-        for grant in ended.into_iter().chain(held) {
-            if !known.insert(grant.token) {
+        let mut seen_tokens = BTreeSet::new();
+        for grant in ended.into_iter().chain(current) {
+            if !seen_tokens.insert(grant.token) {
                 continue;
             }
-            let span = self.span(grant);
+
+            // The wait of a grant ends where its hold starts.
+            let hold = self.span_of(grant);
             let row = rows.entry(&grant.lock).or_default();
-            if grant.waited_ms >= WAIT_MS {
-                let from = span.from.saturating_sub(grant.waited_ms);
-                let whole_ms = Some(grant.waited_ms);
-                row.waits.push(Span { from, until: span.from, owner: &grant.owner, whole_ms });
+            if grant.waited_ms >= WAIT_MS_MIN {
+                row.waits.push(Span {
+                    from_ms: hold.from_ms.saturating_sub(grant.waited_ms),
+                    until_ms: hold.from_ms,
+                    owner: &grant.owner,
+                    duration_ms: Some(grant.waited_ms),
+                });
             }
-            row.holds.push(span);
+            row.holds.push(hold);
         }
+
+        // Current waiters have no grant yet, so the history does not contain them.
         for lock in self.locks {
             let row = rows.entry(&lock.lock).or_default();
-            row.present = Some(lock);
-            row.waits.extend(lock.waiters.iter().map(|waiter| Span {
-                from: self.now_ms.saturating_sub(waiter.waiting_ms),
-                until: self.now_ms,
-                owner: &waiter.owner,
-                whole_ms: Some(waiter.waiting_ms),
-            }));
+            row.current = Some(lock);
+            for waiter in &lock.waiters {
+                row.waits.push(Span {
+                    from_ms: self.now_ms.saturating_sub(waiter.waiting_ms),
+                    until_ms: self.now_ms,
+                    owner: &waiter.owner,
+                    duration_ms: Some(waiter.waiting_ms),
+                });
+            }
         }
         rows
     }
 
-    fn span(&self, grant: &'a PastGrant) -> Span<'a> {
-        let ended = grant.until.as_deref().and_then(wall_ms);
-        let until = ended.unwrap_or(self.now_ms);
-        Span {
-            from: until.saturating_sub(grant.held_ms),
-            until,
-            owner: &grant.owner,
-            whole_ms: ended.map(|_| grant.held_ms),
-        }
+    /// Returns the span of a grant or of an ended freeze. A current grant lasts until now.
+    fn span_of(&self, grant: &'a PastGrant) -> Span<'a> {
+        let (until_ms, duration_ms) = match grant.until.as_deref().and_then(wall_ms) {
+            Some(ended_at_ms) => (ended_at_ms, Some(grant.held_ms)),
+            None => (self.now_ms, None),
+        };
+        let from_ms = until_ms.saturating_sub(grant.held_ms);
+        Span { from_ms, until_ms, owner: &grant.owner, duration_ms }
     }
 
+    /// Returns the ended freezes that blocked the lock, and then the active ones.
     fn freezes_over(&self, lock: &str) -> Vec<Span<'a>> {
-        let covers = |name: &str| {
-            name == "/" || name == lock || (name.ends_with('/') && lock.starts_with(name))
-        };
-        let is_frozen =
-            |name: &str, except: &[String]| covers(name) && !except.iter().any(|open| covers(open));
-        let ended = self.recent.freezes.iter().filter(|freeze| {
-            let except = self.recent.except.get(&freeze.token.to_string());
-            is_frozen(&freeze.lock, except.map_or(&[], Vec::as_slice))
-        });
-        let in_force = self.freezes.iter().filter(|it| is_frozen(&it.name, &it.except));
-        let now = in_force.map(|freeze| Span {
-            from: wall_ms(&freeze.since).unwrap_or(self.now_ms),
-            until: self.now_ms,
-            owner: &freeze.owner,
-            whole_ms: None,
-        });
-        ended.map(|it| self.span(it)).chain(now).collect()
+        let mut spans = Vec::new();
+
+        // An ended freeze has the form of a grant, so its exceptions are listed separately.
+        for freeze in &self.recent.freezes {
+            let exceptions = self.recent.except.get(&freeze.token.to_string());
+            if blocks(&freeze.lock, exceptions.map_or(&[], Vec::as_slice), lock) {
+                spans.push(self.span_of(freeze));
+            }
+        }
+
+        for freeze in self.freezes {
+            if blocks(&freeze.name, &freeze.except, lock) {
+                spans.push(Span {
+                    from_ms: wall_ms(&freeze.since).unwrap_or(self.now_ms),
+                    until_ms: self.now_ms,
+                    owner: &freeze.owner,
+                    duration_ms: None,
+                });
+            }
+        }
+        spans
     }
 }
 
 impl Row<'_> {
-    fn waiting_ms(&self) -> u64 {
-        self.present.and_then(|lock| lock.waiters.first()).map_or(0, |first| first.waiting_ms)
+    /// Returns the time for which the first waiter has been queued, or 0 without waiters.
+    fn current_wait_ms(&self) -> u64 {
+        let Some(lock) = self.current else { return 0 };
+        lock.waiters.first().map_or(0, |waiter| waiter.waiting_ms)
     }
 
-    fn longest(&self) -> Option<(u64, &str)> {
-        self.waits.iter().filter_map(|wait| Some((wait.whole_ms?, wait.owner))).max()
+    /// Returns the duration and the owner of the longest wait.
+    fn longest_wait(&self) -> Option<(u64, &str)> {
+        self.waits.iter().filter_map(|wait| Some((wait.duration_ms?, wait.owner))).max()
     }
 
     /// Summarizes the current holder and waiters, the median hold and the longest wait.
-    fn facts(&self) -> String {
-        let mut facts = Vec::new();
-        if let Some(holder) = self.present.and_then(|lock| lock.holders.first()) {
-            facts.push(format!("held by {} for {}", holder.owner, span_ms(holder.held_ms)));
+    fn summary(&self) -> String {
+        let mut parts = Vec::new();
+        if let Some(lock) = self.current {
+            if let Some(holder) = lock.holders.first() {
+                parts.push(format!("held by {} for {}", holder.owner, span_ms(holder.held_ms)));
+            }
+            if let Some(waiter) = lock.waiters.first() {
+                let wait_time = span_ms(waiter.waiting_ms);
+                parts.push(format!(
+                    "{} waiting, {} for {wait_time}",
+                    lock.queue_length, waiter.owner
+                ));
+            }
         }
-        if let Some(lock) = self.present
-            && let Some(first) = lock.waiters.first()
-        {
-            let (count, time) = (lock.queue_length, span_ms(first.waiting_ms));
-            facts.push(format!("{count} waiting, {} for {time}", first.owner));
+
+        // Only the holds that have ended have a duration.
+        let durations_ms = self.holds.iter().filter_map(|hold| hold.duration_ms).collect();
+        if let Some(median_ms) = median(durations_ms) {
+            parts.push(format!("median hold {}", span_ms(median_ms)));
         }
-        let holds = self.holds.iter().filter_map(|hold| hold.whole_ms);
-        facts.extend(median(holds.collect()).map(|ms| format!("median hold {}", span_ms(ms))));
-        let longest = self.longest();
-        facts.extend(longest.map(|(ms, owner)| format!("longest wait {}, {owner}", span_ms(ms))));
-        facts.join("; ")
+        if let Some((wait_ms, owner)) = self.longest_wait() {
+            parts.push(format!("longest wait {}, {owner}", span_ms(wait_ms)));
+        }
+        parts.join("; ")
     }
 }
 
 /// The time axis of `oarlock history --timeline`, which maps times to the columns of the ASCII
 /// chart.
 struct Scale {
-    from: u64,
-    cell_ms: u64,
-    columns: usize,
+    /// The start of the first column, in milliseconds since the Unix epoch.
+    from_ms: u64,
+    /// The time that one column covers.
+    column_ms: u64,
+    column_count: usize,
 }
 
 impl Scale {
     /// Rounds the time per column up to whole seconds, minutes or hours.
-    fn new(range_ms: u64, until: u64, columns: usize) -> Self {
-        let exact_ms = range_ms.div_ceil(columns as u64).max(1);
+    fn new(range_ms: u64, until_ms: u64, column_count: usize) -> Self {
+        let exact_ms = range_ms.div_ceil(column_count as u64).max(1);
         let unit_ms = match exact_ms {
             ..=30_000 => 1_000,
             30_001..=1_800_000 => 60_000,
             _ => 3_600_000,
         };
-        let cell_ms = exact_ms.next_multiple_of(unit_ms);
-        Self { from: until.saturating_sub(cell_ms * columns as u64), cell_ms, columns }
+        let column_ms = exact_ms.next_multiple_of(unit_ms);
+
+        // The end is fixed, so rounding up extends the chart into the past.
+        let from_ms = until_ms.saturating_sub(column_ms * column_count as u64);
+        Self { from_ms, column_ms, column_count }
     }
 
-    /// Returns the columns that a span covers, which is always at least one.
-    fn cells(&self, span: &Span<'_>) -> Range<usize> {
-        let cell = |at: u64| {
-            let at = usize::try_from(at.saturating_sub(self.from) / self.cell_ms);
-            at.unwrap_or(usize::MAX).min(self.columns - 1)
-        };
-        let first = cell(span.from);
-        first..cell(span.until.saturating_sub(1)).max(first) + 1
+    /// Returns the column of a time. A time outside the chart belongs to the nearest column.
+    fn column_at(&self, at_ms: u64) -> usize {
+        let column = at_ms.saturating_sub(self.from_ms) / self.column_ms;
+        usize::try_from(column).unwrap_or(usize::MAX).min(self.column_count - 1)
+    }
+
+    /// Returns the columns from one time up to another, which are always at least one.
+    fn columns(&self, from_ms: u64, until_ms: u64) -> Range<usize> {
+        // The end is exclusive: a span that ends on a boundary does not touch the next column.
+        let first = self.column_at(from_ms);
+        let last = self.column_at(until_ms.saturating_sub(1)).max(first);
+        first..last + 1
     }
 
     /// Renders the row of holders. Each column shows the holder that held the lock for most of its
     /// time.
-    fn held(&self, row: &Row<'_>, letters: &BTreeMap<&str, char>, complete_from: u64) -> String {
-        let mut cells = vec![(0, '.'); self.columns];
-        let mut whole = vec![0_usize; self.columns];
-        let known = Span { from: self.from, until: complete_from, owner: "", whole_ms: None };
-        if complete_from > self.from {
-            cells[self.cells(&known)].fill((0, '?'));
+    fn draw_holds(
+        &self,
+        row: &Row<'_>,
+        letters: &BTreeMap<&str, char>,
+        complete_from_ms: u64,
+    ) -> String {
+        // Each cell has a weight and a symbol. Where the history may be incomplete, the absence of
+        // a hold does not show that the lock was free.
+        let mut cells = vec![(0, '.'); self.column_count];
+        if complete_from_ms > self.from_ms {
+            cells[self.columns(self.from_ms, complete_from_ms)].fill((0, '?'));
         }
+
+        let mut short_hold_counts = vec![0_usize; self.column_count];
         for hold in &row.holds {
             let letter = letters.get(hold.owner).copied().unwrap_or('#');
-            let range = self.cells(hold);
-            if range.len() == 1 {
-                whole[range.start] += 1;
+            let columns = self.columns(hold.from_ms, hold.until_ms);
+            if columns.len() == 1 {
+                short_hold_counts[columns.start] += 1;
             }
-            for at in range {
-                let begin = self.from + at as u64 * self.cell_ms;
-                let end = hold.until.min(begin + self.cell_ms);
-                let share = end.saturating_sub(hold.from.max(begin)) + 1;
-                cells[at] = cells[at].max((share, letter));
+            for column in columns {
+                let column_from_ms = self.from_ms + column as u64 * self.column_ms;
+                let overlap_from_ms = hold.from_ms.max(column_from_ms);
+                let overlap_until_ms = hold.until_ms.min(column_from_ms + self.column_ms);
+                // Adding 1 lets even a hold of 0 ms outweigh an empty cell.
+                let weight = overlap_until_ms.saturating_sub(overlap_from_ms) + 1;
+                cells[column] = cells[column].max((weight, letter));
             }
         }
-        let character = |((_, letter), whole)| if whole > 1 { '*' } else { letter };
-        cells.into_iter().zip(whole).map(character).collect()
+
+        // If multiple holds lie within one column, a letter would hide all but one of them.
+        let mut text = String::new();
+        for ((_, symbol), short_hold_count) in cells.into_iter().zip(short_hold_counts) {
+            text.push(if short_hold_count > 1 { '*' } else { symbol });
+        }
+        text
     }
 
-    fn waiting(&self, row: &Row<'_>) -> String {
-        let mut counts = vec![0_u32; self.columns];
+    /// Renders the number of waiters in each column, with `+` for more than 9.
+    fn draw_waits(&self, row: &Row<'_>) -> String {
+        let mut counts = vec![0_u32; self.column_count];
         for wait in &row.waits {
-            counts[self.cells(wait)].iter_mut().for_each(|count| *count += 1);
+            for count in &mut counts[self.columns(wait.from_ms, wait.until_ms)] {
+                *count += 1;
+            }
         }
-        let digit =
-            |count| if count == 0 { ' ' } else { char::from_digit(count, 10).unwrap_or('+') };
-        counts.into_iter().map(digit).collect()
+
+        counts
+            .into_iter()
+            .map(|count| if count == 0 { ' ' } else { char::from_digit(count, 10).unwrap_or('+') })
+            .collect()
     }
 
-    fn frozen(&self, freezes: &[Span<'_>]) -> String {
-        let mut cells = vec![' '; self.columns];
-        for freeze in freezes.iter().filter(|it| it.until > self.from) {
-            cells[self.cells(freeze)].fill('=');
+    fn draw_freezes(&self, freezes: &[Span<'_>]) -> String {
+        let mut cells = vec![' '; self.column_count];
+        for freeze in freezes {
+            // A freeze that ended before the chart would otherwise appear in its first column.
+            if freeze.until_ms > self.from_ms {
+                cells[self.columns(freeze.from_ms, freeze.until_ms)].fill('=');
+            }
         }
         cells.into_iter().collect()
     }
 
     /// Renders the time axis, with labels at round times.
-    fn axis(&self, clock: &Clock) -> String {
-        let least_ms = TICK * self.cell_ms;
-        let within_a_day = STEPS.iter().map(|minutes| minutes * 60_000).find(|ms| *ms >= least_ms);
-        let step_ms = within_a_day.unwrap_or_else(|| least_ms.next_multiple_of(DAY_MS));
-        let since_midnight_ms = ms(clock.since_midnight(from_wall_ms(self.from)));
-        let mut after_ms =
-            since_midnight_ms.next_multiple_of(step_ms.min(DAY_MS)) - since_midnight_ms;
+    fn draw_axis(&self, clock: &Clock) -> String {
+        // Choose the shortest interval at which the labels do not touch.
+        let interval_ms_min = TICK_DISTANCE_MIN * self.column_ms;
+        let interval_ms = TICK_INTERVALS_MINUTES
+            .iter()
+            .map(|minutes| minutes * 60_000)
+            .find(|interval_ms| *interval_ms >= interval_ms_min)
+            .unwrap_or_else(|| interval_ms_min.next_multiple_of(DAY_MS));
+        let shows_days = interval_ms >= DAY_MS;
+
+        // The first label is at a multiple of the interval in local time, or at the next midnight.
+        let since_midnight_ms = ms(clock.since_midnight(from_wall_ms(self.from_ms)));
+        let mut offset_ms =
+            since_midnight_ms.next_multiple_of(interval_ms.min(DAY_MS)) - since_midnight_ms;
+
+        // Add labels until one would extend beyond the chart.
         let mut text = String::new();
         loop {
-            let at = from_wall_ms(self.from + after_ms);
-            let label = if within_a_day.is_some() { clock.time_of_day(at) } else { clock.day(at) };
-            let column = usize::try_from(after_ms / self.cell_ms).unwrap_or(self.columns);
-            if column + label.len() >= self.columns {
+            let time = from_wall_ms(self.from_ms + offset_ms);
+            let label = if shows_days { clock.day(time) } else { clock.time_of_day(time) };
+            let column = usize::try_from(offset_ms / self.column_ms).unwrap_or(self.column_count);
+            if column + label.len() >= self.column_count {
                 return text;
             }
             text = format!("{text:<column$}|{label}");
-            after_ms += step_ms;
+            offset_ms += interval_ms;
         }
     }
 }
 
-/// Assigns [`LETTERS`] to holders.
-fn letters<'a>(rows: &[(&str, Row<'a>)]) -> BTreeMap<&'a str, char> {
-    let mut held: BTreeMap<&str, (bool, u64)> = BTreeMap::new();
+/// Assigns [`LETTERS`] to holders. The remaining holders have no entry, and are drawn as `#`.
+fn assign_letters<'a>(rows: &[(&str, Row<'a>)]) -> BTreeMap<&'a str, char> {
+    let mut rank_by_owner: BTreeMap<&str, (bool, u64)> = BTreeMap::new();
     for hold in rows.iter().flat_map(|(_, row)| &row.holds) {
-        let (holds_now, held_ms) = held.entry(hold.owner).or_default();
-        *holds_now |= hold.whole_ms.is_none();
-        *held_ms += hold.until - hold.from;
+        let (is_current_holder, total_ms) = rank_by_owner.entry(hold.owner).or_default();
+        *is_current_holder |= hold.duration_ms.is_none();
+        *total_ms += hold.until_ms - hold.from_ms;
     }
-    let mut owners: Vec<(&str, (bool, u64))> = held.into_iter().collect();
-    owners.sort_by_key(|(_, held)| Reverse(*held));
-    owners.into_iter().zip(LETTERS.chars()).map(|((owner, _), letter)| (owner, letter)).collect()
+
+    let mut ranking: Vec<_> = rank_by_owner.into_iter().collect();
+    ranking.sort_by_key(|(_, rank)| Reverse(*rank));
+    ranking.into_iter().map(|(owner, _)| owner).zip(LETTERS.chars()).collect()
 }
 
 /// Returns the median, or the lower of the two middle values.
 fn median(mut numbers: Vec<u64>) -> Option<u64> {
+    if numbers.is_empty() {
+        return None;
+    }
     numbers.sort_unstable();
-    numbers.get(numbers.len().checked_sub(1)? / 2).copied()
+    Some(numbers[(numbers.len() - 1) / 2])
 }
 
-/// Appends a row unless it is blank.
-fn line(text: &mut String, what: &str, cells: &str) {
+/// Appends a row unless it is blank. The indentation and the label take up [`LABEL_WIDTH`].
+fn write_row(text: &mut String, label: &str, cells: &str) {
     if !cells.trim().is_empty() {
-        let _infallible = writeln!(text, "  {what:<8}{}", cells.trim_end());
+        let _ = writeln!(text, "  {label:<8}{}", cells.trim_end());
     }
 }
 
-/// Colours the rows of a timeline. These are the indented lines after a lock's heading, which
-/// itself follows an empty line.
-fn painted_timeline(text: &str, screen: &Screen) -> String {
-    let paint = |what: &str, cell: u8| match (what.trim(), cell) {
+fn write_legend(text: &mut String, letters: &BTreeMap<&str, char>) {
+    let mut entries: Vec<_> = letters.iter().collect();
+    entries.sort_by_key(|(_, letter)| **letter);
+    for (owner, letter) in entries {
+        let _ = writeln!(text, "{letter} {}", escape_line(owner));
+    }
+    text.push_str("# others, * multiple, . free, ? unknown; digits count the waiters\n");
+}
+
+/// Colours the rows of a chart, and leaves its other lines plain.
+fn paint_chart(text: &str, screen: &Screen) -> String {
+    let mut painted = String::new();
+    let mut previous_line = "";
+    for line in text.lines() {
+        // Rows are indented. A lock's heading could look like one, because its name may start with
+        // spaces, but a heading follows an empty line.
+        let is_row = !previous_line.is_empty() && line.starts_with("  ") && line.is_ascii();
+        if is_row && let Some((label, cells)) = line.split_at_checked(LABEL_WIDTH) {
+            painted.push_str(label);
+            painted.push_str(&paint_cells(label.trim(), cells, screen));
+        } else {
+            painted.push_str(&screen.paint(Style::Plain, line));
+        }
+        painted.push('\n');
+        previous_line = line;
+    }
+    painted
+}
+
+/// Colours the cells of one row, with one escape sequence for each run of the same style.
+fn paint_cells(label: &str, cells: &str, screen: &Screen) -> String {
+    cells
+        .as_bytes()
+        .chunk_by(|left, right| cell_style(label, *left) == cell_style(label, *right))
+        .map(|run| screen.paint(cell_style(label, run[0]), &String::from_utf8_lossy(run)))
+        .collect()
+}
+
+fn cell_style(label: &str, cell: u8) -> Style {
+    match (label, cell) {
         (_, b' ') | ("held", b'#' | b'*') => Style::Plain,
         ("waiting", _) => Style::Warning,
         ("frozen", _) => Style::Alarm,
         ("held", letter @ b'a'..=b'z') => Style::Series(letter - b'a'),
         _ => Style::Faint,
-    };
-    let line = |(before, line): (&str, &str)| match line.split_at_checked(MARGIN) {
-        Some((what, cells)) if !before.is_empty() && line.starts_with("  ") && line.is_ascii() => {
-            let runs = cells.as_bytes().chunk_by(|a, b| paint(what, *a) == paint(what, *b));
-            let painted =
-                runs.map(|run| screen.paint(paint(what, run[0]), &String::from_utf8_lossy(run)));
-            format!("{what}{}\n", painted.collect::<String>())
-        }
-        _ => screen.paint(Style::Plain, line) + "\n",
-    };
-    [""].into_iter().chain(text.lines()).zip(text.lines()).map(line).collect()
+    }
 }
 
 #[cfg(test)]
@@ -421,8 +543,8 @@ mod tests {
         recent.complete_from = Some(complete_from.to_owned());
         let now_ms = wall_ms(NOW).expect("a time");
         let clock = Clock::of(TimeZone::UTC);
-        let picture = Picture { recent: &recent, locks: &[], freezes: &[], now_ms, clock };
-        picture.draw("deploy/", 3_600_000, MARGIN + 60)
+        let timeline = Timeline { recent: &recent, locks: &[], freezes: &[], now_ms, clock };
+        timeline.draw("deploy/", 3_600_000, LABEL_WIDTH + 60)
     }
 
     #[test]
@@ -445,7 +567,7 @@ mod tests {
         assert_eq!(line("waiting"), "11111", "{text}");
         let axis = Scale::new(3_600_000, wall_ms(NOW).expect("a time") + 420_000, 60);
         let ticks = "   |19:10    |19:20    |19:30    |19:40    |19:50    |20:00";
-        assert_eq!(axis.axis(&Clock::of(TimeZone::UTC)), ticks);
+        assert_eq!(axis.draw_axis(&Clock::of(TimeZone::UTC)), ticks);
         assert_eq!(line("frozen"), "=====", "{text}");
         assert!(text.contains("median hold 2 min; longest wait 5 min, ann"), "{text}");
         assert!(
@@ -468,9 +590,9 @@ mod tests {
         let freezes = [serde_json::from_value(in_force).expect("a freeze")];
         let now_ms = wall_ms(NOW).expect("a time");
         let clock = Clock::of(TimeZone::UTC);
-        let picture = Picture { recent: &recent, locks: &[], freezes: &freezes, now_ms, clock };
+        let timeline = Timeline { recent: &recent, locks: &[], freezes: &freezes, now_ms, clock };
         let have_ended = |lock| -> Vec<bool> {
-            picture.freezes_over(lock).iter().map(|span| span.whole_ms.is_some()).collect()
+            timeline.freezes_over(lock).iter().map(|span| span.duration_ms.is_some()).collect()
         };
         assert_eq!(have_ended("deploy/web"), [true, false]);
         assert_eq!(have_ended("deploy/eu/web"), [false]);

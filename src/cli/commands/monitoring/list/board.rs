@@ -2,18 +2,20 @@
 //! one row per lock.
 
 use std::collections::BTreeMap;
+use std::fmt::Write as _;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use oarlock_client::wire::{
-    Freeze, Freezes, Lock, Mode, Overview, OverviewLock, Plan, PlanState, Staleness,
+    Freeze, Freezes, Holder, Lock, Mode, Overview, OverviewLock, Plan, PlanState, Staleness,
 };
 use oarlock_client::{Client, ClientError};
 use tokio::time::timeout;
 
 use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::commands::freezes::table::{covered, plan_times};
+use crate::cli::commands::freezes::scope::{blocks, overlaps};
+use crate::cli::commands::freezes::table::{effective_window, format_scope, plan_times};
 use crate::cli::commands::monitoring::list::ListArgs;
 use crate::cli::output::escape::partial_view_note;
 use crate::cli::output::owners::short_name;
@@ -23,18 +25,22 @@ use crate::cli::output::table::{Cell, Fit, Table};
 use crate::cli::output::time_format::{Clock, span_ms};
 
 /// Maximum staleness of a node that is in contact with a leader.
-const FRESH_MS: u64 = 3_000;
+const STALENESS_MS_MAX: u64 = 3_000;
 /// Timeout of the extra requests after a stale response: for the other nodes' state, and for the
 /// freezes.
-const STALE_DEADLINE: Duration = Duration::from_secs(1);
+const STALE_READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for fetching the freezes. It bounds how outdated the locks are when they are shown.
-const FREEZES_DEADLINE: Duration = Duration::from_secs(5);
+const FREEZES_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of freezes, and of locks in lock-delay, that are listed above the table.
-const STOPS_MAX: usize = 5;
+const ALERTS_MAX: usize = 5;
 /// Maximum number of locks that are inspected to tell a lock-delay from a minimum hold time.
 const INSPECTED_MAX: usize = 20;
 /// On a narrower screen, each lock is shown as a paragraph instead of a table row.
 const TABLE_WIDTH_MIN: usize = 60;
+
+const MINUTE_MS: u64 = 60_000;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
+const DAY_MS: u64 = 24 * HOUR_MS;
 
 const COLUMNS: [(&str, Fit); 6] = [
     ("STATE", Fit::Whole),
@@ -53,6 +59,7 @@ pub(super) struct Board {
     freezes: Option<Freezes>,
     /// The kind of delay of each lock that has one, as far as it could be determined.
     delays: BTreeMap<String, DelayCause>,
+    /// True with `--all`, which includes free locks.
     shows_free: bool,
 }
 
@@ -61,288 +68,400 @@ impl Board {
     pub(super) async fn read(
         globals: &GlobalArgs,
         client: &Client,
-        list: &ListArgs,
+        args: &ListArgs,
     ) -> Result<Option<Self>, CliError> {
-        let query = async |client: &Client| client.overview(&list.prefix, 0, list.limit).await;
-        let mut overview = match query(client).await {
+        let mut overview = match client.overview(&args.prefix, 0, args.limit).await {
+            Ok(overview) => overview,
             Err(ClientError::Refused(problem)) if problem.kind == "not-found" => return Ok(None),
-            response => response?,
+            Err(error) => return Err(error.into()),
         };
-        if !is_fresh(&overview) {
-            // This node may be the only one that is partitioned, so try all endpoints.
-            let nodes = globals.addresses();
-            let requests = nodes
-                .iter()
-                .map(async |node| query(&globals.client_at(node, STALE_DEADLINE)).await);
-            overview =
-                join_all(requests).await.into_iter().flatten().find(is_fresh).unwrap_or(overview);
+
+        // This node may be the only one that is partitioned, so try all endpoints.
+        if !is_fresh(&overview)
+            && let Some(fresh_overview) = find_fresh_overview(globals, args).await
+        {
+            overview = fresh_overview;
         }
-        let response = if is_fresh(&overview) {
-            timeout(FREEZES_DEADLINE, client.freezes("")).await
+
+        // If no node is in contact with a leader, only a stale read can succeed. If the read fails,
+        // the board says so and still shows the locks.
+        let result = if is_fresh(&overview) {
+            timeout(FREEZES_TIMEOUT, client.freezes("")).await
         } else {
-            timeout(STALE_DEADLINE, client.stale_freezes("")).await
+            timeout(STALE_READ_TIMEOUT, client.stale_freezes("")).await
         };
-        let mut freezes = response.ok().and_then(Result::ok);
-        if let Some(Freezes { freezes, plans, .. }) = &mut freezes {
-            let concerns =
-                |name: &str| name.starts_with(&list.prefix) || covers(name, &list.prefix);
-            freezes.retain(|freeze| concerns(&freeze.name));
-            plans.retain(|plan| concerns(&plan.name));
+        let mut freezes = result.ok().and_then(Result::ok);
+        if let Some(listing) = &mut freezes {
+            listing.freezes.retain(|freeze| overlaps(&freeze.name, &args.prefix));
+            listing.plans.retain(|plan| overlaps(&plan.name, &args.prefix));
         }
+
         let delays = read_delays(client, &overview).await;
-        Ok(Some(Self { overview, freezes, delays, shows_free: list.all }))
-    }
-
-    fn delay(&self, lock: &Lock) -> DelayCause {
-        self.delays.get(&lock.lock).copied().unwrap_or(DelayCause::Unknown)
-    }
-
-    /// Describes the lock-delay or minimum hold time of a lock.
-    fn describe_delay(&self, listed: &OverviewLock, clock: &Clock) -> Option<String> {
-        Some(format!("{} {}", self.delay(&listed.lock).name(), clock.until(listed.reopens_in_ms?)))
+        Ok(Some(Self { overview, freezes, delays, shows_free: args.all }))
     }
 
     /// Renders the board, dropping rows until it fits into `height` lines.
     pub(super) fn draw(&self, screen: &Screen, clock: &Clock, height: usize) -> String {
-        let paragraphs = |all: Vec<Cell>| -> String {
-            all.iter().map(|(style, text)| screen.paragraph(*style, text, 3)).collect()
-        };
-        let head = paragraphs([self.stops(clock), self.summary()].concat());
-        let shown = self.overview.locks.iter().filter(|it| self.shows_free || !is_free(it));
-        let mut rows: Vec<[Cell; 6]> = shown.take(height).map(|it| self.row(it, clock)).collect();
+        let header = draw_paragraphs(&[self.alerts(clock), self.summary()].concat(), screen);
+
+        // Each row takes at least one line, so more than `height` rows can never fit.
+        let mut rows: Vec<[Cell; 6]> = self
+            .overview
+            .locks
+            .iter()
+            .filter(|entry| self.shows_free || !is_free(entry))
+            .take(height)
+            .map(|entry| self.row(entry, clock))
+            .collect();
+
+        // Column widths, wrapping and the footer all depend on the rows, so the height is known
+        // only after rendering.
         loop {
             let table = if screen.width < TABLE_WIDTH_MIN {
-                rows.iter().map(|row| in_lines(row, screen)).collect()
+                rows.iter().map(|row| draw_row_as_paragraph(row, screen)).collect()
             } else {
                 Table::new(COLUMNS, rows.iter().cloned()).draw(screen)
             };
             let gap = if table.is_empty() { "" } else { "\n" };
-            let text = format!("{head}{gap}{table}{gap}{}", paragraphs(self.notes(rows.len())));
-            if text.lines().count() <= height || rows.pop().is_none() {
+            let footer = draw_paragraphs(&self.footer(rows.len()), screen);
+            let text = format!("{header}{gap}{table}{gap}{footer}");
+
+            if text.lines().count() <= height || rows.is_empty() {
                 return text;
             }
+            rows.pop();
         }
     }
 
     /// Returns a value that changes with the state of the locks, but not with the passage of time.
     pub(super) fn fingerprint(&self) -> Vec<String> {
-        let listed = self.overview.locks.iter();
-        let locks = listed
-            .map(|it| format!("{} {}", lock_fingerprint(&it.lock), it.reopens_in_ms.is_some()));
-        let freezes = self.in_force().iter().map(|it| format!("{} {:?}", it.token, it.reason));
-        locks.chain(freezes).chain([is_fresh(&self.overview).to_string()]).collect()
+        let mut parts = Vec::new();
+        for entry in &self.overview.locks {
+            let is_delayed = entry.reopens_in_ms.is_some();
+            parts.push(format!("{} {is_delayed}", lock_fingerprint(&entry.lock)));
+        }
+        for freeze in self.active_freezes() {
+            parts.push(format!("{} {:?}", freeze.token, freeze.reason));
+        }
+        parts.push(is_fresh(&self.overview).to_string());
+        parts
     }
 
-    fn in_force(&self) -> &[Freeze] {
-        self.freezes.as_ref().map_or(&[], |it| &it.freezes)
+    /// Returns the active freezes, as far as they are known.
+    fn active_freezes(&self) -> &[Freeze] {
+        match &self.freezes {
+            Some(listing) => &listing.freezes,
+            None => &[],
+        }
+    }
+
+    /// Describes the lock-delay or minimum hold time of a lock, or returns `None` if it has none.
+    fn describe_delay(&self, entry: &OverviewLock, clock: &Clock) -> Option<String> {
+        let remaining_ms = entry.reopens_in_ms?;
+        let cause = self.delays.get(&entry.lock.lock).copied().unwrap_or(DelayCause::Unknown);
+        Some(format!("{} {}", cause.name(), clock.until(remaining_ms)))
     }
 
     /// Returns the lines about conditions that block grants now, and about scheduled freezes.
-    fn stops(&self, clock: &Clock) -> Vec<Cell> {
-        let mut alarms = Vec::new();
+    fn alerts(&self, clock: &Clock) -> Vec<Cell> {
+        // These two come first, because they cast doubt on everything below them.
+        let mut lines = Vec::new();
         if !is_fresh(&self.overview) {
-            alarms.push(
-                "NO QUORUM: no locks are granted, and this list may be out of date; see `oarlock \
-                 status`"
-                    .to_owned(),
-            );
+            let text = "NO QUORUM: no locks are granted, and this list may be out of date; see \
+                        `oarlock status`";
+            lines.push((Style::Alarm, text.to_owned()));
         }
         if self.freezes.is_none() {
-            alarms.push("Cannot read the freezes; see `oarlock freezes`".to_owned());
+            lines.push((Style::Alarm, "Cannot read the freezes; see `oarlock freezes`".to_owned()));
         }
-        alarms.extend(self.in_force().iter().take(STOPS_MAX).map(|it| frozen(it, clock)));
-        if let Some(more @ 1..) = self.in_force().len().checked_sub(STOPS_MAX) {
-            alarms.push(format!("FROZEN {more} more; see `oarlock freezes`"));
-        }
-        let delayed = self.overview.locks.iter().filter_map(|it| {
-            Some((
-                Style::Warning,
-                format!("DELAYED {}: {}", it.lock.lock, self.describe_delay(it, clock)?),
-            ))
-        });
-        let plans = self.freezes.as_ref().map_or(&[][..], |it| &it.plans);
-        let alarms = alarms.into_iter().map(|text| (Style::Alarm, text));
-        alarms.chain(delayed.take(STOPS_MAX)).chain(planned(plans, clock)).collect()
-    }
 
-    fn summary(&self) -> Vec<Cell> {
-        let Overview { held, waiting, longest, .. } = &self.overview;
-        let frozen = match &self.freezes {
-            // Stale state may be missing a freeze.
-            _ if !is_fresh(&self.overview) => "",
-            Some(all) if all.freezes.is_empty() && all.only.is_empty() => ", nothing frozen",
-            Some(all) if all.freezes.is_empty() => ", no freezes on the locks that you may inspect",
-            Some(_) | None => "",
-        };
-        let mut lines = vec![(Style::Strong, format!("{held} held, {waiting} waiting{frozen}"))];
-        lines.extend(longest.as_ref().map(|it| {
-            let who = short_name(&it.waiter.owner, &it.waiter.metadata);
-            let waited = span_ms(it.waiter.waiting_ms);
-            (Style::Warning, format!("Longest wait: {who} for {}, {waited}", it.lock))
-        }));
+        let freezes = self.active_freezes();
+        for freeze in freezes.iter().take(ALERTS_MAX) {
+            lines.push((Style::Alarm, describe_freeze(freeze, clock)));
+        }
+        if freezes.len() > ALERTS_MAX {
+            let omitted_count = freezes.len() - ALERTS_MAX;
+            lines.push((
+                Style::Alarm,
+                format!("FROZEN {omitted_count} more; see `oarlock freezes`"),
+            ));
+        }
+
+        for entry in delayed_locks(&self.overview).take(ALERTS_MAX) {
+            if let Some(delay) = self.describe_delay(entry, clock) {
+                lines.push((Style::Warning, format!("DELAYED {}: {delay}", entry.lock.lock)));
+            }
+        }
+
+        if let Some(listing) = &self.freezes {
+            lines.extend(plan_alerts(&listing.plans, clock));
+        }
         lines
     }
 
-    fn row(&self, listed: &OverviewLock, clock: &Clock) -> [Cell; 6] {
-        let lock = &listed.lock;
-        let freeze = self.in_force().iter().find(|it| {
-            covers(&it.name, &lock.lock) && !it.except.iter().any(|open| covers(open, &lock.lock))
-        });
-        let (style, state) = match (lock.held, freeze, listed.reopens_in_ms) {
-            (true, None, _) if keeper(&lock.holders).is_some() => (Style::Alarm, "kept"),
-            (true, None, _) => (Style::Good, "held"),
-            (true, Some(_), _) => (Style::Alarm, "held, frozen"),
-            (false, Some(_), _) => (Style::Alarm, "frozen"),
-            (false, None, Some(_)) => (Style::Warning, "delayed"),
-            // The first waiter is also waiting for other locks.
-            (false, None, None) if lock.queue_length > 0 => (Style::Warning, "queued"),
-            (false, None, None) => (Style::Faint, "free"),
-        };
-        let first = lock.holders.first();
-        let reason = match (first, freeze) {
-            (Some(holder), _) if holder.metadata.contains_key(KEPT) => {
-                Some("job failed; needs a manual release".to_owned())
+    /// Returns the lines with the totals and the longest wait.
+    fn summary(&self) -> Vec<Cell> {
+        let Overview { held, waiting, longest, .. } = &self.overview;
+        let mut totals = format!("{held} held, {waiting} waiting");
+
+        // Stale state may be missing a freeze, and so may the view of a restricted caller.
+        if is_fresh(&self.overview)
+            && let Some(listing) = &self.freezes
+            && listing.freezes.is_empty()
+        {
+            if listing.only.is_empty() {
+                totals.push_str(", nothing frozen");
+            } else {
+                totals.push_str(", no freezes on the locks that you may inspect");
             }
-            (Some(holder), _) => holder.metadata.get("reason").cloned(),
-            (None, Some(freeze)) => freeze.reason.clone(),
-            (None, None) => self.describe_delay(listed, clock),
+        }
+
+        let mut lines = vec![(Style::Strong, totals)];
+        if let Some(wait) = longest {
+            let owner = short_name(&wait.waiter.owner, &wait.waiter.metadata);
+            let waited = span_ms(wait.waiter.waiting_ms);
+            let text = format!("Longest wait: {owner} for {}, {waited}", wait.lock);
+            lines.push((Style::Warning, text));
+        }
+        lines
+    }
+
+    /// Returns the cells of a lock, in the order of [`COLUMNS`].
+    fn row(&self, entry: &OverviewLock, clock: &Clock) -> [Cell; 6] {
+        let lock = &entry.lock;
+        let freeze = self
+            .active_freezes()
+            .iter()
+            .find(|freeze| blocks(&freeze.name, &freeze.except, &lock.lock));
+        let (state_style, state) = lock_state(entry, freeze.is_some());
+
+        // The reason and the owner are those of the holders, or else of what blocks the lock.
+        let (reason, owner, age) = if let Some(holder) = lock.holders.first() {
+            let reason = if holder.metadata.contains_key(KEPT) {
+                Some("job failed; needs a manual release".to_owned())
+            } else {
+                holder.metadata.get("reason").cloned()
+            };
+            (reason, describe_holders(lock, holder), format_age(holder.held_ms))
+        } else if let Some(freeze) = freeze {
+            (freeze.reason.clone(), short_name(&freeze.owner, &freeze.metadata), String::new())
+        } else {
+            (self.describe_delay(entry, clock), String::new(), String::new())
         };
-        let frozen_by = freeze.map(|it| short_name(&it.owner, &it.metadata));
-        let waiting = lock.waiters.iter().map(|it| it.waiting_ms).max();
+
+        // Priorities reorder the queue, so the first waiter need not have waited longest.
+        let queue = match lock.waiters.iter().map(|waiter| waiter.waiting_ms).max() {
+            Some(wait_ms) => format!("{} ({})", lock.queue_length, format_age(wait_ms)),
+            None => String::new(),
+        };
+
         [
-            (style, state.to_owned()),
+            (state_style, state.to_owned()),
             (Style::Strong, lock.lock.clone()),
             (Style::Plain, reason.unwrap_or_default()),
-            (Style::Plain, holders(lock).or(frozen_by).unwrap_or_default()),
-            (Style::Plain, first.map(|it| age(it.held_ms)).unwrap_or_default()),
-            (
-                Style::Warning,
-                waiting
-                    .map(|ms| format!("{} ({})", lock.queue_length, age(ms)))
-                    .unwrap_or_default(),
-            ),
+            (Style::Plain, owner),
+            (Style::Plain, age),
+            (Style::Warning, queue),
         ]
     }
 
-    /// Returns the footer: omitted rows and suggested commands.
-    fn notes(&self, row_count: usize) -> Vec<Cell> {
-        let Overview { found, locks, only, .. } = &self.overview;
-        let mut notes = Vec::new();
-        // Free locks are sorted last.
-        let is_rest_free = !self.shows_free && locks.get(row_count).is_some_and(is_free);
-        match found.saturating_sub(row_count as u64) {
-            0 => {}
-            left if is_rest_free => notes.push(format!("Not shown: {left} free; see --all")),
-            left if row_count < locks.len() => {
-                notes.push(format!("Not shown: {left} more; specify a prefix"));
-            }
-            left => {
-                notes.push(format!("Not shown: {left} more; specify a prefix, or raise --limit"));
-            }
+    /// Returns the lines below a table of `row_count` rows: omitted rows and suggested commands.
+    fn footer(&self, row_count: usize) -> Vec<Cell> {
+        let Overview { found: total_count, locks, only, .. } = &self.overview;
+        let mut lines = Vec::new();
+
+        let omitted_count = total_count.saturating_sub(row_count as u64);
+        if omitted_count > 0 {
+            let explanation = match locks.get(row_count) {
+                // Free locks are sorted last, so all locks after a free one are free too.
+                Some(next) if !self.shows_free && is_free(next) => "free; see --all",
+                // The screen is too short, which a higher limit would not change.
+                Some(_) => "more; specify a prefix",
+                None => "more; specify a prefix, or raise --limit",
+            };
+            lines.push(format!("Not shown: {omitted_count} {explanation}"));
         }
-        notes.extend(partial_view_note(only).lines().map(str::to_owned));
-        notes.push(if row_count == 0 && self.in_force().is_empty() {
-            "Acquire a lock: oarlock run LOCK -- COMMAND, or oarlock lock LOCK --for 1h".to_owned()
+        lines.extend(partial_view_note(only).lines().map(str::to_owned));
+
+        let advice = if row_count == 0 && self.active_freezes().is_empty() {
+            "Acquire a lock: oarlock run LOCK -- COMMAND, or oarlock lock LOCK --for 1h"
         } else {
             "Explain a blocked lock: oarlock why LOCK. Show your permissions: oarlock whoami"
-                .to_owned()
-        });
-        notes.into_iter().map(|text| (Style::Faint, text)).collect()
+        };
+        lines.push(advice.to_owned());
+        lines.into_iter().map(|text| (Style::Faint, text)).collect()
     }
 }
 
-/// Inspects the delayed locks, because an overview does not report the kind of a delay.
-async fn read_delays(client: &Client, overview: &Overview) -> BTreeMap<String, DelayCause> {
-    let delayed = overview.locks.iter().filter(|it| it.reopens_in_ms.is_some());
-    let requests = delayed.take(INSPECTED_MAX).map(async |it| {
-        let response = timeout(STALE_DEADLINE, client.inspect_all(&it.lock.lock, true)).await;
-        Some((it.lock.lock.clone(), DelayCause::of(&response.ok()?.ok()?)))
+/// Queries all endpoints concurrently, and returns the first overview that is fresh.
+async fn find_fresh_overview(globals: &GlobalArgs, args: &ListArgs) -> Option<Overview> {
+    let addresses = globals.addresses();
+    let requests = addresses.iter().map(async |address| {
+        let client = globals.client_at(address, STALE_READ_TIMEOUT);
+        client.overview(&args.prefix, 0, args.limit).await
     });
-    join_all(requests).await.into_iter().flatten().collect()
+    join_all(requests).await.into_iter().flatten().find(is_fresh)
 }
 
-/// Formats a table row as a paragraph.
-fn in_lines(row: &[Cell; 6], screen: &Screen) -> String {
-    let [state, lock, reason, who, age, waiting] = row.each_ref().map(|(_, text)| text.as_str());
-    let parts = [(" by ", who), (" for ", age), (": ", reason), ("; waiting: ", waiting)];
-    let given = parts.into_iter().filter(|(_, text)| !text.is_empty());
-    let rest: String = given.flat_map(<[&str; 2]>::from).collect();
-    screen.paragraph(row[0].0, &format!("{lock} {state}{rest}"), 4)
+/// Inspects the delayed locks, because not every overview reports the kind of a delay. A lock whose
+/// request fails has no entry in the result.
+async fn read_delays(client: &Client, overview: &Overview) -> BTreeMap<String, DelayCause> {
+    let requests = delayed_locks(overview).take(INSPECTED_MAX).map(async |entry| {
+        let name = &entry.lock.lock;
+        (name, timeout(STALE_READ_TIMEOUT, client.inspect_all(name, true)).await)
+    });
+
+    let mut delays = BTreeMap::new();
+    for (name, result) in join_all(requests).await {
+        if let Ok(Ok(inspected)) = result {
+            delays.insert(name.clone(), DelayCause::of(&inspected));
+        }
+    }
+    delays
+}
+
+fn delayed_locks(overview: &Overview) -> impl Iterator<Item = &OverviewLock> {
+    overview.locks.iter().filter(|entry| entry.reopens_in_ms.is_some())
+}
+
+/// Returns the style and the text of the column `STATE`.
+fn lock_state(entry: &OverviewLock, is_frozen: bool) -> (Style, &'static str) {
+    let lock = &entry.lock;
+    if is_frozen {
+        return (Style::Alarm, if lock.held { "held, frozen" } else { "frozen" });
+    }
+
+    // A lock that a failed job has kept stays held until somebody releases it.
+    if lock.held {
+        let is_kept = keeper(&lock.holders).is_some();
+        return if is_kept { (Style::Alarm, "kept") } else { (Style::Good, "held") };
+    }
+
+    if entry.reopens_in_ms.is_some() {
+        (Style::Warning, "delayed")
+    } else if lock.queue_length > 0 {
+        // The first waiter is also waiting for other locks.
+        (Style::Warning, "queued")
+    } else {
+        (Style::Faint, "free")
+    }
+}
+
+/// Renders the lines of the header or the footer. Each may wrap to three lines of the screen.
+fn draw_paragraphs(lines: &[Cell], screen: &Screen) -> String {
+    lines.iter().map(|(style, text)| screen.paragraph(*style, text, 3)).collect()
+}
+
+/// Renders a table row as a sentence, such as `prod/web held by anna for 3 min: hotfix`.
+fn draw_row_as_paragraph(row: &[Cell; 6], screen: &Screen) -> String {
+    let [(style, state), (_, lock), (_, reason), (_, owner), (_, age), (_, queue)] = row;
+    let mut text = format!("{lock} {state}");
+    let details = [(" by ", owner), (" for ", age), (": ", reason), ("; waiting: ", queue)];
+    for (separator, detail) in details {
+        if !detail.is_empty() {
+            text.push_str(separator);
+            text.push_str(detail);
+        }
+    }
+    screen.paragraph(*style, &text, 4)
 }
 
 /// Returns a value that changes with the state of a lock, but not with the passage of time.
 pub(super) fn lock_fingerprint(lock: &Lock) -> String {
-    let holders: Vec<_> = lock.holders.iter().map(|it| (it.token, &it.metadata)).collect();
-    let waiters: Vec<_> = lock.waiters.iter().map(|it| &it.owner).collect();
+    let holders: Vec<_> =
+        lock.holders.iter().map(|holder| (holder.token, &holder.metadata)).collect();
+    let waiters: Vec<_> = lock.waiters.iter().map(|waiter| &waiter.owner).collect();
     format!("{:?}", (&lock.lock, lock.holder_count, lock.queue_length, holders, waiters))
 }
 
+/// Returns true if the node that sent the overview is in contact with a leader.
 fn is_fresh(overview: &Overview) -> bool {
-    matches!(overview.staleness_ms, None | Some(Staleness::Ms(..=FRESH_MS)))
+    matches!(overview.staleness_ms, None | Some(Staleness::Ms(..=STALENESS_MS_MAX)))
 }
 
-fn is_free(listed: &OverviewLock) -> bool {
-    !listed.lock.held && listed.lock.queue_length == 0 && listed.reopens_in_ms.is_none()
-}
-
-/// Returns true if a freeze or exception called `name` applies to `lock`.
-fn covers(name: &str, lock: &str) -> bool {
-    name == "/" || name == lock || (name.ends_with('/') && lock.starts_with(name))
+/// Returns true if the lock has no holder, waiter or delay. It may still be frozen.
+fn is_free(entry: &OverviewLock) -> bool {
+    !entry.lock.held && entry.lock.queue_length == 0 && entry.reopens_in_ms.is_none()
 }
 
 /// Formats a duration without its minor units, for a narrow column.
-fn age(ms: u64) -> String {
-    let unit_ms = [86_400_000, 3_600_000].into_iter().find(|unit_ms| ms / 2 >= *unit_ms);
-    span_ms(ms - ms % unit_ms.unwrap_or(if ms < 60_000 { 1_000 } else { 60_000 }))
+fn format_age(age_ms: u64) -> String {
+    // Days and hours are used only from two upwards, so that 1 h 59 min is not shown as 1 h.
+    let unit_ms = if age_ms >= 2 * DAY_MS {
+        DAY_MS
+    } else if age_ms >= 2 * HOUR_MS {
+        HOUR_MS
+    } else if age_ms >= MINUTE_MS {
+        MINUTE_MS
+    } else {
+        1_000
+    };
+    span_ms(age_ms - age_ms % unit_ms)
 }
 
-fn holders(lock: &Lock) -> Option<String> {
-    let first = lock.holders.first()?;
-    let name = short_name(&first.owner, &first.metadata);
+/// Describes the holders of a lock by the first one, such as `anna +2 (shared)`.
+fn describe_holders(lock: &Lock, first_holder: &Holder) -> String {
+    let name = short_name(&first_holder.owner, &first_holder.metadata);
     let others =
         if lock.holder_count > 1 { format!(" +{}", lock.holder_count - 1) } else { String::new() };
-    Some(match first.mode {
+
+    match first_holder.mode {
         Mode::Exclusive => name,
         Mode::Shared => format!("{name}{others} (shared)"),
         Mode::Permits => {
-            let taken: u64 = lock.holders.iter().filter_map(|it| it.permits).map(u64::from).sum();
+            // An overview lists only the first holders, so the sum can be a lower bound.
+            let permits = lock.holders.iter().filter_map(|holder| holder.permits);
+            let taken: u64 = permits.map(u64::from).sum();
             let or_more = if lock.holder_count > lock.holders.len() as u64 { "+" } else { "" };
-            format!("{name}{others} ({taken}{or_more} of {})", first.limit.unwrap_or_default())
+            let limit = first_holder.limit.unwrap_or_default();
+            format!("{name}{others} ({taken}{or_more} of {limit})")
         }
-    })
+    }
 }
 
-fn frozen(freeze: &Freeze, clock: &Clock) -> String {
-    let what = if freeze.name == "/" { "everything" } else { &freeze.name };
-    let reason = freeze.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-    let who = short_name(&freeze.owner, &freeze.metadata);
+fn describe_freeze(freeze: &Freeze, clock: &Clock) -> String {
+    let name = if freeze.name == "/" { "everything" } else { &freeze.name };
+    let scope = format_scope(name, &freeze.except);
     let end = clock.until_lifted(freeze.ends_in_ms);
-    format!("FROZEN {} {end}, by {who}{reason}", covered(what, &freeze.except))
+    let owner = short_name(&freeze.owner, &freeze.metadata);
+
+    let mut text = format!("FROZEN {scope} {end}, by {owner}");
+    if let Some(reason) = &freeze.reason {
+        let _ = write!(text, ": {reason}");
+    }
+    text
 }
 
 /// Returns lines for the scheduled freezes that have a problem, and for the next one to start.
-fn planned(plans: &[Plan], clock: &Clock) -> Vec<Cell> {
-    let line = |plan: &Plan| format!("Scheduled freeze: {} {}", plan.name, plan_times(plan, clock));
-    let (broken, sound): (Vec<&Plan>, Vec<&Plan>) =
-        plans.iter().partition(|it| it.problem.is_some());
-    let mut lines: Vec<Cell> =
-        broken.into_iter().take(STOPS_MAX).map(|it| (Style::Alarm, line(it))).collect();
-    let coming: Vec<&Plan> =
-        sound.into_iter().filter(|it| it.state != PlanState::InForce).collect();
-    let begin = |plan: &Plan| {
-        plan.windows.get(usize::from(plan.state == PlanState::Lifted)).map(|it| it.from.clone())
-    };
-    if let Some((_, next)) =
-        coming.iter().filter_map(|it| Some((begin(it)?, it))).min_by(|a, b| a.0.cmp(&b.0))
-    {
-        let more = if coming.len() > 1 {
-            format!(", and {} more", coming.len() - 1)
-        } else {
-            String::new()
-        };
-        lines.push((Style::Plain, line(next) + &more));
+fn plan_alerts(plans: &[Plan], clock: &Clock) -> Vec<Cell> {
+    let mut lines = Vec::new();
+    for plan in plans.iter().filter(|plan| plan.problem.is_some()).take(ALERTS_MAX) {
+        lines.push((Style::Alarm, describe_plan(plan, clock)));
+    }
+
+    // A scheduled freeze that is in force is already listed as an active freeze.
+    let upcoming: Vec<&Plan> = plans
+        .iter()
+        .filter(|plan| plan.problem.is_none() && plan.state != PlanState::InForce)
+        .collect();
+
+    // The timestamps of the API sort as text in the order of time.
+    let next_plan = upcoming
+        .iter()
+        .filter_map(|plan| Some((&effective_window(plan)?.from, plan)))
+        .min_by_key(|(start, _)| *start);
+    if let Some((_, plan)) = next_plan {
+        let mut text = describe_plan(plan, clock);
+        if upcoming.len() > 1 {
+            let _ = write!(text, ", and {} more", upcoming.len() - 1);
+        }
+        lines.push((Style::Plain, text));
     }
     lines
+}
+
+fn describe_plan(plan: &Plan, clock: &Clock) -> String {
+    format!("Scheduled freeze: {} {}", plan.name, plan_times(plan, clock))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 
 use oarlock_client::Client;
-use oarlock_client::wire::{InspectedLock, ListedLocks, Lock};
+use oarlock_client::wire::{InspectedLock, ListedLocks};
 use serde::Serialize;
 
 use crate::cli::CliError;
@@ -15,7 +15,7 @@ use crate::cli::output::escape::partial_view_note;
 use crate::cli::output::rejection::{DelayCause, frozen};
 use crate::cli::output::time_format::{Clock, span_ms};
 
-const PAGE: u32 = 1_000;
+const PAGE_SIZE: u32 = 1_000;
 /// Maximum number of contended locks to show.
 const LOCKS_MAX: usize = 1_000;
 /// Maximum number of pages to scan before the graph is reported as incomplete.
@@ -40,111 +40,146 @@ struct Edge {
 struct Graph {
     edges: Vec<Edge>,
     /// True if locks or waiters were omitted because of a limit.
-    more: bool,
+    #[serde(rename = "more")]
+    is_incomplete: bool,
 }
 
 pub(crate) async fn show(globals: &GlobalArgs, prefix: &str) -> Result<(), CliError> {
     let client = globals.client();
-    let Queues { names, mut more, only } = queues(&client, prefix).await?;
-    let mut edges = Vec::new();
-    for name in names {
-        let inspected = client.inspect_all(&name, false).await?;
-        more |= inspected.lock.queue_length > inspected.lock.waiters.len() as u64;
-        edges.extend(edges_of(globals, &inspected));
+    let contended = find_contended_locks(&client, prefix).await?;
+
+    let mut graph = Graph { edges: Vec::new(), is_incomplete: contended.is_incomplete };
+    for name in &contended.names {
+        let inspected = client.inspect_all(name, false).await?;
+        graph.edges.extend(edges_of(globals, &inspected));
+
+        // A response lists only the start of a long queue.
+        let lock = &inspected.lock;
+        graph.is_incomplete |= lock.queue_length > lock.waiters.len() as u64;
     }
-    globals.show(&Graph { edges, more }, |graph| text(graph) + &partial_view_note(&only));
+
+    globals.show(&graph, |graph| {
+        format_graph(graph) + &partial_view_note(&contended.visible_prefixes)
+    });
     Ok(())
 }
 
 /// The names of the locks that have waiters. `oarlock list --graph` collects them first, and then
 /// reads each lock to build the wait-for graph.
-struct Queues {
+struct ContendedLocks {
     names: Vec<String>,
-    more: bool,
+    /// True if the search stopped at a limit.
+    is_incomplete: bool,
     /// The prefixes that the caller may inspect, if its permissions are restricted.
-    only: Vec<String>,
+    visible_prefixes: Vec<String>,
 }
 
-async fn queues(client: &Client, prefix: &str) -> Result<Queues, CliError> {
-    let with_queue = |lock: Lock| (lock.queue_length > 0).then_some(lock.lock);
+async fn find_contended_locks(client: &Client, prefix: &str) -> Result<ContendedLocks, CliError> {
     let mut names = Vec::new();
     let mut cursor = None;
-    let mut pages = 0;
+    let mut page_count = 0;
     loop {
-        let ListedLocks { page, only, .. } =
-            client.list_visible(prefix, PAGE, cursor.as_deref()).await?;
-        names.extend(page.locks.into_iter().filter_map(with_queue));
+        let ListedLocks { page, only: visible_prefixes, .. } =
+            client.list_visible(prefix, PAGE_SIZE, cursor.as_deref()).await?;
+        let contended = page.locks.into_iter().filter(|lock| lock.queue_length > 0);
+        names.extend(contended.map(|lock| lock.lock));
         cursor = page.cursor;
-        pages += 1;
+        page_count += 1;
+
         // With many locks, the overview finds all queues in one request. Earlier releases do not
-        // support it.
-        if pages == 1
+        // support it, and the scan then continues.
+        if page_count == 1
             && cursor.is_some()
-            && let Ok(all) = client.overview(prefix, 0, PAGE).await
+            && let Ok(overview) = client.overview(prefix, 0, PAGE_SIZE).await
         {
-            names = all.locks.into_iter().filter_map(|it| with_queue(it.lock)).collect();
+            let contended = overview.locks.into_iter().filter(|entry| entry.lock.queue_length > 0);
+            names = contended.map(|entry| entry.lock.lock).collect();
+            // An overview is ordered by the longest wait, and the graph by name.
             names.sort_unstable();
-            return Ok(Queues { more: all.queues > names.len() as u64, names, only });
+            let is_incomplete = overview.queues > names.len() as u64;
+            return Ok(ContendedLocks { names, is_incomplete, visible_prefixes });
         }
-        if cursor.is_none() || names.len() > LOCKS_MAX || pages == PAGES_MAX {
-            let more = cursor.is_some() || names.len() > LOCKS_MAX;
+
+        // Stop after the last page, or at a limit.
+        let has_too_many_locks = names.len() > LOCKS_MAX;
+        if cursor.is_none() || has_too_many_locks || page_count == PAGES_MAX {
             names.truncate(LOCKS_MAX);
-            return Ok(Queues { names, more, only });
+            let is_incomplete = cursor.is_some() || has_too_many_locks;
+            return Ok(ContendedLocks { names, is_incomplete, visible_prefixes });
         }
     }
 }
 
-fn edges_of(globals: &GlobalArgs, inspected: &InspectedLock) -> impl Iterator<Item = Edge> {
+/// Returns one edge for each waiter of the lock.
+fn edges_of(globals: &GlobalArgs, inspected: &InspectedLock) -> Vec<Edge> {
     let lock = &inspected.lock;
-    let obstacle = obstacle(inspected);
-    let held_by: Vec<String> =
-        lock.holders.iter().map(|it| globals.display_name(&it.owner, &it.metadata)).collect();
-    lock.waiters.iter().map(move |waiter| Edge {
-        owner: globals.display_name(&waiter.owner, &waiter.metadata),
-        waits_for: lock.lock.clone(),
-        position: waiter.position,
-        waiting_ms: waiter.waiting_ms,
-        held_by: held_by.clone(),
-        obstacle: obstacle.clone(),
-    })
+    let obstacle = describe_obstacle(inspected);
+    let held_by: Vec<String> = lock
+        .holders
+        .iter()
+        .map(|holder| globals.display_name(&holder.owner, &holder.metadata))
+        .collect();
+
+    let mut edges = Vec::new();
+    for waiter in &lock.waiters {
+        edges.push(Edge {
+            owner: globals.display_name(&waiter.owner, &waiter.metadata),
+            waits_for: lock.lock.clone(),
+            position: waiter.position,
+            waiting_ms: waiter.waiting_ms,
+            held_by: held_by.clone(),
+            obstacle: obstacle.clone(),
+        });
+    }
+    edges
 }
 
 /// Describes what keeps the waiters from a lock that has no holder.
-fn obstacle(inspected: &InspectedLock) -> String {
+fn describe_obstacle(inspected: &InspectedLock) -> String {
     let mut causes = Vec::new();
     if !inspected.freezes.is_empty() {
         causes.push(format!("frozen: {}", frozen(&inspected.freezes, &Clock::local())));
     }
-    if let Some(left_ms) = inspected.lock.why.as_ref().and_then(|why| why.reopens_in_ms) {
-        causes.push(DelayCause::of(inspected).describe(left_ms));
+    if let Some(why) = &inspected.lock.why
+        && let Some(remaining_ms) = why.reopens_in_ms
+    {
+        causes.push(DelayCause::of(inspected).describe(remaining_ms));
     }
+
+    // A request for multiple locks stays first in this queue until it can get all of them.
     if causes.is_empty() {
         return "its first waiter may also be waiting for other locks".to_owned();
     }
     causes.join("; ")
 }
 
-fn text(graph: &Graph) -> String {
-    if graph.edges.is_empty() && !graph.more {
+fn format_graph(graph: &Graph) -> String {
+    // Only a complete search shows that there are no waiters.
+    if graph.edges.is_empty() {
+        if graph.is_incomplete {
+            return "too many locks to search for waiters; specify a prefix\n".to_owned();
+        }
         return "no waiters\n".to_owned();
     }
+
+    // The edges of a lock are adjacent, and share one heading.
     let mut text = String::new();
-    let mut last = "";
+    let mut current_lock = "";
     for edge in &graph.edges {
-        if edge.waits_for != last {
-            last = &edge.waits_for;
-            let holders = match edge.held_by.as_slice() {
-                [] => format!("no client ({})", edge.obstacle),
-                owners => owners.join(", "),
+        if edge.waits_for != current_lock {
+            current_lock = &edge.waits_for;
+            let holders = if edge.held_by.is_empty() {
+                format!("no client ({})", edge.obstacle)
+            } else {
+                edge.held_by.join(", ")
             };
-            let _ = writeln!(text, "{last}  held by {holders}");
+            let _ = writeln!(text, "{current_lock}  held by {holders}");
         }
         let waited = span_ms(edge.waiting_ms);
         let _ = writeln!(text, "  <- {}. {}  for {waited}", edge.position, edge.owner);
     }
-    if graph.edges.is_empty() {
-        text.push_str("too many locks to search for waiters; specify a prefix\n");
-    } else if graph.more {
+
+    if graph.is_incomplete {
         text.push_str("more waiters are not shown; specify a prefix\n");
     }
     text
@@ -156,7 +191,8 @@ mod tests {
 
     #[test]
     fn incomplete_graph_does_not_report_absence_of_waiters() {
-        assert!(text(&Graph { edges: Vec::new(), more: true }).contains("too many locks"));
+        let graph = Graph { edges: Vec::new(), is_incomplete: true };
+        assert!(format_graph(&graph).contains("too many locks"));
     }
 
     #[test]
@@ -169,8 +205,8 @@ mod tests {
             held_by: vec!["ci-1".to_owned()],
             obstacle: String::new(),
         };
-        let graph = Graph { edges: vec![edge("ci-2", 1), edge("ci-3", 2)], more: false };
+        let graph = Graph { edges: vec![edge("ci-2", 1), edge("ci-3", 2)], is_incomplete: false };
         let expected = "deploy  held by ci-1\n  <- 1. ci-2  for 2 s\n  <- 2. ci-3  for 2 s\n";
-        assert_eq!(text(&graph), expected);
+        assert_eq!(format_graph(&graph), expected);
     }
 }

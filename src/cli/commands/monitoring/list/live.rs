@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::monitoring::list::board::lock_fingerprint;
-use crate::cli::commands::monitoring::list::{ListArgs, ListResult, lines};
+use crate::cli::commands::monitoring::list::{ListArgs, ListResult, format_listing};
 use crate::cli::output::screen::{Screen, Style};
 use crate::cli::output::time_format::Clock;
 use crate::cli::{CliError, is_stdout_broken, note, print, stop_signal};
@@ -22,97 +22,115 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time without a response after which the list is marked as outdated.
 const STALE_WARNING_AFTER: Duration = Duration::from_secs(3);
 /// Terminal control sequences: move to the top, erase to the end of the line, erase below.
-const TOP: &str = "\x1b[H";
+const CURSOR_HOME: &str = "\x1b[H";
 const ERASE_LINE: &str = "\x1b[K";
 const ERASE_BELOW: &str = "\x1b[J";
 
+/// Keeps the list up to date until a signal arrives.
 pub(super) async fn follow(
     globals: &GlobalArgs,
     client: &Client,
-    list: &ListArgs,
+    args: &ListArgs,
 ) -> Result<(), CliError> {
     tokio::select! {
         biased;
         () = stop_signal() => Ok(()),
-        ended = keep_current(globals, client, list) => ended,
+        result = poll_and_show(globals, client, args) => result,
     }
 }
 
-async fn keep_current(
+async fn poll_and_show(
     globals: &GlobalArgs,
     client: &Client,
-    list: &ListArgs,
+    args: &ListArgs,
 ) -> Result<(), CliError> {
-    let mut listing = ListResult::read(globals, client, list).await?;
+    let mut listing = ListResult::read(globals, client, args).await?;
     show(globals, &listing, None);
+
+    // Stdout breaks when a reader such as `head` has exited.
     while !is_stdout_broken() {
         sleep(POLL_INTERVAL).await;
-        let response = tokio::select! {
-            response = ListResult::read(globals, client, list) => response,
-            never = warn_later(globals, &listing) => match never {},
+
+        // The warning does not end the read, which can still succeed.
+        let result = tokio::select! {
+            result = ListResult::read(globals, client, args) => result,
+            never = warn_after_delay(globals, &listing) => match never {},
         };
-        match response {
-            Ok(next) => {
-                show(globals, &next, Some(&listing));
-                listing = next;
+        match result {
+            Ok(new_listing) => {
+                show(globals, &new_listing, Some(&listing));
+                listing = new_listing;
             }
-            Err(failure) if failure.is_no_response() && redrawn(globals).is_some() => {
-                warn(globals, &listing);
+            // A terminal keeps the last list under a warning until the outage is over. The reader
+            // of a pipe learns of the outage from the exit code.
+            Err(error) if error.is_no_response() && redrawable_screen(globals).is_some() => {
+                warn_outdated(globals, &listing);
             }
-            Err(failure) => return Err(failure),
+            Err(error) => return Err(error),
         }
     }
     Ok(())
 }
 
-async fn warn_later(globals: &GlobalArgs, listing: &ListResult) -> Infallible {
+async fn warn_after_delay(globals: &GlobalArgs, listing: &ListResult) -> Infallible {
     sleep(STALE_WARNING_AFTER).await;
-    warn(globals, listing);
+    warn_outdated(globals, listing);
     std::future::pending().await
 }
 
-fn warn(globals: &GlobalArgs, listing: &ListResult) {
-    let text = "No response from the cluster: this list may be out of date.";
-    match redrawn(globals) {
-        Some(screen) => redraw(&screen, &screen.paragraph(Style::Alarm, text, 1), listing),
-        None => note(text),
+fn warn_outdated(globals: &GlobalArgs, listing: &ListResult) {
+    let warning = "No response from the cluster: this list may be out of date.";
+    match redrawable_screen(globals) {
+        Some(screen) => redraw(&screen, &screen.paragraph(Style::Alarm, warning, 1), listing),
+        None => note(warning),
     }
 }
 
 /// Returns the terminal if it supports redrawing in place.
-fn redrawn(globals: &GlobalArgs) -> Option<Screen> {
+fn redrawable_screen(globals: &GlobalArgs) -> Option<Screen> {
     globals.screen().filter(|screen| screen.can_redraw)
 }
 
-fn show(globals: &GlobalArgs, listing: &ListResult, before: Option<&ListResult>) {
-    if let Some(screen) = redrawn(globals) {
+/// Shows the result of a poll. `previous` is the result of the poll before it.
+fn show(globals: &GlobalArgs, listing: &ListResult, previous: Option<&ListResult>) {
+    // A terminal is redrawn even without a change, because its clock and the ages advance.
+    if let Some(screen) = redrawable_screen(globals) {
         let clock = Clock::local();
-        let head = format!("{}; press Ctrl-C to exit", clock.stamp(clock.now()));
-        return redraw(&screen, &screen.paragraph(Style::Faint, &head, 1), listing);
-    }
-    if before.is_some_and(|before| fingerprint(before) == fingerprint(listing)) {
+        let header = format!("{}; press Ctrl-C to exit", clock.stamp(clock.now()));
+        redraw(&screen, &screen.paragraph(Style::Faint, &header, 1), listing);
         return;
     }
-    if before.is_some() && !globals.is_json() {
-        print("\n");
+
+    // Other output accumulates, so it gets a list only after a change. An empty line separates the
+    // lists, except in JSON, where each line must be a document.
+    if let Some(previous) = previous {
+        if fingerprint(previous) == fingerprint(listing) {
+            return;
+        }
+        if !globals.is_json() {
+            print("\n");
+        }
     }
     listing.print(globals);
 }
 
-fn redraw(screen: &Screen, head: &str, listing: &ListResult) {
-    // The last line is left for the cursor, because the screen would otherwise scroll.
-    let available = screen.height.saturating_sub(2);
+fn redraw(screen: &Screen, header: &str, listing: &ListResult) {
+    // The header takes one line. The last line is left for the cursor, because the screen would
+    // otherwise scroll.
+    let body_height = screen.height.saturating_sub(2);
     let body = match listing {
-        ListResult::Board(board) => board.draw(screen, &Clock::local(), available),
-        ListResult::Page(page, delays) => {
-            lines(page, delays).lines().map(|it| screen.paragraph(Style::Plain, it, 1)).collect()
-        }
+        ListResult::Board(board) => board.draw(screen, &Clock::local(), body_height),
+        ListResult::Page(page, delays) => format_listing(page, delays)
+            .lines()
+            .map(|line| screen.paragraph(Style::Plain, line, 1))
+            .collect(),
     };
-    let shown: Vec<&str> = head.lines().chain(body.lines().take(available)).collect();
+    let lines: Vec<&str> = header.lines().chain(body.lines().take(body_height)).collect();
+
     // Each line is erased before it is written. After a full-width line the cursor is still on the
     // last character, which an erase would remove.
-    let text = shown.join(&format!("\n{ERASE_LINE}"));
-    Screen::print(&format!("{TOP}{ERASE_LINE}{text}\n{ERASE_BELOW}"));
+    let text = lines.join(&format!("\n{ERASE_LINE}"));
+    Screen::print(&format!("{CURSOR_HOME}{ERASE_LINE}{text}\n{ERASE_BELOW}"));
 }
 
 /// Returns a value that changes with the state of the locks, but not with the passage of time.

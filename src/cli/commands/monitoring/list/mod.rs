@@ -57,20 +57,21 @@ pub(crate) struct ListArgs {
 }
 
 impl ListArgs {
+    /// Adds `--watch`, for `oarlock top`.
     pub(crate) fn watched(self) -> Self {
         Self { watch: true, ..self }
     }
 }
 
-pub(crate) async fn list(globals: &GlobalArgs, list: ListArgs) -> Result<(), CliError> {
-    if list.graph {
-        return graph::show(globals, &list.prefix).await;
+pub(crate) async fn list(globals: &GlobalArgs, args: ListArgs) -> Result<(), CliError> {
+    if args.graph {
+        return graph::show(globals, &args.prefix).await;
     }
     let client = globals.client();
-    if list.watch {
-        return live::follow(globals, &client, &list).await;
+    if args.watch {
+        return live::follow(globals, &client, &args).await;
     }
-    ListResult::read(globals, &client, &list).await?.print(globals);
+    ListResult::read(globals, &client, &args).await?.print(globals);
     Ok(())
 }
 
@@ -89,35 +90,40 @@ impl ListResult {
     async fn read(
         globals: &GlobalArgs,
         client: &Client,
-        list: &ListArgs,
+        args: &ListArgs,
     ) -> Result<Self, CliError> {
-        if globals.screen().is_some()
-            && list.cursor.is_none()
-            && let Some(board) = Board::read(globals, client, list).await?
-        {
+        // A cursor continues a plain listing, which is sorted differently from an overview.
+        let wants_board = globals.screen().is_some() && args.cursor.is_none();
+        if wants_board && let Some(board) = Board::read(globals, client, args).await? {
             return Ok(Self::Board(Box::new(board)));
         }
-        let listed = client.list_visible(&list.prefix, list.limit, list.cursor.as_deref()).await?;
-        let mut delays = Delays::new();
-        if !globals.is_json() && listed.page.locks.iter().any(|lock| !lock.held) {
-            delays = read_delays(client, &list.prefix).await;
-        }
-        Ok(Self::Page(listed, delays))
+
+        // Only the text output shows delays, and only for locks that are not held.
+        let listing = client.list_visible(&args.prefix, args.limit, args.cursor.as_deref()).await?;
+        let needs_delays = !globals.is_json() && listing.page.locks.iter().any(|lock| !lock.held);
+        let delays =
+            if needs_delays { read_delays(client, &args.prefix).await } else { Delays::new() };
+        Ok(Self::Page(listing, delays))
     }
 
     fn print(&self, globals: &GlobalArgs) {
         match self {
+            // A board is read only for a terminal.
             Self::Board(board) => {
-                let drawn = globals.screen().map(|it| board.draw(&it, &Clock::local(), usize::MAX));
-                Screen::print(&drawn.unwrap_or_default());
+                if let Some(screen) = globals.screen() {
+                    Screen::print(&board.draw(&screen, &Clock::local(), usize::MAX));
+                }
             }
-            Self::Page(page, delays) => globals.show(page, |page| lines(page, delays)),
+            Self::Page(listing, delays) => {
+                globals.show(listing, |listing| format_listing(listing, delays));
+            }
         }
     }
 }
 
 /// Reads the delays from an overview, because a listing shows a delayed lock like a free one.
 async fn read_delays(client: &Client, prefix: &str) -> Delays {
+    // The listing itself has succeeded, and is still useful without the delays.
     let overview = match client.overview(prefix, 0, OVERVIEW_LOCKS_MAX).await {
         Ok(overview) => overview,
         Err(error) => {
@@ -125,42 +131,57 @@ async fn read_delays(client: &Client, prefix: &str) -> Delays {
             return Delays::new();
         }
     };
-    // Locks with a queue come first, and then those with a delay.
-    let may_continue = overview
-        .locks
-        .last()
-        .is_some_and(|last| last.lock.queue_length > 0 || last.reopens_in_ms.is_some());
-    if may_continue && overview.found > overview.locks.len() as u64 {
+
+    // Locks with a queue come first, and then those with a delay. A truncated overview therefore
+    // has all delays unless it ends within these two groups.
+    let is_truncated = overview.found > overview.locks.len() as u64;
+    if is_truncated
+        && let Some(last) = overview.locks.last()
+        && (last.lock.queue_length > 0 || last.reopens_in_ms.is_some())
+    {
         warn("too many locks to mark all that are in lock-delay; specify a longer prefix");
     }
+
     let mut delays = Delays::new();
-    for listed in overview.locks {
-        if let (false, Some(left_ms)) = (listed.lock.held, listed.reopens_in_ms) {
-            let cause = if listed.in_shortest_hold {
+    for entry in overview.locks {
+        if !entry.lock.held
+            && let Some(remaining_ms) = entry.reopens_in_ms
+        {
+            let cause = if entry.in_shortest_hold {
                 DelayCause::MinimumHold
             } else {
                 DelayCause::LockDelay
             };
-            delays.insert(listed.lock.lock, (cause, left_ms));
+            delays.insert(entry.lock.lock, (cause, remaining_ms));
         }
     }
     delays
 }
 
 /// Formats the plain text output. Scripts parse it, so a delay follows after the last column.
-fn lines(ListedLocks { page, only, .. }: &ListedLocks, delays: &Delays) -> String {
+fn format_listing(listing: &ListedLocks, delays: &Delays) -> String {
     let mut text = String::new();
-    for lock in &page.locks {
-        let owner = lock.holders.first().map_or("-".into(), |it| who(&it.owner, &it.metadata));
+    for lock in &listing.page.locks {
+        let owner = match lock.holders.first() {
+            Some(holder) => who(&holder.owner, &holder.metadata),
+            None => "-".into(),
+        };
         let _ = write!(text, "{:<40} {:<24} {} waiting", lock.lock, owner, lock.queue_length);
-        if let (false, Some((cause, left_ms))) = (lock.held, delays.get(&lock.lock)) {
-            let _ = write!(text, "  {}", cause.describe(*left_ms));
+
+        // The delays come from a second request, so they can disagree with the listing.
+        if !lock.held
+            && let Some((cause, remaining_ms)) = delays.get(&lock.lock)
+        {
+            let _ = write!(text, "  {}", cause.describe(*remaining_ms));
         }
         text.push('\n');
     }
-    if let Some(cursor) = &page.cursor {
+
+    if let Some(cursor) = &listing.page.cursor {
         let _ = writeln!(text, "more: --cursor '{cursor}'");
     }
-    let text = if text.is_empty() { "no locks\n".to_owned() } else { text };
-    text + &partial_view_note(only)
+    if text.is_empty() {
+        text.push_str("no locks\n");
+    }
+    text + &partial_view_note(&listing.only)
 }
