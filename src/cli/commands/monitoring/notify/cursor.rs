@@ -18,24 +18,24 @@ pub(super) struct CursorRecord {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) revision: Option<u64>,
     /// Wall-clock time of the last threshold scan whose notifications were accepted.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) looked_ms: Option<u64>,
+    #[serde(rename = "looked_ms", skip_serializing_if = "Option::is_none")]
+    pub(super) scanned_at_ms: Option<u64>,
 }
 
 /// The lock that elects which instance of `oarlock notify` posts. Its value stores the position in
 /// the event stream up to which notifications were posted.
 pub(super) struct CursorLock<'a> {
-    pub(super) client: &'a Client,
+    client: &'a Client,
     pub(super) name: &'a str,
     /// True if the name comes from `--lock`. The lock may then belong to another application.
-    is_chosen: bool,
+    is_custom: bool,
     /// The progress that this instance has made while posting without the lock.
     unsaved: Cell<CursorRecord>,
 }
 
 impl<'a> CursorLock<'a> {
-    pub(super) fn new(client: &'a Client, name: &'a str, is_chosen: bool) -> Self {
-        Self { client, name, is_chosen, unsaved: Cell::default() }
+    pub(super) fn new(client: &'a Client, name: &'a str, is_custom: bool) -> Self {
+        Self { client, name, is_custom, unsaved: Cell::default() }
     }
 }
 
@@ -45,7 +45,7 @@ pub(super) struct Cursor<'a> {
     lock: &'a CursorLock<'a>,
     /// `None` while this instance posts without the lock.
     lease_id: Option<&'a str>,
-    pub(super) saved: CursorRecord,
+    pub(super) record: CursorRecord,
 }
 
 /// Returns true if a lock's value parses as a cursor.
@@ -61,41 +61,48 @@ impl<'a> Cursor<'a> {
         lock: &'a CursorLock<'a>,
         lease_id: &'a str,
     ) -> Result<Self, CliError> {
-        let mut saved = read(lock).await?;
-        let text = serde_json::to_string(&saved).unwrap_or_default();
-        let written = lock.client.set_value(lock.name, lease_id, &text).await?;
-        lock.unsaved.take();
-        saved.revision.get_or_insert(written.revision);
-        Ok(Self { lock, lease_id: Some(lease_id), saved })
+        let mut record = read_progress(lock).await?;
+        let json = serde_json::to_string(&record).unwrap_or_default();
+        let written = lock.client.set_value(lock.name, lease_id, &json).await?;
+
+        // The stored cursor now includes the progress that was made without the lock.
+        lock.unsaved.set(CursorRecord::default());
+        record.revision.get_or_insert(written.revision);
+        Ok(Self { lock, lease_id: Some(lease_id), record })
     }
 
     /// Reads the previous instance's cursor without holding the lock. Without a stored cursor, it
     /// starts at the lock's latest event, such as this instance's own request.
     pub(super) async fn without_lock(lock: &'a CursorLock<'a>) -> Result<Self, CliError> {
-        let mut saved = read(lock).await?;
-        if saved.revision.is_none() {
-            saved.revision = lock.client.inspect(lock.name, false).await?.revision;
+        let mut record = read_progress(lock).await?;
+        if record.revision.is_none() {
+            record.revision = lock.client.inspect(lock.name, false).await?.revision;
         }
-        lock.unsaved.set(saved);
-        Ok(Self { lock, lease_id: None, saved })
+
+        // Keep the start, so that a retry does not begin later and skip the events in between.
+        lock.unsaved.set(record);
+        Ok(Self { lock, lease_id: None, record })
     }
 
-    /// Stores the last posted revision and the time of the last scan, where given. Fails if the
-    /// lock is lost. An unreachable cluster is not an error, because the next write supersedes this
-    /// one.
+    /// Stores the last posted revision and the time of the last scan, where given.
     pub(super) async fn save(
         &mut self,
         revision: Option<u64>,
-        looked_ms: Option<u64>,
+        scanned_at_ms: Option<u64>,
     ) -> Result<(), CliError> {
-        self.saved.revision = revision.or(self.saved.revision);
-        self.saved.looked_ms = looked_ms.or(self.saved.looked_ms);
+        self.record.revision = revision.or(self.record.revision);
+        self.record.scanned_at_ms = scanned_at_ms.or(self.record.scanned_at_ms);
+
+        // Only the holder can write the value. The progress stays in memory until then.
         let Some(lease_id) = self.lease_id else {
-            self.lock.unsaved.set(self.saved);
+            self.lock.unsaved.set(self.record);
             return Ok(());
         };
-        let text = serde_json::to_string(&self.saved).unwrap_or_default();
-        match self.lock.client.set_value(self.lock.name, lease_id, &text).await {
+
+        // A rejection can mean that the lock is lost, so posting must stop. An unreachable cluster
+        // is not an error, because the next write supersedes this one.
+        let json = serde_json::to_string(&self.record).unwrap_or_default();
+        match self.lock.client.set_value(self.lock.name, lease_id, &json).await {
             Err(error @ ClientError::Refused(_)) => Err(error.into()),
             Ok(_) | Err(_) => Ok(()),
         }
@@ -104,29 +111,38 @@ impl<'a> Cursor<'a> {
 
 /// Returns the later of the stored cursor and the progress that this instance made without the
 /// lock.
-async fn read(lock: &CursorLock<'_>) -> Result<CursorRecord, CliError> {
-    let own = lock.name;
+async fn read_progress(lock: &CursorLock<'_>) -> Result<CursorRecord, CliError> {
+    let name = lock.name;
     let unsaved = lock.unsaved.get();
-    let value = match lock.client.value(own).await {
+    let value = match lock.client.value(name).await {
+        Ok(value) => value,
+        // No instance has saved a cursor yet.
         Err(ClientError::Refused(problem)) if problem.kind == "no-value" => return Ok(unsaved),
-        value => value?,
+        Err(error) => return Err(error.into()),
     };
-    let saved = match serde_json::from_str::<CursorRecord>(&value.value) {
-        Ok(saved) => saved,
-        Err(_) if lock.is_chosen => {
-            let text = format!("{own} stores a value of another program; choose another --lock");
+
+    let stored = match serde_json::from_str::<CursorRecord>(&value.value) {
+        Ok(stored) => stored,
+        // The cursor must not overwrite the data of the application that uses this lock.
+        Err(_) if lock.is_custom => {
+            let text = format!("{name} stores a value of another program; choose another --lock");
             return Err(CliError::usage(text));
         }
         // The default lock is reserved for notifiers, and another client must not be able to stop
         // them by writing a value.
         Err(_) => {
             note(&format!(
-                "oarlock: WARNING: another program overwrote the value of {own}; earlier \
+                "oarlock: WARNING: another program overwrote the value of {name}; earlier \
                  notifications may have been missed"
             ));
             CursorRecord::default()
         }
     };
-    let revision = saved.revision.or(Some(value.revision)).max(unsaved.revision);
-    Ok(CursorRecord { revision, looked_ms: saved.looked_ms.max(unsaved.looked_ms) })
+
+    // A cursor without a revision stands for the revision at which the value was written.
+    let stored_revision = stored.revision.unwrap_or(value.revision);
+    Ok(CursorRecord {
+        revision: Some(stored_revision).max(unsaved.revision),
+        scanned_at_ms: stored.scanned_at_ms.max(unsaved.scanned_at_ms),
+    })
 }

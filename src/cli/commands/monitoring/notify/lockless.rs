@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::cursor::{self, Cursor};
 use super::watcher::EventWatcher;
-use super::{TTL, message};
+use super::{TTL, log_retry, message};
 use crate::cli::flags::duration::ms;
 use crate::cli::output::escape::escape_line;
 use crate::cli::output::rejection::PERMANENT;
@@ -26,78 +26,106 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Posts notifications whenever the lock is blocked. Runs concurrently with the wait for the lock,
 /// and returns only on a permanent error.
-pub(super) async fn post_without_lock(watcher: &EventWatcher<'_>, instance: &str) -> CliError {
-    let own = watcher.own.name;
+pub(super) async fn post_without_lock(watcher: &EventWatcher<'_>, instance_id: &str) -> CliError {
+    let lock_name = watcher.lock.name;
     let mut is_announced = false;
     loop {
-        let why = kept_out(watcher, instance).await;
-        let text = format!(
-            "`oarlock notify` cannot acquire its lock {own} ({why}); notifications continue, but \
-             may be duplicated"
+        let reason = wait_until_blocked(watcher, instance_id).await;
+        let warning = format!(
+            "`oarlock notify` cannot acquire its lock {lock_name} ({reason}); notifications \
+             continue, but may be duplicated"
         );
-        note(&format!("oarlock: WARNING: {}", escape_line(&text)));
-        let posting = async {
-            let position = match Cursor::without_lock(&watcher.own).await {
-                Ok(position) => position,
-                Err(failure) => return failure,
+        note(&format!("oarlock: WARNING: {}", escape_line(&warning)));
+
+        let post = async {
+            let cursor = match Cursor::without_lock(&watcher.lock).await {
+                Ok(cursor) => cursor,
+                Err(error) => return error,
             };
+            // The chat gets one warning for each blockage, not one for each retry after an error.
             if !is_announced {
-                watcher.send(&[message::of_kept_out(own, &why)]).await;
+                watcher.send(&[message::of_blocked_lock(lock_name, &reason)]).await;
                 is_announced = true;
             }
-            watcher.follow(Some(position)).await
+            watcher.follow(Some(cursor)).await
         };
-        let failure = tokio::select! {
-            () = wait_until_unblocked(watcher, instance) => None,
-            failure = posting => Some(failure),
+        let result = tokio::select! {
+            () = wait_until_unblocked(watcher, instance_id) => Ok(()),
+            error = post => Err(error),
         };
-        match failure {
-            None => {
+
+        // A retry needs no backoff, because the next wait starts with one poll interval.
+        match result {
+            Ok(()) => {
                 note("oarlock: this instance has stopped posting without its lock");
                 is_announced = false;
             }
-            Some(failure) if failure.exit_code == PERMANENT => return failure,
-            Some(failure) => note(&format!("oarlock: {}; retrying", failure.message)),
+            Err(error) if error.exit_code == PERMANENT => return error,
+            Err(error) => log_retry(&error),
         }
     }
 }
 
 /// Waits until two consecutive polls show that this instance has to post, and returns the reason.
-async fn kept_out(watcher: &EventWatcher<'_>, instance: &str) -> String {
-    let mut was_kept_out = false;
+/// One poll is not enough, because it can see a new holder that has not written its cursor yet.
+async fn wait_until_blocked(watcher: &EventWatcher<'_>, instance_id: &str) -> String {
+    let mut was_blocked = false;
     loop {
-        let why = poll_lock(watcher).await.and_then(|lock| obstacle(&lock, instance));
-        match why {
-            Some(why) if was_kept_out => return why,
-            why => was_kept_out = why.is_some(),
+        if let Some(lock) = poll_lock(watcher).await
+            && let Some(reason) = reason_to_post(&lock, instance_id)
+        {
+            if was_blocked {
+                return reason;
+            }
+            was_blocked = true;
+        } else {
+            was_blocked = false;
         }
     }
 }
 
-/// Waits until another instance posts, or the lock is about to become available.
-async fn wait_until_unblocked(watcher: &EventWatcher<'_>, instance: &str) {
-    while poll_lock(watcher).await.is_none_or(|lock| obstacle(&lock, instance).is_some()) {}
+/// Waits until another instance posts, or the lock is about to become available. A failed poll
+/// shows neither, so posting continues.
+async fn wait_until_unblocked(watcher: &EventWatcher<'_>, instance_id: &str) {
+    loop {
+        if let Some(lock) = poll_lock(watcher).await
+            && reason_to_post(&lock, instance_id).is_none()
+        {
+            return;
+        }
+    }
 }
 
+/// Inspects the lock after one poll interval. Returns `None` if the request fails.
 async fn poll_lock(watcher: &EventWatcher<'_>) -> Option<InspectedLock> {
     sleep(POLL_INTERVAL).await;
-    watcher.client.inspect_all(watcher.own.name, false).await.ok()
+    watcher.client.inspect_all(watcher.lock.name, false).await.ok()
 }
 
 /// Returns the reason why the lock is blocked, if this instance is the one that has to post in the
 /// meantime.
-fn obstacle(inspected: &InspectedLock, instance: &str) -> Option<String> {
+fn reason_to_post(inspected: &InspectedLock, instance_id: &str) -> Option<String> {
+    // The holder is a notifier, which posts. Notifiers of every release write their cursor as soon
+    // as they acquire the lock.
     let lock = &inspected.lock;
-    // Notifiers of every release write their cursor as soon as they acquire the lock.
-    let is_at_work =
-        lock.value.as_ref().is_some_and(|it| it.current && cursor::is_cursor(&it.value));
-    let first = lock.waiters.iter().find_map(|waiter| waiter.metadata.get(INSTANCE_KEY));
+    if lock.value.as_ref().is_some_and(|value| value.current && cursor::is_cursor(&value.value)) {
+        return None;
+    }
+
     // After an instance is lost, the lock-delay lasts at most its TTL, and that instance may still
     // be posting until then.
-    let reopens_in_ms = lock.why.as_ref().and_then(|why| why.reopens_in_ms);
-    let reopens_soon = reopens_in_ms.is_some_and(|left_ms| left_ms <= ms(TTL));
-    let has_to_post = !is_at_work && !reopens_soon && first.is_none_or(|first| first == instance);
-    has_to_post.then(|| lock.why.as_ref().map(|why| why.text.clone()).unwrap_or_default())
+    if let Some(why) = &lock.why
+        && why.reopens_in_ms.is_some_and(|remaining_ms| remaining_ms <= ms(TTL))
+    {
+        return None;
+    }
+
+    // Of the instances in the queue, only the first posts. If none is queued, this one does.
+    let first_instance = lock.waiters.iter().find_map(|waiter| waiter.metadata.get(INSTANCE_KEY));
+    if first_instance.is_some_and(|first_id| first_id != instance_id) {
+        return None;
+    }
+    Some(lock.why.as_ref().map(|why| why.text.clone()).unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -123,9 +151,9 @@ mod tests {
 
     #[test]
     fn holder_is_notifier_only_if_it_wrote_cursor() {
-        assert_eq!(obstacle(&lock(r#"{"revision":7}"#, true, &[]), "me"), None);
+        assert_eq!(reason_to_post(&lock(r#"{"revision":7}"#, true, &[]), "me"), None);
         for other in [lock(r#"{"revision":7}"#, false, &[]), lock("mine", true, &[])] {
-            assert_eq!(obstacle(&other, "me").as_deref(), Some("held by eve"));
+            assert_eq!(reason_to_post(&other, "me").as_deref(), Some("held by eve"));
         }
     }
 
@@ -134,7 +162,7 @@ mod tests {
         let queue =
             [json!({}), json!({ INSTANCE_KEY: "first" }), json!({ INSTANCE_KEY: "second" })];
         let lock = lock("{}", false, &queue);
-        assert!(obstacle(&lock, "first").is_some());
-        assert!(obstacle(&lock, "second").is_none());
+        assert!(reason_to_post(&lock, "first").is_some());
+        assert!(reason_to_post(&lock, "second").is_none());
     }
 }

@@ -1,5 +1,7 @@
 //! The texts of notifications. Client-supplied parts are escaped to a single line and truncated.
 
+use std::fmt::Write as _;
+
 use jiff::tz::TimeZone;
 use oarlock_client::Client;
 use oarlock_client::stream::WatchEvent;
@@ -14,11 +16,11 @@ use crate::cli::output::time_format::{Clock, from_wall_ms, now_ms, span_ms, wall
 /// Maximum number of notifications in one message.
 pub(super) const BATCH_MAX: usize = 20;
 /// Maximum length of a client-supplied part, in characters.
-const PART_MAX: usize = 300;
+const CLIENT_TEXT_CHARS_MAX: usize = 300;
 /// Maximum length of a link. Browsers and chat services reject longer ones.
 const LINK_BYTES_MAX: usize = 2_000;
 /// Age from which a notification includes its age. It is larger than the expected clock skew.
-const OLD_MS: u64 = 120_000;
+const AGE_SHOWN_MS_MIN: u64 = 120_000;
 
 /// One notification of `oarlock notify` about a lock, such as a force release or a long wait. A
 /// webhook message contains one or more.
@@ -38,8 +40,11 @@ pub(super) struct Notification {
 impl Notification {
     /// Returns the text, with its age appended if it is delivered late.
     pub(super) fn line(&self, now_ms: u64) -> String {
-        let age_ms = self.at_ms.map_or(0, |at_ms| now_ms.saturating_sub(at_ms)) / 1_000 * 1_000;
-        if age_ms < OLD_MS {
+        let Some(at_ms) = self.at_ms else { return self.text.clone() };
+
+        // The age is shown in whole seconds.
+        let age_ms = now_ms.saturating_sub(at_ms) / 1_000 * 1_000;
+        if age_ms < AGE_SHOWN_MS_MIN {
             return self.text.clone();
         }
         format!("{} ({} ago)", self.text, span_ms(age_ms))
@@ -48,16 +53,18 @@ impl Notification {
 
 impl EventFilter {
     /// Returns the `--on` category of an event, or `None` if it never causes a notification.
-    pub(super) fn of(kind: &str, how: Option<&str>, is_background: bool) -> Option<Self> {
+    /// `cause` is the event's field `how`.
+    pub(super) fn of(kind: &str, cause: Option<&str>, is_background: bool) -> Option<Self> {
         match kind {
             "frozen" => Some(Self::Frozen),
             "thawed" => Some(Self::Thawed),
             "forced" => Some(Self::Forced),
             "expired" | "session-expired" | "command-expired" => Some(Self::Expired),
-            "granted" if how == Some("override") => Some(Self::Override),
-            "granted" if how == Some("background") => Some(Self::Granted),
-            // Without a notification, the user would keep waiting for a grant that never comes.
-            "left-queue" if is_background && how != Some("released") => Some(Self::Granted),
+            "granted" if cause == Some("override") => Some(Self::Override),
+            "granted" if cause == Some("background") => Some(Self::Granted),
+            // Without a notification, the user would keep waiting for a grant that never comes. A
+            // user who has released the request knows that already.
+            "left-queue" if is_background && cause != Some("released") => Some(Self::Granted),
             _ => None,
         }
     }
@@ -67,82 +74,119 @@ impl EventFilter {
 #[derive(Debug, Default)]
 struct Details {
     metadata: Metadata,
+    /// Wall-clock time of the event.
     at_ms: Option<u64>,
     /// The total duration of a freeze.
-    lasts_ms: Option<u64>,
+    duration_ms: Option<u64>,
 }
 
 impl Details {
-    async fn of(client: &Client, on: EventFilter, event: &WatchEvent) -> Self {
-        let Some(token) = event.token else { return Self::default() };
-        if on == EventFilter::Frozen {
-            let freezes =
-                client.freezes(&event.lock).await.map(|it| it.freezes).unwrap_or_default();
-            let freeze = freezes.into_iter().find(|freeze| freeze.token == token);
-            return freeze.map(|freeze| Self::of_freeze(freeze, now_ms())).unwrap_or_default();
+    /// Looks up the details by the event's fencing token. Returns `None` if the event has no token,
+    /// the request fails, or the cluster no longer has the grant or freeze.
+    async fn fetch(client: &Client, category: EventFilter, event: &WatchEvent) -> Option<Self> {
+        let token = event.token?;
+
+        // The history does not say when a freeze will end, but the list of active freezes does.
+        if category == EventFilter::Frozen {
+            let listing = client.freezes(&event.lock).await.ok()?;
+            let freeze = listing.freezes.into_iter().find(|freeze| freeze.token == token)?;
+            return Some(Self::of_freeze(freeze, now_ms()));
         }
-        client.grant_of_token(token).await.map(|it| Self::of_grant(it, on)).unwrap_or_default()
+
+        let grant = client.grant_of_token(token).await.ok()?;
+        Some(Self::of_grant(grant, category))
     }
 
     fn of_freeze(freeze: Freeze, now_ms: u64) -> Self {
+        // The node reports the remaining time, and the notification may be late.
         let at_ms = wall_ms(&freeze.since);
-        let gone_by_ms = at_ms.map_or(0, |at_ms| now_ms.saturating_sub(at_ms));
-        let lasts_ms = freeze.ends_in_ms.map(|left_ms| left_ms.saturating_add(gone_by_ms));
-        Self { metadata: freeze.metadata, at_ms, lasts_ms }
+        let elapsed_ms = now_ms.saturating_sub(at_ms.unwrap_or(now_ms));
+        let duration_ms = freeze.ends_in_ms.map(|left_ms| left_ms.saturating_add(elapsed_ms));
+        Self { metadata: freeze.metadata, at_ms, duration_ms }
     }
 
-    fn of_grant(grant: PastGrant, on: EventFilter) -> Self {
-        let at = if matches!(on, EventFilter::Override | EventFilter::Granted) {
-            Some(&grant.since)
+    fn of_grant(grant: PastGrant, category: EventFilter) -> Self {
+        // These two categories report the start of a grant, and the others its end.
+        let at_ms = if matches!(category, EventFilter::Override | EventFilter::Granted) {
+            wall_ms(&grant.since)
         } else {
-            grant.until.as_ref()
+            grant.until.as_deref().and_then(wall_ms)
         };
-        let at_ms = at.and_then(|at| wall_ms(at));
-        Self { metadata: grant.metadata, at_ms, lasts_ms: None }
+        Self { metadata: grant.metadata, at_ms, duration_ms: None }
     }
 }
 
 /// Builds the notification for an event, with any details that the cluster still has.
-pub(super) async fn of_event(client: &Client, on: EventFilter, event: &WatchEvent) -> Notification {
+pub(super) async fn of_event(
+    client: &Client,
+    category: EventFilter,
+    event: &WatchEvent,
+) -> Notification {
+    let details = Details::fetch(client, category, event).await.unwrap_or_default();
+
     // Readers of a chat can be in any time zone, so the zone is always printed.
-    with_details(on, event, &Details::of(client, on, event).await, &Clock::of(TimeZone::system()))
+    build_notification(category, event, &details, &Clock::of(TimeZone::system()))
 }
 
-fn with_details(
-    on: EventFilter,
+fn build_notification(
+    category: EventFilter,
     event: &WatchEvent,
     details: &Details,
     clock: &Clock,
 ) -> Notification {
-    let lock = name(&event.lock);
-    // The owner in an event already includes the holder name.
-    let owner = named(event.owner.as_deref().unwrap_or("a client"), &details.metadata);
-    let after = event.held_ms.map_or_else(String::new, |ms| format!(" after {}", span_ms(ms)));
-    let end = details.at_ms.zip(details.lasts_ms).map_or_else(String::new, |(at_ms, lasts_ms)| {
-        let end = from_wall_ms(at_ms.saturating_add(lasts_ms));
-        format!(" for {}, until {}", span_ms(lasts_ms), clock.nearest_minute(end))
-    });
+    let (kind, mut text) = describe_event(category, event, details, clock);
+
     // The event of a thaw or expiry has a reason only if an operator ended another client's grant.
     // Otherwise, show the holder's own reason.
-    let reason = match (&event.reason, on) {
-        (None, EventFilter::Thawed | EventFilter::Expired) => details.metadata.get("reason"),
-        (given, _) => given.as_ref(),
+    let mut reason = event.reason.as_ref();
+    if reason.is_none() && matches!(category, EventFilter::Thawed | EventFilter::Expired) {
+        reason = details.metadata.get("reason");
+    }
+    if let Some(reason) = reason {
+        let _ = write!(text, ": {}", sanitize(reason));
+    }
+
+    Notification {
+        kind,
+        lock: event.lock.clone(),
+        text,
+        link: job_link(&details.metadata, event.owner.as_deref()),
+        at_ms: details.at_ms,
+    }
+}
+
+/// Returns the kind and the text of an event's notification, without the reason.
+fn describe_event(
+    category: EventFilter,
+    event: &WatchEvent,
+    details: &Details,
+    clock: &Clock,
+) -> (&'static str, String) {
+    // The owner in an event already includes the holder name.
+    let lock = format_lock(&event.lock);
+    let owner = format_owner(event.owner.as_deref().unwrap_or("a client"), &details.metadata);
+    let after = match event.held_ms {
+        Some(held_ms) => format!(" after {}", span_ms(held_ms)),
+        None => String::new(),
     };
-    let (kind, text) = match on {
-        EventFilter::Frozen => ("frozen", format!("{lock} frozen by {owner}{end}")),
+
+    match category {
+        EventFilter::Frozen => {
+            let mut text = format!("{lock} frozen by {owner}");
+            if let Some(at_ms) = details.at_ms
+                && let Some(duration_ms) = details.duration_ms
+            {
+                let end = clock.nearest_minute(from_wall_ms(at_ms.saturating_add(duration_ms)));
+                let _ = write!(text, " for {}, until {end}", span_ms(duration_ms));
+            }
+            ("frozen", text)
+        }
         EventFilter::Thawed => {
             ("thawed", format!("freeze of {lock} lifted{after} (frozen by {owner})"))
         }
         EventFilter::Forced => ("forced", format!("{lock} force-released from {owner}{after}")),
         EventFilter::Expired if event.kind == "command-expired" => {
             ("expired", format!("a command of {owner} stopped renewing its lease on {lock}"))
-        }
-        EventFilter::Granted if event.kind == "left-queue" => {
-            let how = part(match event.how.as_deref() {
-                Some("forced") => "removed by an operator",
-                how => how.unwrap_or("expired"),
-            });
-            ("left-queue", format!("{owner}, you are no longer waiting for {lock} ({how})"))
         }
         EventFilter::Expired if details.metadata.contains_key(MAX_HOLD_KEY) => {
             ("expired", format!("{owner} reached the maximum hold time of {lock}{after}"))
@@ -151,20 +195,22 @@ fn with_details(
         EventFilter::Override => {
             ("override", format!("{lock} acquired by {owner} with an override"))
         }
+        EventFilter::Granted if event.kind == "left-queue" => {
+            let cause = sanitize(match event.how.as_deref() {
+                Some("forced") => "removed by an operator",
+                Some(cause) => cause,
+                None => "expired",
+            });
+            ("left-queue", format!("{owner}, you are no longer waiting for {lock} ({cause})"))
+        }
         EventFilter::Granted => ("granted", format!("{owner}, you now hold {lock}")),
-    };
-    Notification {
-        kind,
-        lock: event.lock.clone(),
-        text: text + &why(reason.map(String::as_str)),
-        link: link(&details.metadata, event.owner.as_deref()),
-        at_ms: details.at_ms,
     }
 }
 
 /// Reports that events were missed because the cluster has discarded them.
 pub(super) fn of_gap(prefix: &str) -> Notification {
-    let about = if prefix.is_empty() { String::new() } else { format!(" about {}", part(prefix)) };
+    let about =
+        if prefix.is_empty() { String::new() } else { format!(" about {}", sanitize(prefix)) };
     let text = format!(
         "some notifications{about} were missed, because the cluster has already discarded their \
          events"
@@ -173,50 +219,46 @@ pub(super) fn of_gap(prefix: &str) -> Notification {
 }
 
 /// Reports that an instance is posting without its lock.
-pub(super) fn of_kept_out(own: &str, why: &str) -> Notification {
+pub(super) fn of_blocked_lock(lock: &str, reason: &str) -> Notification {
     let text = format!(
         "oarlock notify cannot acquire its lock {} ({}); notifications continue, but may be \
          duplicated",
-        part(own),
-        part(why)
+        sanitize(lock),
+        sanitize(reason)
     );
-    Notification { kind: "kept-out", lock: own.to_owned(), text, ..Notification::default() }
+    Notification { kind: "kept-out", lock: lock.to_owned(), text, ..Notification::default() }
 }
 
 /// Reports a hold that has exceeded `--held`.
 pub(super) fn of_hold(lock: &str, holder: &Holder) -> Notification {
     let held = span_ms(holder.held_ms);
-    let owner = client(&holder.owner, &holder.metadata);
-    let reason = why(holder.metadata.get("reason").map(String::as_str));
-    Notification {
-        kind: "held",
-        lock: lock.to_owned(),
-        text: format!("{} held for {held} by {owner}{reason}", name(lock)),
-        link: link(&holder.metadata, Some(&holder.owner)),
-        at_ms: None,
+    let mut text = format!("{} held for {held} by {}", format_lock(lock), format_holder(holder));
+    if let Some(reason) = holder.metadata.get("reason") {
+        let _ = write!(text, ": {}", sanitize(reason));
     }
+
+    let link = job_link(&holder.metadata, Some(&holder.owner));
+    Notification { kind: "held", lock: lock.to_owned(), text, link, at_ms: None }
 }
 
 /// Reports a wait that has exceeded `--waiting`.
 pub(super) fn of_wait(lock: &str, waiter: &Waiter, holder: Option<&Holder>) -> Notification {
-    let owner = part(&who(&waiter.owner, &waiter.metadata));
-    let since = span_ms(waiter.waiting_ms);
-    let held_by = |it: &Holder| {
-        format!("; held by {} for {}", client(&it.owner, &it.metadata), span_ms(it.held_ms))
-    };
-    let held = holder.map_or_else(String::new, held_by);
-    Notification {
-        kind: "waiting",
-        lock: lock.to_owned(),
-        text: format!("{}: {owner} has waited for {since}{held}", name(lock)),
-        link: holder.and_then(|holder| link(&holder.metadata, Some(&holder.owner))),
-        at_ms: None,
+    let owner = sanitize(&who(&waiter.owner, &waiter.metadata));
+    let wait_time = span_ms(waiter.waiting_ms);
+    let mut text = format!("{}: {owner} has waited for {wait_time}", format_lock(lock));
+
+    // The link leads to the holder's job, which causes the wait.
+    let mut link = None;
+    if let Some(holder) = holder {
+        let _ = write!(text, "; held by {} for {}", format_holder(holder), span_ms(holder.held_ms));
+        link = job_link(&holder.metadata, Some(&holder.owner));
     }
+    Notification { kind: "waiting", lock: lock.to_owned(), text, link, at_ms: None }
 }
 
 /// Summarizes the long waits and holds that did not fit into the message.
-pub(super) fn of_others(count: usize, prefix: &str) -> Notification {
-    let text = format!("and {count} more; see `oarlock list {}`", part(prefix));
+pub(super) fn of_omitted(count: usize, prefix: &str) -> Notification {
+    let text = format!("and {count} more; see `oarlock list {}`", sanitize(prefix));
     Notification { kind: "others", lock: prefix.to_owned(), text, ..Notification::default() }
 }
 
@@ -227,28 +269,25 @@ pub(super) fn of_rejected(count: usize) -> Notification {
     Notification { kind: "others", text, ..Notification::default() }
 }
 
-fn client(owner: &str, metadata: &Metadata) -> String {
-    named(&who(owner, metadata), metadata)
+fn format_holder(holder: &Holder) -> String {
+    format_owner(&who(&holder.owner, &holder.metadata), &holder.metadata)
 }
 
 /// Formats an owner. A job link is abbreviated if the notification carries the link separately.
-fn named(owner: &str, metadata: &Metadata) -> String {
-    let is_linked = link(metadata, Some(owner)).as_deref() == Some(owner);
-    part(&if is_linked { short_name(owner, metadata) } else { owner.to_owned() })
+fn format_owner(owner: &str, metadata: &Metadata) -> String {
+    let is_linked = job_link(metadata, Some(owner)).as_deref() == Some(owner);
+    if is_linked { sanitize(&short_name(owner, metadata)) } else { sanitize(owner) }
 }
 
-fn name(lock: &str) -> String {
-    if lock == "/" { "all locks".to_owned() } else { part(lock) }
-}
-
-fn why(reason: Option<&str>) -> String {
-    reason.map_or_else(String::new, |reason| format!(": {}", part(reason)))
+/// Formats the name of a lock, or the scope of a freeze.
+fn format_lock(lock: &str) -> String {
+    if lock == "/" { "all locks".to_owned() } else { sanitize(lock) }
 }
 
 /// Escapes and truncates client-supplied text.
-fn part(text: &str) -> String {
+fn sanitize(text: &str) -> String {
     let text = escape_line(text);
-    match text.char_indices().nth(PART_MAX) {
+    match text.char_indices().nth(CLIENT_TEXT_CHARS_MAX) {
         Some((end, _)) => format!("{}\u{2026}", &text[..end]),
         None => text,
     }
@@ -256,16 +295,18 @@ fn part(text: &str) -> String {
 
 /// Returns the link to the job, from the metadata or from the owner, which in CI is the link by
 /// default.
-fn link(metadata: &Metadata, owner: Option<&str>) -> Option<String> {
-    let given = ["job", "url"].iter().filter_map(|key| metadata.get(*key).map(String::as_str));
-    given.chain(owner).find(|link| is_link(link)).map(str::to_owned)
+fn job_link(metadata: &Metadata, owner: Option<&str>) -> Option<String> {
+    let job = metadata.get("job").map(String::as_str);
+    let url = metadata.get("url").map(String::as_str);
+    [job, url, owner].into_iter().flatten().find(|text| is_safe_link(text)).map(str::to_owned)
 }
 
-fn is_link(text: &str) -> bool {
-    let is_web = ["https://", "http://"].iter().any(|scheme| text.starts_with(scheme));
-    let is_plain =
-        |c: char| c.is_ascii_graphic() && !matches!(c, '<' | '>' | '|' | '"' | '`' | '\\');
-    is_web && text.len() <= LINK_BYTES_MAX && text.chars().all(is_plain)
+/// Returns true for a web URL without the characters that could end a link in a chat's markup.
+fn is_safe_link(text: &str) -> bool {
+    let is_web_url = text.starts_with("https://") || text.starts_with("http://");
+    let is_printable = text.chars().all(|c| c.is_ascii_graphic());
+    let has_markup = text.contains(['<', '>', '|', '"', '`', '\\']);
+    is_web_url && is_printable && !has_markup && text.len() <= LINK_BYTES_MAX
 }
 
 #[cfg(test)]
@@ -285,8 +326,8 @@ mod tests {
 
     fn notification(on: EventFilter, owner: &str, reason: &str) -> Notification {
         let at_ms = wall_ms("2026-12-22T11:44:00Z");
-        let details = Details { lasts_ms: Some(7_199_990), at_ms, ..Details::default() };
-        with_details(on, &event(owner, reason), &details, &berlin())
+        let details = Details { duration_ms: Some(7_199_990), at_ms, ..Details::default() };
+        build_notification(on, &event(owner, reason), &details, &berlin())
     }
 
     #[test]
@@ -314,7 +355,7 @@ mod tests {
         let texts = [("reason", "demo"), (MAX_HOLD_KEY, "over"), ("oarlock.as", "anna")];
         let metadata = texts.map(|(key, text)| (key.to_owned(), text.to_owned())).into();
         let details = Details { metadata, ..Details::default() };
-        let text = |on| with_details(on, &event("anna (ci)", ""), &details, &berlin()).text;
+        let text = |on| build_notification(on, &event("anna (ci)", ""), &details, &berlin()).text;
         assert_eq!(
             text(EventFilter::Thawed),
             "freeze of prod/ lifted after 2 h (frozen by anna (ci)): demo"
@@ -331,7 +372,7 @@ mod tests {
             let on = EventFilter::of(kind, Some(how), is_background)?;
             let how = Some(how.to_owned());
             let event = WatchEvent { kind: kind.to_owned(), how, ..event("anna", "") };
-            Some(with_details(on, &event, &Details::default(), &berlin()).text)
+            Some(build_notification(on, &event, &Details::default(), &berlin()).text)
         };
         let dropped = text("left-queue", "superseded", true);
         assert_eq!(
@@ -362,16 +403,16 @@ mod tests {
     fn job_link_comes_from_metadata_or_owner() {
         let metadata = |key: &str, link: &str| Metadata::from([(key.to_owned(), link.to_owned())]);
         let ci = Some("https://ci/7".to_owned());
-        assert_eq!(link(&metadata("job", "https://ci/7"), Some("anna")), ci);
-        assert_eq!(link(&metadata("url", "https://ci/7"), None), ci);
-        assert_eq!(link(&Metadata::new(), Some("https://ci/7")), ci);
+        assert_eq!(job_link(&metadata("job", "https://ci/7"), Some("anna")), ci);
+        assert_eq!(job_link(&metadata("url", "https://ci/7"), None), ci);
+        assert_eq!(job_link(&Metadata::new(), Some("https://ci/7")), ci);
         let job = "https://github.com/acme/shop/actions/runs/17";
         let forced = notification(EventFilter::Forced, job, "");
         assert_eq!(forced.text, "prod/ force-released from acme/shop #17 after 2 h");
         assert_eq!(forced.link.as_deref(), Some(job));
         for wrong in ["javascript:alert(1)", "https://a|b", "https://a b", "https://a>", "build 7"]
         {
-            assert_eq!(link(&metadata("job", wrong), None), None, "{wrong}");
+            assert_eq!(job_link(&metadata("job", wrong), None), None, "{wrong}");
         }
     }
 }

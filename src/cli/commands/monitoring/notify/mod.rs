@@ -57,7 +57,7 @@ const TTL: Duration = Duration::from_secs(15);
 /// Time before a failed request to the cluster is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time spent on releasing the lock.
-const RELEASE_MAX: Duration = Duration::from_secs(2);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Post lock events to a chat or another webhook
 ///
@@ -119,8 +119,9 @@ enum EventFilter {
     Granted,
 }
 
-pub(crate) async fn run(globals: &GlobalArgs, notify: NotifyArgs) -> Result<(), CliError> {
-    if notify.prefix.contains("://") {
+pub(crate) async fn run(globals: &GlobalArgs, args: NotifyArgs) -> Result<(), CliError> {
+    // The URL is a secret, so it is neither accepted as an argument nor quoted in the error.
+    if args.prefix.contains("://") {
         return Err(CliError::usage(
             "the argument must be a lock prefix, not a URL; put the webhook URL in a file, and \
              pass the file with --to-file",
@@ -129,71 +130,94 @@ pub(crate) async fn run(globals: &GlobalArgs, notify: NotifyArgs) -> Result<(), 
     let client = globals.client();
     let stopped = stop_signal();
     tokio::pin!(stopped);
-    if notify.dry_run {
-        let watcher = EventWatcher::new(&client, &notify, None, LOCK_PREFIX);
+
+    // A dry run posts nothing, so it needs neither a webhook nor an election.
+    if args.dry_run {
+        let watcher = EventWatcher::new(&client, &args, None, LOCK_PREFIX);
         return tokio::select! {
             () = stopped => Ok(()),
-            failure = watcher.follow(None) => Err(failure),
+            error = watcher.follow(None) => Err(error),
         };
     }
-    let webhook = Webhook::open(notify.to_file.as_deref(), notify.format)?;
-    let mark = webhook.mark(&notify.prefix);
-    let own = tokio::select! {
+
+    // Instances with the same URL and prefix choose the same lock.
+    let webhook = Webhook::open(args.to_file.as_deref(), args.format)?;
+    let fingerprint = webhook.fingerprint(&args.prefix);
+    let lock_name = tokio::select! {
         () = &mut stopped => return Ok(()),
-        own = retry(|| permissions::choose_lock(&client, &notify, &mark)) => own?,
+        result = retry(|| permissions::choose_lock(&client, &args, &fingerprint)) => result?,
     };
-    let watcher = EventWatcher::new(&client, &notify, Some(&webhook), &own);
-    let instance = request_id();
+    let watcher = EventWatcher::new(&client, &args, Some(&webhook), &lock_name);
+    let instance_id = request_id();
+
     loop {
+        // Wait for the lock, and post without it while it is blocked. A signal yields `None`.
         let election = tokio::select! {
             () = &mut stopped => Ok(None),
-            guard = election(&client, &own, default_owner(globals), &instance) => guard.map(Some),
-            failure = lockless::post_without_lock(&watcher, &instance) => Err(failure),
+            result = acquire_lock(&client, &lock_name, default_owner(globals), &instance_id) => {
+                result.map(Some)
+            }
+            error = lockless::post_without_lock(&watcher, &instance_id) => Err(error),
         };
         let Ok(Some(guard)) = election else {
             // Leave the queue, so that the lock is not granted to an instance that has exited.
-            let _ = timeout(RELEASE_MAX, client.given_back()).await;
+            let _ = timeout(RELEASE_TIMEOUT, client.given_back()).await;
             return election.map(drop);
         };
+
+        // Post until a signal or an error.
         let lease_id =
             guard.leases().first().map(|lease| lease.lease_id.clone()).unwrap_or_default();
-        let ended = tokio::select! {
-            () = &mut stopped => None,
+        let result = tokio::select! {
+            () = &mut stopped => Ok(()),
             // Abandon any pending webhook request, because another instance may already be posting
             // it.
-            lost = guard.lost() => Some(CliError::rejected(format!("lost the lock {own}: {lost}"))),
-            failure = watcher.work(&lease_id) => Some(failure),
+            cause = guard.lost() => {
+                Err(CliError::rejected(format!("lost the lock {lock_name}: {cause}")))
+            }
+            error = watcher.post_as_holder(&lease_id) => Err(error),
         };
-        // The lock may have been lost already.
-        let _ = timeout(RELEASE_MAX, guard.release()).await;
-        let Some(failure) = ended else { return Ok(()) };
-        if failure.exit_code == PERMANENT {
-            return Err(failure);
+
+        // The release lets the standby take over without waiting for the TTL. It may fail, because
+        // the lock may have been lost already.
+        let _ = timeout(RELEASE_TIMEOUT, guard.release()).await;
+        match result {
+            Err(error) if error.exit_code != PERMANENT => log_retry(&error),
+            result => return result,
         }
-        note(&format!("oarlock: {}; retrying", failure.message));
         sleep(RETRY_INTERVAL).await;
     }
 }
 
 /// Waits indefinitely for the notifier's lock. `OARLOCK_AS` is ignored, because instances with the
 /// same holder name would all hold the lock and all post.
-async fn election(
+async fn acquire_lock(
     client: &Client,
-    own: &str,
+    lock_name: &str,
     mut owner: String,
-    instance: &str,
+    instance_id: &str,
 ) -> Result<LockGuard, CliError> {
     resolve_owner(client, &mut owner).await;
     retry(|| async {
-        let name = own.to_owned();
+        // The metadata lets `lockless` find the instances in the queue.
+        let request = client
+            .lock(lock_name)
+            .owner(&owner)
+            .metadata(INSTANCE_KEY, instance_id)
+            .ttl(TTL)
+            .wait(Duration::MAX);
+
+        // The callback runs for each new queue position, but the wait is logged only once.
+        let name = lock_name.to_owned();
         let mut is_logged = false;
-        let builder = client.lock(own).owner(&owner).metadata(INSTANCE_KEY, instance);
-        let request = builder.ttl(TTL).wait(Duration::MAX).on_queued(move |queued| {
-            if !std::mem::replace(&mut is_logged, true) {
-                let why = &queued.place.why;
-                let state = held_by(&why.holders).unwrap_or_else(|| escape_line(&why.text));
-                note(&format!("oarlock: this instance is on standby, waiting for {name}; {state}"));
+        let request = request.on_queued(move |queued| {
+            if is_logged {
+                return;
             }
+            is_logged = true;
+            let why = &queued.place.why;
+            let state = held_by(&why.holders).unwrap_or_else(|| escape_line(&why.text));
+            note(&format!("oarlock: this instance is on standby, waiting for {name}; {state}"));
         });
         Ok(request.acquire().await?)
     })
@@ -207,11 +231,19 @@ where
 {
     loop {
         match attempt().await {
-            Err(failure) if failure.exit_code != PERMANENT => {
-                note(&format!("oarlock: {}; retrying", failure.message));
-            }
-            done => return done,
+            Err(error) if error.exit_code != PERMANENT => log_retry(&error),
+            result => return result,
         }
         sleep(RETRY_INTERVAL).await;
     }
+}
+
+/// Returns true if `name` is the lock of this notifier, or a default lock of any notifier. Such a
+/// lock is held and waited for permanently, and causes no notifications.
+fn is_notifier_lock(name: &str, own_lock_name: &str) -> bool {
+    name == own_lock_name || name.starts_with(LOCK_PREFIX)
+}
+
+fn log_retry(error: &CliError) {
+    note(&format!("oarlock: {}; retrying", error.message));
 }

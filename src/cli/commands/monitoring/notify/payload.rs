@@ -5,6 +5,7 @@
 //! wrapped in a code span. Slack's fallback text uses code spans too, because Mattermost accepts
 //! Slack payloads, ignores their blocks and renders that text.
 
+use std::fmt::Write as _;
 use std::time::Duration;
 
 use clap::ValueEnum;
@@ -27,7 +28,7 @@ const DISCORD_CHARS_MAX: usize = 2_000;
 const CODE_CHARS_MAX: usize = 1_200;
 const LINK_CHARS_MAX: usize = 700;
 /// The age whose formatted text is longest: 23 h 30 min.
-const LATE_MS: u64 = 84_600_000;
+const LONGEST_TEXT_AGE_MS: u64 = 84_600_000;
 
 /// The chat service or generic receiver for which `oarlock notify` formats its webhook messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -54,42 +55,42 @@ impl PayloadFormat {
         }
     }
 
+    /// Returns the request body of one message.
     pub(super) fn body(self, notifications: &[Notification], now_ms: u64) -> Value {
         match self {
-            Self::Slack => slack(notifications, now_ms),
-            Self::Teams => teams(notifications, now_ms),
-            Self::Mattermost => json!({ "text": markdown(notifications, now_ms) }),
-            // The flag disables link previews.
-            Self::Discord => {
-                json!({ "content": markdown(notifications, now_ms), "allowed_mentions": { "parse": [] }, "flags": 4 })
-            }
-            Self::Json => {
-                let one = |notification: &Notification| {
-                    json!({ "type": notification.kind, "lock": notification.lock, "text": notification.line(now_ms),
-                        "link": notification.link })
-                };
-                let all: Vec<Value> = notifications.iter().map(one).collect();
-                json!({ "text": Self::text(notifications, now_ms), "notices": all })
-            }
+            Self::Slack => slack_body(notifications, now_ms),
+            Self::Teams => teams_body(notifications, now_ms),
+            Self::Mattermost => json!({ "text": markdown_text(notifications, now_ms) }),
+            // The empty list allows no mentions, and the flag disables link previews.
+            Self::Discord => json!({
+                "content": markdown_text(notifications, now_ms),
+                "allowed_mentions": { "parse": [] },
+                "flags": 4,
+            }),
+            Self::Json => json_body(notifications, now_ms),
         }
     }
 
-    /// Splits notifications into messages within the service's size limit. A single notification
-    /// always fits.
+    /// Splits notifications into messages within the service's size limit.
     pub(super) fn messages(
         self,
-        mut notifications: &[Notification],
+        notifications: &[Notification],
         now_ms: u64,
     ) -> Vec<&[Notification]> {
         // Reserve space for the age that is appended to each notification if delivery is delayed.
-        let later_ms = now_ms.saturating_add(LATE_MS);
+        let delivery_ms = now_ms.saturating_add(LONGEST_TEXT_AGE_MS);
+
         let mut messages = Vec::new();
-        while !notifications.is_empty() {
-            let fitting = (2..=notifications.len())
-                .take_while(|count| self.fits(&notifications[..*count], later_ms));
-            let (message, rest) = notifications.split_at(fitting.last().unwrap_or(1));
+        let mut remaining = notifications;
+        while !remaining.is_empty() {
+            // A single notification always fits. Add the next one while the message still does.
+            let mut count = 1;
+            while count < remaining.len() && self.fits(&remaining[..=count], delivery_ms) {
+                count += 1;
+            }
+            let (message, rest) = remaining.split_at(count);
             messages.push(message);
-            notifications = rest;
+            remaining = rest;
         }
         messages
     }
@@ -97,40 +98,61 @@ impl PayloadFormat {
     fn fits(self, notifications: &[Notification], now_ms: u64) -> bool {
         match self {
             Self::Teams => {
-                escaped_size(&teams(notifications, now_ms).to_string()) <= TEAMS_SIZE_MAX
+                escaped_size(&teams_body(notifications, now_ms).to_string()) <= TEAMS_SIZE_MAX
             }
-            Self::Slack => length(&slack_text(notifications, now_ms)) <= MATTERMOST_CHARS_MAX,
-            Self::Mattermost => length(&markdown(notifications, now_ms)) <= MATTERMOST_CHARS_MAX,
-            Self::Discord => length(&markdown(notifications, now_ms)) <= DISCORD_CHARS_MAX,
+            // Mattermost also accepts Slack payloads, and renders their fallback text.
+            Self::Slack => utf16_len(&slack_text(notifications, now_ms)) <= MATTERMOST_CHARS_MAX,
+            Self::Mattermost => {
+                utf16_len(&markdown_text(notifications, now_ms)) <= MATTERMOST_CHARS_MAX
+            }
+            Self::Discord => utf16_len(&markdown_text(notifications, now_ms)) <= DISCORD_CHARS_MAX,
             Self::Json => true,
         }
     }
 
     /// Formats the notifications as plain text lines.
     pub(super) fn text(notifications: &[Notification], now_ms: u64) -> String {
-        let line = |notification: &Notification| match &notification.link {
+        let mut lines = Vec::new();
+        for notification in notifications {
+            let mut line = notification.line(now_ms);
             // The text already contains the link if the link is the owner.
-            Some(link) if !notification.text.contains(link.as_str()) => {
-                format!("{} {link}", notification.line(now_ms))
+            if let Some(url) = &notification.link
+                && !notification.text.contains(url.as_str())
+            {
+                let _ = write!(line, " {url}");
             }
-            Some(_) | None => notification.line(now_ms),
-        };
-        notifications.iter().map(line).collect::<Vec<_>>().join("\n")
+            lines.push(line);
+        }
+        lines.join("\n")
     }
 }
 
-fn slack(notifications: &[Notification], now_ms: u64) -> Value {
-    let mut parts = Vec::new();
-    for (at, notification) in notifications.iter().enumerate() {
-        let begin = if at == 0 { "" } else { "\n" };
-        parts.push(
-            json!({ "type": "text", "text": format!("{begin}{}", notification.line(now_ms)) }),
-        );
+fn json_body(notifications: &[Notification], now_ms: u64) -> Value {
+    let mut notices = Vec::new();
+    for notification in notifications {
+        notices.push(json!({
+            "type": notification.kind,
+            "lock": notification.lock,
+            "text": notification.line(now_ms),
+            "link": notification.link,
+        }));
+    }
+    json!({ "text": PayloadFormat::text(notifications, now_ms), "notices": notices })
+}
+
+fn slack_body(notifications: &[Notification], now_ms: u64) -> Value {
+    // All notifications share one section, in which line breaks separate them.
+    let mut elements = Vec::new();
+    for (index, notification) in notifications.iter().enumerate() {
+        let separator = if index == 0 { "" } else { "\n" };
+        let text = format!("{separator}{}", notification.line(now_ms));
+        elements.push(json!({ "type": "text", "text": text }));
         if let Some(link) = &notification.link {
-            parts.push(json!({ "type": "text", "text": " " }));
-            parts.push(json!({ "type": "link", "url": link, "text": "job" }));
+            elements.push(json!({ "type": "text", "text": " " }));
+            elements.push(json!({ "type": "link", "url": link, "text": "job" }));
         }
     }
+
     json!({
         "text": slack_text(notifications, now_ms),
         "mrkdwn": false,
@@ -138,78 +160,104 @@ fn slack(notifications: &[Notification], now_ms: u64) -> Value {
         "unfurl_media": false,
         "blocks": [{
             "type": "rich_text",
-            "elements": [{ "type": "rich_text_section", "elements": parts }],
+            "elements": [{ "type": "rich_text_section", "elements": elements }],
         }],
     })
 }
 
-/// Formats Slack's fallback text, escaping the three characters that introduce Slack markup.
+/// Formats Slack's fallback text.
 fn slack_text(notifications: &[Notification], now_ms: u64) -> String {
-    let escaped = |text: &str| text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    let line = |notification: &Notification| {
-        let job = target(notification).map(|link| format!(" <{}|job>", escaped(&link)));
-        escaped(&code_span(notification, now_ms)) + &job.unwrap_or_default()
-    };
-    notifications.iter().map(line).collect::<Vec<_>>().join("\n")
+    let mut lines = Vec::new();
+    for notification in notifications {
+        let mut line = escape_for_slack(&code_span(notification, now_ms));
+        if let Some(target) = link_target(notification) {
+            let _ = write!(line, " <{}|job>", escape_for_slack(&target));
+        }
+        lines.push(line);
+    }
+    lines.join("\n")
 }
 
-fn markdown(notifications: &[Notification], now_ms: u64) -> String {
-    let line = |notification: &Notification| {
-        let job = target(notification).map(|link| format!(" [job]({link})"));
-        code_span(notification, now_ms) + &job.unwrap_or_default()
-    };
-    notifications.iter().map(line).collect::<Vec<_>>().join("\n")
+/// Escapes the three characters that introduce Slack markup.
+fn escape_for_slack(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
-/// Formats a notification as a Markdown code span, in which mentions are not parsed. Only a
-/// backtick or a line break could end the span.
+fn markdown_text(notifications: &[Notification], now_ms: u64) -> String {
+    let mut lines = Vec::new();
+    for notification in notifications {
+        let mut line = code_span(notification, now_ms);
+        if let Some(target) = link_target(notification) {
+            let _ = write!(line, " [job]({target})");
+        }
+        lines.push(line);
+    }
+    lines.join("\n")
+}
+
+/// Formats a notification as a Markdown code span, in which mentions are not parsed.
 fn code_span(notification: &Notification, now_ms: u64) -> String {
     let mut text = String::new();
-    let mut available = CODE_CHARS_MAX;
+    let mut length = 0;
     for character in notification.line(now_ms).chars() {
-        let Some(rest) = available.checked_sub(character.len_utf16()) else {
-            return format!("`{text}\u{2026}`");
-        };
-        available = rest;
+        length += character.len_utf16();
+        if length > CODE_CHARS_MAX {
+            text.push('\u{2026}');
+            break;
+        }
+        // Only a backtick or a line break could end the span, and line breaks are already escaped.
         text.push(if character == '`' { '\'' } else { character });
     }
     format!("`{text}`")
 }
 
-/// Returns a notification's link as a Markdown link target, with parentheses escaped.
-fn target(notification: &Notification) -> Option<String> {
-    let link = notification.link.as_ref()?.replace('(', "%28").replace(')', "%29");
-    (link.len() <= LINK_CHARS_MAX).then_some(link)
+/// Returns a notification's link as a Markdown link target, if it has one that fits.
+fn link_target(notification: &Notification) -> Option<String> {
+    // A parenthesis could end the target, and the rest of the link would be parsed as Markdown.
+    let link = notification.link.as_ref()?;
+    let target = link.replace('(', "%28").replace(')', "%29");
+
+    // A truncated link would lead elsewhere, so a long one is omitted.
+    if target.len() > LINK_CHARS_MAX {
+        return None;
+    }
+    Some(target)
 }
 
 /// Returns the length in UTF-16 code units, which is an upper bound for every service's character
 /// count.
-fn length(text: &str) -> usize {
+fn utf16_len(text: &str) -> usize {
     text.encode_utf16().count()
 }
 
 /// Returns the size of `json` when it is embedded in a JSON string with all non-ASCII characters
 /// escaped. This is an upper bound for how Teams measures it.
 fn escaped_size(json: &str) -> usize {
-    let size = |character: char| match character {
-        '"' | '\\' => 2,
-        _ if character.is_ascii() => 1,
-        _ => 6 * character.len_utf16(),
-    };
-    json.chars().map(size).sum()
+    let mut size = 0;
+    for character in json.chars() {
+        size += match character {
+            '"' | '\\' => 2,
+            _ if character.is_ascii() => 1,
+            // Each UTF-16 code unit becomes `\uXXXX`.
+            _ => 6 * character.len_utf16(),
+        };
+    }
+    size
 }
 
-fn teams(notifications: &[Notification], now_ms: u64) -> Value {
-    let one = |notification: &Notification| {
-        let mut parts = vec![json!({ "type": "TextRun", "text": notification.line(now_ms) })];
+fn teams_body(notifications: &[Notification], now_ms: u64) -> Value {
+    // A `TextRun` is plain text, so client-supplied text needs no escaping in it.
+    let mut blocks = Vec::new();
+    for notification in notifications {
+        let mut inlines = vec![json!({ "type": "TextRun", "text": notification.line(now_ms) })];
         if let Some(link) = &notification.link {
-            parts.push(json!({ "type": "TextRun", "text": " " }));
-            let open = json!({ "type": "Action.OpenUrl", "url": link });
-            parts.push(json!({ "type": "TextRun", "text": "job", "selectAction": open }));
+            let action = json!({ "type": "Action.OpenUrl", "url": link });
+            inlines.push(json!({ "type": "TextRun", "text": " " }));
+            inlines.push(json!({ "type": "TextRun", "text": "job", "selectAction": action }));
         }
-        json!({ "type": "RichTextBlock", "inlines": parts })
-    };
-    let blocks: Vec<Value> = notifications.iter().map(one).collect();
+        blocks.push(json!({ "type": "RichTextBlock", "inlines": inlines }));
+    }
+
     json!({
         "type": "message",
         "attachments": [{
@@ -268,7 +316,7 @@ mod tests {
             ] {
                 let messages = form.messages(&notifications, 0);
                 assert!(
-                    messages.len() > 1 && messages.iter().all(|it| form.fits(it, 0)),
+                    messages.len() > 1 && messages.iter().all(|message| form.fits(message, 0)),
                     "{form:?}"
                 );
                 assert_eq!(messages.concat(), notifications);

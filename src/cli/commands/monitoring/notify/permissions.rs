@@ -3,42 +3,47 @@
 //! This runs at startup. A standby that checked only on taking over would fail at the moment it is
 //! needed.
 
-use oarlock_client::wire::{AcquireRequest, Terms, TtlMs, WithTerms};
+use oarlock_client::wire::{AcquireRequest, DryRun, Terms, TtlMs, WithTerms};
 use oarlock_client::{Client, ClientError};
 
 use super::{LOCK_PREFIX, NotifyArgs, TTL};
 use crate::cli::CliError;
 use crate::cli::flags::duration::ms;
 
+/// The error for a credential that would miss the events of some locks under the prefix.
 pub(super) const PARTIAL_ACCESS: &str = "the access token can inspect only some of these locks; specify a prefix that it covers, as in \
      `oarlock notify prod/`";
 
 /// Checks that the credential can inspect the whole prefix, and returns the name of the notifier's
-/// lock. `mark` identifies the webhook.
+/// lock. `fingerprint` identifies the webhook.
 ///
 /// A credential with permission for all of [`LOCK_PREFIX`] uses the same lock as earlier releases,
 /// so that instances of mixed releases post each notification once. Any other credential uses a
 /// lock under a sub-prefix derived from its own prefix, for which other teams need no permission.
 pub(super) async fn choose_lock(
     client: &Client,
-    notify: &NotifyArgs,
-    mark: &str,
+    args: &NotifyArgs,
+    fingerprint: &str,
 ) -> Result<String, CliError> {
-    let locks = client.list_visible(&notify.prefix, 1, None).await?;
-    if !locks.only.is_empty() {
+    // A listing names the visible prefixes only if they do not cover the requested one.
+    let listing = client.list_visible(&args.prefix, 1, None).await?;
+    if !listing.only.is_empty() {
         return Err(CliError::usage(PARTIAL_ACCESS));
     }
-    let lock_prefix = lock_prefix(&notify.prefix);
-    let names = match &notify.lock {
+
+    let sub_prefix = lock_prefix(&args.prefix);
+    let candidates = match &args.lock {
         Some(name) => vec![name.clone()],
-        None => vec![format!("{LOCK_PREFIX}{mark}"), format!("{lock_prefix}{mark}")],
+        None => vec![format!("{LOCK_PREFIX}{fingerprint}"), format!("{sub_prefix}{fingerprint}")],
     };
-    for name in names {
+    for name in candidates {
         if may_use(client, &name).await? {
             return Ok(name);
         }
     }
-    let scope = notify.lock.as_ref().unwrap_or(&lock_prefix);
+
+    // Recommend the narrower of the two permissions.
+    let scope = args.lock.as_ref().unwrap_or(&sub_prefix);
     Err(CliError::usage(format!(
         "the posting instance holds a lock, so its access token needs the permissions \
          acquire:{scope} and inspect:{scope}"
@@ -55,17 +60,21 @@ fn lock_prefix(prefix: &str) -> String {
 
 /// Returns true if the credential may acquire and inspect a lock.
 async fn may_use(client: &Client, name: &str) -> Result<bool, ClientError> {
-    let owner = Some("oarlock notify".to_owned());
-    let request = AcquireRequest { owner, ttl_ms: TtlMs::Ms(ms(TTL)), ..AcquireRequest::default() };
-    let tried = async {
-        client.inspect(name, false).await?;
-        client.dry_run(name, WithTerms { request, terms: Terms::default() }).await
-    };
-    match tried.await {
-        Ok(found) => Ok(found.obstacles.iter().all(|obstacle| obstacle.kind != "forbidden")),
+    match inspect_and_dry_run(client, name).await {
+        // Other obstacles do not matter here, such as another instance that holds the lock.
+        Ok(dry_run) => Ok(dry_run.obstacles.iter().all(|obstacle| obstacle.kind != "forbidden")),
         // Nodes without dry runs reject the request. The real acquire then checks the permission.
         Err(ClientError::Refused(problem)) if problem.kind == "bad-request" => Ok(true),
         Err(ClientError::Refused(problem)) if problem.kind == "forbidden" => Ok(false),
         Err(error) => Err(error),
     }
+}
+
+/// Exercises both permissions for a lock, without changing it.
+async fn inspect_and_dry_run(client: &Client, name: &str) -> Result<DryRun, ClientError> {
+    client.inspect(name, false).await?;
+
+    let owner = Some("oarlock notify".to_owned());
+    let request = AcquireRequest { owner, ttl_ms: TtlMs::Ms(ms(TTL)), ..AcquireRequest::default() };
+    client.dry_run(name, WithTerms { request, terms: Terms::default() }).await
 }

@@ -8,13 +8,13 @@ use oarlock_client::Client;
 use oarlock_client::wire::Lock;
 
 use super::message::{self, BATCH_MAX, Notification};
-use super::{LOCK_PREFIX, NotifyArgs};
+use super::{NotifyArgs, is_notifier_lock};
 use crate::cli::CliError;
 use crate::cli::flags::duration::ms;
 use crate::cli::output::time_format::now_ms;
 
 /// Page size of the lock list.
-const PAGE: u32 = 1_000;
+const PAGE_SIZE: u32 = 1_000;
 const DAY_MS: u64 = 86_400_000;
 /// Assumed maximum clock skew between instances. A notification that became due within this time
 /// before the last scan may be posted twice.
@@ -32,54 +32,50 @@ enum ThresholdSubject {
 
 /// Tracks how many notifications have been posted for each long wait or hold, as of the last scan.
 pub(super) struct ThresholdTracker {
-    notified: BTreeMap<ThresholdSubject, u64>,
+    due_counts: BTreeMap<ThresholdSubject, u64>,
     /// The time of the previous instance's last scan. Set only until this instance's first scan.
-    looked_ms: Option<u64>,
-}
-
-/// Returns the total number of notifications that are due for a wait or hold of this duration.
-fn due(lasts_ms: u64, limit: Option<Duration>) -> u64 {
-    let over_ms = limit.and_then(|limit| lasts_ms.checked_sub(ms(limit)));
-    over_ms.map_or(0, |over_ms| 1 + over_ms / DAY_MS)
+    inherited_scan_at_ms: Option<u64>,
 }
 
 impl ThresholdTracker {
-    pub(super) fn new(looked_ms: Option<u64>) -> Self {
-        Self { notified: BTreeMap::new(), looked_ms }
+    pub(super) fn new(inherited_scan_at_ms: Option<u64>) -> Self {
+        Self { due_counts: BTreeMap::new(), inherited_scan_at_ms }
     }
 
     /// Scans the lock list, and returns the notifications that have become due.
     pub(super) async fn scan(
         &mut self,
         client: &Client,
-        notify: &NotifyArgs,
-        own: &str,
+        args: &NotifyArgs,
+        own_lock_name: &str,
     ) -> Result<Vec<Notification>, CliError> {
-        if notify.waiting.is_none() && notify.held.is_none() {
+        // Without a threshold, nothing can become due, so the list need not be read.
+        if args.waiting.is_none() && args.held.is_none() {
             return Ok(Vec::new());
         }
-        let mut scan = ThresholdScan {
-            former: self,
-            notified: BTreeMap::new(),
-            notifications: Vec::new(),
-            others: 0,
-        };
+
+        let mut scan = ThresholdScan::new(self);
         let mut cursor = None;
         loop {
-            let page = client.list(&notify.prefix, PAGE, cursor.as_deref()).await?;
-            let others =
-                page.locks.iter().filter(|it| it.lock != own && !it.lock.starts_with(LOCK_PREFIX));
-            others.for_each(|lock| scan.at(lock, notify, now_ms()));
+            let page = client.list(&args.prefix, PAGE_SIZE, cursor.as_deref()).await?;
+            for lock in &page.locks {
+                if !is_notifier_lock(&lock.lock, own_lock_name) {
+                    scan.check_lock(lock, args, now_ms());
+                }
+            }
             cursor = page.cursor;
             if cursor.is_none() {
                 break;
             }
         }
-        let ThresholdScan { notified, mut notifications, others, .. } = scan;
-        if others > 0 {
-            notifications.push(message::of_others(others, &notify.prefix));
+
+        let ThresholdScan { due_counts, mut notifications, omitted_count, .. } = scan;
+        if omitted_count > 0 {
+            notifications.push(message::of_omitted(omitted_count, &args.prefix));
         }
-        *self = Self { notified, looked_ms: None };
+
+        // Only a complete scan replaces the counts. That also drops the waits and holds that ended.
+        *self = Self { due_counts, inherited_scan_at_ms: None };
         Ok(notifications)
     }
 }
@@ -87,61 +83,81 @@ impl ThresholdTracker {
 /// The working state of one periodic scan in which `oarlock notify` checks the lock list for long
 /// holds and waits. It collects a notification for each that is due to be reported.
 struct ThresholdScan<'a> {
-    former: &'a ThresholdTracker,
-    notified: BTreeMap<ThresholdSubject, u64>,
+    previous: &'a ThresholdTracker,
+    due_counts: BTreeMap<ThresholdSubject, u64>,
     notifications: Vec<Notification>,
     /// The number of notifications that did not fit into the message.
-    others: usize,
+    omitted_count: usize,
 }
 
-impl ThresholdScan<'_> {
-    fn at(&mut self, lock: &Lock, notify: &NotifyArgs, now_ms: u64) {
+impl<'a> ThresholdScan<'a> {
+    fn new(previous: &'a ThresholdTracker) -> Self {
+        Self { previous, due_counts: BTreeMap::new(), notifications: Vec::new(), omitted_count: 0 }
+    }
+
+    fn check_lock(&mut self, lock: &Lock, args: &NotifyArgs, now_ms: u64) {
         for holder in &lock.holders {
-            let notification = || message::of_hold(&lock.lock, holder);
-            self.note(
-                ThresholdSubject::Hold(holder.token),
-                holder.held_ms,
-                notify.held,
-                now_ms,
-                notification,
-            );
+            let subject = ThresholdSubject::Hold(holder.token);
+            self.check(subject, holder.held_ms, args.held, now_ms, || {
+                message::of_hold(&lock.lock, holder)
+            });
         }
+
+        // A queue is reported as a whole, by its longest wait.
         if let Some(waiter) = lock.waiters.iter().max_by_key(|waiter| waiter.waiting_ms) {
-            let notification = || message::of_wait(&lock.lock, waiter, lock.holders.first());
-            let key = ThresholdSubject::Queue(lock.lock.clone());
-            self.note(key, waiter.waiting_ms, notify.waiting, now_ms, notification);
+            let subject = ThresholdSubject::Queue(lock.lock.clone());
+            self.check(subject, waiter.waiting_ms, args.waiting, now_ms, || {
+                message::of_wait(&lock.lock, waiter, lock.holders.first())
+            });
         }
     }
 
     /// Creates a notification if more are due now than at the previous scan.
-    fn note(
+    fn check(
         &mut self,
-        key: ThresholdSubject,
-        lasts_ms: u64,
-        limit: Option<Duration>,
+        subject: ThresholdSubject,
+        duration_ms: u64,
+        threshold: Option<Duration>,
         now_ms: u64,
-        notification: impl FnOnce() -> Notification,
+        build_notification: impl FnOnce() -> Notification,
     ) {
-        let due_now = due(lasts_ms, limit);
+        // Waits and holds below the threshold are not tracked.
+        let due_now = due_count(duration_ms, threshold);
         if due_now == 0 {
             return;
         }
-        let notified = match self.former.looked_ms {
-            Some(looked_ms) => {
-                let since_ms = now_ms.saturating_sub(looked_ms).saturating_add(CLOCK_SKEW_MS);
-                lasts_ms.checked_sub(since_ms).map_or(0, |lasted_ms| due(lasted_ms, limit))
+
+        // The previous instance has left no counts, only the time of its last scan. The duration at
+        // that time shows how many notifications it has posted.
+        let due_before = if let Some(scanned_at_ms) = self.previous.inherited_scan_at_ms {
+            let since_scan_ms = now_ms.saturating_sub(scanned_at_ms).saturating_add(CLOCK_SKEW_MS);
+            match duration_ms.checked_sub(since_scan_ms) {
+                Some(duration_at_scan_ms) => due_count(duration_at_scan_ms, threshold),
+                None => 0,
             }
-            None => self.former.notified.get(&key).copied().unwrap_or_default(),
+        } else {
+            self.previous.due_counts.get(&subject).copied().unwrap_or_default()
         };
-        self.notified.insert(key, due_now);
-        if due_now > notified {
-            if self.notifications.len() + 1 < BATCH_MAX {
-                self.notifications.push(notification());
-            } else {
-                self.others += 1;
-            }
+        self.due_counts.insert(subject, due_now);
+        if due_now <= due_before {
+            return;
+        }
+
+        // The last place in the message is reserved for the number of omitted notifications.
+        if self.notifications.len() + 1 < BATCH_MAX {
+            self.notifications.push(build_notification());
+        } else {
+            self.omitted_count += 1;
         }
     }
+}
+
+/// Returns the total number of notifications that are due for a wait or hold of this duration: one
+/// at the threshold, and one for each further day.
+fn due_count(duration_ms: u64, threshold: Option<Duration>) -> u64 {
+    let Some(threshold) = threshold else { return 0 };
+    let Some(excess_ms) = duration_ms.checked_sub(ms(threshold)) else { return 0 };
+    1 + excess_ms / DAY_MS
 }
 
 #[cfg(test)]
@@ -153,18 +169,14 @@ mod tests {
 
     /// Runs a scan with one hold, and returns the new tracker and the number of notifications.
     fn notifications(
-        former: &ThresholdTracker,
+        previous: &ThresholdTracker,
         held_ms: u64,
         now_ms: u64,
     ) -> (ThresholdTracker, usize) {
-        let mut scan = ThresholdScan {
-            former,
-            notified: BTreeMap::new(),
-            notifications: Vec::new(),
-            others: 0,
-        };
-        scan.note(ThresholdSubject::Hold(7), held_ms, LIMIT, now_ms, Notification::default);
-        (ThresholdTracker { notified: scan.notified, looked_ms: None }, scan.notifications.len())
+        let mut scan = ThresholdScan::new(previous);
+        scan.check(ThresholdSubject::Hold(7), held_ms, LIMIT, now_ms, Notification::default);
+        let tracker = ThresholdTracker { due_counts: scan.due_counts, inherited_scan_at_ms: None };
+        (tracker, scan.notifications.len())
     }
 
     #[test]
@@ -184,7 +196,7 @@ mod tests {
     fn successor_reports_only_thresholds_crossed_since_last_scan() {
         let after = ThresholdTracker::new(Some(10 * MINUTE_MS));
         let at = |held_ms| notifications(&after, DAY_MS + held_ms, 15 * MINUTE_MS).1;
-        assert_eq!(at(4 * MINUTE_MS), 1, "it became long a minute after the look");
-        assert_eq!(at(6 * MINUTE_MS), 0, "the former instance told it");
+        assert_eq!(at(4 * MINUTE_MS), 1, "the hold reached the threshold after the last scan");
+        assert_eq!(at(6 * MINUTE_MS), 0, "the previous instance has reported the hold");
     }
 }

@@ -12,7 +12,7 @@ use super::payload::PayloadFormat;
 use super::permissions::PARTIAL_ACCESS;
 use super::thresholds::ThresholdTracker;
 use super::webhook::Webhook;
-use super::{EventFilter, LOCK_PREFIX, NotifyArgs, RETRY_INTERVAL};
+use super::{EventFilter, NotifyArgs, RETRY_INTERVAL, is_notifier_lock, log_retry};
 use crate::cli::output::rejection::PERMANENT;
 use crate::cli::output::time_format::now_ms;
 use crate::cli::{CliError, note, print_text};
@@ -28,165 +28,201 @@ const BATCH_WINDOW: Duration = Duration::from_millis(200);
 /// posts the resulting notifications to the webhook.
 pub(super) struct EventWatcher<'a> {
     pub(super) client: &'a Client,
-    pub(super) notify: &'a NotifyArgs,
+    args: &'a NotifyArgs,
     /// `None` in a dry run, which prints notifications to stdout.
-    pub(super) webhook: Option<&'a Webhook>,
+    webhook: Option<&'a Webhook>,
     /// The lock that elects the posting instance and stores the cursor.
-    pub(super) own: CursorLock<'a>,
+    pub(super) lock: CursorLock<'a>,
+}
+
+/// An item of the event stream that causes a notification.
+enum ReportedEvent {
+    /// Events were missed, because the cluster has discarded them.
+    Gap,
+    /// A lock event, and its category in `--on`.
+    Lock(EventFilter, Box<WatchEvent>),
 }
 
 impl<'a> EventWatcher<'a> {
     pub(super) fn new(
         client: &'a Client,
-        notify: &'a NotifyArgs,
+        args: &'a NotifyArgs,
         webhook: Option<&'a Webhook>,
-        own: &'a str,
+        lock_name: &'a str,
     ) -> Self {
-        Self { client, notify, webhook, own: CursorLock::new(client, own, notify.lock.is_some()) }
+        let lock = CursorLock::new(client, lock_name, args.lock.is_some());
+        Self { client, args, webhook, lock }
     }
 
-    /// Resumes from the previous instance's cursor. Returns only on an error.
-    pub(super) async fn work(&self, lease_id: &str) -> CliError {
-        match Cursor::open(&self.own, lease_id).await {
-            Ok(position) => {
-                note(&format!(
-                    "oarlock: this instance holds {} and posts the notifications",
-                    self.own.name
-                ));
-                self.follow(Some(position)).await
-            }
-            Err(failure) => failure,
-        }
+    /// Posts as the holder of the lock, from the previous instance's cursor. Returns only on an
+    /// error.
+    pub(super) async fn post_as_holder(&self, lease_id: &str) -> CliError {
+        let cursor = match Cursor::open(&self.lock, lease_id).await {
+            Ok(cursor) => cursor,
+            Err(error) => return error,
+        };
+        let lock_name = self.lock.name;
+        note(&format!("oarlock: this instance holds {lock_name} and posts the notifications"));
+        self.follow(Some(cursor)).await
     }
 
-    /// Processes the events after the cursor or, without a cursor, from now on.
-    pub(super) async fn follow(&self, mut position: Option<Cursor<'_>>) -> CliError {
-        let saved = position.as_ref().map(|position| position.saved).unwrap_or_default();
-        let mut long = ThresholdTracker::new(saved.looked_ms);
-        let from = saved.revision.map(|revision| revision.saturating_add(1));
-        let mut watch = self.client.watch(&self.notify.prefix, from);
-        let mut scan_at = Instant::now();
+    /// Processes the events after the cursor. A dry run has no cursor, and starts with new events.
+    /// Returns only on an error.
+    pub(super) async fn follow(&self, mut cursor: Option<Cursor<'_>>) -> CliError {
+        let progress = cursor.as_ref().map(|cursor| cursor.record).unwrap_or_default();
+        let mut thresholds = ThresholdTracker::new(progress.scanned_at_ms);
+        let from_revision = progress.revision.map(|revision| revision.saturating_add(1));
+        let mut watch = self.client.watch(&self.args.prefix, from_revision);
+
+        let mut next_scan_at = Instant::now();
         loop {
-            let done = if Instant::now() >= scan_at {
-                let scanned = self.scan(&mut long, &mut position, &watch).await;
-                let took = scanned.as_ref().copied().unwrap_or_default();
-                scan_at = Instant::now() + scan_interval(took);
-                scanned.map(drop)
+            // A scan that is due goes first, so that a busy stream cannot postpone it.
+            let result = if Instant::now() >= next_scan_at {
+                let result = self.scan(&mut thresholds, &mut cursor, &watch).await;
+                let scan_duration = result.as_ref().copied().unwrap_or_default();
+                next_scan_at = Instant::now() + scan_interval(scan_duration);
+                result.map(drop)
             } else {
-                match timeout_at(scan_at, watch.next()).await {
-                    Err(_) => Ok(()),
-                    Ok(Ok(event)) => self.announce(event, &mut position, &mut watch).await,
-                    Ok(Err(error)) => self.resume(error, &mut position, &mut watch).await,
+                match timeout_at(next_scan_at, watch.next()).await {
+                    Ok(Ok(event)) => self.post_batch(event, &mut cursor, &mut watch).await,
+                    Ok(Err(error)) => self.recover(error, &mut cursor, &mut watch).await,
+                    Err(_scan_is_due) => Ok(()),
                 }
             };
-            match done {
-                Err(failure) if position.is_some() || failure.exit_code == PERMANENT => {
-                    return failure;
-                }
-                Err(failure) => {
-                    note(&format!("oarlock: {}; retrying", failure.message));
-                    sleep(RETRY_INTERVAL).await;
-                }
-                Ok(()) => {}
+            let Err(error) = result else { continue };
+
+            // With a cursor, the caller retries: it checks the lock again, and resumes from the
+            // cursor. A dry run would lose its position that way, so it keeps its watch.
+            if cursor.is_some() || error.exit_code == PERMANENT {
+                return error;
             }
+            log_retry(&error);
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
     /// Posts notifications for waits and holds that have exceeded their thresholds. Returns the
-    /// duration of the scan.
+    /// duration of the scan, without the time for posting.
     async fn scan(
         &self,
-        long: &mut ThresholdTracker,
-        position: &mut Option<Cursor<'_>>,
+        thresholds: &mut ThresholdTracker,
+        cursor: &mut Option<Cursor<'_>>,
         watch: &Watch<'_>,
     ) -> Result<Duration, CliError> {
         let started_at = Instant::now();
-        let looked_ms = now_ms();
-        let notifications = long.scan(self.client, self.notify, self.own.name).await?;
-        let took = started_at.elapsed();
+        let scanned_at_ms = now_ms();
+        let notifications = thresholds.scan(self.client, self.args, self.lock.name).await?;
+        let scan_duration = started_at.elapsed();
+
+        // The cursor is saved after the post, so a crash repeats notifications and loses none.
         self.send(&notifications).await;
-        if let Some(position) = position {
-            position.save(watch.revision(), Some(looked_ms)).await?;
+        if let Some(cursor) = cursor {
+            cursor.save(watch.revision(), Some(scanned_at_ms)).await?;
         }
-        Ok(took)
+        Ok(scan_duration)
     }
 
-    /// Posts the notifications for `first` and for the events that follow within the batch window,
-    /// and then saves the cursor.
-    async fn announce(
+    /// Posts the notifications for `first_event` and for the events that follow within the batch
+    /// window, and then saves the cursor.
+    async fn post_batch(
         &self,
-        first: StreamEvent,
-        position: &mut Option<Cursor<'_>>,
+        first_event: StreamEvent,
+        cursor: &mut Option<Cursor<'_>>,
         watch: &mut Watch<'_>,
     ) -> Result<(), CliError> {
-        if first.kind == "only" {
+        // The node restricts the stream to some prefixes, so notifications would be missing.
+        if first_event.kind == "only" {
             return Err(CliError::usage(PARTIAL_ACCESS));
         }
-        let mut wanted: Vec<_> = self.wanted(&first).into_iter().collect();
+
+        // An event without a notification does not save the cursor, because each write causes
+        // another event. The next scan saves the progress.
+        let Some(reported) = self.select(&first_event) else { return Ok(()) };
+
         // While the webhook's rate limit delays the message, further events join it.
-        let window_end = Instant::now() + BATCH_WINDOW;
-        let until = self.webhook.map_or(window_end, |it| it.next_post_at().max(window_end));
-        while !wanted.is_empty() && wanted.len() < BATCH_MAX && Instant::now() < until {
+        let mut batch = vec![reported];
+        let mut deadline = Instant::now() + BATCH_WINDOW;
+        if let Some(webhook) = self.webhook {
+            deadline = deadline.max(webhook.next_post_at());
+        }
+        while batch.len() < BATCH_MAX && Instant::now() < deadline {
             // An error can be ignored here, because the next read of the watch returns it again.
-            let Ok(Ok(event)) = timeout_at(until, watch.next()).await else { break };
-            wanted.extend(self.wanted(&event));
+            let Ok(Ok(event)) = timeout_at(deadline, watch.next()).await else { break };
+            batch.extend(self.select(&event));
         }
-        if wanted.is_empty() {
-            return Ok(());
-        }
-        let mut notifications = Vec::with_capacity(wanted.len());
-        for (on, event) in wanted {
-            notifications.push(match on {
-                Some(on) => message::of_event(self.client, on, &event).await,
-                None => message::of_gap(&self.notify.prefix),
+
+        let mut notifications = Vec::with_capacity(batch.len());
+        for reported in batch {
+            notifications.push(match reported {
+                ReportedEvent::Gap => message::of_gap(&self.args.prefix),
+                ReportedEvent::Lock(category, event) => {
+                    message::of_event(self.client, category, &event).await
+                }
             });
         }
+
+        // The cursor is saved after the post, so a crash repeats notifications and loses none.
         self.send(&notifications).await;
-        match position {
-            Some(position) => position.save(watch.revision(), None).await,
-            None => Ok(()),
+        if let Some(cursor) = cursor {
+            cursor.save(watch.revision(), None).await?;
         }
+        Ok(())
     }
 
-    /// Returns the event and its category if it causes a notification. A gap has no category.
-    fn wanted(&self, event: &StreamEvent) -> Option<(Option<EventFilter>, WatchEvent)> {
+    /// Returns the event if it causes a notification.
+    fn select(&self, event: &StreamEvent) -> Option<ReportedEvent> {
+        // A gap is reported regardless of `--on`, because it can hide events of any category.
         if event.kind == "gap" {
-            return Some((None, WatchEvent::default()));
+            return Some(ReportedEvent::Gap);
         }
+
+        // Most events, such as an ordinary grant or release, have no category.
         let is_background = event.data["background"] == true;
-        let on = EventFilter::of(&event.kind, event.data["how"].as_str(), is_background)?;
+        let category = EventFilter::of(&event.kind, event.data["how"].as_str(), is_background)?;
+        if !self.args.on.contains(&category) {
+            return None;
+        }
+
+        // An event that cannot be parsed is skipped, and so are those of the notifiers' elections.
         let event: WatchEvent = serde_json::from_value(event.data.clone()).ok()?;
-        let is_own = event.lock == self.own.name || event.lock.starts_with(LOCK_PREFIX);
-        (!is_own && self.notify.on.contains(&on)).then_some((Some(on), event))
+        if is_notifier_lock(&event.lock, self.lock.name) {
+            return None;
+        }
+        Some(ReportedEvent::Lock(category, Box::new(event)))
     }
 
     /// Recovers from `revision-gone` by posting a gap notification and restarting the watch at the
     /// oldest retained revision. Other errors are returned.
-    async fn resume(
+    async fn recover(
         &self,
         error: ClientError,
-        position: &mut Option<Cursor<'_>>,
+        cursor: &mut Option<Cursor<'_>>,
         watch: &mut Watch<'a>,
     ) -> Result<(), CliError> {
-        let oldest = match &error {
+        let oldest_revision = match &error {
             ClientError::Refused(problem) if problem.kind == "revision-gone" => {
                 problem.oldest_revision
             }
             _ => None,
         };
-        let Some(oldest) = oldest else { return Err(error.into()) };
-        self.send(&[message::of_gap(&self.notify.prefix)]).await;
-        *watch = self.client.watch(&self.notify.prefix, Some(oldest));
-        match position {
-            Some(position) => position.save(Some(oldest.saturating_sub(1)), None).await,
-            None => Ok(()),
+        let Some(oldest_revision) = oldest_revision else { return Err(error.into()) };
+
+        self.send(&[message::of_gap(&self.args.prefix)]).await;
+        *watch = self.client.watch(&self.args.prefix, Some(oldest_revision));
+
+        // Move the cursor past the gap, so that a successor does not report it again.
+        if let Some(cursor) = cursor {
+            cursor.save(Some(oldest_revision.saturating_sub(1)), None).await?;
         }
+        Ok(())
     }
 
     /// Returns once the webhook has accepted the notifications.
     pub(super) async fn send(&self, notifications: &[Notification]) {
+        if notifications.is_empty() {
+            return;
+        }
         match self.webhook {
-            _ if notifications.is_empty() => {}
             Some(webhook) => webhook.send(notifications).await,
             None => print_text(&format!("{}\n", PayloadFormat::text(notifications, now_ms()))),
         }

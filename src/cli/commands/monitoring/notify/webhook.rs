@@ -22,9 +22,9 @@ use crate::cli::retry_after::retry_after;
 use crate::cli::{CliError, note};
 
 /// The environment variable that can contain the URL.
-const VARIABLE: &str = "OARLOCK_WEBHOOK";
+const URL_VARIABLE: &str = "OARLOCK_WEBHOOK";
 /// Timeout of one attempt.
-const ATTEMPT_MAX: Duration = Duration::from_secs(30);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Initial backoff after a transient failure. It doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// Lets posting resume within 10 s after an outage. A service that needs more sends `Retry-After`.
@@ -38,7 +38,7 @@ const RETRY_AFTER_MAX: Duration = Duration::from_hours(1);
 /// channel. The URL is a secret and must not appear in any output.
 pub(super) struct Webhook {
     url: Uri,
-    form: PayloadFormat,
+    format: PayloadFormat,
     client: HttpClient,
     next_post_at: Cell<Instant>,
 }
@@ -47,7 +47,8 @@ pub(super) struct Webhook {
 /// determines how to retry.
 #[derive(Debug, PartialEq, Eq)]
 struct WebhookError {
-    why: String,
+    /// The end of a sentence that starts with "the webhook".
+    reason: String,
     /// The backoff that the response requests or implies, if it overrides the default.
     backoff: Option<Duration>,
     /// True if this particular message was rejected, so that a different one may be accepted.
@@ -56,12 +57,12 @@ struct WebhookError {
 
 impl Webhook {
     /// Reads the URL from `file` or, without one, from the environment.
-    pub(super) fn open(file: Option<&Path>, form: PayloadFormat) -> Result<Self, CliError> {
-        let url = url(file)?;
+    pub(super) fn open(file: Option<&Path>, format: PayloadFormat) -> Result<Self, CliError> {
+        let url = load_url(file)?;
         let client = HttpClient::for_url(&url, Vec::new()).map_err(|error| {
             CliError::usage(format!("cannot read the system's CA certificates: {error}"))
         })?;
-        Ok(Self { url, form, client, next_post_at: Cell::new(Instant::now()) })
+        Ok(Self { url, format, client, next_post_at: Cell::new(Instant::now()) })
     }
 
     /// Returns the earliest time at which the service's rate limit allows another message.
@@ -71,100 +72,114 @@ impl Webhook {
 
     /// Returns a short hash of URL and prefix, for use in a lock name. At 32 bits, it is too short
     /// to reveal the URL.
-    pub(super) fn mark(&self, prefix: &str) -> String {
+    pub(super) fn fingerprint(&self, prefix: &str) -> String {
         let digest = sha256(format!("{}\n{prefix}", self.url));
-        let mark = digest.iter().take(4).fold(0_u32, |mark, byte| mark << 8 | u32::from(*byte));
-        format!("{mark:08x}")
+        let hash = u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]);
+        format!("{hash:08x}")
     }
 
     /// Returns once the webhook has accepted the notifications. There is no time limit.
     pub(super) async fn send(&self, notifications: &[Notification]) {
-        for message in self.form.messages(notifications, now_ms()) {
+        for message in self.format.messages(notifications, now_ms()) {
             sleep_until(self.next_post_at()).await;
             self.send_message(message).await;
-            self.next_post_at.set(Instant::now() + self.form.post_interval());
+            self.next_post_at.set(Instant::now() + self.format.post_interval());
         }
     }
 
+    /// Posts one message until the webhook accepts it, or accepts a substitute for it.
     async fn send_message(&self, notifications: &[Notification]) {
-        let mut backoff = BACKOFF_MIN;
-        let mut logged = String::new();
-        let mut is_substitute = false;
+        let substitute = [message::of_rejected(notifications.len())];
+        let mut uses_substitute = false;
+        let mut default_backoff = BACKOFF_MIN;
+        let mut logged_reason = String::new();
         loop {
-            let substitute = [message::of_rejected(notifications.len())];
-            let sent = if is_substitute { &substitute } else { notifications };
-            let body = self.form.body(sent, now_ms()).to_string();
+            // Each attempt has a new body, because a late notification states its age.
+            let content = if uses_substitute { &substitute } else { notifications };
+            let body = self.format.body(content, now_ms()).to_string();
             let Err(error) = self.post(body).await else { break };
+
             // A malformed message must not block later ones. Alternate it with a simple substitute,
             // and skip the message if the substitute is accepted.
-            is_substitute = error.is_bad_message && !is_substitute;
-            let next = if is_substitute { BACKOFF_MIN } else { error.backoff.unwrap_or(backoff) };
-            if error.why != logged {
-                let next = span(next);
-                note(&format!("oarlock: the webhook {}; retrying in {next}", error.why));
-                logged = error.why;
+            uses_substitute = error.is_bad_message && !uses_substitute;
+            let backoff = if uses_substitute {
+                BACKOFF_MIN
+            } else {
+                error.backoff.unwrap_or(default_backoff)
+            };
+
+            // A long outage is logged once, not at every attempt.
+            if error.reason != logged_reason {
+                note(&format!(
+                    "oarlock: the webhook {}; retrying in {}",
+                    error.reason,
+                    span(backoff)
+                ));
+                logged_reason = error.reason;
             }
-            sleep(next).await;
-            backoff = longer(backoff);
+            sleep(backoff).await;
+            default_backoff = next_backoff(default_backoff);
         }
-        if is_substitute {
+
+        // The substitute refers its readers to this log for the skipped notifications.
+        if uses_substitute {
             let text = PayloadFormat::text(notifications, now_ms());
             note(&format!(
                 "oarlock: skipped these notifications, because the webhook rejects them but \
                  accepts others:\n\
                  {text}"
             ));
-        } else if !logged.is_empty() {
+        } else if !logged_reason.is_empty() {
             note("oarlock: the webhook accepts notifications again");
         }
     }
 
+    /// Makes one attempt to post a message.
     async fn post(&self, body: String) -> Result<(), WebhookError> {
         let request = Request::builder()
             .method(Method::POST)
-            .uri(request_url(&self.url, self.form))
+            .uri(request_url(&self.url, self.format))
             .header(CONTENT_TYPE, "application/json")
             .header(USER_AGENT, http_client::AGENT)
             .body(Full::from(body))
             .map_err(|_| WebhookError::transient("request cannot be built".to_owned()))?;
+
         // Redirects are not followed, because they could leak the secret URL or a notification to
         // another host.
-        match timeout(ATTEMPT_MAX, self.client.send(request)).await {
-            Err(_) => Err(WebhookError::transient(format!(
-                "did not respond within {}",
-                span(ATTEMPT_MAX)
-            ))),
-            Ok(Err(error)) => {
-                let reason = http_client::describe_without_address(&error);
-                Err(WebhookError::transient(reason.to_owned()))
-            }
-            Ok(Ok(response)) => classify_response(response.status(), response.headers()),
-        }
+        let reason = match timeout(ATTEMPT_TIMEOUT, self.client.send(request)).await {
+            Ok(Ok(response)) => return classify_response(response.status(), response.headers()),
+            Ok(Err(error)) => http_client::describe_without_address(&error).to_owned(),
+            Err(_) => format!("did not respond within {}", span(ATTEMPT_TIMEOUT)),
+        };
+        Err(WebhookError::transient(reason))
     }
 }
 
 impl WebhookError {
     /// Creates an error that is retried with the default backoff.
-    fn transient(why: String) -> Self {
-        Self { why, backoff: None, is_bad_message: false }
+    fn transient(reason: String) -> Self {
+        Self { reason, backoff: None, is_bad_message: false }
     }
 }
 
 /// Returns the default backoff that follows `backoff`.
-fn longer(backoff: Duration) -> Duration {
+fn next_backoff(backoff: Duration) -> Duration {
     BACKOFF_MAX.min(2 * backoff)
 }
 
-/// Returns the URL to post to. Discord responds before it has saved a message, and reports no error
-/// if saving fails, unless the query has `wait=true`. That parameter replaces any `wait` in the URL.
-fn request_url(url: &Uri, form: PayloadFormat) -> String {
+/// Returns the URL to post to.
+fn request_url(url: &Uri, format: PayloadFormat) -> String {
     let text = url.to_string();
-    if form != PayloadFormat::Discord {
+    if format != PayloadFormat::Discord {
         return text;
     }
+
+    // Discord responds before it has saved a message, and reports no error if saving fails, unless
+    // the query has `wait=true`. That parameter replaces any `wait` in the URL.
     let (base, query) = text.split_once('?').unwrap_or((&text, ""));
-    let others = query.split('&').filter(|pair| !pair.is_empty() && !pair.starts_with("wait="));
-    let parameters: Vec<&str> = others.chain(["wait=true"]).collect();
+    let mut parameters: Vec<&str> =
+        query.split('&').filter(|pair| !pair.is_empty() && !pair.starts_with("wait=")).collect();
+    parameters.push("wait=true");
     format!("{base}?{}", parameters.join("&"))
 }
 
@@ -173,7 +188,9 @@ fn classify_response(status: StatusCode, headers: &HeaderMap) -> Result<(), Webh
     if status.is_success() {
         return Ok(());
     }
-    let advice = match status.as_u16() {
+
+    let code = status.as_u16();
+    let advice = match code {
         300..=399 => {
             " (redirects are not followed; configure the redirect's target as the URL, and restart)"
         }
@@ -182,60 +199,64 @@ fn classify_response(status: StatusCode, headers: &HeaderMap) -> Result<(), Webh
         400 | 413 | 415 | 422 => " (message rejected; check --format)",
         _ => "",
     };
-    let is_transient = matches!(status.as_u16(), 408 | 425 | 429 | 500..);
+
+    // Timeouts, rate limits and server errors pass by themselves. Anything else needs an operator.
+    let is_transient = matches!(code, 408 | 425 | 429 | 500..);
     let backoff = if is_transient {
         retry_after(headers).map(|backoff| backoff.clamp(BACKOFF_MIN, RETRY_AFTER_MAX))
     } else {
         Some(BACKOFF_AFTER_REJECTION)
     };
-    let is_bad_message = matches!(status.as_u16(), 400 | 413 | 422);
-    Err(WebhookError {
-        why: format!("returned HTTP {}{advice}", status.as_u16()),
-        backoff,
-        is_bad_message,
-    })
+
+    // 415 rejects the content type, which is the same for every message.
+    let is_bad_message = matches!(code, 400 | 413 | 422);
+    Err(WebhookError { reason: format!("returned HTTP {code}{advice}"), backoff, is_bad_message })
 }
 
-/// Reads the URL. Errors never quote any part of it.
-fn url(file: Option<&Path>) -> Result<Uri, CliError> {
-    let (source, bytes) = match file {
-        Some(path) if path.to_string_lossy().contains("://") => {
-            let text = "--to-file takes a file that contains the URL, not the URL itself, because the URL \
-                 is a secret";
-            return Err(CliError::usage(text));
+/// Reads the URL from `file` or from the environment. Errors never quote any part of it.
+fn load_url(file: Option<&Path>) -> Result<Uri, CliError> {
+    let (source, bytes) = if let Some(path) = file {
+        // The error for a missing file would quote the path, and with it the secret.
+        let source = path.display().to_string();
+        if source.contains("://") {
+            return Err(CliError::usage(
+                "--to-file takes a file that contains the URL, not the URL itself, because the URL \
+                 is a secret",
+            ));
         }
-        Some(path) => {
-            let source = path.display().to_string();
-            let bytes = std::fs::read(path)
-                .map_err(|error| CliError::usage(format!("cannot read {source}: {error}")))?;
-            (source, bytes)
-        }
-        None => {
-            let Some(value) = std::env::var_os(VARIABLE) else {
-                let text = format!(
-                    "no webhook URL; pass a file that contains it with --to-file, or set {VARIABLE}"
-                );
-                return Err(CliError::usage(text));
-            };
-            (VARIABLE.to_owned(), value.into_encoded_bytes())
-        }
+        let bytes = std::fs::read(path)
+            .map_err(|error| CliError::usage(format!("cannot read {source}: {error}")))?;
+        (source, bytes)
+    } else if let Some(value) = std::env::var_os(URL_VARIABLE) {
+        (URL_VARIABLE.to_owned(), value.into_encoded_bytes())
+    } else {
+        return Err(CliError::usage(format!(
+            "no webhook URL; pass a file that contains it with --to-file, or set {URL_VARIABLE}"
+        )));
     };
-    read(&bytes).map_err(|why| CliError::usage(format!("{source} {why}")))
+
+    parse_url(&bytes).map_err(|reason| CliError::usage(format!("{source} {reason}")))
 }
 
-fn read(bytes: &[u8]) -> Result<Uri, &'static str> {
-    let given = text::value(text::decode(bytes).map_err(|_| "is not valid UTF-8")?);
-    if given.is_empty() {
+/// Parses the URL. An error completes a sentence that starts with the name of the file or variable.
+fn parse_url(bytes: &[u8]) -> Result<Uri, &'static str> {
+    // Editors and shells can add a byte order mark, quotes and a line ending.
+    let content = text::decode(bytes).map_err(|_| "is not valid UTF-8")?;
+    let value = text::value(content);
+    if value.is_empty() {
         return Err("is empty; it must contain the webhook URL");
     }
-    if given.contains(char::is_whitespace) {
+    if value.contains(char::is_whitespace) {
         return Err("contains more than one word; it must contain only the webhook URL");
     }
-    let url = given.parse().ok().filter(|url: &Uri| {
-        let has_host = url.host().is_some_and(|host| !host.is_empty());
-        has_host && matches!(url.scheme_str(), Some("https" | "http"))
-    });
-    url.ok_or("does not contain a valid URL that starts with https:// or http://")
+
+    if let Ok(url) = value.parse::<Uri>()
+        && matches!(url.scheme_str(), Some("https" | "http"))
+        && url.host().is_some_and(|host| !host.is_empty())
+    {
+        return Ok(url);
+    }
+    Err("does not contain a valid URL that starts with https:// or http://")
 }
 
 #[cfg(test)]
@@ -247,10 +268,10 @@ mod tests {
     #[test]
     fn url_file_tolerates_bom_quotes_and_line_ending() {
         for good in ["https://chat.example/a?b=c", "\u{feff}\"http://127.0.0.1:8080/a\"\r\n"] {
-            assert!(read(good.as_bytes()).is_ok(), "{good}");
+            assert!(parse_url(good.as_bytes()).is_ok(), "{good}");
         }
         for bad in ["", "\n", "chat.example/a", "ftp://a/b", "https://", "https://a b", "//a/b"] {
-            assert!(read(bad.as_bytes()).is_err(), "{bad}");
+            assert!(parse_url(bad.as_bytes()).is_err(), "{bad}");
         }
     }
 
@@ -269,7 +290,7 @@ mod tests {
 
     #[test]
     fn webhook_backoff_stays_short_during_long_outage() {
-        let backoff = (0..1_000).fold(BACKOFF_MIN, |backoff, _| longer(backoff));
+        let backoff = (0..1_000).fold(BACKOFF_MIN, |backoff, _| next_backoff(backoff));
         assert!(backoff < Duration::from_secs(10), "{backoff:?}");
     }
 
