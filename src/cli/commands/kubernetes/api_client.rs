@@ -28,7 +28,7 @@ use crate::cli::output::escape::escape_line;
 use crate::cli::retry_after::retry_after;
 
 /// Timeout of each request, including a connection attempt.
-const DEADLINE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Backoff after status 429 without `Retry-After`.
 const BACKOFF_DEFAULT: Duration = Duration::from_secs(1);
 /// Maximum `Retry-After` that is honoured, so that one faulty response cannot stop a command for
@@ -45,7 +45,7 @@ const QUOTED_CHARS_MAX: usize = 200;
 pub(super) struct KubernetesArgs {
     /// URL of the API server. An http:// URL, such as that of `kubectl proxy`, is used without
     /// credentials [default: from `KUBERNETES_SERVICE_HOST` and `KUBERNETES_SERVICE_PORT`]
-    #[arg(long = "kube-url", value_name = "URL", value_parser = url)]
+    #[arg(long = "kube-url", value_name = "URL", value_parser = parse_url)]
     url: Option<Uri>,
     /// File with the bearer token for the API server
     #[arg(
@@ -63,36 +63,40 @@ pub(super) struct KubernetesArgs {
     ca_file: PathBuf,
 }
 
-fn url(given: &str) -> Result<Uri, String> {
-    let is_valid = |url: &Uri| {
-        matches!(url.scheme_str(), Some("https" | "http"))
-            && url.host().is_some_and(|host| !host.is_empty())
-    };
-    let parsed = text::value(given).parse::<Uri>().ok().filter(is_valid);
-    parsed.ok_or_else(|| "expected a URL such as https://10.96.0.1:443".to_owned())
+fn parse_url(argument: &str) -> Result<Uri, String> {
+    if let Ok(url) = text::value(argument).parse::<Uri>()
+        && matches!(url.scheme_str(), Some("https" | "http"))
+        && url.host().is_some_and(|host| !host.is_empty())
+    {
+        return Ok(url);
+    }
+    Err("expected a URL such as https://10.96.0.1:443".to_owned())
 }
 
-/// Returns the URL that the kubelet passes to every pod.
+/// Returns the URL that the kubelet passes to every pod, or `None` outside of a pod.
 fn in_cluster_url() -> Option<Uri> {
     let host = std::env::var("KUBERNETES_SERVICE_HOST").ok()?;
     let port = std::env::var("KUBERNETES_SERVICE_PORT").ok()?.parse().ok()?;
-    url(&format!("https://{}", socket_address(&host, port))).ok()
+    parse_url(&format!("https://{}", socket_address(&host, port))).ok()
 }
 
 /// Joins a host and a port, with brackets around an IPv6 address.
 pub(super) fn socket_address(host: &str, port: u16) -> String {
-    host.parse()
-        .map_or_else(|_| format!("{host}:{port}"), |ip| SocketAddr::new(ip, port).to_string())
+    match host.parse() {
+        Ok(ip) => SocketAddr::new(ip, port).to_string(),
+        // A host name, or an IPv6 address that has its brackets already.
+        Err(_) => format!("{host}:{port}"),
+    }
 }
 
 /// Parses the name of a namespace, which is a DNS label. It needs no escaping in a URL or a metric.
-pub(super) fn namespace(given: &str) -> Result<String, String> {
-    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    let is_valid = (1..=63).contains(&given.len())
-        && given.chars().all(is_allowed)
-        && given.trim_matches('-') == given;
-    if is_valid {
-        return Ok(given.to_owned());
+pub(super) fn parse_namespace(name: &str) -> Result<String, String> {
+    let is_dns_label = (1..=63).contains(&name.len())
+        && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-')
+        && !name.starts_with('-')
+        && !name.ends_with('-');
+    if is_dns_label {
+        return Ok(name.to_owned());
     }
     Err("the name of a namespace has 1 to 63 lower-case letters, digits and inner hyphens".into())
 }
@@ -129,8 +133,8 @@ impl KubernetesError {
 impl fmt::Display for KubernetesError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Credentials(why) => f.write_str(why),
-            Self::Unreachable(why) => write!(f, "the Kubernetes API is unreachable: {why}"),
+            Self::Credentials(reason) => f.write_str(reason),
+            Self::Unreachable(reason) => write!(f, "the Kubernetes API is unreachable: {reason}"),
             Self::Rejected(StatusCode::UNAUTHORIZED, _) => {
                 f.write_str("Kubernetes does not accept the token in --kube-token-file")
             }
@@ -146,9 +150,10 @@ pub(super) struct ApiServer {
     address: String,
     /// The URL without a final slash. It can have a path, which a proxy may need.
     base_url: String,
-    is_tls: bool,
-    bearer_file: PathBuf,
+    uses_tls: bool,
+    token_file: PathBuf,
     ca_file: PathBuf,
+    /// `None` before the first request, and after a request that got no response.
     pool: RefCell<Option<ConnectionPool>>,
     /// The end of the backoff that the API server has requested.
     resume_at: Cell<Instant>,
@@ -157,27 +162,28 @@ pub(super) struct ApiServer {
 /// Connections to the API server that were verified with the same CAs.
 struct ConnectionPool {
     /// The content of the CA file, or `None` without TLS.
-    ca: Option<Vec<u8>>,
+    ca_pem: Option<Vec<u8>>,
     client: HttpClient,
 }
 
 impl ApiServer {
     pub(super) fn new(args: KubernetesArgs) -> Result<Self, CliError> {
-        let url = args.url.or_else(in_cluster_url).ok_or_else(|| {
-            CliError::usage(
+        let Some(url) = args.url.or_else(in_cluster_url) else {
+            return Err(CliError::usage(
                 "the address of the Kubernetes API is unknown; run this command in a pod, or pass \
                  --kube-url",
-            )
-        })?;
-        let is_tls = url.scheme_str() == Some("https");
-        let port = url.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
+            ));
+        };
+
+        let uses_tls = url.scheme_str() == Some("https");
+        let (scheme, default_port) = if uses_tls { ("https", 443) } else { ("http", 80) };
+        let port = url.port_u16().unwrap_or(default_port);
         let address = socket_address(url.host().unwrap_or_default(), port);
-        let scheme = if is_tls { "https" } else { "http" };
         Ok(Self {
             base_url: format!("{scheme}://{address}{}", url.path().trim_end_matches('/')),
             address,
-            is_tls,
-            bearer_file: args.bearer_file,
+            uses_tls,
+            token_file: args.bearer_file,
             ca_file: args.ca_file,
             pool: RefCell::default(),
             resume_at: Cell::new(Instant::now()),
@@ -197,6 +203,7 @@ impl ApiServer {
         self.send(Method::PATCH, path, body.to_string()).await.map(drop)
     }
 
+    /// Sends a request once, after any backoff, and returns the object in its response.
     async fn send(
         &self,
         method: Method,
@@ -207,19 +214,26 @@ impl ApiServer {
         while self.resume_at.get() > Instant::now() {
             sleep_until(self.resume_at.get()).await;
         }
-        let request = self.request(method, path, body).await?;
-        let result = timeout(DEADLINE, self.exchange(request)).await;
-        let response = result.unwrap_or_else(|_| Err(self.unreachable("the request timed out")));
+
+        let request = self.build_request(method, path, body).await?;
+        let result = timeout(REQUEST_TIMEOUT, self.exchange(request)).await;
+        let result = result.unwrap_or_else(|_| Err(self.unreachable("the request timed out")));
+
         // If a load balancer has silently dropped one connection, it has probably dropped the idle
         // ones too. Each would cost another timeout.
-        let (head, body) = response.inspect_err(|_| drop(self.pool.take()))?.into_parts();
+        if result.is_err() {
+            self.pool.replace(None);
+        }
+        let (head, body) = result?.into_parts();
+
+        // A short backoff must not cancel a longer one that another response has requested.
         if let Some(backoff) = requested_backoff(head.status, &head.headers) {
             self.resume_at.set(self.resume_at.get().max(Instant::now() + backoff));
         }
         parse_response(head.status, &body)
     }
 
-    async fn request(
+    async fn build_request(
         &self,
         method: Method,
         path: &str,
@@ -230,50 +244,59 @@ impl ApiServer {
         } else {
             "application/json"
         };
-        let mut head = Request::builder()
+        let mut builder = Request::builder()
             .method(method)
             .uri(format!("{}{path}", self.base_url))
             .header(ACCEPT, "application/json")
             .header(CONTENT_TYPE, content_type)
             .header(USER_AGENT, http_client::AGENT);
-        if self.is_tls {
-            head = head.header(AUTHORIZATION, format!("Bearer {}", self.read_token().await?));
+
+        // The token is never sent in plaintext. `kubectl proxy` adds its own credentials.
+        if self.uses_tls {
+            builder = builder.header(AUTHORIZATION, format!("Bearer {}", self.read_token().await?));
         }
-        head.body(Full::from(body)).map_err(|error| self.unreachable(error))
+        builder.body(Full::from(body)).map_err(|error| self.unreachable(error))
     }
 
+    /// Sends the request on a pooled connection, and reads the complete response.
     async fn exchange(
         &self,
         request: Request<Full<Bytes>>,
     ) -> Result<Response<Bytes>, KubernetesError> {
-        let ca = if self.is_tls { Some(read("--kube-ca", &self.ca_file).await?) } else { None };
+        // A pool trusts the CAs with which it was created, so a rotation needs a new pool.
+        let ca_pem =
+            if self.uses_tls { Some(read_file("--kube-ca", &self.ca_file).await?) } else { None };
         let pool = match self.pool.take() {
-            Some(pool) if pool.ca == ca => pool,
-            _ => self.new_pool(ca)?,
+            Some(pool) if pool.ca_pem == ca_pem => pool,
+            _ => self.new_pool(ca_pem)?,
         };
-        let responding = pool.client.send(request);
+
+        // The pool is put back before the wait, so that concurrent requests share it.
+        let pending_response = pool.client.send(request);
         self.pool.replace(Some(pool));
 
-        let response = responding.await.map_err(|error| self.explain(&error))?;
+        let response = pending_response.await.map_err(|error| self.classify_error(&error))?;
         let result = http_client::read_body(response, RESPONSE_BYTES_MAX).await;
         result.map_err(|error| self.unreachable(error))
     }
 
-    fn new_pool(&self, ca: Option<Vec<u8>>) -> Result<ConnectionPool, KubernetesError> {
+    fn new_pool(&self, ca_pem: Option<Vec<u8>>) -> Result<ConnectionPool, KubernetesError> {
         let mut authorities = Vec::new();
-        if let Some(pem) = &ca {
+        if let Some(pem) = &ca_pem {
             let parsed = certificates(&self.ca_file, pem)
                 .map_err(|error| KubernetesError::Credentials(format!("--kube-ca {error}")))?;
             authorities.extend(parsed.iter().map(|der| der.to_vec()));
         }
+
         let client = HttpClient::pooled(authorities).map_err(|error| {
             KubernetesError::Credentials(format!("--kube-ca {}: {error}", self.ca_file.display()))
         })?;
-        Ok(ConnectionPool { ca, client })
+        Ok(ConnectionPool { ca_pem, client })
     }
 
-    /// Converts the error of a request that got no response.
-    fn explain(&self, error: &(dyn Error + 'static)) -> KubernetesError {
+    /// Converts the error of a request that got no response. A TLS error counts as permanent,
+    /// because it points to a wrong URL or CA and not to an outage.
+    fn classify_error(&self, error: &(dyn Error + 'static)) -> KubernetesError {
         let cause = http_client::root_cause(error);
         if !cause.is::<rustls::Error>() {
             return self.unreachable(cause);
@@ -284,23 +307,26 @@ impl ApiServer {
         ))
     }
 
-    fn unreachable(&self, why: impl fmt::Display) -> KubernetesError {
-        KubernetesError::Unreachable(format!("{}: {why}", self.address))
+    fn unreachable(&self, reason: impl fmt::Display) -> KubernetesError {
+        KubernetesError::Unreachable(format!("{}: {reason}", self.address))
     }
 
     async fn read_token(&self) -> Result<String, KubernetesError> {
-        let bytes = read("--kube-token-file", &self.bearer_file).await?;
+        let bytes = read_file("--kube-token-file", &self.token_file).await?;
         let token = text::value(text::decode(&bytes).unwrap_or_default());
+
+        // The token becomes part of a header, so it must be one printable word.
         if token.is_empty() || !token.chars().all(|c| c.is_ascii_graphic()) {
-            let file = self.bearer_file.display();
-            let why = format!("--kube-token-file {file} must contain only the token");
-            return Err(KubernetesError::Credentials(why));
+            let file = self.token_file.display();
+            let reason = format!("--kube-token-file {file} must contain only the token");
+            return Err(KubernetesError::Credentials(reason));
         }
         Ok(token.to_owned())
     }
 }
 
-async fn read(flag: &str, path: &Path) -> Result<Vec<u8>, KubernetesError> {
+/// Reads the file of the token or the CA. `flag` names it in the error.
+async fn read_file(flag: &str, path: &Path) -> Result<Vec<u8>, KubernetesError> {
     tokio::fs::read(path).await.map_err(|error| {
         KubernetesError::Credentials(format!("cannot read {flag} {}: {error}", path.display()))
     })
@@ -310,6 +336,7 @@ async fn read(flag: &str, path: &Path) -> Result<Vec<u8>, KubernetesError> {
 fn requested_backoff(status: StatusCode, headers: &HeaderMap) -> Option<Duration> {
     let backoff = match status.as_u16() {
         429 => retry_after(headers).unwrap_or(BACKOFF_DEFAULT),
+        // Without the header, a server error is no reason to delay the other requests.
         500.. => retry_after(headers)?,
         _ => return None,
     };
@@ -317,14 +344,17 @@ fn requested_backoff(status: StatusCode, headers: &HeaderMap) -> Option<Duration
 }
 
 fn parse_response(status: StatusCode, body: &[u8]) -> Result<Value, KubernetesError> {
-    let json: Value = serde_json::from_slice(body).unwrap_or_default();
-    if status.is_success() && json["kind"].is_string() {
-        return Ok(json);
+    // Every Kubernetes object has a `kind`. A proxy's login page can have status 200, but has none.
+    let object: Value = serde_json::from_slice(body).unwrap_or_default();
+    if status.is_success() && object["kind"].is_string() {
+        return Ok(object);
     }
-    let message = json["message"].as_str().map_or_else(
-        || String::from_utf8_lossy(body).chars().take(QUOTED_CHARS_MAX).collect(),
-        str::to_owned,
-    );
+
+    // Kubernetes explains an error in a `Status` object. Any other body is quoted.
+    let message: String = match object["message"].as_str() {
+        Some(message) => message.to_owned(),
+        None => String::from_utf8_lossy(body).chars().take(QUOTED_CHARS_MAX).collect(),
+    };
     Err(KubernetesError::Rejected(status, escape_line(message.trim())))
 }
 

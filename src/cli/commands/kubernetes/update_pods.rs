@@ -31,7 +31,7 @@ use crate::cli::{CliError, note};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout of the direct readiness check of a node.
-const READY_DEADLINE: Duration = Duration::from_secs(8);
+const READY_TIMEOUT: Duration = Duration::from_secs(8);
 /// The port of `api_address` in the manifests.
 const API_PORT: u16 = 7400;
 
@@ -39,7 +39,7 @@ const API_PORT: u16 = 7400;
 #[derive(Debug, Args)]
 pub(crate) struct UpdatePodsArgs {
     /// Namespace of the cluster
-    #[arg(long, value_parser = api_client::namespace)]
+    #[arg(long, value_parser = api_client::parse_namespace)]
     namespace: String,
     /// Fail after this long without progress
     #[arg(long, default_value = "10m", value_name = "TIME", value_parser = duration::parse)]
@@ -71,57 +71,72 @@ enum UpdateStep {
 
 pub(crate) async fn run(args: UpdatePodsArgs) -> Result<(), CliError> {
     let api = ApiServer::new(args.kubernetes)?;
-    let mut progress_at = Instant::now();
-    let mut obstacle = String::new();
-    while progress_at.elapsed() < args.patience {
+    let mut last_progress_at = Instant::now();
+    let mut last_obstacle = String::new();
+
+    while last_progress_at.elapsed() < args.patience {
+        // An outage of the API, or an eviction that the disruption budget denies, can pass.
         let step = match advance(&api, &args.namespace).await {
             Ok(step) => step,
             Err(error) if error.is_permanent() => return Err(CliError::usage(error.to_string())),
             Err(error) => UpdateStep::Wait(error.to_string()),
         };
+
         match step {
             UpdateStep::Done => {
                 note("all pods are up to date and ready");
                 return Ok(());
             }
-            UpdateStep::Evict(_) => progress_at = Instant::now(),
-            UpdateStep::Wait(why) if why != obstacle => {
-                note(&format!("waiting: {why}"));
-                obstacle = why;
+            UpdateStep::Evict(_) => last_progress_at = Instant::now(),
+            // An obstacle is logged when it appears, not at every poll.
+            UpdateStep::Wait(obstacle) if obstacle != last_obstacle => {
+                note(&format!("waiting: {obstacle}"));
+                last_obstacle = obstacle;
             }
             UpdateStep::Wait(_) => {}
         }
         sleep(POLL_INTERVAL).await;
     }
+
     Err(CliError::rejected(format!(
-        "no progress for {}: {obstacle}; check `kubectl describe pod` and `kubectl logs`, and then \
-         run `helm rollback`, or `helm upgrade` with corrected values",
+        "no progress for {}: {last_obstacle}; check `kubectl describe pod` and `kubectl logs`, and \
+         then run `helm rollback`, or `helm upgrade` with corrected values",
         span(args.patience)
     )))
 }
 
 /// Reads the pods, and evicts one if that is safe. Returns the step that it took.
 async fn advance(api: &ApiServer, namespace: &str) -> Result<UpdateStep, KubernetesError> {
-    let core = format!("/api/v1/namespaces/{namespace}");
+    let namespace_path = format!("/api/v1/namespaces/{namespace}");
     let set_path = format!("/apis/apps/v1/namespaces/{namespace}/statefulsets/oarlock");
-    let set = api.get(&set_path).await?;
-    for (path, why) in signs_of_membership_change(&set) {
-        match api.get(&format!("{core}/{path}")).await {
+    let stateful_set = api.get(&set_path).await?;
+
+    // Counting pods says nothing about the quorum while the pods differ from the voters.
+    for (object_path, remedy) in signs_of_membership_change(&stateful_set) {
+        match api.get(&format!("{namespace_path}/{object_path}")).await {
+            Ok(_) => return Ok(UpdateStep::Wait(remedy)),
             Err(error) if error.status() == Some(StatusCode::NOT_FOUND) => {}
             Err(error) => return Err(error),
-            Ok(_) => return Ok(UpdateStep::Wait(why)),
         }
     }
-    let list_path = format!("{core}/pods?labelSelector=app.kubernetes.io%2Fname%3Doarlock");
-    let pods = node_pods(&set, &api.get(&list_path).await?);
-    let step = next_step(&set, &pods);
+
+    let list_path =
+        format!("{namespace_path}/pods?labelSelector=app.kubernetes.io%2Fname%3Doarlock");
+    let pods = node_pods(&stateful_set, &api.get(&list_path).await?);
+    let step = next_step(&stateful_set, &pods);
     let UpdateStep::Evict(index) = step else { return Ok(step) };
+
+    // The step relies on the pods that Kubernetes reports as ready, but it reports those of a dead
+    // host as ready for almost a minute.
     for pod in pods.iter().filter(|pod| pod.is_ready) {
-        let is_ready = timeout(READY_DEADLINE, probe::is_ready(&pod.address, pod.uses_tls)).await;
-        if !is_ready.unwrap_or(false) {
+        let probe = probe::is_ready(&pod.address, pod.uses_tls);
+        let is_ready = timeout(READY_TIMEOUT, probe).await.unwrap_or(false);
+        if !is_ready {
             return Ok(UpdateStep::Wait(format!("{} is not ready at {}", pod.name, pod.address)));
         }
     }
+
+    // A new pod has the same name. The uid keeps it from being evicted in place of the listed one.
     let NodePod { name, uid, .. } = &pods[index];
     let eviction = json!({
         "apiVersion": "policy/v1",
@@ -129,69 +144,98 @@ async fn advance(api: &ApiServer, namespace: &str) -> Result<UpdateStep, Kuberne
         "metadata": { "name": name },
         "deleteOptions": { "preconditions": { "uid": uid } },
     });
-    api.post(&format!("{core}/pods/{name}/eviction"), &eviction).await?;
+    api.post(&format!("{namespace_path}/pods/{name}/eviction"), &eviction).await?;
     note(&format!("{name} is being replaced"));
     Ok(step)
 }
 
 /// Returns the objects that exist while the pods may differ from the voters, each with the remedy.
 /// The hook has no credential with which it could list the members.
-fn signs_of_membership_change(set: &Value) -> [(String, String); 2] {
-    let joining = "a pod that joins is ready before it votes: replace or promote it, then delete \
-                   secret/oarlock-join";
-    // Kubernetes keeps the volume of a pod that a lower number of replicas has removed.
-    let surplus = set["spec"]["replicas"].as_u64().unwrap_or_default() + 1;
-    let leaving = format!(
-        "the pod oarlock-{surplus} is gone, but its node may still vote: raise the replicas again, \
-         or run `oarlock members remove` and delete pvc/data-oarlock-{surplus}"
+fn signs_of_membership_change(stateful_set: &Value) -> [(String, String); 2] {
+    let join_remedy = "a pod that joins is ready before it votes: replace or promote it, then \
+                       delete secret/oarlock-join";
+
+    // Kubernetes keeps the volume of a pod that a lower number of replicas has removed. The pods
+    // are numbered from 1.
+    let ordinal = stateful_set["spec"]["replicas"].as_u64().unwrap_or_default() + 1;
+    let removal_remedy = format!(
+        "the pod oarlock-{ordinal} is gone, but its node may still vote: raise the replicas again, \
+         or run `oarlock members remove` and delete pvc/data-oarlock-{ordinal}"
     );
+
     [
-        ("secrets/oarlock-join".to_owned(), joining.to_owned()),
-        (format!("persistentvolumeclaims/data-oarlock-{surplus}"), leaving),
+        ("secrets/oarlock-join".to_owned(), join_remedy.to_owned()),
+        (format!("persistentvolumeclaims/data-oarlock-{ordinal}"), removal_remedy),
     ]
 }
 
 /// Returns the pods of a list that are not terminating.
-fn node_pods(set: &Value, list: &Value) -> Vec<NodePod> {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let node_pod = |pod: &Value| {
-        let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
-        let revision = &pod["metadata"]["labels"]["controller-revision-hash"];
-        NodePod {
-            name: text(&pod["metadata"]["name"]),
-            uid: text(&pod["metadata"]["uid"]),
-            address: socket_address(&text(&pod["status"]["podIP"]), API_PORT),
-            uses_tls: oarlock_container(pod)["readinessProbe"]["httpGet"]["scheme"] == "HTTPS",
-            is_ready: conditions.any(|it| it["type"] == "Ready" && it["status"] == "True"),
-            is_outdated: *revision != set["status"]["updateRevision"],
+fn node_pods(stateful_set: &Value, pod_list: &Value) -> Vec<NodePod> {
+    let mut pods = Vec::new();
+    for pod in elements(&pod_list["items"]) {
+        // A terminating pod can still be reported as ready, but is about to leave the quorum.
+        let metadata = &pod["metadata"];
+        if !metadata["deletionTimestamp"].is_null() {
+            continue;
         }
-    };
-    let pods = list["items"].as_array().into_iter().flatten();
-    pods.filter(|pod| pod["metadata"]["deletionTimestamp"].is_null()).map(node_pod).collect()
+
+        let ip = pod["status"]["podIP"].as_str().unwrap_or_default();
+        let is_ready = elements(&pod["status"]["conditions"])
+            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
+        let revision = &metadata["labels"]["controller-revision-hash"];
+        pods.push(NodePod {
+            name: metadata["name"].as_str().unwrap_or_default().to_owned(),
+            uid: metadata["uid"].as_str().unwrap_or_default().to_owned(),
+            address: socket_address(ip, API_PORT),
+            uses_tls: oarlock_container(pod)["readinessProbe"]["httpGet"]["scheme"] == "HTTPS",
+            is_ready,
+            is_outdated: *revision != stateful_set["status"]["updateRevision"],
+        });
+    }
+    pods
 }
 
 /// Finds the container by name, because a service mesh may have inserted another before it.
 fn oarlock_container(pod: &Value) -> &Value {
-    let mut containers = pod["spec"]["containers"].as_array().into_iter().flatten();
-    containers.find(|it| it["name"] == "oarlock").unwrap_or(&Value::Null)
+    let mut containers = elements(&pod["spec"]["containers"]);
+    containers.find(|container| container["name"] == "oarlock").unwrap_or(&Value::Null)
 }
 
-fn next_step(set: &Value, pods: &[NodePod]) -> UpdateStep {
-    if set["status"]["observedGeneration"] != set["metadata"]["generation"] {
+/// Iterates over a JSON array. A missing array counts as empty.
+fn elements(array: &Value) -> impl Iterator<Item = &Value> {
+    array.as_array().into_iter().flatten()
+}
+
+/// Decides the next step from the state that Kubernetes reports.
+fn next_step(stateful_set: &Value, pods: &[NodePod]) -> UpdateStep {
+    // The status still describes the previous version, so the old pods would look up to date.
+    let status = &stateful_set["status"];
+    if status["observedGeneration"] != stateful_set["metadata"]["generation"] {
         return UpdateStep::Wait("Kubernetes has not read the new StatefulSet".to_owned());
     }
-    let replicas = set["spec"]["replicas"].as_u64().unwrap_or_default();
-    let available = set["status"]["availableReplicas"].as_u64().unwrap_or_default();
-    let ready = pods.iter().filter(|pod| pod.is_ready).count() as u64;
-    let broken = pods.iter().rposition(|pod| pod.is_outdated && !pod.is_ready);
-    match broken {
-        Some(index) if 2 * ready > replicas => UpdateStep::Evict(index),
-        _ if ready != replicas || available != replicas => UpdateStep::Wait(format!(
-            "not all {replicas} pods have been ready for a while ({ready} are ready)"
-        )),
-        _ => {
-            pods.iter().rposition(|pod| pod.is_outdated).map_or(UpdateStep::Done, UpdateStep::Evict)
-        }
+
+    // An outdated pod that is not ready may never become ready, as after a failed upgrade, so it is
+    // replaced first. It may still vote, so the ready pods must form a quorum without it.
+    let replicas = stateful_set["spec"]["replicas"].as_u64().unwrap_or_default();
+    let ready_count = pods.iter().filter(|pod| pod.is_ready).count() as u64;
+    let has_quorum = 2 * ready_count > replicas;
+    if has_quorum && let Some(index) = pods.iter().rposition(|pod| pod.is_outdated && !pod.is_ready)
+    {
+        return UpdateStep::Evict(index);
+    }
+
+    // A healthy pod is replaced only while no other one is down. A pod counts as available once it
+    // has been ready for `minReadySeconds`.
+    let available_count = status["availableReplicas"].as_u64().unwrap_or_default();
+    if ready_count != replicas || available_count != replicas {
+        return UpdateStep::Wait(format!(
+            "not all {replicas} pods have been ready for a while ({ready_count} are ready)"
+        ));
+    }
+
+    match pods.iter().rposition(|pod| pod.is_outdated) {
+        Some(index) => UpdateStep::Evict(index),
+        None => UpdateStep::Done,
     }
 }
 

@@ -41,58 +41,81 @@ impl SyncMetrics {
         *self.is_protected.lock().unwrap_or_else(PoisonError::into_inner) = is_protected;
     }
 
+    /// Returns the sample of `oarlock_gate_frozen`, which is unknown before the first sync.
+    fn frozen(&self) -> Option<u64> {
+        if load(&self.synced_at_s) == 0 {
+            return None;
+        }
+        Some(load(&self.is_frozen))
+    }
+
+    /// Returns the sample of `oarlock_gate_protected`.
     fn protected(&self) -> Option<u64> {
         self.is_protected.lock().unwrap_or_else(PoisonError::into_inner).map(u64::from)
     }
 
+    /// Returns true if the last successful sync is less than [`STALE_AFTER_S`] ago.
     pub(super) fn is_fresh(&self) -> bool {
-        self.synced_at_s.load(Ordering::Relaxed) + STALE_AFTER_S > now_ms() / 1_000
+        load(&self.synced_at_s) + STALE_AFTER_S > now_ms() / 1_000
     }
 }
+
+/// A metric with one sample for each namespace.
+struct MetricFamily {
+    name: &'static str,
+    kind: &'static str,
+    help: &'static str,
+    /// Returns the value for a namespace, or `None` to omit the sample.
+    sample: fn(&SyncMetrics) -> Option<u64>,
+}
+
+const FAMILIES: [MetricFamily; 5] = [
+    MetricFamily {
+        name: "oarlock_gate_frozen",
+        kind: "gauge",
+        help: "1 if the namespace was frozen at the last sync. Absent before the first sync.",
+        sample: SyncMetrics::frozen,
+    },
+    MetricFamily {
+        name: "oarlock_gate_protected",
+        kind: "gauge",
+        help: "1 if the admission policies apply to the namespace. Absent if the gate cannot check \
+               that.",
+        sample: SyncMetrics::protected,
+    },
+    MetricFamily {
+        name: "oarlock_gate_last_sync_timestamp_seconds",
+        kind: "gauge",
+        help: "When the annotations were last known to match oarlock. 0 before the first sync.",
+        sample: |metrics| Some(load(&metrics.synced_at_s)),
+    },
+    MetricFamily {
+        name: "oarlock_gate_oarlock_errors_total",
+        kind: "counter",
+        help: "Syncs that failed to read the locks.",
+        sample: |metrics| Some(load(&metrics.oarlock_errors)),
+    },
+    MetricFamily {
+        name: "oarlock_gate_kubernetes_errors_total",
+        kind: "counter",
+        help: "Syncs that failed to read or patch the namespace.",
+        sample: |metrics| Some(load(&metrics.kubernetes_errors)),
+    },
+];
 
 /// Returns the metrics in Prometheus's text format. The label is `gated_namespace`, because
 /// Prometheus uses `namespace` for the namespace of the gate's own pod.
 pub(super) fn render(namespaces: &[GatedNamespace]) -> String {
-    let mut page = String::new();
-    let mut family = |name: &str, kind: &str, help: &str, read: fn(&SyncMetrics) -> Option<u64>| {
-        let _ = writeln!(page, "# HELP {name} {help}\n# TYPE {name} {kind}");
+    let mut text = String::new();
+    for MetricFamily { name, kind, help, sample } in FAMILIES {
+        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
         for namespace in namespaces {
-            if let Some(value) = read(&namespace.metrics) {
-                let _ = writeln!(page, "{name}{{gated_namespace=\"{}\"}} {value}", namespace.name);
+            if let Some(value) = sample(&namespace.metrics) {
+                let _ = writeln!(text, "{name}{{gated_namespace=\"{}\"}} {value}", namespace.name);
             }
         }
-    };
-    family(
-        "oarlock_gate_frozen",
-        "gauge",
-        "1 if the namespace was frozen at the last sync. Absent before the first sync.",
-        |it| (load(&it.synced_at_s) > 0).then(|| load(&it.is_frozen)),
-    );
-    family(
-        "oarlock_gate_protected",
-        "gauge",
-        "1 if the admission policies apply to the namespace. Absent if the gate cannot check that.",
-        SyncMetrics::protected,
-    );
-    family(
-        "oarlock_gate_last_sync_timestamp_seconds",
-        "gauge",
-        "When the annotations were last known to match oarlock. 0 before the first sync.",
-        |it| Some(load(&it.synced_at_s)),
-    );
-    family(
-        "oarlock_gate_oarlock_errors_total",
-        "counter",
-        "Syncs that failed to read the locks.",
-        |it| Some(load(&it.oarlock_errors)),
-    );
-    family(
-        "oarlock_gate_kubernetes_errors_total",
-        "counter",
-        "Syncs that failed to read or patch the namespace.",
-        |it| Some(load(&it.kubernetes_errors)),
-    );
-    page
+    }
+    text
 }
 
 fn load(value: &AtomicU64) -> u64 {

@@ -78,8 +78,9 @@ pub(super) async fn run(client: &Client, api: &ApiServer, namespaces: &[GatedNam
         all: Semaphore::new(CONCURRENCY_MAX),
         polls: Semaphore::new(CONCURRENCY_MAX / 2),
     };
-    let mirror = |namespace| NamespaceMirror { client, api, slots, namespace }.sync_forever();
-    join_all(namespaces.iter().map(mirror)).await;
+    let mirrors =
+        namespaces.iter().map(|namespace| NamespaceMirror { client, api, slots, namespace });
+    join_all(mirrors.map(NamespaceMirror::sync_forever)).await;
 }
 
 /// Limits the concurrent syncs of all namespaces.
@@ -100,36 +101,47 @@ struct NamespaceMirror<'a> {
 }
 
 impl NamespaceMirror<'_> {
+    /// Syncs at the start, after each event, and at each poll interval.
     async fn sync_forever(self) -> Infallible {
-        let mut logged = String::new();
-        let mut has_failed = false;
+        let mut logged_summary = String::new();
+        let mut last_sync_failed = false;
         let mut poll_permit = None;
         loop {
-            let permit = self.slots.all.acquire().await;
+            let sync_permit = self.slots.all.acquire().await;
             let started_at = Instant::now();
-            // This sync also covers the events that arrived while it waited for its permits.
-            let has_event = self.namespace.changed.notified().now_or_never().is_some();
-            let is_poll = poll_permit.is_some() && !has_event && !has_failed;
-            let result = Box::pin(self.sync(is_poll)).await;
-            drop((permit, poll_permit));
-            self.report(&result, &mut logged);
 
-            // The policy rejects deployments to a new namespace until its first sync, so a missing
-            // namespace is urgent. Other lasting failures cause no more load than polls do.
-            let is_urgent =
-                result.as_ref().is_err_and(|error| error.is_missing_namespace() || !has_failed);
-            has_failed = result.is_err();
-            if has_failed {
+            // This sync also covers the events that arrived while it waited for its permits. It is
+            // then no mere poll, and neither is a sync after a failure, which may still owe the
+            // write for an earlier event.
+            let has_event = self.namespace.changed.notified().now_or_never().is_some();
+            let is_poll = poll_permit.is_some() && !has_event && !last_sync_failed;
+            let result = Box::pin(self.sync(is_poll)).await;
+            drop((sync_permit, poll_permit));
+            self.record_metrics(&result);
+            self.log_change(&result, &mut logged_summary);
+
+            // A first failure is retried without waiting for the next poll. So is a missing
+            // namespace, because the policy rejects deployments to a new namespace until its first
+            // sync. Other lasting failures cause no more load than polls do.
+            let is_retry_urgent = match &result {
+                Ok(_) => false,
+                Err(error) => !last_sync_failed || error.is_missing_namespace(),
+            };
+            last_sync_failed = result.is_err();
+
+            // Keep a minimum distance between syncs, however many events arrive.
+            if last_sync_failed {
                 sleep(RETRY_INTERVAL).await;
             } else {
                 sleep_until(started_at + SYNC_INTERVAL_MIN).await;
             }
-            poll_permit = if is_urgent { None } else { self.wait(started_at).await };
+            poll_permit =
+                if is_retry_urgent { None } else { self.wait_for_event_or_poll(started_at).await };
         }
     }
 
-    /// Waits for an event or for the next poll. Returns a permit in the second case.
-    async fn wait(&self, last_sync_at: Instant) -> Option<SemaphorePermit<'_>> {
+    /// Returns `None` after an event, and a permit of [`SyncSlots::polls`] when a poll is due.
+    async fn wait_for_event_or_poll(&self, last_sync_at: Instant) -> Option<SemaphorePermit<'_>> {
         let poll = async {
             sleep_until(last_sync_at + POLL_INTERVAL).await;
             self.slots.polls.acquire().await
@@ -141,17 +153,20 @@ impl NamespaceMirror<'_> {
         }
     }
 
-    /// Updates the metrics, and logs the result if it differs from the one that `logged` summarizes.
-    fn report(&self, result: &Result<GateState, SyncError>, logged: &mut String) {
-        let GatedNamespace { name, metrics, .. } = self.namespace;
+    fn record_metrics(&self, result: &Result<GateState, SyncError>) {
+        let metrics = &self.namespace.metrics;
         match result {
-            Ok(state) => metrics.record_sync(state.frozen.is_some()),
+            Ok(state) => metrics.record_sync(state.freeze_message.is_some()),
             Err(SyncError::Oarlock(_)) => metrics.record_oarlock_error(),
             Err(SyncError::Kubernetes(_)) => metrics.record_kubernetes_error(),
         }
+    }
+
+    /// Logs the result of a sync, unless it is of the same kind as the last one that was logged.
+    fn log_change(&self, result: &Result<GateState, SyncError>, logged_summary: &mut String) {
         let (summary, line) = match result {
             Ok(state) => {
-                let text = state.frozen.as_deref().unwrap_or("not frozen");
+                let text = state.freeze_message.as_deref().unwrap_or("not frozen");
                 (text.to_owned(), text.to_owned())
             }
             Err(error) if error.is_missing_namespace() => {
@@ -159,61 +174,76 @@ impl NamespaceMirror<'_> {
             }
             Err(error) => (error.summary(), format!("{error}; its last state stays in force")),
         };
-        if summary != *logged {
-            note(&format!("oarlock: namespace {name}: {line}"));
-            *logged = summary;
+
+        if summary != *logged_summary {
+            note(&format!("oarlock: namespace {}: {line}", self.namespace.name));
+            *logged_summary = summary;
         }
     }
 
+    /// Copies the state of the locks into the Namespace, and returns that state.
     async fn sync(&self, is_poll: bool) -> Result<GateState, SyncError> {
         let path = self.namespace.path();
         let mut conflicts = 0;
         loop {
+            // The Namespace must be read first. The patch is conditional on this version, so it
+            // cannot replace a state that another instance has written since.
             let object = self.namespace.get(self.api).await.map_err(SyncError::Kubernetes)?;
             let metadata = &object["metadata"];
-            let read = GateState::read(self.client, &self.namespace.locks).await;
-            let state = read.map_err(SyncError::Oarlock)?;
+            let result = GateState::read(self.client, &self.namespace.locks).await;
+            let state = result.map_err(SyncError::Oarlock)?;
+
             // After an event, write even an unchanged state. The new `resourceVersion` rejects the
             // pending patch of an instance that read oarlock before the event. After a conflict,
             // another write has already had that effect.
-            if (is_poll || conflicts > 0) && is_up_to_date(metadata, &state, now_ms()) {
+            let may_skip_write = is_poll || conflicts > 0;
+            if may_skip_write && is_up_to_date(metadata, &state, now_ms()) {
                 return Ok(state);
             }
-            match self.api.patch(&path, &patch(metadata, &state, now_ms())).await {
-                Ok(()) => return Ok(state),
-                Err(error)
-                    if error.status() == Some(StatusCode::CONFLICT)
-                        && conflicts < CONFLICTS_MAX =>
-                {
-                    conflicts += 1;
-                }
-                Err(error) => return Err(SyncError::Kubernetes(error)),
+
+            let body = build_patch(metadata, &state, now_ms());
+            let Err(error) = self.api.patch(&path, &body).await else { return Ok(state) };
+
+            // A conflict means that the Namespace has changed since the read, so start again.
+            let is_conflict = error.status() == Some(StatusCode::CONFLICT);
+            if !is_conflict || conflicts >= CONFLICTS_MAX {
+                return Err(SyncError::Kubernetes(error));
             }
+            conflicts += 1;
         }
     }
 }
 
-fn pass(state: &GateState) -> Option<String> {
-    let tokens: Vec<String> = state.pass.iter().map(u64::to_string).collect();
-    (!tokens.is_empty()).then(|| tokens.join(","))
+/// Returns the value of `oarlock/pass`, such as `7,12`, or `None` if the locks have no holders.
+fn pass_annotation(state: &GateState) -> Option<String> {
+    if state.holder_tokens.is_empty() {
+        return None;
+    }
+    let tokens: Vec<String> = state.holder_tokens.iter().map(u64::to_string).collect();
+    Some(tokens.join(","))
 }
 
+/// Returns true if the `metadata` of a Namespace has this state, and was written recently.
 fn is_up_to_date(metadata: &Value, state: &GateState, now_ms: u64) -> bool {
-    let annotation = |key: &str| metadata["annotations"][key].as_str();
-    let checked_at_ms = annotation(CHECKED_AT).and_then(wall_ms);
-    metadata["labels"][GATED] == "true"
-        && annotation(FROZEN) == state.frozen.as_deref()
-        && annotation(PASS) == pass(state).as_deref()
-        && checked_at_ms.is_some_and(|at_ms| at_ms.abs_diff(now_ms) < CHECKED_AT_AGE_MAX_MS)
+    let annotations = &metadata["annotations"];
+    let has_state = metadata["labels"][GATED] == "true"
+        && annotations[FROZEN].as_str() == state.freeze_message.as_deref()
+        && annotations[PASS].as_str() == pass_annotation(state).as_deref();
+
+    // Another instance may have written the time, with a clock that is ahead of this one.
+    let checked_at_ms = annotations[CHECKED_AT].as_str().and_then(wall_ms);
+    has_state && checked_at_ms.is_some_and(|at_ms| at_ms.abs_diff(now_ms) < CHECKED_AT_AGE_MAX_MS)
 }
 
-fn patch(metadata: &Value, state: &GateState, now_ms: u64) -> Value {
+/// Returns the merge patch that writes the state, on the condition that the Namespace still has
+/// the `resourceVersion` of `metadata`. A `None` becomes `null`, which removes the annotation.
+fn build_patch(metadata: &Value, state: &GateState, now_ms: u64) -> Value {
     json!({ "metadata": {
         "resourceVersion": metadata["resourceVersion"],
         "labels": { GATED: "true" },
         "annotations": {
-            FROZEN: state.frozen,
-            PASS: pass(state),
+            FROZEN: state.freeze_message,
+            PASS: pass_annotation(state),
             CHECKED_AT: from_wall_ms(now_ms).to_string(),
         },
     }})
@@ -225,9 +255,10 @@ mod tests {
 
     #[test]
     fn gate_poll_rewrites_only_edited_or_old_annotations() {
-        let state = GateState { frozen: Some("frozen".to_owned()), pass: [7, 12].into() };
+        let state =
+            GateState { freeze_message: Some("frozen".to_owned()), holder_tokens: [7, 12].into() };
         let now_ms = 1_800_000_000_000;
-        let written = &patch(&json!({ "resourceVersion": "5" }), &state, now_ms)["metadata"];
+        let written = &build_patch(&json!({ "resourceVersion": "5" }), &state, now_ms)["metadata"];
         assert_eq!(written["resourceVersion"], "5");
         assert_eq!(written["annotations"][PASS], "7,12");
         assert!(is_up_to_date(written, &state, now_ms + CHECKED_AT_AGE_MAX_MS - 1));

@@ -74,7 +74,7 @@ const CONCURRENCY_MAX: usize = 16;
 pub(crate) struct GateArgs {
     /// A namespace, and the lock under which it is deployed. Can be repeated. A namespace with
     /// multiple locks is frozen while any of them is
-    #[arg(long = "namespace", required = true, value_name = "NAMESPACE=LOCK", value_parser = mapping)]
+    #[arg(long = "namespace", required = true, value_name = "NAMESPACE=LOCK", value_parser = parse_mapping)]
     mappings: Vec<(String, String)>,
     /// Serve /metrics, /livez, /readyz and the webhook /gate/NAMESPACE at this address, without
     /// authentication. `[::]:8080` accepts both IPv4 and IPv6
@@ -84,19 +84,27 @@ pub(crate) struct GateArgs {
     kubernetes: KubernetesArgs,
 }
 
-fn mapping(given: &str) -> Result<(String, String), String> {
-    let Some((namespace, lock)) = given.split_once('=').filter(|(_, lock)| !lock.is_empty()) else {
+/// Parses a value of `--namespace` into the namespace and the lock.
+fn parse_mapping(argument: &str) -> Result<(String, String), String> {
+    let (namespace, lock) = argument.split_once('=').unwrap_or((argument, ""));
+    if lock.is_empty() {
         return Err("expected NAMESPACE=LOCK, such as shop=prod/shop".to_owned());
-    };
-    if lock.ends_with('/') {
-        let text = "expected a lock such as prod/shop, not a prefix; a freeze of any prefix of \
-                    that lock applies to the namespace";
-        return Err(text.to_owned());
     }
-    if lock.split(',').skip(1).any(|rest| rest.contains('=')) {
+
+    // The gate also reads the holders, which a prefix does not have.
+    if lock.ends_with('/') {
+        let advice = "expected a lock such as prod/shop, not a prefix; a freeze of any prefix of \
+                      that lock applies to the namespace";
+        return Err(advice.to_owned());
+    }
+
+    // A lock name may contain `,` and `=`, so `shop=prod/shop,blog=prod/blog` would be accepted as
+    // one mapping, and neither namespace would follow its freezes.
+    let looks_like_list = lock.split(',').skip(1).any(|item| item.contains('='));
+    if looks_like_list {
         return Err("expected one NAMESPACE=LOCK; repeat --namespace for each".to_owned());
     }
-    Ok((api_client::namespace(namespace)?, parsers::lock_name(lock)?))
+    Ok((api_client::parse_namespace(namespace)?, parsers::lock_name(lock)?))
 }
 
 /// A Kubernetes namespace in which the gate enforces the freezes of some locks.
@@ -125,6 +133,7 @@ impl GatedNamespace {
                 serde_json::from_value(object["metadata"]["labels"].clone()).unwrap_or_default()
             }
             Err(error) if error.status() == Some(StatusCode::NOT_FOUND) => Labels::new(),
+            // Any other error says nothing about the labels, so the last known ones stay.
             Err(_) => return result,
         };
         *self.labels.lock().unwrap_or_else(PoisonError::into_inner) = Some(labels);
@@ -136,17 +145,20 @@ impl GatedNamespace {
     }
 }
 
-pub(crate) async fn run(globals: &GlobalArgs, gate: GateArgs) -> Result<(), CliError> {
-    let api = ApiServer::new(gate.kubernetes)?;
+pub(crate) async fn run(globals: &GlobalArgs, args: GateArgs) -> Result<(), CliError> {
+    let api = ApiServer::new(args.kubernetes)?;
     let options = globals.client_options();
     let client = Client::new(Options { deadline: options.deadline.min(READ_DEADLINE), ..options });
-    let namespaces = group(gate.mappings);
-    let work = async {
+    let namespaces = group_by_namespace(args.mappings);
+
+    let serve = async {
         permissions::check(globals, &client, &api, &namespaces).await?;
-        if let Some(address) = gate.listen {
+        if let Some(address) = args.listen {
             let server = GateServer { client: client.clone(), namespaces: Arc::clone(&namespaces) };
             http_server::start("--listen", address, server).await?;
         }
+
+        // These loops retry every error, so only a signal stops a gate that has started.
         tokio::join!(
             watches::run(&client, &namespaces),
             mirror::run(&client, &api, &namespaces),
@@ -157,17 +169,20 @@ pub(crate) async fn run(globals: &GlobalArgs, gate: GateArgs) -> Result<(), CliE
     tokio::select! {
         biased;
         () = stop_signal() => Ok(()),
-        failed = work => failed,
+        result = serve => result,
     }
 }
 
-fn group(mappings: Vec<(String, String)>) -> Arc<[GatedNamespace]> {
+/// Merges the mappings of each namespace, because only one mirror may write its annotations.
+fn group_by_namespace(mappings: Vec<(String, String)>) -> Arc<[GatedNamespace]> {
     let mut locks_by_name = BTreeMap::<String, BTreeSet<String>>::new();
     for (name, lock) in mappings {
         locks_by_name.entry(name).or_default().insert(lock);
     }
-    let gated = |(name, locks)| GatedNamespace { name, locks, ..GatedNamespace::default() };
-    locks_by_name.into_iter().map(gated).collect()
+    locks_by_name
+        .into_iter()
+        .map(|(name, locks)| GatedNamespace { name, locks, ..GatedNamespace::default() })
+        .collect()
 }
 
 #[cfg(test)]
@@ -176,7 +191,7 @@ mod tests {
 
     #[test]
     fn gate_mapping_needs_a_namespace_and_one_lock() {
-        assert_eq!(mapping("shop=prod/a=b"), Ok(("shop".to_owned(), "prod/a=b".to_owned())));
+        assert_eq!(parse_mapping("shop=prod/a=b"), Ok(("shop".to_owned(), "prod/a=b".to_owned())));
         for (given, advice) in [
             ("shop", "NAMESPACE=LOCK"),
             ("shop=", "NAMESPACE=LOCK"),
@@ -186,7 +201,7 @@ mod tests {
             ("Shop=prod/shop", "name of a namespace"),
             ("=prod/shop", "name of a namespace"),
         ] {
-            assert!(mapping(given).expect_err(given).contains(advice), "{given}");
+            assert!(parse_mapping(given).expect_err(given).contains(advice), "{given}");
         }
     }
 }

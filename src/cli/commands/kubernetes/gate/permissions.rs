@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use super::{CONCURRENCY_MAX, GatedNamespace};
 use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::commands::kubernetes::api_client::{ApiServer, KubernetesError};
+use crate::cli::commands::kubernetes::api_client::ApiServer;
 use crate::cli::output::rejection::PERMANENT;
 
 /// Time after which the remaining checks are skipped. During an outage, the timeouts of many
@@ -32,16 +32,20 @@ pub(super) async fn check(
 ) -> Result<(), CliError> {
     let locks: BTreeSet<&String> =
         namespaces.iter().flat_map(|namespace| &namespace.locks).collect();
-    let (of_oarlock, of_kubernetes) = join(
+    let (lock_results, namespace_results) = join(
         run_checks(locks.into_iter().map(|lock| check_lock(globals, client, lock))),
         run_checks(namespaces.iter().map(|namespace| check_namespace(api, namespace))),
     )
     .await;
-    let problems: BTreeSet<String> =
-        of_oarlock.into_iter().flatten().chain(of_kubernetes.into_iter().flatten()).collect();
+
+    // An unusable credential fails every check with the same message, which is shown once.
+    let mut problems = BTreeSet::new();
+    problems.extend(lock_results.into_iter().flatten());
+    problems.extend(namespace_results.into_iter().flatten());
     if problems.is_empty() {
         return Ok(());
     }
+
     let lines = problems.into_iter().collect::<Vec<_>>().join("\n  ");
     Err(CliError::usage(format!("the gate cannot start:\n  {lines}")))
 }
@@ -52,32 +56,43 @@ async fn run_checks<T>(checks: impl Iterator<Item = impl Future<Output = T>>) ->
     results.take_until(sleep(DEADLINE)).collect().await
 }
 
+/// Returns the problem that permanently keeps the gate from inspecting the lock, if there is one.
 async fn check_lock(globals: &GlobalArgs, client: &Client, lock: &str) -> Option<String> {
-    match client.inspect(lock, false).await.err()? {
-        ClientError::Refused(problem) if problem.kind == "forbidden" => {
+    match client.inspect(lock, false).await {
+        Ok(_) => None,
+        Err(ClientError::Refused(problem)) if problem.kind == "forbidden" => {
             Some(format!("its oarlock credential needs the permission inspect:{lock}"))
         }
-        ClientError::Refused(problem) if problem.status == 401 && globals.is_anonymous() => {
+        // The cluster has access control, and the gate was given no credential.
+        Err(ClientError::Refused(problem)) if problem.status == 401 && globals.is_anonymous() => {
             Some(globals.token_advice())
         }
-        error => {
-            let failure = CliError::from(error);
-            (failure.exit_code == PERMANENT).then_some(failure.message)
+        Err(error) => {
+            // An outage is no reason to exit, because the mirror retries.
+            let error = CliError::from(error);
+            if error.exit_code == PERMANENT { Some(error.message) } else { None }
         }
     }
 }
 
+/// Returns the problems that permanently keep the gate from reading or patching the namespace.
 async fn check_namespace(api: &ApiServer, namespace: &GatedNamespace) -> Vec<String> {
-    let read_error = namespace.get(api).await.err();
-    let dry_run = format!("{}?dryRun=All", namespace.path());
-    let write_error = api.patch(&dry_run, &json!({})).await.err();
-    let describe = |verb: &str, error: KubernetesError| match error.status() {
-        Some(StatusCode::FORBIDDEN) => Some(format!(
-            "its service account needs the permission to {verb} the namespace {} ({error})",
-            namespace.name
-        )),
-        _ => error.is_permanent().then(|| error.to_string()),
-    };
-    let errors = [("get", read_error), ("patch", write_error)];
-    errors.into_iter().filter_map(|(verb, error)| describe(verb, error?)).collect()
+    // A dry run needs the same permission as a real patch, and changes nothing.
+    let get_error = namespace.get(api).await.err();
+    let dry_run_path = format!("{}?dryRun=All", namespace.path());
+    let patch_error = api.patch(&dry_run_path, &json!({})).await.err();
+
+    let mut problems = Vec::new();
+    for (verb, error) in [("get", get_error), ("patch", patch_error)] {
+        let Some(error) = error else { continue };
+        if error.status() == Some(StatusCode::FORBIDDEN) {
+            problems.push(format!(
+                "its service account needs the permission to {verb} the namespace {} ({error})",
+                namespace.name
+            ));
+        } else if error.is_permanent() {
+            problems.push(error.to_string());
+        }
+    }
+    problems
 }

@@ -51,28 +51,37 @@ type Gaps<'a> = BTreeMap<String, BTreeSet<&'a str>>;
 
 /// Checks the policies until the future is dropped, and logs each change of the result.
 pub(super) async fn run(api: &ApiServer, namespaces: &[GatedNamespace]) {
-    let mut logged = Ok(Gaps::new());
+    // A correct installation is the expected state, so it is logged only after a problem.
+    let mut logged_summary = Ok(Gaps::new());
     loop {
-        let labels_by_name: BTreeMap<&str, Labels> = namespaces
-            .iter()
-            .filter_map(|namespace| Some((namespace.name.as_str(), synced_labels(namespace)?)))
-            .collect();
+        let mut labels_by_name = BTreeMap::new();
+        for namespace in namespaces {
+            if let Some(labels) = synced_labels(namespace) {
+                labels_by_name.insert(namespace.name.as_str(), labels);
+            }
+        }
         let result = find_gaps(api, &labels_by_name).await;
 
-        for GatedNamespace { name, metrics, .. } in namespaces {
+        // Without the policies or without the labels of a namespace, its protection is unknown.
+        for namespace in namespaces {
+            let name = namespace.name.as_str();
             let is_protected = match &result {
-                Ok(gaps) if labels_by_name.contains_key(name.as_str()) => {
-                    Some(!gaps.values().any(|names| names.contains(name.as_str())))
+                Ok(gaps) if labels_by_name.contains_key(name) => {
+                    Some(!gaps.values().any(|affected| affected.contains(name)))
                 }
                 _ => None,
             };
-            metrics.record_protection(is_protected);
+            namespace.metrics.record_protection(is_protected);
         }
+
         // The messages of consecutive errors can differ in their details.
-        let summary = result.as_ref().cloned().map_err(KubernetesError::status);
-        if summary != logged {
+        let summary = match &result {
+            Ok(gaps) => Ok(gaps.clone()),
+            Err(error) => Err(error.status()),
+        };
+        if summary != logged_summary {
             log(&result);
-            logged = summary;
+            logged_summary = summary;
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -87,24 +96,30 @@ fn synced_labels(namespace: &GatedNamespace) -> Option<Labels> {
     Some(labels)
 }
 
+/// Reads the policies and their bindings, and checks them against each namespace.
 async fn find_gaps<'a>(
     api: &ApiServer,
     labels_by_name: &BTreeMap<&'a str, Labels>,
 ) -> Result<Gaps<'a>, KubernetesError> {
     let mut gaps = Gaps::new();
     for policy in &POLICIES {
-        let exists = get_spec(api, "validatingadmissionpolicies", policy.name).await?.is_some();
+        let policy_spec = get_spec(api, "validatingadmissionpolicies", policy.name).await?;
         let mut bindings = Vec::new();
         for &name in policy.bindings {
+            // A binding that cannot be parsed counts as empty, and so as defective.
             let spec = get_spec(api, "validatingadmissionpolicybindings", name).await?;
             let binding = spec.map(|spec| Binding::deserialize(spec).unwrap_or_default());
             bindings.push((name, binding));
         }
+
         for (&namespace, labels) in labels_by_name {
-            if labels.get(policy.label).is_none_or(|value| value != "true") {
+            // Every gated namespace needs the freeze policy, but fencing is optional.
+            let needs_policy = labels.get(policy.label).is_some_and(|value| value == "true");
+            if !needs_policy {
                 continue;
             }
-            if !exists {
+
+            if policy_spec.is_none() {
                 let gap = format!("the ValidatingAdmissionPolicy {} does not exist", policy.name);
                 gaps.entry(gap).or_default().insert(namespace);
             }

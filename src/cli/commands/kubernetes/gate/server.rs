@@ -25,17 +25,16 @@ impl Handler for GateServer {
     async fn respond(&self, request: Request<Incoming>) -> (StatusCode, String) {
         let (head, body) = request.into_parts();
         let path = head.uri.path();
-        if let Some(name) = path.strip_prefix("/gate/") {
-            let (status, text) = self.webhook(name, token_in(body).await).await;
+        if let Some(namespace_name) = path.strip_prefix("/gate/") {
+            let token = read_fencing_token(body).await;
+            let (status, text) = self.webhook(namespace_name, token).await;
             return (status, format!("{text}\n"));
         }
+
         let (status, text) = match path {
             "/metrics" => return (StatusCode::OK, metrics::render(&self.namespaces)),
             "/livez" => (StatusCode::OK, "live"),
-            // One deleted namespace must not take the webhook of the others out of service.
-            "/readyz" if self.namespaces.iter().any(|it| it.metrics.is_fresh()) => {
-                (StatusCode::OK, "ready")
-            }
+            "/readyz" if self.is_ready() => (StatusCode::OK, "ready"),
             "/readyz" => (StatusCode::SERVICE_UNAVAILABLE, "no namespace is up to date"),
             _ => (
                 StatusCode::NOT_FOUND,
@@ -47,28 +46,44 @@ impl Handler for GateServer {
 }
 
 impl GateServer {
-    /// Decides whether a rollout may proceed. Flagger waits after any status above 202. The state
-    /// is read from oarlock for each request, so a freeze applies as soon as it is acknowledged.
+    /// Returns true if any namespace was synced recently. One deleted namespace must not take the
+    /// webhook of the others out of service.
+    fn is_ready(&self) -> bool {
+        self.namespaces.iter().any(|namespace| namespace.metrics.is_fresh())
+    }
+
+    /// Decides whether a rollout may proceed. Flagger waits after any status above 202.
     async fn webhook(&self, name: &str, token: Option<u64>) -> (StatusCode, String) {
-        let Some(namespace) = self.namespaces.iter().find(|it| it.name == name) else {
+        let Some(namespace) = self.namespaces.iter().find(|namespace| namespace.name == name)
+        else {
             let text = format!("the gate has no namespace {name}; add it with --namespace");
             return (StatusCode::NOT_FOUND, text);
         };
-        match GateState::read(&self.client, &namespace.locks).await {
-            Ok(state) if token.is_some_and(|token| state.pass.contains(&token)) => {
-                (StatusCode::OK, "the fencing token holds the lock".to_owned())
-            }
-            Ok(GateState { frozen: Some(message), .. }) => (StatusCode::CONFLICT, message),
-            Ok(GateState { frozen: None, .. }) => (StatusCode::OK, "not frozen".to_owned()),
+
+        // The state is read for each request, so a freeze applies as soon as it is acknowledged. A
+        // failed read must not count as "not frozen".
+        let state = match GateState::read(&self.client, &namespace.locks).await {
+            Ok(state) => state,
             Err(error) => {
-                (StatusCode::SERVICE_UNAVAILABLE, format!("cannot read the freezes: {error}"))
+                let text = format!("cannot read the freezes: {error}");
+                return (StatusCode::SERVICE_UNAVAILABLE, text);
             }
+        };
+
+        // A holder has acquired its lock before the freeze, or was allowed to bypass it.
+        if token.is_some_and(|token| state.holder_tokens.contains(&token)) {
+            return (StatusCode::OK, "the fencing token holds the lock".to_owned());
+        }
+        match state.freeze_message {
+            Some(message) => (StatusCode::CONFLICT, message),
+            None => (StatusCode::OK, "not frozen".to_owned()),
         }
     }
 }
 
-/// Returns the fencing token in the `metadata` of Flagger's payload, if there is one.
-async fn token_in(body: Incoming) -> Option<u64> {
+/// Returns the fencing token in the `metadata` of Flagger's payload. The token is optional, so an
+/// oversized or malformed payload is treated like one without a token.
+async fn read_fencing_token(body: Incoming) -> Option<u64> {
     let bytes = Limited::new(body, PAYLOAD_BYTES_MAX).collect().await.ok()?.to_bytes();
     let payload: Value = serde_json::from_slice(&bytes).ok()?;
     payload["metadata"]["oarlock/token"].as_str()?.parse().ok()

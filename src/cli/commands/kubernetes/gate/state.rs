@@ -22,10 +22,10 @@ const HISTORY_PAGE_MAX: u32 = 1_000;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct GateState {
     /// One line that describes the active freezes, or `None` if there are none.
-    pub(super) frozen: Option<String>,
+    pub(super) freeze_message: Option<String>,
     /// The fencing tokens of the current holders. They acquired their locks before the freeze, or
     /// were allowed to bypass it.
-    pub(super) pass: BTreeSet<u64>,
+    pub(super) holder_tokens: BTreeSet<u64>,
 }
 
 impl GateState {
@@ -34,44 +34,62 @@ impl GateState {
         client: &Client,
         locks: &BTreeSet<String>,
     ) -> Result<Self, ClientError> {
-        let mut reads = Vec::new();
+        let mut requests = Vec::new();
         for lock in locks {
-            reads.push(client.inspect_all(lock, false));
+            requests.push(client.inspect_all(lock, false));
         }
+        let responses: Vec<_> = stream::iter(requests).buffered(READS_MAX).try_collect().await?;
+
         let mut freezes_by_token = BTreeMap::new();
-        let mut pass = BTreeSet::new();
-        let responses: Vec<_> = stream::iter(reads).buffered(READS_MAX).try_collect().await?;
+        let mut holder_tokens = BTreeSet::new();
         for inspected in responses {
-            freezes_by_token.extend(inspected.freezes.into_iter().map(|it| (it.token, it)));
+            // A freeze of a prefix can cover multiple locks, and must be described only once.
+            for freeze in inspected.freezes {
+                freezes_by_token.insert(freeze.token, freeze);
+            }
+
             let lock = inspected.lock;
-            pass.extend(lock.holders.iter().map(|holder| holder.token));
-            // The response lists only the oldest holders of a shared lock.
+            holder_tokens.extend(lock.holders.iter().map(|holder| holder.token));
+
+            // The response lists only the oldest holders of a shared lock. The history has the
+            // latest grants, of which those without an end are still held.
             if lock.holder_count > lock.holders.len() as u64 {
-                let latest = client.history(&lock.lock, None, HISTORY_PAGE_MAX).await?.grants;
-                pass.extend(latest.iter().filter(|it| it.until.is_none()).map(|it| it.token));
+                let history = client.history(&lock.lock, None, HISTORY_PAGE_MAX).await?;
+                let held_grants = history.grants.iter().filter(|grant| grant.until.is_none());
+                holder_tokens.extend(held_grants.map(|grant| grant.token));
             }
         }
+
         let freezes: Vec<Freeze> = freezes_by_token.into_values().collect();
-        Ok(Self { frozen: describe(&freezes), pass })
+        Ok(Self { freeze_message: describe(&freezes), holder_tokens })
     }
 }
 
+/// Returns the message with which the policy rejects a deployment, or `None` without freezes.
 fn describe(freezes: &[Freeze]) -> Option<String> {
-    let mut parts: Vec<String> = freezes.iter().take(FREEZES_SHOWN_MAX).map(describe_one).collect();
-    if freezes.len() > parts.len() {
-        parts.push(format!("and {} more", freezes.len() - parts.len()));
+    if freezes.is_empty() {
+        return None;
     }
-    (!parts.is_empty()).then(|| parts.join("; "))
+
+    let mut parts: Vec<String> = freezes.iter().take(FREEZES_SHOWN_MAX).map(describe_one).collect();
+    if freezes.len() > FREEZES_SHOWN_MAX {
+        parts.push(format!("and {} more", freezes.len() - FREEZES_SHOWN_MAX));
+    }
+    Some(parts.join("; "))
 }
 
-/// Returns a single line, because Kubernetes discards a message that contains a line break.
 fn describe_one(freeze: &Freeze) -> String {
     let owner = who(&freeze.owner, &freeze.metadata);
-    let text = match freeze.reason.as_deref().filter(|reason| !reason.trim().is_empty()) {
-        Some(reason) => format!("{} is frozen by {owner}: {reason}", freeze.name),
-        None => format!("{} is frozen by {owner}", freeze.name),
+    let text = match &freeze.reason {
+        Some(reason) if !reason.trim().is_empty() => {
+            format!("{} is frozen by {owner}: {reason}", freeze.name)
+        }
+        _ => format!("{} is frozen by {owner}", freeze.name),
     };
-    let mut line = escape_line(&text.split_whitespace().collect::<Vec<_>>().join(" "));
+
+    // Kubernetes discards a message that contains a line break, or that is too long.
+    let words: Vec<&str> = text.split_whitespace().collect();
+    let mut line = escape_line(&words.join(" "));
     if line.len() > FREEZE_BYTES_MAX {
         line.truncate(line.floor_char_boundary(FREEZE_BYTES_MAX));
         line.push('…');

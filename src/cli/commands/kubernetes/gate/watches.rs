@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::{GatedNamespace, POLL_INTERVAL, RETRY_INTERVAL};
+use crate::cli::commands::freezes::scope::covers;
 use crate::cli::note;
 use crate::cli::output::time_format::span;
 
@@ -27,8 +28,11 @@ struct Subscriber<'a> {
 
 /// Watches the locks until the future is dropped. Every error is retried.
 pub(super) async fn run(client: &Client, namespaces: &[GatedNamespace]) {
-    let locks = namespaces.iter().flat_map(|namespace| &namespace.locks);
-    let length = prefix_length(&locks.map(String::as_str).collect::<Vec<_>>());
+    let locks: Vec<&str> =
+        namespaces.iter().flat_map(|namespace| &namespace.locks).map(String::as_str).collect();
+    let length = prefix_length(&locks);
+
+    // Locks with the same prefix share one watch.
     let mut subscribers_by_prefix = BTreeMap::<&str, Vec<Subscriber>>::new();
     for namespace in namespaces {
         for lock in &namespace.locks {
@@ -36,6 +40,7 @@ pub(super) async fn run(client: &Client, namespaces: &[GatedNamespace]) {
             subscribers_by_prefix.entry(prefix(lock, length)).or_default().push(subscriber);
         }
     }
+
     let groups = subscribers_by_prefix.iter();
     join_all(groups.map(|(prefix, subscribers)| watch(client, prefix, subscribers))).await;
 }
@@ -43,59 +48,67 @@ pub(super) async fn run(client: &Client, namespaces: &[GatedNamespace]) {
 /// Returns the greatest length at which the locks have at most [`WATCHES_MAX`] different prefixes.
 /// A shorter prefix would bring more events of unrelated locks.
 fn prefix_length(locks: &[&str]) -> usize {
-    let fits = |length: &usize| {
-        let prefixes: BTreeSet<&str> = locks.iter().map(|lock| prefix(lock, *length)).collect();
-        prefixes.len() <= WATCHES_MAX
-    };
-    let longest = locks.iter().map(|lock| lock.len()).max().unwrap_or_default();
-    (1..=longest).take_while(fits).count()
+    let name_length_max = locks.iter().map(|lock| lock.len()).max().unwrap_or_default();
+    for length in 1..=name_length_max {
+        let prefixes: BTreeSet<&str> = locks.iter().map(|lock| prefix(lock, length)).collect();
+        if prefixes.len() > WATCHES_MAX {
+            return length - 1;
+        }
+    }
+    name_length_max
 }
 
+/// Returns at most the first `length` bytes of the name, without splitting a character.
 fn prefix(lock: &str, length: usize) -> &str {
     &lock[..lock.floor_char_boundary(length)]
 }
 
+/// Watches one prefix, and opens the watch again after each error.
 async fn watch(client: &Client, prefix: &str, subscribers: &[Subscriber<'_>]) -> Infallible {
-    let mut logged_kind = String::new();
+    let mut logged_problem_kind = String::new();
     loop {
         // A watch "from now" would miss the events between the first read and the opening of the
         // stream. From the first revision, it either replays them or reports a gap once it is open.
         let mut events = client.watch(prefix, Some(1));
         let error = loop {
             match events.next_change().await {
-                Ok(change) => notify(subscribers, &change),
+                Ok(change) => wake_subscribers(subscribers, &change),
                 Err(error) => break error,
             }
         };
+
         // The next poll reports an outage, but not a rejection of only the watch, as by a quota.
         if let ClientError::Refused(problem) = error
-            && problem.kind != logged_kind
+            && problem.kind != logged_problem_kind
         {
             let interval = span(POLL_INTERVAL);
             note(&format!(
                 "oarlock: cannot watch {prefix}*, so a freeze can take {interval} to apply: {}",
                 problem.detail
             ));
-            logged_kind = problem.kind;
+            logged_problem_kind = problem.kind;
         }
         sleep(RETRY_INTERVAL).await;
     }
 }
 
-fn notify(subscribers: &[Subscriber<'_>], change: &Change) {
-    for Subscriber { lock, changed } in subscribers {
-        match change {
-            Change::Lock(event) if !affects(event, lock) => {}
-            _ => changed.notify_one(),
+fn wake_subscribers(subscribers: &[Subscriber<'_>], change: &Change) {
+    for subscriber in subscribers {
+        // After a gap, any lock may have changed.
+        let is_unrelated =
+            matches!(change, Change::Lock(event) if !affects(event, subscriber.lock));
+        if !is_unrelated {
+            subscriber.changed.notify_one();
         }
     }
 }
 
-/// Whether the event can change the lock's freezes or holders.
+/// Whether the event can change the lock's freezes or holders. The event of a freeze has the
+/// freeze's scope as its lock, which can be a prefix.
 fn affects(event: &WatchEvent, lock: &str) -> bool {
-    let name = event.lock.as_str();
-    let covers = name == lock || name == "/" || (name.ends_with('/') && lock.starts_with(name));
-    covers && !matches!(event.kind.as_str(), "queued" | "left-queue" | "value-changed")
+    let is_about_queue_or_value =
+        matches!(event.kind.as_str(), "queued" | "left-queue" | "value-changed");
+    covers(&event.lock, lock) && !is_about_queue_or_value
 }
 
 #[cfg(test)]
