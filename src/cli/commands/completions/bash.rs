@@ -13,14 +13,24 @@ pub(super) struct TypedLine {
 }
 
 impl TypedLine {
+    /// Splits a line into words, and removes their quotes and backslashes.
     pub(super) fn read(text: &str) -> Self {
         let mut line = Self::default();
+        // `None` between words. An empty pair of quotes is a word too, so "" cannot stand for that.
         let mut word: Option<String> = None;
+
         for c in text.chars() {
-            let is_escaped = std::mem::take(&mut line.is_escaping);
+            // A backslash makes the next character literal, except that it removes a line break.
+            if line.is_escaping {
+                line.is_escaping = false;
+                if c != '\n' {
+                    word.get_or_insert_default().push(c);
+                }
+                continue;
+            }
+
             match (line.quote, c) {
-                (_, '\n') if is_escaped => {}
-                _ if is_escaped => word.get_or_insert_default().push(c),
+                // Within single quotes, a backslash is an ordinary character.
                 (None | Some('"'), '\\') => line.is_escaping = true,
                 (None, '\'' | '"') => {
                     word.get_or_insert_default();
@@ -31,6 +41,8 @@ impl TypedLine {
                 _ => word.get_or_insert_default().push(c),
             }
         }
+
+        // After a space, the cursor is in a new, empty word.
         line.words.push(word.unwrap_or_default());
         line
     }
@@ -38,19 +50,28 @@ impl TypedLine {
     /// Escapes `rest` for insertion at the cursor, so that bash expands none of it. Returns `None`
     /// if a trailing backslash makes that impossible.
     pub(super) fn continued(&self, rest: &str) -> Option<String> {
-        let escaped = |c: char| match (self.quote, c) {
+        let text: String = rest.chars().map(|c| self.escape(c)).collect();
+
+        // The user has typed a backslash already, which has to be the one that `text` starts with.
+        if self.is_escaping {
+            return text.strip_prefix('\\').map(str::to_owned);
+        }
+        Some(text)
+    }
+
+    /// Escapes one character for the quote that is open at the cursor.
+    fn escape(&self, c: char) -> String {
+        let is_special = c.is_ascii() && !c.is_ascii_alphanumeric() && !"/._-".contains(c);
+        match (self.quote, c) {
+            // Single quotes allow no escapes, so they are closed around the character.
             (Some('\''), '\'') => r"'\''".to_owned(),
             // Within double quotes, a backslash prevents history expansion but remains in the word,
             // so the quotes are closed around it.
             (Some('"'), '!') => r#""\!""#.to_owned(),
             (Some('"'), '"' | '$' | '`' | '\\') => format!("\\{c}"),
-            (None, _) if c.is_ascii() && !c.is_ascii_alphanumeric() && !"/._-".contains(c) => {
-                format!("\\{c}")
-            }
+            (None, _) if is_special => format!("\\{c}"),
             _ => c.to_string(),
-        };
-        let text: String = rest.chars().map(escaped).collect();
-        if self.is_escaping { text.strip_prefix('\\').map(str::to_owned) } else { Some(text) }
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use clap_mangen::Man;
 use crate::cli::{CliError, print};
 
 /// The first line of the function that clap generates for bash and zsh.
-const FUNCTION: &str = "_oarlock() {\n";
+const FUNCTION_START: &str = "_oarlock() {\n";
 
 const BASH: &str = r#"_oarlock_names() {
     local found name
@@ -67,13 +67,16 @@ pub(crate) struct CompletionsArgs {
     shell: Shell,
 }
 
+/// Returns the script that clap generates, extended by the completion of lock names.
 pub(crate) fn script(args: &CompletionsArgs, mut command: Command) -> String {
     let mut bytes = Vec::new();
     clap_complete::generate(args.shell, &mut command, "oarlock", &mut bytes);
     let script = String::from_utf8_lossy(&bytes).into_owned();
+
+    // `BASH` and `ZSH` end with a new start of clap's function, which tries lock names first.
     match args.shell {
-        Shell::Bash => script.replacen(FUNCTION, BASH, 1),
-        Shell::Zsh => script.replacen(FUNCTION, ZSH, 1),
+        Shell::Bash => script.replacen(FUNCTION_START, BASH, 1),
+        Shell::Zsh => script.replacen(FUNCTION_START, ZSH, 1),
         Shell::Fish => script + FISH,
         _ => script,
     }
@@ -90,17 +93,26 @@ pub(crate) fn man(command: Command) -> Result<(), CliError> {
 
 fn write_pages(command: Command, page: &mut Vec<u8>) -> io::Result<()> {
     Man::new(command.clone()).render(page)?;
+
     // The global options were rendered above, and are hidden in each command's section.
     let mut root = command.mut_args(|option| option.hide(true)).disable_help_subcommand(true);
     root.build();
-    for part in root.get_subcommands().flat_map(|it| [it].into_iter().chain(it.get_subcommands())) {
-        let man = Man::new(part.clone());
-        man.render_synopsis_section(page)?;
-        man.render_description_section(page)?;
-        man.render_options_section(page)?;
-        if part.get_after_help().is_some() {
-            man.render_extra_section(page)?;
+    for subcommand in root.get_subcommands() {
+        write_section(subcommand, page)?;
+        for nested in subcommand.get_subcommands() {
+            write_section(nested, page)?;
         }
+    }
+    Ok(())
+}
+
+fn write_section(command: &Command, page: &mut Vec<u8>) -> io::Result<()> {
+    let man = Man::new(command.clone());
+    man.render_synopsis_section(page)?;
+    man.render_description_section(page)?;
+    man.render_options_section(page)?;
+    if command.get_after_help().is_some() {
+        man.render_extra_section(page)?;
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::{ArgMatches, Args, Command, FromArgMatches};
-use oarlock_client::Client;
+use oarlock_client::{Client, ClientError};
 use tokio::time::timeout;
 
 use crate::cli::cluster::global_args::GlobalArgs;
@@ -16,15 +16,16 @@ use crate::cli::commands::completions::bash::TypedLine;
 use crate::cli::output::escape::escape_line;
 use crate::cli::{CliError, print};
 
-const DEADLINE: Duration = Duration::from_millis(700);
+/// Timeout of each request. The requests run concurrently.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(700);
 const LOCKS_MAX: u32 = 1_000;
 /// Placeholder for the word at the cursor. It is a valid lock name, and invalid as any other kind
 /// of value.
 const CURSOR: &str = "oarlock-cursor";
 /// The ids of the arguments that take a lock name or prefix.
-const ARGUMENTS: [&str; 6] = ["name", "names", "prefix", "word", "covers", "except"];
+const LOCK_ARGUMENTS: [&str; 6] = ["name", "names", "prefix", "word", "covers", "except"];
 /// The commands whose `name` argument is not a lock name.
-const OTHER_NAMES: [&str; 3] = ["tokens", "issuers", "pki"];
+const COMMANDS_WITHOUT_LOCKS: [&str; 3] = ["tokens", "issuers", "pki"];
 
 // Arguments of `oarlock complete-names`, which the shell completion scripts run to complete a lock
 // name when the user presses Tab.
@@ -39,78 +40,132 @@ pub(crate) struct CompleteNamesArgs {
 }
 
 pub(crate) async fn run(args: CompleteNamesArgs, command: Command) -> Result<(), CliError> {
-    let line = TypedLine::read(&args.words.concat());
-    let words = if args.bash.is_some() { &line.words } else { &args.words };
-    let (typed, before) = words.split_last().ok_or_else(|| CliError::status(1))?;
-    let matches = at_a_name(command, before, typed).ok_or_else(|| CliError::status(1))?;
-    let Some(globals) =
-        GlobalArgs::from_arg_matches(&matches).ok().and_then(|it| it.with_credentials().ok())
-    else {
-        return Ok(());
+    // Bash passes the raw line, whereas zsh and fish have already split and unquoted it.
+    let bash_line = TypedLine::read(&args.words.concat());
+    let words = if args.bash.is_some() { &bash_line.words } else { &args.words };
+
+    // After exit code 1, the shell completes commands and options instead.
+    let Some((typed, preceding_words)) = words.split_last() else {
+        return Err(CliError::status(1));
     };
+    let Some(matches) = parse_at_lock_name(command, preceding_words, typed) else {
+        return Err(CliError::status(1));
+    };
+
+    // The cluster and the credentials are those of the typed line. If they are unusable, a lock
+    // name is still expected here, so the command succeeds without offering anything.
+    let Ok(globals) = GlobalArgs::from_arg_matches(&matches) else { return Ok(()) };
+    let Ok(globals) = globals.with_credentials() else { return Ok(()) };
+
     let only_frozen = matches.subcommand_name() == Some("thaw");
-    for name in choices(&fetch_names(&globals.client(), typed, only_frozen).await, typed) {
-        let response = match &args.bash {
-            Some(replaced) => {
-                line.continued(&name[typed.len()..]).map(|it| format!("{replaced}{it}"))
-            }
-            None => Some(name.to_owned()),
+    let names = fetch_names(&globals.client(), typed, only_frozen).await;
+    for name in choices(&names, typed) {
+        let Some(replaced) = &args.bash else {
+            print(&format!("{name}\n"));
+            continue;
         };
-        print(&response.map(|it| it + "\n").unwrap_or_default());
+        // Bash inserts the result verbatim, so it must keep the typed text and escape the rest.
+        if let Some(escaped_rest) = bash_line.continued(&name[typed.len()..]) {
+            print(&format!("{replaced}{escaped_rest}\n"));
+        }
     }
     Ok(())
 }
 
-/// Returns the parsed arguments if the word after `before` is a lock name.
-fn at_a_name(command: Command, before: &[String], typed: &str) -> Option<ArgMatches> {
+/// Returns the parsed arguments if the word at the cursor is a lock name. `typed` is the start of
+/// that word.
+fn parse_at_lock_name(
+    command: Command,
+    preceding_words: &[String],
+    typed: &str,
+) -> Option<ArgMatches> {
+    // The user is typing an option.
     if typed.starts_with('-') {
         return None;
     }
-    let words = before.iter().map(String::as_str).chain([CURSOR]);
+
+    // clap decides which argument receives the placeholder. The line is incomplete, so errors such
+    // as a missing argument are expected.
+    let words = preceding_words.iter().map(String::as_str).chain([CURSOR]);
     let matches = command.ignore_errors(true).try_get_matches_from(words).ok()?;
-    let (name, outer) = matches.subcommand()?;
-    let own = outer.subcommand().map_or(outer, |(_, inner)| inner);
-    let has_cursor = |id: &&str| {
-        own.try_get_raw(id).ok().flatten().is_some_and(|mut all| all.any(|word| word == CURSOR))
-    };
-    let is_name = !OTHER_NAMES.contains(&name) && ARGUMENTS.iter().any(has_cursor);
-    is_name.then_some(matches)
+
+    // Without a command, the user is typing the command's name or a global option's value.
+    let (command_name, mut arguments) = matches.subcommand()?;
+    if COMMANDS_WITHOUT_LOCKS.contains(&command_name) {
+        return None;
+    }
+    // A command such as `value get` has its arguments one level deeper.
+    if let Some((_, nested_arguments)) = arguments.subcommand() {
+        arguments = nested_arguments;
+    }
+
+    for id in LOCK_ARGUMENTS {
+        if let Ok(Some(mut values)) = arguments.try_get_raw(id)
+            && values.any(|value| value == CURSOR)
+        {
+            return Some(matches);
+        }
+    }
+    None
 }
 
 /// Fetches the names of frozen, in-use and recently granted locks. The last are needed because
 /// listings omit free locks.
 async fn fetch_names(client: &Client, typed: &str, only_frozen: bool) -> Vec<String> {
     let frozen = async {
-        let response = timeout(DEADLINE, client.freezes(typed)).await.ok()?.ok()?;
-        Some(response.freezes.into_iter().map(|it| it.name).collect::<Vec<_>>())
+        let Some(listing) = try_request(client.freezes(typed)).await else { return Vec::new() };
+        listing.freezes.into_iter().map(|freeze| freeze.name).collect()
     };
     if only_frozen {
-        return frozen.await.unwrap_or_default();
+        return frozen.await;
     }
-    let listed = async {
-        let response =
-            timeout(DEADLINE, client.list_visible(typed, LOCKS_MAX, None)).await.ok()?.ok()?;
-        Some(response.page.locks.into_iter().map(|it| it.lock).collect::<Vec<_>>())
+
+    // The history accepts only a prefix that ends in a slash, and `/` selects all locks.
+    let directory = match typed.rfind('/') {
+        Some(slash_index) => &typed[..=slash_index],
+        None => "/",
     };
-    let recent = async {
-        let directory = typed.rfind('/').map_or("/", |at| &typed[..=at]);
-        let response = timeout(DEADLINE, client.recent_grants(directory)).await.ok()?.ok()?;
-        Some(response.grants.into_iter().map(|it| it.lock).collect::<Vec<_>>())
-    };
-    let results = tokio::join!(frozen, listed, recent);
-    <[_; 3]>::from(results).into_iter().flatten().flatten().collect()
+    let (mut names, listing, history) = tokio::join!(
+        frozen,
+        try_request(client.list_visible(typed, LOCKS_MAX, None)),
+        try_request(client.recent_grants(directory)),
+    );
+
+    if let Some(listing) = listing {
+        names.extend(listing.page.locks.into_iter().map(|lock| lock.lock));
+    }
+    if let Some(history) = history {
+        names.extend(history.grants.into_iter().map(|grant| grant.lock));
+    }
+    names
 }
 
-/// Truncates each name after its next slash, like path completion. Omits names that look like an
-/// option or contain characters that need escaping on a terminal.
+/// Returns the response, or `None` after an error or a timeout. A user who is typing must neither
+/// wait nor see a message.
+async fn try_request<T>(request: impl Future<Output = Result<T, ClientError>>) -> Option<T> {
+    timeout(REQUEST_TIMEOUT, request).await.ok()?.ok()
+}
+
+/// Returns the completions of `typed`. Each ends at the next slash, as in path completion.
 fn choices<'a>(names: &'a [String], typed: &str) -> BTreeSet<&'a str> {
-    let up_to_a_slash = |name: &'a String| {
-        let rest = name.strip_prefix(typed)?;
-        Some(rest.find('/').map_or(name.as_str(), |at| &name[..=typed.len() + at]))
-    };
-    let is_plain = |name: &&str| !name.starts_with('-') && escape_line(name) == *name;
-    let is_further = |name: &&str| *name != typed || !typed.ends_with('/');
-    names.iter().filter_map(up_to_a_slash).filter(is_plain).filter(is_further).collect()
+    let mut choices = BTreeSet::new();
+    for name in names {
+        // The history contains the whole directory, not only the names that match.
+        let Some(rest) = name.strip_prefix(typed) else { continue };
+        let choice = match rest.find('/') {
+            Some(slash_index) => &name[..=typed.len() + slash_index],
+            None => name.as_str(),
+        };
+
+        // Other clients choose the names. One could be parsed as an option, or act on the terminal.
+        let is_unsafe = choice.starts_with('-') || escape_line(choice) != choice;
+        // A freeze of `prod/` adds nothing once `prod/` has been typed.
+        let is_typed_prefix = choice == typed && typed.ends_with('/');
+        if !is_unsafe && !is_typed_prefix {
+            choices.insert(choice);
+        }
+    }
+    choices
 }
 
 #[cfg(test)]
@@ -124,7 +179,7 @@ mod tests {
     fn lock_names_are_completed_only_at_lock_arguments() {
         let is_name = |line: &str| {
             let before = TypedLine::read(&format!("oarlock {line}")).words;
-            at_a_name(help::human_readable(Arguments::command()), &before, "").is_some()
+            parse_at_lock_name(help::human_readable(Arguments::command()), &before, "").is_some()
         };
         let commands = "acquire run lock unlock inspect show why list top watch history freeze thaw freezes \
                         force-release fence notify renew release";

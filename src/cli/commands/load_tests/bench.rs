@@ -92,34 +92,41 @@ pub(crate) struct BenchArgs {
     svg: Option<PathBuf>,
 }
 
-pub(crate) async fn run(globals: &GlobalArgs, bench: BenchArgs) -> Result<(), CliError> {
-    let svg = bench.svg.clone();
+pub(crate) async fn run(globals: &GlobalArgs, args: BenchArgs) -> Result<(), CliError> {
     // Validate the plan and the chart path now, instead of failing after a long run.
-    bench.plan(globals).check().map_err(CliError::usage)?;
-    if let Some(path) = &svg {
-        write(path, "")?;
+    args.plan(globals).check().map_err(CliError::usage)?;
+    if let Some(path) = &args.svg {
+        write_chart(path, "")?;
     }
+
     let cluster = globals.client().cluster().await?;
-    let plan = bench.in_cluster(globals, &cluster).await?;
-    let outside = RunControl { stop: stopped_by_signal(), on_progress: &note };
+    let plan = args.plan_for_cluster(globals, &cluster).await?;
+
+    // The first signal ends the run early, but still lets it release its locks and report.
+    let control = RunControl { stop: stopped_by_signal(), on_progress: &note };
     let report = tokio::select! {
-        report = measure(&plan, &outside) => report.map_err(CliError::unreachable)?,
+        report = measure(&plan, &control) => report.map_err(CliError::unreachable)?,
         () = second_signal() => {
             return Err(CliError::usage("interrupted twice; the benchmark's locks remain until they expire"));
         }
     };
-    if let Some(path) = &svg {
-        write(path, &draw(&report))?;
+
+    if let Some(path) = &args.svg {
+        write_chart(path, &draw(&report))?;
     }
-    globals.show(&report, text);
+    globals.show(&report, format_report);
+
+    // A run without any success has measured nothing, unless its workload sends no operations.
     if report.operations == 0 && plan.workload != Workload::Idle {
-        let why = report.first_error.as_deref().unwrap_or("the run was too short");
-        return Err(CliError::unreachable(format!("no operation succeeded: {why}")).with_result());
+        let reason = report.first_error.as_deref().unwrap_or("the run was too short");
+        let error = CliError::unreachable(format!("no operation succeeded: {reason}"));
+        return Err(error.with_result());
     }
     Ok(())
 }
 
 impl BenchArgs {
+    /// Returns the part of the plan that follows from the flags alone.
     fn plan(&self, globals: &GlobalArgs) -> BenchPlan {
         BenchPlan {
             options: globals.client_options(),
@@ -139,23 +146,26 @@ impl BenchArgs {
         }
     }
 
-    async fn in_cluster(
+    /// Returns the complete plan, with the addresses and process ids of the cluster's nodes.
+    async fn plan_for_cluster(
         &self,
         globals: &GlobalArgs,
         cluster: &Cluster,
     ) -> Result<BenchPlan, CliError> {
         let mut plan = self.plan(globals);
         plan.members = cluster.members.iter().map(|member| member.api_address.clone()).collect();
+
         if self.leader_only {
-            let leader = cluster
-                .members
-                .iter()
-                .find(|it| Some(it.id) == cluster.leader_id)
-                .ok_or_else(|| CliError::unreachable("the cluster has no leader"))?;
+            let leader = cluster.members.iter().find(|member| Some(member.id) == cluster.leader_id);
+            let Some(leader) = leader else {
+                return Err(CliError::unreachable("the cluster has no leader"));
+            };
             // The other endpoints remain as a fallback in case the leader fails.
             plan.options.endpoints.retain(|endpoint| *endpoint != leader.api_address);
             plan.options.endpoints.insert(0, leader.api_address.clone());
         }
+
+        // Nodes on other hosts are not detected, and the report then omits their CPU and memory.
         if plan.pids.is_empty() {
             plan.pids = of_nodes(&plan.members).await.unwrap_or_default();
         }
@@ -165,14 +175,14 @@ impl BenchArgs {
 
 /// Returns a flag that is set on the first SIGINT or SIGTERM.
 fn stopped_by_signal() -> Arc<AtomicBool> {
-    let stop: Arc<AtomicBool> = Arc::default();
-    let flag = Arc::clone(&stop);
+    let stop_flag: Arc<AtomicBool> = Arc::default();
+    let task_flag = Arc::clone(&stop_flag);
     tokio::spawn(async move {
         stop_signal().await;
         note("stopping early; a second interrupt exits immediately, without releasing the locks");
-        flag.store(true, Relaxed);
+        task_flag.store(true, Relaxed);
     });
-    stop
+    stop_flag
 }
 
 async fn second_signal() {
@@ -180,32 +190,21 @@ async fn second_signal() {
     stop_signal().await;
 }
 
-fn write(path: &Path, text: &str) -> Result<(), CliError> {
-    let failed = |error| CliError::usage(format!("--svg {}: {error}", path.display()));
-    std::fs::write(path, text).map_err(failed)
+fn write_chart(path: &Path, svg: &str) -> Result<(), CliError> {
+    std::fs::write(path, svg)
+        .map_err(|error| CliError::usage(format!("--svg {}: {error}", path.display())))
 }
 
-fn text(report: &BenchReport) -> String {
-    let BenchReport { operations, seconds, errors, .. } = report;
-    let rate = report.rate_per_s.map_or_else(String::new, |rate| format!(", target rate {rate}/s"));
-    let live = if report.live_locks == 0 {
-        String::new()
-    } else {
-        format!(", with {} live locks", report.live_locks)
-    };
-    let mut text = format!(
-        "{}, {} clients at {}{rate}{live}: {:.0} operations/s ({operations} in {seconds:.1} s, {errors} errors)\n",
-        report.workload,
-        report.clients,
-        if report.clients_at == "leader" { "the leader" } else { "all nodes" },
-        report.operations_per_s,
-    );
-    for (kind, latency) in &report.latency {
-        text.push_str(&line(kind, latency));
+fn format_report(report: &BenchReport) -> String {
+    let mut text = format_headline(report);
+    for (operation, latency) in &report.latency {
+        text.push_str(&format_latency(operation, latency));
     }
-    if let Some(leases) = report.leases_renewed_per_s {
-        let _ = writeln!(text, "leases renewed by their sessions: {leases:.0} per second");
+    if let Some(leases_per_s) = report.leases_renewed_per_s {
+        let _ = writeln!(text, "leases renewed by their sessions: {leases_per_s:.0} per second");
     }
+
+    // Gaps and fairness have no meaning if no operation was measured.
     if !report.latency.is_empty() {
         let _ = writeln!(
             text,
@@ -213,45 +212,71 @@ fn text(report: &BenchReport) -> String {
             report.longest_gap_ms, report.longest_gap_began_s, report.fairness
         );
     }
+
     // A few operations are always pending when a run ends, so only more than 1 % is reported.
-    if let Some(missed) = report.missed.filter(|missed| missed * 100 > *operations) {
+    if let Some(missed) = report.missed
+        && missed * 100 > report.operations
+    {
         let _ = writeln!(
             text,
             "the target rate was not reached: {missed} operations had not started by the end"
         );
     }
-    text.push_str(&costs(report));
-    if let Some(why) = &report.first_error {
-        let _ = writeln!(text, "first error: {why}");
+
+    text.push_str(&format_resource_usage(report));
+    if let Some(error) = &report.first_error {
+        let _ = writeln!(text, "first error: {error}");
     }
-    if let Some(what) = &report.left_behind {
-        let _ = writeln!(text, "not cleaned up: {what}");
+    if let Some(leftovers) = &report.left_behind {
+        let _ = writeln!(text, "not cleaned up: {leftovers}");
     }
     text
 }
 
-fn line(kind: &str, latency: &Latency) -> String {
-    let Latency { p50_us, p90_us, p99_us, p999_us, max_us, .. } = latency;
-    let [p50, p90, p99, p999, max] = [p50_us, p90_us, p99_us, p999_us, max_us].map(|us| short(*us));
-    let kind = kind.replace('_', " ");
-    format!("  {kind:<14} p50 {p50:<9} p90 {p90:<9} p99 {p99:<9} p99.9 {p999:<9} max {max}\n")
+/// Formats the first line of the report: the parameters of the run, and its throughput.
+fn format_headline(report: &BenchReport) -> String {
+    let target = if report.clients_at == "leader" { "the leader" } else { "all nodes" };
+    let mut text = format!("{}, {} clients at {target}", report.workload, report.clients);
+    if let Some(rate) = report.rate_per_s {
+        let _ = write!(text, ", target rate {rate}/s");
+    }
+    if report.live_locks > 0 {
+        let _ = write!(text, ", with {} live locks", report.live_locks);
+    }
+
+    let BenchReport { operations_per_s, operations, seconds, errors, .. } = report;
+    let _ = writeln!(
+        text,
+        ": {operations_per_s:.0} operations/s ({operations} in {seconds:.1} s, {errors} errors)"
+    );
+    text
 }
 
-fn costs(report: &BenchReport) -> String {
+fn format_latency(operation: &str, latency: &Latency) -> String {
+    let Latency { p50_us, p90_us, p99_us, p999_us, max_us, .. } = latency;
+    let [p50, p90, p99, p999, max] = [p50_us, p90_us, p99_us, p999_us, max_us].map(|us| short(*us));
+    let label = operation.replace('_', " ");
+    format!("  {label:<14} p50 {p50:<9} p90 {p90:<9} p99 {p99:<9} p99.9 {p999:<9} max {max}\n")
+}
+
+/// Formats the CPU, memory and disk usage, as far as it could be measured.
+fn format_resource_usage(report: &BenchReport) -> String {
     let mut text = String::new();
     if let Some(nodes) = &report.nodes {
-        let each = nodes
-            .cpu_s_per_10000
-            .map_or_else(String::new, |s| format!("{s:.2} CPU s per 10,000 operations, "));
+        let _ = write!(text, "{} nodes: ", nodes.processes);
+        if let Some(cpu_s) = nodes.cpu_s_per_10000 {
+            let _ = write!(text, "{cpu_s:.2} CPU s per 10,000 operations, ");
+        }
         let _ = writeln!(
             text,
-            "{} nodes: {each}{:.2} cores busy, {:.0} MiB in total",
-            nodes.processes, nodes.cpu_cores, nodes.memory_mib
+            "{:.2} cores busy, {:.0} MiB in total",
+            nodes.cpu_cores, nodes.memory_mib
         );
         if let Some(bytes) = nodes.bytes_per_live_lock {
             let _ = writeln!(text, "each node grew by {bytes:.0} bytes per live lock");
         }
     }
+
     if let Some(syncs) = report.syncs_per_s {
         let _ = writeln!(text, "log fsyncs: {syncs:.0} per second on all nodes together");
     }

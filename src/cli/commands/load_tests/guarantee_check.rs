@@ -25,18 +25,18 @@ use crate::cli::output::time_format::{span, span_ms};
 use crate::cli::{CliError, note, stop_signal};
 
 /// Maximum duration of a run, so that its history fits in memory.
-const FOR_MAX: Duration = Duration::from_hours(1);
+const DURATION_MAX: Duration = Duration::from_hours(1);
 /// Maximum number of requests in a run (duration times rate). Each takes about 300 bytes.
-const CALLS_MAX: u64 = 2_000_000;
+const REQUESTS_MAX: u64 = 2_000_000;
 /// Deadline of each request, excluding its wait. It is shorter than the usual default, because a
 /// late response proves less and a broken connection should be visible.
-const CALL_DEADLINE: Duration = Duration::from_secs(5);
+const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
 /// Time for the clients to finish, even if all their requests time out.
-const END_DEADLINE: Duration = Duration::from_mins(2);
+const STOP_TIMEOUT: Duration = Duration::from_mins(2);
 /// Time after that within which every lock must become available.
-const FREE_DEADLINE: Duration = Duration::from_mins(2);
+const AVAILABLE_TIMEOUT: Duration = Duration::from_mins(2);
 /// Timeout of the probes that check which nodes respond.
-const PROBE_DEADLINE: Duration = Duration::from_millis(800);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
 
 const EXAMPLES: &str = "\
 While this command runs, inject the faults that your cluster should survive: cut the network,
@@ -69,7 +69,7 @@ pub(crate) struct ProveArgs {
     prefix: Option<String>,
     /// Duration of the workload, at most 1h. Ctrl-C stops it early and checks the history so far
     #[arg(long = "for", default_value = "60s", value_parser = duration::parse, value_name = "TIME")]
-    time: Duration,
+    duration: Duration,
     /// Number of clients
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u16).range(2..=256))]
     clients: u16,
@@ -97,88 +97,106 @@ struct Summary {
     history: String,
 }
 
-pub(crate) async fn run(globals: &GlobalArgs, prove: ProveArgs) -> Result<(), CliError> {
-    let failed =
-        |error| CliError::usage(format!("the system's random number generator failed: {error}"));
-    let run = getrandom::u32().map_err(failed)?;
-    let plan = prove.plan(globals, run)?;
-    is_unused(globals, &plan).await?;
-    let out = prove.out.clone().unwrap_or_else(|| format!("oarlock-prove-{run:08x}").into());
-    check_report_directory(&out)?;
+pub(crate) async fn run(globals: &GlobalArgs, args: ProveArgs) -> Result<(), CliError> {
+    let run_id = getrandom::u32().map_err(|error| {
+        CliError::usage(format!("the system's random number generator failed: {error}"))
+    })?;
+    let plan = args.plan(globals, run_id)?;
+    check_prefix_unused(globals, &plan).await?;
+    let report_dir = match &args.out {
+        Some(path) => path.clone(),
+        None => PathBuf::from(format!("oarlock-prove-{run_id:08x}")),
+    };
+    check_report_directory(&report_dir)?;
+
+    // Run the workload. The first signal only shortens it, and the history is still checked.
     let history = Arc::new(History::default());
     let workload = Workload::start(&plan, &history);
-    note(&format!("started {} clients on locks under {}", plan.clients, plan.locks.prefix()));
-    let mut end = Box::pin(stop_signal());
+    let prefix = plan.locks.prefix();
+    note(&format!("started {} clients on locks under {prefix}", plan.clients));
+    let mut first_signal = Box::pin(stop_signal());
     tokio::select! {
-        () = sleep(prove.time) => {}
-        () = &mut end => note("stopping early"),
+        () = sleep(args.duration) => {}
+        () = &mut first_signal => note("stopping early"),
         () = report_progress(&workload, &history, globals) => {}
     }
+
+    // A failed cleanup is part of the verdict, so only another signal ends the command here.
     let client = globals.client();
-    let prefix = plan.locks.prefix();
-    let finished =
-        unless(stop_signal(), finish(workload, &plan, &client)).await.ok_or_else(|| {
-            CliError::interrupted(format!(
-                "interrupted: the history was not checked, and cleanup is incomplete. Leases under \
+    let Some(cleanup) = unless_stopped(stop_signal(), finish(workload, &plan, &client)).await
+    else {
+        return Err(CliError::interrupted(format!(
+            "interrupted: the history was not checked, and cleanup is incomplete. Leases under \
              {prefix} will expire, but values remain; see `oarlock list {prefix}`"
-            ))
-        })?;
-    let problem = finished.err();
-    note("checking the history; Ctrl-C exits without a verdict");
-    let commands = prove.commands(&plan);
-    let records = history.take();
-    let left = left_behind(problem.as_ref(), prefix);
+        )));
+    };
+    let cleanup_error = cleanup.err();
+    let cleanup_state = describe_cleanup(cleanup_error.as_ref(), prefix);
+
     // The check cannot be cancelled, so it runs on a separate thread that is abandoned on exit.
-    let checking =
-        tokio::task::spawn_blocking(move || check_history(&records, problem, &out, &commands));
-    let checked = unless(stop_signal(), checking).await.ok_or_else(|| {
-        CliError::interrupted(format!(
-            "interrupted while checking the history: there is no verdict, {left}"
-        ))
-    })?;
-    let summary =
-        checked.map_err(|error| CliError::usage(format!("the checker failed: {error}")))??;
-    globals.show(&summary, text);
-    let why = || summary.why.clone().unwrap_or_default();
+    note("checking the history; Ctrl-C exits without a verdict");
+    let commands = args.report_commands(&plan);
+    let records = history.take();
+    let check_task = tokio::task::spawn_blocking(move || {
+        check_history(&records, cleanup_error, &report_dir, &commands)
+    });
+    let summary = match unless_stopped(stop_signal(), check_task).await {
+        Some(Ok(result)) => result?,
+        Some(Err(error)) => return Err(CliError::usage(format!("the checker failed: {error}"))),
+        None => {
+            return Err(CliError::interrupted(format!(
+                "interrupted while checking the history: there is no verdict, {cleanup_state}"
+            )));
+        }
+    };
+
+    // A violation exits with 1, and an inconclusive run with 2.
+    globals.show(&summary, format_summary);
+    let reason = summary.why.unwrap_or_default();
     match summary.verdict {
         "ok" => Ok(()),
-        "violation" => Err(CliError::rejected(why()).with_result()),
-        _ => Err(CliError::usage(why()).with_result()),
+        "violation" => Err(CliError::rejected(reason).with_result()),
+        _ => Err(CliError::usage(reason).with_result()),
     }
 }
 
 /// Tests the directory before the workload starts, so that a long run is not lost at its end. A new
 /// directory is removed again, because an interrupted run has no report.
-fn check_report_directory(out: &Path) -> Result<(), CliError> {
-    let checked = if out.is_dir() {
-        rustix::fs::access(out, rustix::fs::Access::WRITE_OK).map_err(std::io::Error::from)
+fn check_report_directory(path: &Path) -> Result<(), CliError> {
+    let result = if path.is_dir() {
+        rustix::fs::access(path, rustix::fs::Access::WRITE_OK).map_err(std::io::Error::from)
     } else {
-        std::fs::create_dir_all(out).and_then(|()| std::fs::remove_dir(out))
+        std::fs::create_dir_all(path).and_then(|()| std::fs::remove_dir(path))
     };
-    checked.map_err(|error| {
+    result.map_err(|error| {
         CliError::usage(format!(
             "cannot write the report to {}: {error}; choose another directory with --out",
-            out.display()
+            path.display()
         ))
     })
 }
 
 impl ProveArgs {
-    fn plan(&self, globals: &GlobalArgs, run: u32) -> Result<Plan, CliError> {
-        if self.time > FOR_MAX || self.time < Duration::from_secs(1) {
+    /// Validates the flags, and returns the plan of the workload. `run_id` is also its seed.
+    fn plan(&self, globals: &GlobalArgs, run_id: u32) -> Result<Plan, CliError> {
+        // The whole history stays in memory until it is checked.
+        if self.duration > DURATION_MAX || self.duration < Duration::from_secs(1) {
             return Err(CliError::usage("--for must be between 1 second and 1 hour"));
         }
-        if self.time.as_secs() * u64::from(self.rate) > CALLS_MAX {
+        if self.duration.as_secs() * u64::from(self.rate) > REQUESTS_MAX {
             return Err(CliError::usage(format!(
-                "more than {CALLS_MAX} requests would not fit in memory; lower --rate or --for"
+                "more than {REQUESTS_MAX} requests would not fit in memory; lower --rate or --for"
             )));
         }
-        let prefix = self.prefix.clone().unwrap_or_else(|| format!("prove-{run:08x}/"));
+
+        // An empty prefix would mix the test locks with those of other clients.
+        let prefix = self.prefix.clone().unwrap_or_else(|| format!("prove-{run_id:08x}/"));
         if prefix.trim_matches('/').is_empty() {
             return Err(CliError::usage(
                 "--prefix must be a dedicated prefix, such as scratch/prove/",
             ));
         }
+
         Ok(Plan {
             redis: Vec::new(),
             endpoints: globals.addresses(),
@@ -186,121 +204,145 @@ impl ProveArgs {
             locks: Locks::new(&prefix, self.clients),
             clients: self.clients,
             rate: Some(self.rate),
-            seed: run.into(),
-            deadline: CALL_DEADLINE,
+            seed: run_id.into(),
+            deadline: REQUEST_DEADLINE,
         })
     }
 
-    fn commands(&self, plan: &Plan) -> String {
+    /// Returns the commands that the report suggests for repeating and investigating the run.
+    fn report_commands(&self, plan: &Plan) -> String {
+        let endpoints = plan.endpoints.join(",");
         format!(
-            "oarlock prove --endpoint {} --for {} --clients {} --rate {}\n\
-             oarlock status --endpoint {}\n\
+            "oarlock prove --endpoint {endpoints} --for {} --clients {} --rate {}\n\
+             oarlock status --endpoint {endpoints}\n\
              oarlock history LOCK    (the holders of a lock in the chart, and how each grant ended)",
-            plan.endpoints.join(","),
-            span(self.time),
+            span(self.duration),
             self.clients,
             self.rate,
-            plan.endpoints.join(",")
         )
     }
 }
 
 /// Rejects a prefix that is in use. The run must not touch other clients' locks, and the checker's
 /// rules would not apply to them.
-async fn is_unused(globals: &GlobalArgs, plan: &Plan) -> Result<(), CliError> {
+async fn check_prefix_unused(globals: &GlobalArgs, plan: &Plan) -> Result<(), CliError> {
+    // Inspecting one test lock shows whether the cluster accepts names with this prefix.
     let client = globals.client();
-    let prefix = plan.locks.prefix();
-    for name in plan.locks.names().iter().take(1) {
-        if let Err(ClientError::Refused(problem)) = client.inspect(name, false).await {
-            return Err(CliError::usage(format!("--prefix: {}", problem.detail)));
-        }
+    if let Some(name) = plan.locks.names().first()
+        && let Err(ClientError::Refused(problem)) = client.inspect(name, false).await
+    {
+        return Err(CliError::usage(format!("--prefix: {}", problem.detail)));
     }
-    let found = client.list(prefix, 1, None).await?;
-    let Some(lock) = found.locks.first() else { return Ok(()) };
-    Err(CliError::usage(format!(
-        "the prefix {prefix} is in use ({} exists); choose another --prefix, or omit it",
-        lock.lock
-    )))
+
+    let prefix = plan.locks.prefix();
+    let page = client.list(prefix, 1, None).await?;
+    if let Some(lock) = page.locks.first() {
+        return Err(CliError::usage(format!(
+            "the prefix {prefix} is in use ({} exists); choose another --prefix, or omit it",
+            lock.lock
+        )));
+    }
+    Ok(())
 }
 
 /// Returns the result of `work`, or `None` if `stop` completes first.
-async fn unless<T>(stop: impl Future<Output = ()>, work: impl Future<Output = T>) -> Option<T> {
+async fn unless_stopped<T>(
+    stop: impl Future<Output = ()>,
+    work: impl Future<Output = T>,
+) -> Option<T> {
     tokio::select! {
-        done = work => Some(done),
+        result = work => Some(result),
         () = stop => None,
     }
 }
 
 /// Describes whether locks remain under the prefix after the clients have stopped.
-fn left_behind(problem: Option<&CleanupError>, prefix: &str) -> String {
-    match problem {
+fn describe_cleanup(cleanup_error: Option<&CleanupError>, prefix: &str) -> String {
+    match cleanup_error {
         None => format!("and nothing remains under {prefix}"),
-        Some(stuck) => format!("and cleanup under {prefix} is incomplete: {stuck}"),
+        Some(error) => format!("and cleanup under {prefix} is incomplete: {error}"),
     }
 }
 
 /// Stops the clients and verifies that no lock remains.
 async fn finish(workload: Workload, plan: &Plan, client: &Client) -> Result<(), CleanupError> {
-    workload.stop(END_DEADLINE).await.map_err(CleanupError::Unreachable)?;
+    workload.stop(STOP_TIMEOUT).await.map_err(CleanupError::Unreachable)?;
+
+    // A timeout is no violation, because the cluster may not have recovered from the faults.
     note("checking that every lock can still be acquired and released");
-    let free = timeout(FREE_DEADLINE, workload::every_lock_is_acquirable(plan)).await;
-    free.unwrap_or_else(|_| {
-        let why = format!("some locks could not be acquired within {} s", FREE_DEADLINE.as_secs());
-        Err(CleanupError::Unreachable(why))
-    })?;
-    let page = client
-        .list(plan.locks.prefix(), 1, None)
-        .await
-        .map_err(|error| CleanupError::Unreachable(error.to_string()))?;
-    page.locks.first().map_or(Ok(()), |lock| {
-        let why = format!("{} still exists, although all its leases were released", lock.lock);
-        Err(CleanupError::Held(why))
-    })
+    let Ok(result) = timeout(AVAILABLE_TIMEOUT, workload::every_lock_is_acquirable(plan)).await
+    else {
+        return Err(CleanupError::Unreachable(format!(
+            "some locks could not be acquired within {} s",
+            AVAILABLE_TIMEOUT.as_secs()
+        )));
+    };
+    result?;
+
+    // The prefix was unused at the start, so any lock under it is left over from this run.
+    let response = client.list(plan.locks.prefix(), 1, None).await;
+    let page = response.map_err(|error| CleanupError::Unreachable(error.to_string()))?;
+    if let Some(lock) = page.locks.first() {
+        let reason = format!("{} still exists, although all its leases were released", lock.lock);
+        return Err(CleanupError::Held(reason));
+    }
+    Ok(())
 }
 
+/// Runs the checker, and writes the report and the history into `report_dir`.
 fn check_history(
     records: &Records,
-    problem: Option<CleanupError>,
-    out: &Path,
+    cleanup_error: Option<CleanupError>,
+    report_dir: &Path,
     commands: &str,
 ) -> Result<Summary, CliError> {
     let verdict = checker::check(records);
-    let stuck = problem.as_ref().map(ToString::to_string);
-    let title = "oarlock prove";
-    let heading = ReportHeader { title, commands, verdict: &verdict, problem: stuck.as_deref() };
-    report::write(out, &heading, records).map_err(CliError::usage)?;
-    let (word, why) = outcome(&verdict, problem);
-    let took = records.operations.iter().map(|operation| operation.returned_at).max();
-    let path = |name: &str| out.join(name).display().to_string();
+
+    let cleanup_message = cleanup_error.as_ref().map(ToString::to_string);
+    let header = ReportHeader {
+        title: "oarlock prove",
+        commands,
+        verdict: &verdict,
+        problem: cleanup_message.as_deref(),
+    };
+    report::write(report_dir, &header, records).map_err(CliError::usage)?;
+
+    let (label, reason) = outcome(&verdict, cleanup_error);
+    let duration = records.operations.iter().map(|operation| operation.returned_at).max();
     Ok(Summary {
-        verdict: word,
-        why,
-        seconds: took.unwrap_or_default().as_secs_f64(),
+        verdict: label,
+        why: reason,
+        seconds: duration.unwrap_or_default().as_secs_f64(),
         calls: records.operations.len(),
         unknown: records.unknown(),
         grants: records.grants(),
         expiries: report::expiries(records).all,
         longest_outage_ms: ms(records.longest_gap()),
-        report: path("report.html"),
-        history: path("history.edn"),
+        report: report_dir.join("report.html").display().to_string(),
+        history: report_dir.join("history.edn").display().to_string(),
     })
 }
 
-/// Combines the checker's verdict and the cleanup result. A violation takes precedence over an
-/// inconclusive result.
-fn outcome(verdict: &Verdict, problem: Option<CleanupError>) -> (&'static str, Option<String>) {
-    let violation = verdict.violation().map(str::to_owned);
-    let unknown = verdict.unknown().map(str::to_owned);
-    match (violation, problem, unknown) {
-        (Some(why), ..) | (None, Some(CleanupError::Held(why)), _) => ("violation", Some(why)),
-        (None, Some(CleanupError::Unreachable(why)), _) | (None, None, Some(why)) => {
-            ("unknown", Some(why))
-        }
-        (None, None, None) => ("ok", None),
+/// Combines the checker's verdict and the cleanup result into a [`Summary::verdict`] and its
+/// reason. A violation takes precedence over an inconclusive result.
+fn outcome(
+    verdict: &Verdict,
+    cleanup_error: Option<CleanupError>,
+) -> (&'static str, Option<String>) {
+    if let Some(reason) = verdict.violation() {
+        return ("violation", Some(reason.to_owned()));
+    }
+    match cleanup_error {
+        Some(CleanupError::Held(reason)) => ("violation", Some(reason)),
+        Some(CleanupError::Unreachable(reason)) => ("unknown", Some(reason)),
+        None => match verdict.unknown() {
+            Some(reason) => ("unknown", Some(reason.to_owned())),
+            None => ("ok", None),
+        },
     }
 }
 
-fn text(summary: &Summary) -> String {
+fn format_summary(summary: &Summary) -> String {
     let verdict = match summary.verdict {
         "ok" => "no violation found",
         "violation" => "VIOLATION",
@@ -324,22 +366,26 @@ fn text(summary: &Summary) -> String {
 
 /// Prints a progress line every second. Never returns.
 async fn report_progress(workload: &Workload, history: &History, globals: &GlobalArgs) {
-    let probe = |endpoint: String| {
-        let client = globals.client_at(&endpoint, PROBE_DEADLINE);
-        (endpoint, client)
-    };
-    let probes: BTreeMap<String, Client> = globals.addresses().into_iter().map(probe).collect();
+    // Each probe knows only one endpoint, so that it cannot fail over to a healthy node.
+    let mut probes = BTreeMap::new();
+    for endpoint in globals.addresses() {
+        let client = globals.client_at(&endpoint, PROBE_TIMEOUT);
+        probes.insert(endpoint, client);
+    }
+
     let started_at = Instant::now();
-    let mut longest = Duration::ZERO;
+    let mut longest_gap = Duration::ZERO;
     let mut every_second = interval(Duration::from_secs(1));
     every_second.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    // The first tick completes immediately, when there is nothing to report yet.
     every_second.tick().await;
+
     loop {
         every_second.tick().await;
         let nodes = describe_nodes(&probes).await;
         let counts = history.counts();
         let gap = workload.now().saturating_sub(history.last_grant_at().unwrap_or_default());
-        longest = longest.max(gap);
+        longest_gap = longest_gap.max(gap);
         note(&format!(
             "{:>4} s  {} requests  {} grants  {} left to expire  {} unknown  longest without a \
              grant {:.1} s  {nodes}",
@@ -348,7 +394,7 @@ async fn report_progress(workload: &Workload, history: &History, globals: &Globa
             counts.grants,
             counts.left,
             counts.unknown,
-            longest.as_secs_f64()
+            longest_gap.as_secs_f64()
         ));
     }
 }
@@ -356,24 +402,29 @@ async fn report_progress(workload: &Workload, history: &History, globals: &Globa
 /// Describes which endpoints are ready and which node is the leader.
 async fn describe_nodes(probes: &BTreeMap<String, Client>) -> String {
     let requests = probes.iter().map(async |(endpoint, client)| (endpoint, client.cluster().await));
-    let mut unresponsive = Vec::new();
-    let mut leader = None;
+    let mut unready_endpoints = Vec::new();
+    let mut leader_id = None;
     for (endpoint, response) in join_all(requests).await {
         match response {
-            Ok(cluster) if cluster.ready => leader = leader.max(cluster.leader_id),
+            // `max` prefers a known leader to none.
+            Ok(cluster) if cluster.ready => leader_id = leader_id.max(cluster.leader_id),
             // A node that denies the request is running, and may well be ready.
             Err(ClientError::Refused(problem)) if problem.status == 403 => {
                 return "the state of the nodes is unknown without the `inspect` permission"
                     .to_owned();
             }
-            Ok(_) | Err(_) => unresponsive.push(endpoint.as_str()),
+            Ok(_) | Err(_) => unready_endpoints.push(endpoint.as_str()),
         }
     }
-    let leader = leader.map_or("no leader".to_owned(), |id| format!("leader node {id}"));
-    if unresponsive.is_empty() {
+
+    let leader = match leader_id {
+        Some(id) => format!("leader node {id}"),
+        None => "no leader".to_owned(),
+    };
+    if unready_endpoints.is_empty() {
         return format!("all nodes ready, {leader}");
     }
-    format!("not ready: {}; {leader}", unresponsive.join(", "))
+    format!("not ready: {}; {leader}", unready_endpoints.join(", "))
 }
 
 #[cfg(test)]
@@ -384,16 +435,17 @@ mod tests {
     async fn history_check_is_abandoned_on_interrupt() {
         let (goes_on, waits) = std::sync::mpsc::sync_channel::<()>(1);
         let checking = tokio::task::spawn_blocking(move || waits.recv().is_ok());
-        assert!(unless(std::future::ready(()), checking).await.is_none(), "it did not wait for it");
+        let result = unless_stopped(std::future::ready(()), checking).await;
+        assert!(result.is_none(), "the interrupt must not wait for the check");
         drop(goes_on);
-        assert_eq!(unless(std::future::pending(), std::future::ready(7)).await, Some(7));
+        assert_eq!(unless_stopped(std::future::pending(), std::future::ready(7)).await, Some(7));
     }
 
     #[test]
     fn interrupt_message_reports_cleanup_state() {
-        assert!(left_behind(None, "scratch/").contains("nothing remains under scratch/"));
+        assert!(describe_cleanup(None, "scratch/").contains("nothing remains under scratch/"));
         let stuck = CleanupError::Unreachable("no leader".to_owned());
-        let left = left_behind(Some(&stuck), "scratch/");
+        let left = describe_cleanup(Some(&stuck), "scratch/");
         assert!(left.contains("scratch/") && left.contains("no leader"), "{left}");
     }
 }
