@@ -17,7 +17,7 @@ use oarlock_service::replicator::Replicator;
 use tokio::time::sleep;
 
 use super::keys::large_value::{LargeValueRef, SLOT_PREFIX, slot_owner};
-use super::keys::steps::step;
+use super::keys::txn_ops::step;
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay between two pages of a search, in which the node serves other requests.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use oarlock_core::command::{Mutation, Precondition};
 
 use crate::redis::arguments::{integer, is, ttl};
-use crate::redis::keys::steps::step;
+use crate::redis::keys::txn_ops::step;
 use crate::redis::keys::value::payload;
 use crate::redis::keys::write_reply::WriteReply;
 use crate::redis::plans::commands::Context;

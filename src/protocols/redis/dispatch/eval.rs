@@ -29,7 +29,7 @@ use super::scan;
 use crate::redis::arguments::{integer, is, ttl, wrong_arity};
 use crate::redis::error;
 use crate::redis::keys::overlay::{KeyNotLoaded, KeyOverlay, KeyState};
-use crate::redis::keys::steps::step;
+use crate::redis::keys::txn_ops::step;
 use crate::redis::keys::value;
 use crate::redis::plans::commands::Context;
 use crate::redis::plans::plan::Plan;

@@ -26,7 +26,7 @@ use crate::redis::error;
 use crate::redis::keys::large_value::{CHUNK_BYTES_MAX, LARGE_VALUE_BYTES_MAX, LargeValueRef};
 use crate::redis::keys::overlay::{KeyOverlay, KeyState};
 use crate::redis::keys::read_reply::get;
-use crate::redis::keys::steps::{delete, step};
+use crate::redis::keys::txn_ops::{delete, step};
 use crate::redis::keys::value::{LARGE_VALUE, VALUE_BYTES_MAX, raw, too_long};
 use crate::redis::keys::write_reply::{WriteReply, wants_free_key};
 use crate::redis::orphans;

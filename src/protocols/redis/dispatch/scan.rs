@@ -16,7 +16,7 @@ use crate::net::names;
 use crate::redis::arguments::{integer, is, syntax, wrong_arity};
 use crate::redis::error;
 use crate::redis::glob::is_match;
-use crate::redis::keys::steps::delete;
+use crate::redis::keys::txn_ops::delete;
 use crate::redis::keys::value::type_of;
 use crate::redis::plans::commands::{DATABASES, prefix};
 use crate::redis::reply::{CommandResult, Reply};

@@ -4,7 +4,7 @@
 pub(super) mod large_value;
 pub(super) mod overlay;
 pub(super) mod read_reply;
-pub(super) mod steps;
+pub(super) mod txn_ops;
 pub(super) mod upkeep;
 pub(super) mod value;
 pub(super) mod write_reply;

@@ -17,7 +17,7 @@ use crate::redis::arguments::{ExpiryUnit, float, integer, is, syntax, ttl, wrong
 use crate::redis::clients::subscribe::{MESSAGE_BYTES_MAX, SubscriberCounts};
 use crate::redis::error;
 use crate::redis::keys::read_reply::ReadOp;
-use crate::redis::keys::steps::{delete, expire, step};
+use crate::redis::keys::txn_ops::{delete, expire, step};
 use crate::redis::keys::value::{payload, raw};
 use crate::redis::keys::write_reply::WriteReply;
 use crate::redis::reply::Reply;

@@ -10,7 +10,7 @@ use oarlock_core::ids::LockName;
 use crate::redis::arguments::integer;
 use crate::redis::keys::overlay::{KeyNotLoaded, KeyOverlay, KeyState};
 use crate::redis::keys::read_reply::{RemainingTtl, get, remaining_ttl};
-use crate::redis::keys::steps::{expire, step};
+use crate::redis::keys::txn_ops::{expire, step};
 use crate::redis::keys::value::{Scores, Structure, payload, string, wrong_type};
 use crate::redis::keys::write_reply::{WriteReply, write};
 use crate::redis::reply::Reply;

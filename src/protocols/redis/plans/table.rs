@@ -15,7 +15,7 @@ use super::compute::Operation;
 use super::plan::Plan;
 use crate::redis::arguments::{ExpiryUnit, integer, is, wrong_arity};
 use crate::redis::keys::read_reply::ReadOp;
-use crate::redis::keys::steps::delete;
+use crate::redis::keys::txn_ops::delete;
 use crate::redis::keys::write_reply::WriteReply;
 use crate::redis::reply::Reply;
 use crate::redis::structures::edit::ListSide;

@@ -9,7 +9,7 @@ use oarlock_core::command::{Mutation, NewTtl, Precondition, Put};
 use oarlock_core::ids::LockName;
 
 use crate::redis::keys::overlay::{KeyNotLoaded, KeyOverlay, KeyState};
-use crate::redis::keys::steps::step;
+use crate::redis::keys::txn_ops::step;
 use crate::redis::keys::value::{Fields, Items, Members, Scores, Structure, wrong_type};
 use crate::redis::keys::write_reply::write;
 use crate::redis::reply::{CommandResult, Reply};

@@ -13,7 +13,7 @@ use super::*;
 use crate::net::test_identities::Identities;
 use crate::redis::arguments::ttl;
 use crate::redis::dispatch::program::{self, Attempt, Interruption, ProgramKind};
-use crate::redis::keys::steps::{expire, step};
+use crate::redis::keys::txn_ops::{expire, step};
 use crate::redis::keys::value::{payload, text};
 use crate::redis::keys::write_reply::WriteReply;
 use crate::redis::reply::{CommandResult, Reply};
