@@ -17,7 +17,7 @@ use oarlock_service::replicator::Replicator;
 use tokio::time::sleep;
 
 use super::keys::large_value::{LargeValueRef, SLOT_PREFIX, slot_owner};
-use super::keys::txn_ops::step;
+use super::keys::txn_ops::txn_op;
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay between two pages of a search, in which the node serves other requests.
@@ -65,7 +65,7 @@ pub(super) async fn find<R: Replicator>(service: &Service<R>) -> Vec<Txn> {
                 && chunk_prefix.as_ref().is_some_and(is_orphaned)
             {
                 let unchanged = Precondition::Seen { token, version };
-                delete.ops.push(step(name, unchanged, Mutation::Release));
+                delete.ops.push(txn_op(name, unchanged, Mutation::Release));
             }
         }
         after = page.next;

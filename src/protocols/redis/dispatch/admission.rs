@@ -31,24 +31,24 @@ pub(crate) fn is_live<R: Replicator>(
 /// Counts a plain write.
 pub(crate) fn count_write<R: Replicator>(
     session: &Session<R>,
-    steps: &[TxnOp],
+    ops: &[TxnOp],
 ) -> Result<(), ServiceError> {
     let caller = &session.request.caller;
-    let has_live_key = || steps.iter().any(|step| is_live(session, &step.name, &step.precondition));
-    match steps {
+    let has_live_key = || ops.iter().any(|op| is_live(session, &op.name, &op.precondition));
+    match ops {
         // SET with the key's current value only renews it.
         [TxnOp { name, mutation: Mutation::Put(put), .. }] => {
             let same_value = || Precondition::Is(put.payload.clone());
             let renews = || has_live_key() && is_live(session, name, &same_value());
             caller.count_request().or_else(|error| if renews() { Ok(()) } else { Err(error) })
         }
-        _ if steps.iter().all(only_ends_or_extends) => caller.count_upkeep(has_live_key),
+        _ if ops.iter().all(only_ends_or_extends) => caller.count_upkeep(has_live_key),
         _ => caller.count_request(),
     }
 }
 
-fn only_ends_or_extends(step: &TxnOp) -> bool {
-    matches!(step.mutation, Mutation::Release | Mutation::Write { payload: None, .. })
+fn only_ends_or_extends(op: &TxnOp) -> bool {
+    matches!(op.mutation, Mutation::Release | Mutation::Write { payload: None, .. })
 }
 
 /// Counts a script or a transaction. An error is passed to `program::run`, which decides.

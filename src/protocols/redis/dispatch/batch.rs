@@ -66,36 +66,36 @@ struct Batch {
 /// A pipelined Redis write command, translated to transaction operations. It waits in the
 /// connection's batch until consecutive writes are sent to the leader as one request.
 struct PendingWrite {
-    steps: Vec<TxnOp>,
-    /// The result of [`wants_free_key`] for the steps.
+    ops: Vec<TxnOp>,
+    /// The result of [`wants_free_key`] for the operations.
     wants_free: bool,
-    /// Number of transactions that the steps are split into.
+    /// Number of transactions that the operations are split into.
     transaction_count: usize,
     reply_kind: WriteReply,
     request: RawCommand,
 }
 
 impl PendingWrite {
-    fn new(steps: Vec<TxnOp>, reply_kind: WriteReply, request: RawCommand) -> Self {
-        let wants_free = wants_free_key(&steps);
-        let transaction_count = steps.len().div_ceil(STEPS_PER_TRANSACT_MAX).max(1);
-        Self { steps, wants_free, transaction_count, reply_kind, request }
+    fn new(ops: Vec<TxnOp>, reply_kind: WriteReply, request: RawCommand) -> Self {
+        let wants_free = wants_free_key(&ops);
+        let transaction_count = ops.len().div_ceil(STEPS_PER_TRANSACT_MAX).max(1);
+        Self { ops, wants_free, transaction_count, reply_kind, request }
     }
 
     /// Returns the key if this write replaces a script.
     fn scripted(&self) -> Option<&LockName> {
-        let step = self.steps.first()?;
-        (self.reply_kind == WriteReply::CompareScript).then_some(&step.name)
+        let op = self.ops.first()?;
+        (self.reply_kind == WriteReply::CompareScript).then_some(&op.name)
     }
 
-    /// Moves the steps into one or more transactions.
+    /// Moves the operations into one or more transactions.
     fn take_transacts(&mut self, transacts: &mut OneOrMany<Txn>) {
-        // Only DEL and UNLINK can have more steps than fit into one transaction.
-        while self.steps.len() > STEPS_PER_TRANSACT_MAX {
-            let ops = self.steps.drain(..STEPS_PER_TRANSACT_MAX).collect();
+        // Only DEL and UNLINK can have more operations than fit into one transaction.
+        while self.ops.len() > STEPS_PER_TRANSACT_MAX {
+            let ops = self.ops.drain(..STEPS_PER_TRANSACT_MAX).collect();
             transacts.push(Txn::new(ops));
         }
-        let ops = std::mem::take(&mut self.steps);
+        let ops = std::mem::take(&mut self.ops);
         transacts.push(Txn::new(ops));
     }
 }
@@ -155,8 +155,8 @@ impl<R: Replicator> Session<R> {
                 self.flush(&mut batch, out).await;
             }
             match plan {
-                Plan::Write(steps, reply_kind) => {
-                    batch.write(PendingWrite::new(steps, reply_kind, request));
+                Plan::Write(ops, reply_kind) => {
+                    batch.write(PendingWrite::new(ops, reply_kind, request));
                 }
                 Plan::Read(names, read_op) => batch.read(names, read_op),
                 Plan::Compute(..) => {
@@ -198,7 +198,7 @@ impl<R: Replicator> Session<R> {
         }
         Some(plan.and_then(|plan| {
             match &plan {
-                Plan::Write(steps, _) => admission::count_write(self, steps)?,
+                Plan::Write(ops, _) => admission::count_write(self, ops)?,
                 Plan::Read(..) => self.request.caller.count_request()?,
                 Plan::Compute(..) => {}
             }
@@ -402,11 +402,11 @@ impl Batch {
     /// Returns true if the command can be handled without flushing the batch first.
     fn accepts(&self, plan: &Plan) -> bool {
         match plan {
-            Plan::Write(steps, _) => {
+            Plan::Write(ops, _) => {
                 self.reads.is_empty()
                     && self.writes.len() < WRITES_MAX
-                    && !steps.iter().any(|step| self.is_scripted(&step.name))
-                    && self.written_bytes + bytes(steps) <= BYTES_MAX
+                    && !ops.iter().any(|op| self.is_scripted(&op.name))
+                    && self.written_bytes + bytes(ops) <= BYTES_MAX
             }
             Plan::Read(names, _) => {
                 self.writes.is_empty() && self.read_keys + names.len() <= READS_MAX
@@ -421,7 +421,7 @@ impl Batch {
     }
 
     fn write(&mut self, write: PendingWrite) {
-        self.written_bytes += bytes(&write.steps);
+        self.written_bytes += bytes(&write.ops);
         self.scripted.extend(self.writes.last().and_then(PendingWrite::scripted).cloned());
         self.writes.push(write);
     }
@@ -438,6 +438,6 @@ fn pipeline_too_large() -> Reply {
     Reply::error("LOADING the preceding replies in this pipeline are too large; retry the command")
 }
 
-fn bytes(steps: &[TxnOp]) -> usize {
-    steps.iter().map(TxnOp::payload_bytes).sum()
+fn bytes(ops: &[TxnOp]) -> usize {
+    ops.iter().map(TxnOp::payload_bytes).sum()
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use oarlock_core::command::{Mutation, Precondition};
 
 use crate::redis::arguments::{integer, is, ttl};
-use crate::redis::keys::txn_ops::step;
+use crate::redis::keys::txn_ops::txn_op;
 use crate::redis::keys::value::payload;
 use crate::redis::keys::write_reply::WriteReply;
 use crate::redis::plans::commands::Context;
@@ -40,6 +40,6 @@ pub(crate) fn plan(
         }
         (ScriptEffect::Expire(_), []) => return None,
     };
-    let step = step(context.name(key).ok()?, Precondition::Is(payload(value).ok()?), change);
-    Some(Plan::Write(vec![step], WriteReply::CompareScript))
+    let op = txn_op(context.name(key).ok()?, Precondition::Is(payload(value).ok()?), change);
+    Some(Plan::Write(vec![op], WriteReply::CompareScript))
 }

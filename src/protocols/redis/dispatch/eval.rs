@@ -29,7 +29,7 @@ use super::scan;
 use crate::redis::arguments::{integer, is, ttl, wrong_arity};
 use crate::redis::error;
 use crate::redis::keys::overlay::{KeyNotLoaded, KeyOverlay, KeyState};
-use crate::redis::keys::txn_ops::step;
+use crate::redis::keys::txn_ops::txn_op;
 use crate::redis::keys::value;
 use crate::redis::plans::commands::Context;
 use crate::redis::plans::plan::Plan;
@@ -333,7 +333,7 @@ async fn compile<R: Replicator>(session: &Session<R>, text: &Bytes) -> Result<()
 async fn store_script<R: Replicator>(session: &Session<R>, digest: &str, text: &[u8]) {
     let Some(name) = name_of(digest) else { return };
     let Ok(put) = session.context().put(text, ttl(SCRIPT_TTL_MS)) else { return };
-    let ops = vec![step(name, Precondition::Anything, put)];
+    let ops = vec![txn_op(name, Precondition::Anything, put)];
     let transacts = [Txn::new(ops)].into();
     let results = session.shared.service.propose_all(&session.request, transacts).await;
     if let Some(Err(error)) = results.first() {

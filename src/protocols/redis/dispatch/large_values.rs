@@ -26,7 +26,7 @@ use crate::redis::error;
 use crate::redis::keys::large_value::{CHUNK_BYTES_MAX, LARGE_VALUE_BYTES_MAX, LargeValueRef};
 use crate::redis::keys::overlay::{KeyOverlay, KeyState};
 use crate::redis::keys::read_reply::get;
-use crate::redis::keys::txn_ops::{delete, step};
+use crate::redis::keys::txn_ops::{delete, txn_op};
 use crate::redis::keys::value::{LARGE_VALUE, VALUE_BYTES_MAX, raw, too_long};
 use crate::redis::keys::write_reply::{WriteReply, wants_free_key};
 use crate::redis::orphans;
@@ -44,7 +44,7 @@ type Views = BTreeMap<LockName, KeyView>;
 
 /// The transactions that store one large value.
 struct Upload {
-    /// One step for each chunk, which is proposed on its own.
+    /// One operation for each chunk, which is proposed on its own.
     chunks: Vec<TxnOp>,
     commit: Vec<TxnOp>,
 }
@@ -79,19 +79,19 @@ async fn write<R: Replicator>(session: &Session<R>, request: &[Bytes], at: usize
     let mut short = request.to_vec();
     short[at] = Bytes::new();
     let plan = table::plan(&session.context(), &short).transpose()?;
-    let Some(Plan::Write(steps, reply_kind)) = plan else {
+    let Some(Plan::Write(ops, reply_kind)) = plan else {
         return Err(too_long(value.len(), VALUE_BYTES_MAX));
     };
-    let wants_free = wants_free_key(&steps);
-    let [set @ TxnOp { name: key, mutation: Mutation::Put(_), .. }] = steps.as_slice() else {
+    let wants_free = wants_free_key(&ops);
+    let [set @ TxnOp { name: key, mutation: Mutation::Put(_), .. }] = ops.as_slice() else {
         // The expiry time has already passed, so the plan deletes the key and stores nothing.
-        return Ok(reply_kind.of_outcome(wants_free, propose(session, steps).await?));
+        return Ok(reply_kind.of_outcome(wants_free, propose(session, ops).await?));
     };
     let service = &session.shared.service;
     service.permit(&session.request.caller, Action::Acquire, Scope::Name(key.as_str()))?;
     let keys = service.read_keys(&session.request, [key.clone()].into()).await?;
     // A condition such as NX that fails already needs no upload.
-    let would_reply = |kind: WriteReply| kind.run(&steps, &mut KeyOverlay::new(&keys));
+    let would_reply = |kind: WriteReply| kind.run(&ops, &mut KeyOverlay::new(&keys));
     if would_reply(WriteReply::One) != Ok(Reply::Integer(1))
         && let Ok(reply) = would_reply(reply_kind)
     {
@@ -104,7 +104,7 @@ async fn write<R: Replicator>(session: &Session<R>, request: &[Bytes], at: usize
         result = plan()?.run(session).await;
     }
     Ok(match result? {
-        // Only the first step is the client's condition.
+        // Only the first operation is the client's condition.
         outcome @ Outcome::Rejected(Rejection::Unexpected { op_index: 1.., .. }) => {
             error::failed_write(&outcome)
         }
@@ -113,7 +113,7 @@ async fn write<R: Replicator>(session: &Session<R>, request: &[Bytes], at: usize
 }
 
 impl Upload {
-    /// Plans the write of `value`. `set` is the step that would store a short value.
+    /// Plans the write of `value`. `set` is the operation that would store a short value.
     fn new<R: Replicator>(
         session: &Session<R>,
         set: &TxnOp,
@@ -127,7 +127,7 @@ impl Upload {
             put.payload = value_ref.payload()?;
         }
         let marker = context.put_of(value_ref.slot_marker(&set.name)?, NewTtl::Never);
-        let slot = step(value_ref.slot_name()?, Precondition::Free, Mutation::Put(marker));
+        let slot = txn_op(value_ref.slot_name()?, Precondition::Free, Mutation::Put(marker));
         let mut chunks = Vec::new();
         let mut commit = vec![set, slot];
         let chunk_ttl = ttl(CHUNK_TTL_MS).unwrap_or(NewTtl::Never);
@@ -135,9 +135,9 @@ impl Upload {
         for (name, chunk) in value_ref.chunk_names()?.into_iter().zip(value.chunks(CHUNK_BYTES_MAX))
         {
             let put = context.put_of(raw(&[id.as_bytes(), chunk].concat())?, chunk_ttl);
-            chunks.push(step(name.clone(), Precondition::Anything, Mutation::Put(put)));
+            chunks.push(txn_op(name.clone(), Precondition::Anything, Mutation::Put(put)));
             let persist = Mutation::Write { payload: None, ttl: NewTtl::Never };
-            commit.push(step(name, Precondition::Held, persist));
+            commit.push(txn_op(name, Precondition::Held, persist));
         }
         if let Some(replaced) = replaced.filter(|it| it.has_unique_slot()) {
             commit
@@ -154,7 +154,7 @@ impl Upload {
                 let name = chunk.name.clone();
                 match propose(session, vec![chunk]).await? {
                     Outcome::Transacted(_) => stored.push(name),
-                    // Report the chunk like a step of the commit, not like the client's condition.
+                    // Report the chunk like an operation of the commit, not like the client's condition.
                     Outcome::Rejected(Rejection::Unexpected { actual, .. }) => {
                         return Ok(Outcome::Rejected(Rejection::Unexpected {
                             op_index: 1,

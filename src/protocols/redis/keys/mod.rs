@@ -1,4 +1,4 @@
-//! Represents Redis keys as locks: value encoding, transaction steps, the overlay for
+//! Represents Redis keys as locks: value encoding, transaction operations, the overlay for
 //! read-modify-write commands, and the replies to reads and writes.
 
 pub(super) mod large_value;

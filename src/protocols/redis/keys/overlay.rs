@@ -1,8 +1,8 @@
 //! An overlay of uncommitted writes on top of the keys that were read.
 //!
 //! A script or transaction must see its own writes before anything is committed. The overlay
-//! applies each step by the same rules as the state machine. It also merges all steps on a key into
-//! a single change, which leads from the state that was read to the final state.
+//! applies each operation by the same rules as the state machine. It also merges all operations on
+//! a key into a single mutation, which leads from the state that was read to the final state.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,7 +35,7 @@ pub(crate) enum KeyState<'a> {
 /// uncommitted keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum PreconditionError {
-    /// A key does not meet the precondition of its step.
+    /// A key does not meet the precondition of its operation.
     Unexpected,
     /// The lock is unavailable to Redis (see [`KeyState::Other`]).
     Other(Box<Contention>),
@@ -146,26 +146,26 @@ impl<'a> KeyOverlay<'a> {
         self.has_read_ttl.get()
     }
 
-    /// Applies all steps, or none if a precondition fails. Returns the number of deleted keys.
+    /// Applies all operations, or none if a precondition fails. Returns the number of deleted keys.
     pub(crate) fn apply(
         &mut self,
-        steps: &[TxnOp],
+        ops: &[TxnOp],
     ) -> Result<Result<usize, PreconditionError>, KeyNotLoaded> {
-        for step in steps {
-            if let Err(error) = self.key(&step.name)?.check(step) {
+        for op in ops {
+            if let Err(error) = self.key(&op.name)?.check(op) {
                 return Ok(Err(error));
             }
         }
         let mut deleted = 0;
-        for step in steps {
-            deleted += usize::from(self.change(step)?);
+        for op in ops {
+            deleted += usize::from(self.change(op)?);
         }
         Ok(Ok(deleted))
     }
 
-    /// Applies one step without checking its precondition. Returns true if it deleted the key.
-    fn change(&mut self, step: &TxnOp) -> Result<bool, KeyNotLoaded> {
-        let before = self.key(&step.name)?;
+    /// Applies one operation without checking its precondition. Returns true if it deleted the key.
+    fn change(&mut self, op: &TxnOp) -> Result<bool, KeyNotLoaded> {
+        let before = self.key(&op.name)?;
         let (payload, remaining_ms, token) = match &before {
             KeyState::Free => (None, None, None),
             KeyState::Held { payload, remaining_ms, token } => {
@@ -173,7 +173,7 @@ impl<'a> KeyOverlay<'a> {
             }
             KeyState::Other(_) => return Ok(false),
         };
-        let key = match step.mutation.effect(payload) {
+        let key = match op.mutation.effect(payload) {
             TxnEffect::Nothing => return Ok(false),
             TxnEffect::Release => KeyState::Free,
             TxnEffect::Grant(put) => held(&put.payload, put.ttl, remaining_ms, None),
@@ -182,9 +182,9 @@ impl<'a> KeyOverlay<'a> {
                 held(payload, ttl, remaining_ms, token)
             }
         };
-        let change = self.merged(&step.name, &step.mutation, &key, payload.is_some());
+        let change = self.merged(&op.name, &op.mutation, &key, payload.is_some());
         let is_deleted = key == KeyState::Free;
-        self.changed.insert(step.name.clone(), (key, change));
+        self.changed.insert(op.name.clone(), (key, change));
         Ok(is_deleted)
     }
 
@@ -258,7 +258,7 @@ impl<'a> KeyState<'a> {
         }
     }
 
-    fn check(&self, step: &TxnOp) -> Result<(), PreconditionError> {
+    fn check(&self, op: &TxnOp) -> Result<(), PreconditionError> {
         let held = match self {
             Self::Free => None,
             Self::Held { payload, .. } => Some(payload),
@@ -266,7 +266,7 @@ impl<'a> KeyState<'a> {
                 return Err(PreconditionError::Other(Box::new((*contention).clone())));
             }
         };
-        if step.precondition.is_met_by(held) { Ok(()) } else { Err(PreconditionError::Unexpected) }
+        if op.precondition.is_met_by(held) { Ok(()) } else { Err(PreconditionError::Unexpected) }
     }
 }
 
@@ -307,12 +307,12 @@ mod tests {
         changes
     }
 
-    /// For all sequences of two steps on an absent and on an existing key, the merged change must
-    /// yield the same payload and TTL as applying the steps to the state machine one by one.
+    /// For all sequences of two operations on an absent and on an existing key, the merged change
+    /// must yield the same payload and TTL as applying them to the state machine one by one.
     #[test]
-    fn merged_change_equals_individual_steps() {
+    fn merged_change_equals_individual_operations() {
         let name = LockName::new("redis/0/k").expect("a name");
-        let step = |expect: &Precondition, change: &Mutation| TxnOp {
+        let op = |expect: &Precondition, change: &Mutation| TxnOp {
             name: name.clone(),
             precondition: expect.clone(),
             mutation: change.clone(),
@@ -331,8 +331,8 @@ mod tests {
                     for expect in &expects {
                         let (mut one_by_one, mut merged_machine) = (Machine::new(), Machine::new());
                         if let Some(begin) = &begins {
-                            apply(&mut one_by_one, vec![step(&Precondition::Anything, begin)]);
-                            apply(&mut merged_machine, vec![step(&Precondition::Anything, begin)]);
+                            apply(&mut one_by_one, vec![op(&Precondition::Anything, begin)]);
+                            apply(&mut merged_machine, vec![op(&Precondition::Anything, begin)]);
                         }
                         let (now, age) = (merged_machine.now(), ReadFreshness::Current);
                         let views = [(
@@ -342,10 +342,10 @@ mod tests {
                         .into();
                         let read = KeySnapshot { views, now, age };
                         let mut overlay = KeyOverlay::new(&read);
-                        for step in [step(&Precondition::Anything, &first), step(expect, &second)] {
+                        for op in [op(&Precondition::Anything, &first), op(expect, &second)] {
                             let deleted =
-                                overlay.apply(std::slice::from_ref(&step)).expect("it was read");
-                            let outcome = apply(&mut one_by_one, vec![step]);
+                                overlay.apply(std::slice::from_ref(&op)).expect("it was read");
+                            let outcome = apply(&mut one_by_one, vec![op]);
                             let expected = match outcome {
                                 Outcome::Transacted(done) => {
                                     let is_end =
@@ -362,7 +362,7 @@ mod tests {
                         let changes = overlay.changes().by_name.into_values();
                         apply(
                             &mut merged_machine,
-                            changes.map(|it| step(&Precondition::Anything, &it)).collect(),
+                            changes.map(|it| op(&Precondition::Anything, &it)).collect(),
                         );
                         let end = |machine: &Machine| match machine
                             .keys([&name].into_iter(), now)

@@ -1,22 +1,22 @@
-//! Constructors for the transaction steps that multiple commands use.
+//! Constructors for the transaction operations that multiple commands use.
 
 use std::collections::BTreeSet;
 
 use oarlock_core::command::{Mutation, NewTtl, Precondition, TxnOp};
 use oarlock_core::ids::LockName;
 
-/// Returns the steps that delete these keys, without duplicates.
+/// Returns the operations that delete these keys, without duplicates.
 pub(crate) fn delete(names: impl IntoIterator<Item = LockName>) -> Vec<TxnOp> {
     let names: BTreeSet<LockName> = names.into_iter().collect();
-    names.into_iter().map(|name| step(name, Precondition::Anything, Mutation::Release)).collect()
+    names.into_iter().map(|name| txn_op(name, Precondition::Anything, Mutation::Release)).collect()
 }
 
-pub(crate) fn step(name: LockName, precondition: Precondition, mutation: Mutation) -> TxnOp {
+pub(crate) fn txn_op(name: LockName, precondition: Precondition, mutation: Mutation) -> TxnOp {
     TxnOp { name, precondition, mutation }
 }
 
-/// Returns a step that sets the TTL of an existing key, or deletes the key if `ttl` is `None`.
+/// Returns an operation that sets the TTL of an existing key, or deletes the key if `ttl` is `None`.
 pub(crate) fn expire(name: LockName, ttl: Option<NewTtl>) -> TxnOp {
     let write = |ttl| Mutation::Write { payload: None, ttl };
-    step(name, Precondition::Held, ttl.map_or(Mutation::Release, write))
+    txn_op(name, Precondition::Held, ttl.map_or(Mutation::Release, write))
 }

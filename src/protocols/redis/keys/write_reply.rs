@@ -38,15 +38,15 @@ impl WriteReply {
         self.reply(wants_free, deleted)
     }
 
-    /// Applies the steps to the overlay, and builds the same reply as if the state machine had
+    /// Applies the operations to the overlay, and builds the same reply as if the state machine had
     /// applied them.
     pub(crate) fn run(
         self,
-        steps: &[TxnOp],
+        ops: &[TxnOp],
         overlay: &mut KeyOverlay<'_>,
     ) -> Result<Reply, KeyNotLoaded> {
-        let deleted = overlay.apply(steps)?;
-        Ok(self.reply(wants_free_key(steps), deleted))
+        let deleted = overlay.apply(ops)?;
+        Ok(self.reply(wants_free_key(ops), deleted))
     }
 
     fn reply(self, wants_free: bool, deleted: Result<usize, PreconditionError>) -> Reply {
@@ -67,18 +67,18 @@ impl WriteReply {
 ///
 /// For such a write, a holder from another protocol is ordinary contention and gets the normal
 /// negative reply. For any other write it is an error.
-pub(crate) fn wants_free_key(steps: &[TxnOp]) -> bool {
-    steps.iter().any(|step| step.precondition == Precondition::Free)
+pub(crate) fn wants_free_key(ops: &[TxnOp]) -> bool {
+    ops.iter().any(|op| op.precondition == Precondition::Free)
 }
 
-/// Applies one step to the overlay. Returns `reply`, or an error if the lock is held through
+/// Applies one operation to the overlay. Returns `reply`, or an error if the lock is held through
 /// another protocol.
 pub(crate) fn write(
-    step: &TxnOp,
+    op: &TxnOp,
     reply: Reply,
     overlay: &mut KeyOverlay<'_>,
 ) -> Result<Reply, KeyNotLoaded> {
-    Ok(match WriteReply::One.run(std::slice::from_ref(step), overlay)? {
+    Ok(match WriteReply::One.run(std::slice::from_ref(op), overlay)? {
         error_reply @ Reply::Error(_) => error_reply,
         _ => reply,
     })

@@ -17,7 +17,7 @@ use crate::redis::arguments::{ExpiryUnit, float, integer, is, syntax, ttl, wrong
 use crate::redis::clients::subscribe::{MESSAGE_BYTES_MAX, SubscriberCounts};
 use crate::redis::error;
 use crate::redis::keys::read_reply::ReadOp;
-use crate::redis::keys::txn_ops::{delete, expire, step};
+use crate::redis::keys::txn_ops::{delete, expire, txn_op};
 use crate::redis::keys::value::{payload, raw};
 use crate::redis::keys::write_reply::WriteReply;
 use crate::redis::reply::Reply;
@@ -188,9 +188,9 @@ pub(crate) fn set(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Re
         Some((Some(unit), number)) => parse_expiry(context, unit, number, "set")?,
     };
     let name = context.name(&arguments[0])?;
-    let change = context.put(&arguments[1], ttl)?;
-    let step = step(name, expect.unwrap_or(Precondition::Anything), change);
-    Ok(if gets { get_and(step) } else { Plan::Write(vec![step], WriteReply::Ok) })
+    let mutation = context.put(&arguments[1], ttl)?;
+    let op = txn_op(name, expect.unwrap_or(Precondition::Anything), mutation);
+    Ok(if gets { get_and(op) } else { Plan::Write(vec![op], WriteReply::Ok) })
 }
 
 pub(crate) fn put_all(
@@ -216,8 +216,8 @@ pub(crate) fn put_all(
             "ERR a command can use at most {STEPS_PER_TRANSACT_MAX_AT_LEVEL_5} keys"
         )));
     }
-    let steps = changes.into_iter().map(|(name, change)| step(name, expect.clone(), change));
-    Ok(Plan::Write(steps.collect(), reply_kind))
+    let ops = changes.into_iter().map(|(name, change)| txn_op(name, expect.clone(), change));
+    Ok(Plan::Write(ops.collect(), reply_kind))
 }
 
 pub(crate) fn put_for(
@@ -227,23 +227,23 @@ pub(crate) fn put_for(
     unit: ExpiryUnit,
 ) -> Result<Plan, Reply> {
     let ttl = parse_expiry(context, unit, &arguments[1], command)?;
-    let change = context.put(&arguments[2], ttl)?;
-    let step = step(context.name(&arguments[0])?, Precondition::Anything, change);
-    Ok(Plan::Write(vec![step], WriteReply::Ok))
+    let mutation = context.put(&arguments[2], ttl)?;
+    let op = txn_op(context.name(&arguments[0])?, Precondition::Anything, mutation);
+    Ok(Plan::Write(vec![op], WriteReply::Ok))
 }
 
-/// Plans a step that replies with the key's previous value.
-fn get_and(step: TxnOp) -> Plan {
-    Plan::Compute(vec![step.name.clone()], Operation::GetAnd(Some(step)))
+/// Plans an operation that replies with the key's previous value.
+fn get_and(op: TxnOp) -> Plan {
+    Plan::Compute(vec![op.name.clone()], Operation::GetAnd(Some(op)))
 }
 
 pub(crate) fn get_set(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
-    let change = context.put(&arguments[1], Some(NewTtl::Never))?;
-    Ok(get_and(step(context.name(&arguments[0])?, Precondition::Anything, change)))
+    let mutation = context.put(&arguments[1], Some(NewTtl::Never))?;
+    Ok(get_and(txn_op(context.name(&arguments[0])?, Precondition::Anything, mutation)))
 }
 
 pub(crate) fn get_delete(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
-    Ok(get_and(step(context.name(&arguments[0])?, Precondition::Anything, Mutation::Release)))
+    Ok(get_and(txn_op(context.name(&arguments[0])?, Precondition::Anything, Mutation::Release)))
 }
 
 pub(crate) fn get_expire(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
@@ -288,8 +288,8 @@ pub(crate) fn delete_equal(
     expect: fn(Payload) -> Precondition,
 ) -> Result<Plan, Reply> {
     let expect = expect(payload(&arguments[1])?);
-    let step = step(context.name(&arguments[0])?, expect, Mutation::Release);
-    Ok(Plan::Write(vec![step], WriteReply::Deleted))
+    let op = txn_op(context.name(&arguments[0])?, expect, Mutation::Release);
+    Ok(Plan::Write(vec![op], WriteReply::Deleted))
 }
 
 pub(crate) fn expire_in(

@@ -10,7 +10,7 @@ use oarlock_core::ids::LockName;
 use crate::redis::arguments::integer;
 use crate::redis::keys::overlay::{KeyNotLoaded, KeyOverlay, KeyState};
 use crate::redis::keys::read_reply::{RemainingTtl, get, remaining_ttl};
-use crate::redis::keys::txn_ops::{expire, step};
+use crate::redis::keys::txn_ops::{expire, txn_op};
 use crate::redis::keys::value::{Scores, Structure, payload, string, wrong_type};
 use crate::redis::keys::write_reply::{WriteReply, write};
 use crate::redis::reply::Reply;
@@ -20,7 +20,7 @@ use crate::redis::structures::lists;
 /// A read-modify-write Redis command that runs against a [`KeyOverlay`].
 #[derive(Debug, Clone)]
 pub(crate) enum Operation {
-    /// Applies the step and replies with the previous value: SET with GET, GETSET, GETDEL and
+    /// Applies the operation and replies with the previous value: SET with GET, GETSET, GETDEL and
     /// GETEX.
     GetAnd(Option<TxnOp>),
     /// GETEX with an invalid expiry. Redis reports that error only if the key holds a string.
@@ -90,9 +90,9 @@ impl Operation {
                 let Some(to) = names.get(1) else { return Ok(Reply::Nil) };
                 move_item(*from_end, *to_end, name, to, put, overlay)
             }
-            Self::GetAnd(step) => match (get(&key), step) {
+            Self::GetAnd(op) => match (get(&key), op) {
                 (Err(reply), _) | (Ok(reply), None) => Ok(reply),
-                (Ok(before), Some(step)) => write(step, before, overlay),
+                (Ok(before), Some(op)) => write(op, before, overlay),
             },
             Self::GetOr(error_reply) => Ok(match get(&key) {
                 Ok(Reply::Bulk(_)) => error_reply.clone(),
@@ -117,8 +117,8 @@ impl Operation {
             }
             Self::Add(by, put) => match add(&key, *by, put) {
                 Ok((sum, change)) => {
-                    let step = step(name.clone(), Precondition::Anything, change);
-                    write(&step, Reply::Integer(sum), overlay)
+                    let op = txn_op(name.clone(), Precondition::Anything, change);
+                    write(&op, Reply::Integer(sum), overlay)
                 }
                 Err(error_reply) => Ok(error_reply),
             },
@@ -217,14 +217,18 @@ fn intersect(
         if overlay.key(to)? == KeyState::Free {
             return Ok(count);
         }
-        return write(&step(to.clone(), Precondition::Anything, Mutation::Release), count, overlay);
+        return write(
+            &txn_op(to.clone(), Precondition::Anything, Mutation::Release),
+            count,
+            overlay,
+        );
     }
     let payload = match Structure::Sorted(all).payload() {
         Ok(payload) => payload,
         Err(error_reply) => return Ok(error_reply),
     };
     let change = Mutation::Put(Put { payload, ..put.clone() });
-    write(&step(to.clone(), Precondition::Anything, change), count, overlay)
+    write(&txn_op(to.clone(), Precondition::Anything, change), count, overlay)
 }
 
 fn pop(

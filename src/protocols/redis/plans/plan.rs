@@ -36,11 +36,11 @@ impl Plan {
 
     /// Returns the lock of each key argument, including duplicates.
     pub(crate) fn accesses(&self) -> impl Iterator<Item = &LockName> {
-        let (steps, names): (&[TxnOp], &[LockName]) = match self {
-            Self::Write(steps, _) => (steps, &[]),
+        let (ops, names): (&[TxnOp], &[LockName]) = match self {
+            Self::Write(ops, _) => (ops, &[]),
             Self::Read(names, _) | Self::Compute(names, _) => (&[], names),
         };
-        steps.iter().map(|step| &step.name).chain(names)
+        ops.iter().map(|op| &op.name).chain(names)
     }
 
     /// Returns true if the command never writes.
@@ -80,7 +80,7 @@ impl Plan {
     /// Runs the command against an overlay.
     pub(crate) fn run(&self, overlay: &mut KeyOverlay<'_>) -> Result<Reply, KeyNotLoaded> {
         match self {
-            Self::Write(steps, reply_kind) => reply_kind.run(steps, overlay),
+            Self::Write(ops, reply_kind) => reply_kind.run(ops, overlay),
             Self::Read(names, read_op) => {
                 let keys =
                     names.iter().map(|name| overlay.key(name)).collect::<Result<Vec<_>, _>>()?;

@@ -9,7 +9,7 @@ use oarlock_core::command::{Mutation, NewTtl, Precondition, Put};
 use oarlock_core::ids::LockName;
 
 use crate::redis::keys::overlay::{KeyNotLoaded, KeyOverlay, KeyState};
-use crate::redis::keys::txn_ops::step;
+use crate::redis::keys::txn_ops::txn_op;
 use crate::redis::keys::value::{Fields, Items, Members, Scores, Structure, wrong_type};
 use crate::redis::keys::write_reply::write;
 use crate::redis::reply::{CommandResult, Reply};
@@ -96,7 +96,7 @@ impl StructureOp {
             (Ok(payload), Some(_)) => Mutation::Write { payload: Some(payload), ttl: NewTtl::Keep },
             (Ok(payload), None) => Mutation::Put(Put { payload, ..put.clone() }),
         };
-        write(&step(name.clone(), Precondition::Anything, change), reply, overlay)
+        write(&txn_op(name.clone(), Precondition::Anything, change), reply, overlay)
     }
 
     /// Builds the reply for a key of another type. Invalid arguments take precedence over

@@ -13,7 +13,7 @@ use super::*;
 use crate::net::test_identities::Identities;
 use crate::redis::arguments::ttl;
 use crate::redis::dispatch::program::{self, Attempt, Interruption, ProgramKind};
-use crate::redis::keys::txn_ops::{expire, step};
+use crate::redis::keys::txn_ops::{expire, txn_op};
 use crate::redis::keys::value::{payload, text};
 use crate::redis::keys::write_reply::WriteReply;
 use crate::redis::reply::{CommandResult, Reply};
@@ -285,7 +285,7 @@ async fn small_renewal_never_commits_over_change_of_its_key() {
             // This write bypasses the latches, as if they had timed out.
             let payload = payload(&vec![b'0'; version + 1]).ok();
             let write = Mutation::Write { payload, ttl: NewTtl::Keep };
-            let ops = vec![step(name_of("k"), Precondition::Held, write)];
+            let ops = vec![txn_op(name_of("k"), Precondition::Held, write)];
             solo.apply(Txn::new(ops).into()).expect("an outcome");
         }
 
