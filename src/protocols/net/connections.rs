@@ -136,7 +136,10 @@ impl ConnectionTable {
 
     /// Returns the utilization of each listener's limit, by label.
     pub fn utilization(&self) -> Vec<(&'static str, LimitUsage)> {
-        self.listeners().iter().map(|it| (it.label, LimitUsage::of(it.open, it.limit))).collect()
+        self.listeners()
+            .iter()
+            .map(|listener| (listener.label, LimitUsage::of(listener.open, listener.limit)))
+            .collect()
     }
 
     fn listeners(&self) -> MutexGuard<'_, Vec<ListenerConnections>> {
@@ -152,11 +155,15 @@ impl ConnectionLimit {
         let listener = &mut listeners[self.index];
         listener.next_id += 1;
         let slot = ConnectionSlot::new(Some(self.clone()), listener.next_id, address);
+
         let is_full = listener.open >= listener.limit;
         if is_full {
             listener.warn_of_largest_user();
         }
-        if !is_full || listener.evict_from_largest_user(0) {
+
+        // The connection has no identity yet, so it is charged to no account.
+        let has_capacity = !is_full || listener.evict_from_largest_user(0);
+        if has_capacity {
             listener.insert(&slot, Charge::default());
         } else {
             listener.put_over_limit(&slot, OVER_LIMIT_TIMEOUT, connections_full());
@@ -172,29 +179,37 @@ impl ConnectionLimit {
     pub(super) fn sweep(&self, is_valid: impl Fn(&Caller) -> bool) {
         let mut listeners = self.table.listeners();
         let listener = &mut listeners[self.index];
+
+        let mut candidates = Vec::new();
         let mut last_allowed = Caller::default();
-        let mut suspects = Vec::new();
         for (user, connections) in &listener.users {
+            // An address has neither a credential nor a quota.
             let User::Identity(_) = user else { continue };
+
             for (slot, _) in connections.values() {
+                // The connections of an identity usually have the same caller. One check is enough.
                 let caller = slot.caller();
                 if caller.is_same(&last_allowed) {
                     continue;
                 }
+
                 let is_revoked = !is_valid(&caller);
                 if is_revoked || exceeds_quota(&caller, 0) {
-                    suspects.push((slot.clone(), is_revoked));
+                    candidates.push((slot.clone(), is_revoked));
                 } else {
                     last_allowed = caller.clone();
                 }
             }
         }
-        suspects.sort_by_cached_key(|(slot, _)| slot.idle_since());
-        for (slot, is_revoked) in suspects {
+
+        // The longest-idle connections go first. Each eviction lowers the usage of its identity, so
+        // the quota is checked again.
+        candidates.sort_by_cached_key(|(slot, _)| slot.idle_since());
+        for (slot, is_revoked) in candidates {
             if is_revoked {
-                let why = "the credential that last used this connection expired or was revoked; \
-                           retry on a new connection";
-                listener.close_if_idle(&slot, ServiceError::Overloaded(why.to_owned()));
+                let reason = "the credential that last used this connection expired or was \
+                              revoked; retry on a new connection";
+                listener.close_if_idle(&slot, ServiceError::Overloaded(reason.to_owned()));
             } else if exceeds_quota(&slot.last_caller(), 0) {
                 listener.evict(&slot);
             }
@@ -203,37 +218,53 @@ impl ConnectionLimit {
 
     /// Charges a connection to a caller that has authenticated on it.
     fn charge(&self, slot: &ConnectionSlot, caller: &Caller) -> Result<(), ServiceError> {
+        // An anonymous caller leaves the connection with its current user.
         let Some(account) = caller.account() else { return Ok(()) };
+
+        // A connection goes over the limit only while the table is locked, so this check is final.
         let mut listeners = self.table.listeners();
         slot.check_limit()?;
+
+        // The identity already pays for this connection, so only the credential changes.
         let user = User::Identity(account.name().to_owned());
         let former_user = slot.user();
         if former_user == user {
             *slot.caller() = caller.clone();
             return Ok(());
         }
+
+        // At its quota or beyond its share, the identity can only replace an idle connection.
         let listener = &mut listeners[self.index];
-        let others = LimitUsage::of(listener.open - 1, listener.limit);
+        let usage_of_others = LimitUsage::of(listener.open - 1, listener.limit);
         let has_evicted = if exceeds_quota(caller, 1) {
             evict_from_identity(&mut listeners, &user)
-        } else if is_within_share(account.used(Resource::Connections), 1, others) {
+        } else if is_within_share(account.used(Resource::Connections), 1, usage_of_others) {
             false
         } else {
-            let size = listener.users.get(&user).map_or(0, BTreeMap::len);
-            listener.evict_from_largest_user(size)
+            let own_connections = listener.users.get(&user).map_or(0, BTreeMap::len);
+            listener.evict_from_largest_user(own_connections)
         };
-        let admitted = if has_evicted {
+        let admission = if has_evicted {
             Ok(account.hold(Resource::Connections, 1).0)
         } else {
-            caller.admit(Resource::Connections, others)
+            caller.admit(Resource::Connections, usage_of_others)
         };
+
         let listener = &mut listeners[self.index];
-        // A connection that a proxy shares with another identity stays open for that identity.
-        if let (Err(error), User::Address(_)) = (&admitted, &former_user) {
-            listener.remove(slot);
-            listener.put_over_limit(slot, OVER_LIMIT_TIMEOUT, error.clone());
-        }
-        let charge = admitted?;
+        let charge = match admission {
+            Ok(charge) => charge,
+            Err(error) => {
+                // A connection that a proxy shares with another identity stays open for that
+                // identity.
+                if matches!(former_user, User::Address(_)) {
+                    listener.remove(slot);
+                    listener.put_over_limit(slot, OVER_LIMIT_TIMEOUT, error.clone());
+                }
+                return Err(error);
+            }
+        };
+
+        // The table finds a slot by its caller, so the slot is removed before the caller changes.
         listener.remove(slot);
         *slot.caller() = caller.clone();
         listener.insert(slot, charge);
@@ -241,23 +272,31 @@ impl ConnectionLimit {
     }
 }
 
-/// Whether the caller's identity would exceed its quota with `more` further connections.
-fn exceeds_quota(caller: &Caller, more: u64) -> bool {
-    let quota = caller.quota(Resource::Connections).zip(caller.account());
-    quota.is_some_and(|(quota, it)| it.used(Resource::Connections) + more > u64::from(quota))
+/// Whether the caller's identity would exceed its quota with `additional` connections.
+fn exceeds_quota(caller: &Caller, additional: u64) -> bool {
+    let Some(quota) = caller.quota(Resource::Connections) else { return false };
+    let Some(account) = caller.account() else { return false };
+    account.used(Resource::Connections) + additional > u64::from(quota)
 }
 
 /// Evicts the longest-idle connection of an identity. The quota covers all listeners, so this does
 /// too. Returns false if the identity has no idle connection.
 fn evict_from_identity(listeners: &mut [ListenerConnections], user: &User) -> bool {
-    (0..EVICTION_ATTEMPTS).any(|_| {
+    // The selected connection may start a request before it is evicted.
+    for _ in 0..EVICTION_ATTEMPTS {
         let candidates = listeners.iter_mut().filter_map(|listener| {
-            let (since, slot) = longest_idle(listener.users.get(user)?)?;
-            Some((since, slot.clone(), listener))
+            let (idle_since, slot) = longest_idle(listener.users.get(user)?)?;
+            Some((idle_since, slot.clone(), listener))
         });
-        let oldest = candidates.min_by_key(|(since, ..)| *since);
-        oldest.is_some_and(|(_, slot, listener)| listener.evict(&slot))
-    })
+        let oldest = candidates.min_by_key(|(idle_since, ..)| *idle_since);
+
+        if let Some((_, slot, listener)) = oldest
+            && listener.evict(&slot)
+        {
+            return true;
+        }
+    }
+    false
 }
 
 fn longest_idle(connections: &UserConnections) -> Option<(Instant, &ConnectionSlot)> {
@@ -289,13 +328,21 @@ impl ListenerConnections {
     /// Evicts the longest-idle connection of the largest user that has an idle one. Users with fewer
     /// than `size_min` connections are spared. Returns false if there is no such connection.
     fn evict_from_largest_user(&mut self, size_min: usize) -> bool {
-        (0..EVICTION_ATTEMPTS).any(|_| {
-            let users = self.users.values().filter(|it| it.len() >= size_min);
-            let candidates = users.filter_map(|it| Some((it.len(), longest_idle(it)?)));
-            let largest = candidates.min_by_key(|(size, (since, _))| (Reverse(*size), *since));
-            let selected = largest.map(|(_, (_, slot))| slot.clone());
-            selected.is_some_and(|slot| self.evict(&slot))
-        })
+        // The selected connection may start a request before it is evicted.
+        for _ in 0..EVICTION_ATTEMPTS {
+            let selected = self
+                .users
+                .values()
+                .filter(|connections| connections.len() >= size_min)
+                .filter_map(|connections| Some((connections.len(), longest_idle(connections)?)))
+                .min_by_key(|(size, (idle_since, _))| (Reverse(*size), *idle_since))
+                .map(|(_, (_, slot))| slot.clone());
+
+            if selected.is_some_and(|slot| self.evict(&slot)) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Closes a connection to make room, and records that in its user's account. Returns false if
@@ -308,17 +355,25 @@ impl ListenerConnections {
         is_evicted
     }
 
+    /// Puts a connection over the limit, with this error for its further requests. Returns false if
+    /// the connection is busy, or is over the limit already.
     fn close_if_idle(&mut self, slot: &ConnectionSlot, error: ServiceError) -> bool {
-        let SlotState { activity, last_used_ns, .. } = &*slot.0;
+        // One atomic operation, so that a request that starts now either prevents this or sees it.
+        let SlotState { activity, last_used_ns, accepted_at, .. } = &*slot.0;
         if activity.compare_exchange(0, OVER_LIMIT, Ordering::AcqRel, Ordering::Acquire).is_err() {
             return false;
         }
+
         // The first request of a new connection is probably on its way, and deserves a response.
         let is_unused = last_used_ns.load(Ordering::Relaxed) == 0;
-        let first_request_by = slot.0.accepted_at + OVER_LIMIT_TIMEOUT;
-        let remaining = first_request_by.saturating_duration_since(Instant::now());
+        let delay = if is_unused {
+            (*accepted_at + OVER_LIMIT_TIMEOUT).saturating_duration_since(Instant::now())
+        } else {
+            Duration::ZERO
+        };
+
         self.remove(slot);
-        self.put_over_limit(slot, if is_unused { remaining } else { Duration::ZERO }, error);
+        self.put_over_limit(slot, delay, error);
         true
     }
 
@@ -327,6 +382,8 @@ impl ListenerConnections {
         slot.0.closing.get_or_init(|| (Instant::now() + delay, error));
         slot.0.activity.fetch_or(OVER_LIMIT, Ordering::AcqRel);
         slot.0.closing_signal.notify_waiters();
+
+        // These connections no longer count toward the limit, but each still has a file descriptor.
         if self.over_limit.len() >= OVER_LIMIT_MAX
             && let Some(oldest) = self.over_limit.pop_front()
             && let Some(task) = oldest.0.task.get()
@@ -342,9 +399,9 @@ impl ListenerConnections {
             return;
         }
         self.next_warning = now + WARNING_INTERVAL;
-        let Some((user, connections)) = self.users.iter().max_by_key(|(_, it)| it.len()) else {
-            return;
-        };
+
+        let largest = self.users.iter().max_by_key(|(_, connections)| connections.len());
+        let Some((user, connections)) = largest else { return };
         tracing::warn!(
             limit = self.label,
             max = self.limit,
@@ -381,10 +438,14 @@ impl ConnectionSlot {
     /// the connection is over the limit, or if the caller may not have another one.
     pub(crate) fn admit(&self, caller: &Caller) -> Result<(), ServiceError> {
         self.check_limit()?;
-        let is_charged = caller.account().is_none() || self.caller().is_same(caller);
+
+        // Most requests have the same caller as the previous one, and need not lock the table.
+        if caller.account().is_none() || self.caller().is_same(caller) {
+            return Ok(());
+        }
         match &self.0.limit {
-            Some(limit) if !is_charged => limit.charge(self, caller),
-            Some(_) | None => Ok(()),
+            Some(limit) => limit.charge(self, caller),
+            None => Ok(()),
         }
     }
 
@@ -393,7 +454,11 @@ impl ConnectionSlot {
         if !self.is_over_limit() {
             return Ok(());
         }
-        Err(self.0.closing.get().map_or_else(connections_full, |(_, error)| error.clone()))
+        match self.0.closing.get() {
+            Some((_, error)) => Err(error.clone()),
+            // An eviction sets the bit just before it stores the error.
+            None => Err(connections_full()),
+        }
     }
 
     /// Whether the next sweep closes the connection, because its credential is no longer valid.
@@ -411,9 +476,9 @@ impl ConnectionSlot {
             // Register before the check, so that a signal right after the check is not missed.
             let signal = self.0.closing_signal.notified();
             match self.0.closing.get() {
-                Some((at, _)) if *at <= Instant::now() => return,
+                Some((deadline, _)) if *deadline <= Instant::now() => return,
                 // Boxed to keep this future small: every connection has one.
-                Some((at, _)) => return Box::pin(sleep_until(*at)).await,
+                Some((deadline, _)) => return Box::pin(sleep_until(*deadline)).await,
                 None => signal.await,
             }
         }
@@ -439,14 +504,18 @@ impl ConnectionSlot {
 
     /// Returns `None` while the connection is busy.
     fn idle_since(&self) -> Option<Instant> {
-        let is_idle = self.0.activity.load(Ordering::Acquire) == 0;
-        let last_used = || Duration::from_nanos(self.0.last_used_ns.load(Ordering::Relaxed));
-        is_idle.then(|| self.0.accepted_at + last_used())
+        if self.0.activity.load(Ordering::Acquire) != 0 {
+            return None;
+        }
+        let last_used = Duration::from_nanos(self.0.last_used_ns.load(Ordering::Relaxed));
+        Some(self.0.accepted_at + last_used)
     }
 
     fn user(&self) -> User {
-        let identity = self.caller().credential_name().map(str::to_owned);
-        identity.map_or(User::Address(self.0.address), User::Identity)
+        match self.caller().credential_name() {
+            Some(name) => User::Identity(name.to_owned()),
+            None => User::Address(self.0.address),
+        }
     }
 
     fn last_caller(&self) -> Caller {

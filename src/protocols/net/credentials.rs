@@ -15,24 +15,30 @@ pub(crate) fn credentials_of<'a>(
     headers: &'a HeaderMap,
     peer: Option<&'a Peer>,
 ) -> Result<PresentedCredential<'a>, ServiceError> {
-    let mut headers = headers.get_all(AUTHORIZATION).iter();
-    let header = headers.next().map(|header| {
-        // A duplicate or non-ASCII header becomes an empty string, which is rejected as malformed.
-        if headers.next().is_none() { header.to_str().unwrap_or_default() } else { "" }
-    });
-    credentials(header, peer)
+    let mut values = headers.get_all(AUTHORIZATION).iter();
+    let Some(value) = values.next() else { return credentials(None, peer) };
+
+    // A duplicate or non-ASCII header becomes an empty string, which is rejected as malformed.
+    let is_duplicate = values.next().is_some();
+    let header = if is_duplicate { "" } else { value.to_str().unwrap_or_default() };
+    credentials(Some(header), peer)
 }
 
 /// Returns the password of HTTP Basic authentication. Clients of other protocols send their access
 /// token this way. The user name is ignored.
+///
+/// Returns `None` unless there is exactly one `Authorization` header, and it is a valid Basic one.
 pub(crate) fn password_of(headers: &HeaderMap) -> Option<String> {
-    let mut headers = headers.get_all(AUTHORIZATION).iter();
-    let (scheme, value) = headers.next()?.to_str().ok()?.split_once(' ')?;
-    if !scheme.eq_ignore_ascii_case("basic") || headers.next().is_some() {
+    let mut values = headers.get_all(AUTHORIZATION).iter();
+    let (scheme, encoded) = values.next()?.to_str().ok()?.split_once(' ')?;
+    let is_duplicate = values.next().is_some();
+    if !scheme.eq_ignore_ascii_case("basic") || is_duplicate {
         return None;
     }
-    let pair = String::from_utf8(STANDARD.decode(value.trim()).ok()?).ok()?;
-    pair.split_once(':').map(|(_user, password)| password.to_owned())
+
+    let decoded = String::from_utf8(STANDARD.decode(encoded.trim()).ok()?).ok()?;
+    let (_user, password) = decoded.split_once(':')?;
+    Some(password.to_owned())
 }
 
 /// Selects the credential of a request. The `Authorization` header takes precedence over the
@@ -42,10 +48,10 @@ pub(crate) fn credentials<'a>(
     peer: Option<&'a Peer>,
 ) -> Result<PresentedCredential<'a>, ServiceError> {
     let Some(header) = header else {
-        let certificate = peer.and_then(|peer| peer.certificate.as_deref());
-        return Ok(
-            certificate.map_or(PresentedCredential::Nothing, PresentedCredential::Certificate)
-        );
+        return Ok(match peer.and_then(|peer| peer.certificate.as_deref()) {
+            Some(client_name) => PresentedCredential::Certificate(client_name),
+            None => PresentedCredential::Nothing,
+        });
     };
     match header.split_once(' ') {
         Some((scheme, value)) if scheme.eq_ignore_ascii_case("bearer") => {

@@ -57,33 +57,47 @@ impl TrustedHosts {
 /// only then, because the attacker's page has no credentials.
 pub(crate) fn rejection_reason<B>(
     request: &Request<B>,
-    names: &TrustedHosts,
+    trusted_hosts: &TrustedHosts,
     is_open: impl FnOnce() -> bool,
 ) -> Option<String> {
+    // Where a browser sends `Sec-Fetch-Site`, that header alone decides. The value `none` means
+    // that the user has entered the address.
     let headers = request.headers();
     if let Some(site) = headers.get(SITE) {
         let is_same_origin = site == "same-origin" || site == "none";
-        return (!is_same_origin && !is_top_level_navigation(request)).then(|| {
-            "cross-site request denied: a browser sent it on behalf of another site".to_owned()
-        });
+        if is_same_origin || is_top_level_navigation(request) {
+            return None;
+        }
+        return Some(
+            "cross-site request denied: a browser sent it on behalf of another site".to_owned(),
+        );
     }
+
     let host = host_of(request);
-    match headers.get(ORIGIN) {
-        Some(origin) if !origin_matches_host(origin, host.as_ref()) => {
+    if let Some(origin) = headers.get(ORIGIN) {
+        if !origin_matches_host(origin, host.as_ref()) {
             return Some(format!(
                 "cross-site request denied: the origin {origin:?} does not match the `Host` \
                  header; a proxy in front of this node must preserve `Host`"
             ));
         }
-        None if !looks_like_browser(headers) => return None,
-        Some(_) | None => {}
+    } else if !looks_like_browser(headers) {
+        // No website controls a client such as curl, so it may use any host name.
+        return None;
     }
-    let host = host.filter(|host| !names.is_trusted(host.host()) && is_open())?;
-    Some(format!(
-        "request denied to prevent DNS rebinding: the host name {} is not configured for this \
-         node; use its IP address, or add the name to `api_names`",
-        host.host()
-    ))
+
+    // A page that uses DNS rebinding passes the checks above, but has to send its own host name.
+    if let Some(host) = host
+        && !trusted_hosts.is_trusted(host.host())
+        && is_open()
+    {
+        return Some(format!(
+            "request denied to prevent DNS rebinding: the host name {} is not configured for this \
+             node; use its IP address, or add the name to `api_names`",
+            host.host()
+        ));
+    }
+    None
 }
 
 /// Returns true if a GET with these headers may change state. It may not if a link or another
@@ -98,31 +112,34 @@ pub(crate) fn allows_side_effects(headers: &HeaderMap) -> bool {
 
 /// Returns true if the user followed a link to the node. The linking page cannot read the response.
 fn is_top_level_navigation<B>(request: &Request<B>) -> bool {
-    let matches_headers = |name, value| request.headers().get(name).is_some_and(|it| it == value);
-    let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
-    is_read && matches_headers(MODE, "navigate") && matches_headers(DESTINATION, "document")
+    let headers = request.headers();
+    matches!(*request.method(), Method::GET | Method::HEAD)
+        && headers.get(MODE).is_some_and(|mode| mode == "navigate")
+        && headers.get(DESTINATION).is_some_and(|destination| destination == "document")
 }
 
 fn host_of<B>(request: &Request<B>) -> Option<Authority> {
-    let header = || request.headers().get(HOST)?.to_str().ok()?.parse().ok();
     // HTTP/2 sends the authority in the URI instead of a `Host` header.
-    request.uri().authority().cloned().or_else(header)
+    if let Some(authority) = request.uri().authority() {
+        return Some(authority.clone());
+    }
+    request.headers().get(HOST)?.to_str().ok()?.parse().ok()
 }
 
 /// Returns true if `origin` has the host and port to which the request was sent.
 fn origin_matches_host(origin: &HeaderValue, host: Option<&Authority>) -> bool {
-    let origin = origin.to_str().ok().and_then(|origin| origin.parse::<Uri>().ok());
-    let Some((scheme, page)) =
-        origin.as_ref().and_then(|it| Some((it.scheme_str()?, it.authority()?)))
-    else {
-        return false;
-    };
+    let Some(host) = host else { return false };
+
+    // An origin that is not a URL, such as the `null` of a sandboxed page, matches no host.
+    let Ok(origin) = origin.to_str() else { return false };
+    let Ok(origin) = origin.parse::<Uri>() else { return false };
+    let Some(scheme) = origin.scheme_str() else { return false };
+    let Some(origin_host) = origin.authority() else { return false };
+
     let default_port = if scheme == "https" { 443 } else { 80 };
-    let port = |it: &Authority| it.port_u16().unwrap_or(default_port);
-    let is_same = |host: &Authority| {
-        host.host().eq_ignore_ascii_case(page.host()) && port(host) == port(page)
-    };
-    host.is_some_and(is_same)
+    let port = host.port_u16().unwrap_or(default_port);
+    let origin_port = origin_host.port_u16().unwrap_or(default_port);
+    host.host().eq_ignore_ascii_case(origin_host.host()) && port == origin_port
 }
 
 /// Guesses whether a request without `Sec-Fetch-Site` comes from a browser.
@@ -226,7 +243,7 @@ mod tests {
         assert_eq!(
             rejection_reason(&request, &TrustedHosts::default(), || false),
             None,
-            "it asks for a token"
+            "a cluster that requires credentials accepts any host name"
         );
     }
 

@@ -226,12 +226,16 @@ impl AsyncRead for WatchedStream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let capacity = buffer.remaining();
-        let Poll::Ready(read) = Pin::new(&mut self.stream).poll_read(context, buffer) else {
+        let Poll::Ready(result) = Pin::new(&mut self.stream).poll_read(context, buffer) else {
             self.idle_since.get_or_insert_with(Instant::now);
             return Poll::Pending;
         };
-        match read {
-            Ok(()) if capacity == 0 || buffer.remaining() < capacity => self.idle_since = None,
+
+        // A read of no bytes means EOF, unless the buffer had no space for any.
+        let is_eof = capacity > 0 && buffer.remaining() >= capacity;
+        match result {
+            Ok(()) if !is_eof => self.idle_since = None,
+            // An error such as a reset cannot be a half-close, whatever its timing.
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
                 self.client.record_eof(true);
                 return Poll::Ready(Err(error));

@@ -109,28 +109,37 @@ impl fmt::Display for BodyError {
 /// Reads a complete request body within `limits`.
 pub(crate) async fn read(body: Body, limits: BodyLimits) -> Result<Bytes, BodyError> {
     use axum::body::HttpBody;
+
+    // A request without a body needs no timer.
     if body.is_end_stream() {
         return Ok(Bytes::new());
     }
+    // The announced length already shows that the body is too large even to be discarded.
     if body.size_hint().lower() > limits.drained_bytes_max {
         return Err(BodyError::TooLarge(limits.bytes_max));
     }
+
     timeout(limits.timeout, collect_frames(body, limits)).await.unwrap_or(Err(BodyError::TooSlow))
 }
 
 async fn collect_frames(mut body: Body, limits: BodyLimits) -> Result<Bytes, BodyError> {
+    let bytes_max = u64::try_from(limits.bytes_max).unwrap_or(u64::MAX);
     let mut first_frame = Bytes::new();
     let mut joined: Vec<u8> = Vec::new();
     let mut received_bytes: u64 = 0;
-    let bytes_max = u64::try_from(limits.bytes_max).unwrap_or(u64::MAX);
+
     while let Some(frame) = body.frame().await {
+        // A frame without data contains trailers, which are ignored.
         let Ok(data) = frame.map_err(|_| BodyError::Broken)?.into_data() else { continue };
-        received_bytes =
-            received_bytes.saturating_add(u64::try_from(data.len()).unwrap_or(u64::MAX));
+
+        let frame_bytes = u64::try_from(data.len()).unwrap_or(u64::MAX);
+        received_bytes = received_bytes.saturating_add(frame_bytes);
         if received_bytes > limits.drained_bytes_max {
             return Err(BodyError::TooLarge(limits.bytes_max));
         }
+
         if received_bytes > bytes_max {
+            // Keep reading, so that the client receives the error instead of a broken pipe.
             joined.clear();
         } else if first_frame.is_empty() && joined.is_empty() {
             // Almost every body arrives in a single frame, which is returned without copying.
@@ -142,6 +151,7 @@ async fn collect_frames(mut body: Body, limits: BodyLimits) -> Result<Bytes, Bod
             joined.extend_from_slice(&data);
         }
     }
+
     if received_bytes > bytes_max {
         return Err(BodyError::TooLarge(limits.bytes_max));
     }
@@ -175,8 +185,8 @@ pub(crate) fn typed_response(
 
 /// Formats milliseconds since the Unix epoch as an RFC 3339 timestamp.
 pub(crate) fn rfc3339(wall_ms: u64) -> String {
-    let at = UNIX_EPOCH + Duration::from_millis(wall_ms.min(WALL_MS_MAX));
-    humantime::format_rfc3339_millis(at).to_string()
+    let time = UNIX_EPOCH + Duration::from_millis(wall_ms.min(WALL_MS_MAX));
+    humantime::format_rfc3339_millis(time).to_string()
 }
 
 /// The end of the year 9999. The formatter fails on later times, which a faulty clock can report.

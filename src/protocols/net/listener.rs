@@ -65,10 +65,11 @@ pub async fn serve<S: Protocol>(
     stop: impl Future<Output = ()>,
 ) {
     let (stopping, _) = watch::channel(false);
-    let mut connections = JoinSet::new();
+    let mut tasks = JoinSet::new();
     let mut sweeps = tokio::time::interval(SWEEP_INTERVAL);
     sweeps.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let start = |connections: &mut JoinSet<()>, stream: TcpStream, address: SocketAddr| {
+
+    let spawn_connection = |tasks: &mut JoinSet<()>, stream: TcpStream, address: SocketAddr| {
         let guard = limits.connections.accept(address.ip());
         let slot = guard.0.clone();
         let peer = Peer {
@@ -80,14 +81,17 @@ pub async fn serve<S: Protocol>(
         };
         let stopping = stopping.subscribe();
         let serving = connection(stream, protocol.clone(), peer, tls.clone(), stopping, guard);
-        slot.set_task(connections.spawn(serving));
+        slot.set_task(tasks.spawn(serving));
     };
+
+    // Accepting comes last, so that a flood of connections cannot starve the other branches.
     tokio::pin!(stop);
     loop {
         let accepted = tokio::select! {
             biased;
             () = &mut stop => break,
-            Some(_ended) = connections.join_next(), if !connections.is_empty() => continue,
+            // The set retains a finished task until it is joined.
+            Some(_finished) = tasks.join_next(), if !tasks.is_empty() => continue,
             _ = sweeps.tick() => {
                 limits.connections.sweep(|caller| protocol.is_valid(caller));
                 continue;
@@ -95,25 +99,28 @@ pub async fn serve<S: Protocol>(
             accepted = listener.accept() => accepted,
         };
         match accepted {
-            Ok((stream, address)) => start(&mut connections, stream, address),
+            Ok((stream, address)) => spawn_connection(&mut tasks, stream, address),
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
+
+    // The clients in the backlog are already connected, and would not retry at another node.
     for (stream, address) in close_listener(listener) {
-        start(&mut connections, stream, address);
+        spawn_connection(&mut tasks, stream, address);
     }
+
     stopping.send_replace(true);
-    let all_ended = async { while connections.join_next().await.is_some() {} };
-    if tokio::time::timeout(limits.stop_grace, all_ended).await.is_err() {
+    let all_finished = async { while tasks.join_next().await.is_some() {} };
+    if tokio::time::timeout(limits.stop_grace, all_finished).await.is_err() {
         tracing::warn!(
-            open = connections.len(),
+            open = tasks.len(),
             "closing connections that are still open after the shutdown grace period"
         );
     }
-    connections.shutdown().await;
+    tasks.shutdown().await;
 }
 
 /// Converts `[::ffff:10.0.0.1]`, which a listener on `[::]` reports for an IPv4 connection, to
@@ -130,13 +137,21 @@ fn canonical(mut address: SocketAddr) -> SocketAddr {
 fn close_listener(listener: TcpListener) -> Vec<(TcpStream, SocketAddr)> {
     // tokio's `accept` misses connections of which its event loop has not been notified yet.
     let Ok(listener) = listener.into_std() else { return Vec::new() };
+
+    // The socket does not block, so `accept` fails when the backlog is empty. The bound applies if
+    // new connections keep arriving.
     let backlog: Vec<_> = (0..=BACKLOG_MAX).map_while(|_| listener.accept().ok()).collect();
     drop(listener);
-    let registered = backlog.into_iter().filter_map(|(stream, address)| {
-        stream.set_nonblocking(true).ok()?;
-        Some((TcpStream::from_std(stream).ok()?, address))
-    });
-    registered.collect()
+
+    let mut connections = Vec::new();
+    for (stream, address) in backlog {
+        if stream.set_nonblocking(true).is_ok()
+            && let Ok(stream) = TcpStream::from_std(stream)
+        {
+            connections.push((stream, address));
+        }
+    }
+    connections
 }
 
 /// Configures TCP keep-alive, so that the kernel closes the connection to a dead peer.
@@ -153,6 +168,7 @@ fn keep_alive(stream: &TcpStream) -> io::Result<()> {
     Ok(sockopt::set_tcp_keepcnt(stream, KEEPALIVE_PROBES)?)
 }
 
+/// Sets up one accepted connection, and runs the protocol on it until it closes.
 async fn connection<S: Protocol>(
     stream: TcpStream,
     protocol: S,
@@ -169,49 +185,72 @@ async fn connection<S: Protocol>(
         tracing::debug!(peer = %address, %error, "failed to enable TCP keepalive");
     }
     let stream = WriteTimeoutSocket::new(stream, peer.write_timeout.clone());
+
     let slot = &guard.0;
     let Some(tls) = tls else {
         let end = CloseReason::wait_for(slot, None, stopping);
         return protocol.connection(Box::new(stream), peer, end).await;
     };
-    let first_byte = during_handshake(slot, is_plaintext::<S>(stream.socket())).await;
-    match first_byte {
+
+    // A client that does not use TLS could not read a TLS alert, so it gets an error in its own
+    // protocol.
+    let sends_plaintext = during_handshake(slot, is_plaintext::<S>(stream.socket())).await;
+    match sends_plaintext {
         Some(true) => return Box::pin(protocol.reject_plaintext(Box::new(stream))).await,
         Some(false) => {}
         None => return tracing::debug!(peer = %address, "TLS handshake timed out"),
     }
-    let changes = tls.changes();
+
+    // Subscribe first, so that a revocation during the handshake is not missed.
+    let tls_changes = tls.changes();
     let handshake = TlsAcceptor::from(tls.server()).accept(stream);
     let (handshake_result, rejected_name) =
         with_rejected_name(during_handshake(slot, handshake)).await;
-    match handshake_result {
-        Some(Ok(stream)) => {
-            let chain = stream.get_ref().1.peer_certificates();
-            let name = chain.and_then(|chain| client_in(chain.first()?));
-            peer.certificate = name.map(Into::into);
-            tls.clients.note(chain.unwrap_or_default());
-            let watched_cert = chain.map(|chain| changes.over(chain.to_vec()));
-            let Some(over) = watched_cert.map_or(Some(None), |over| over.map(Some)) else {
-                tracing::warn!(peer = %address, "cannot read the validity period of a client \
-                                                 certificate");
-                return;
-            };
-            let over = over.map(|over| over.map(CloseReason::Certificate).boxed());
-            let end = CloseReason::wait_for(slot, over, stopping);
-            Box::pin(protocol.connection(Box::new(stream), peer, end)).await;
-        }
-        Some(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
-            let why = explain(&error);
-            let name = rejected_name.unwrap_or_default();
-            if let Some(unlogged) = tls.rejections.note(&name, &why, now_s()) {
-                tracing::warn!(
-                    peer = %address, name, why, unlogged,
-                    "rejected a client during the TLS handshake"
-                );
-            }
-        }
-        Some(Err(error)) => tracing::debug!(peer = %address, %error, "TLS handshake aborted"),
-        None => tracing::debug!(peer = %address, "TLS handshake timed out"),
+    let stream = match handshake_result {
+        Some(Ok(stream)) => stream,
+        Some(Err(error)) => return log_failed_handshake(&tls, address, &error, rejected_name),
+        None => return tracing::debug!(peer = %address, "TLS handshake timed out"),
+    };
+
+    // TLS checks a client certificate only in the handshake, but a connection can outlive it.
+    let mut certificate_end = None;
+    if let Some(chain) = stream.get_ref().1.peer_certificates() {
+        peer.certificate = chain.first().and_then(client_in).map(Into::into);
+        tls.clients.note(chain);
+        let Some(expired_or_revoked) = tls_changes.over(chain.to_vec()) else {
+            tracing::warn!(peer = %address, "cannot read the validity period of a client \
+                                             certificate");
+            return;
+        };
+        certificate_end = Some(expired_or_revoked.map(CloseReason::Certificate).boxed());
+    }
+
+    let end = CloseReason::wait_for(slot, certificate_end, stopping);
+    Box::pin(protocol.connection(Box::new(stream), peer, end)).await;
+}
+
+/// Logs a TLS handshake that failed. `rejected_name` is the name in the client's certificate, if
+/// that certificate was rejected.
+fn log_failed_handshake(
+    tls: &CertStore,
+    address: SocketAddr,
+    error: &io::Error,
+    rejected_name: Option<String>,
+) {
+    // rustls reports its own errors as `InvalidData`. Any other error comes from the socket.
+    if error.kind() != io::ErrorKind::InvalidData {
+        tracing::debug!(peer = %address, %error, "TLS handshake aborted");
+        return;
+    }
+
+    // A rejected client keeps reconnecting, so repetitions of the warning are only counted.
+    let reason = explain(error);
+    let name = rejected_name.unwrap_or_default();
+    if let Some(suppressed) = tls.rejections.note(&name, &reason, now_s()) {
+        tracing::warn!(
+            peer = %address, name, why = reason, unlogged = suppressed,
+            "rejected a client during the TLS handshake"
+        );
     }
 }
 

@@ -9,7 +9,7 @@
 
 use oarlock_core::ids::{LockName, ValidationError};
 use oarlock_text::name_validation;
-use percent_encoding::{percent_decode, percent_decode_str};
+use percent_encoding::{percent_decode, percent_decode_str, percent_encode_byte};
 use smallvec::SmallVec;
 
 /// Parses the lock name at the end of a path. It is percent-decoded exactly once, and `+` is not a
@@ -33,9 +33,9 @@ pub(crate) fn from_path(raw: &str) -> Result<LockName, ValidationError> {
 /// by a URL.
 pub(crate) fn checked(name: &str) -> Result<LockName, ValidationError> {
     if !survives_normalization(name) {
-        let why = "a lock name must not have an empty, `.` or `..` segment between slashes, \
-                   because proxies and clients rewrite such paths";
-        return Err(ValidationError(why.to_owned()));
+        let reason = "a lock name must not have an empty, `.` or `..` segment between slashes, \
+                      because proxies and clients rewrite such paths";
+        return Err(ValidationError(reason.to_owned()));
     }
     LockName::new(name)
 }
@@ -69,7 +69,9 @@ pub(crate) fn from_key(prefix: &str, key: &[u8]) -> Result<LockName, ValidationE
         // Avoids a heap allocation for keys of typical length.
         let mut name = SmallVec::<[u8; 128]>::from_slice(prefix.as_bytes());
         name.extend_from_slice(key.as_bytes());
-        if let Ok(Ok(name)) = std::str::from_utf8(&name).map(LockName::new) {
+        if let Ok(name) = std::str::from_utf8(&name)
+            && let Ok(name) = LockName::new(name)
+        {
             return Ok(name);
         }
     }
@@ -104,17 +106,23 @@ fn escape_segment(segment: &[u8]) -> String {
     if segment.is_empty() {
         return EMPTY_SEGMENT.to_owned();
     }
-    let is_plain = |byte: u8| match byte {
-        b'%' | b'/' => false,
-        // Escape dots in short segments, since `.` and `..` have a special meaning in paths.
-        b'.' => segment.len() > 2,
-        byte => byte.is_ascii_graphic(),
-    };
-    let character = |byte: &u8| match *byte {
-        byte if is_plain(byte) => char::from(byte).to_string(),
-        byte => format!("%{byte:02X}"),
-    };
-    segment.iter().map(character).collect()
+
+    let mut escaped = String::with_capacity(segment.len());
+    for &byte in segment {
+        let is_plain = match byte {
+            b'%' | b'/' => false,
+            // Escape dots in short segments, since `.` and `..` have a special meaning in paths.
+            b'.' => segment.len() > 2,
+            _ => byte.is_ascii_graphic(),
+        };
+        if is_plain {
+            escaped.push(char::from(byte));
+        } else {
+            // The encoder returns `%XX` with upper-case digits.
+            escaped.push_str(percent_encode_byte(byte));
+        }
+    }
+    escaped
 }
 
 #[cfg(test)]
@@ -139,7 +147,7 @@ mod tests {
             assert_eq!(named(key), name);
             assert_eq!(to_key(&name["redis/0/".len()..]), key, "{name}");
         }
-        assert!(from_key("redis/0/", &[b'x'; 600]).is_err(), "it is too long");
+        assert!(from_key("redis/0/", &[b'x'; 600]).is_err(), "the name is too long");
     }
 
     #[test]

@@ -27,10 +27,11 @@ pub(crate) fn with_subject(owner: Owner, caller: &Caller) -> Owner {
 /// Builds an owner from `name` and, if known, the client's address. Control characters are removed
 /// and the name is truncated, so this accepts any input.
 pub(crate) fn owner(name: &str, address: Option<SocketAddr>) -> Owner {
-    let mut short: String = name.chars().filter(|it| !it.is_control()).collect();
-    short.truncate(short.floor_char_boundary(NAME_BYTES_MAX));
+    let mut name: String = name.chars().filter(|character| !character.is_control()).collect();
+    name.truncate(name.floor_char_boundary(NAME_BYTES_MAX));
+
     let address = address.map(|address| address.to_string()).unwrap_or_default();
-    let joined = format!("{} {address}", short.trim());
+    let joined = format!("{} {address}", name.trim());
     let text = if joined.trim().is_empty() { "unknown" } else { joined.trim() };
     Owner::new(text).expect("a short string without control characters is a valid owner")
 }

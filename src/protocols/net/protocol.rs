@@ -101,7 +101,7 @@ impl CloseReason {
     ) -> Self {
         tokio::select! {
             () = slot.expired() => Self::OverLimit,
-            Some(why) = OptionFuture::from(expiry) => why,
+            Some(reason) = OptionFuture::from(expiry) => reason,
             _ = stopping.wait_for(|stopping| *stopping) => Self::Stop,
         }
     }
@@ -113,18 +113,25 @@ impl CloseReason {
         peer: SocketAddr,
         responding: impl Future<Output = T>,
     ) -> Option<T> {
-        let why = match self {
+        let grace = match self {
             Self::Stop => return Some(responding.await),
-            Self::OverLimit => {
-                return tokio::time::timeout(REQUEST_DEADLINE, responding).await.ok();
+            Self::OverLimit => REQUEST_DEADLINE,
+            Self::Killed => KILL_GRACE,
+            Self::Certificate(invalid) => {
+                let reason = match invalid {
+                    CertInvalid::Expired => "expired",
+                    CertInvalid::Revoked => "was revoked",
+                };
+                tracing::info!(
+                    %peer,
+                    "closing a connection because its client certificate {reason}"
+                );
+                CERTIFICATE_GRACE
             }
-            Self::Killed => return tokio::time::timeout(KILL_GRACE, responding).await.ok(),
-            Self::Certificate(CertInvalid::Expired) => "expired",
-            Self::Certificate(CertInvalid::Revoked) => "was revoked",
         };
-        tracing::info!(%peer, "closing a connection because its client certificate {why}");
+
         // A stream or a queue wait would otherwise continue indefinitely.
-        tokio::time::timeout(CERTIFICATE_GRACE, responding).await.ok()
+        tokio::time::timeout(grace, responding).await.ok()
     }
 }
 

@@ -13,7 +13,7 @@
 use std::io;
 use std::mem::MaybeUninit;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -92,20 +92,28 @@ impl TimeoutStream {
         self.deadline_state == (self.client().phase(), true) && self.read_timer.is_elapsed()
     }
 
+    /// Fails once the client has been idle for too long, or is too slow to send a request head.
     fn poll_read_timeout(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // A request has its own deadlines, and its client may wait for a lock without sending.
         let phase = self.client().phase();
-        if phase % 2 == 1 {
+        let is_serving = phase % 2 == 1;
+        if is_serving {
             return Poll::Pending;
         }
-        let in_head = self.head_phase == Some(phase);
-        if self.deadline_state != (phase, in_head) {
-            self.deadline_state = (phase, in_head);
-            let timeout = if in_head { HEAD_TIMEOUT } else { IDLE_TIMEOUT };
+
+        // The deadline is set once for each state. Otherwise a client could extend it forever, by
+        // sending its head byte by byte.
+        let is_in_head = self.head_phase == Some(phase);
+        if self.deadline_state != (phase, is_in_head) {
+            self.deadline_state = (phase, is_in_head);
+            let timeout = if is_in_head { HEAD_TIMEOUT } else { IDLE_TIMEOUT };
             self.read_deadline = Instant::now() + timeout;
             if self.read_deadline < self.read_timer.deadline() {
                 self.read_timer.as_mut().reset(self.read_deadline);
             }
         }
+
+        // The timer is not reset when the deadline moves later, so it may fire too early.
         while self.read_timer.as_mut().poll(context).is_ready() {
             if self.read_timer.deadline() >= self.read_deadline {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
@@ -115,18 +123,21 @@ impl TimeoutStream {
         Poll::Pending
     }
 
+    /// Returns the result of polling a write, or `TimedOut` if writes have blocked for too long.
     fn apply_write_timeout<T>(
         &mut self,
         context: &mut Context<'_>,
-        wrote: Poll<io::Result<T>>,
+        result: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        if wrote.is_ready() {
+        if result.is_ready() {
             self.write_timer = None;
-            return wrote;
+            return result;
         }
+
         let timeout = self.write_timeout.slow_reader_timeout().unwrap_or(WRITE_TIMEOUT);
         let timer = self.write_timer.get_or_insert_with(|| Box::pin(sleep(timeout)));
-        timer.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()))
+        ready!(timer.as_mut().poll(context));
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 
     /// Reads ahead while a request is being served, in order to detect EOF. Returns `Ready` if the
@@ -153,23 +164,28 @@ impl AsyncRead for TimeoutStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
-        let read = if self.read_ahead.is_empty() {
+        // Input that was read ahead precedes the input that is still in the socket.
+        let filled_before = buffer.filled().len();
+        let result = if self.read_ahead.is_empty() {
             Pin::new(&mut self.stream).poll_read(context, buffer)
         } else {
             let length = self.read_ahead.len().min(buffer.remaining());
             let rest = self.read_ahead.split_off(length);
-            buffer.put_slice(&std::mem::replace(&mut self.read_ahead, rest));
+            buffer.put_slice(&self.read_ahead);
+            self.read_ahead = rest;
             Poll::Ready(Ok(()))
         };
-        if read.is_pending() {
+        if result.is_pending() {
             return self.poll_read_timeout(context);
         }
+
+        // Bytes that arrive between two requests belong to a head, which has the shorter timeout.
         let phase = self.client().phase();
-        if phase.is_multiple_of(2) && buffer.filled().len() > before {
+        let is_between_requests = phase.is_multiple_of(2);
+        if is_between_requests && buffer.filled().len() > filled_before {
             self.head_phase = Some(phase);
         }
-        read
+        result
     }
 }
 
@@ -179,8 +195,8 @@ impl AsyncWrite for TimeoutStream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let wrote = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.apply_write_timeout(context, wrote)
+        let result = Pin::new(&mut self.stream).poll_write(context, bytes);
+        self.apply_write_timeout(context, result)
     }
 
     fn poll_write_vectored(
@@ -188,8 +204,8 @@ impl AsyncWrite for TimeoutStream {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let wrote = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
-        self.apply_write_timeout(context, wrote)
+        let result = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
+        self.apply_write_timeout(context, result)
     }
 
     fn is_write_vectored(&self) -> bool {
