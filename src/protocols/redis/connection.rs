@@ -80,17 +80,23 @@ impl<R: Replicator> Protocol for Redis<R> {
         if peer.slot.is_over_limit() {
             return reject(stream, "ERR max number of clients reached").await;
         }
+
         let mut session = Box::pin(Session::new(self.0, peer)).await;
         let mut stream = WatchedStream::new(stream, session.client.clone());
         let registration = Arc::clone(session.registration());
         let is_stopping = AtomicBool::new(false);
         let end = pin!(end_or_kill(end, &registration, &is_stopping));
+
+        // If the client may still be sending, its input is drained. Closing a socket with unread
+        // input resets the connection, and the client would lose its last replies.
         let drain_timeout = match serve(&mut session, &mut stream, end, &is_stopping).await {
             Ending::Disconnected => return,
             Ending::ProtocolError => DRAIN_TIMEOUT,
             Ending::Closing if session.shared.service.is_stopping() => STOP_DRAIN_TIMEOUT,
             Ending::Closing => Duration::ZERO,
         };
+
+        // During the drain, the client no longer counts as a subscriber or appears in CLIENT LIST.
         drop(session);
         Box::pin(shut_down(stream, drain_timeout)).await;
     }
@@ -116,6 +122,13 @@ enum Ending {
     Closing,
 }
 
+/// The complete commands that have arrived on a connection.
+struct ParsedBatch {
+    requests: OneOrMany<RawCommand>,
+    /// The reply to malformed input that follows these commands.
+    protocol_error: Option<Reply>,
+}
+
 /// Executes the commands of a connection until it ends. `end` sets `is_stopping`.
 async fn serve<R: Replicator>(
     session: &mut Session<R>,
@@ -128,35 +141,38 @@ async fn serve<R: Replicator>(
     let mut input = InputBuffer::default();
     let mut out = Vec::new();
     loop {
+        // A stopping node closes the connection as soon as that interrupts nothing.
         let was_stopping = is_stopping.load(Ordering::Acquire);
         let is_between_commands = input.bytes.is_empty() && !parser.is_mid_command();
         if was_stopping && is_between_commands && session.is_at_rest() {
             return Ending::Closing;
         }
-        out.clear();
+
         // Do not let an idle connection retain the buffer of a large reply.
+        out.clear();
         out.shrink_to(RETAINED_REPLY_BYTES);
         input.is_unauthenticated = session.must_authenticate();
-        let batch = tokio::select! {
+
+        let read_result = tokio::select! {
             biased;
-            batch = next_batch(stream, &mut parser, &mut input) => Some(batch),
-            received = session.messages(&mut out) => match received {
-                Ok(()) => None,
-                Err(why) => {
-                    tracing::debug!(peer = %address, why, "closing a Redis subscription");
+            read_result = next_batch(stream, &mut parser, &mut input) => read_result,
+            received = session.messages(&mut out) => {
+                // The subscriber may miss messages from here on, and only a disconnect shows that.
+                if let Err(reason) = received {
+                    tracing::debug!(peer = %address, why = reason, "closing a Redis subscription");
                     return Ending::Closing;
                 }
-            },
-            _why = end.as_mut() => return Ending::Closing,
+                if write(stream, &mut input, &out).await.is_err() {
+                    return Ending::Disconnected;
+                }
+                continue;
+            }
+            _reason = end.as_mut() => return Ending::Closing,
+            // The shutdown has just started, and the connection may be at rest already.
             () = until_set(is_stopping), if !was_stopping => continue,
         };
-        let Some(batch) = batch else {
-            match write(stream, &mut input, &out).await {
-                Ok(()) => continue,
-                Err(_client_is_gone) => return Ending::Disconnected,
-            }
-        };
-        let batch = match batch {
+
+        let batch = match read_result {
             Ok(batch) => batch,
             Err(error) => {
                 tracing::debug!(peer = %address, %error, "failed to read Redis commands");
@@ -167,6 +183,7 @@ async fn serve<R: Replicator>(
                 return Ending::Disconnected;
             }
         };
+
         let responding = respond(session, stream, &mut input, &mut out, batch, end.as_mut());
         if let Some(ending) = responding.await {
             return ending;
@@ -183,36 +200,46 @@ async fn respond<R: Replicator>(
     stream: &mut WatchedStream,
     input: &mut InputBuffer,
     out: &mut Vec<u8>,
-    (requests, protocol_error): (OneOrMany<RawCommand>, Option<Reply>),
+    ParsedBatch { requests, protocol_error }: ParsedBatch,
     mut end: Pin<&mut (impl Future<Output = CloseReason> + Send)>,
 ) -> Option<Ending> {
     let mut requests = requests.into_iter();
-    loop {
+
+    // Each round executes commands until their replies are large. Most batches need one round.
+    let must_close = loop {
         let reading = read_ahead(stream, input);
         let has_ended = execute_batch(session, &mut requests, out, reading, end.as_mut()).await;
-        let is_complete = requests.as_slice().is_empty();
-        // After a missing reply, the client would take the error for that reply.
+        let has_executed_all = requests.as_slice().is_empty();
+
+        // Clients match replies to commands by their order. The protocol error is therefore sent
+        // only after a reply to every command, or the client would take it for a missing one.
         if let Some(protocol_error) = &protocol_error
-            && is_complete
+            && has_executed_all
             && !session.is_interrupted()
         {
             protocol_error.write(session.info.version, out);
         }
+
         if let Err(error) = write(stream, input, out).await {
             session.report_unread_replies();
             tracing::debug!(peer = %session.peer.address, %error, "failed to write Redis replies");
             return Some(Ending::Disconnected);
         }
 
-        let is_closing = has_ended || session.is_closing || session.is_interrupted();
-        if is_closing || is_complete {
-            return match protocol_error {
-                Some(_) => Some(Ending::ProtocolError),
-                None => is_closing.then_some(Ending::Closing),
-            };
+        // No further command runs after `end` has completed, the client has sent QUIT, or the
+        // shutdown has rejected a command.
+        let must_close = has_ended || session.is_closing || session.is_interrupted();
+        if must_close || has_executed_all {
+            break must_close;
         }
         out.clear();
+    };
+
+    // After malformed input, the start of the next command is unknown.
+    if protocol_error.is_some() {
+        return Some(Ending::ProtocolError);
     }
+    must_close.then_some(Ending::Closing)
 }
 
 /// Completes when the listener closes the connection, or another client runs CLIENT KILL on it. At
@@ -222,15 +249,16 @@ async fn end_or_kill(
     registration: &RegisteredClient,
     is_stopping: &AtomicBool,
 ) -> CloseReason {
-    let why = tokio::select! {
-        why = end => why,
+    let reason = tokio::select! {
+        reason = end => reason,
         () = registration.killed.notified() => CloseReason::Killed,
     };
-    if matches!(why, CloseReason::Stop) {
+
+    if matches!(reason, CloseReason::Stop) {
         is_stopping.store(true, Ordering::Release);
         Box::pin(sleep(LAST_REQUEST_WAIT)).await;
     }
-    why
+    reason
 }
 
 /// Completes if the flag is set. It registers no waker, so it must be polled after the future of
@@ -266,11 +294,13 @@ async fn execute_batch<R: Replicator>(
         }
         session.client.end_request();
     });
+
     tokio::select! {
         biased;
         () = executing.as_mut() => false,
-        why = end => {
-            let _ = why.finish_response(address, executing).await;
+        reason = end => {
+            // The commands may have taken effect already, so they get time to finish and reply.
+            let _ = reason.finish_response(address, executing).await;
             true
         }
     }
@@ -290,6 +320,7 @@ fn poll_read_ahead<S: AsyncRead + Unpin>(
 ) -> Poll<io::Result<usize>> {
     let bytes_max =
         if input.is_unauthenticated { UNAUTHENTICATED_BYTES_MAX } else { READ_AHEAD_BYTES_MAX };
+    // No waker is needed. Only this task consumes the input, and it then reads again.
     if input.bytes.len() >= bytes_max {
         return Poll::Pending;
     }
@@ -309,9 +340,10 @@ async fn shut_down(mut stream: WatchedStream, drain_timeout: Duration) {
     }
 }
 
-async fn reject<S: AsyncWrite + Unpin>(mut stream: S, why: &str) {
+/// Sends an error to a client that is not served, and closes its connection.
+async fn reject<S: AsyncWrite + Unpin>(mut stream: S, message: &str) {
     let mut out = Vec::new();
-    Reply::error(why).write(RespVersion::Resp2, &mut out);
+    Reply::error(message).write(RespVersion::Resp2, &mut out);
     let sending = async {
         stream.write_all(&out).await?;
         stream.shutdown().await
@@ -319,15 +351,15 @@ async fn reject<S: AsyncWrite + Unpin>(mut stream: S, why: &str) {
     let _ = timeout(Duration::from_secs(1), sending).await;
 }
 
-/// Waits for at least one command, and returns the complete commands that have arrived. If a
-/// protocol error follows them, its reply is returned too. Fails at EOF.
+/// Waits for at least one command or a protocol error, and returns the complete commands that have
+/// arrived. Fails at EOF.
 async fn next_batch<S: AsyncRead + Unpin>(
     stream: &mut S,
     parser: &mut Parser,
     input: &mut InputBuffer,
-) -> io::Result<(OneOrMany<RawCommand>, Option<Reply>)> {
+) -> io::Result<ParsedBatch> {
     let mut requests = OneOrMany::new();
-    let mut deadline: Option<Instant> = None;
+    let mut command_deadline: Option<Instant> = None;
     loop {
         while requests.len() < BATCH_MAX {
             match parser.next(&mut input.bytes) {
@@ -338,25 +370,30 @@ async fn next_batch<S: AsyncRead + Unpin>(
                 }
                 Ok(Some(request)) => requests.push(request),
                 Ok(None) => break,
-                Err(protocol_error) => return Ok((requests, Some(protocol_error))),
+                Err(error) => return Ok(ParsedBatch { requests, protocol_error: Some(error) }),
             }
         }
         if !requests.is_empty() {
-            return Ok((requests, None));
+            return Ok(ParsedBatch { requests, protocol_error: None });
         }
+
+        // A client without a credential must not make the node buffer a command of a megabyte.
         if input.is_unauthenticated && input.bytes.len() > UNAUTHENTICATED_BYTES_MAX {
-            let protocol_error = Reply::error("ERR Protocol error: command too long before AUTH");
-            return Ok((requests, Some(protocol_error)));
+            let error = Reply::error("ERR Protocol error: command too long before AUTH");
+            return Ok(ParsedBatch { requests, protocol_error: Some(error) });
         }
-        input.bytes.reserve(READ_BYTES);
+
         // Clients keep idle connections open for hours, so only a partial command has a deadline.
-        let read = if parser.is_mid_command() || !input.bytes.is_empty() {
-            let until = *deadline.get_or_insert_with(|| Instant::now() + COMMAND_TIMEOUT);
-            timeout_at(until, stream.read_buf(&mut input.bytes)).await?
+        input.bytes.reserve(READ_BYTES);
+        let has_partial_command = parser.is_mid_command() || !input.bytes.is_empty();
+        let bytes_read = if has_partial_command {
+            let deadline =
+                *command_deadline.get_or_insert_with(|| Instant::now() + COMMAND_TIMEOUT);
+            timeout_at(deadline, stream.read_buf(&mut input.bytes)).await??
         } else {
-            stream.read_buf(&mut input.bytes).await
+            stream.read_buf(&mut input.bytes).await?
         };
-        if read? == 0 {
+        if bytes_read == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }
@@ -370,7 +407,7 @@ async fn write<S: AsyncRead + AsyncWrite + Unpin>(
     mut out: &[u8],
 ) -> io::Result<()> {
     while !out.is_empty() {
-        let step = poll_fn(|context| {
+        let writing = poll_fn(|context| {
             if let Poll::Ready(written) = Pin::new(&mut *stream).poll_write(context, out) {
                 return Poll::Ready(written);
             }
@@ -378,11 +415,12 @@ async fn write<S: AsyncRead + AsyncWrite + Unpin>(
             while matches!(poll_read_ahead(stream, input, context), Poll::Ready(Ok(1..))) {}
             Poll::Pending
         });
-        match timeout(WRITE_TIMEOUT, step).await? {
-            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-            Ok(written) => out.advance(written),
-            Err(error) => return Err(error),
+
+        let bytes_written = timeout(WRITE_TIMEOUT, writing).await??;
+        if bytes_written == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
         }
+        out.advance(bytes_written);
     }
     stream.flush().await
 }

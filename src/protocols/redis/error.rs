@@ -47,7 +47,7 @@ impl From<ServiceError> for Reply {
             }
             ServiceError::OverQuota { .. } | ServiceError::NotUpgraded => format!("ERR {error}"),
             ServiceError::Unauthenticated(_) => return unauthenticated(),
-            ServiceError::Forbidden(why) => format!("NOPERM {why}"),
+            ServiceError::Forbidden(reason) => format!("NOPERM {reason}"),
         })
     }
 }
@@ -85,13 +85,15 @@ pub(super) fn failed_write(outcome: &Outcome) -> Reply {
 }
 
 /// Builds the error for a subcommand that did not match, as in `CLIENT FOO`: a wrong argument count
-/// if `word` is in `known`, and an unknown subcommand otherwise.
-pub(super) fn subcommand(command: &str, known: &[&str], word: &[u8]) -> Reply {
-    if let Some(known) = known.iter().find(|known| word.eq_ignore_ascii_case(known.as_bytes())) {
-        return wrong_arity(format!("{command}|{known}").as_bytes());
+/// if `name` is in `supported`, and an unknown subcommand otherwise.
+pub(super) fn subcommand(command: &str, supported: &[&str], name: &[u8]) -> Reply {
+    for subcommand in supported {
+        if name.eq_ignore_ascii_case(subcommand.as_bytes()) {
+            return wrong_arity(format!("{command}|{subcommand}").as_bytes());
+        }
     }
-    let word = String::from_utf8_lossy(word);
-    Reply::Error(format!("ERR unknown subcommand '{word}'. Try {command} HELP."))
+    let name = String::from_utf8_lossy(name);
+    Reply::Error(format!("ERR unknown subcommand '{name}'. Try {command} HELP."))
 }
 
 /// Suggests the oarlock equivalent of an unsupported Redis administration command.
@@ -109,22 +111,26 @@ fn suggested_alternative(request: &[Bytes]) -> Option<&'static str> {
 /// to fall back to other commands.
 pub(super) fn unknown(request: &[Bytes]) -> Reply {
     const ECHOED_BYTES_MAX: usize = 128;
+
     if let Some(alternative) = suggested_alternative(request) {
         let name = String::from_utf8_lossy(&request[0]).to_uppercase();
         return Reply::Error(format!("ERR unknown command '{name}': {alternative}"));
     }
-    let truncate = |text: &[u8], capacity: usize| {
-        String::from_utf8_lossy(text.get(..capacity).unwrap_or(text)).into_owned()
-    };
+
+    // The limit applies to all arguments together, including their quotes.
     let mut arguments = String::new();
     for argument in request.iter().skip(1) {
-        let Some(capacity) =
-            ECHOED_BYTES_MAX.checked_sub(arguments.len()).filter(|capacity| *capacity > 0)
-        else {
+        if arguments.len() >= ECHOED_BYTES_MAX {
             break;
-        };
-        arguments = format!("{arguments}'{}' ", truncate(argument, capacity));
+        }
+        let argument = truncated(argument, ECHOED_BYTES_MAX - arguments.len());
+        arguments = format!("{arguments}'{argument}' ");
     }
-    let command = request.first().map(|name| truncate(name, ECHOED_BYTES_MAX)).unwrap_or_default();
+
+    let command = request.first().map(|name| truncated(name, ECHOED_BYTES_MAX)).unwrap_or_default();
     Reply::Error(format!("ERR unknown command '{command}', with args beginning with: {arguments}"))
+}
+
+fn truncated(text: &[u8], bytes_max: usize) -> String {
+    String::from_utf8_lossy(text.get(..bytes_max).unwrap_or(text)).into_owned()
 }

@@ -10,33 +10,39 @@ pub(super) fn is_match(pattern: &[u8], key: &[u8]) -> bool {
 /// Like [`is_match`], but subtracts a step for each pattern byte that it examines. Returns `None`
 /// if the steps run out.
 pub(super) fn match_within(pattern: &[u8], key: &[u8], steps_left: &mut usize) -> Option<bool> {
-    let mut at = 0;
-    let mut read = 0;
+    let mut pattern_index = 0;
+    let mut key_index = 0;
     // Backtracking point: the index of the last star, and of the first key byte that it has not
     // consumed.
-    let mut star: Option<(usize, usize)> = None;
-    while read < key.len() {
+    let mut last_star: Option<(usize, usize)> = None;
+
+    while let Some(&byte) = key.get(key_index) {
         // A class can extend to the end of the pattern.
-        let steps = if pattern.get(at) == Some(&b'[') { pattern.len() - at } else { 1 };
+        let rest = pattern.get(pattern_index..).unwrap_or_default();
+        let steps = if rest.first() == Some(&b'[') { rest.len() } else { 1 };
         *steps_left = steps_left.checked_sub(steps)?;
-        if pattern.get(at) == Some(&b'*') {
-            star = Some((at, read));
-            at += 1;
-            continue;
-        }
-        let matched =
-            pattern.get(at..).zip(key.get(read)).and_then(|(rest, byte)| match_byte(rest, *byte));
-        match (matched, star) {
-            (Some(length), _) => (at, read) = (at + length, read + 1),
-            (None, Some((star_at, covered))) => {
-                star = Some((star_at, covered + 1));
-                (at, read) = (star_at + 1, covered + 1);
-            }
-            (None, None) => return Some(false),
+
+        if rest.first() == Some(&b'*') {
+            // A star first consumes nothing.
+            last_star = Some((pattern_index, key_index));
+            pattern_index += 1;
+        } else if let Some(element_length) = match_byte(rest, byte) {
+            pattern_index += element_length;
+            key_index += 1;
+        } else if let Some((star_index, first_unconsumed)) = last_star {
+            // Try the rest of the pattern again, after the star has consumed one more byte.
+            pattern_index = star_index + 1;
+            key_index = first_unconsumed + 1;
+            last_star = Some((star_index, key_index));
+        } else {
+            return Some(false);
         }
     }
-    *steps_left = steps_left.checked_sub(1 + pattern.len().saturating_sub(at))?;
-    Some(pattern.get(at..).is_none_or(|rest| rest.iter().all(|byte| *byte == b'*')))
+
+    // The key has ended, and only stars can match nothing.
+    let rest = pattern.get(pattern_index..).unwrap_or_default();
+    *steps_left = steps_left.checked_sub(1 + rest.len())?;
+    Some(rest.iter().all(|byte| *byte == b'*'))
 }
 
 /// Matches one byte against the first element of `pattern`, and returns that element's length.
@@ -45,35 +51,39 @@ fn match_byte(pattern: &[u8], byte: u8) -> Option<usize> {
         [] => None,
         [b'?', ..] => Some(1),
         [b'\\', escaped, ..] => (*escaped == byte).then_some(2),
-        [b'[', set @ ..] => match_class(set, byte).map(|length| length + 1),
+        [b'[', class @ ..] => match_class(class, byte).map(|length| length + 1),
         [plain, ..] => (*plain == byte).then_some(1),
     }
 }
 
-/// Matches one byte against a character class, and returns the class's length including `]`.
-fn match_class(set: &[u8], byte: u8) -> Option<usize> {
-    let is_inverted = set.first() == Some(&b'^');
-    let mut at = usize::from(is_inverted);
-    let mut is_in = false;
-    while let Some(&first) = set.get(at) {
-        at += 1;
+/// Matches one byte against a character class, which starts after its `[`. Returns the class's
+/// length including `]`. A class without `]` extends to the end of the pattern.
+fn match_class(class: &[u8], byte: u8) -> Option<usize> {
+    let is_inverted = class.first() == Some(&b'^');
+    let mut index = usize::from(is_inverted);
+    let mut contains_byte = false;
+
+    while let Some(mut first) = class.get(index).copied() {
+        index += 1;
         if first == b']' {
             break;
         }
-        let first = if first == b'\\' {
-            at += 1;
-            *set.get(at - 1)?
+        if first == b'\\' {
+            // A class that ends in a backslash matches nothing.
+            first = *class.get(index)?;
+            index += 1;
+        }
+
+        if let Some(&[b'-', last]) = class.get(index..index + 2) {
+            // The bounds of a range may be in either order.
+            contains_byte |= (first.min(last)..=first.max(last)).contains(&byte);
+            index += 2;
         } else {
-            first
-        };
-        if let (Some(b'-'), Some(&last)) = (set.get(at), set.get(at + 1)) {
-            at += 2;
-            is_in |= (first.min(last)..=first.max(last)).contains(&byte);
-        } else {
-            is_in |= first == byte;
+            contains_byte |= first == byte;
         }
     }
-    (is_in != is_inverted).then_some(at)
+
+    (contains_byte != is_inverted).then_some(index)
 }
 
 #[cfg(test)]

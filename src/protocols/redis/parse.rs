@@ -35,21 +35,21 @@ pub(super) type RawCommand = Vec<Bytes>;
 #[derive(Debug, Default)]
 pub(super) struct Parser {
     /// Number of arguments still to be parsed, or `None` between commands.
-    remaining: Option<usize>,
+    arguments_left: Option<usize>,
     /// Length of the next argument, once its header has been parsed.
-    length: Option<usize>,
+    argument_length: Option<usize>,
     /// Buffer ranges of the arguments parsed so far.
     arguments: SmallVec<[Range<usize>; INLINE_ARGUMENTS]>,
     /// Offset of the first unparsed byte in the buffer.
-    at: usize,
+    offset: usize,
     /// Total size of the arguments so far.
-    bytes: usize,
+    command_bytes: usize,
 }
 
 impl Parser {
     /// Returns true if a command has been partially parsed.
     pub(super) fn is_mid_command(&self) -> bool {
-        self.remaining.is_some()
+        self.arguments_left.is_some()
     }
 
     /// Removes the next complete command from `buffer`, or returns `None` if more input is needed.
@@ -57,56 +57,41 @@ impl Parser {
     /// After an error the connection must be closed, because the start of the next command is
     /// unknown.
     pub(super) fn next(&mut self, buffer: &mut BytesMut) -> Result<Option<RawCommand>, Reply> {
-        loop {
-            let rest = buffer.get(self.at..).unwrap_or_default();
-            let Some(remaining) = self.remaining else {
-                match rest.first() {
+        // Find the start of a command. Empty arrays and empty lines are skipped.
+        while !self.is_mid_command() {
+            let unparsed = self.unparsed(buffer);
+            match unparsed.first() {
+                None => return Ok(None),
+                Some(b'*') => {
+                    let header = parse_header(unparsed, "invalid multibulk length")?;
+                    let Some((count, header_length)) = header else { return Ok(None) };
+                    self.offset += header_length;
+                    self.start_array(count, buffer)?;
+                }
+                Some(_) => match inline_command(buffer)? {
                     None => return Ok(None),
-                    Some(b'*') => {
-                        let Some((count, length)) = number(rest, "invalid multibulk length")?
-                        else {
-                            return Ok(None);
-                        };
-                        self.at += length;
-                        self.begin(count, buffer)?;
-                    }
-                    Some(_) => match inline_command(buffer)? {
-                        None => return Ok(None),
-                        // Some clients send empty lines to keep the connection alive.
-                        Some(words) if words.is_empty() => {}
-                        Some(words) => return Ok(Some(words)),
-                    },
-                }
-                continue;
-            };
-            if remaining == 0 {
-                return Ok(Some(self.end(buffer)));
+                    // Some clients send empty lines to keep the connection alive.
+                    Some(words) if words.is_empty() => {}
+                    Some(words) => return Ok(Some(words)),
+                },
             }
-            let Some(length) = self.length else {
-                if let Some(other) = rest.first().filter(|first| **first != b'$') {
-                    let found = char::from(*other);
-                    return Err(error(&format!("expected '$', got '{found}'")));
-                }
-                match number(rest, "invalid bulk length")? {
-                    None => return Ok(None),
-                    Some((argument, length)) => {
-                        self.at += length;
-                        self.expect(argument)?;
-                    }
-                }
-                continue;
-            };
-            // The two terminator bytes after the argument are skipped without being checked.
-            if rest.len() < length + 2 {
-                return Ok(None);
-            }
-            self.arguments.push(self.at..self.at + length);
-            self.at += length + 2;
-            (self.length, self.remaining) = (None, Some(remaining - 1));
         }
+
+        while let Some(arguments_left @ 1..) = self.arguments_left {
+            let Some(argument) = self.next_argument(buffer)? else { return Ok(None) };
+            self.arguments.push(argument);
+            self.arguments_left = Some(arguments_left - 1);
+        }
+        Ok(Some(self.finish_command(buffer)))
     }
 
-    fn begin(&mut self, count: i64, buffer: &mut BytesMut) -> Result<(), Reply> {
+    fn unparsed<'a>(&self, buffer: &'a [u8]) -> &'a [u8] {
+        buffer.get(self.offset..).unwrap_or_default()
+    }
+
+    /// Starts a command whose header announces `count` arguments.
+    fn start_array(&mut self, count: i64, buffer: &mut BytesMut) -> Result<(), Reply> {
+        // A negative count is treated like an empty array.
         let count = usize::try_from(count).unwrap_or(0);
         if count > COUNT_MAX {
             return Err(error("invalid multibulk length"));
@@ -114,125 +99,170 @@ impl Parser {
         if count > ARGUMENTS_MAX {
             return Err(error(&format!("a command can have at most {ARGUMENTS_MAX} arguments")));
         }
-        self.bytes = 0;
+
+        self.command_bytes = 0;
         if count == 0 {
             // An empty array is ignored and gets no reply.
-            buffer.advance(std::mem::take(&mut self.at));
+            buffer.advance(std::mem::take(&mut self.offset));
         } else {
-            self.remaining = Some(count);
+            self.arguments_left = Some(count);
         }
         Ok(())
     }
 
-    fn expect(&mut self, length: i64) -> Result<(), Reply> {
+    /// Returns the range of the next argument in `buffer`, or `None` if more input is needed.
+    fn next_argument(&mut self, buffer: &[u8]) -> Result<Option<Range<usize>>, Reply> {
+        // An earlier call may have parsed the header, and then run out of input.
+        if self.argument_length.is_none() {
+            self.argument_length = self.argument_header(buffer)?;
+        }
+        let Some(length) = self.argument_length else { return Ok(None) };
+
+        // The two terminator bytes after the argument are skipped without being checked.
+        if self.unparsed(buffer).len() < length + 2 {
+            return Ok(None);
+        }
+        let argument = self.offset..self.offset + length;
+        self.offset += length + 2;
+        self.argument_length = None;
+        Ok(Some(argument))
+    }
+
+    /// Parses a header such as `$5`. Returns the length that it announces, or `None` if more input
+    /// is needed.
+    fn argument_header(&mut self, buffer: &[u8]) -> Result<Option<usize>, Reply> {
+        let unparsed = self.unparsed(buffer);
+        if let Some(&first) = unparsed.first()
+            && first != b'$'
+        {
+            return Err(error(&format!("expected '$', got '{}'", char::from(first))));
+        }
+
+        let header = parse_header(unparsed, "invalid bulk length")?;
+        let Some((length, header_length)) = header else { return Ok(None) };
+        self.offset += header_length;
+
+        // The limits are checked now, so that an oversized argument is never buffered.
         let Ok(length @ ..=BULK_BYTES_MAX) = usize::try_from(length) else {
             return Err(error("invalid bulk length"));
         };
-        self.bytes = self.bytes.saturating_add(length);
-        if self.bytes > COMMAND_BYTES_MAX {
+        self.command_bytes = self.command_bytes.saturating_add(length);
+        if self.command_bytes > COMMAND_BYTES_MAX {
             return Err(error(&format!(
                 "a command must be at most {COMMAND_BYTES_MAX} bytes long"
             )));
         }
-        self.length = Some(length);
-        Ok(())
+        Ok(Some(length))
     }
 
     /// Splits the completed command off the buffer.
-    fn end(&mut self, buffer: &mut BytesMut) -> RawCommand {
-        self.remaining = None;
-        let command = buffer.split_to(std::mem::take(&mut self.at)).freeze();
+    fn finish_command(&mut self, buffer: &mut BytesMut) -> RawCommand {
+        self.arguments_left = None;
+        let command = buffer.split_to(std::mem::take(&mut self.offset)).freeze();
         let arguments = std::mem::take(&mut self.arguments);
         arguments.into_iter().map(|argument| command.slice(argument)).collect()
     }
 }
 
-fn error(why: &str) -> Reply {
-    Reply::Error(format!("ERR Protocol error: {why}"))
+fn error(reason: &str) -> Reply {
+    Reply::Error(format!("ERR Protocol error: {reason}"))
 }
 
 /// Returns the first line without its terminator, and its length including the terminator. Returns
 /// `None` if the line is incomplete.
-fn line<'a>(text: &'a [u8], too_long: &str) -> Result<Option<(&'a [u8], usize)>, Reply> {
-    let begin = &text[..text.len().min(LINE_BYTES_MAX)];
-    let Some(end) = begin.iter().position(|byte| *byte == b'\n') else {
+fn first_line<'a>(text: &'a [u8], if_too_long: &str) -> Result<Option<(&'a [u8], usize)>, Reply> {
+    let searched = &text[..text.len().min(LINE_BYTES_MAX)];
+    let Some(end) = searched.iter().position(|byte| *byte == b'\n') else {
         let is_too_long = text.len() >= LINE_BYTES_MAX;
-        return if is_too_long { Err(error(too_long)) } else { Ok(None) };
+        return if is_too_long { Err(error(if_too_long)) } else { Ok(None) };
     };
-    let line = &begin[..end];
+    let line = &searched[..end];
     Ok(Some((line.strip_suffix(b"\r").unwrap_or(line), end + 1)))
 }
 
-/// Parses a header such as `*3` or `$5`. Returns the number and the length of the line.
-fn number(text: &[u8], invalid: &str) -> Result<Option<(i64, usize)>, Reply> {
-    let Some((line, length)) = line(text, invalid)? else { return Ok(None) };
-    let number = line.get(1..).and_then(canonical_integer).ok_or_else(|| error(invalid))?;
+/// Parses a header such as `*3` or `$5`. Returns the number and the length of the line, or `None`
+/// if the line is incomplete.
+fn parse_header(text: &[u8], if_invalid: &str) -> Result<Option<(i64, usize)>, Reply> {
+    let Some((line, length)) = first_line(text, if_invalid)? else { return Ok(None) };
+    let number = line.get(1..).and_then(canonical_integer).ok_or_else(|| error(if_invalid))?;
     Ok(Some((number, length)))
 }
 
 /// Parses an inline command: words separated by spaces, with shell-like quoting.
 fn inline_command(buffer: &mut BytesMut) -> Result<Option<RawCommand>, Reply> {
-    let Some((line, length)) = line(buffer, "too big inline request")? else { return Ok(None) };
+    let Some((line, length)) = first_line(buffer, "too big inline request")? else {
+        return Ok(None);
+    };
+
     let mut words = Vec::new();
     let mut rest = line.trim_ascii_start();
     while !rest.is_empty() {
-        let (word, after) = word(rest).ok_or_else(|| error("unbalanced quotes in request"))?;
+        let Some((word, after_word)) = split_word(rest) else {
+            return Err(error("unbalanced quotes in request"));
+        };
         words.push(word.into());
-        rest = after.trim_ascii_start();
+        rest = after_word.trim_ascii_start();
     }
+
     buffer.advance(length);
     Ok(Some(words))
 }
 
 /// Splits off the first word. Returns `None` if a quote is unterminated, or if a closing quote is
 /// not followed by whitespace.
-fn word(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
+fn split_word(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     let mut word = Vec::new();
-    let mut quote = None;
-    let mut at = 0;
-    while let Some(&byte) = text.get(at) {
-        at += 1;
-        match (quote, byte) {
-            (None, b'"' | b'\'') => quote = Some(byte),
-            (None, byte) if byte.is_ascii_whitespace() || byte == 0 => break,
-            (Some(open), byte) if byte == open => {
-                let next = text.get(at);
-                let rest = text.get(at..).unwrap_or_default();
-                return next.is_none_or(u8::is_ascii_whitespace).then_some((word, rest));
+    let mut open_quote = None;
+    let mut rest = text;
+    while let Some((&byte, tail)) = rest.split_first() {
+        rest = tail;
+        match (open_quote, byte) {
+            (None, b'"' | b'\'') => open_quote = Some(byte),
+            (None, _) if byte.is_ascii_whitespace() || byte == 0 => break,
+            (Some(quote), _) if byte == quote => {
+                let ends_word = rest.first().is_none_or(u8::is_ascii_whitespace);
+                return ends_word.then_some((word, rest));
             }
-            (Some(b'\''), b'\\') if text.get(at) == Some(&b'\'') => {
+            // Within single quotes, only the quote itself can be escaped.
+            (Some(b'\''), b'\\') if rest.starts_with(b"'") => {
                 word.push(b'\'');
-                at += 1;
+                rest = &rest[1..];
             }
             (Some(b'"'), b'\\') => {
-                let (escaped, length) = escaped(text.get(at..)?)?;
-                word.push(escaped);
-                at += length;
+                let (decoded, length) = decode_escape(rest)?;
+                word.push(decoded);
+                rest = &rest[length..];
             }
-            (_, byte) => word.push(byte),
+            _ => word.push(byte),
         }
     }
-    quote.is_none().then(|| (word, text.get(at..).unwrap_or_default()))
+    open_quote.is_none().then_some((word, rest))
 }
 
-/// Decodes the escape sequence after a backslash. Returns the byte and the sequence's length.
-fn escaped(text: &[u8]) -> Option<(u8, usize)> {
-    let digit = |at: usize| {
-        let digit = char::from(*text.get(at)?).to_digit(16)?;
-        u8::try_from(digit).ok()
+/// Decodes the escape sequence after a backslash. Returns the byte and the sequence's length, or
+/// `None` if the line ends with the backslash.
+fn decode_escape(text: &[u8]) -> Option<(u8, usize)> {
+    if let [b'x', high, low, ..] = text
+        && let Some(high) = hex_digit(*high)
+        && let Some(low) = hex_digit(*low)
+    {
+        return Some((16 * high + low, 3));
+    }
+
+    let byte = match *text.first()? {
+        b'n' => b'\n',
+        b'r' => b'\r',
+        b't' => b'\t',
+        // Backspace and bell.
+        b'b' => 8,
+        b'a' => 7,
+        other => other,
     };
-    Some(match *text.first()? {
-        b'x' => match (digit(1), digit(2)) {
-            (Some(high), Some(low)) => (16 * high + low, 3),
-            (Some(_) | None, _) => (b'x', 1),
-        },
-        b'n' => (b'\n', 1),
-        b'r' => (b'\r', 1),
-        b't' => (b'\t', 1),
-        b'b' => (8, 1),
-        b'a' => (7, 1),
-        other => (other, 1),
-    })
+    Some((byte, 1))
+}
+
+fn hex_digit(byte: u8) -> Option<u8> {
+    u8::try_from(char::from(byte).to_digit(16)?).ok()
 }
 
 #[cfg(test)]

@@ -65,7 +65,8 @@ impl Reply {
     pub(super) fn and(self, next: Self) -> Self {
         match (self, next) {
             (Self::Integer(one), Self::Integer(other)) => Self::Integer(one + other),
-            (error @ Self::Error(_), _) | (_, error) => error,
+            (error @ Self::Error(_), _) => error,
+            (_, next) => next,
         }
     }
 
@@ -116,15 +117,16 @@ impl Reply {
                 }
             }
             Self::Map(pairs) | Self::Pairs(pairs) => {
-                let is_list = matches!(self, Self::Pairs(_)) && version == RespVersion::Resp3;
+                // RESP2 has no maps, so it sends keys and values in one flat array.
+                let is_nested = matches!(self, Self::Pairs(_)) && version == RespVersion::Resp3;
                 let (kind, length) = match version {
                     RespVersion::Resp2 => (b'*', 2 * pairs.len()),
-                    RespVersion::Resp3 if is_list => (b'*', pairs.len()),
+                    RespVersion::Resp3 if is_nested => (b'*', pairs.len()),
                     RespVersion::Resp3 => (b'%', pairs.len()),
                 };
                 line(kind, length.to_string().as_bytes(), out);
                 for (key, value) in pairs {
-                    if is_list {
+                    if is_nested {
                         out.extend_from_slice(b"*2\r\n");
                     }
                     key.write(version, out);

@@ -66,13 +66,14 @@ impl<R: Replicator> ListenerState<R> {
         let subscribers = Arc::default();
         let clients = Arc::default();
         service.on_client_query(query_handler(&subscribers, &clients));
+
         // Client ids include the node id, so that CLIENT KILL can address a client of another node.
-        let first = i64::try_from(service.status().node_id).unwrap_or_default() << NODE_ID_SHIFT;
+        let id_base = i64::try_from(service.status().node_id).unwrap_or_default() << NODE_ID_SHIFT;
         Self {
             service,
             wall_ms,
             clock: Stopwatch::start(),
-            next_id: AtomicI64::new(first + 1),
+            next_id: AtomicI64::new(id_base + 1),
             next_cursor: AtomicU64::new(1),
             cursors: LruCache::default(),
             scripts: LruCache::default(),
@@ -111,8 +112,9 @@ impl<K: Ord + Clone, V: Clone> LruCache<K, V> {
         let LruEntries { by_key, uses } = &mut *self.entries();
         *uses += 1;
         by_key.insert(key, (*uses, value));
+
         if by_key.len() > CACHE_ENTRIES_MAX {
-            let oldest = by_key.iter().min_by_key(|(_, (used, _))| *used);
+            let oldest = by_key.iter().min_by_key(|(_, (last_use, _))| *last_use);
             if let Some(oldest) = oldest.map(|(key, _)| key.clone()) {
                 by_key.remove(&oldest);
             }
@@ -124,9 +126,9 @@ impl<K: Ord + Clone, V: Clone> LruCache<K, V> {
         K: Borrow<Q>,
     {
         let LruEntries { by_key, uses } = &mut *self.entries();
-        let (used, value) = by_key.get_mut(key)?;
+        let (last_use, value) = by_key.get_mut(key)?;
         *uses += 1;
-        *used = *uses;
+        *last_use = *uses;
         Some(value.clone())
     }
 
@@ -213,6 +215,8 @@ impl<R: Replicator> Session<R> {
             shared,
             peer,
         };
+
+        // This authenticates a client that has presented a certificate.
         session.reset().await;
         session
     }
@@ -234,7 +238,8 @@ impl<R: Replicator> Session<R> {
     pub(super) async fn reset(&mut self) {
         self.info = ClientInfo { library: self.info.library.take(), ..ClientInfo::default() };
         self.request.caller = Caller::default();
-        (self.is_authenticated, self.subscription) = (false, None);
+        self.is_authenticated = false;
+        self.subscription = None;
         self.transaction = Transaction::default();
         if let Some(certificate) = self.peer.certificate.clone() {
             // If the certificate matches no credential, the client can still authenticate with a
@@ -254,12 +259,17 @@ impl<R: Replicator> Session<R> {
     ) -> Result<(), ServiceError> {
         let action = format!("AUTH from {}", self.peer.address);
         let caller = self.shared.service.authenticate(credential, &action).await?;
-        // Redis commands carry no lease id, so none of them could prove that it continues running work.
+
+        // An expired JWT may only continue running work. Redis commands carry no lease id, so none
+        // of them could prove that it does.
         caller.require_current()?;
-        let admitted = self.peer.slot.admit(&caller);
-        if !self.peer.slot.is_over_limit() {
-            // The connection stays open and charged to an identity that authenticated earlier.
-            admitted?;
+
+        // A connection that is not admitted normally goes over the limit. If it has not, it stays
+        // open and charged to an identity that authenticated earlier, so this caller cannot use it.
+        if let Err(error) = self.peer.slot.admit(&caller)
+            && !self.peer.slot.is_over_limit()
+        {
+            return Err(error);
         }
         self.request.caller = caller;
         self.is_authenticated = self.shared.service.requires_credentials();
@@ -271,14 +281,21 @@ impl<R: Replicator> Session<R> {
     pub(super) fn reject_over_limit(&self, request: &[Bytes]) -> Option<Reply> {
         const WAITING: [&str; 6] =
             ["SUBSCRIBE", "PSUBSCRIBE", "BLPOP", "BRPOP", "BLMOVE", "BRPOPLPUSH"];
-        let error = self.peer.slot.check_limit().err()?;
+
+        let Err(error) = self.peer.slot.check_limit() else { return None };
         let name = request.first()?;
-        WAITING.iter().any(|waiting| is(name, waiting)).then(|| error.into())
+        let would_wait = WAITING.iter().any(|waiting| is(name, waiting));
+        would_wait.then(|| error.into())
     }
 
     /// Checks that the caller has this permission for the whole `redis/` prefix.
-    pub(super) fn permit(&self, verb: Action) -> Result<(), Reply> {
-        Ok(self.shared.service.permit(&self.request.caller, verb, Scope::Prefix("redis/"))?)
+    pub(super) fn permit(&self, action: Action) -> Result<(), Reply> {
+        Ok(self.shared.service.permit(&self.request.caller, action, Scope::Prefix("redis/"))?)
+    }
+
+    /// Whether the client is subscribed in RESP2, where a reply looks like a message.
+    pub(super) fn is_resp2_subscriber(&self) -> bool {
+        self.subscription.is_some() && self.info.version == RespVersion::Resp2
     }
 
     /// Returns true if the client must authenticate before it can run commands.
@@ -292,16 +309,14 @@ impl<R: Replicator> Session<R> {
     /// That includes commands of an unauthenticated client or a RESP2 subscriber, which normal
     /// dispatch rejects.
     pub(super) fn intercept_for_transaction(&mut self, request: &[Bytes]) -> Option<Reply> {
-        let is_resp2_subscriber =
-            self.subscription.is_some() && self.info.version == RespVersion::Resp2;
-        if self.must_authenticate() || is_resp2_subscriber {
+        if self.must_authenticate() || self.is_resp2_subscriber() {
             return None;
         }
         self.transaction.intercept(request)
     }
 
     pub(super) fn set_name(&mut self, name: &Bytes) {
-        self.info.name = Some(name.clone()).filter(|name| !name.is_empty());
+        self.info.name = if name.is_empty() { None } else { Some(name.clone()) };
         self.update_owner();
     }
 
@@ -361,14 +376,15 @@ impl<R: Replicator> Session<R> {
 
     /// Recomputes the owner from the credential's name or, without one, the client or library name.
     fn update_owner(&mut self) {
-        let chosen = self.info.name.as_ref().or(self.info.library.as_ref());
+        let client_name = self.info.name.as_ref().or(self.info.library.as_ref());
         let name = if self.is_authenticated {
-            Some(self.request.caller.name().to_owned())
+            self.request.caller.name().into()
+        } else if let Some(client_name) = client_name {
+            String::from_utf8_lossy(client_name)
         } else {
-            chosen.map(|name| String::from_utf8_lossy(name).into_owned())
+            "redis client".into()
         };
-        let plain = owner(name.as_deref().unwrap_or("redis client"), Some(self.peer.address));
-        self.owner = with_subject(plain, &self.request.caller);
+        self.owner = with_subject(owner(&name, Some(self.peer.address)), &self.request.caller);
     }
 }
 
