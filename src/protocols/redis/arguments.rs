@@ -32,17 +32,30 @@ pub(super) fn canonical_integer(text: &[u8]) -> Option<i64> {
         digits => (1, digits),
     };
     let is_canonical = text == b"0" || matches!(digits, [b'1'..=b'9', ..]);
-    let append = |number: i64, digit: &u8| {
-        let digit = digit.checked_sub(b'0').filter(|digit| *digit < 10)?;
-        number.checked_mul(10)?.checked_add(sign * i64::from(digit))
-    };
-    let number = digits.iter().try_fold(0, append);
-    if is_canonical { number } else { None }
+    if !is_canonical {
+        return None;
+    }
+
+    // The sign is applied to each digit, because `i64::MIN` has no positive counterpart.
+    let mut number: i64 = 0;
+    for digit in digits {
+        if !digit.is_ascii_digit() {
+            return None;
+        }
+        number = number.checked_mul(10)?.checked_add(sign * i64::from(digit - b'0'))?;
+    }
+    Some(number)
+}
+
+/// Parses the count of a command such as LPOP or ZPOPMIN. Despite the error message, 0 is valid.
+pub(super) fn pop_count(text: &[u8]) -> Result<usize, Reply> {
+    let count = canonical_integer(text).and_then(|count| usize::try_from(count).ok());
+    count.ok_or_else(|| Reply::error("ERR value is out of range, must be positive"))
 }
 
 /// Compares an argument with a keyword, ignoring ASCII case.
-pub(super) fn is(argument: &Bytes, word: &str) -> bool {
-    argument.eq_ignore_ascii_case(word.as_bytes())
+pub(super) fn is(argument: &Bytes, keyword: &str) -> bool {
+    argument.eq_ignore_ascii_case(keyword.as_bytes())
 }
 
 /// Parses a float argument. Accepts `inf`, but rejects NaN and finite numbers that overflow.
@@ -59,6 +72,8 @@ const DECIMAL_PLACES: usize = 17;
 /// if an operand has more than [`DECIMAL_PLACES`] decimal places or is too large.
 pub(super) fn exact_sum(one: &[u8], other: &[u8]) -> Option<String> {
     let sum = to_fixed_point(one)?.checked_add(to_fixed_point(other)?)?;
+
+    // The padding leaves at least one digit before the point.
     let digits = format!("{:0>1$}", sum.unsigned_abs(), DECIMAL_PLACES + 1);
     let (integer_part, fraction) = digits.split_at(digits.len() - DECIMAL_PLACES);
     let fraction = fraction.trim_end_matches('0');
@@ -67,17 +82,22 @@ pub(super) fn exact_sum(one: &[u8], other: &[u8]) -> Option<String> {
     Some([sign, integer_part, point, fraction].concat())
 }
 
+/// Returns a decimal number multiplied by 10 to the power of [`DECIMAL_PLACES`], or `None` if that
+/// is not an `i128`.
 fn to_fixed_point(text: &[u8]) -> Option<i128> {
-    let text = std::str::from_utf8(text).ok()?;
     // Expand scientific notation first.
-    let plain = if text.contains(['e', 'E']) {
+    let text = std::str::from_utf8(text).ok()?;
+    let expanded = if text.contains(['e', 'E']) {
         float(text.as_bytes())?.to_string()
     } else {
         text.to_owned()
     };
-    let (integer_part, fraction) = plain.split_once('.').unwrap_or((&plain, ""));
-    let digits = format!("{integer_part}{fraction:0<DECIMAL_PLACES$}");
-    if fraction.len() > DECIMAL_PLACES { None } else { digits.parse().ok() }
+
+    let (integer_part, fraction) = expanded.split_once('.').unwrap_or((&expanded, ""));
+    if fraction.len() > DECIMAL_PLACES {
+        return None;
+    }
+    format!("{integer_part}{fraction:0<DECIMAL_PLACES$}").parse().ok()
 }
 
 /// Formats a float for a reply, as the shortest string that parses back to it.
@@ -106,7 +126,7 @@ impl ExpiryUnit {
             ("EXAT", Self::AtSeconds),
             ("PXAT", Self::AtMilliseconds),
         ];
-        units.into_iter().find(|(word, _)| is(option, word)).map(|(_, unit)| unit)
+        units.into_iter().find(|(keyword, _)| is(option, keyword)).map(|(_, unit)| unit)
     }
 
     /// Converts an expiry argument to the remaining milliseconds, which are zero or negative if the

@@ -57,14 +57,16 @@ const KEY_BYTES_MAX: usize = 4 * 1024;
 /// Number of leading bytes of a long key that are kept in its lock name. Escaping can triple them.
 const KEY_PREFIX_BYTES: usize = 128;
 
+/// Returns the first bytes of a key, followed by its hash.
 fn shortened(key: &[u8]) -> Vec<u8> {
-    let mut head = &key[..KEY_PREFIX_BYTES.min(key.len())];
     // Truncating within a UTF-8 character would cause all other non-ASCII characters to be escaped.
+    let mut head = &key[..KEY_PREFIX_BYTES.min(key.len())];
     if let Err(error) = std::str::from_utf8(head)
         && error.error_len().is_none()
     {
         head = &head[..error.valid_up_to()];
     }
+
     let hash = sha256_hex(key);
     [head, b"~sha256:", hash.as_bytes()].concat()
 }
@@ -81,13 +83,15 @@ impl Context<'_> {
                 "ERR a key must be at most {KEY_BYTES_MAX} bytes long, got {length}"
             )));
         }
-        let prefix = prefix(self.database);
+
         // Escaping is slow and never shortens a key, so it is not even tried on a long one.
+        let prefix = prefix(self.database);
         if length <= NAME_BYTES_MAX
             && let Ok(name) = names::from_key(prefix, key)
         {
             return Ok(name);
         }
+
         names::from_key(prefix, &shortened(key)).map_err(|invalid| {
             Reply::Error(format!("ERR the key is not a valid lock name: {invalid}"))
         })
@@ -97,8 +101,8 @@ impl Context<'_> {
         keys.iter().map(|key| self.name(key)).collect()
     }
 
-    /// Returns the change that sets a key. If `ttl` is `None`, the expiry time has passed and the
-    /// key is deleted instead.
+    /// Returns the mutation that sets a key. If `ttl` is `None`, the expiry time has passed and
+    /// the key is deleted instead.
     pub(crate) fn put(&self, value: &[u8], ttl: Option<NewTtl>) -> Result<Mutation, Reply> {
         let Some(ttl) = ttl else { return Ok(Mutation::Release) };
         Ok(Mutation::Put(self.put_of(payload(value)?, ttl)))
@@ -151,75 +155,106 @@ fn invalid_expiry(command: &str) -> Reply {
     Reply::Error(format!("ERR invalid expire time in '{command}' command"))
 }
 
-pub(crate) fn set(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
-    let mut expect = None;
-    let mut time = None;
-    let mut gets = false;
-    let mut options = arguments[2..].iter();
-    while let Some(option) = options.next() {
-        let condition = if is(option, "NX") {
-            Some(Precondition::Free)
-        } else if is(option, "XX") {
-            Some(Precondition::Held)
-        } else if is(option, "IFEQ") {
-            Some(Precondition::Is(payload(options.next().ok_or_else(syntax)?)?))
-        } else if is(option, "IFNE") {
-            Some(Precondition::IsNot(payload(options.next().ok_or_else(syntax)?)?))
-        } else {
-            None
-        };
-        if condition.is_some() && expect.is_none() {
-            expect = condition;
-        } else if is(option, "GET") {
-            gets = true;
-        } else if is(option, "KEEPTTL") && time.is_none() {
-            time = Some((None, option));
-        } else if time.is_none()
-            && let Some(unit) = ExpiryUnit::of(option)
-        {
-            time = Some((Some(unit), options.next().ok_or_else(syntax)?));
-        } else {
-            return Err(syntax());
-        }
-    }
-    let ttl = match time {
-        None => Some(NewTtl::Never),
-        Some((None, _)) => Some(NewTtl::Keep),
-        Some((Some(unit), number)) => parse_expiry(context, unit, number, "set")?,
-    };
-    let name = context.name(&arguments[0])?;
-    let mutation = context.put(&arguments[1], ttl)?;
-    let op = txn_op(name, expect.unwrap_or(Precondition::Anything), mutation);
-    Ok(if gets { get_and(op) } else { Plan::Write(vec![op], WriteReply::Ok) })
+/// The options of the Redis command SET, which follow its key and value.
+#[derive(Default)]
+struct SetOptions<'a> {
+    /// NX, XX, IFEQ or IFNE.
+    precondition: Option<Precondition>,
+    /// GET
+    returns_old_value: bool,
+    /// KEEPTTL
+    keeps_ttl: bool,
+    /// EX, PX, EXAT or PXAT, with its unparsed number.
+    expiry: Option<(ExpiryUnit, &'a Bytes)>,
 }
 
+impl<'a> SetOptions<'a> {
+    /// Parses the options. At most one may set the precondition, and at most one the TTL.
+    fn parse(arguments: &'a [Bytes]) -> Result<Self, Reply> {
+        let mut options = Self::default();
+        let mut arguments = arguments.iter();
+        while let Some(keyword) = arguments.next() {
+            let precondition = if is(keyword, "NX") {
+                Some(Precondition::Free)
+            } else if is(keyword, "XX") {
+                Some(Precondition::Held)
+            } else if is(keyword, "IFEQ") {
+                Some(Precondition::Is(payload(arguments.next().ok_or_else(syntax)?)?))
+            } else if is(keyword, "IFNE") {
+                Some(Precondition::IsNot(payload(arguments.next().ok_or_else(syntax)?)?))
+            } else {
+                None
+            };
+
+            let has_ttl_option = options.keeps_ttl || options.expiry.is_some();
+            if precondition.is_some() && options.precondition.is_none() {
+                options.precondition = precondition;
+            } else if is(keyword, "GET") {
+                options.returns_old_value = true;
+            } else if is(keyword, "KEEPTTL") && !has_ttl_option {
+                options.keeps_ttl = true;
+            } else if let Some(unit) = ExpiryUnit::of(keyword)
+                && !has_ttl_option
+            {
+                options.expiry = Some((unit, arguments.next().ok_or_else(syntax)?));
+            } else {
+                return Err(syntax());
+            }
+        }
+        Ok(options)
+    }
+}
+
+/// Plans `SET key value [option ...]`.
+pub(crate) fn set(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
+    let options = SetOptions::parse(&arguments[2..])?;
+    let ttl = match options.expiry {
+        Some((unit, number)) => parse_expiry(context, unit, number, "set")?,
+        None if options.keeps_ttl => Some(NewTtl::Keep),
+        None => Some(NewTtl::Never),
+    };
+
+    let name = context.name(&arguments[0])?;
+    let mutation = context.put(&arguments[1], ttl)?;
+    let op = txn_op(name, options.precondition.unwrap_or(Precondition::Anything), mutation);
+    if options.returns_old_value {
+        return Ok(get_and(op));
+    }
+    Ok(Plan::Write(vec![op], WriteReply::Ok))
+}
+
+/// Plans SETNX, MSET and MSETNX, whose arguments are pairs of a key and a value.
 pub(crate) fn put_all(
     context: &Context<'_>,
     arguments: &[Bytes],
-    expect: &Precondition,
+    precondition: &Precondition,
     reply_kind: WriteReply,
 ) -> Result<Plan, Reply> {
-    let mut changes = BTreeMap::new();
+    let mut mutations = BTreeMap::new();
     for pair in arguments.chunks(2) {
         let [key, value] = pair else {
-            return Err(wrong_arity(if reply_kind == WriteReply::Ok {
-                b"mset"
-            } else {
-                b"msetnx"
-            }));
+            let command = if reply_kind == WriteReply::Ok { "mset" } else { "msetnx" };
+            return Err(wrong_arity(command.as_bytes()));
         };
         // If a key occurs twice, the last value wins.
-        changes.insert(context.name(key)?, context.put(value, Some(NewTtl::Never))?);
+        mutations.insert(context.name(key)?, context.put(value, Some(NewTtl::Never))?);
     }
-    if changes.len() > STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 {
+
+    // The command is atomic, so it must fit into one transaction.
+    if mutations.len() > STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 {
         return Err(Reply::Error(format!(
             "ERR a command can use at most {STEPS_PER_TRANSACT_MAX_AT_LEVEL_5} keys"
         )));
     }
-    let ops = changes.into_iter().map(|(name, change)| txn_op(name, expect.clone(), change));
-    Ok(Plan::Write(ops.collect(), reply_kind))
+
+    let ops = mutations
+        .into_iter()
+        .map(|(name, mutation)| txn_op(name, precondition.clone(), mutation))
+        .collect();
+    Ok(Plan::Write(ops, reply_kind))
 }
 
+/// Plans SETEX and PSETEX, whose arguments are the key, the TTL and the value.
 pub(crate) fn put_for(
     context: &Context<'_>,
     arguments: &[Bytes],
@@ -246,100 +281,124 @@ pub(crate) fn get_delete(context: &Context<'_>, arguments: &[Bytes]) -> Result<P
     Ok(get_and(txn_op(context.name(&arguments[0])?, Precondition::Anything, Mutation::Release)))
 }
 
+/// Plans `GETEX key [PERSIST | EX seconds | ...]`.
 pub(crate) fn get_expire(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
     let name = context.name(&arguments[0])?;
-    let ttl = match &arguments[1..] {
-        [] => return Ok(Plan::Compute(vec![name], Operation::GetAnd(None))),
-        [option] if is(option, "PERSIST") => Some(NewTtl::Never),
+    match &arguments[1..] {
+        [] => Ok(Plan::Compute(vec![name], Operation::GetAnd(None))),
+        [option] if is(option, "PERSIST") => Ok(get_and(expire(name, Some(NewTtl::Never)))),
         [option, number] => {
             let unit = ExpiryUnit::of(option).ok_or_else(syntax)?;
             match parse_expiry(context, unit, number, "getex") {
-                Ok(ttl) => ttl,
-                Err(error_reply) => {
-                    return Ok(Plan::Compute(vec![name], Operation::GetOr(error_reply)));
-                }
+                Ok(ttl) => Ok(get_and(expire(name, ttl))),
+                // Redis reports an invalid expiry only if the key holds a string.
+                Err(error_reply) => Ok(Plan::Compute(vec![name], Operation::GetOr(error_reply))),
             }
         }
-        _ => return Err(syntax()),
-    };
-    Ok(get_and(expire(name, ttl)))
+        _ => Err(syntax()),
+    }
 }
 
+/// Plans `DELEX key [IFEQ value | IFNE value]`.
 pub(crate) fn delete_if(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
     match arguments {
         [key] => Ok(Plan::Write(delete([context.name(key)?]), WriteReply::Deleted)),
         [key, option, value] => {
-            let expect = if is(option, "IFEQ") {
+            let comparison = if is(option, "IFEQ") {
                 Precondition::Is
             } else if is(option, "IFNE") {
                 Precondition::IsNot
             } else {
                 return Err(syntax());
             };
-            delete_equal(context, &[key.clone(), value.clone()], expect)
+            delete_equal(context, &[key.clone(), value.clone()], comparison)
         }
         _ => Err(wrong_arity(b"delex")),
     }
 }
 
+/// Plans the deletion of a key whose value passes a comparison with the second argument.
 pub(crate) fn delete_equal(
     context: &Context<'_>,
     arguments: &[Bytes],
-    expect: fn(Payload) -> Precondition,
+    comparison: fn(Payload) -> Precondition,
 ) -> Result<Plan, Reply> {
-    let expect = expect(payload(&arguments[1])?);
-    let op = txn_op(context.name(&arguments[0])?, expect, Mutation::Release);
+    let precondition = comparison(payload(&arguments[1])?);
+    let op = txn_op(context.name(&arguments[0])?, precondition, Mutation::Release);
     Ok(Plan::Write(vec![op], WriteReply::Deleted))
 }
 
+/// Plans EXPIRE and its variants, whose arguments are the key, the time and the options.
 pub(crate) fn expire_in(
     context: &Context<'_>,
     arguments: &[Bytes],
     command: &str,
     unit: ExpiryUnit,
 ) -> Result<Plan, Reply> {
-    let remaining_ms = unit.remaining_ms(integer(&arguments[1])?, context.wall_ms);
-    let ttl = ttl(remaining_ms.ok_or_else(|| invalid_expiry(command))?);
+    // Unlike SET, these commands accept a time that is not positive. It deletes the key.
+    let Some(remaining_ms) = unit.remaining_ms(integer(&arguments[1])?, context.wall_ms) else {
+        return Err(invalid_expiry(command));
+    };
+    let ttl = ttl(remaining_ms);
     let name = context.name(&arguments[0])?;
+
+    // Only the options depend on the current TTL, and need a prior read.
     let options = &arguments[2..];
     if options.is_empty() {
         return Ok(Plan::Write(vec![expire(name, ttl)], WriteReply::One));
     }
-    Ok(Plan::Compute(vec![name], Operation::Expire(ttl, conditions(options)?)))
+    Ok(Plan::Compute(vec![name], Operation::Expire(ttl, parse_expire_conditions(options)?)))
 }
 
-fn conditions(options: &[Bytes]) -> Result<ExpireConditions, Reply> {
-    let words = ["NX", "XX", "GT", "LT"];
-    let is_given = |word: &str| options.iter().any(|option| is(option, word));
-    if let Some(other) = options.iter().find(|option| !words.iter().any(|word| is(option, word))) {
-        let other = String::from_utf8_lossy(other);
-        return Err(Reply::Error(format!("ERR Unsupported option {other}")));
-    }
-    match words.map(is_given) {
-        [true, true, ..] | [true, _, true, _] | [true, _, _, true] => {
-            Err(Reply::error("ERR NX and XX, GT or LT options at the same time are not compatible"))
+fn parse_expire_conditions(options: &[Bytes]) -> Result<ExpireConditions, Reply> {
+    let mut requires_no_expiry = false;
+    let mut requires_expiry = false;
+    let mut requires_later = false;
+    let mut requires_earlier = false;
+    for option in options {
+        if is(option, "NX") {
+            requires_no_expiry = true;
+        } else if is(option, "XX") {
+            requires_expiry = true;
+        } else if is(option, "GT") {
+            requires_later = true;
+        } else if is(option, "LT") {
+            requires_earlier = true;
+        } else {
+            let option = String::from_utf8_lossy(option);
+            return Err(Reply::Error(format!("ERR Unsupported option {option}")));
         }
-        [.., true, true] => {
-            Err(Reply::error("ERR GT and LT options at the same time are not compatible"))
-        }
-        [without, with, longer, shorter] => Ok(ExpireConditions {
-            has_expiry: (without || with).then_some(with),
-            required_order: if longer {
-                Some(Ordering::Greater)
-            } else {
-                shorter.then_some(Ordering::Less)
-            },
-        }),
     }
+
+    if requires_no_expiry && (requires_expiry || requires_later || requires_earlier) {
+        return Err(Reply::error(
+            "ERR NX and XX, GT or LT options at the same time are not compatible",
+        ));
+    }
+    if requires_later && requires_earlier {
+        return Err(Reply::error("ERR GT and LT options at the same time are not compatible"));
+    }
+
+    let has_expiry =
+        if requires_expiry || requires_no_expiry { Some(requires_expiry) } else { None };
+    let required_order = if requires_later {
+        Some(Ordering::Greater)
+    } else if requires_earlier {
+        Some(Ordering::Less)
+    } else {
+        None
+    };
+    Ok(ExpireConditions { has_expiry, required_order })
 }
 
 /// Plans a command that modifies a structure.
 pub(crate) fn edit(
     context: &Context<'_>,
     arguments: &[Bytes],
-    edit: StructureOp,
+    command: StructureOp,
 ) -> Result<Plan, Reply> {
-    let operation = Operation::Edit(edit, arguments[1..].to_vec(), Some(context.put_template()?));
+    let operation =
+        Operation::Edit(command, arguments[1..].to_vec(), Some(context.put_template()?));
     Ok(Plan::Compute(context.names(&arguments[..1])?, operation))
 }
 
@@ -347,9 +406,9 @@ pub(crate) fn edit(
 pub(crate) fn read(
     context: &Context<'_>,
     arguments: &[Bytes],
-    edit: StructureOp,
+    command: StructureOp,
 ) -> Result<Plan, Reply> {
-    let operation = Operation::Edit(edit, arguments[1..].to_vec(), None);
+    let operation = Operation::Edit(command, arguments[1..].to_vec(), None);
     Ok(Plan::Compute(context.names(&arguments[..1])?, operation))
 }
 
@@ -361,42 +420,51 @@ fn parse_timeout(seconds: &[u8]) -> Result<Duration, Reply> {
     if seconds < 0.0 {
         return Err(Reply::error("ERR timeout is negative"));
     }
-    let timeout = Duration::try_from_secs_f64(seconds).ok().filter(|wait| !wait.is_zero());
-    Ok(timeout.unwrap_or(Duration::MAX))
+
+    match Duration::try_from_secs_f64(seconds) {
+        Ok(timeout) if !timeout.is_zero() => Ok(timeout),
+        // A timeout that is too long for a `Duration` never elapses either.
+        Ok(_) | Err(_) => Ok(Duration::MAX),
+    }
 }
 
 /// Plans BLPOP and BRPOP, whose arguments are the keys followed by the timeout.
 pub(crate) fn pop(
     context: &Context<'_>,
     arguments: &[Bytes],
-    end: ListSide,
+    side: ListSide,
 ) -> Result<Plan, Reply> {
     let (seconds, keys) = arguments.split_last().ok_or_else(syntax)?;
     let timeout = parse_timeout(seconds)?;
     let put = context.put_template()?;
-    Ok(Plan::Compute(context.names(keys)?, Operation::Pop(end, keys.to_vec(), put, timeout)))
+    Ok(Plan::Compute(context.names(keys)?, Operation::Pop(side, keys.to_vec(), put, timeout)))
 }
 
 /// Plans LMOVE and BLMOVE, whose arguments are two lists, two sides and, for BLMOVE, the timeout.
 pub(crate) fn move_item(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
-    let end = |word: &Bytes| match word {
-        word if is(word, "LEFT") => Ok(ListSide::Left),
-        word if is(word, "RIGHT") => Ok(ListSide::Right),
-        _ => Err(syntax()),
-    };
-    let ends = (end(&arguments[2])?, end(&arguments[3])?);
-    move_between(context, &arguments[..2], ends, arguments.get(4))
+    let sides = (parse_side(&arguments[2])?, parse_side(&arguments[3])?);
+    move_between(context, &arguments[..2], sides, arguments.get(4))
+}
+
+fn parse_side(keyword: &Bytes) -> Result<ListSide, Reply> {
+    if is(keyword, "LEFT") {
+        Ok(ListSide::Left)
+    } else if is(keyword, "RIGHT") {
+        Ok(ListSide::Right)
+    } else {
+        Err(syntax())
+    }
 }
 
 /// Plans moving an item from one side of a list to one side of another.
 pub(crate) fn move_between(
     context: &Context<'_>,
     keys: &[Bytes],
-    ends: (ListSide, ListSide),
+    sides: (ListSide, ListSide),
     seconds: Option<&Bytes>,
 ) -> Result<Plan, Reply> {
     let timeout = seconds.map(|seconds| parse_timeout(seconds)).transpose()?;
-    let operation = Operation::Move(ends, context.put_template()?, timeout);
+    let operation = Operation::Move(sides, context.put_template()?, timeout);
     Ok(Plan::Compute(context.names(keys)?, operation))
 }
 
@@ -405,48 +473,57 @@ const INTERSECTED_MAX: usize = 128;
 
 /// Plans `ZINTERSTORE destination numkeys key... [WEIGHTS ...] [AGGREGATE ...]`.
 pub(crate) fn intersect(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
-    let Ok(count @ 1..) = usize::try_from(integer(&arguments[1])?) else {
+    let Ok(key_count @ 1..) = usize::try_from(integer(&arguments[1])?) else {
         return Err(Reply::error("ERR at least 1 input key is needed for 'zinterstore' command"));
     };
-    if count > INTERSECTED_MAX {
+    if key_count > INTERSECTED_MAX {
         return Err(Reply::Error(format!(
             "ERR ZINTERSTORE can read at most {INTERSECTED_MAX} keys"
         )));
     }
-    let (keys, mut options) = arguments[2..].split_at_checked(count).ok_or_else(syntax)?;
-    let mut weights = vec![1.0; count];
-    let mut join: AggregateFn = |one, other| one + other;
-    while let [word, rest @ ..] = options {
-        if is(word, "WEIGHTS") {
-            let (given, rest) = rest.split_at_checked(count).ok_or_else(syntax)?;
-            let parsed: Option<Vec<f64>> = given.iter().map(|weight| float(weight)).collect();
+    let (keys, mut options) = arguments[2..].split_at_checked(key_count).ok_or_else(syntax)?;
+
+    let mut weights = vec![1.0; key_count];
+    let mut aggregate: AggregateFn = |one, other| one + other;
+    while let [keyword, rest @ ..] = options {
+        if is(keyword, "WEIGHTS") {
+            let (numbers, rest) = rest.split_at_checked(key_count).ok_or_else(syntax)?;
+            let parsed: Option<Vec<f64>> = numbers.iter().map(|number| float(number)).collect();
             weights = parsed.ok_or_else(|| Reply::error("ERR weight value is not a float"))?;
             options = rest;
-        } else if is(word, "AGGREGATE")
-            && let Some((how, rest)) = rest.split_first()
-        {
-            join = match how {
-                how if is(how, "SUM") => |one, other| one + other,
-                how if is(how, "MIN") => f64::min,
-                how if is(how, "MAX") => f64::max,
-                _ => return Err(syntax()),
-            };
+        } else if is(keyword, "AGGREGATE") {
+            let (function, rest) = rest.split_first().ok_or_else(syntax)?;
+            aggregate = parse_aggregate(function)?;
             options = rest;
         } else {
             return Err(syntax());
         }
     }
+
+    // The operation expects the destination first.
     let mut names = context.names(&arguments[..1])?;
     names.extend(context.names(keys)?);
-    Ok(Plan::Compute(names, Operation::Intersect(weights, join, context.put_template()?)))
+    Ok(Plan::Compute(names, Operation::Intersect(weights, aggregate, context.put_template()?)))
+}
+
+fn parse_aggregate(function: &Bytes) -> Result<AggregateFn, Reply> {
+    if is(function, "SUM") {
+        Ok(|one, other| one + other)
+    } else if is(function, "MIN") {
+        Ok(f64::min)
+    } else if is(function, "MAX") {
+        Ok(f64::max)
+    } else {
+        Err(syntax())
+    }
 }
 
 pub(crate) fn object(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
     match arguments {
-        [word, key] if is(word, "ENCODING") => {
+        [subcommand, key] if is(subcommand, "ENCODING") => {
             Ok(Plan::Read(context.names(std::slice::from_ref(key))?, ReadOp::Encoding))
         }
-        [word, ..] => Err(error::subcommand("OBJECT", &["ENCODING"], word)),
+        [subcommand, ..] => Err(error::subcommand("OBJECT", &["ENCODING"], subcommand)),
         [] => Err(wrong_arity(b"object")),
     }
 }
@@ -462,14 +539,18 @@ pub(crate) fn publish(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan
     Ok(Plan::Compute(Vec::new(), Operation::Publish(message, subscribers)))
 }
 
-pub(crate) fn add(context: &Context<'_>, arguments: &[Bytes], by: i64) -> Result<Plan, Reply> {
-    let operation = Operation::Add(by, context.put_template()?);
+pub(crate) fn add(
+    context: &Context<'_>,
+    arguments: &[Bytes],
+    increment: i64,
+) -> Result<Plan, Reply> {
+    let operation = Operation::Add(increment, context.put_template()?);
     Ok(Plan::Compute(context.names(&arguments[..1])?, operation))
 }
 
 pub(crate) fn subtract(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
-    let Some(by) = integer(&arguments[1])?.checked_neg() else {
+    let Some(increment) = integer(&arguments[1])?.checked_neg() else {
         return Err(Reply::error("ERR decrement would overflow"));
     };
-    add(context, arguments, by)
+    add(context, arguments, increment)
 }

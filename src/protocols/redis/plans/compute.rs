@@ -57,12 +57,12 @@ pub(crate) struct ExpireConditions {
 }
 
 impl ExpireConditions {
-    fn are_met(self, new_ms: i64, left: &RemainingTtl) -> bool {
-        let (has_expiry, order) = match left {
+    fn are_met(self, new_ttl_ms: i64, current: &RemainingTtl) -> bool {
+        let (has_expiry, order) = match current {
             RemainingTtl::NoKey => return false,
             // A key without expiry is treated as having an infinite TTL.
             RemainingTtl::Never => (false, Ordering::Less),
-            RemainingTtl::Ms(left) => (true, new_ms.cmp(left)),
+            RemainingTtl::Ms(remaining_ms) => (true, new_ttl_ms.cmp(remaining_ms)),
         };
         self.has_expiry.is_none_or(|required| required == has_expiry)
             && self.required_order.is_none_or(|required| required == order)
@@ -70,6 +70,7 @@ impl ExpireConditions {
 }
 
 impl Operation {
+    /// Runs the command on its keys, and leaves its writes in the overlay.
     pub(crate) fn run(
         &self,
         names: &[LockName],
@@ -79,26 +80,42 @@ impl Operation {
             overlay.publish(message.clone());
             return Ok(Reply::count(*subscribers));
         }
+
+        // Every other command is planned with at least one key, and `Move` with two.
         let Some(name) = names.first() else { return Ok(Reply::Nil) };
         let key = overlay.key(name)?;
         match self {
             Self::Publish(..) => Ok(Reply::Nil),
-            Self::Edit(edit, arguments, put) => edit.run_on(name, arguments, put.as_ref(), overlay),
-            Self::Intersect(weights, join, put) => intersect(names, weights, *join, put, overlay),
-            Self::Pop(end, keys, put, _) => pop(*end, names, keys, put, overlay),
-            Self::Move((from_end, to_end), put, _) => {
-                let Some(to) = names.get(1) else { return Ok(Reply::Nil) };
-                move_item(*from_end, *to_end, name, to, put, overlay)
+            Self::Edit(command, arguments, template) => {
+                command.run_on(name, arguments, template.as_ref(), overlay)
             }
-            Self::GetAnd(op) => match (get(&key), op) {
-                (Err(reply), _) | (Ok(reply), None) => Ok(reply),
-                (Ok(before), Some(op)) => write(op, before, overlay),
-            },
+            Self::Intersect(weights, aggregate, template) => {
+                intersect(names, weights, *aggregate, template, overlay)
+            }
+            Self::Pop(side, keys, template, _) => pop(*side, names, keys, template, overlay),
+            Self::Move((from_side, to_side), template, _) => {
+                let Some(destination) = names.get(1) else { return Ok(Reply::Nil) };
+                move_item(*from_side, *to_side, name, destination, template, overlay)
+            }
+
+            Self::GetAnd(op) => {
+                // A key of another type is not written.
+                let old_value = match get(&key) {
+                    Ok(old_value) => old_value,
+                    Err(error_reply) => return Ok(error_reply),
+                };
+                match op {
+                    Some(op) => write(op, old_value, overlay),
+                    None => Ok(old_value),
+                }
+            }
             Self::GetOr(error_reply) => Ok(match get(&key) {
                 Ok(Reply::Bulk(_)) => error_reply.clone(),
                 Ok(reply) | Err(reply) => reply,
             }),
+
             Self::Persist => {
+                // The reply depends on the TTL, so a script with it cannot be committed in parts.
                 overlay.record_ttl_read();
                 if matches!(key, KeyState::Free | KeyState::Held { remaining_ms: None, .. }) {
                     return Ok(Reply::Integer(0));
@@ -106,18 +123,20 @@ impl Operation {
                 WriteReply::One.run(&[expire(name.clone(), Some(NewTtl::Never))], overlay)
             }
             Self::Expire(ttl, conditions) => {
-                let new_ms = match ttl {
+                // EXPIRE has either a TTL in milliseconds, or none if its time has passed.
+                let new_ttl_ms = match ttl {
                     Some(NewTtl::Ms(ttl)) => i64::try_from(ttl.ms()).unwrap_or(i64::MAX),
                     Some(NewTtl::Keep | NewTtl::Never) | None => 0,
                 };
-                if !conditions.are_met(new_ms, &remaining_ttl(&key, overlay.now()?)) {
+                if !conditions.are_met(new_ttl_ms, &remaining_ttl(&key, overlay.now()?)) {
                     return Ok(Reply::Integer(0));
                 }
                 WriteReply::One.run(&[expire(name.clone(), *ttl)], overlay)
             }
-            Self::Add(by, put) => match add(&key, *by, put) {
-                Ok((sum, change)) => {
-                    let op = txn_op(name.clone(), Precondition::Anything, change);
+
+            Self::Add(increment, template) => match add(&key, *increment, template) {
+                Ok((sum, mutation)) => {
+                    let op = txn_op(name.clone(), Precondition::Anything, mutation);
                     write(&op, Reply::Integer(sum), overlay)
                 }
                 Err(error_reply) => Ok(error_reply),
@@ -126,121 +145,140 @@ impl Operation {
     }
 }
 
+/// Pops an item from one list, pushes it to another, and replies with the item.
 fn move_item(
-    from_end: ListSide,
-    to_end: ListSide,
-    from: &LockName,
-    to: &LockName,
-    put: &Put,
+    from_side: ListSide,
+    to_side: ListSide,
+    source: &LockName,
+    destination: &LockName,
+    template: &Put,
     overlay: &mut KeyOverlay<'_>,
 ) -> Result<Reply, KeyNotLoaded> {
-    // Check the destination's type first, so that a type error does not lose the item.
-    if overlay.key(from)? != KeyState::Free {
-        let length = StructureOp::List(lists::length).run_on(to, &[], None, overlay)?;
+    // Check the destination's type first, so that a type error does not lose the item. Without a
+    // source, the reply is nil whatever that type is.
+    if overlay.key(source)? != KeyState::Free {
+        let length = StructureOp::List(lists::length).run_on(destination, &[], None, overlay)?;
         if matches!(length, Reply::Error(_)) {
             return Ok(length);
         }
     }
-    if from == to {
-        return rotate(from_end, to_end, from, put, overlay);
+
+    if source == destination {
+        return rotate(from_side, to_side, source, template, overlay);
     }
-    let item =
-        match StructureOp::ListEnd(lists::pop, from_end).run_on(from, &[], Some(put), overlay)? {
-            Reply::Bulk(item) => item,
-            other => return Ok(other),
-        };
-    let arguments = std::slice::from_ref(&item);
-    Ok(
-        match StructureOp::ListEnd(lists::push, to_end).run_on(to, arguments, Some(put), overlay)? {
-            error_reply @ Reply::Error(_) => error_reply,
-            _ => Reply::Bulk(item),
-        },
-    )
+
+    let pop = StructureOp::ListEnd(lists::pop, from_side);
+    let item = match pop.run_on(source, &[], Some(template), overlay)? {
+        Reply::Bulk(item) => item,
+        nil_or_error => return Ok(nil_or_error),
+    };
+
+    let push = StructureOp::ListEnd(lists::push, to_side);
+    match push.run_on(destination, std::slice::from_ref(&item), Some(template), overlay)? {
+        error_reply @ Reply::Error(_) => Ok(error_reply),
+        _ => Ok(Reply::Bulk(item)),
+    }
 }
 
 /// Moves an item within one list. It pushes before it pops, so that the list is never empty and
 /// keeps its TTL.
 fn rotate(
-    from_end: ListSide,
-    to_end: ListSide,
+    from_side: ListSide,
+    to_side: ListSide,
     name: &LockName,
-    put: &Put,
+    template: &Put,
     overlay: &mut KeyOverlay<'_>,
 ) -> Result<Reply, KeyNotLoaded> {
-    let index = Bytes::from_static(if from_end == ListSide::Left { b"0" } else { b"-1" });
-    let item = StructureOp::List(lists::item).run_on(name, &[index], None, overlay)?;
-    if let Reply::Bulk(text) = &item
-        && from_end != to_end
+    let index = Bytes::from_static(if from_side == ListSide::Left { b"0" } else { b"-1" });
+    let reply = StructureOp::List(lists::item).run_on(name, &[index], None, overlay)?;
+
+    // Moving an item to the side where it is already changes nothing.
+    if let Reply::Bulk(item) = &reply
+        && from_side != to_side
     {
-        let text = std::slice::from_ref(text);
-        StructureOp::ListEnd(lists::push, to_end).run_on(name, text, Some(put), overlay)?;
-        StructureOp::ListEnd(lists::pop, from_end).run_on(name, &[], Some(put), overlay)?;
+        let item = std::slice::from_ref(item);
+        StructureOp::ListEnd(lists::push, to_side).run_on(name, item, Some(template), overlay)?;
+        StructureOp::ListEnd(lists::pop, from_side).run_on(name, &[], Some(template), overlay)?;
     }
-    Ok(item)
+    Ok(reply)
 }
 
+/// Stores the weighted intersection of all other keys under the first key, and replies with its
+/// size.
 fn intersect(
     names: &[LockName],
     weights: &[f64],
-    join: AggregateFn,
-    put: &Put,
+    aggregate: AggregateFn,
+    template: &Put,
     overlay: &mut KeyOverlay<'_>,
 ) -> Result<Reply, KeyNotLoaded> {
-    let Some((to, from)) = names.split_first() else { return Ok(Reply::Nil) };
-    let mut all: Option<Scores> = None;
-    for (name, weight) in from.iter().zip(weights) {
-        let scores = match overlay.key(name)? {
-            KeyState::Free => Scores::new(),
-            KeyState::Held { payload, .. } => match Structure::of(&payload) {
-                Some(Structure::Sorted(scores)) => scores,
-                Some(Structure::Set(members)) => members.into_iter().map(|it| (it, 1.0)).collect(),
-                Some(Structure::Hash(_) | Structure::List(_)) | None => return Ok(wrong_type()),
-            },
-            KeyState::Other(_) => return Ok(wrong_type()),
-        };
-        // As in Redis, infinity times zero is zero.
-        let weighted = |score: f64| Some(score * weight).filter(|it| !it.is_nan()).unwrap_or(0.0);
-        let scores = scores.into_iter().map(|(member, score)| (member, weighted(score)));
-        all = Some(match all {
-            None => scores.collect(),
-            Some(before) => scores
+    let Some((destination, sources)) = names.split_first() else { return Ok(Reply::Nil) };
+
+    let mut intersection: Option<Scores> = None;
+    for (name, weight) in sources.iter().zip(weights) {
+        let Some(scores) = scores_of(&overlay.key(name)?) else { return Ok(wrong_type()) };
+        let weighted =
+            scores.into_iter().map(|(member, score)| (member, zero_if_nan(score * weight)));
+        intersection = Some(match intersection {
+            None => weighted.collect(),
+            Some(so_far) => weighted
                 .filter_map(|(member, score)| {
-                    let joined = join(*before.get(&member)?, score);
-                    Some((member, if joined.is_nan() { 0.0 } else { joined }))
+                    let earlier_score = *so_far.get(&member)?;
+                    Some((member, zero_if_nan(aggregate(earlier_score, score))))
                 })
                 .collect(),
         });
     }
-    let all = all.unwrap_or_default();
-    let count = Reply::count(all.len());
-    if all.is_empty() {
-        if overlay.key(to)? == KeyState::Free {
-            return Ok(count);
+    let intersection = intersection.unwrap_or_default();
+    let reply = Reply::count(intersection.len());
+
+    // An empty sorted set is never stored, so an empty result deletes the destination.
+    let mutation = if intersection.is_empty() {
+        if overlay.key(destination)? == KeyState::Free {
+            return Ok(reply);
         }
-        return write(
-            &txn_op(to.clone(), Precondition::Anything, Mutation::Release),
-            count,
-            overlay,
-        );
-    }
-    let payload = match Structure::Sorted(all).payload() {
-        Ok(payload) => payload,
-        Err(error_reply) => return Ok(error_reply),
+        Mutation::Release
+    } else {
+        match Structure::Sorted(intersection).payload() {
+            Ok(payload) => Mutation::Put(Put { payload, ..template.clone() }),
+            Err(too_long) => return Ok(too_long),
+        }
     };
-    let change = Mutation::Put(Put { payload, ..put.clone() });
-    write(&txn_op(to.clone(), Precondition::Anything, change), count, overlay)
+    write(&txn_op(destination.clone(), Precondition::Anything, mutation), reply, overlay)
 }
 
+/// Returns the scores of an input of ZINTERSTORE, or `None` if the key has the wrong type. The
+/// members of a plain set have the score 1.
+fn scores_of(key: &KeyState<'_>) -> Option<Scores> {
+    match key {
+        KeyState::Free => Some(Scores::new()),
+        KeyState::Held { payload, .. } => match Structure::of(payload) {
+            Some(Structure::Sorted(scores)) => Some(scores),
+            Some(Structure::Set(members)) => {
+                Some(members.into_iter().map(|member| (member, 1.0)).collect())
+            }
+            Some(Structure::Hash(_) | Structure::List(_)) | None => None,
+        },
+        KeyState::Other(_) => None,
+    }
+}
+
+/// Keeps NaN out of a sorted set. As in Redis, infinity times zero is zero.
+fn zero_if_nan(score: f64) -> f64 {
+    if score.is_nan() { 0.0 } else { score }
+}
+
+/// Pops from the first list that has an item, and replies with its key and the item.
 fn pop(
-    end: ListSide,
+    side: ListSide,
     names: &[LockName],
     keys: &[Bytes],
-    put: &Put,
+    template: &Put,
     overlay: &mut KeyOverlay<'_>,
 ) -> Result<Reply, KeyNotLoaded> {
-    let edit = StructureOp::ListEnd(lists::pop, end);
+    let command = StructureOp::ListEnd(lists::pop, side);
     for (name, key) in names.iter().zip(keys) {
-        match edit.run_on(name, &[], Some(put), overlay)? {
+        match command.run_on(name, &[], Some(template), overlay)? {
             Reply::Nil => {}
             error_reply @ Reply::Error(_) => return Ok(error_reply),
             item => return Ok(Reply::Array(vec![Reply::Bulk(key.clone()), item])),
@@ -249,18 +287,22 @@ fn pop(
     Ok(Reply::NilArray)
 }
 
-/// Increments a key. Returns the new value and the change that stores it.
-fn add(key: &KeyState<'_>, by: i64, put: &Put) -> Result<(i64, Mutation), Reply> {
-    let before = match key {
+/// Increments a key. Returns the new value and the mutation that stores it.
+fn add(key: &KeyState<'_>, increment: i64, template: &Put) -> Result<(i64, Mutation), Reply> {
+    // For a lock that is held through another protocol, the write fails afterwards.
+    let old_value = match key {
         KeyState::Held { payload, .. } => integer(string(payload)?)?,
         KeyState::Free | KeyState::Other(_) => 0,
     };
-    let overflow = || Reply::error("ERR increment or decrement would overflow");
-    let sum = before.checked_add(by).ok_or_else(overflow)?;
-    let payload = payload(sum.to_string().as_bytes())?;
-    let change = match key {
-        KeyState::Held { .. } => Mutation::Write { payload: Some(payload), ttl: NewTtl::Keep },
-        KeyState::Free | KeyState::Other(_) => Mutation::Put(Put { payload, ..put.clone() }),
+    let Some(sum) = old_value.checked_add(increment) else {
+        return Err(Reply::error("ERR increment or decrement would overflow"));
     };
-    Ok((sum, change))
+
+    // An existing key keeps its grant, and with it its fencing token and its TTL.
+    let payload = payload(sum.to_string().as_bytes())?;
+    let mutation = match key {
+        KeyState::Held { .. } => Mutation::Write { payload: Some(payload), ttl: NewTtl::Keep },
+        KeyState::Free | KeyState::Other(_) => Mutation::Put(Put { payload, ..template.clone() }),
+    };
+    Ok((sum, mutation))
 }

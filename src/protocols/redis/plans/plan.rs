@@ -84,6 +84,7 @@ impl Plan {
             Self::Read(names, read_op) => {
                 let keys =
                     names.iter().map(|name| overlay.key(name)).collect::<Result<Vec<_>, _>>()?;
+                // Asking for the time can restart the computation, so it is done only if necessary.
                 let now = if read_op.needs_clock() { overlay.now()? } else { LeaseTime::default() };
                 Ok(read_op.reply(&keys, now).unwrap_or_else(|error_reply| error_reply))
             }

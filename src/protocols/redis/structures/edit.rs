@@ -42,8 +42,8 @@ impl StructureOp {
         match (self, structure) {
             (Self::Hash(function), Structure::Hash(fields)) => function(fields, arguments),
             (Self::List(function), Structure::List(items)) => function(items, arguments),
-            (Self::ListEnd(function, end), Structure::List(items)) => {
-                function(items, arguments, end)
+            (Self::ListEnd(function, side), Structure::List(items)) => {
+                function(items, arguments, side)
             }
             (Self::Set(function), Structure::Set(members)) => function(members, arguments),
             (Self::Sorted(function), Structure::Sorted(scores)) => function(scores, arguments),
@@ -60,16 +60,16 @@ impl StructureOp {
         }
     }
 
-    /// Runs the command on a key. `put` is the template for creating an absent key, and is `None`
-    /// for a read-only command.
+    /// Runs the command on a key. `template` creates the key if it is absent, and is `None` for a
+    /// read-only command.
     pub(crate) fn run_on(
         self,
         name: &LockName,
         arguments: &[Bytes],
-        put: Option<&Put>,
+        template: Option<&Put>,
         overlay: &mut KeyOverlay<'_>,
     ) -> Result<Reply, KeyNotLoaded> {
-        let (mut structure, before) = match overlay.key(name)? {
+        let (mut structure, old_payload) = match overlay.key(name)? {
             KeyState::Free => (self.empty(), None),
             KeyState::Held { payload, .. } => match Structure::of(&payload) {
                 Some(structure) => (structure, Some(payload)),
@@ -78,9 +78,10 @@ impl StructureOp {
             // A lock held through another protocol reads as empty. Lock scripts first check whether
             // the caller is a holder and then query the TTL, so this makes them wait instead of
             // fail.
-            KeyState::Other(_) if put.is_none() => (self.empty(), None),
+            KeyState::Other(_) if template.is_none() => (self.empty(), None),
             KeyState::Other(_) => return Ok(self.type_error(arguments)),
         };
+
         let reply = match self.run(&mut structure, arguments) {
             Ok(reply) => reply,
             Err(error_reply) if error_reply == wrong_type() => {
@@ -88,15 +89,23 @@ impl StructureOp {
             }
             Err(error_reply) => return Ok(error_reply),
         };
-        let Some(put) = put else { return Ok(reply) };
-        let change = match (structure.payload(), before) {
-            (Err(error_reply), _) => return Ok(error_reply),
-            (Ok(_), _) if structure.is_empty() => Mutation::Release,
-            (Ok(payload), Some(before)) if payload == before => return Ok(reply),
-            (Ok(payload), Some(_)) => Mutation::Write { payload: Some(payload), ttl: NewTtl::Keep },
-            (Ok(payload), None) => Mutation::Put(Put { payload, ..put.clone() }),
+
+        // A read-only command has nothing to write back.
+        let Some(template) = template else { return Ok(reply) };
+        let payload = match structure.payload() {
+            Ok(payload) => payload,
+            Err(too_long) => return Ok(too_long),
         };
-        write(&txn_op(name.clone(), Precondition::Anything, change), reply, overlay)
+
+        let mutation = match old_payload {
+            _ if structure.is_empty() => Mutation::Release,
+            // A command that has changed nothing needs no log entry.
+            Some(old_payload) if payload == old_payload => return Ok(reply),
+            // An existing key keeps its grant, and with it its fencing token and its TTL.
+            Some(_) => Mutation::Write { payload: Some(payload), ttl: NewTtl::Keep },
+            None => Mutation::Put(Put { payload, ..template.clone() }),
+        };
+        write(&txn_op(name.clone(), Precondition::Anything, mutation), reply, overlay)
     }
 
     /// Builds the reply for a key of another type. Invalid arguments take precedence over
@@ -110,13 +119,13 @@ impl StructureOp {
 /// end.
 pub(crate) fn span(length: usize, first: i64, last: i64) -> std::ops::Range<usize> {
     let length = i64::try_from(length).unwrap_or(i64::MAX);
-    let index = |at: i64| if at < 0 { at.saturating_add(length) } else { at };
-    let first = index(first).max(0);
-    let end = index(last).min(length - 1).saturating_add(1);
-    match (usize::try_from(first), usize::try_from(end)) {
-        (Ok(first), Ok(end)) if first < end => first..end,
-        _ => 0..0,
-    }
+    let first = if first < 0 { first.saturating_add(length) } else { first };
+    let last = if last < 0 { last.saturating_add(length) } else { last };
+
+    // An index may still lie before the start or beyond the end.
+    let start = usize::try_from(first.clamp(0, length)).unwrap_or(0);
+    let end = usize::try_from(last.saturating_add(1).clamp(0, length)).unwrap_or(0);
+    if start < end { start..end } else { 0..0 }
 }
 
 #[cfg(test)]

@@ -23,9 +23,10 @@ pub(crate) fn get_some(fields: &mut Fields, arguments: &[Bytes]) -> CommandResul
 }
 
 pub(crate) fn get_all(fields: &mut Fields, _: &[Bytes]) -> CommandResult {
-    let pair =
-        |(field, value): (&Bytes, &Bytes)| (Reply::Bulk(field.clone()), Reply::Bulk(value.clone()));
-    Ok(Reply::Map(fields.iter().map(pair).collect()))
+    let pairs = fields
+        .iter()
+        .map(|(field, value)| (Reply::Bulk(field.clone()), Reply::Bulk(value.clone())));
+    Ok(Reply::Map(pairs.collect()))
 }
 
 pub(crate) fn keys(fields: &mut Fields, _: &[Bytes]) -> CommandResult {
@@ -67,9 +68,9 @@ fn set_all(fields: &mut Fields, arguments: &[Bytes], command: &[u8]) -> Result<u
     if !arguments.len().is_multiple_of(2) {
         return Err(wrong_arity(command));
     }
-    let before = fields.len();
+    let old_length = fields.len();
     fields.extend(arguments.chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone())));
-    Ok(fields.len() - before)
+    Ok(fields.len() - old_length)
 }
 
 pub(crate) fn set_new(fields: &mut Fields, arguments: &[Bytes]) -> CommandResult {
@@ -80,30 +81,44 @@ pub(crate) fn set_new(fields: &mut Fields, arguments: &[Bytes]) -> CommandResult
     Ok(Reply::Integer(i64::from(is_new)))
 }
 
+/// HINCRBY. An absent field counts as 0.
 pub(crate) fn add(fields: &mut Fields, arguments: &[Bytes]) -> CommandResult {
-    let by = integer(&arguments[1])?;
-    let Ok(before) = fields.get(&arguments[0]).map_or(Ok(0), |text| integer(text)) else {
+    let field = &arguments[0];
+    let increment = integer(&arguments[1])?;
+
+    let old_text = fields.get(field).map_or(&b"0"[..], |text| text);
+    let Ok(old_value) = integer(old_text) else {
         return Err(Reply::error("ERR hash value is not an integer"));
     };
-    let Some(sum) = before.checked_add(by) else {
+    let Some(sum) = old_value.checked_add(increment) else {
         return Err(Reply::error("ERR increment or decrement would overflow"));
     };
-    fields.insert(arguments[0].clone(), sum.to_string().into());
+
+    fields.insert(field.clone(), sum.to_string().into());
     Ok(Reply::Integer(sum))
 }
 
+/// HINCRBYFLOAT. An absent field counts as 0.
 pub(crate) fn add_decimal(fields: &mut Fields, arguments: &[Bytes]) -> CommandResult {
-    let by = float(&arguments[1]).ok_or_else(|| Reply::error("ERR value is not a valid float"))?;
-    if by.is_infinite() {
+    let field = &arguments[0];
+    let Some(increment) = float(&arguments[1]) else {
+        return Err(Reply::error("ERR value is not a valid float"));
+    };
+    if increment.is_infinite() {
         return Err(Reply::error("ERR value is NaN or Infinity"));
     }
-    let text = fields.get(&arguments[0]).map_or(&b"0"[..], |text| text);
-    let before = float(text).ok_or_else(|| Reply::error("ERR hash value is not a float"))?;
-    let sum = before + by;
+
+    let old_text = fields.get(field).map_or(&b"0"[..], |text| text);
+    let Some(old_value) = float(old_text) else {
+        return Err(Reply::error("ERR hash value is not a float"));
+    };
+    let sum = old_value + increment;
     if !sum.is_finite() {
         return Err(Reply::error("ERR increment would produce NaN or Infinity"));
     }
-    let sum = Bytes::from(exact_sum(text, &arguments[1]).unwrap_or_else(|| decimal(sum)));
-    fields.insert(arguments[0].clone(), sum.clone());
-    Ok(Reply::Bulk(sum))
+
+    // In Redis, 0.1 + 0.2 is 0.3. The sum of the floats is used only if there is no exact one.
+    let new_text = Bytes::from(exact_sum(old_text, &arguments[1]).unwrap_or_else(|| decimal(sum)));
+    fields.insert(field.clone(), new_text.clone());
+    Ok(Reply::Bulk(new_text))
 }

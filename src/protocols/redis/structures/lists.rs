@@ -8,13 +8,13 @@
 use bytes::Bytes;
 
 use super::edit::{ListSide, span};
-use crate::redis::arguments::{integer, is, syntax};
+use crate::redis::arguments::{integer, is, pop_count, syntax};
 use crate::redis::keys::value::{Items, Members};
 use crate::redis::reply::{CommandResult, Reply};
 
-pub(crate) fn push(items: &mut Items, arguments: &[Bytes], end: ListSide) -> CommandResult {
+pub(crate) fn push(items: &mut Items, arguments: &[Bytes], side: ListSide) -> CommandResult {
     for item in arguments.iter().cloned() {
-        match end {
+        match side {
             ListSide::Left => items.push_front(item),
             ListSide::Right => items.push_back(item),
         }
@@ -23,28 +23,32 @@ pub(crate) fn push(items: &mut Items, arguments: &[Bytes], end: ListSide) -> Com
 }
 
 /// LPUSHX and RPUSHX: pushes only if the list exists.
-pub(crate) fn push_more(items: &mut Items, arguments: &[Bytes], end: ListSide) -> CommandResult {
-    if items.is_empty() { Ok(Reply::Integer(0)) } else { push(items, arguments, end) }
+pub(crate) fn push_if_exists(
+    items: &mut Items,
+    arguments: &[Bytes],
+    side: ListSide,
+) -> CommandResult {
+    if items.is_empty() { Ok(Reply::Integer(0)) } else { push(items, arguments, side) }
 }
 
-fn take(items: &mut Items, end: ListSide) -> Option<Bytes> {
-    match end {
+fn take(items: &mut Items, side: ListSide) -> Option<Bytes> {
+    match side {
         ListSide::Left => items.pop_front(),
         ListSide::Right => items.pop_back(),
     }
 }
 
-pub(crate) fn pop(items: &mut Items, arguments: &[Bytes], end: ListSide) -> CommandResult {
+/// LPOP and RPOP: replies with one item or, if there is a count, with an array of items.
+pub(crate) fn pop(items: &mut Items, arguments: &[Bytes], side: ListSide) -> CommandResult {
     let Some(count) = arguments.first() else {
-        return Ok(take(items, end).map_or(Reply::Nil, Reply::Bulk));
+        return Ok(take(items, side).map_or(Reply::Nil, Reply::Bulk));
     };
-    let Some(count) = integer(count).ok().and_then(|count| usize::try_from(count).ok()) else {
-        return Err(Reply::error("ERR value is out of range, must be positive"));
-    };
+
+    let count = pop_count(count)?;
     if items.is_empty() {
         return Ok(Reply::NilArray);
     }
-    let popped = std::iter::from_fn(|| take(items, end)).take(count);
+    let popped = std::iter::from_fn(|| take(items, side)).take(count);
     Ok(Reply::Array(popped.map(Reply::Bulk).collect()))
 }
 
@@ -62,54 +66,73 @@ pub(crate) fn item(items: &mut Items, arguments: &[Bytes]) -> CommandResult {
     if items.is_empty() {
         return Ok(Reply::Nil);
     }
-    let at = integer(&arguments[0])?;
-    let found = span(items.len(), at, at).next().and_then(|at| items.get(at));
-    Ok(found.map_or(Reply::Nil, |item| Reply::Bulk(item.clone())))
+
+    let index = integer(&arguments[0])?;
+    let item = items.range(span(items.len(), index, index)).next();
+    Ok(item.cloned().map_or(Reply::Nil, Reply::Bulk))
 }
 
-/// LPOS: returns the index of the first match, or of up to COUNT matches. A negative RANK searches
-/// from the right.
-pub(crate) fn position(items: &mut Items, arguments: &[Bytes]) -> CommandResult {
-    let mut rank = 1;
-    let mut count = None;
-    let mut length_max = 0;
-    let [item, options @ ..] = arguments else { return Err(syntax()) };
-    for pair in options.chunks(2) {
-        let [word, number] = pair else { return Err(syntax()) };
-        let number = integer(number)?;
-        let is_negative = |what: &str| Reply::Error(format!("ERR {what} can't be negative"));
-        match number {
-            0 if is(word, "RANK") => {
-                return Err(Reply::error(
-                    "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative \
-                     to start from the end of the list",
-                ));
+/// The options of the Redis command LPOS, which searches a list for an item.
+struct PositionOptions {
+    /// RANK: the number of the first match to return. A negative one searches from the right.
+    rank: i64,
+    /// COUNT: the maximum number of matches to return. With this option, the reply is an array.
+    count: Option<usize>,
+    /// MAXLEN: the maximum number of items to compare.
+    compared_max: usize,
+}
+
+impl PositionOptions {
+    fn parse(arguments: &[Bytes]) -> Result<Self, Reply> {
+        let mut options = Self { rank: 1, count: None, compared_max: usize::MAX };
+        for pair in arguments.chunks(2) {
+            let [keyword, number] = pair else { return Err(syntax()) };
+            let number = integer(number)?;
+
+            if is(keyword, "RANK") {
+                if number == 0 {
+                    return Err(Reply::error(
+                        "ERR RANK can't be zero: use 1 to start from the first match, 2 from the \
+                         second ... or use negative to start from the end of the list",
+                    ));
+                }
+                options.rank = number;
+            } else if is(keyword, "COUNT") {
+                options.count = Some(Self::limit("COUNT", number)?);
+            } else if is(keyword, "MAXLEN") {
+                options.compared_max = Self::limit("MAXLEN", number)?;
+            } else {
+                return Err(syntax());
             }
-            number if is(word, "RANK") => rank = number,
-            number if is(word, "COUNT") => {
-                count = Some(usize::try_from(number).map_err(|_| is_negative("COUNT"))?);
-            }
-            number if is(word, "MAXLEN") => {
-                length_max = usize::try_from(number).map_err(|_| is_negative("MAXLEN"))?;
-            }
-            _ => return Err(syntax()),
+        }
+        Ok(options)
+    }
+
+    /// Validates the number of an option for which 0 means no limit.
+    fn limit(keyword: &str, number: i64) -> Result<usize, Reply> {
+        match usize::try_from(number) {
+            Ok(0) => Ok(usize::MAX),
+            Ok(limit) => Ok(limit),
+            Err(_) => Err(Reply::Error(format!("ERR {keyword} can't be negative"))),
         }
     }
-    let all = |most: usize| if most == 0 { usize::MAX } else { most };
+}
+
+/// LPOS: returns the index of the first match, or of up to COUNT matches.
+pub(crate) fn position(items: &mut Items, arguments: &[Bytes]) -> CommandResult {
+    let [item, options @ ..] = arguments else { return Err(syntax()) };
+    let PositionOptions { rank, count, compared_max } = PositionOptions::parse(options)?;
+
     let skipped = usize::try_from(rank.unsigned_abs()).unwrap_or(usize::MAX).saturating_sub(1);
-    let equal = |at: &usize| items.get(*at) == Some(item);
-    let indexes = 0..items.len();
-    let most = all(count.unwrap_or(1));
-    let found: Vec<Reply> = if rank > 0 {
-        let examined = indexes.take(all(length_max));
-        examined.filter(equal).skip(skipped).take(most).map(Reply::count).collect()
-    } else {
-        let examined = indexes.rev().take(all(length_max));
-        examined.filter(equal).skip(skipped).take(most).map(Reply::count).collect()
-    };
+    let mut matches = (0..items.len().min(compared_max))
+        .map(|distance| if rank > 0 { distance } else { items.len() - 1 - distance })
+        .filter(|index| items[*index] == *item)
+        .skip(skipped)
+        .map(Reply::count);
+
     Ok(match count {
-        Some(_) => Reply::Array(found),
-        None => found.into_iter().next().unwrap_or(Reply::Nil),
+        Some(count) => Reply::Array(matches.take(count).collect()),
+        None => matches.next().unwrap_or(Reply::Nil),
     })
 }
 
@@ -123,31 +146,38 @@ pub(crate) fn trim(items: &mut Items, arguments: &[Bytes]) -> CommandResult {
 /// LREM: removes up to N matches from the left, from the right if N is negative, or all if N is 0.
 pub(crate) fn remove(items: &mut Items, arguments: &[Bytes]) -> CommandResult {
     let count = integer(&arguments[0])?;
-    let before = items.len();
-    let mut left = match usize::try_from(count.unsigned_abs()) {
+    let removed_max = match usize::try_from(count.unsigned_abs()) {
         Ok(0) | Err(_) => usize::MAX,
         Ok(count) => count,
     };
-    let mut keeps = |item: &Bytes| {
-        let goes = left > 0 && *item == arguments[1];
-        left -= usize::from(goes);
-        !goes
-    };
-    if count < 0 {
-        let kept: Items = items.drain(..).rev().filter(|item| keeps(item)).collect();
-        items.extend(kept.into_iter().rev());
-    } else {
-        items.retain(keeps);
+
+    // `retain` visits the items from the left, so the list is reversed to remove from the right.
+    let is_from_right = count < 0;
+    if is_from_right {
+        items.make_contiguous().reverse();
     }
-    Ok(Reply::count(before - items.len()))
+    let mut removed = 0;
+    items.retain(|item| {
+        let is_removed = removed < removed_max && *item == arguments[1];
+        removed += usize::from(is_removed);
+        !is_removed
+    });
+    if is_from_right {
+        items.make_contiguous().reverse();
+    }
+
+    Ok(Reply::count(removed))
 }
 
 pub(crate) fn add_members(members: &mut Members, arguments: &[Bytes]) -> CommandResult {
-    Ok(Reply::count(arguments.iter().filter(|it| members.insert((*it).clone())).count()))
+    let old_length = members.len();
+    members.extend(arguments.iter().cloned());
+    Ok(Reply::count(members.len() - old_length))
 }
 
 pub(crate) fn remove_members(members: &mut Members, arguments: &[Bytes]) -> CommandResult {
-    Ok(Reply::count(arguments.iter().filter(|it| members.remove(*it)).count()))
+    let removed = arguments.iter().filter(|member| members.remove(*member)).count();
+    Ok(Reply::count(removed))
 }
 
 pub(crate) fn has_member(members: &mut Members, arguments: &[Bytes]) -> CommandResult {
@@ -155,8 +185,8 @@ pub(crate) fn has_member(members: &mut Members, arguments: &[Bytes]) -> CommandR
 }
 
 pub(crate) fn have_members(members: &mut Members, arguments: &[Bytes]) -> CommandResult {
-    let has = |member| Reply::Integer(i64::from(members.contains(member)));
-    Ok(Reply::Array(arguments.iter().map(has).collect()))
+    let replies = arguments.iter().map(|member| Reply::Integer(members.contains(member).into()));
+    Ok(Reply::Array(replies.collect()))
 }
 
 pub(crate) fn members(members: &mut Members, _: &[Bytes]) -> CommandResult {

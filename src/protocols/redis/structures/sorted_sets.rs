@@ -10,27 +10,28 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::edit::span;
-use crate::redis::arguments::{decimal, float, integer, is, syntax};
+use crate::redis::arguments::{decimal, float, integer, is, pop_count, syntax};
 use crate::redis::keys::value::Scores;
 use crate::redis::reply::{CommandResult, Reply};
 
 /// A member of a sorted set and its score.
 type ScoredMember = (Bytes, f64);
 
-fn score(score: f64) -> Reply {
+fn score_reply(score: f64) -> Reply {
     Reply::Double(decimal(score))
 }
 
-fn number(text: &Bytes) -> Result<f64, Reply> {
+fn parse_score(text: &Bytes) -> Result<f64, Reply> {
     float(text).ok_or_else(|| Reply::error("ERR value is not a valid float"))
 }
 
 /// Returns all members ordered by score, with ties ordered by name.
 fn in_order(scores: &Scores) -> Vec<ScoredMember> {
-    let mut all: Vec<ScoredMember> =
+    // The map is ordered by name, and the sort is stable.
+    let mut members: Vec<ScoredMember> =
         scores.iter().map(|(member, score)| (member.clone(), *score)).collect();
-    all.sort_by(|(_, one), (_, other)| one.total_cmp(other));
-    all
+    members.sort_by(|(_, one), (_, other)| one.total_cmp(other));
+    members
 }
 
 /// The parsed flags (NX, XX, GT, LT, CH and INCR) of the Redis command ZADD, which adds members to
@@ -39,7 +40,7 @@ fn in_order(scores: &Scores) -> Vec<ScoredMember> {
 #[derive(Default)]
 struct ZaddOptions {
     only_new: bool,
-    only_known: bool,
+    only_existing: bool,
     only_greater: bool,
     only_less: bool,
     counts_changed: bool,
@@ -48,105 +49,125 @@ struct ZaddOptions {
 
 impl ZaddOptions {
     /// Parses the leading flags, and returns them with the remaining score-member pairs.
-    fn new(arguments: &[Bytes]) -> Result<(Self, &[Bytes]), Reply> {
-        let mut flags = Self::default();
-        let mut rest = arguments;
-        while let [word, tail @ ..] = rest {
-            let options = [
-                ("NX", &mut flags.only_new),
-                ("XX", &mut flags.only_known),
-                ("GT", &mut flags.only_greater),
-                ("LT", &mut flags.only_less),
-                ("CH", &mut flags.counts_changed),
-                ("INCR", &mut flags.increments),
-            ];
-            let Some((_, option)) = options.into_iter().find(|(known, _)| is(word, known)) else {
+    fn parse(arguments: &[Bytes]) -> Result<(Self, &[Bytes]), Reply> {
+        let mut options = Self::default();
+        let mut pairs = arguments;
+        while let [keyword, rest @ ..] = pairs {
+            if is(keyword, "NX") {
+                options.only_new = true;
+            } else if is(keyword, "XX") {
+                options.only_existing = true;
+            } else if is(keyword, "GT") {
+                options.only_greater = true;
+            } else if is(keyword, "LT") {
+                options.only_less = true;
+            } else if is(keyword, "CH") {
+                options.counts_changed = true;
+            } else if is(keyword, "INCR") {
+                options.increments = true;
+            } else {
                 break;
-            };
-            (*option, rest) = (true, tail);
+            }
+            pairs = rest;
         }
-        let Self { only_new, only_known, only_greater, only_less, increments, .. } = flags;
-        if rest.is_empty() || !rest.len().is_multiple_of(2) {
+
+        let Self { only_new, only_existing, only_greater, only_less, increments, .. } = options;
+        if pairs.is_empty() || !pairs.len().is_multiple_of(2) {
             return Err(syntax());
         }
-        if only_new && only_known {
+        if only_new && only_existing {
             return Err(Reply::error("ERR XX and NX options at the same time are not compatible"));
         }
-        if only_greater && (only_less || only_new) || only_less && only_new {
+        if u8::from(only_greater) + u8::from(only_less) + u8::from(only_new) > 1 {
             return Err(Reply::error(
                 "ERR GT, LT, and/or NX options at the same time are not compatible",
             ));
         }
-        if increments && rest.len() > 2 {
+        if increments && pairs.len() > 2 {
             return Err(Reply::error("ERR INCR option supports a single increment-element pair"));
         }
-        Ok((flags, rest))
+        Ok((options, pairs))
     }
 
     /// Returns the new score of a member, or `None` if the flags prevent the update.
-    fn score(&self, before: Option<f64>, given: f64) -> Result<Option<f64>, Reply> {
-        let Some(before) = before else { return Ok((!self.only_known).then_some(given)) };
-        let new = if self.increments { before + given } else { given };
-        if new.is_nan() {
+    fn new_score(&self, old_score: Option<f64>, argument: f64) -> Result<Option<f64>, Reply> {
+        // Only XX prevents a new member. GT and LT apply to existing ones.
+        let Some(old_score) = old_score else {
+            return Ok(if self.only_existing { None } else { Some(argument) });
+        };
+
+        // The sum of both infinities is NaN.
+        let new_score = if self.increments { old_score + argument } else { argument };
+        if new_score.is_nan() {
             return Err(Reply::error("ERR resulting score is not a number (NaN)"));
         }
-        let is_kept =
-            self.only_new || self.only_greater && new <= before || self.only_less && new >= before;
-        Ok((!is_kept).then_some(new))
+
+        let is_prevented = self.only_new
+            || (self.only_greater && new_score <= old_score)
+            || (self.only_less && new_score >= old_score);
+        Ok(if is_prevented { None } else { Some(new_score) })
     }
 }
 
+/// `ZADD key [flag ...] score member [score member ...]`
 pub(crate) fn add(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
-    let (flags, rest) = ZaddOptions::new(arguments)?;
-    let parsed = rest.chunks_exact(2).map(|pair| Ok((number(&pair[0])?, &pair[1])));
-    let pairs: Vec<(f64, &Bytes)> = parsed.collect::<Result<_, Reply>>()?;
-    let mut new = 0;
+    let (options, pairs) = ZaddOptions::parse(arguments)?;
+
+    let mut added = 0;
     let mut changed = 0;
-    let mut last = None;
-    for (given, member) in pairs {
-        let before = scores.get(member).copied();
-        last = flags.score(before, given)?;
-        if let Some(score) = last {
-            scores.insert(member.clone(), score);
-            new += usize::from(before.is_none());
-            changed += usize::from(before.is_some_and(|before| before.total_cmp(&score).is_ne()));
+    for pair in pairs.chunks_exact(2) {
+        let argument = parse_score(&pair[0])?;
+        let member = &pair[1];
+
+        let old_score = scores.get(member).copied();
+        let new_score = options.new_score(old_score, argument)?;
+        if let Some(new_score) = new_score {
+            scores.insert(member.clone(), new_score);
+            match old_score {
+                None => added += 1,
+                Some(old_score) if old_score.total_cmp(&new_score).is_ne() => changed += 1,
+                Some(_) => {}
+            }
+        }
+
+        // INCR has only one pair, and replies with its new score.
+        if options.increments {
+            return Ok(new_score.map_or(Reply::Nil, score_reply));
         }
     }
-    Ok(if flags.increments {
-        last.map_or(Reply::Nil, score)
-    } else {
-        Reply::count(new + if flags.counts_changed { changed } else { 0 })
-    })
+    Ok(Reply::count(if options.counts_changed { added + changed } else { added }))
 }
 
 pub(crate) fn increment(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
-    let flags = ZaddOptions { increments: true, ..ZaddOptions::default() };
-    let before = scores.get(&arguments[1]).copied();
-    let new = flags.score(before, number(&arguments[0])?)?.unwrap_or_default();
-    scores.insert(arguments[1].clone(), new);
-    Ok(score(new))
+    let options = ZaddOptions { increments: true, ..ZaddOptions::default() };
+    let old_score = scores.get(&arguments[1]).copied();
+    let new_score = options.new_score(old_score, parse_score(&arguments[0])?)?.unwrap_or_default();
+    scores.insert(arguments[1].clone(), new_score);
+    Ok(score_reply(new_score))
 }
 
 pub(crate) fn remove(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
     Ok(Reply::count(arguments.iter().filter(|member| scores.remove(*member).is_some()).count()))
 }
 
+fn score_or_nil(scores: &Scores, member: &Bytes) -> Reply {
+    scores.get(member).copied().map_or(Reply::Nil, score_reply)
+}
+
 pub(crate) fn score_of(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
-    Ok(scores.get(&arguments[0]).map_or(Reply::Nil, |it| score(*it)))
+    Ok(score_or_nil(scores, &arguments[0]))
 }
 
 pub(crate) fn scores_of(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
-    let found =
-        arguments.iter().map(|member| scores.get(member).map_or(Reply::Nil, |it| score(*it)));
-    Ok(Reply::Array(found.collect()))
+    Ok(Reply::Array(arguments.iter().map(|member| score_or_nil(scores, member)).collect()))
 }
 
 pub(crate) fn length(scores: &mut Scores, _: &[Bytes]) -> CommandResult {
     Ok(Reply::count(scores.len()))
 }
 
-fn rank_in(mut all: impl Iterator<Item = ScoredMember>, member: &Bytes) -> Reply {
-    all.position(|(other, _)| other == *member).map_or(Reply::Nil, Reply::count)
+fn rank_in(mut ordered: impl Iterator<Item = ScoredMember>, member: &Bytes) -> Reply {
+    ordered.position(|(other, _)| other == *member).map_or(Reply::Nil, Reply::count)
 }
 
 pub(crate) fn rank(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
@@ -158,22 +179,27 @@ pub(crate) fn rank_from_top(scores: &mut Scores, arguments: &[Bytes]) -> Command
 }
 
 /// Parses a score bound. Returns the score, and true if it is exclusive, as in `(5`.
-fn bound(text: &Bytes) -> Result<(f64, bool), Reply> {
-    let (excludes, number) = match text.as_ref() {
+fn parse_bound(text: &Bytes) -> Result<(f64, bool), Reply> {
+    let (is_exclusive, number) = match text.as_ref() {
         [b'(', number @ ..] => (true, number),
         number => (false, number),
     };
-    let number = float(number).ok_or_else(|| Reply::error("ERR min or max is not a float"))?;
-    Ok((number, excludes))
+    let score = float(number).ok_or_else(|| Reply::error("ERR min or max is not a float"))?;
+    Ok((score, is_exclusive))
 }
 
 /// Returns the index range of the members whose scores are within the bounds.
-fn between(all: &[ScoredMember], least: &Bytes, most: &Bytes) -> Result<Range<usize>, Reply> {
-    let (least, above) = bound(least)?;
-    let (most, below) = bound(most)?;
-    let first = all.partition_point(|(_, score)| *score < least || above && *score <= least);
-    let end = all.partition_point(|(_, score)| *score < most || !below && *score <= most);
-    Ok(first..end.max(first))
+fn between(ordered: &[ScoredMember], min: &Bytes, max: &Bytes) -> Result<Range<usize>, Reply> {
+    let (min, excludes_min) = parse_bound(min)?;
+    let (max, excludes_max) = parse_bound(max)?;
+
+    let start = ordered
+        .partition_point(|&(_, score)| if excludes_min { score <= min } else { score < min });
+    let end = ordered
+        .partition_point(|&(_, score)| if excludes_max { score < max } else { score <= max });
+
+    // Bounds in the wrong order select nothing.
+    Ok(start..end.max(start))
 }
 
 pub(crate) fn count(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
@@ -181,8 +207,8 @@ pub(crate) fn count(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
 }
 
 pub(crate) fn remove_by_score(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
-    let all = in_order(scores);
-    let removed = &all[between(&all, &arguments[0], &arguments[1])?];
+    let ordered = in_order(scores);
+    let removed = &ordered[between(&ordered, &arguments[0], &arguments[1])?];
     for (member, _) in removed {
         scores.remove(member);
     }
@@ -190,8 +216,8 @@ pub(crate) fn remove_by_score(scores: &mut Scores, arguments: &[Bytes]) -> Comma
 }
 
 pub(crate) fn remove_by_rank(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
-    let all = in_order(scores);
-    let removed = &all[span(all.len(), integer(&arguments[0])?, integer(&arguments[1])?)];
+    let ordered = in_order(scores);
+    let removed = &ordered[span(ordered.len(), integer(&arguments[0])?, integer(&arguments[1])?)];
     for (member, _) in removed {
         scores.remove(member);
     }
@@ -210,52 +236,69 @@ struct RangeOptions {
 }
 
 impl RangeOptions {
-    fn reply(mut self, scores: &Scores, arguments: &[Bytes]) -> CommandResult {
-        let [first, last, options @ ..] = arguments else { return Err(syntax()) };
-        let mut options = options.iter();
+    /// Adds the options that follow the two bounds to those that the command's name implies.
+    fn parse(&mut self, arguments: &[Bytes]) -> Result<(), Reply> {
+        // The name of every other variant already states its order and its kind of bounds.
         let is_plain_zrange = !self.by_score && !self.from_top;
-        while let Some(option) = options.next() {
-            if is(option, "WITHSCORES") {
+
+        let mut arguments = arguments.iter();
+        while let Some(keyword) = arguments.next() {
+            if is(keyword, "WITHSCORES") {
                 self.with_scores = true;
-            } else if is(option, "LIMIT") {
-                let mut next = || integer(options.next().ok_or_else(syntax)?);
-                self.limit = Some((next()?, next()?));
-            } else if is(option, "BYSCORE") && is_plain_zrange {
+            } else if is(keyword, "LIMIT") {
+                let offset = integer(arguments.next().ok_or_else(syntax)?)?;
+                let count = integer(arguments.next().ok_or_else(syntax)?)?;
+                self.limit = Some((offset, count));
+            } else if is(keyword, "BYSCORE") && is_plain_zrange {
                 self.by_score = true;
-            } else if is(option, "REV") && is_plain_zrange {
+            } else if is(keyword, "REV") && is_plain_zrange {
                 self.from_top = true;
             } else {
                 return Err(syntax());
             }
         }
+
         if self.limit.is_some() && !self.by_score {
             return Err(Reply::error(
-                "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX",
+                "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or \
+                 BYLEX",
             ));
         }
-        let mut all = in_order(scores);
+        Ok(())
+    }
+
+    fn reply(mut self, scores: &Scores, arguments: &[Bytes]) -> CommandResult {
+        let [first, last, options @ ..] = arguments else { return Err(syntax()) };
+        self.parse(options)?;
+
+        // In descending order, the higher score comes first, and ranks count from the top.
+        let mut ordered = in_order(scores);
         let indexes = if self.by_score {
-            let limits = if self.from_top { [last, first] } else { [first, last] };
-            between(&all, limits[0], limits[1])?
+            let (min, max) = if self.from_top { (last, first) } else { (first, last) };
+            between(&ordered, min, max)?
         } else {
-            let indexes = span(all.len(), integer(first)?, integer(last)?);
-            let from_end = all.len() - indexes.end..all.len() - indexes.start;
-            if self.from_top { from_end } else { indexes }
+            let length = ordered.len();
+            let ranks = span(length, integer(first)?, integer(last)?);
+            if self.from_top { length - ranks.end..length - ranks.start } else { ranks }
         };
-        let mut found: Vec<ScoredMember> = all.drain(indexes).collect();
+        let mut selected: Vec<ScoredMember> = ordered.drain(indexes).collect();
         if self.from_top {
-            found.reverse();
+            selected.reverse();
         }
-        let (skipped, most) = self.limit.unwrap_or((0, -1));
-        let skipped = usize::try_from(skipped).unwrap_or(usize::MAX);
-        let most = usize::try_from(most).unwrap_or(usize::MAX);
-        Ok(members_reply(found.into_iter().skip(skipped).take(most), self.with_scores))
+
+        // A negative offset selects nothing, and a negative count means no limit.
+        let (offset, count) = self.limit.unwrap_or((0, -1));
+        let offset = usize::try_from(offset).unwrap_or(usize::MAX);
+        let count = usize::try_from(count).unwrap_or(usize::MAX);
+        Ok(members_reply(selected.into_iter().skip(offset).take(count), self.with_scores))
     }
 }
 
 fn members_reply(members: impl Iterator<Item = ScoredMember>, with_scores: bool) -> Reply {
     if with_scores {
-        Reply::Pairs(members.map(|(member, it)| (Reply::Bulk(member), score(it))).collect())
+        Reply::Pairs(
+            members.map(|(member, score)| (Reply::Bulk(member), score_reply(score))).collect(),
+        )
     } else {
         Reply::Array(members.map(|(member, _)| Reply::Bulk(member)).collect())
     }
@@ -278,32 +321,37 @@ pub(crate) fn range_by_score_from_top(scores: &mut Scores, arguments: &[Bytes]) 
         .reply(scores, arguments)
 }
 
+/// Removes the first members of `ordered`: one, or as many as the argument says.
 fn pop(
     scores: &mut Scores,
     arguments: &[Bytes],
-    all: impl Iterator<Item = ScoredMember>,
+    ordered: impl Iterator<Item = ScoredMember>,
 ) -> CommandResult {
-    let count = arguments.first().map(|count| {
-        let count = integer(count).ok().and_then(|count| usize::try_from(count).ok());
-        count.ok_or_else(|| Reply::error("ERR value is out of range, must be positive"))
-    });
-    let removed: Vec<ScoredMember> = all.take(count.clone().unwrap_or(Ok(1))?).collect();
+    let count = match arguments.first() {
+        Some(count) => pop_count(count)?,
+        None => 1,
+    };
+
+    let removed: Vec<ScoredMember> = ordered.take(count).collect();
     for (member, _) in &removed {
         scores.remove(member);
     }
-    Ok(match (count, removed.as_slice()) {
-        // Without a count, the reply is a flat member and score, even in RESP3.
-        (None, [(member, it)]) => Reply::Array(vec![Reply::Bulk(member.clone()), score(*it)]),
-        _ => members_reply(removed.into_iter(), true),
-    })
+
+    // Without a count, the reply is a flat member and score, even in RESP3.
+    if arguments.is_empty()
+        && let [(member, score)] = removed.as_slice()
+    {
+        return Ok(Reply::Array(vec![Reply::Bulk(member.clone()), score_reply(*score)]));
+    }
+    Ok(members_reply(removed.into_iter(), true))
 }
 
 pub(crate) fn pop_least(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
-    let all = in_order(scores);
-    pop(scores, arguments, all.into_iter())
+    let ordered = in_order(scores);
+    pop(scores, arguments, ordered.into_iter())
 }
 
 pub(crate) fn pop_most(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
-    let all = in_order(scores);
-    pop(scores, arguments, all.into_iter().rev())
+    let ordered = in_order(scores);
+    pop(scores, arguments, ordered.into_iter().rev())
 }
