@@ -11,6 +11,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use oarlock_core::command::{Mutation, Precondition, Txn};
+use oarlock_core::ids::Payload;
 use oarlock_core::query::KeyView;
 use oarlock_service::Service;
 use oarlock_service::replicator::Replicator;
@@ -41,33 +42,43 @@ pub(super) async fn sweep<R: Replicator>(service: Weak<Service<R>>) {
 /// Returns one transaction for each orphan, which deletes its slot and its chunks.
 pub(super) async fn find<R: Replicator>(service: &Service<R>) -> Vec<Txn> {
     let mut deletes: Vec<Txn> = Vec::new();
-    // The name prefix of the latest orphan's chunks. They follow their slot in name order.
-    let mut chunk_prefix = None::<String>;
+    // If the latest slot is an orphan, the name prefix of its chunks. They follow their slot in
+    // name order.
+    let mut orphan_prefix: Option<String> = None;
     let mut after = None;
+
     while let Ok(page) = service.local_key_page(SLOT_PREFIX, after.as_ref()).await {
         for (name, view) in page.keys {
+            // A lock with a TTL belongs to an unfinished upload, and expires by itself.
             let KeyView::Held { payload, token, version, remaining_ms: None, .. } = view else {
                 continue;
             };
-            let is_chunk = name.as_str()[SLOT_PREFIX.len()..].contains('/');
-            if !is_chunk {
-                if deletes.len() == ORPHANS_MAX {
-                    return deletes;
+            // The read is stale, so the lock is released only if it is still unchanged.
+            let release = txn_op(name, Precondition::Seen { token, version }, Mutation::Release);
+            let name = release.name.as_str();
+
+            let is_chunk = name[SLOT_PREFIX.len()..].contains('/');
+            if is_chunk {
+                if orphan_prefix.as_ref().is_some_and(|prefix| name.starts_with(prefix))
+                    && let Some(delete) = deletes.last_mut()
+                {
+                    delete.ops.push(release);
                 }
-                let is_orphan = slot_owner(&payload).is_some_and(|(id, key)| {
-                    LargeValueRef::of(Some(&service.local_key(&key))).is_none_or(|it| it.id != id)
-                });
-                chunk_prefix = is_orphan.then(|| format!("{}/", name.as_str()));
-                deletes.extend(is_orphan.then(Txn::default));
+                continue;
             }
-            let is_orphaned = |prefix: &String| !is_chunk || name.as_str().starts_with(prefix);
-            if let Some(delete) = deletes.last_mut()
-                && chunk_prefix.as_ref().is_some_and(is_orphaned)
-            {
-                let unchanged = Precondition::Seen { token, version };
-                delete.ops.push(txn_op(name, unchanged, Mutation::Release));
+
+            // The search ends only at a slot, so that the last orphan has all its chunks.
+            if deletes.len() == ORPHANS_MAX {
+                return deletes;
+            }
+            if is_orphan(service, &payload) {
+                orphan_prefix = Some(format!("{name}/"));
+                deletes.push(Txn::new(vec![release]));
+            } else {
+                orphan_prefix = None;
             }
         }
+
         after = page.next;
         if after.is_none() {
             break;
@@ -75,4 +86,12 @@ pub(super) async fn find<R: Replicator>(service: &Service<R>) -> Vec<Txn> {
         sleep(PAGE_DELAY).await;
     }
     deletes
+}
+
+/// Whether the key that a slot marker names no longer refers to the slot's value.
+fn is_orphan<R: Replicator>(service: &Service<R>, slot_marker: &Payload) -> bool {
+    // A payload that is not a marker was not written by this protocol, and is left alone.
+    let Some((value_id, key)) = slot_owner(slot_marker) else { return false };
+    let current_value = LargeValueRef::of(Some(&service.local_key(&key)));
+    current_value.is_none_or(|value| value.id != value_id)
 }

@@ -40,12 +40,16 @@ impl LargeValueRef {
         Self { id, slot: REUSED_SLOTS + random, length }
     }
 
+    /// Decodes the reference in a key. Returns `None` if the key holds no large value.
     pub(crate) fn of(view: Option<&KeyView>) -> Option<Self> {
         let Some(KeyView::Held { payload, .. }) = view else { return None };
-        let text = std::str::from_utf8(payload.as_bytes().strip_prefix(&[LARGE_VALUE])?).ok()?;
-        let mut words = text.split(' ');
-        let id = words.next()?.parse().ok()?;
-        Some(Self { id, slot: words.next()?.parse().ok()?, length: words.next()?.parse().ok()? })
+        let encoded = payload.as_bytes().strip_prefix(&[LARGE_VALUE])?;
+
+        let mut fields = std::str::from_utf8(encoded).ok()?.split(' ');
+        let id = fields.next()?.parse().ok()?;
+        let slot = fields.next()?.parse().ok()?;
+        let length = fields.next()?.parse().ok()?;
+        Some(Self { id, slot, length })
     }
 
     /// Whether the slot can never belong to another value.

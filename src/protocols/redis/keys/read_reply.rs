@@ -1,7 +1,7 @@
 //! Builds the replies to read-only commands.
 
 use bytes::Bytes;
-use oarlock_core::ids::Payload;
+use oarlock_core::ids::{Payload, Token};
 use oarlock_core::time::LeaseTime;
 
 use super::overlay::KeyState;
@@ -37,23 +37,20 @@ impl ReadOp {
         matches!(self, Self::Seconds | Self::Milliseconds)
     }
 
+    /// Evaluates the command. `now` is used only if [`Self::needs_clock`].
     pub(crate) fn reply(&self, keys: &[KeyState<'_>], now: LeaseTime) -> CommandResult {
+        // Every read is planned with at least one key. Only MGET and EXISTS have more.
         let Some(key) = keys.first() else { return Ok(Reply::Nil) };
         Ok(match self {
             Self::Value => get(key)?,
-            Self::Values => {
-                check_size(keys.iter().map(string_length).sum())?;
-                let value = |key| match get(key) {
-                    Err(error_reply) if error_reply == wrong_type() => Ok(Reply::Nil),
-                    value => value,
-                };
-                Reply::Array(keys.iter().map(value).collect::<Result<_, _>>()?)
-            }
+            Self::Values => get_many(keys)?,
             Self::Exist => Reply::count(keys.iter().filter(|key| **key != KeyState::Free).count()),
             Self::Length => Reply::count(text_of(key)?.map_or(0, |text| text.len())),
             Self::Range(first, last) => {
                 Reply::bulk(range(&text_of(key)?.unwrap_or_default(), *first, *last))
             }
+
+            // A lock that is held through another protocol appears as a string.
             Self::Type => Reply::Status(match key {
                 KeyState::Free => "none".into(),
                 KeyState::Held { payload, .. } => type_of(payload).into(),
@@ -64,24 +61,29 @@ impl ReadOp {
                 KeyState::Held { payload, .. } => Reply::bulk(encoding(payload).as_bytes()),
                 KeyState::Other(_) => Reply::bulk(b"raw"),
             },
+
             Self::Seconds | Self::Milliseconds => Reply::Integer(match remaining_ttl(key, now) {
+                // TTL rounds to the nearest second.
                 RemainingTtl::Ms(ms) if *self == Self::Seconds => ms.saturating_add(500) / 1_000,
                 RemainingTtl::Ms(ms) => ms,
                 RemainingTtl::Never => -1,
                 RemainingTtl::NoKey => -2,
             }),
+
+            // A key that the same script or transaction has acquired has no token yet.
             Self::Token => match key {
                 KeyState::Free => Reply::Nil,
-                KeyState::Held { token, .. } => token.map_or(Reply::Nil, |token| number(token.0)),
-                KeyState::Other(contention) => {
-                    contention.holders.first().map_or(Reply::Nil, |holder| number(holder.token.0))
-                }
+                KeyState::Held { token, .. } => token.map_or(Reply::Nil, token_reply),
+                KeyState::Other(contention) => match contention.holders.first() {
+                    Some(holder) => token_reply(holder.token),
+                    None => Reply::Nil,
+                },
             },
             Self::TokenOf(value) => match key {
                 KeyState::Held { payload, token: Some(token), .. }
                     if is_held_with(payload, value)? =>
                 {
-                    number(token.0)
+                    token_reply(*token)
                 }
                 KeyState::Free | KeyState::Held { .. } | KeyState::Other(_) => Reply::Nil,
             },
@@ -101,12 +103,29 @@ fn is_held_with(payload: &Payload, value: &Bytes) -> Result<bool, Reply> {
     }
 }
 
-fn number(number: u64) -> Reply {
-    Reply::Integer(i64::try_from(number).unwrap_or(i64::MAX))
+fn token_reply(token: Token) -> Reply {
+    Reply::Integer(i64::try_from(token.0).unwrap_or(i64::MAX))
 }
 
 pub(crate) fn get(key: &KeyState<'_>) -> CommandResult {
     Ok(text_of(key)?.map_or(Reply::Nil, |text| Reply::Bulk(text.into())))
+}
+
+/// Builds the reply to MGET.
+fn get_many(keys: &[KeyState<'_>]) -> CommandResult {
+    // A request can name one key thousands of times, so the size is checked before copying.
+    check_size(keys.iter().map(string_length).sum())?;
+
+    let mut values = Vec::with_capacity(keys.len());
+    for key in keys {
+        values.push(match get(key) {
+            Ok(value) => value,
+            // Unlike GET, MGET treats a key of another type as absent.
+            Err(error_reply) if error_reply == wrong_type() => Reply::Nil,
+            Err(error_reply) => return Err(error_reply),
+        });
+    }
+    Ok(Reply::Array(values))
 }
 
 /// Returns the length of a key's string, or 0 if it stores none.
@@ -142,29 +161,39 @@ const POLL_INTERVAL_MS: u64 = 1_000;
 
 /// Returns the remaining lifetime of a key.
 pub(crate) fn remaining_ttl(key: &KeyState<'_>, now: LeaseTime) -> RemainingTtl {
-    let ms = |ms: u64| RemainingTtl::Ms(i64::try_from(ms).unwrap_or(i64::MAX));
-    match key {
-        KeyState::Free => RemainingTtl::NoKey,
-        KeyState::Held { remaining_ms, .. } => remaining_ms.map_or(RemainingTtl::Never, ms),
+    let remaining_ms = match key {
+        KeyState::Free => return RemainingTtl::NoKey,
+        KeyState::Held { remaining_ms: None, .. } => return RemainingTtl::Never,
+        KeyState::Held { remaining_ms: Some(remaining_ms), .. } => *remaining_ms,
         KeyState::Other(contention) => {
-            let ends = contention.holders.iter().map(|holder| holder.deadline);
-            let end = ends.chain(contention.closed_until.map(Some)).max().flatten();
-            // No message announces the release of such a lock, so report a finite TTL to make
-            // clients poll.
-            end.map_or(ms(POLL_INTERVAL_MS), |end| ms(end.ms_since(now)))
+            // The lock is unavailable until its last holder has expired and its lock-delay is over.
+            let deadlines = contention.holders.iter().filter_map(|holder| holder.deadline);
+            match deadlines.chain(contention.closed_until).max() {
+                Some(available_at) => available_at.ms_since(now),
+                // No message announces the release of such a lock, so report a finite TTL to make
+                // clients poll.
+                None => POLL_INTERVAL_MS,
+            }
         }
-    }
+    };
+    RemainingTtl::Ms(i64::try_from(remaining_ms).unwrap_or(i64::MAX))
 }
 
+/// Returns the bytes from `first` to `last`, inclusive. Negative offsets count from the end.
 fn range(text: &[u8], first: i64, last: i64) -> &[u8] {
+    // Two offsets before the start both become 0, which would hide their wrong order.
     if first < 0 && last < first {
         return &[];
     }
-    let length = i64::try_from(text.len()).unwrap_or(i64::MAX);
-    let from_start = |at: i64| if at < 0 { at.saturating_add(length).max(0) } else { at };
-    let end = from_start(last).saturating_add(1).min(length);
-    let bounds = usize::try_from(from_start(first)).ok().zip(usize::try_from(end).ok());
-    bounds.and_then(|(first, end)| text.get(first..end)).unwrap_or_default()
+
+    let start = offset_from_start(first, text.len());
+    let end = offset_from_start(last, text.len()).saturating_add(1).min(text.len());
+    text.get(start..end).unwrap_or_default()
+}
+
+fn offset_from_start(offset: i64, length: usize) -> usize {
+    let distance = usize::try_from(offset.unsigned_abs()).unwrap_or(usize::MAX);
+    if offset < 0 { length.saturating_sub(distance) } else { distance }
 }
 
 #[cfg(test)]

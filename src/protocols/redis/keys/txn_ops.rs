@@ -15,8 +15,11 @@ pub(crate) fn txn_op(name: LockName, precondition: Precondition, mutation: Mutat
     TxnOp { name, precondition, mutation }
 }
 
-/// Returns an operation that sets the TTL of an existing key, or deletes the key if `ttl` is `None`.
+/// Returns an operation that sets the TTL of an existing key, or deletes it if `ttl` is `None`.
 pub(crate) fn expire(name: LockName, ttl: Option<NewTtl>) -> TxnOp {
-    let write = |ttl| Mutation::Write { payload: None, ttl };
-    txn_op(name, Precondition::Held, ttl.map_or(Mutation::Release, write))
+    let mutation = match ttl {
+        Some(ttl) => Mutation::Write { payload: None, ttl },
+        None => Mutation::Release,
+    };
+    txn_op(name, Precondition::Held, mutation)
 }

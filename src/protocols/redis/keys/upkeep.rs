@@ -9,7 +9,6 @@ use oarlock_service::gateway::kv::{KeySnapshot, WriteSet};
 use super::value::type_of;
 
 /// The meaning of a change to one key, for a lock that is built from that key.
-#[derive(PartialEq)]
 enum LockChange {
     Release,
     Renewal,
@@ -21,40 +20,52 @@ enum LockChange {
 ///
 /// A release may create keys, because that is how some clients notify waiters. It cannot be
 /// repeated without an acquire in between, which the quota limits.
-pub(crate) fn is_upkeep(keys: &KeySnapshot, changes: &WriteSet) -> bool {
-    let has = |wanted: LockChange| {
-        changes
-            .by_name
-            .iter()
-            .any(|(name, change)| classify(keys.views.get(name), change) == wanted)
-    };
-    has(LockChange::Release) || has(LockChange::Renewal) && !has(LockChange::Grant)
+pub(crate) fn is_upkeep(keys: &KeySnapshot, writes: &WriteSet) -> bool {
+    let mut renews = false;
+    let mut grants = false;
+    for (name, mutation) in &writes.by_name {
+        match classify(keys.views.get(name), mutation) {
+            LockChange::Release => return true,
+            LockChange::Renewal => renews = true,
+            LockChange::Grant => grants = true,
+            LockChange::Other => {}
+        }
+    }
+    renews && !grants
 }
 
-fn classify(view: Option<&KeyView>, change: &Mutation) -> LockChange {
-    let held = match view {
+fn classify(view: Option<&KeyView>, mutation: &Mutation) -> LockChange {
+    let old_payload = match view {
         Some(KeyView::Held { payload, .. }) => Some(payload),
         Some(KeyView::Free | KeyView::Other(_)) | None => None,
     };
-    match (change.effect(held), held) {
-        (TxnEffect::Release, _) => LockChange::Release,
-        (TxnEffect::Grant(_), _) => LockChange::Grant,
-        (TxnEffect::Write { payload, ttl }, Some(old)) => rewrite(old, payload.unwrap_or(old), ttl),
-        (TxnEffect::Write { .. } | TxnEffect::Nothing, _) => LockChange::Other,
+    match mutation.effect(old_payload) {
+        TxnEffect::Release => LockChange::Release,
+        TxnEffect::Grant(_) => LockChange::Grant,
+        TxnEffect::Write { payload, ttl } => match old_payload {
+            Some(old) => classify_write(old, payload.unwrap_or(old), ttl),
+            None => LockChange::Other,
+        },
+        TxnEffect::Nothing => LockChange::Other,
     }
 }
 
-fn rewrite(old: &Payload, new: &Payload, ttl: NewTtl) -> LockChange {
-    let kind = type_of(old);
+/// Classifies a write that keeps the grant of a key.
+fn classify_write(old: &Payload, new: &Payload, ttl: NewTtl) -> LockChange {
+    let type_name = type_of(old);
     let old = old.as_bytes();
     let new = new.as_bytes();
-    // Semaphores store each holder's expiry time as its score.
-    let has_same_holders = new == old || kind == "zset" && new.len() == old.len();
+
+    // Semaphores store each holder's expiry time as its score, so a renewal changes the bytes but
+    // not their number.
+    let has_same_holders = new == old || (type_name == "zset" && new.len() == old.len());
     if has_same_holders {
         return if ttl == NewTtl::Keep { LockChange::Other } else { LockChange::Renewal };
     }
+
     // A holder was removed from a structure, or the count of a reentrant lock was decremented.
-    if kind != "string" && (new.len(), new) < (old.len(), old) {
+    let has_shrunk = new.len() < old.len() || (new.len() == old.len() && new < old);
+    if type_name != "string" && has_shrunk {
         return LockChange::Release;
     }
     LockChange::Other

@@ -97,9 +97,12 @@ fn are_short<'a>(mut texts: impl Iterator<Item = &'a Bytes>) -> bool {
 /// Returns the encoding that Redis 7.0 would use. Some clients infer a value's type and size from
 /// OBJECT ENCODING.
 pub(crate) fn encoding(payload: &Payload) -> &'static str {
-    const ENTRIES_MAX: usize = 128;
-    const INTEGERS_MAX: usize = 512;
+    // The sizes up to which Redis uses a compact encoding by default.
+    const HASH_FIELDS_MAX: usize = 512;
+    const SET_INTEGERS_MAX: usize = 512;
+    const SORTED_MEMBERS_MAX: usize = 128;
     const EMBEDDED_BYTES_MAX: usize = 44;
+
     match Structure::of(payload) {
         None => match text(payload) {
             Some(text) if canonical_integer(text).is_some() => "int",
@@ -107,17 +110,17 @@ pub(crate) fn encoding(payload: &Payload) -> &'static str {
             Some(_) | None => "raw",
         },
         Some(Structure::Hash(fields)) => {
-            let is_small = fields.len() <= INTEGERS_MAX;
-            let texts = fields.iter().flat_map(|(field, value)| [field, value]);
-            if is_small && are_short(texts) { "listpack" } else { "hashtable" }
+            let is_small = fields.len() <= HASH_FIELDS_MAX;
+            let elements = fields.iter().flat_map(|(field, value)| [field, value]);
+            if is_small && are_short(elements) { "listpack" } else { "hashtable" }
         }
         Some(Structure::List(_)) => "quicklist",
         Some(Structure::Set(members)) => {
             let are_integers = members.iter().all(|member| canonical_integer(member).is_some());
-            if are_integers && members.len() <= INTEGERS_MAX { "intset" } else { "hashtable" }
+            if are_integers && members.len() <= SET_INTEGERS_MAX { "intset" } else { "hashtable" }
         }
         Some(Structure::Sorted(scores)) => {
-            let is_small = scores.len() <= ENTRIES_MAX;
+            let is_small = scores.len() <= SORTED_MEMBERS_MAX;
             if is_small && are_short(scores.keys()) { "listpack" } else { "skiplist" }
         }
     }
@@ -127,10 +130,11 @@ pub(crate) fn wrong_type() -> Reply {
     Reply::error("WRONGTYPE Operation against a key holding the wrong kind of value")
 }
 
-pub(crate) fn too_long(length: usize, most: usize) -> Reply {
-    Reply::Error(format!("ERR a value must be at most {most} bytes long, got {length}"))
+pub(crate) fn too_long(length: usize, length_max: usize) -> Reply {
+    Reply::Error(format!("ERR a value must be at most {length_max} bytes long, got {length}"))
 }
 
+/// Wraps an encoded value in a payload. Its type tag does not count toward the size limit.
 fn checked(bytes: &[u8]) -> Result<Payload, Reply> {
     let length = bytes.len() - 1;
     if length > VALUE_BYTES_MAX {
@@ -147,65 +151,68 @@ pub(crate) fn raw(bytes: &[u8]) -> Result<Payload, Reply> {
 impl Structure {
     /// Decodes a structure. Returns `None` if the payload is a string or is malformed.
     pub(crate) fn of(payload: &Payload) -> Option<Self> {
-        let (kind, rest) = payload.as_bytes().split_first()?;
-        if *kind == STRING {
+        let (&tag, encoded) = payload.as_bytes().split_first()?;
+        if tag == STRING {
             return None;
         }
-        let mut rest = Bytes::copy_from_slice(rest);
-        let mut texts = Vec::new();
+
+        // The elements are slices of one copy of the payload.
+        let mut rest = Bytes::copy_from_slice(encoded);
+        let mut elements = Vec::new();
         while !rest.is_empty() {
             let length = usize::try_from(rest.try_get_u32().ok()?).ok()?;
-            texts.push((length <= rest.len()).then(|| rest.split_to(length))?);
-        }
-        let pairs = || texts.chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone()));
-        Some(match *kind {
-            HASH => Self::Hash(pairs().collect()),
-            LIST => Self::List(texts.into()),
-            SET => Self::Set(texts.into_iter().collect()),
-            SORTED => {
-                let scored =
-                    pairs().map(|(member, mut score)| Some((member, score.try_get_f64().ok()?)));
-                Self::Sorted(scored.collect::<Option<_>>()?)
+            if length > rest.len() {
+                return None;
             }
-            _ => return None,
-        })
+            elements.push(rest.split_to(length));
+        }
+
+        let pairs = elements.chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone()));
+        match tag {
+            HASH => Some(Self::Hash(pairs.collect())),
+            LIST => Some(Self::List(elements.into())),
+            SET => Some(Self::Set(elements.into_iter().collect())),
+            SORTED => {
+                let scores: Option<Scores> = pairs
+                    .map(|(member, mut score)| Some((member, score.try_get_f64().ok()?)))
+                    .collect();
+                scores.map(Self::Sorted)
+            }
+            _ => None,
+        }
     }
 
+    /// Encodes the structure. Fails if it exceeds [`VALUE_BYTES_MAX`].
     pub(crate) fn payload(&self) -> Result<Payload, Reply> {
-        let mut bytes = vec![0];
-        let mut add = |text: &[u8]| {
-            let length = u32::try_from(text.len()).unwrap_or(u32::MAX);
-            bytes.extend_from_slice(&length.to_be_bytes());
-            bytes.extend_from_slice(text);
-        };
-        let kind = match self {
+        let mut bytes = Vec::new();
+        match self {
             Self::Hash(fields) => {
-                for text in fields.iter().flat_map(|(field, value)| [field, value]) {
-                    add(text);
+                bytes.push(HASH);
+                for (field, value) in fields {
+                    append_element(&mut bytes, field);
+                    append_element(&mut bytes, value);
                 }
-                HASH
             }
             Self::List(items) => {
+                bytes.push(LIST);
                 for item in items {
-                    add(item);
+                    append_element(&mut bytes, item);
                 }
-                LIST
             }
             Self::Set(members) => {
+                bytes.push(SET);
                 for member in members {
-                    add(member);
+                    append_element(&mut bytes, member);
                 }
-                SET
             }
             Self::Sorted(scores) => {
+                bytes.push(SORTED);
                 for (member, score) in scores {
-                    add(member);
-                    add(&score.to_be_bytes());
+                    append_element(&mut bytes, member);
+                    append_element(&mut bytes, &score.to_be_bytes());
                 }
-                SORTED
             }
-        };
-        bytes[0] = kind;
+        }
         checked(&bytes)
     }
 
@@ -217,6 +224,12 @@ impl Structure {
             Self::Sorted(scores) => scores.is_empty(),
         }
     }
+}
+
+fn append_element(bytes: &mut Vec<u8>, element: &[u8]) {
+    let length = u32::try_from(element.len()).unwrap_or(u32::MAX);
+    bytes.extend_from_slice(&length.to_be_bytes());
+    bytes.extend_from_slice(element);
 }
 
 #[cfg(test)]

@@ -25,17 +25,18 @@ pub(crate) enum WriteReply {
 impl WriteReply {
     /// Builds the reply from the state machine's outcome. See [`wants_free_key`] for `wants_free`.
     pub(crate) fn of_outcome(self, wants_free: bool, outcome: Outcome) -> Reply {
-        let deleted = match outcome {
-            Outcome::Transacted(done) => {
-                Ok(done.iter().filter(|done| matches!(done, TxnOpResult::Released(_))).count())
-            }
+        let result = match outcome {
+            Outcome::Transacted(results) => Ok(results
+                .iter()
+                .filter(|result| matches!(result, TxnOpResult::Released(_)))
+                .count()),
             Outcome::Rejected(Rejection::Unexpected { actual, .. }) => Err(match actual {
                 ActualKeyState::Other(contention) => PreconditionError::Other(contention),
                 ActualKeyState::Free | ActualKeyState::Held { .. } => PreconditionError::Unexpected,
             }),
             other => return error::failed_write(&other),
         };
-        self.reply(wants_free, deleted)
+        self.reply(wants_free, result)
     }
 
     /// Applies the operations to the overlay, and builds the same reply as if the state machine had
@@ -45,12 +46,13 @@ impl WriteReply {
         ops: &[TxnOp],
         overlay: &mut KeyOverlay<'_>,
     ) -> Result<Reply, KeyNotLoaded> {
-        let deleted = overlay.apply(ops)?;
-        Ok(self.reply(wants_free_key(ops), deleted))
+        let result = overlay.apply(ops)?;
+        Ok(self.reply(wants_free_key(ops), result))
     }
 
-    fn reply(self, wants_free: bool, deleted: Result<usize, PreconditionError>) -> Reply {
-        match (self, deleted) {
+    /// Builds the reply from the number of deleted keys, or from the failed precondition.
+    fn reply(self, wants_free: bool, result: Result<usize, PreconditionError>) -> Reply {
+        match (self, result) {
             (Self::Ok, Ok(_)) => Reply::ok(),
             (Self::One | Self::CompareScript, Ok(_)) => Reply::Integer(1),
             (Self::Deleted, Ok(deleted)) => Reply::count(deleted),
