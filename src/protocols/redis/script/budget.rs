@@ -179,10 +179,13 @@ impl Budget {
         if self.limits() == Limits::SHORT {
             return work();
         }
+
         let steps_before = self.steps_left.get();
         let started = thread_cpu_time();
         let result = work();
         let time = thread_cpu_time().saturating_sub(started);
+
+        // Only as much time is refunded as the paid steps can explain.
         let paid_steps = u32::try_from(steps_before - self.steps_left.get()).unwrap_or(u32::MAX);
         self.timer.set(self.timer.get().extended(time.min(STEP_TIME_MAX * paid_steps)));
         result

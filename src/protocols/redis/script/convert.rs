@@ -49,6 +49,7 @@ pub(super) fn command(
     if values.is_empty() {
         return Ok(Err("ERR Please specify at least one argument for this redis lib call"));
     }
+
     let mut bytes_left = COMMAND_BYTES_MAX;
     let mut arguments = Vec::with_capacity(values.len());
     for value in values {
@@ -58,6 +59,7 @@ pub(super) fn command(
             Value::Number(number) => decimal(lua, *number)?,
             _ => return Ok(Err("ERR Lua redis lib command arguments must be strings or integers")),
         };
+
         budget.charge(argument.len() * STEPS_PER_ARGUMENT_BYTE)?;
         if arguments.len() == ARGUMENTS_MAX || !take(&mut bytes_left, argument.len()) {
             return Ok(Err("ERR a command in the script is too long"));
@@ -74,26 +76,31 @@ fn decimal(lua: &Lua, number: f64) -> mlua::Result<Bytes> {
     Ok(Bytes::copy_from_slice(&text.as_bytes()))
 }
 
+/// Converts the reply to a command to the value that `redis.call` returns.
 pub(super) fn to_lua(lua: &Lua, reply: Reply, budget: &Budget) -> mlua::Result<Value> {
-    let string = |text: &[u8]| {
-        budget.charge_value(text.len())?;
-        lua.create_string(text).map(Value::String)
-    };
-    let single = |field, text: &str| {
-        Ok(Value::Table(lua.create_table_from([(field, string(text.as_bytes())?)])?))
-    };
     match reply {
-        Reply::Status(text) => single("ok", &text),
-        Reply::Error(text) => single("err", &text),
+        Reply::Status(text) => table_with_field(lua, "ok", &text, budget),
+        Reply::Error(text) => table_with_field(lua, "err", &text, budget),
         Reply::Integer(number) => Ok(Value::Integer(number)),
-        Reply::Bulk(text) => string(&text),
-        Reply::Double(text) => string(text.as_bytes()),
+        Reply::Bulk(text) => string(lua, &text, budget),
+        Reply::Double(text) => string(lua, text.as_bytes(), budget),
+        // A Lua list cannot contain nil.
         Reply::Nil | Reply::NilArray => Ok(Value::Boolean(false)),
         Reply::Array(items) | Reply::Set(items) | Reply::Push(items) => list(lua, items, budget),
         Reply::Map(pairs) | Reply::Pairs(pairs) => {
             list(lua, pairs.into_iter().flat_map(|(key, value)| [key, value]), budget)
         }
     }
+}
+
+fn string(lua: &Lua, text: &[u8], budget: &Budget) -> mlua::Result<Value> {
+    budget.charge_value(text.len())?;
+    lua.create_string(text).map(Value::String)
+}
+
+fn table_with_field(lua: &Lua, field: &str, text: &str, budget: &Budget) -> mlua::Result<Value> {
+    let value = string(lua, text.as_bytes(), budget)?;
+    lua.create_table_from([(field, value)]).map(Value::Table)
 }
 
 fn list(lua: &Lua, items: impl IntoIterator<Item = Reply>, budget: &Budget) -> mlua::Result<Value> {
@@ -120,44 +127,56 @@ struct ReplyBuilder<'a> {
 }
 
 impl ReplyBuilder<'_> {
-    fn value(&mut self, value: &Value, depth: u8) -> mlua::Result<Option<Reply>> {
+    fn value(&mut self, value: &Value, depth_left: u8) -> mlua::Result<Option<Reply>> {
         // A lookup in a table with colliding keys takes time that cannot be counted.
         self.budget.check_clock()?;
         if !take(&mut self.bytes_left, VALUE_OVERHEAD_BYTES) {
             return Ok(None);
         }
-        Ok(Some(match value {
-            Value::String(text) if !self.has_space_for(text)? => return Ok(None),
-            Value::String(text) => Reply::Bulk(Bytes::copy_from_slice(&text.as_bytes())),
+
+        let reply = match value {
+            Value::String(text) => {
+                if !self.reserve_space(text)? {
+                    return Ok(None);
+                }
+                Reply::Bulk(Bytes::copy_from_slice(&text.as_bytes()))
+            }
             Value::Integer(number) => Reply::Integer(*number),
             Value::Number(number) => Reply::Integer(truncate(*number)),
             Value::Boolean(true) => Reply::Integer(1),
-            Value::Table(table) => return self.table(table, depth),
+            Value::Table(table) => return self.table(table, depth_left),
             _ => Reply::Nil,
-        }))
+        };
+        Ok(Some(reply))
     }
 
-    fn table(&mut self, table: &Table, depth: u8) -> mlua::Result<Option<Reply>> {
-        let status: fn(String) -> Reply = |text| Reply::Status(text.into());
-        for (field, reply) in [("err", Reply::Error as fn(String) -> Reply), ("ok", status)] {
-            if let Value::String(text) = table.raw_get(field)? {
-                return Ok(self.has_space_for(&text)?.then(|| reply(line(&text))));
-            }
+    fn table(&mut self, table: &Table, depth_left: u8) -> mlua::Result<Option<Reply>> {
+        // A table with one of these fields is not a list, but an error or a status.
+        if let Value::String(text) = table.raw_get("err")? {
+            return Ok(self.reserve_space(&text)?.then(|| Reply::Error(line(&text))));
         }
-        let Some(depth) = depth.checked_sub(1) else { return Ok(None) };
-        let mut items = Vec::new();
+        if let Value::String(text) = table.raw_get("ok")? {
+            return Ok(self.reserve_space(&text)?.then(|| Reply::Status(line(&text).into())));
+        }
+
+        if depth_left == 0 {
+            return Ok(None);
+        }
+
         // Stop at the first nil. The `#` operator may count past it.
+        let mut items = Vec::new();
         loop {
             let value: Value = table.raw_get(items.len() + 1)?;
             if value.is_nil() {
                 return Ok(Some(Reply::Array(items)));
             }
-            let Some(item) = self.value(&value, depth)? else { return Ok(None) };
+            let Some(item) = self.value(&value, depth_left - 1)? else { return Ok(None) };
             items.push(item);
         }
     }
 
-    fn has_space_for(&mut self, text: &LuaString) -> mlua::Result<bool> {
+    /// Pays for a copy of the string. Returns false if it does not fit into the reply.
+    fn reserve_space(&mut self, text: &LuaString) -> mlua::Result<bool> {
         let length = text.as_bytes().len();
         self.budget.charge_value(length)?;
         Ok(take(&mut self.bytes_left, length))
@@ -166,9 +185,11 @@ impl ReplyBuilder<'_> {
 
 /// Subtracts from a number of bytes, or returns false if too few are left.
 fn take(bytes_left: &mut usize, bytes: usize) -> bool {
-    let rest = bytes_left.checked_sub(bytes);
-    *bytes_left = rest.unwrap_or(*bytes_left);
-    rest.is_some()
+    if bytes > *bytes_left {
+        return false;
+    }
+    *bytes_left -= bytes;
+    true
 }
 
 /// Replaces line breaks with spaces, because a status or error reply is a single line.

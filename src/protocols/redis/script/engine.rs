@@ -75,17 +75,20 @@ pub(super) struct Engine {
 
 impl Engine {
     pub(super) fn new() -> Result<Self, ScriptError> {
+        // Without `catch_rust_panics`, mlua replaces `pcall` with a version that scripts cannot
+        // yield across.
         let libraries = StdLib::COROUTINE | StdLib::MATH | StdLib::STRING | StdLib::TABLE;
-        // Without this option, mlua replaces `pcall` with a version that scripts cannot yield
-        // across.
         let lua = Lua::new_with(libraries, LuaOptions::new().catch_rust_panics(true))?;
         reserve_references(&lua)?;
+
+        // The sandbox builds its environment from Lua's libraries and these Rust functions.
         let budget = Rc::new(Budget::new());
         let host = search::functions(&lua, &budget)?;
         host.raw_set("message_of", lua.create_function(|_, error| Ok(message_of(&error)))?)?;
         let sandbox = lua.load(include_str!("environment.lua")).set_name("=environment");
         let (environment, globals, start) = sandbox.call((Value::NULL, host))?;
 
+        // The hook yields instead of raising an error, which the script could catch.
         let triggers = HookTriggers::new().every_nth_instruction(CHECK_EVERY.into());
         let hook_budget = Rc::clone(&budget);
         lua.set_global_hook(triggers, move |_, _| {
@@ -93,14 +96,17 @@ impl Engine {
                 && hook_budget.check_clock().is_ok();
             Ok(if is_within_limits { VmState::Continue } else { VmState::Yield })
         })?;
+
         let compiled = BTreeMap::new();
         Ok(Self { lua, environment, globals, start, compiled, budget, live_bytes: 0 })
     }
 
+    /// Compiles a script, or returns it from the cache.
     pub(super) fn compile(&mut self, source: &[u8]) -> Result<Function, ScriptError> {
         if let Some(function) = self.compiled.get(source) {
             return Ok(function.clone());
         }
+
         let chunk = self
             .lua
             .load([PRELUDE, &loops::with_integer_counters(without_shebang(source))].concat())
@@ -109,16 +115,19 @@ impl Engine {
         let memory_max = self.lua.used_memory() + Limits::FULL.memory_bytes;
         let function = match self.with_memory_limit(memory_max, || chunk.into_function()) {
             Ok(function) => function,
-            Err(Error::SyntaxError { message: text, .. } | Error::RuntimeError(text)) => {
-                let text =
-                    first_line(&text).replace("<eof>", "'<eof>'").replace("<name>", "'<name>'");
+            Err(Error::SyntaxError { message, .. } | Error::RuntimeError(message)) => {
+                // Redis uses Lua 5.1, which quotes these tokens.
+                let message =
+                    first_line(&message).replace("<eof>", "'<eof>'").replace("<name>", "'<name>'");
                 return Err(ScriptError::Error(format!(
-                    "ERR Error compiling script (new function): {text}"
+                    "ERR Error compiling script (new function): {message}"
                 )));
             }
             Err(error) => return Err(error.into()),
         };
+
         if self.compiled.len() == COMPILED_MAX {
+            // The dropped scripts are garbage now, so the latest measurement no longer applies.
             self.compiled.clear();
             self.live_bytes = 0;
         }
@@ -149,6 +158,7 @@ impl Engine {
         let result = self.execute(source, script, memory_max, command);
         self.globals.raw_set("KEYS", Value::Nil)?;
         self.globals.raw_set("ARGV", Value::Nil)?;
+
         // The script may have turned the exhaustion of its budget into any other error.
         self.budget.status()?;
         result
@@ -164,39 +174,47 @@ impl Engine {
     ) -> Result<Reply, ScriptError> {
         let budget = &*self.budget;
         let thread = self.lua.create_thread(self.start.clone())?;
+
+        // The first input is the script to start. Each later one is the result of its request, and
+        // whether that result must be raised as an error.
         let mut input = (Value::Function(script), false);
         loop {
             let mut output: MultiValue =
                 self.with_memory_limit(memory_max, || thread.resume(input))?;
             // The hook yields only if this check fails. Any other yield is an event of the sandbox.
             budget.check_clock()?;
+
             let event = output.pop_front().unwrap_or_default();
             let event_name = event.as_string().map(mlua::LuaString::as_bytes);
             input = match event_name.as_deref().unwrap_or_default() {
                 b"call" => budget.off_the_clock(|| self.call(&output, command))?,
                 b"sha1hex" => {
-                    let text = output[0].as_string().map(|text| digest(&text.as_bytes()));
-                    (Value::String(self.lua.create_string(text.unwrap_or_default())?), false)
+                    let hex = output[0].as_string().map(|text| digest(&text.as_bytes()));
+                    (Value::String(self.lua.create_string(hex.unwrap_or_default())?), false)
                 }
-                b"cjson.decode" => self.host_result(match &output[0] {
-                    Value::String(text) => {
-                        budget.off_the_clock(|| json::decode(&self.lua, &text.as_bytes(), budget))
-                    }
-                    _ => Err(Error::RuntimeError("cjson.decode requires a string".to_owned())),
-                })?,
-                b"cjson.encode" => {
-                    let text = json::encode(&output[0], budget);
-                    self.host_result(
-                        text.and_then(|text| self.lua.create_string(text)).map(Value::String),
-                    )?
-                }
+                b"cjson.decode" => self.host_result(self.decode_json(&output[0]))?,
+                b"cjson.encode" => self.host_result(self.encode_json(&output[0]))?,
                 // A short run ends at any error, even if the script catches it. See `super::run`.
                 b"caught" if budget.limits() != Limits::SHORT => (Value::Nil, false),
                 b"return" => return Ok(convert::to_reply(&output[0], budget)?),
-                b"error" => return Err(failed(source, &output)),
+                b"error" => return Err(runtime_error(source, &output)),
+                // The event is `memory`, or `caught` in a short run.
                 _ => return Err(OverBudget::Memory.into()),
             };
         }
+    }
+
+    fn decode_json(&self, argument: &Value) -> mlua::Result<Value> {
+        let Value::String(text) = argument else {
+            return Err(Error::RuntimeError("cjson.decode requires a string".to_owned()));
+        };
+        self.budget.off_the_clock(|| json::decode(&self.lua, &text.as_bytes(), &self.budget))
+    }
+
+    /// Unlike decoding, this stays on the clock, because traversing a table cannot be counted.
+    fn encode_json(&self, value: &Value) -> mlua::Result<Value> {
+        let text = json::encode(value, &self.budget)?;
+        self.lua.create_string(text).map(Value::String)
     }
 
     /// Converts a host function's result to the value for the script, and a flag that is true if
@@ -204,8 +222,8 @@ impl Engine {
     fn host_result(&self, result: mlua::Result<Value>) -> Result<(Value, bool), ScriptError> {
         match result {
             Ok(value) => Ok((value, false)),
-            Err(Error::RuntimeError(why)) => {
-                Ok((Value::String(self.lua.create_string(why)?), true))
+            Err(Error::RuntimeError(message)) => {
+                Ok((Value::String(self.lua.create_string(message)?), true))
             }
             Err(error) => Err(error.into()),
         }
@@ -222,8 +240,8 @@ impl Engine {
             Ok(arguments) => command(arguments, &self.budget)?,
             Err(text) => Reply::Error(text.into()),
         };
-        let failed = matches!(reply, Reply::Error(_));
-        Ok((convert::to_lua(&self.lua, reply, &self.budget)?, failed))
+        let is_error = matches!(reply, Reply::Error(_));
+        Ok((convert::to_lua(&self.lua, reply, &self.budget)?, is_error))
     }
 
     /// Returns true if the state is small enough to be reused, collecting garbage if necessary.
@@ -256,9 +274,9 @@ impl Engine {
         work: impl FnOnce() -> mlua::Result<T>,
     ) -> mlua::Result<T> {
         self.lua.set_memory_limit(memory_max)?;
-        let outcome = work();
+        let result = work();
         self.lua.set_memory_limit(0)?;
-        outcome
+        result
     }
 }
 
@@ -291,14 +309,13 @@ fn first_line(text: &str) -> &str {
     text.lines().next().unwrap_or_default()
 }
 
-fn failed(source: &[u8], output: &MultiValue) -> ScriptError {
-    let text = |at: usize| output[at].as_string().map(convert::line).unwrap_or_default();
-    let position = text(1);
-    let on = if position.is_empty() { "" } else { ", on @" };
-    ScriptError::Error(format!(
-        "{} script: {}{on}{}.",
-        text(0),
-        digest(source),
-        position.trim_end_matches(": ")
-    ))
+/// Formats the error that a script has raised. `output` has its message and its position, which is
+/// either empty or of the form `user_script:1: `.
+fn runtime_error(source: &[u8], output: &MultiValue) -> ScriptError {
+    let message = output[0].as_string().map(convert::line).unwrap_or_default();
+    let position = output[1].as_string().map(convert::line).unwrap_or_default();
+
+    let separator = if position.is_empty() { "" } else { ", on @" };
+    let position = position.trim_end_matches(": ");
+    ScriptError::Error(format!("{message} script: {}{separator}{position}.", digest(source)))
 }

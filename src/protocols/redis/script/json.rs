@@ -17,8 +17,8 @@ const STEPS_PER_BYTE: usize = 8;
 const SPARSE_RATIO_MAX: i64 = 2;
 const SPARSE_LENGTH_MIN: i64 = 10;
 
-fn failed(why: String) -> Error {
-    Error::RuntimeError(why)
+fn failed(message: String) -> Error {
+    Error::RuntimeError(message)
 }
 
 fn too_long() -> Error {
@@ -30,9 +30,12 @@ pub(super) fn decode(lua: &Lua, text: &[u8], budget: &Budget) -> mlua::Result<Va
     if text.len() > TEXT_BYTES_MAX {
         return Err(too_long());
     }
+
     budget.charge(text.len() * STEPS_PER_BYTE)?;
-    let json = serde_json::from_slice(text);
-    to_lua(lua, &json.map_err(|error| failed(format!("invalid JSON: {error}")))?, budget)
+    match serde_json::from_slice(text) {
+        Ok(json) => to_lua(lua, &json, budget),
+        Err(error) => Err(failed(format!("invalid JSON: {error}"))),
+    }
 }
 
 fn to_lua(lua: &Lua, json: &Json, budget: &Budget) -> mlua::Result<Value> {
@@ -78,7 +81,9 @@ fn write(value: &Value, depth: usize, out: &mut Vec<u8>, budget: &Budget) -> mlu
     if out.len() > TEXT_BYTES_MAX {
         return Err(too_long());
     }
+
     match value {
+        // The light userdata is `cjson.null`.
         Value::Nil | Value::LightUserData(_) => out.extend_from_slice(b"null"),
         Value::Boolean(flag) => out.extend_from_slice(if *flag { b"true" } else { b"false" }),
         Value::Integer(number) => out.extend_from_slice(number.to_string().as_bytes()),
@@ -104,31 +109,34 @@ fn write_table(
     out: &mut Vec<u8>,
     budget: &Budget,
 ) -> mlua::Result<()> {
+    // A hole in a list is nil, and becomes `null`.
     if let Some(length) = length_of_list(table, budget)? {
         out.push(b'[');
-        for at in 1..=length {
-            if at > 1 {
+        for index in 1..=length {
+            if index > 1 {
                 out.push(b',');
             }
-            write(&table.raw_get(at)?, depth, out, budget)?;
+            write(&table.raw_get(index)?, depth, out, budget)?;
         }
         out.push(b']');
         return Ok(());
     }
+
     out.push(b'{');
-    let mut is_first = true;
-    for pair in table.pairs::<Value, Value>() {
+    for (index, pair) in table.pairs::<Value, Value>().enumerate() {
         let (key, value) = pair?;
-        if !std::mem::take(&mut is_first) {
+        if index > 0 {
             out.push(b',');
         }
+
+        // JSON allows only strings as keys.
         match key {
             Value::String(name) => write_text(&name.as_bytes(), out, budget)?,
             Value::Integer(number) => write_text(number.to_string().as_bytes(), out, budget)?,
             Value::Number(number) => write_text(number.to_string().as_bytes(), out, budget)?,
             _ => {
-                let text = "Cannot serialise table: table key must be a number or string";
-                return Err(failed(text.to_owned()));
+                let message = "Cannot serialise table: table key must be a number or string";
+                return Err(failed(message.to_owned()));
             }
         }
         out.push(b':');
@@ -141,17 +149,20 @@ fn write_table(
 /// Returns the largest key if all keys are positive integers, or `None` if the table is an object.
 fn length_of_list(table: &Table, budget: &Budget) -> mlua::Result<Option<i64>> {
     let mut length = 0;
-    let mut count = 0;
+    let mut item_count = 0;
     for pair in table.pairs::<Value, Value>() {
         budget.check_clock()?;
-        let (Value::Integer(at @ 1..), _) = pair? else { return Ok(None) };
-        length = length.max(at);
-        count += 1;
+        let (Value::Integer(index @ 1..), _) = pair? else { return Ok(None) };
+        length = length.max(index);
+        item_count += 1;
     }
-    if length > SPARSE_LENGTH_MIN && length > count * SPARSE_RATIO_MAX {
+
+    // A single large index would otherwise produce a `null` for every index below it.
+    if length > SPARSE_LENGTH_MIN && length > item_count * SPARSE_RATIO_MAX {
         return Err(failed("Cannot serialise table: excessively sparse array".to_owned()));
     }
-    Ok(Some(length).filter(|length| *length > 0))
+    // As in Redis, an empty table is an object.
+    Ok(if length == 0 { None } else { Some(length) })
 }
 
 /// Writes a JSON string. As in Redis, invalid UTF-8 is passed through unchanged.

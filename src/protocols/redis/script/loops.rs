@@ -9,35 +9,49 @@
 /// Returns the source with the start and the step of each numeric loop passed through `_FOR`.
 pub(super) fn with_integer_counters(source: &[u8]) -> Vec<u8> {
     let tokens = tokens(source);
-    let is_literal =
-        |token: &Token<'_>| token.text.iter().all(|byte| byte.is_ascii_digit() || *byte == b'-');
     let mut output = Vec::with_capacity(source.len());
-    let mut copied = 0;
+    let mut copied_until = 0;
+
     for (index, token) in tokens.iter().enumerate() {
+        // In the malformed `for for = = 1, 2`, both keywords would rewrite the same expression.
         let [variable, equals, header @ ..] = &tokens[index + 1..] else { break };
-        if token.text != b"for" || variable.text == b"for" || equals.text != b"=" {
+        let is_numeric_loop =
+            token.text == b"for" && variable.text != b"for" && equals.text == b"=";
+        if !is_numeric_loop {
             continue;
         }
-        let mut rest = header;
+
         // The start, the limit and the step. The type of the limit has no effect.
+        let mut rest = header;
         for needs_integer in [true, false, true] {
             let Some(length) = expression_length(rest) else { break };
             let terminator = &rest[length];
-            if needs_integer && !rest[..length].iter().all(is_literal) {
-                output.extend_from_slice(&source[copied..rest[0].offset]);
+
+            if needs_integer && !is_integer_literal(&rest[..length]) {
+                let expression_start = rest[0].offset;
+                output.extend_from_slice(&source[copied_until..expression_start]);
                 output.extend_from_slice(b"_FOR(");
-                output.extend_from_slice(&source[rest[0].offset..terminator.offset]);
+                output.extend_from_slice(&source[expression_start..terminator.offset]);
                 output.push(b')');
-                copied = terminator.offset;
+                copied_until = terminator.offset;
             }
+
+            // The step is optional.
             if terminator.text == b"do" {
                 break;
             }
             rest = &rest[length + 1..];
         }
     }
-    output.extend_from_slice(&source[copied..]);
+
+    output.extend_from_slice(&source[copied_until..]);
     output
+}
+
+/// Whether an expression consists only of digits and minus signs.
+fn is_integer_literal(expression: &[Token<'_>]) -> bool {
+    let mut bytes = expression.iter().flat_map(|token| token.text);
+    bytes.all(|byte| byte.is_ascii_digit() || *byte == b'-')
 }
 
 /// Returns the number of tokens before the comma or the `do` that ends an expression of a loop.
@@ -64,20 +78,20 @@ struct Token<'a> {
 
 /// Splits a script into tokens, without its whitespace and comments.
 fn tokens(source: &[u8]) -> Vec<Token<'_>> {
-    let is_word = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
     let mut tokens = Vec::new();
     let mut offset = 0;
     while offset < source.len() {
         let rest = &source[offset..];
-        let length = match rest {
-            [b'-', b'-', comment @ ..] => {
-                let line_length =
-                    || comment.iter().take_while(|byte| !b"\r\n".contains(byte)).count();
-                offset += 2 + long_string_length(comment).unwrap_or_else(line_length);
-                continue;
+        if let Some(comment) = rest.strip_prefix(b"--") {
+            offset += 2 + comment_length(comment);
+            continue;
+        }
+
+        let length = match rest[0] {
+            b'\'' | b'"' => quoted_string_length(rest),
+            first if is_word_byte(first) => {
+                rest.iter().take_while(|byte| is_word_byte(**byte)).count()
             }
-            [b'\'' | b'"', ..] => quoted_string_length(rest),
-            [first, ..] if is_word(first) => rest.iter().take_while(|byte| is_word(byte)).count(),
             _ => long_string_length(rest).unwrap_or(1),
         };
         if !rest[0].is_ascii_whitespace() {
@@ -86,6 +100,16 @@ fn tokens(source: &[u8]) -> Vec<Token<'_>> {
         offset += length;
     }
     tokens
+}
+
+fn is_word_byte(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || byte == b'_'
+}
+
+/// Returns the length of a comment after its `--`. It is a long string, or the rest of the line.
+fn comment_length(text: &[u8]) -> usize {
+    long_string_length(text)
+        .unwrap_or_else(|| text.iter().take_while(|byte| !b"\r\n".contains(byte)).count())
 }
 
 /// Returns the length of the string at the start of the text, including its quotes.
@@ -104,9 +128,13 @@ fn long_string_length(text: &[u8]) -> Option<usize> {
     if text.get(level + 1) != Some(&b'[') {
         return None;
     }
+
     let closing = [b"]", &text[1..=level], b"]"].concat();
-    let content_length = memchr::memmem::find(&text[bracket_length..], &closing);
-    Some(content_length.map_or(text.len(), |length| length + 2 * bracket_length))
+    match memchr::memmem::find(&text[bracket_length..], &closing) {
+        Some(content_length) => Some(content_length + 2 * bracket_length),
+        // The string is unterminated, which the compiler will report.
+        None => Some(text.len()),
+    }
 }
 
 #[cfg(test)]

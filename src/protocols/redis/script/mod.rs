@@ -84,6 +84,7 @@ pub(super) fn run(
     if source.len() > SOURCE_BYTES_MAX {
         return Ok(source_too_long());
     }
+    // Exceeding a short limit makes the caller run the script again on a pool thread.
     if limits == Limits::SHORT && !is_short_input(source, keys, arguments) {
         return Err(OverBudget::Memory.into());
     }
@@ -133,9 +134,11 @@ fn with_engine<T>(
         Some(engine) => engine,
         None => Engine::new()?,
     };
-    let outcome = work(&mut engine);
+    let result = work(&mut engine);
+
+    // An engine that has grown is dropped, so that the thread does not retain its memory.
     if engine.is_small() {
         ENGINE.set(Some(engine));
     }
-    outcome
+    result
 }

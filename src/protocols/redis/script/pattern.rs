@@ -114,11 +114,13 @@ impl<'a> Matcher<'a> {
         from: usize,
         skipped_end: Option<usize>,
     ) -> Result<Option<Range<usize>>, PatternError> {
-        let found = self.try_offsets(from, skipped_end);
+        // The last batch of steps is paid for even if the pattern turns out to be invalid.
+        let result = self.try_offsets(from, skipped_end);
         self.state.pay()?;
-        found
+        result
     }
 
+    /// Returns the first match at `start` or later that does not end at `skipped_end`.
     fn try_offsets(
         &mut self,
         mut start: usize,
@@ -127,6 +129,8 @@ impl<'a> Matcher<'a> {
         let items = self.items.as_slice();
         let state = &mut self.state;
         state.captures.clear();
+
+        // An empty match can start at the end of the text.
         while start <= state.text.len() {
             // Most offsets fail at the first byte, and are skipped faster this way.
             if let [Item::Byte(set, Quantifier::One | Quantifier::OneOrMore), ..] = items
@@ -134,16 +138,21 @@ impl<'a> Matcher<'a> {
             {
                 start += state.run_length(&set.complement(), start)?;
             }
-            if let Some(end) = state.match_items(items, start, 0)? {
-                if Some(end) != skipped_end {
-                    return Ok(Some(start..end));
+
+            match state.match_items(items, start, 0)? {
+                // Only a failed match restores the captures by itself.
+                Some(end) if Some(end) == skipped_end => state.captures.clear(),
+                Some(end) => return Ok(Some(start..end)),
+                // The pattern would also fail at every other offset of its leading run.
+                None => {
+                    if let Some(set) = &self.leading_run
+                        && !self.is_anchored
+                    {
+                        start += state.run_length(set, start)?;
+                    }
                 }
-                state.captures.clear();
-            } else if let Some(set) = &self.leading_run
-                && !self.is_anchored
-            {
-                start += state.run_length(set, start)?;
             }
+
             if self.is_anchored {
                 break;
             }
@@ -192,37 +201,44 @@ impl MatchState<'_> {
         if depth == DEPTH_MAX {
             return Err(PatternError::Invalid("pattern too complex"));
         }
+
         let deeper = depth + 1;
         loop {
             self.spend(1)?;
             let [item, rest @ ..] = items else { return Ok(Some(at)) };
             items = rest;
-            let next = match item {
-                Item::Byte(set, quantifier) => match (self.has_byte(set, at), quantifier) {
-                    (false, Quantifier::One | Quantifier::OneOrMore) => None,
-                    (false, _) => Some(at),
-                    (true, Quantifier::One) => Some(at + 1),
-                    (true, Quantifier::Optional) => match self.match_items(rest, at + 1, deeper)? {
+
+            // An item that may have to backtrack also matches the rest, and returns the result. Any
+            // other item yields the offset after itself, or `None` if it does not match.
+            let after_item = match item {
+                Item::Byte(set, quantifier) if self.has_byte(set, at) => match quantifier {
+                    Quantifier::One => Some(at + 1),
+                    Quantifier::Optional => match self.match_items(rest, at + 1, deeper)? {
                         Some(end) => return Ok(Some(end)),
+                        // The rest may still match without the optional byte.
                         None => Some(at),
                     },
-                    (true, Quantifier::OneOrMore) => {
-                        return self.longest(set, rest, at + 1, deeper);
-                    }
-                    (true, Quantifier::Longest) => return self.longest(set, rest, at, deeper),
-                    (true, Quantifier::Shortest) => return self.shortest(set, rest, at, deeper),
+                    Quantifier::OneOrMore => return self.longest(set, rest, at + 1, deeper),
+                    Quantifier::Longest => return self.longest(set, rest, at, deeper),
+                    Quantifier::Shortest => return self.shortest(set, rest, at, deeper),
                 },
+                // The byte is missing, which only some quantifiers allow.
+                Item::Byte(_, Quantifier::One | Quantifier::OneOrMore) => None,
+                Item::Byte(..) => Some(at),
+
                 Item::Open => return self.open(CaptureState::Open(at), rest, at, deeper),
                 Item::Offset => return self.open(CaptureState::Offset(at), rest, at, deeper),
                 Item::Close => return self.close(rest, at, deeper),
+
                 Item::End => (at == self.text.len()).then_some(at),
                 Item::Balanced(opening, closing) => self.balanced(*opening, *closing, at)?,
                 Item::Frontier(set) => self.is_frontier(set, at).then_some(at),
                 Item::Reference(number) => self.reference(*number, at)?,
                 Item::Malformed(message) => return Err(PatternError::Invalid(message)),
             };
-            let Some(next) = next else { return Ok(None) };
-            at = next;
+
+            let Some(after_item) = after_item else { return Ok(None) };
+            at = after_item;
         }
     }
 
@@ -240,6 +256,7 @@ impl MatchState<'_> {
         Ok(end - from)
     }
 
+    /// Takes the whole run of the set, and gives back one byte at a time until the rest matches.
     fn longest(&mut self, set: &ByteSet, rest: &[Item], from: usize, depth: usize) -> MatchResult {
         let mut at = from + self.run_length(set, from)?;
         loop {
@@ -250,6 +267,7 @@ impl MatchState<'_> {
         }
     }
 
+    /// Takes one byte of the set at a time, until the rest matches.
     fn shortest(&mut self, set: &ByteSet, rest: &[Item], from: usize, depth: usize) -> MatchResult {
         let mut at = from;
         loop {
@@ -260,12 +278,20 @@ impl MatchState<'_> {
         }
     }
 
-    fn open(&mut self, new: CaptureState, rest: &[Item], at: usize, depth: usize) -> MatchResult {
+    /// Starts a capture, and removes it again if the rest does not match.
+    fn open(
+        &mut self,
+        capture: CaptureState,
+        rest: &[Item],
+        at: usize,
+        depth: usize,
+    ) -> MatchResult {
         if self.captures.len() == CAPTURES_MAX {
             return Err(PatternError::Invalid("too many captures"));
         }
+
         self.spend(1)?;
-        self.captures.push(new);
+        self.captures.push(capture);
         let end = self.match_items(rest, at, depth)?;
         if end.is_none() {
             self.captures.pop();
@@ -273,7 +299,7 @@ impl MatchState<'_> {
         Ok(end)
     }
 
-    /// Closes the innermost open capture.
+    /// Closes the innermost open capture, and reopens it if the rest does not match.
     fn close(&mut self, rest: &[Item], at: usize, depth: usize) -> MatchResult {
         for index in (0..self.captures.len()).rev() {
             self.spend(1)?;
@@ -288,10 +314,13 @@ impl MatchState<'_> {
         Err(PatternError::Invalid("invalid pattern capture"))
     }
 
+    /// Matches the text from an `opening` byte to the `closing` byte that balances it.
     fn balanced(&mut self, opening: u8, closing: u8, from: usize) -> MatchResult {
         if self.text.get(from) != Some(&opening) {
             return Ok(None);
         }
+
+        // The closing byte is tested first, because both may be the same, as in `%b""`.
         let mut unclosed: usize = 1;
         let mut at = from + 1;
         while unclosed > 0 && at < self.text.len() {
@@ -302,6 +331,7 @@ impl MatchState<'_> {
             }
             at += 1;
         }
+
         self.spend(at - from)?;
         Ok((unclosed == 0).then_some(at))
     }
@@ -435,6 +465,7 @@ fn parse_brackets(pattern: &[u8]) -> Parsed<'_, ByteSet> {
         }
     }
 
+    // Each element is a class such as `%d`, a range or a single byte. A final `-` is a single byte.
     let mut set = ByteSet::EMPTY;
     let mut at = 0;
     while at < end {

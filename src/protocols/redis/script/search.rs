@@ -23,15 +23,16 @@ type SearchFn = fn(&Call<'_>) -> mlua::Result<MultiValue>;
 /// Returns a table with the functions of this file.
 pub(super) fn functions(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
     // The second name is that of the function which the script has called.
-    let all: [(&str, &str, SearchFn); 5] = [
+    let functions: [(&str, &str, SearchFn); 5] = [
         ("find", "find", find),
         ("match", "match", first_match),
         ("gsub", "gsub", replace_all),
         ("next_for_gmatch", "gmatch", next_for_gmatch),
         ("next_for_gsub", "gsub", next_for_gsub),
     ];
+
     let table = lua.create_table()?;
-    for (field, name, search) in all {
+    for (field, name, search) in functions {
         let budget = Rc::clone(budget);
         let function = move |lua: &Lua, arguments: (Value, Value, Value, Value)| {
             budget.off_the_clock(|| {
@@ -49,21 +50,28 @@ fn find(call: &Call<'_>) -> mlua::Result<MultiValue> {
     let text = call.string(1)?.as_bytes();
     let pattern = call.string(2)?.as_bytes();
     let from = call.offset(3, text.len())?;
+    // Beyond the end of the text, not even an empty pattern matches.
     if from > text.len() {
         return Ok(no_match());
     }
+
+    // A pattern without special characters needs no matcher. Unlike Lua's plain search, this one
+    // takes linear time.
     call.budget.charge(pattern.len() * 2)?;
     let is_plain = !matches!(call.arguments[3], Value::Nil | Value::Boolean(false));
     if is_plain || !pattern.iter().any(|byte| is_special(*byte)) {
-        // Unlike Lua's plain search, this one takes linear time.
         let distance = memchr::memmem::find(&text[from..], &pattern);
-        call.budget.charge(distance.unwrap_or(text.len() - from) / SEARCHED_BYTES_PER_STEP)?;
+        let searched_bytes = distance.unwrap_or(text.len() - from);
+        call.budget.charge(searched_bytes / SEARCHED_BYTES_PER_STEP)?;
+
         let Some(distance) = distance else { return Ok(no_match()) };
-        return call.positions(&(from + distance..from + distance + pattern.len()));
+        let start = from + distance;
+        return call.positions(&(start..start + pattern.len()));
     }
+
     let mut matcher = Matcher::new(&text, &pattern, Caret::Anchor, call.budget)?;
-    let Some(found) = matcher.find(from)? else { return Ok(no_match()) };
-    let mut results = call.positions(&found)?;
+    let Some(range) = matcher.find(from)? else { return Ok(no_match()) };
+    let mut results = call.positions(&range)?;
     for capture in matcher.captures() {
         results.push_back(call.value(capture?)?);
     }
@@ -79,9 +87,10 @@ fn first_match(call: &Call<'_>) -> mlua::Result<MultiValue> {
     let text = call.string(1)?.as_bytes();
     let pattern = call.string(2)?.as_bytes();
     let from = call.offset(3, text.len())?;
+
     let mut matcher = Matcher::new(&text, &pattern, Caret::Anchor, call.budget)?;
-    let Some(found) = matcher.find(from)? else { return Ok(no_match()) };
-    captures_or_whole(&matcher, &text[found]).map(|capture| call.value(capture?)).collect()
+    let Some(range) = matcher.find(from)? else { return Ok(no_match()) };
+    captures_or_whole(&matcher, &text[range]).map(|capture| call.value(capture?)).collect()
 }
 
 /// One iteration of `string.gmatch`, with the arguments `(text, pattern, start, state)`. The state
@@ -90,15 +99,18 @@ fn next_for_gmatch(call: &Call<'_>) -> mlua::Result<MultiValue> {
     let text = call.string(1)?.as_bytes();
     let pattern = call.string(2)?.as_bytes();
     let Value::Table(state) = &call.arguments[3] else { return Err(call.wrong_type(4, "table")) };
+
+    // In the first iteration, the state holds no number yet.
     let mut matcher = Matcher::new(&text, &pattern, Caret::Literal, call.budget)?;
-    let previous: Value = state.raw_get(1)?;
-    let found = match previous.as_usize() {
+    let previous_end: Value = state.raw_get(1)?;
+    let next_match = match previous_end.as_usize() {
         Some(previous_end) => matcher.find_next(previous_end)?,
         None => matcher.find(call.offset(3, text.len())?)?,
     };
-    let Some(found) = found else { return Ok(no_match()) };
-    state.raw_set(1, found.end)?;
-    captures_or_whole(&matcher, &text[found]).map(|capture| call.value(capture?)).collect()
+    let Some(range) = next_match else { return Ok(no_match()) };
+
+    state.raw_set(1, range.end)?;
+    captures_or_whole(&matcher, &text[range]).map(|capture| call.value(capture?)).collect()
 }
 
 /// One iteration of `string.gsub` with a function, with the arguments
@@ -106,14 +118,16 @@ fn next_for_gmatch(call: &Call<'_>) -> mlua::Result<MultiValue> {
 fn next_for_gsub(call: &Call<'_>) -> mlua::Result<MultiValue> {
     let text = call.string(1)?.as_bytes();
     let pattern = call.string(2)?.as_bytes();
+
     let mut matcher = Matcher::new(&text, &pattern, Caret::Anchor, call.budget)?;
-    let found = match call.arguments[2].as_usize() {
+    let next_match = match call.arguments[2].as_usize() {
         Some(previous_end) => matcher.find_next(previous_end)?,
         None => matcher.find(0)?,
     };
-    let Some(found) = found else { return Ok(no_match()) };
-    let mut results = call.positions(&found)?;
-    for capture in captures_or_whole(&matcher, &text[found]) {
+    let Some(range) = next_match else { return Ok(no_match()) };
+
+    let mut results = call.positions(&range)?;
+    for capture in captures_or_whole(&matcher, &text[range]) {
         results.push_back(call.value(capture?)?);
     }
     Ok(results)
@@ -134,17 +148,22 @@ fn replace_all(call: &Call<'_>) -> mlua::Result<MultiValue> {
         Value::Table(table) => Replacement::Lookup(table),
         _ => Replacement::Template(call.string_or(3, "string/function/table")?),
     };
+
     let mut matcher = Matcher::new(&text, &pattern, Caret::Anchor, call.budget)?;
     let mut output = Output { bytes: Vec::new(), budget: call.budget };
     let mut count: i64 = 0;
-    let mut copied = 0;
+    let mut previous_end = 0;
     while count < count_max {
-        let found = if count == 0 { matcher.find(0)? } else { matcher.find_next(copied)? };
-        let Some(found) = found else { break };
-        output.push(&text[copied..found.start])?;
-        copied = found.end;
+        let next_match =
+            if count == 0 { matcher.find(0)? } else { matcher.find_next(previous_end)? };
+        let Some(range) = next_match else { break };
+
+        // The text between two matches is copied unchanged.
+        output.push(&text[previous_end..range.start])?;
+        previous_end = range.end;
         count += 1;
-        let whole = &text[found];
+
+        let whole = &text[range];
         match &replacement {
             Replacement::Template(template) => {
                 output.push_template(&template.as_bytes(), &matcher, whole)?;
@@ -158,11 +177,12 @@ fn replace_all(call: &Call<'_>) -> mlua::Result<MultiValue> {
             }
         }
     }
+
     // A text without a match needs no copy, and therefore no memory.
     let replaced = if count == 0 {
         call.string(1)?
     } else {
-        output.push(&text[copied..])?;
+        output.push(&text[previous_end..])?;
         call.lua.create_string(output.bytes)?
     };
     Ok(MultiValue::from_vec(vec![Value::String(replaced), Value::Integer(count)]))
@@ -205,8 +225,10 @@ impl Output<'_> {
             };
             match capture {
                 Capture::Text(text) => self.push(text)?,
+                // Lua's positions start at 1.
                 Capture::Offset(offset) => self.push((offset + 1).to_string().as_bytes())?,
             }
+
             template = &template[percent + 2..];
         }
         self.push(template)
@@ -270,6 +292,7 @@ impl Call<'_> {
         // Steps do not bound this work: keys can collide, and near the memory limit, each new
         // string can start a full garbage collection.
         self.budget.check_clock()?;
+
         let value: Value = table.get(self.value(key)?)?;
         if matches!(value, Value::Nil | Value::Boolean(false)) {
             return Ok(None);
@@ -286,6 +309,7 @@ impl Call<'_> {
         let argument = &self.arguments[number - 1];
         match argument {
             Value::Nil => return Ok(None),
+            // Lua converts a string to a number, in time proportional to its length.
             Value::String(digits) => self.budget.charge(digits.as_bytes().len())?,
             _ => {}
         }
@@ -306,8 +330,9 @@ impl Call<'_> {
     }
 
     /// Returns the positions of the first and the last byte of a match, which start at 1.
-    fn positions(&self, found: &Range<usize>) -> mlua::Result<MultiValue> {
-        [found.start + 1, found.end].into_iter().map(|at| at.into_lua(self.lua)).collect()
+    fn positions(&self, range: &Range<usize>) -> mlua::Result<MultiValue> {
+        let positions = [range.start + 1, range.end];
+        positions.into_iter().map(|position| position.into_lua(self.lua)).collect()
     }
 
     fn value(&self, capture: Capture<'_>) -> mlua::Result<Value> {
@@ -328,7 +353,7 @@ impl Call<'_> {
         self.bad_argument(number, &format!("{expected} expected, got {actual}"))
     }
 
-    fn bad_argument(&self, number: usize, why: &str) -> Error {
-        Error::runtime(format!("bad argument #{number} to '{}' ({why})", self.name))
+    fn bad_argument(&self, number: usize, reason: &str) -> Error {
+        Error::runtime(format!("bad argument #{number} to '{}' ({reason})", self.name))
     }
 }
