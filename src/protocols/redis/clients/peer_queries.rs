@@ -27,20 +27,22 @@ pub(crate) fn query_handler(
     let subscribers = Arc::clone(subscribers);
     let clients = Arc::clone(clients);
     Box::new(move |query| {
-        let words: Vec<Bytes> = query.iter().map(|word| Bytes::copy_from_slice(word)).collect();
-        match words.split_first() {
-            Some((word, channels)) if word == COUNT => subscribers.count(channels).into_bytes(),
-            Some((word, [channel])) if word == REACH => {
-                subscribers.matching(channel).to_string().into_bytes()
-            }
-            Some((word, filters)) if word == LIST => {
-                clients.list(filters).unwrap_or_default().into_bytes()
-            }
-            Some((word, [own, filters @ ..])) if word == KILL => {
-                let own = integer(own).unwrap_or_default();
-                clients.kill(filters, own).unwrap_or_default().to_string().into_bytes()
-            }
-            _ => Vec::new(),
-        }
+        let query: Vec<Bytes> = query.iter().map(|part| Bytes::copy_from_slice(part)).collect();
+        respond(&subscribers, &clients, &query).into_bytes()
     })
+}
+
+/// Serves one query. The response to an unknown query is empty.
+fn respond(subscribers: &SubscriberCounts, clients: &ClientRegistry, query: &[Bytes]) -> String {
+    // Errors are ignored, because the node that sends a query has validated its arguments.
+    match query {
+        [name, channels @ ..] if name == COUNT => subscribers.count(channels),
+        [name, channel] if name == REACH => subscribers.matching(channel).to_string(),
+        [name, filters @ ..] if name == LIST => clients.list(filters).unwrap_or_default(),
+        [name, requester_id, filters @ ..] if name == KILL => {
+            let requester_id = integer(requester_id).unwrap_or_default();
+            clients.kill(filters, requester_id).unwrap_or_default().to_string()
+        }
+        _ => String::new(),
+    }
 }

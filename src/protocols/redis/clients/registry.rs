@@ -25,6 +25,12 @@ pub(crate) struct ClientInfo {
     pub(crate) topics: (usize, usize),
 }
 
+impl ClientInfo {
+    fn is_subscriber(&self) -> bool {
+        self.topics != (0, 0)
+    }
+}
+
 /// One Redis connection in this node's registry, through which other clients list it
 /// (`CLIENT LIST`) or close it (`CLIENT KILL`).
 #[derive(Debug)]
@@ -32,7 +38,7 @@ pub(crate) struct RegisteredClient {
     id: i64,
     address: SocketAddr,
     local_address: Option<SocketAddr>,
-    since: Stopwatch,
+    age: Stopwatch,
     info: Mutex<ClientInfo>,
     /// Notified when CLIENT KILL selects this connection.
     pub(crate) killed: Notify,
@@ -64,42 +70,46 @@ impl ClientRegistry {
         address: SocketAddr,
         local_address: Option<SocketAddr>,
     ) -> RegistrationGuard {
-        let since = Stopwatch::start();
-        let clients = Arc::clone(self);
-        let info = Mutex::default();
-        let killed = Notify::new();
-        let registration =
-            Arc::new(RegisteredClient { id, address, local_address, since, info, killed, clients });
-        self.all().insert(id, Arc::clone(&registration));
-        RegistrationGuard(registration)
+        let client = Arc::new(RegisteredClient {
+            id,
+            address,
+            local_address,
+            age: Stopwatch::start(),
+            info: Mutex::default(),
+            killed: Notify::new(),
+            clients: Arc::clone(self),
+        });
+        self.all().insert(id, Arc::clone(&client));
+        RegistrationGuard(client)
     }
 
     /// Returns the clients that match all filters of CLIENT LIST or CLIENT KILL. Each filter is a
     /// keyword followed by a value.
     fn find(&self, filters: &[Bytes]) -> Result<Vec<Arc<RegisteredClient>>, Reply> {
-        let mut found: Vec<Arc<RegisteredClient>> = self.all().values().cloned().collect();
+        let mut clients: Vec<Arc<RegisteredClient>> = self.all().values().cloned().collect();
         for filter in filters.chunks(2) {
-            let [word, value] = filter else { return Err(syntax()) };
-            if is(word, "ID") {
+            let [keyword, value] = filter else { return Err(syntax()) };
+            if is(keyword, "ID") {
                 let id = integer(value)?;
-                found.retain(|client| client.id == id);
-            } else if is(word, "ADDR") {
-                found.retain(|client| value == client.address.to_string().as_bytes());
-            } else if is(word, "LADDR") {
-                let of = |client: &RegisteredClient| client.local_address.map(|it| it.to_string());
-                found.retain(|client| of(client).is_some_and(|it| value == it.as_bytes()));
-            } else if is(word, "TYPE") {
-                let is_subscriber = is(value, "PUBSUB");
-                if !is_subscriber && !is(value, "NORMAL") {
+                clients.retain(|client| client.id == id);
+            } else if is(keyword, "ADDR") {
+                clients.retain(|client| is_address(value, client.address));
+            } else if is(keyword, "LADDR") {
+                clients.retain(|client| {
+                    client.local_address.is_some_and(|address| is_address(value, address))
+                });
+            } else if is(keyword, "TYPE") {
+                let wants_subscribers = is(value, "PUBSUB");
+                if !wants_subscribers && !is(value, "NORMAL") {
                     let value = String::from_utf8_lossy(value);
                     return Err(Reply::Error(format!("ERR Unknown client type '{value}'")));
                 }
-                found.retain(|client| (client.info().topics != (0, 0)) == is_subscriber);
+                clients.retain(|client| client.info().is_subscriber() == wants_subscribers);
             } else {
                 return Err(syntax());
             }
         }
-        Ok(found)
+        Ok(clients)
     }
 
     /// Returns the CLIENT LIST lines of the matching clients.
@@ -113,13 +123,22 @@ impl ClientRegistry {
     }
 
     /// Closes the connections that match the arguments of CLIENT KILL, and returns their number.
-    /// `own` is the id of the requesting client.
-    pub(crate) fn kill(&self, arguments: &[Bytes], own: i64) -> Result<usize, Reply> {
+    pub(crate) fn kill(&self, arguments: &[Bytes], requester_id: i64) -> Result<usize, Reply> {
         let KillFilter { filters, skips_self } = KillFilter::new(arguments);
-        let found = self.find(&filters)?;
-        let killed = found.iter().filter(|client| !(skips_self && client.id == own));
-        Ok(killed.inspect(|client| client.killed.notify_one()).count())
+        let mut clients = self.find(&filters)?;
+        if skips_self {
+            clients.retain(|client| client.id != requester_id);
+        }
+
+        for client in &clients {
+            client.killed.notify_one();
+        }
+        Ok(clients.len())
     }
+}
+
+fn is_address(text: &[u8], address: SocketAddr) -> bool {
+    text == address.to_string().as_bytes()
 }
 
 /// Parsed arguments of CLIENT KILL, in either the filter form or the old form with a single
@@ -135,10 +154,14 @@ impl KillFilter {
             let filters = vec![Bytes::from_static(b"ADDR"), address.clone()];
             return Self { filters, skips_self: false };
         }
+
+        // SKIPME is the only filter that CLIENT LIST lacks. The others are validated by `find`.
         let mut kill_filter = Self { filters: Vec::new(), skips_self: true };
         for filter in arguments.chunks(2) {
             match filter {
-                [word, value] if is(word, "SKIPME") => kill_filter.skips_self = is(value, "YES"),
+                [keyword, value] if is(keyword, "SKIPME") => {
+                    kill_filter.skips_self = is(value, "YES")
+                }
                 filter => kill_filter.filters.extend_from_slice(filter),
             }
         }
@@ -157,23 +180,27 @@ impl RegisteredClient {
 
     /// Formats this client's line for CLIENT LIST and CLIENT INFO.
     pub(crate) fn line(&self) -> String {
-        let ClientInfo { name, library, database, version, topics } = self.info().clone();
-        let text = |text: Option<Bytes>| {
-            String::from_utf8_lossy(&text.unwrap_or_default()).replace(char::is_whitespace, "_")
-        };
-        let id = self.id;
-        let address = self.address;
-        let age = self.since.time().as_secs();
-        let local_address = self.local_address.map(|it| it.to_string()).unwrap_or_default();
-        let flags = if topics == (0, 0) { 'N' } else { 'P' };
-        let resp = if version == RespVersion::Resp3 { 3 } else { 2 };
+        let info = self.info().clone();
+        let name = without_whitespace(info.name.as_deref().unwrap_or_default());
+        let library = without_whitespace(info.library.as_deref().unwrap_or_default());
+        let flags = if info.is_subscriber() { 'P' } else { 'N' };
+        let database = info.database;
+        let (channels, patterns) = info.topics;
+        let resp = if info.version == RespVersion::Resp3 { 3 } else { 2 };
+
+        let Self { id, address, .. } = self;
+        let local_address =
+            self.local_address.map(|address| address.to_string()).unwrap_or_default();
+        let age_s = self.age.time().as_secs();
         format!(
-            "id={id} addr={address} laddr={local_address} name={} age={age} idle=0 flags={flags} db={database} \
-             sub={} psub={} lib-name={} resp={resp}\n",
-            text(name),
-            topics.0,
-            topics.1,
-            text(library)
+            "id={id} addr={address} laddr={local_address} name={name} age={age_s} idle=0 \
+             flags={flags} db={database} sub={channels} psub={patterns} lib-name={library} \
+             resp={resp}\n"
         )
     }
+}
+
+/// Replaces whitespace, which separates the fields and the lines of CLIENT LIST.
+fn without_whitespace(text: &[u8]) -> String {
+    String::from_utf8_lossy(text).replace(char::is_whitespace, "_")
 }

@@ -50,20 +50,23 @@ impl SubscriberCounts {
     /// subscriptions are not included.
     pub(crate) fn count(&self, channels: &[Bytes]) -> String {
         let topics = self.topics();
-        let of = |channel: &Bytes| topics.get(&Topic::Channel(channel.clone())).copied();
-        let counts = channels.iter().map(|channel| of(channel).unwrap_or_default().to_string());
-        counts.collect::<Vec<_>>().join(" ")
+        let mut counts = Vec::with_capacity(channels.len());
+        for channel in channels {
+            let count = topics.get(&Topic::Channel(channel.clone())).copied().unwrap_or_default();
+            counts.push(count.to_string());
+        }
+        counts.join(" ")
     }
 
     /// Returns the number of local subscriptions that match `channel`, by name or by pattern.
     /// Patterns beyond [`COUNTING_STEPS_MAX`] are not counted.
     pub(crate) fn matching(&self, channel: &Bytes) -> usize {
         let topics = self.topics();
-        let exact = topics.get(&Topic::Channel(channel.clone())).copied().unwrap_or_default();
-        let patterns = topics.range(Topic::Pattern(Bytes::new())..);
+        let mut total = topics.get(&Topic::Channel(channel.clone())).copied().unwrap_or_default();
+
+        // All patterns sort after all channels.
         let mut steps_left = COUNTING_STEPS_MAX;
-        let mut total = exact;
-        for (pattern, count) in patterns {
+        for (pattern, count) in topics.range(Topic::Pattern(Bytes::new())..) {
             match match_within(pattern.text(), channel, &mut steps_left) {
                 Some(true) => total += count,
                 Some(false) => {}
@@ -80,21 +83,24 @@ pub(crate) fn local_pubsub(
     name: &[u8],
     arguments: &[Bytes],
 ) -> Reply {
+    let Some((subcommand, arguments)) = arguments.split_first() else { return wrong_arity(name) };
+
     let topics = subscribers.topics();
-    match arguments {
-        [] => wrong_arity(name),
-        [word, pattern @ ..] if is(word, "CHANNELS") && pattern.len() < 2 => {
-            let matches = |text: &Bytes| pattern.iter().all(|pattern| is_match(pattern, text));
-            let channels = topics.keys().filter_map(|topic| match topic {
-                Topic::Channel(text) if matches(text) => Some(Reply::Bulk(text.clone())),
-                Topic::Channel(_) | Topic::Pattern(_) => None,
-            });
-            Reply::Array(channels.collect())
+    if is(subcommand, "CHANNELS") && arguments.len() <= 1 {
+        let pattern = arguments.first();
+        let mut channels = Vec::new();
+        for topic in topics.keys() {
+            if let Topic::Channel(channel) = topic
+                && pattern.is_none_or(|pattern| is_match(pattern, channel))
+            {
+                channels.push(Reply::Bulk(channel.clone()));
+            }
         }
-        [word] if is(word, "NUMPAT") => {
-            Reply::count(topics.keys().filter(|topic| matches!(topic, Topic::Pattern(_))).count())
-        }
-        [word, ..] => error::subcommand("PUBSUB", &["CHANNELS", "NUMSUB", "NUMPAT"], word),
+        Reply::Array(channels)
+    } else if is(subcommand, "NUMPAT") && arguments.is_empty() {
+        Reply::count(topics.keys().filter(|topic| matches!(topic, Topic::Pattern(_))).count())
+    } else {
+        error::subcommand("PUBSUB", &["CHANNELS", "NUMSUB", "NUMPAT"], subcommand)
     }
 }
 
@@ -109,7 +115,7 @@ pub(crate) struct Subscription {
     /// Completes when this node can no longer guarantee that it sees all messages. The mutex is
     /// never locked; it only makes the session `Sync`.
     end: Mutex<Pin<Box<dyn Future<Output = &'static str> + Send>>>,
-    _stream_slot: StreamPermit,
+    _stream_permit: StreamPermit,
 }
 
 impl Drop for Subscription {
@@ -121,6 +127,7 @@ impl Drop for Subscription {
 }
 
 impl Subscription {
+    /// Creates a subscription without topics, which receives the events from now on.
     pub(crate) fn new<R: Replicator>(
         service: &Arc<Service<R>>,
         caller: &Caller,
@@ -132,24 +139,26 @@ impl Subscription {
             Scope::Prefix(KEYS),
             format_args!("SUBSCRIBE"),
         )?;
-        let stream_slot = service.stream_permit(caller)?;
+        let stream_permit = service.stream_permit(caller)?;
+
+        // There is no list of prefixes if the caller may see all keys.
         let visible =
             service.visible_freeze_prefixes(caller, KEYS).unwrap_or_else(|| vec![KEYS.to_owned()]);
         let cursor = service.recent().cursor(service.recent().next_revision(), []);
-        let ending = Arc::clone(service);
-        let caller = caller.clone();
-        let subscriber = caller.clone();
-        let end: Pin<Box<dyn Future<Output = _> + Send>> =
-            Box::pin(async move { ending.streams_end(&caller).await });
-        let subscribers = Arc::clone(subscribers);
+
+        let end = {
+            let service = Arc::clone(service);
+            let caller = caller.clone();
+            async move { service.streams_end(&caller).await }
+        };
         Ok(Self {
             topics: BTreeSet::new(),
-            caller: subscriber,
-            subscribers,
+            caller: caller.clone(),
+            subscribers: Arc::clone(subscribers),
             visible,
             cursor,
-            end: Mutex::new(end),
-            _stream_slot: stream_slot,
+            end: Mutex::new(Box::pin(end)),
+            _stream_permit: stream_permit,
         })
     }
 
@@ -197,11 +206,13 @@ impl Subscription {
     ) -> Result<(), &'static str> {
         loop {
             match self.cursor.read() {
+                // Events have left the buffer before this subscriber has read them.
                 FoundEvents::Gap { .. } => return Err("the client is reading too slowly"),
                 FoundEvents::Events(unread) => {
                     for event in unread.events() {
                         self.send(event, version, out);
                     }
+                    // Interests are only prefixes, so possibly no event has matched a topic.
                     if !out.is_empty() {
                         return Ok(());
                     }
@@ -210,7 +221,7 @@ impl Subscription {
                     let end = self.end.get_mut().unwrap_or_else(PoisonError::into_inner);
                     tokio::select! {
                         biased;
-                        why = end => return Err(why),
+                        reason = end => return Err(reason),
                         () = self.cursor.changed() => {}
                     }
                 }
@@ -218,22 +229,22 @@ impl Subscription {
         }
     }
 
+    /// Appends the messages that an event causes for this subscriber.
     fn send(&self, event: &Event, version: RespVersion, out: &mut Vec<u8>) {
         match &event.kind {
             EventKind::Published(message) => {
                 let channel = message.channel.as_bytes();
-                let text = message.body.as_bytes();
-                self.send_message(channel, text, version, out);
+                self.send_message(channel, message.body.as_bytes(), version, out);
             }
             // A key name may be secret, so notify only callers that are permitted to see the lock.
             EventKind::Ended { ended, .. } if self.caller.sees(&ended.name) => {
                 let Some((database, key, event_name)) = keyspace_event(ended) else { return };
-                let [keyspace, event] = [("space", &key[..]), ("event", event_name.as_bytes())]
-                    .map(|(kind, subject)| {
-                        [format!("__key{kind}@{database}__:").as_bytes(), subject].concat()
-                    });
-                self.send_message(&keyspace, event_name.as_bytes(), version, out);
-                self.send_message(&event, &key, version, out);
+
+                // The key's channel gets the event's name, and the event's channel gets the key.
+                let key_channel = [format!("__keyspace@{database}__:").as_bytes(), &key].concat();
+                self.send_message(&key_channel, event_name.as_bytes(), version, out);
+                let event_channel = format!("__keyevent@{database}__:{event_name}");
+                self.send_message(event_channel.as_bytes(), &key, version, out);
             }
             _ => {}
         }
@@ -261,73 +272,128 @@ fn keyspace_event(ended: &LeaseEnd) -> Option<(&str, Vec<u8>, &'static str)> {
         EndReason::Released | EndReason::Forced => "del",
         _ => return None,
     };
+
+    // A lease without a token was only a waiter, so no key has disappeared.
+    let was_granted = ended.token.is_some();
+    // Locks such as those under `redis/scripts/` belong to no database.
     let (database, key) = ended.name.as_str().strip_prefix("redis/")?.split_once('/')?;
-    let is_key = ended.token.is_some() && database.parse::<u8>().is_ok();
-    is_key.then(|| (database, names::to_key(key), event_name))
+    if !was_granted || database.parse::<u8>().is_err() {
+        return None;
+    }
+    Some((database, names::to_key(key), event_name))
 }
 
 /// Handles SUBSCRIBE, PSUBSCRIBE, UNSUBSCRIBE and PUNSUBSCRIBE, with one reply per topic. Returns
-/// `None` for other commands. `begin` creates the subscription if the client has none yet.
+/// `None` for other commands. `create` creates the subscription if the client has none yet.
 pub(crate) fn handle(
     subscription: &mut Option<Subscription>,
-    begin: impl FnOnce() -> Result<Subscription, Reply>,
+    create: impl FnOnce() -> Result<Subscription, Reply>,
     request: &[Bytes],
 ) -> Option<Vec<Reply>> {
     let (name, arguments) = request.split_first()?;
-    let kinds = [
-        ("subscribe", true, Topic::Channel as fn(Bytes) -> Topic),
-        ("psubscribe", true, Topic::Pattern),
-        ("unsubscribe", false, Topic::Channel),
-        ("punsubscribe", false, Topic::Pattern),
-    ];
-    let (word, is_subscribe, topic) = kinds.into_iter().find(|(word, ..)| is(name, word))?;
-    let confirmation = |text: Reply, left: usize| {
-        Reply::Push(vec![Reply::bulk(word.as_bytes()), text, Reply::count(left)])
+    let result = if is(name, "SUBSCRIBE") {
+        subscribe(subscription, create, "subscribe", Topic::Channel, arguments)
+    } else if is(name, "PSUBSCRIBE") {
+        subscribe(subscription, create, "psubscribe", Topic::Pattern, arguments)
+    } else if is(name, "UNSUBSCRIBE") {
+        unsubscribe(subscription, "unsubscribe", Topic::Channel, arguments)
+    } else if is(name, "PUNSUBSCRIBE") {
+        unsubscribe(subscription, "punsubscribe", Topic::Pattern, arguments)
+    } else {
+        return None;
     };
-    let mut topics: Vec<Topic> = arguments.iter().cloned().map(topic).collect();
-    if is_subscribe && topics.is_empty() {
-        return Some(vec![wrong_arity(name)]);
+    Some(result.unwrap_or_else(|error_reply| vec![error_reply]))
+}
+
+/// Turns an argument into a channel or a pattern, depending on the command.
+type TopicFn = fn(Bytes) -> Topic;
+
+fn subscribe(
+    subscription: &mut Option<Subscription>,
+    create: impl FnOnce() -> Result<Subscription, Reply>,
+    command: &str,
+    to_topic: TopicFn,
+    arguments: &[Bytes],
+) -> Result<Vec<Reply>, Reply> {
+    if arguments.is_empty() {
+        return Err(wrong_arity(command.as_bytes()));
     }
-    let subscribed = subscription.as_ref().map_or(0, |it| it.topics.len());
-    if is_subscribe && subscribed + topics.len() > TOPICS_MAX {
-        return Some(vec![Reply::Error(format!(
+    if topic_count(subscription.as_ref()) + arguments.len() > TOPICS_MAX {
+        return Err(Reply::Error(format!(
             "ERR a client can subscribe to at most {TOPICS_MAX} channels and patterns"
-        ))]);
+        )));
     }
-    if topics.iter().any(|topic| topic.text().len() > MESSAGE_BYTES_MAX) {
-        return Some(vec![Reply::Error(format!(
-            "ERR a channel name must be at most {MESSAGE_BYTES_MAX} bytes long"
-        ))]);
+    check_lengths(arguments)?;
+
+    let subscription = match subscription {
+        Some(subscription) => subscription,
+        None => subscription.insert(create()?),
+    };
+
+    let mut replies = Vec::with_capacity(arguments.len());
+    for argument in arguments {
+        subscription.add_topic(to_topic(argument.clone()));
+        let topic = Reply::Bulk(argument.clone());
+        replies.push(confirmation(command, topic, subscription.topics.len()));
     }
-    if is_subscribe && subscription.is_none() {
-        match begin() {
-            Ok(new) => *subscription = Some(new),
-            Err(error_reply) => return Some(vec![error_reply]),
-        }
-    }
-    if topics.is_empty() {
-        let is_kind = |other: &&Topic| **other == topic(other.text().clone());
-        let all = subscription.iter().flat_map(|it| it.topics.iter().filter(is_kind));
-        topics = all.cloned().collect();
-    }
-    if topics.is_empty() {
-        let left = subscription.as_ref().map_or(0, |it| it.topics.len());
-        return Some(vec![confirmation(Reply::Nil, left)]);
-    }
-    let mut replies = Vec::with_capacity(topics.len());
-    for topic in topics {
-        let text = Reply::Bulk(topic.text().clone());
-        if let Some(subscription) = subscription {
-            if is_subscribe {
-                subscription.add_topic(topic);
-            } else {
-                subscription.remove_topic(&topic);
+    Ok(replies)
+}
+
+fn unsubscribe(
+    subscription: &mut Option<Subscription>,
+    command: &str,
+    to_topic: TopicFn,
+    arguments: &[Bytes],
+) -> Result<Vec<Reply>, Reply> {
+    check_lengths(arguments)?;
+    let mut topics: Vec<Topic> = arguments.iter().cloned().map(to_topic).collect();
+
+    // Without arguments, the command applies to all channels, or to all patterns.
+    if arguments.is_empty()
+        && let Some(subscription) = subscription
+    {
+        for topic in &subscription.topics {
+            let is_of_this_kind = *topic == to_topic(topic.text().clone());
+            if is_of_this_kind {
+                topics.push(topic.clone());
             }
         }
-        replies.push(confirmation(text, subscription.as_ref().map_or(0, |it| it.topics.len())));
     }
-    if subscription.as_ref().is_some_and(|it| it.topics.is_empty()) {
+    // The client waits for a reply even if there is nothing to remove.
+    if topics.is_empty() {
+        return Ok(vec![confirmation(command, Reply::Nil, topic_count(subscription.as_ref()))]);
+    }
+
+    let mut replies = Vec::with_capacity(topics.len());
+    for topic in topics {
+        if let Some(subscription) = subscription {
+            subscription.remove_topic(&topic);
+        }
+        let topic = Reply::Bulk(topic.text().clone());
+        replies.push(confirmation(command, topic, topic_count(subscription.as_ref())));
+    }
+
+    // Without topics, the client stops being a subscriber, and returns its stream permit.
+    if topic_count(subscription.as_ref()) == 0 {
         *subscription = None;
     }
-    Some(replies)
+    Ok(replies)
+}
+
+fn check_lengths(topics: &[Bytes]) -> Result<(), Reply> {
+    if topics.iter().any(|topic| topic.len() > MESSAGE_BYTES_MAX) {
+        return Err(Reply::Error(format!(
+            "ERR a channel name must be at most {MESSAGE_BYTES_MAX} bytes long"
+        )));
+    }
+    Ok(())
+}
+
+fn topic_count(subscription: Option<&Subscription>) -> usize {
+    subscription.map_or(0, |subscription| subscription.topics.len())
+}
+
+/// Builds the reply for one topic, with the number of topics that the client has afterwards.
+fn confirmation(command: &str, topic: Reply, topic_count: usize) -> Reply {
+    Reply::Push(vec![Reply::bulk(command.as_bytes()), topic, Reply::count(topic_count)])
 }

@@ -40,38 +40,55 @@ impl Topic {
 /// may see.
 pub(super) fn interests_of(topic: &Topic, visible: &[String]) -> Vec<Interest> {
     let text = topic.text().as_ref();
-    let messages = match topic {
+    let published_messages = match topic {
         Topic::Channel(_) => Interest::new(InterestKind::Channel, text),
         Topic::Pattern(_) => {
             let literal = leading(text, |byte| !b"*?[\\".contains(byte));
             Interest::new(InterestKind::ChannelsUnder, literal)
         }
     };
-    let Some(locks) = notified_locks(&messages.key) else { return vec![messages] };
+
+    // A topic that can match keyspace notifications also needs the events of the locks behind them.
+    let mut interests = Vec::new();
+    if let Some(notified_prefix) = notified_locks(&published_messages.key) {
+        for visible_prefix in visible {
+            let Some(prefix) = narrower(visible_prefix.as_bytes(), &notified_prefix) else {
+                continue;
+            };
+            interests.extend(notified_events(text).iter().map(|kind| Interest::new(*kind, prefix)));
+        }
+    }
+
+    interests.push(published_messages);
+    interests
+}
+
+/// Returns the kinds of lock events whose keyspace notifications a channel or pattern can match.
+fn notified_events(text: &[u8]) -> &'static [InterestKind] {
     // A key event channel ends in the name of its event. An unclosed `[` would change the meaning of
     // that suffix.
-    let is_only = |suffix: &[u8]| {
-        text.starts_with(KEYEVENT) && text.ends_with(suffix) && !text.contains(&b'[')
-    };
-    let kinds: &[InterestKind] = if is_only(b":expired") {
+    let ends_in_event_name = text.starts_with(KEYEVENT) && !text.contains(&b'[');
+    if ends_in_event_name && text.ends_with(b":expired") {
         &[InterestKind::ExpiriesUnder]
-    } else if is_only(b":del") {
+    } else if ends_in_event_name && text.ends_with(b":del") {
         &[InterestKind::ReleasesUnder]
     } else {
         &[InterestKind::ExpiriesUnder, InterestKind::ReleasesUnder]
-    };
-    let prefixes = visible.iter().filter_map(|visible| narrower(visible.as_bytes(), &locks));
-    let ends = prefixes.flat_map(|prefix| kinds.iter().map(move |it| Interest::new(*it, prefix)));
-    ends.chain([messages]).collect()
+    }
 }
 
 /// Returns a prefix of all locks whose keyspace notifications go to channels that start with
 /// `literal`, or `None` if there are no such locks.
 fn notified_locks(literal: &[u8]) -> Option<Vec<u8>> {
+    // The channels are `__keyspace@DATABASE__:KEY` and `__keyevent@DATABASE__:EVENT`. The literal
+    // may end anywhere within one of them, and each further part narrows the prefix.
     let kind = [KEYSPACE, KEYEVENT].into_iter().find(|kind| narrower(kind, literal).is_some())?;
     let rest = literal.strip_prefix(kind).unwrap_or_default();
+
     let database = leading(rest, u8::is_ascii_digit);
     let mut prefix = [KEYS.as_bytes(), database].concat();
+
+    // Until its terminator, the number is incomplete: `1` may continue as `12`.
     if let Some(key) = rest[database.len()..].strip_prefix(b"__:") {
         prefix.push(b'/');
         if kind == KEYSPACE {
@@ -96,7 +113,9 @@ mod tests {
     use super::*;
 
     fn shown(topic: &Topic, visible: &str) -> String {
-        let show = |it: &Interest| format!("{:?} {}", it.kind, String::from_utf8_lossy(&it.key));
+        let show = |interest: &Interest| {
+            format!("{:?} {}", interest.kind, String::from_utf8_lossy(&interest.key))
+        };
         interests_of(topic, &[visible.to_owned()]).iter().map(show).collect::<Vec<_>>().join(", ")
     }
 
