@@ -15,17 +15,20 @@ use oarlock_service::rpc::error::ServiceError;
 use crate::redis::arguments::is;
 use crate::redis::session::Session;
 
-/// Whether the key is held and meets `expect`, according to this node's state.
+/// Whether the key is held and meets `precondition`, according to this node's state.
 pub(crate) fn is_live<R: Replicator>(
     session: &Session<R>,
     name: &LockName,
-    expect: &Precondition,
+    precondition: &Precondition,
 ) -> bool {
-    session.request.caller.sees(name)
-        && matches!(
-            session.shared.service.local_key(name),
-            KeyView::Held { payload, .. } if expect.is_met_by(Some(&payload))
-        )
+    // Another team's key must not exempt the caller from its quota.
+    if !session.request.caller.sees(name) {
+        return false;
+    }
+    match session.shared.service.local_key(name) {
+        KeyView::Held { payload, .. } => precondition.is_met_by(Some(&payload)),
+        KeyView::Free | KeyView::Other(_) => false,
+    }
 }
 
 /// Counts a plain write.
@@ -34,35 +37,42 @@ pub(crate) fn count_write<R: Replicator>(
     ops: &[TxnOp],
 ) -> Result<(), ServiceError> {
     let caller = &session.request.caller;
-    let has_live_key = || ops.iter().any(|op| is_live(session, &op.name, &op.precondition));
-    match ops {
-        // SET with the key's current value only renews it.
-        [TxnOp { name, mutation: Mutation::Put(put), .. }] => {
-            let same_value = || Precondition::Is(put.payload.clone());
-            let renews = || has_live_key() && is_live(session, name, &same_value());
-            caller.count_request().or_else(|error| if renews() { Ok(()) } else { Err(error) })
-        }
-        _ if ops.iter().all(only_ends_or_extends) => caller.count_upkeep(has_live_key),
-        _ => caller.count_request(),
+
+    // SET with the key's current value only renews it. The key is looked up only above the quota.
+    if let [TxnOp { name, precondition, mutation: Mutation::Put(put) }] = ops {
+        let Err(over_quota) = caller.count_request() else { return Ok(()) };
+        let is_renewal = is_live(session, name, precondition)
+            && is_live(session, name, &Precondition::Is(put.payload.clone()));
+        return if is_renewal { Ok(()) } else { Err(over_quota) };
     }
+
+    if ops.iter().all(only_releases_or_renews) {
+        return caller
+            .count_upkeep(|| ops.iter().any(|op| is_live(session, &op.name, &op.precondition)));
+    }
+    caller.count_request()
 }
 
-fn only_ends_or_extends(op: &TxnOp) -> bool {
+fn only_releases_or_renews(op: &TxnOp) -> bool {
     matches!(op.mutation, Mutation::Release | Mutation::Write { payload: None, .. })
 }
 
 /// Counts a script or a transaction. An error is passed to `program::run`, which decides.
 pub(crate) fn count_program<R: Replicator>(session: &Session<R>) -> Result<(), ServiceError> {
     let caller = &session.request.caller;
-    caller.count_request().and_then(|()| caller.check_cpu())
+    caller.count_request()?;
+    caller.check_cpu()
 }
 
 /// Whether a command is free of charge. A client may have to open or check a connection before it
 /// can renew a lock, and rejecting these commands would cost as much as executing them.
 pub(crate) fn is_free(request: &[Bytes]) -> bool {
-    let is_any = |at: usize, words: &[&str]| {
-        request.get(at).is_some_and(|name| words.iter().any(|word| is(name, word)))
-    };
-    is_any(0, &["AUTH", "HELLO", "SELECT", "PING", "RESET", "QUIT"])
-        || is_any(0, &["CLIENT"]) && is_any(1, &["SETNAME", "SETINFO"])
+    const FREE_COMMANDS: [&str; 6] = ["AUTH", "HELLO", "SELECT", "PING", "RESET", "QUIT"];
+    match request {
+        [name, subcommand, ..] if is(name, "CLIENT") => {
+            is(subcommand, "SETNAME") || is(subcommand, "SETINFO")
+        }
+        [name, ..] => FREE_COMMANDS.iter().any(|command| is(name, command)),
+        [] => false,
+    }
 }

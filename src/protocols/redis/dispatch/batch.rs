@@ -30,13 +30,13 @@ use super::transaction;
 use crate::redis::arguments::is;
 use crate::redis::clients::subscribe::{self, Subscription};
 use crate::redis::error;
-use crate::redis::keys::overlay::{KeyOverlay, KeyState};
+use crate::redis::keys::overlay::{KeyNotLoaded, KeyOverlay, KeyState};
 use crate::redis::keys::read_reply::ReadOp;
 use crate::redis::keys::write_reply::{WriteReply, wants_free_key};
 use crate::redis::parse::RawCommand;
 use crate::redis::plans::plan::Plan;
 use crate::redis::plans::table;
-use crate::redis::reply::{REPLY_BYTES_MAX, Reply, RespVersion};
+use crate::redis::reply::{REPLY_BYTES_MAX, Reply};
 use crate::redis::session::Session;
 
 /// Maximum number of writes per request to the leader.
@@ -49,6 +49,15 @@ const BYTES_MAX: usize = 1024 * 1024;
 /// Once the pending replies exceed this size, they are sent before the next command starts.
 const SEND_AFTER_BYTES: usize = 1024 * 1024;
 
+/// The way in which a command is executed.
+enum Route {
+    Plan(Plan),
+    /// The command is not executed now, because it is rejected or concerns the queue of MULTI.
+    Reply(Reply),
+    /// The command has no plan, and goes to [`Session::execute_unplanned`].
+    Unplanned,
+}
+
 /// Consecutive writes or consecutive reads that will be sent to the leader as one request.
 #[derive(Default)]
 struct Batch {
@@ -58,9 +67,9 @@ struct Batch {
     ///
     /// If such a write fails, its script runs after the whole batch. A later write to the same key
     /// must therefore start a new batch, or the script would see its effect.
-    scripted: BTreeSet<LockName>,
+    script_keys: BTreeSet<LockName>,
     reads: Vec<(Vec<LockName>, ReadOp)>,
-    read_keys: usize,
+    read_key_count: usize,
 }
 
 /// A pipelined Redis write command, translated to transaction operations. It waits in the
@@ -83,20 +92,46 @@ impl PendingWrite {
     }
 
     /// Returns the key if this write replaces a script.
-    fn scripted(&self) -> Option<&LockName> {
+    fn script_key(&self) -> Option<&LockName> {
         let op = self.ops.first()?;
         (self.reply_kind == WriteReply::CompareScript).then_some(&op.name)
     }
 
     /// Moves the operations into one or more transactions.
-    fn take_transacts(&mut self, transacts: &mut OneOrMany<Txn>) {
+    fn move_into(&mut self, txns: &mut OneOrMany<Txn>) {
         // Only DEL and UNLINK can have more operations than fit into one transaction.
         while self.ops.len() > STEPS_PER_TRANSACT_MAX {
             let ops = self.ops.drain(..STEPS_PER_TRANSACT_MAX).collect();
-            transacts.push(Txn::new(ops));
+            txns.push(Txn::new(ops));
         }
         let ops = std::mem::take(&mut self.ops);
-        transacts.push(Txn::new(ops));
+        txns.push(Txn::new(ops));
+    }
+
+    /// Takes the results of this write's transactions from `results`, and builds its reply. Returns
+    /// `None` if the write replaces a script and its comparison has failed.
+    fn take_reply(
+        &self,
+        results: &mut impl Iterator<Item = Result<Outcome, ServiceError>>,
+    ) -> Option<Reply> {
+        let mut merged: Option<Reply> = None;
+        for result in results.take(self.transaction_count) {
+            let reply = match result {
+                // Such a write has only one transaction, so no result is left behind.
+                Ok(Outcome::Rejected(Rejection::Unexpected { .. }))
+                    if self.reply_kind == WriteReply::CompareScript =>
+                {
+                    return None;
+                }
+                Ok(outcome) => self.reply_kind.of_outcome(self.wants_free, outcome),
+                Err(error) => error.into(),
+            };
+            merged = Some(match merged {
+                Some(earlier) => earlier.and(reply),
+                None => reply,
+            });
+        }
+        Some(merged.unwrap_or(Reply::Nil))
     }
 }
 
@@ -120,27 +155,31 @@ impl<R: Replicator> Session<R> {
     ) {
         self.started = self.shared.clock.time();
         self.request.begin_series();
+        // After a process pause, the client may have given up on these commands.
         self.client.wait_for_disconnect_check().await;
+
         let mut batch = Batch::default();
         while out.len() <= SEND_AFTER_BYTES
             && let Some(request) = requests.next()
         {
+            // The client resends every command after a withheld reply, so none of them may run.
             if self.is_interrupted() {
                 return;
             }
             self.has_started_work = self.has_started_work || is_work(&request);
-            let queued = self.intercept_for_transaction(&request);
-            let intercepted = queued.or_else(|| self.reject_over_limit(&request)).map(Err);
-            let plan = match intercepted.or_else(|| self.plan(&request)) {
-                Some(Ok(plan)) => plan,
-                Some(Err(reply)) => {
+
+            // A command that is not batched flushes the batch first, to keep the replies in order.
+            let plan = match self.route(&request) {
+                Route::Plan(plan) => plan,
+                Route::Reply(reply) => {
                     self.flush(&mut batch, out).await;
                     self.send(&reply, out);
                     continue;
                 }
-                None => {
+                Route::Unplanned => {
                     self.flush(&mut batch, out).await;
                     let replies = self.execute_unplanned(&request).await;
+                    // The command may have changed the client's name, database or subscriptions.
                     self.update_registry();
                     for reply in &replies.unwrap_or_else(|error_reply| vec![error_reply]) {
                         self.send(reply, out);
@@ -151,20 +190,19 @@ impl<R: Replicator> Session<R> {
                     continue;
                 }
             };
+
             if !batch.accepts(&plan) {
                 self.flush(&mut batch, out).await;
             }
             match plan {
                 Plan::Write(ops, reply_kind) => {
-                    batch.write(PendingWrite::new(ops, reply_kind, request));
+                    batch.add_write(PendingWrite::new(ops, reply_kind, request));
                 }
-                Plan::Read(names, read_op) => batch.read(names, read_op),
+                Plan::Read(names, read_op) => batch.add_read(names, read_op),
                 Plan::Compute(..) => {
                     let reply = self.count_and_compute(plan).await;
-                    self.send(
-                        &cluster_wide::add_remote_subscribers(self, &request, reply).await,
-                        out,
-                    );
+                    let reply = cluster_wide::add_remote_subscribers(self, &request, reply).await;
+                    self.send(&reply, out);
                 }
             }
         }
@@ -176,83 +214,119 @@ impl<R: Replicator> Session<R> {
         if self.withholds(reply) {
             return;
         }
-        let took = self.shared.clock.time().saturating_sub(self.started);
-        self.shared.service.observer().replied(error::code(reply), took);
+        let latency = self.shared.clock.time().saturating_sub(self.started);
+        self.shared.service.observer().replied(error::code(reply), latency);
         reply.write(self.info.version, out);
     }
 
-    /// Plans a command on keys, and counts it if it is a plain read or write. Returns `None` if the
-    /// command has no plan and must be executed by [`Self::execute_unplanned`].
-    fn plan(&self, request: &[Bytes]) -> Option<Result<Plan, Reply>> {
-        if let Some(error_reply) = self.reject_while_subscribed(request) {
-            return Some(Err(error_reply));
+    /// Decides how a command is executed. A plain read or write is also counted toward the quota.
+    fn route(&mut self, request: &[Bytes]) -> Route {
+        if let Some(reply) = self.intercept_for_transaction(request) {
+            return Route::Reply(reply);
         }
-        if large_values::value_at(request).is_some() {
-            return None;
+        if let Some(error_reply) = self.reject_over_limit(request) {
+            return Route::Reply(error_reply);
+        }
+        if let Some(error_reply) = self.reject_while_subscribed(request) {
+            return Route::Reply(error_reply);
+        }
+
+        // A plan can store only a value that fits into one payload.
+        if large_values::value_index(request).is_some() {
+            return Route::Unplanned;
         }
         let context = self.context();
-        let plan = table::plan(&context, request)
-            .or_else(|| compare_scripts::plan(&self.shared.scripts, &context, request).map(Ok))?;
-        if self.must_authenticate() {
-            return Some(Err(error::unauthenticated()));
-        }
-        Some(plan.and_then(|plan| {
-            match &plan {
-                Plan::Write(ops, _) => admission::count_write(self, ops)?,
-                Plan::Read(..) => self.request.caller.count_request()?,
-                Plan::Compute(..) => {}
-            }
+        let plan = if let Some(plan) = table::plan(&context, request) {
+            plan
+        } else if let Some(plan) = compare_scripts::plan(&self.shared.scripts, &context, request) {
             Ok(plan)
-        }))
-    }
+        } else {
+            return Route::Unplanned;
+        };
 
-    async fn count_and_compute(&self, plan: Plan) -> Reply {
-        match (self.request.caller.count_request(), plan.blocking_timeout()) {
-            (Ok(()), None) if !plan.decodes_many_values() => self.compute(&plan).await,
-            (Ok(()), Some(timeout)) => Box::pin(self.compute_blocking(&plan, timeout)).await,
-            (Err(error), Some(_)) => error.into(),
-            // The command may need the work pool. Or the caller is over its quota, but the command
-            // may release a lock, as ZREM and GETDEL do.
-            (quota, None) => {
-                let names = plan.names();
-                let run = move |attempt: &mut Attempt<'_>| attempt.run_plan(&plan);
-                let done =
-                    Box::pin(program::run(self, ProgramKind::Transaction, names, quota, run)).await;
-                done.unwrap_or_else(|error_reply| error_reply)
-            }
+        // This check follows the planning, because some unplanned commands need no credential.
+        if self.must_authenticate() {
+            return Route::Reply(error::unauthenticated());
+        }
+        let plan = match plan {
+            Ok(plan) => plan,
+            Err(error_reply) => return Route::Reply(error_reply),
+        };
+
+        let quota = match &plan {
+            Plan::Write(ops, _) => admission::count_write(self, ops),
+            Plan::Read(..) => self.request.caller.count_request(),
+            // Whether the command is upkeep is known only when it runs.
+            Plan::Compute(..) => Ok(()),
+        };
+        match quota {
+            Ok(()) => Route::Plan(plan),
+            Err(error) => Route::Reply(error.into()),
         }
     }
 
+    /// Counts a read-modify-write command toward the quota, and runs it.
+    async fn count_and_compute(&self, plan: Plan) -> Reply {
+        let quota = self.request.caller.count_request();
+
+        // A blocking command is never treated as upkeep, so the quota rejects it immediately.
+        if let Some(timeout) = plan.blocking_timeout() {
+            if let Err(error) = quota {
+                return error.into();
+            }
+            return Box::pin(self.compute_blocking(&plan, timeout)).await;
+        }
+
+        if quota.is_ok() && !plan.decodes_many_values() {
+            return self.compute(&plan).await;
+        }
+
+        // The command may need the work pool. Or the caller is over its quota, but the command may
+        // release a lock, as ZREM and GETDEL do.
+        let names = plan.names();
+        let run = move |attempt: &mut Attempt<'_>| attempt.run_plan(&plan);
+        let result =
+            Box::pin(program::run(self, ProgramKind::Transaction, names, quota, run)).await;
+        result.unwrap_or_else(|error_reply| error_reply)
+    }
+
+    /// Executes a command that has no plan. Only the subscription commands have multiple replies.
     async fn execute_unplanned(&mut self, request: &[Bytes]) -> Result<Vec<Reply>, Reply> {
         if self.must_authenticate() && connection_commands::needs_credential(request) {
             return Err(error::unauthenticated());
         }
+
         // Scripts and transactions are counted when they run, because they may be upkeep.
         let is_program = eval::handles(request) || is(&request[0], "EXEC");
         if !is_program && !admission::is_free(request) {
             self.request.caller.count_request()?;
         }
+
         let shared = &self.shared;
         let caller = &self.request.caller;
-        let begin = || Ok(Subscription::new(&shared.service, caller, &shared.subscribers)?);
-        if let Some(replies) = subscribe::handle(&mut self.subscription, begin, request) {
+        let create = || Ok(Subscription::new(&shared.service, caller, &shared.subscribers)?);
+        if let Some(replies) = subscribe::handle(&mut self.subscription, create, request) {
             return Ok(replies);
         }
-        let done = if let Some(done) = Box::pin(cluster_wide::handle(self, request)).await {
-            done
-        } else if let Some(done) = Box::pin(connection_commands::handle(self, request)).await {
-            done
-        } else if let Some(done) = Box::pin(transaction::handle(self, request)).await {
-            done
-        } else if let Some(done) = Box::pin(large_values::handle(self, request)).await {
-            done
-        } else if let Some(done) = Box::pin(eval::handle(self, request)).await {
-            done
+
+        // Each handler returns `None` for the commands of the others. They are boxed, because every
+        // connection would otherwise reserve memory for the largest of their futures.
+        let result = if let Some(result) = Box::pin(cluster_wide::handle(self, request)).await {
+            result
+        } else if let Some(result) = Box::pin(connection_commands::handle(self, request)).await {
+            result
+        } else if let Some(result) = Box::pin(transaction::handle(self, request)).await {
+            result
+        } else if let Some(result) = Box::pin(large_values::handle(self, request)).await {
+            result
+        } else if let Some(result) = Box::pin(eval::handle(self, request)).await {
+            result
+        } else if let Some(result) = Box::pin(scan::handle(self, request)).await {
+            result
         } else {
-            let done = Box::pin(scan::handle(self, request)).await;
-            done.unwrap_or_else(|| Err(error::unknown(request)))
+            Err(error::unknown(request))
         };
-        Ok(vec![done?])
+        Ok(vec![result?])
     }
 
     /// Rejects a command that a RESP2 client may not send while it is subscribed, because it could
@@ -260,17 +334,16 @@ impl<R: Replicator> Session<R> {
     fn reject_while_subscribed(&self, request: &[Bytes]) -> Option<Reply> {
         const ALLOWED: [&str; 7] =
             ["SUBSCRIBE", "PSUBSCRIBE", "UNSUBSCRIBE", "PUNSUBSCRIBE", "PING", "QUIT", "RESET"];
+
         let name = request.first()?;
-        if self.info.version == RespVersion::Resp3
-            || self.subscription.is_none()
-            || ALLOWED.iter().any(|allowed| is(name, allowed))
-        {
+        if !self.is_resp2_subscriber() || ALLOWED.iter().any(|allowed| is(name, allowed)) {
             return None;
         }
+
         let name = String::from_utf8_lossy(name).to_lowercase();
         Some(Reply::Error(format!(
-            "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are \
-             allowed in this context"
+            "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / \
+             RESET are allowed in this context"
         )))
     }
 
@@ -278,40 +351,43 @@ impl<R: Replicator> Session<R> {
     async fn flush(&self, batch: &mut Batch, out: &mut Vec<u8>) {
         let Batch { writes, reads, .. } = std::mem::take(batch);
         if !writes.is_empty() {
-            self.write(writes, out).await;
+            self.flush_writes(writes, out).await;
         }
         if !reads.is_empty() {
-            self.read(reads, out).await;
+            self.flush_reads(reads, out).await;
         }
     }
 
-    async fn write(&self, mut writes: OneOrMany<PendingWrite>, out: &mut Vec<u8>) {
-        let mut transacts = OneOrMany::with_capacity(writes.len());
+    async fn flush_writes(&self, mut writes: OneOrMany<PendingWrite>, out: &mut Vec<u8>) {
+        let mut txns = OneOrMany::with_capacity(writes.len());
         for write in &mut writes {
-            write.take_transacts(&mut transacts);
+            write.move_into(&mut txns);
         }
-        let service = &self.shared.service;
-        let mut results = service.propose_all(&self.request, transacts).await.into_iter();
-        for PendingWrite { wants_free, transaction_count, reply_kind, request, .. } in writes {
-            let mut must_run_script = false;
-            let replies = results.by_ref().take(transaction_count).map(|result| match result {
-                Ok(outcome) => {
-                    must_run_script |= reply_kind == WriteReply::CompareScript
-                        && matches!(outcome, Outcome::Rejected(Rejection::Unexpected { .. }));
-                    reply_kind.of_outcome(wants_free, outcome)
-                }
-                Err(error_reply) => error_reply.into(),
-            });
-            let mut reply = replies.reduce(Reply::and).unwrap_or(Reply::Nil);
-            if must_run_script && out.len() > REPLY_BYTES_MAX {
-                reply = pipeline_too_large();
-            } else if must_run_script {
-                // The write has been counted already.
-                let done =
-                    Box::pin(eval::call(self, &request, || Ok(()))).await.unwrap_or(Ok(reply));
-                reply = done.unwrap_or_else(|error_reply| error_reply);
-            }
+        let mut results = self.shared.service.propose_all(&self.request, txns).await.into_iter();
+
+        for write in writes {
+            let reply = match write.take_reply(&mut results) {
+                Some(reply) => reply,
+                // Nothing has changed, and only the script knows its reply for that case.
+                None => self.run_replaced_script(&write.request, out.len()).await,
+            };
             self.send(&reply, out);
+        }
+    }
+
+    /// Runs a script whose conditional write has failed. `pending_bytes` is the size of the earlier
+    /// replies.
+    async fn run_replaced_script(&self, request: &[Bytes], pending_bytes: usize) -> Reply {
+        // A script can reply with a megabyte, and no reply is sent before the end of the batch.
+        if pending_bytes > REPLY_BYTES_MAX {
+            return pipeline_too_large();
+        }
+
+        // The write has been counted already.
+        match Box::pin(eval::call(self, request, || Ok(()))).await {
+            Some(Ok(reply) | Err(reply)) => reply,
+            // Only EVAL and EVALSHA are replaced by a write, and `call` handles both.
+            None => Reply::Integer(0),
         }
     }
 
@@ -321,53 +397,61 @@ impl<R: Replicator> Session<R> {
         if names.len() <= READS_MAX {
             return service.read_keys(&self.request, names).await;
         }
-        let mut left = names.into_iter();
-        let mut all = KeySnapshot {
+
+        let mut unread = names.into_iter();
+        let mut merged = KeySnapshot {
             views: BTreeMap::new(),
             now: LeaseTime::default(),
             age: ReadFreshness::Current,
         };
         loop {
-            let names: BTreeSet<LockName> = left.by_ref().take(READS_MAX).collect();
+            let names: BTreeSet<LockName> = unread.by_ref().take(READS_MAX).collect();
             if names.is_empty() {
-                return Ok(all);
+                return Ok(merged);
             }
-            let mut some = service.read_keys(&self.request, names).await?;
-            all.views.append(&mut some.views);
-            all.now = some.now;
+            let mut part = service.read_keys(&self.request, names).await?;
+            merged.views.append(&mut part.views);
+            merged.now = part.now;
         }
     }
 
-    async fn read(&self, reads: Vec<(Vec<LockName>, ReadOp)>, out: &mut Vec<u8>) {
+    async fn flush_reads(&self, reads: Vec<(Vec<LockName>, ReadOp)>, out: &mut Vec<u8>) {
         let names = reads.iter().flat_map(|(names, _)| names).cloned().collect();
-        match self.read_keys(names).await {
-            Ok(keys) => {
-                let key = |name| keys.views.get(name).map_or(KeyState::Free, KeyState::of);
-                for (names, read_op) in &reads {
-                    let keys_of: Vec<KeyState<'_>> = names.iter().map(key).collect();
-                    let mut reply =
-                        read_op.reply(&keys_of, keys.now).unwrap_or_else(|error_reply| error_reply);
-                    if let (ReadOp::Value, Some(name)) = (read_op, names.first())
-                        && keys_of.iter().any(large_values::is_large)
-                    {
-                        reply = self.large_value_reply(name, out.len()).await;
-                    }
-                    self.send(&reply, out);
-                }
-            }
-            Err(error_reply) if error_reply.is_denial() && reads.len() > 1 => {
-                // The caller may be permitted to read some of the keys, so retry each command
-                // separately.
+        let snapshot = match self.read_keys(names).await {
+            Ok(snapshot) => snapshot,
+            // The caller may be permitted to read some of the keys, so retry each command
+            // separately.
+            Err(error) if error.is_denial() && reads.len() > 1 => {
                 for read in reads {
-                    Box::pin(self.read(vec![read], out)).await;
+                    Box::pin(self.flush_reads(vec![read], out)).await;
                 }
+                return;
             }
-            Err(error_reply) => {
-                let reply = Reply::from(error_reply);
+            Err(error) => {
+                let error_reply = Reply::from(error);
                 for _ in reads {
-                    self.send(&reply, out);
+                    self.send(&error_reply, out);
                 }
+                return;
             }
+        };
+
+        for (names, read_op) in &reads {
+            let keys: Vec<KeyState<'_>> = names
+                .iter()
+                .map(|name| snapshot.views.get(name).map_or(KeyState::Free, KeyState::of))
+                .collect();
+
+            // The key of a large value holds only a reference, so GET needs further reads.
+            let reply = if *read_op == ReadOp::Value
+                && let Some(name) = names.first()
+                && keys.iter().any(large_values::is_large)
+            {
+                self.large_value_reply(name, out.len()).await
+            } else {
+                read_op.reply(&keys, snapshot.now).unwrap_or_else(|error_reply| error_reply)
+            };
+            self.send(&reply, out);
         }
     }
 
@@ -387,13 +471,13 @@ impl<R: Replicator> Session<R> {
             let mut overlay = KeyOverlay::new(&keys);
             ready(Ok(match plan.run(&mut overlay) {
                 Ok(reply) => TxnDecision::Done(reply, overlay.changes()),
-                Err(not_loaded) => TxnDecision::Reads(not_loaded.0.into_iter().collect()),
+                Err(KeyNotLoaded(name)) => TxnDecision::Reads(name.into_iter().collect()),
             }))
         };
         match self.shared.service.compute(&self.request, plan.names(), run).await {
             Ok(Ok(committed)) => committed.value,
             Ok(Err(rejection)) => error::rejected(&rejection),
-            Err(error_reply) => error_reply.into(),
+            Err(error) => error.into(),
         }
     }
 }
@@ -401,33 +485,42 @@ impl<R: Replicator> Session<R> {
 impl Batch {
     /// Returns true if the command can be handled without flushing the batch first.
     fn accepts(&self, plan: &Plan) -> bool {
+        // Reads and writes are never mixed, because a command must see the effects of exactly the
+        // commands before it.
         match plan {
             Plan::Write(ops, _) => {
                 self.reads.is_empty()
                     && self.writes.len() < WRITES_MAX
-                    && !ops.iter().any(|op| self.is_scripted(&op.name))
-                    && self.written_bytes + bytes(ops) <= BYTES_MAX
+                    && !ops.iter().any(|op| self.is_script_key(&op.name))
+                    && self.written_bytes + payload_bytes(ops) <= BYTES_MAX
             }
             Plan::Read(names, _) => {
-                self.writes.is_empty() && self.read_keys + names.len() <= READS_MAX
+                self.writes.is_empty() && self.read_key_count + names.len() <= READS_MAX
             }
             Plan::Compute(..) => self.writes.is_empty() && self.reads.is_empty(),
         }
     }
 
-    fn is_scripted(&self, name: &LockName) -> bool {
-        self.scripted.contains(name)
-            || self.writes.last().and_then(PendingWrite::scripted) == Some(name)
+    fn is_script_key(&self, name: &LockName) -> bool {
+        self.script_keys.contains(name) || self.last_script_key() == Some(name)
     }
 
-    fn write(&mut self, write: PendingWrite) {
-        self.written_bytes += bytes(&write.ops);
-        self.scripted.extend(self.writes.last().and_then(PendingWrite::scripted).cloned());
+    fn last_script_key(&self) -> Option<&LockName> {
+        self.writes.last()?.script_key()
+    }
+
+    fn add_write(&mut self, write: PendingWrite) {
+        // A key enters the set only when another write follows, so that a batch of one write does
+        // not allocate the set.
+        if let Some(name) = self.last_script_key().cloned() {
+            self.script_keys.insert(name);
+        }
+        self.written_bytes += payload_bytes(&write.ops);
         self.writes.push(write);
     }
 
-    fn read(&mut self, names: Vec<LockName>, read_op: ReadOp) {
-        self.read_keys += names.len();
+    fn add_read(&mut self, names: Vec<LockName>, read_op: ReadOp) {
+        self.read_key_count += names.len();
         self.reads.push((names, read_op));
     }
 }
@@ -438,6 +531,6 @@ fn pipeline_too_large() -> Reply {
     Reply::error("LOADING the preceding replies in this pipeline are too large; retry the command")
 }
 
-fn bytes(ops: &[TxnOp]) -> usize {
+fn payload_bytes(ops: &[TxnOp]) -> usize {
     ops.iter().map(TxnOp::payload_bytes).sum()
 }

@@ -23,55 +23,61 @@ impl<R: Replicator> Session<R> {
     /// an item or `timeout` elapses.
     pub(crate) async fn compute_blocking(&self, plan: &Plan, timeout: Duration) -> Reply {
         let service = &self.shared.service;
-        let stream_slot = || service.stream_permit(&self.request.caller);
         let names = plan.names();
-        let mut held_slot = None;
+        let mut stream_permit = None;
         let mut deadline = std::pin::pin!(sleep(timeout));
         loop {
             // Take the revision before reading the keys, so that no grant is missed in between.
-            let from = service.recent().next_revision();
+            let from_revision = service.recent().next_revision();
             let reply = self.compute(plan).await;
-            if !matches!(reply, Reply::NilArray | Reply::Nil) {
+            let are_lists_empty = matches!(reply, Reply::NilArray | Reply::Nil);
+            if !are_lists_empty {
                 return reply;
             }
-            if held_slot.is_none() {
-                match stream_slot() {
-                    Ok(stream_slot) => held_slot = Some(stream_slot),
+
+            // The command counts as a stream only once it has to wait.
+            if stream_permit.is_none() {
+                match service.stream_permit(&self.request.caller) {
+                    Ok(permit) => stream_permit = Some(permit),
                     Err(error) => return error.into(),
                 }
             }
+
             tokio::select! {
                 biased;
                 // As in Redis, EOF ends the wait. Otherwise a dead client would consume the next
                 // item.
                 () = self.client.wait_for_eof() => return Reply::NilArray,
-                why = service.streams_end(&self.request.caller) => {
+                reason = service.streams_end(&self.request.caller) => {
+                    // This particular error is withheld, so that the client reconnects and resends
+                    // the command.
                     if service.is_stopping() {
                         return ServiceError::ShuttingDown.into();
                     }
-                    return Reply::Error(format!("LOADING {why}"));
+                    return Reply::Error(format!("LOADING {reason}"));
                 }
                 () = deadline.as_mut() => return Reply::NilArray,
-                () = self.wait_for_grant(&names, from) => {}
+                () = self.wait_for_grant(&names, from_revision) => {}
             }
         }
     }
 
-    /// Waits for a grant of one of these locks at revision `from` or later. Also returns if events
+    /// Waits for a grant of one of these locks at `from_revision` or later. Also returns if events
     /// were missed, since one of them may have been such a grant.
-    async fn wait_for_grant(&self, names: &BTreeSet<LockName>, from: u64) {
-        let grants = names.iter().map(|name| Interest::new(InterestKind::GrantsOf, name.as_str()));
-        let mut cursor = self.shared.service.recent().cursor(from, grants);
-        let is_grant = |kind: &EventKind| match kind {
-            EventKind::Granted { grant, .. } => names.contains(&grant.name),
-            _ => false,
-        };
+    async fn wait_for_grant(&self, names: &BTreeSet<LockName>, from_revision: u64) {
+        let interests =
+            names.iter().map(|name| Interest::new(InterestKind::GrantsOf, name.as_str()));
+        let mut cursor = self.shared.service.recent().cursor(from_revision, interests);
         loop {
             match cursor.read() {
                 FoundEvents::Gap { .. } => return,
                 FoundEvents::Events(unread) => {
-                    if unread.events().any(|event| is_grant(&event.kind)) {
-                        return;
+                    for event in unread.events() {
+                        if let EventKind::Granted { grant, .. } = &event.kind
+                            && names.contains(&grant.name)
+                        {
+                            return;
+                        }
                     }
                 }
                 FoundEvents::Nothing => cursor.changed().await,

@@ -30,11 +30,12 @@ pub(crate) async fn handle<R: Replicator>(
         [name, arguments @ ..] if is(name, "PUBSUB") => {
             Some(pubsub(session, name, arguments).await)
         }
-        [name, word, filters @ ..] if is(name, "CLIENT") && is(word, "LIST") => {
+        [name, subcommand, filters @ ..] if is(name, "CLIENT") && is(subcommand, "LIST") => {
             Some(list(session, filters).await)
         }
-        [name, word, filters @ ..]
-            if is(name, "CLIENT") && is(word, "KILL") && !filters.is_empty() =>
+        // Without arguments, the command gets its error from `connection_commands`.
+        [name, subcommand, filters @ ..]
+            if is(name, "CLIENT") && is(subcommand, "KILL") && !filters.is_empty() =>
         {
             Some(kill(session, filters).await)
         }
@@ -55,42 +56,59 @@ async fn pubsub<R: Replicator>(
         Scope::Prefix(KEYS),
         format_args!("PUBSUB"),
     )?;
-    let [word, channels @ ..] = arguments else {
-        return Ok(local_pubsub(&session.shared.subscribers, name, arguments));
+
+    // Only NUMSUB covers all nodes.
+    let channels = match arguments {
+        [subcommand, channels @ ..] if is(subcommand, "NUMSUB") => channels,
+        _ => return Ok(local_pubsub(&session.shared.subscribers, name, arguments)),
     };
-    if !is(word, "NUMSUB") {
-        return Ok(local_pubsub(&session.shared.subscribers, name, arguments));
-    }
-    let mut counts = vec![0; channels.len()];
+
+    // Each node responds with one count for each channel.
+    let mut totals = vec![0; channels.len()];
     for response in query_all_nodes(session, COUNT, channels).await? {
-        let more = from_utf8(&response).unwrap_or_default().split_whitespace();
-        for (count, more) in counts.iter_mut().zip(more) {
-            *count += more.parse::<i64>().unwrap_or_default();
+        let counts = from_utf8(&response).unwrap_or_default().split_whitespace();
+        for (total, count) in totals.iter_mut().zip(counts) {
+            *total += count.parse::<i64>().unwrap_or_default();
         }
     }
-    let pairs =
-        channels.iter().cloned().map(Reply::Bulk).zip(counts.into_iter().map(Reply::Integer));
-    Ok(Reply::Array(pairs.flat_map(|(channel, count)| [channel, count]).collect()))
+
+    let mut replies = Vec::with_capacity(2 * channels.len());
+    for (channel, total) in channels.iter().zip(totals) {
+        replies.push(Reply::Bulk(channel.clone()));
+        replies.push(Reply::Integer(total));
+    }
+    Ok(Reply::Array(replies))
 }
 
 async fn list<R: Replicator>(session: &Session<R>, filters: &[Bytes]) -> CommandResult {
     session.permit(Action::Inspect)?;
+    // A response to a query cannot carry an error, so the filters are validated here.
     session.shared.clients.list(filters)?;
     Ok(Reply::Bulk(query_all_nodes(session, LIST, filters).await?.concat().into()))
 }
 
 async fn kill<R: Replicator>(session: &Session<R>, filters: &[Bytes]) -> CommandResult {
     session.permit(Action::Force)?;
+    // A response to a query cannot carry an error, so the filters are validated here.
     session.shared.clients.check(filters)?;
-    let mut query = vec![Bytes::from(session.id.to_string())];
-    query.extend_from_slice(filters);
-    let killed = query_all_nodes(session, KILL, &query).await?;
-    let count = killed.iter().filter_map(|it| from_utf8(it).ok()?.parse::<i64>().ok()).sum();
-    Ok(match (filters, count) {
-        ([_address], 0) => return Err(Reply::error("ERR No such client")),
-        ([_address], _) => Reply::ok(),
-        _ => Reply::Integer(count),
-    })
+
+    // The client's own id comes first, for the filter SKIPME.
+    let mut arguments = vec![Bytes::from(session.id.to_string())];
+    arguments.extend_from_slice(filters);
+    let responses = query_all_nodes(session, KILL, &arguments).await?;
+    let killed: i64 = responses.iter().map(|response| parse_count(response)).sum();
+
+    // The old form of the command takes a single address, and does not reply with a count.
+    match filters {
+        [_address] if killed == 0 => Err(Reply::error("ERR No such client")),
+        [_address] => Ok(Reply::ok()),
+        _ => Ok(Reply::Integer(killed)),
+    }
+}
+
+/// Parses a node's response to a query for a count. Any other response counts as 0.
+fn parse_count(response: &[u8]) -> i64 {
+    from_utf8(response).unwrap_or_default().parse().unwrap_or_default()
 }
 
 /// Adds the other nodes' subscribers to the reply of PUBLISH. Other replies are returned unchanged.
@@ -102,23 +120,26 @@ pub(crate) async fn add_remote_subscribers<R: Replicator>(
     request: &[Bytes],
     reply: Reply,
 ) -> Reply {
-    let ([name, channel, _], Reply::Integer(own)) = (request, &reply) else { return reply };
-    if !is(name, "PUBLISH") {
-        return reply;
-    }
+    let channel = match request {
+        [name, channel, _message] if is(name, "PUBLISH") => channel,
+        _ => return reply,
+    };
+    // Any other reply is an error.
+    let Reply::Integer(local_count) = reply else { return reply };
+
     let query = [REACH.to_vec(), channel.to_vec()];
-    let others = session.shared.service.query_other_nodes(&query, COUNT_DEADLINE).await;
-    let counts =
-        others.into_iter().flatten().filter_map(|it| from_utf8(&it).ok()?.parse::<i64>().ok());
-    Reply::Integer(own + counts.sum::<i64>())
+    let responses = session.shared.service.query_other_nodes(&query, COUNT_DEADLINE).await;
+    let remote_count: i64 =
+        responses.into_iter().flatten().map(|response| parse_count(&response)).sum();
+    Reply::Integer(local_count + remote_count)
 }
 
 async fn query_all_nodes<R: Replicator>(
     session: &Session<R>,
-    word: &[u8],
+    query_name: &[u8],
     arguments: &[Bytes],
 ) -> Result<Vec<Vec<u8>>, Reply> {
-    let words = std::iter::once(word).chain(arguments.iter().map(Bytes::as_ref));
-    let query: Vec<Vec<u8>> = words.map(<[u8]>::to_vec).collect();
+    let mut query = vec![query_name.to_vec()];
+    query.extend(arguments.iter().map(|argument| argument.to_vec()));
     Ok(session.shared.service.query_all_nodes(&query, DEADLINE).await?)
 }

@@ -23,23 +23,36 @@ pub(crate) fn plan(
     context: &Context<'_>,
     request: &[Bytes],
 ) -> Option<Plan> {
-    let [command, script, count, key, value, rest @ ..] = request else { return None };
-    let script = if is(command, "EVALSHA") {
-        scripts.get(std::str::from_utf8(script).ok()?)
+    let [command, script, key_count, key, value, other_arguments @ ..] = request else {
+        return None;
+    };
+
+    // A script is examined when it enters this node's cache. Until then, it runs in Lua.
+    let cached = if is(command, "EVALSHA") {
+        scripts.get(std::str::from_utf8(script).ok()?)?
     } else if is(command, "EVAL") && script.len() <= script::SOURCE_BYTES_MAX {
-        scripts.get(&script::digest(script))
+        scripts.get(&script::digest(script))?
     } else {
         return None;
     };
-    let effect = if count.as_ref() == b"1" { script?.effect? } else { return None };
-    let change = match (effect, rest) {
-        (ScriptEffect::Delete, _) => Mutation::Release,
-        (ScriptEffect::Expire(unit), [time, ..]) => {
-            let remaining_ms = unit.remaining_ms(integer(time).ok()?, context.wall_ms)?;
+    let effect = cached.effect?;
+
+    // With another number of keys, `value` would not be the script's `ARGV[1]`.
+    if key_count.as_ref() != b"1" {
+        return None;
+    }
+
+    // Unusual arguments, such as an invalid TTL or an oversized value, are left to the script, so
+    // that the client gets the script's own reply.
+    let mutation = match effect {
+        ScriptEffect::Delete => Mutation::Release,
+        ScriptEffect::Expire(unit) => {
+            let expiry = integer(other_arguments.first()?).ok()?;
+            let remaining_ms = unit.remaining_ms(expiry, context.wall_ms)?;
             Mutation::Write { payload: None, ttl: ttl(remaining_ms)? }
         }
-        (ScriptEffect::Expire(_), []) => return None,
     };
-    let op = txn_op(context.name(key).ok()?, Precondition::Is(payload(value).ok()?), change);
-    Some(Plan::Write(vec![op], WriteReply::CompareScript))
+    let name = context.name(key).ok()?;
+    let precondition = Precondition::Is(payload(value).ok()?);
+    Some(Plan::Write(vec![txn_op(name, precondition, mutation)], WriteReply::CompareScript))
 }

@@ -34,11 +34,11 @@ pub(crate) async fn handle<R: Replicator>(
 ) -> Option<CommandResult> {
     let (name, arguments) = request.split_first()?;
     if let Some(reply) = echo(request, (session.shared.wall_ms)()) {
-        // A subscribed RESP2 client expects the reply in the format of a message.
-        let is_resp2_subscriber =
-            session.subscription.is_some() && session.info.version == RespVersion::Resp2;
-        return Some(Ok(if is_resp2_subscriber { pong(arguments) } else { reply }));
+        // A subscribed RESP2 client can send only PING, and expects the reply in the format of a
+        // message.
+        return Some(Ok(if session.is_resp2_subscriber() { pong(arguments) } else { reply }));
     }
+
     Some(match (name.to_ascii_uppercase().as_slice(), arguments) {
         (b"HELLO", _) => hello(session, arguments).await,
         // The user name is ignored, because the token identifies the caller.
@@ -53,17 +53,12 @@ pub(crate) async fn handle<R: Replicator>(
             session.reset().await;
             Ok(Reply::Status("RESET".into()))
         }
+
         (b"INFO", _) => Ok(info()),
-        (b"COMMAND", [word]) if is(word, "COUNT") => Ok(Reply::count(table::COUNT)),
+        (b"COMMAND", [subcommand]) if is(subcommand, "COUNT") => Ok(Reply::count(table::COUNT)),
         (b"COMMAND", _) => Ok(Reply::Array(Vec::new())),
-        (b"CONFIG", [word, patterns @ ..]) if is(word, "GET") && !patterns.is_empty() => {
-            Ok(config(patterns))
-        }
-        // Accepted without effect, because keyspace notifications are always enabled.
-        (b"CONFIG", [word, setting, _]) if is(word, "SET") && is(setting, KEY_EVENTS.0) => {
-            Ok(Reply::ok())
-        }
-        (b"CONFIG", [word, ..]) => Err(error::subcommand("CONFIG", &["GET"], word)),
+        (b"CONFIG", [subcommand, arguments @ ..]) => config(subcommand, arguments),
+
         (b"AUTH" | b"SELECT" | b"CONFIG", _) => Err(wrong_arity(name)),
         _ => return None,
     })
@@ -103,15 +98,14 @@ pub(crate) fn is_known(request: &[Bytes]) -> bool {
     request.first().is_some_and(|name| UNPLANNED_COMMANDS.iter().any(|other| is(name, other)))
 }
 
-/// Handles PING, ECHO and TIME, which scripts and transactions may also use.
+/// Handles PING, ECHO and TIME, which scripts and transactions may also use. Returns `None` for
+/// other commands.
 pub(crate) fn echo(request: &[Bytes], wall_ms: u64) -> Option<Reply> {
     let (name, arguments) = request.split_first()?;
     if is(name, "TIME") {
-        let parts = [wall_ms / 1_000, wall_ms % 1_000 * 1_000];
-        let text = |part: u64| Reply::bulk(part.to_string().as_bytes());
-        let time = Reply::Array(parts.map(text).into());
-        return Some(if arguments.is_empty() { time } else { wrong_arity(name) });
+        return Some(if arguments.is_empty() { time(wall_ms) } else { wrong_arity(name) });
     }
+
     let is_ping = is(name, "PING");
     if !is_ping && !is(name, "ECHO") {
         return None;
@@ -123,52 +117,62 @@ pub(crate) fn echo(request: &[Bytes], wall_ms: u64) -> Option<Reply> {
     })
 }
 
+fn time(wall_ms: u64) -> Reply {
+    let seconds = wall_ms / 1_000;
+    let microseconds = wall_ms % 1_000 * 1_000;
+    Reply::Array(vec![bulk_text(&seconds.to_string()), bulk_text(&microseconds.to_string())])
+}
+
+fn bulk_text(text: &str) -> Reply {
+    Reply::bulk(text.as_bytes())
+}
+
 /// Authenticates the connection with an access token or a JWT.
 async fn authenticate<R: Replicator>(session: &mut Session<R>, token: &Bytes) -> Result<(), Reply> {
-    let word = std::str::from_utf8(token).unwrap_or_default().trim();
-    let identified = session.identify(PresentedCredential::Token(word)).await;
-    identified.map_err(|error| {
-        if error.is_denial() { Reply::Error(format!("WRONGPASS {error}")) } else { error.into() }
-    })
+    let token = std::str::from_utf8(token).unwrap_or_default().trim();
+    match session.identify(PresentedCredential::Token(token)).await {
+        Ok(()) => Ok(()),
+        Err(error) if error.is_denial() => Err(Reply::Error(format!("WRONGPASS {error}"))),
+        // The token may be valid, so the client gets an error that it can retry.
+        Err(error) => Err(error.into()),
+    }
 }
 
 fn select<R: Replicator>(session: &mut Session<R>, database: &[u8]) -> CommandResult {
-    let database = u8::try_from(integer(database)?).ok().filter(|it| *it < DATABASES);
-    session.info.database = database.ok_or_else(|| Reply::error("ERR DB index is out of range"))?;
+    let Ok(database @ ..DATABASES) = u8::try_from(integer(database)?) else {
+        return Err(Reply::error("ERR DB index is out of range"));
+    };
+    session.info.database = database;
     Ok(Reply::ok())
 }
 
+/// Handles `HELLO [version [AUTH user token] [SETNAME name]]`.
 async fn hello<R: Replicator>(session: &mut Session<R>, arguments: &[Bytes]) -> CommandResult {
-    let mut version = session.info.version;
-    let mut options = arguments.iter();
-    if let Some(requested) = options.next() {
-        version = match integer(requested) {
-            Ok(2) => RespVersion::Resp2,
-            Ok(3) => RespVersion::Resp3,
-            Ok(_) => return Err(Reply::error("NOPROTO unsupported protocol version")),
-            Err(_) => {
-                let why = "ERR Protocol version is not an integer or out of range";
-                return Err(Reply::error(why));
+    let (version, mut options) = match arguments.split_first() {
+        Some((version, options)) => (parse_version(version)?, options),
+        None => (session.info.version, arguments),
+    };
+
+    let mut client_name = None;
+    loop {
+        match options {
+            [] => break,
+            [keyword, _user, token, rest @ ..] if is(keyword, "AUTH") => {
+                authenticate(session, token).await?;
+                options = rest;
             }
-        };
-    }
-    let mut name = None;
-    while let Some(option) = options.next() {
-        let wrong = || {
-            let option = String::from_utf8_lossy(option);
-            Reply::Error(format!("ERR Syntax error in HELLO option '{option}'"))
-        };
-        if is(option, "AUTH") {
-            let token = options.next().and_then(|_user| options.next());
-            authenticate(session, token.ok_or_else(wrong)?).await?;
-        } else if is(option, "SETNAME")
-            && let Some(given) = options.next()
-        {
-            name = Some(given.clone());
-        } else {
-            return Err(wrong());
+            [keyword, name, rest @ ..] if is(keyword, "SETNAME") => {
+                client_name = Some(name);
+                options = rest;
+            }
+            [option, ..] => {
+                let option = String::from_utf8_lossy(option);
+                return Err(Reply::Error(format!("ERR Syntax error in HELLO option '{option}'")));
+            }
         }
     }
+
+    // HELLO is accepted before authentication only because it can carry the token.
     if session.must_authenticate() {
         return Err(Reply::error(
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO \
@@ -176,69 +180,99 @@ async fn hello<R: Replicator>(session: &mut Session<R>, arguments: &[Bytes]) -> 
              RESP protocol version at the same time",
         ));
     }
-    if let Some(name) = name {
-        session.set_name(&name);
+
+    // The name and the version change only if the whole command succeeds.
+    if let Some(client_name) = client_name {
+        session.set_name(client_name);
     }
     session.info.version = version;
-    let text = |text: &str| Reply::bulk(text.as_bytes());
-    let proto = if version == RespVersion::Resp3 { 3 } else { 2 };
+
+    let version_number = if version == RespVersion::Resp3 { 3 } else { 2 };
     Ok(Reply::Map(vec![
-        (text("server"), text("redis")),
-        (text("version"), text(REDIS_VERSION)),
-        (text("proto"), Reply::Integer(proto)),
-        (text("id"), Reply::Integer(session.id)),
-        (text("mode"), text("standalone")),
-        (text("role"), text("master")),
-        (text("modules"), Reply::Array(Vec::new())),
+        (bulk_text("server"), bulk_text("redis")),
+        (bulk_text("version"), bulk_text(REDIS_VERSION)),
+        (bulk_text("proto"), Reply::Integer(version_number)),
+        (bulk_text("id"), Reply::Integer(session.id)),
+        (bulk_text("mode"), bulk_text("standalone")),
+        (bulk_text("role"), bulk_text("master")),
+        (bulk_text("modules"), Reply::Array(Vec::new())),
     ]))
 }
 
+fn parse_version(version: &[u8]) -> Result<RespVersion, Reply> {
+    match integer(version) {
+        Ok(2) => Ok(RespVersion::Resp2),
+        Ok(3) => Ok(RespVersion::Resp3),
+        Ok(_) => Err(Reply::error("NOPROTO unsupported protocol version")),
+        Err(_) => Err(Reply::error("ERR Protocol version is not an integer or out of range")),
+    }
+}
+
+/// Handles the subcommands of CLIENT that concern only this connection.
 fn client<R: Replicator>(
     session: &mut Session<R>,
     name: &[u8],
     arguments: &[Bytes],
 ) -> CommandResult {
-    Ok(match arguments {
-        [] => return Err(wrong_arity(name)),
-        [word] if is(word, "ID") => Reply::Integer(session.id),
-        [word] if is(word, "GETNAME") => session.info.name.clone().map_or(Reply::Nil, Reply::Bulk),
-        [word, name] if is(word, "SETNAME") => {
-            if name.iter().any(|byte| !byte.is_ascii_graphic()) {
+    let Some((subcommand, arguments)) = arguments.split_first() else {
+        return Err(wrong_arity(name));
+    };
+
+    match arguments {
+        [] if is(subcommand, "ID") => Ok(Reply::Integer(session.id)),
+        [] if is(subcommand, "INFO") => Ok(Reply::Bulk(session.registration().line().into())),
+        [] if is(subcommand, "GETNAME") => {
+            Ok(session.info.name.clone().map_or(Reply::Nil, Reply::Bulk))
+        }
+        [client_name] if is(subcommand, "SETNAME") => {
+            if client_name.iter().any(|byte| !byte.is_ascii_graphic()) {
                 return Err(Reply::error(
                     "ERR Client names cannot contain spaces, newlines or special characters.",
                 ));
             }
-            session.set_name(name);
-            Reply::ok()
+            session.set_name(client_name);
+            Ok(Reply::ok())
         }
-        [word, option, value] if is(word, "SETINFO") => {
-            if is(option, "LIB-NAME") {
+        [attribute, value] if is(subcommand, "SETINFO") => {
+            // The library's version is accepted, but not stored.
+            if is(attribute, "LIB-NAME") {
                 session.set_library(value);
-            } else if !is(option, "LIB-VER") {
-                let option = String::from_utf8_lossy(option);
-                return Err(Reply::Error(format!("ERR Unrecognized option '{option}'")));
+            } else if !is(attribute, "LIB-VER") {
+                let attribute = String::from_utf8_lossy(attribute);
+                return Err(Reply::Error(format!("ERR Unrecognized option '{attribute}'")));
             }
-            Reply::ok()
+            Ok(Reply::ok())
         }
-        [word] if is(word, "INFO") => Reply::Bulk(session.registration().line().into()),
-        [word, ..] => {
-            let known = ["ID", "INFO", "GETNAME", "SETNAME", "SETINFO", "KILL"];
-            return Err(error::subcommand("CLIENT", &known, word));
+        _ => {
+            let supported = ["ID", "INFO", "GETNAME", "SETNAME", "SETINFO", "KILL"];
+            Err(error::subcommand("CLIENT", &supported, subcommand))
         }
-    })
+    }
+}
+
+/// Handles the subcommands of CONFIG. No setting can be changed.
+fn config(subcommand: &Bytes, arguments: &[Bytes]) -> CommandResult {
+    match arguments {
+        [_, ..] if is(subcommand, "GET") => Ok(matching_settings(arguments)),
+        // Accepted without effect, because keyspace notifications are always enabled.
+        [setting, _value] if is(subcommand, "SET") && is(setting, KEY_EVENTS.0) => Ok(Reply::ok()),
+        _ => Err(error::subcommand("CONFIG", &["GET"], subcommand)),
+    }
 }
 
 /// Handles CONFIG GET for the few settings that clients query.
-fn config(patterns: &[Bytes]) -> Reply {
+fn matching_settings(patterns: &[Bytes]) -> Reply {
     let databases = DATABASES.to_string();
     let settings =
         [("databases", databases.as_str()), ("timeout", "0"), ("maxmemory", "0"), KEY_EVENTS];
-    let is_requested = |(name, _): &(&str, &str)| {
-        patterns.iter().any(|pattern| is_match(&pattern.to_ascii_lowercase(), name.as_bytes()))
-    };
-    let pair =
-        |(name, value): (&str, &str)| (Reply::bulk(name.as_bytes()), Reply::bulk(value.as_bytes()));
-    Reply::Map(settings.into_iter().filter(is_requested).map(pair).collect())
+
+    let mut pairs = Vec::new();
+    for (name, value) in settings {
+        if patterns.iter().any(|pattern| is_match(&pattern.to_ascii_lowercase(), name.as_bytes())) {
+            pairs.push((bulk_text(name), bulk_text(value)));
+        }
+    }
+    Reply::Map(pairs)
 }
 
 fn info() -> Reply {

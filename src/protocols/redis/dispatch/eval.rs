@@ -47,7 +47,7 @@ const SCRIPTS_PER_READ: usize = 32;
 
 /// A script invocation: the source, with its KEYS and ARGV.
 pub(crate) struct Eval {
-    text: Bytes,
+    source: Bytes,
     keys: Vec<Bytes>,
     arguments: Vec<Bytes>,
     /// True for `EVAL_RO` and `EVALSHA_RO`.
@@ -65,8 +65,11 @@ const EVAL_COMMANDS: [(&str, bool, bool); 4] = [
 /// Validates the argument count of an EVAL variant. Returns `None` for other commands.
 pub(crate) fn check(request: &[Bytes]) -> Option<Result<(), Reply>> {
     let name = request.first()?;
-    let is_call = EVAL_COMMANDS.iter().any(|(word, ..)| is(name, word));
-    is_call.then(|| if request.len() > 2 { Ok(()) } else { Err(wrong_arity(name)) })
+    if !EVAL_COMMANDS.iter().any(|(command, ..)| is(name, command)) {
+        return None;
+    }
+    // The script and the number of keys are required.
+    Some(if request.len() > 2 { Ok(()) } else { Err(wrong_arity(name)) })
 }
 
 /// Whether [`handle`] handles this command.
@@ -86,26 +89,42 @@ pub(crate) async fn handle<R: Replicator>(
     call(session, request, || admission::count_program(session)).await
 }
 
-/// Runs an EVAL variant. `count` applies the caller's quotas. Returns `None` for other commands.
+/// Runs an EVAL variant. `check_quota` applies the caller's quotas. Returns `None` for other
+/// commands.
 pub(crate) async fn call<R: Replicator>(
     session: &Session<R>,
     request: &[Bytes],
-    count: impl FnOnce() -> Result<(), ServiceError>,
+    check_quota: impl FnOnce() -> Result<(), ServiceError>,
 ) -> Option<CommandResult> {
     let prepared = prepare(session, request).await?;
-    let quota = count();
-    let prepared = prepared.and_then(|eval| Ok((eval.names(&session.context())?, eval)));
-    Some(match prepared {
-        Ok((names, eval)) => {
-            let run = move |attempt: &mut Attempt<'_>| eval.run(attempt);
-            program::run(session, ProgramKind::Script, names, quota, run).await
-        }
-        // The client may need NOSCRIPT to load its renewal script, so the separate budget applies.
-        Err(error_reply) => {
-            let quota = quota.or_else(|_| session.request.caller.count_upkeep(|| false));
-            Err(quota.map_or_else(Reply::from, |()| error_reply))
-        }
-    })
+    let quota = check_quota();
+
+    let eval = match prepared {
+        Ok(eval) => eval,
+        Err(error_reply) => return Some(Err(reject(session, error_reply, &quota))),
+    };
+    let names = match eval.names(&session.context()) {
+        Ok(names) => names,
+        Err(error_reply) => return Some(Err(reject(session, error_reply, &quota))),
+    };
+
+    let run = move |attempt: &mut Attempt<'_>| eval.run(attempt);
+    Some(program::run(session, ProgramKind::Script, names, quota, run).await)
+}
+
+/// Returns the reply for a script that cannot start: its own error, unless the quota forbids that.
+fn reject<R: Replicator>(
+    session: &Session<R>,
+    error_reply: Reply,
+    quota: &Result<(), ServiceError>,
+) -> Reply {
+    // The client may need NOSCRIPT to load its renewal script, so the separate budget applies.
+    if quota.is_err()
+        && let Err(over_quota) = session.request.caller.count_upkeep(|| false)
+    {
+        return over_quota.into();
+    }
+    error_reply
 }
 
 /// Parses an EVAL variant and resolves its source. Returns `None` for other commands.
@@ -114,95 +133,123 @@ pub(crate) async fn prepare<R: Replicator>(
     request: &[Bytes],
 ) -> Option<Result<Eval, Reply>> {
     let (name, arguments) = request.split_first()?;
-    let (_, by_digest, is_read_only) = EVAL_COMMANDS.iter().find(|(word, ..)| is(name, word))?;
-    let [script, count, rest @ ..] = arguments else { return Some(Err(wrong_arity(name))) };
-    Some(match text(session, script, *by_digest).await {
-        Ok(text) => Eval::new(text, count, rest, *is_read_only),
+    let &(_, takes_digest, is_read_only) =
+        EVAL_COMMANDS.iter().find(|(command, ..)| is(name, command))?;
+    let [script, key_count, rest @ ..] = arguments else { return Some(Err(wrong_arity(name))) };
+
+    Some(match resolve_source(session, script, takes_digest).await {
+        Ok(source) => Eval::new(source, key_count, rest, is_read_only),
         Err(error_reply) => Err(error_reply),
     })
 }
 
 /// Returns the source of a script, looking it up if `script` is a digest. A source that the client
 /// sent is cached for later EVALSHA commands.
-async fn text<R: Replicator>(
+async fn resolve_source<R: Replicator>(
     session: &Session<R>,
     script: &Bytes,
-    by_digest: bool,
+    is_digest: bool,
 ) -> Result<Bytes, Reply> {
-    if !by_digest {
-        if script.len() > script::SOURCE_BYTES_MAX {
-            return Err(script::source_too_long());
-        }
-        cache(session, script);
-        return Ok(script.clone());
+    if is_digest {
+        let source = find_sources(session, std::slice::from_ref(script)).await?.pop().flatten();
+        return source.ok_or_else(|| Reply::error("NOSCRIPT No matching script. Please use EVAL."));
     }
-    let known = find(session, std::slice::from_ref(script)).await?.pop().flatten();
-    known.ok_or_else(|| Reply::error("NOSCRIPT No matching script. Please use EVAL."))
+
+    // The cache limits only the number of scripts, so a long one must not enter it.
+    if script.len() > script::SOURCE_BYTES_MAX {
+        return Err(script::source_too_long());
+    }
+    cache(session, script);
+    Ok(script.clone())
 }
 
 /// Adds a script to this node's cache, and returns its digest.
-fn cache<R: Replicator>(session: &Session<R>, text: &[u8]) -> String {
+fn cache<R: Replicator>(session: &Session<R>, source: &[u8]) -> String {
     let scripts = &session.shared.scripts;
-    let digest = script::digest(text);
+    let digest = script::digest(source);
     if scripts.get(&digest).is_none() {
         // A slice would retain the connection's whole input buffer.
-        scripts.insert(digest.clone(), Script::new(Bytes::copy_from_slice(text)));
+        scripts.insert(digest.clone(), Script::new(Bytes::copy_from_slice(source)));
     }
     digest
 }
 
-fn name_of(digest: &str) -> Option<LockName> {
+/// Returns the lock that stores a script, or `None` if `digest` is not a SHA-1 digest.
+fn lock_name_of(digest: &str) -> Option<LockName> {
     let is_digest = digest.len() == 40 && digest.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_digest.then(|| LockName::new(&[SCRIPTS_PREFIX, digest].concat()).ok()).flatten()
+    if !is_digest {
+        return None;
+    }
+    LockName::new(&[SCRIPTS_PREFIX, digest].concat()).ok()
 }
 
 /// Looks up the sources of scripts in this node's cache, and the rest in the cluster with one read.
-async fn find<R: Replicator>(
+async fn find_sources<R: Replicator>(
     session: &Session<R>,
     digests: &[Bytes],
 ) -> Result<Vec<Option<Bytes>>, ServiceError> {
-    let scripts = &session.shared.scripts;
     let digests: Vec<String> =
         digests.iter().map(|digest| String::from_utf8_lossy(digest).to_lowercase()).collect();
-    let cached = |digest: &String| scripts.get(digest).map(|script| script.text);
-    let mut texts: Vec<Option<Bytes>> = digests.iter().map(cached).collect();
 
-    let uncached = digests.iter().zip(&texts).filter(|(_, text)| text.is_none());
-    let names: BTreeSet<LockName> = uncached.filter_map(|(digest, _)| name_of(digest)).collect();
-    if names.is_empty() {
-        return Ok(texts);
+    let mut sources = Vec::with_capacity(digests.len());
+    let mut uncached = BTreeSet::new();
+    for digest in &digests {
+        let source = session.shared.scripts.get(digest).map(|script| script.source);
+        if source.is_none()
+            && let Some(name) = lock_name_of(digest)
+        {
+            uncached.insert(name);
+        }
+        sources.push(source);
     }
-    let keys = match session.shared.service.read_keys(&session.request, names).await {
+    if uncached.is_empty() {
+        return Ok(sources);
+    }
+
+    let snapshot = match session.shared.service.read_keys(&session.request, uncached).await {
+        Ok(snapshot) => snapshot,
         // After NOSCRIPT, a client sends the source, which needs no permission.
-        Err(ServiceError::Forbidden(_)) => return Ok(texts),
-        keys => keys?,
+        Err(ServiceError::Forbidden(_)) => return Ok(sources),
+        Err(error) => return Err(error),
     };
 
-    for (digest, text) in digests.iter().zip(&mut texts) {
-        if let Some(stored) = stored_script(&keys, digest) {
+    for (digest, source) in digests.iter().zip(&mut sources) {
+        if let Some(stored) = stored_script(&snapshot, digest) {
             cache(session, &stored);
-            *text = Some(stored);
+            *source = Some(stored);
         }
     }
-    Ok(texts)
+    Ok(sources)
 }
 
-fn stored_script(keys: &KeySnapshot, digest: &str) -> Option<Bytes> {
-    let KeyState::Held { payload, .. } = KeyState::of(keys.views.get(&name_of(digest)?)?) else {
+/// Returns the source of a script, if the snapshot contains its lock.
+fn stored_script(snapshot: &KeySnapshot, digest: &str) -> Option<Bytes> {
+    let view = snapshot.views.get(&lock_name_of(digest)?)?;
+    let KeyState::Held { payload, .. } = KeyState::of(view) else { return None };
+
+    // Verify the type and the digest, because a client could have stored anything under this lock
+    // name.
+    let source = value::text(&payload)?;
+    if script::digest(source) != digest {
         return None;
-    };
-    // Verify the digest, because a client could have stored anything under this lock name.
-    value::text(&payload).filter(|text| script::digest(text) == digest).map(Bytes::copy_from_slice)
+    }
+    Some(Bytes::copy_from_slice(source))
 }
 
 impl Eval {
-    fn new(text: Bytes, count: &Bytes, rest: &[Bytes], is_read_only: bool) -> Result<Self, Reply> {
-        let count = usize::try_from(integer(count)?)
-            .map_err(|_| Reply::error("ERR Number of keys can't be negative"))?;
-        let (keys, arguments) = rest.split_at_checked(count).ok_or_else(|| {
-            Reply::error("ERR Number of keys can't be greater than number of args")
-        })?;
-        Ok(Self { text, keys: keys.to_vec(), arguments: arguments.to_vec(), is_read_only })
+    fn new(
+        source: Bytes,
+        key_count: &Bytes,
+        keys_and_arguments: &[Bytes],
+        is_read_only: bool,
+    ) -> Result<Self, Reply> {
+        let Ok(key_count) = usize::try_from(integer(key_count)?) else {
+            return Err(Reply::error("ERR Number of keys can't be negative"));
+        };
+        let Some((keys, arguments)) = keys_and_arguments.split_at_checked(key_count) else {
+            return Err(Reply::error("ERR Number of keys can't be greater than number of args"));
+        };
+        Ok(Self { source, keys: keys.to_vec(), arguments: arguments.to_vec(), is_read_only })
     }
 
     /// Returns the lock names to read before the first run: those of the first declared KEYS. The
@@ -212,53 +259,72 @@ impl Eval {
         first_keys.map(|key| context.name(key)).collect()
     }
 
+    /// Runs the script once, and leaves its writes in the attempt's overlay.
     pub(crate) fn run(&self, attempt: &mut Attempt<'_>) -> Result<Reply, Interruption> {
         let Attempt { context, overlay, limits, searches } = attempt;
-        let mut unlisted = None;
-        let mut command = |request: Vec<Bytes>, budget: &Budget| {
-            if let [name, pattern] = request.as_slice()
-                && is(name, "KEYS")
-            {
-                let reply = searches.reply(context, overlay, pattern, budget)?;
-                unlisted = reply.is_none().then(|| pattern.clone());
-                return reply.ok_or(Abort::NeedsKeys(KeyNotLoaded(None)));
-            }
-            let plan = match table::plan(context, &request) {
-                Some(Ok(plan)) => plan,
-                Some(Err(reply)) => return Ok(reply),
-                None => {
-                    let unknown = || unknown_in_script(&request);
-                    return Ok(connection_commands::echo(&request, context.wall_ms)
-                        .unwrap_or_else(unknown));
+
+        // The engine knows nothing about KEYS. If a pattern has not been listed yet, the script is
+        // aborted as if it needed a key, and the pattern is kept here.
+        let mut unlisted_pattern = None;
+        let mut redis_call = |request: Vec<Bytes>, budget: &Budget| match request.as_slice() {
+            [name, pattern] if is(name, "KEYS") => {
+                if let Some(reply) = searches.reply(context, overlay, pattern, budget)? {
+                    return Ok(reply);
                 }
-            };
-            if plan.blocking_timeout().is_some() {
-                return Ok(Reply::error("ERR This Redis command is not allowed from script"));
+                unlisted_pattern = Some(pattern.clone());
+                Err(Abort::NeedsKeys(KeyNotLoaded(None)))
             }
-            if self.is_read_only && !plan.is_read_only() {
-                return Ok(Reply::error(
-                    "ERR Write commands are not allowed from read-only scripts.",
-                ));
-            }
-            run_command(&plan, overlay, budget)
+            request => self.run_command(request, context, overlay, budget),
         };
-        let result = script::run(&self.text, &self.keys, &self.arguments, *limits, &mut command);
-        result.map_err(|abort| {
-            unlisted.map_or(Interruption::Aborted(abort), Interruption::NeedsSearch)
+
+        let result =
+            script::run(&self.source, &self.keys, &self.arguments, *limits, &mut redis_call);
+        result.map_err(|abort| match unlisted_pattern {
+            Some(pattern) => Interruption::NeedsSearch(pattern),
+            None => Interruption::Aborted(abort),
         })
+    }
+
+    /// Runs one command of the script. The script can catch an error reply, but not an [`Abort`].
+    fn run_command(
+        &self,
+        request: &[Bytes],
+        context: &Context<'_>,
+        overlay: &mut KeyOverlay<'_>,
+        budget: &Budget,
+    ) -> Result<Reply, Abort> {
+        let plan = match table::plan(context, request) {
+            Some(Ok(plan)) => plan,
+            Some(Err(error_reply)) => return Ok(error_reply),
+            None => {
+                let reply = connection_commands::echo(request, context.wall_ms);
+                return Ok(reply.unwrap_or_else(|| unknown_in_script(request)));
+            }
+        };
+
+        // A script runs on a fixed snapshot, so no item could arrive while it waits.
+        if plan.blocking_timeout().is_some() {
+            return Ok(Reply::error("ERR This Redis command is not allowed from script"));
+        }
+        if self.is_read_only && !plan.is_read_only() {
+            return Ok(Reply::error("ERR Write commands are not allowed from read-only scripts."));
+        }
+        run_plan(&plan, overlay, budget)
     }
 }
 
 /// Pays for the values of a command's keys, and runs the command.
-fn run_command(plan: &Plan, overlay: &mut KeyOverlay<'_>, budget: &Budget) -> Result<Reply, Abort> {
+fn run_plan(plan: &Plan, overlay: &mut KeyOverlay<'_>, budget: &Budget) -> Result<Reply, Abort> {
     for name in plan.accesses() {
         budget.charge(program::value_steps(plan, overlay, name))?;
+        // The script continues past a key that was not read, to reveal the others that it needs.
         overlay.assume_absent(name);
     }
+
     let reply = plan.run(overlay)?;
     if overlay.key_count() > SCRIPT_KEYS_MAX {
-        let text = format!("ERR a script can access at most {SCRIPT_KEYS_MAX} keys");
-        return Err(Abort::OverLimit(Reply::Error(text)));
+        let message = format!("ERR a script can access at most {SCRIPT_KEYS_MAX} keys");
+        return Err(Abort::OverLimit(Reply::Error(message)));
     }
     Ok(reply)
 }
@@ -273,69 +339,83 @@ fn unknown_in_script(request: &[Bytes]) -> Reply {
     }
 }
 
+/// Handles the subcommands of SCRIPT.
 async fn script<R: Replicator>(
     session: &Session<R>,
     name: &[u8],
     arguments: &[Bytes],
 ) -> CommandResult {
-    let caller = &session.request.caller;
     // A client that gets NOSCRIPT for its renewal script must be able to load it.
-    let is_load = arguments.first().is_some_and(|word| is(word, "LOAD"));
-    caller
-        .count_request()
-        .or_else(|error| if is_load { caller.count_upkeep(|| false) } else { Err(error) })?;
+    let caller = &session.request.caller;
+    if let Err(over_quota) = caller.count_request() {
+        let is_load = arguments.first().is_some_and(|subcommand| is(subcommand, "LOAD"));
+        if !is_load {
+            return Err(over_quota.into());
+        }
+        caller.count_upkeep(|| false)?;
+    }
+
+    let Some((subcommand, arguments)) = arguments.split_first() else {
+        return Err(wrong_arity(name));
+    };
     match arguments {
-        [word, text] if is(word, "LOAD") => {
-            compile(session, text).await?;
-            let digest = cache(session, text);
-            store_script(session, &digest, text).await;
+        [source] if is(subcommand, "LOAD") => {
+            compile(session, source).await?;
+            let digest = cache(session, source);
+            store_script(session, &digest, source).await;
             Ok(Reply::Bulk(digest.into()))
         }
-        [word, digests @ ..] if is(word, "EXISTS") && !digests.is_empty() => {
-            let mut found = Vec::with_capacity(digests.len());
+        digests @ [_, ..] if is(subcommand, "EXISTS") => {
+            let mut replies = Vec::with_capacity(digests.len());
             for digests in digests.chunks(SCRIPTS_PER_READ) {
-                let texts = find(session, digests).await?;
-                found.extend(texts.iter().map(|text| Reply::Integer(text.is_some().into())));
+                for source in find_sources(session, digests).await? {
+                    replies.push(Reply::Integer(source.is_some().into()));
+                }
             }
-            Ok(Reply::Array(found))
+            Ok(Reply::Array(replies))
         }
-        [word, options @ ..] if is(word, "FLUSH") && scan::are_flush_options(options) => {
-            let flushed = scan::flush(session, SCRIPTS_PREFIX).await?;
+        options if is(subcommand, "FLUSH") && scan::are_flush_options(options) => {
+            let reply = scan::flush(session, SCRIPTS_PREFIX).await?;
             // Clear the cache only now, after `flush` has checked the caller's permission.
             session.shared.scripts.clear();
-            Ok(flushed)
+            Ok(reply)
         }
-        [word, _] if is(word, "FLUSH") => {
+        [_option] if is(subcommand, "FLUSH") => {
             Err(Reply::error("ERR SCRIPT FLUSH only support SYNC|ASYNC option"))
         }
-        [word] if is(word, "KILL") => {
+        // Every script ends at its limits, so none ever has to be killed.
+        [] if is(subcommand, "KILL") => {
             Err(Reply::error("NOTBUSY No scripts in execution right now."))
         }
-        [] => Err(wrong_arity(name)),
-        [word, ..] => Err(error::subcommand("SCRIPT", &["LOAD", "EXISTS", "FLUSH", "KILL"], word)),
+        _ => Err(error::subcommand("SCRIPT", &["LOAD", "EXISTS", "FLUSH", "KILL"], subcommand)),
     }
 }
 
 /// Checks that a script compiles.
-async fn compile<R: Replicator>(session: &Session<R>, text: &Bytes) -> Result<(), Reply> {
+async fn compile<R: Replicator>(session: &Session<R>, source: &Bytes) -> Result<(), Reply> {
     let pool = &session.shared.service.work;
     let caller = &session.request.caller;
-    let source = text.clone();
-    let check = move || script::check(&source);
-    if text.len() <= Limits::SHORT_INPUT_BYTES {
-        return pool.admit_over_quota(caller, Some(session.id)).run_short(check).await?;
+    let is_short = source.len() <= Limits::SHORT_INPUT_BYTES;
+    let source = source.clone();
+    let job = move || script::check(&source);
+
+    // A short script may be the one that renews a lock, so the CPU quota does not reject it.
+    if is_short {
+        return pool.admit_over_quota(caller, Some(session.id)).run_short(job).await?;
     }
-    pool.admit(caller, Some(session.id))?.run(check).await?
+    pool.admit(caller, Some(session.id))?.run(job).await?
 }
 
 /// Stores a script for the other nodes. This is best effort: if it fails, their clients get
 /// NOSCRIPT and load the script again.
-async fn store_script<R: Replicator>(session: &Session<R>, digest: &str, text: &[u8]) {
-    let Some(name) = name_of(digest) else { return };
-    let Ok(put) = session.context().put(text, ttl(SCRIPT_TTL_MS)) else { return };
+async fn store_script<R: Replicator>(session: &Session<R>, digest: &str, source: &[u8]) {
+    // Neither can fail: the digest comes from `cache`, and a valid source fits into a value.
+    let Some(name) = lock_name_of(digest) else { return };
+    let Ok(put) = session.context().put(source, ttl(SCRIPT_TTL_MS)) else { return };
+
     let ops = vec![txn_op(name, Precondition::Anything, put)];
-    let transacts = [Txn::new(ops)].into();
-    let results = session.shared.service.propose_all(&session.request, transacts).await;
+    let txns = [Txn::new(ops)].into();
+    let results = session.shared.service.propose_all(&session.request, txns).await;
     if let Some(Err(error)) = results.first() {
         tracing::debug!(%error, "the script was loaded on this node only, because storing it in \
                                  the cluster failed");

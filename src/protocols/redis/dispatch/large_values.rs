@@ -28,7 +28,7 @@ use crate::redis::keys::overlay::{KeyOverlay, KeyState};
 use crate::redis::keys::read_reply::get;
 use crate::redis::keys::txn_ops::{delete, txn_op};
 use crate::redis::keys::value::{LARGE_VALUE, VALUE_BYTES_MAX, raw, too_long};
-use crate::redis::keys::write_reply::{WriteReply, wants_free_key};
+use crate::redis::keys::write_reply::wants_free_key;
 use crate::redis::orphans;
 use crate::redis::plans::plan::Plan;
 use crate::redis::plans::table;
@@ -55,11 +55,16 @@ pub(crate) fn is_large(key: &KeyState<'_>) -> bool {
 }
 
 /// Returns the index of the value argument if the command stores a large value.
-pub(crate) fn value_at(request: &[Bytes]) -> Option<usize> {
-    let is_large = |at: &usize| request.get(*at).is_some_and(|it| it.len() > VALUE_BYTES_MAX);
-    let at = (2..4).find(is_large)?;
-    let stores = if at == 2 { ["SET", "SETNX"] } else { ["SETEX", "PSETEX"] };
-    stores.iter().any(|store| is(&request[0], store)).then_some(at)
+pub(crate) fn value_index(request: &[Bytes]) -> Option<usize> {
+    match request {
+        [name, _key, value, ..] if value.len() > VALUE_BYTES_MAX => {
+            (is(name, "SET") || is(name, "SETNX")).then_some(2)
+        }
+        [name, _key, _ttl, value, ..] if value.len() > VALUE_BYTES_MAX => {
+            (is(name, "SETEX") || is(name, "PSETEX")).then_some(3)
+        }
+        _ => None,
+    }
 }
 
 /// Handles a command that stores a large value. Returns `None` for other commands.
@@ -67,19 +72,25 @@ pub(crate) async fn handle<R: Replicator>(
     session: &Session<R>,
     request: &[Bytes],
 ) -> Option<CommandResult> {
-    Some(write(session, request, value_at(request)?).await)
+    Some(write(session, request, value_index(request)?).await)
 }
 
-async fn write<R: Replicator>(session: &Session<R>, request: &[Bytes], at: usize) -> CommandResult {
-    let value = &request[at];
+async fn write<R: Replicator>(
+    session: &Session<R>,
+    request: &[Bytes],
+    value_index: usize,
+) -> CommandResult {
+    let value = &request[value_index];
     if value.len() > LARGE_VALUE_BYTES_MAX {
         return Err(too_long(value.len(), LARGE_VALUE_BYTES_MAX));
     }
+
     // Plan the same command with an empty value. Its payload is replaced below.
-    let mut short = request.to_vec();
-    short[at] = Bytes::new();
-    let plan = table::plan(&session.context(), &short).transpose()?;
+    let mut without_value = request.to_vec();
+    without_value[value_index] = Bytes::new();
+    let plan = table::plan(&session.context(), &without_value).transpose()?;
     let Some(Plan::Write(ops, reply_kind)) = plan else {
+        // SET with GET is a read-modify-write, which supports only values of one payload.
         return Err(too_long(value.len(), VALUE_BYTES_MAX));
     };
     let wants_free = wants_free_key(&ops);
@@ -87,24 +98,27 @@ async fn write<R: Replicator>(session: &Session<R>, request: &[Bytes], at: usize
         // The expiry time has already passed, so the plan deletes the key and stores nothing.
         return Ok(reply_kind.of_outcome(wants_free, propose(session, ops).await?));
     };
+
+    // A write that lacks the permission for its key, or whose condition such as NX fails already,
+    // needs no upload.
     let service = &session.shared.service;
     service.permit(&session.request.caller, Action::Acquire, Scope::Name(key.as_str()))?;
-    let keys = service.read_keys(&session.request, [key.clone()].into()).await?;
-    // A condition such as NX that fails already needs no upload.
-    let would_reply = |kind: WriteReply| kind.run(&ops, &mut KeyOverlay::new(&keys));
-    if would_reply(WriteReply::One) != Ok(Reply::Integer(1))
-        && let Ok(reply) = would_reply(reply_kind)
-    {
+    let snapshot = service.read_keys(&session.request, [key.clone()].into()).await?;
+    let would_succeed = matches!(KeyOverlay::new(&snapshot).apply(&ops), Ok(Ok(_)));
+    if !would_succeed && let Ok(reply) = reply_kind.run(&ops, &mut KeyOverlay::new(&snapshot)) {
         return Ok(reply);
     }
-    let replaced = LargeValueRef::of(keys.views.get(key));
-    let plan = || Upload::new(session, set, value, replaced.as_ref());
-    let mut result = plan()?.run(session).await;
+
+    // The chunks of deleted values take up space until the next sweep, and may be all that is in
+    // the way.
+    let replaced = LargeValueRef::of(snapshot.views.get(key));
+    let mut result = Upload::new(session, set, value, replaced.as_ref())?.run(session).await;
     if is_out_of_space(&result) && delete_orphans(session).await? {
-        result = plan()?.run(session).await;
+        result = Upload::new(session, set, value, replaced.as_ref())?.run(session).await;
     }
+
     Ok(match result? {
-        // Only the first operation is the client's condition.
+        // Only the first operation has the client's condition.
         outcome @ Outcome::Rejected(Rejection::Unexpected { op_index: 1.., .. }) => {
             error::failed_write(&outcome)
         }
@@ -122,26 +136,36 @@ impl Upload {
     ) -> Result<Self, Reply> {
         let context = session.context();
         let value_ref = LargeValueRef::new(context.lease_ids.mint(), value.len());
+
+        // The commit stores the reference in the key, and creates the slot that refers back to it.
         let mut set = set.clone();
         if let Mutation::Put(put) = &mut set.mutation {
             put.payload = value_ref.payload()?;
         }
         let marker = context.put_of(value_ref.slot_marker(&set.name)?, NewTtl::Never);
         let slot = txn_op(value_ref.slot_name()?, Precondition::Free, Mutation::Put(marker));
-        let mut chunks = Vec::new();
         let mut commit = vec![set, slot];
+
+        // The commit also removes the TTL of each chunk, and fails if one has expired meanwhile.
+        let mut chunks = Vec::new();
         let chunk_ttl = ttl(CHUNK_TTL_MS).unwrap_or(NewTtl::Never);
         let id = value_ref.id.to_string();
-        for (name, chunk) in value_ref.chunk_names()?.into_iter().zip(value.chunks(CHUNK_BYTES_MAX))
-        {
+        let chunk_names = value_ref.chunk_names()?;
+        for (name, chunk) in chunk_names.into_iter().zip(value.chunks(CHUNK_BYTES_MAX)) {
             let put = context.put_of(raw(&[id.as_bytes(), chunk].concat())?, chunk_ttl);
             chunks.push(txn_op(name.clone(), Precondition::Anything, Mutation::Put(put)));
             let persist = Mutation::Write { payload: None, ttl: NewTtl::Never };
             commit.push(txn_op(name, Precondition::Held, persist));
         }
-        if let Some(replaced) = replaced.filter(|it| it.has_unique_slot()) {
-            commit
-                .extend(delete(replaced.chunk_names()?.into_iter().chain([replaced.slot_name()?])));
+
+        // A slot of an older release may belong to another value by the time of the commit, so it
+        // is left to `orphans`.
+        if let Some(replaced) = replaced
+            && replaced.has_unique_slot()
+        {
+            let mut names = replaced.chunk_names()?;
+            names.push(replaced.slot_name()?);
+            commit.extend(delete(names));
         }
         Ok(Self { chunks, commit })
     }
@@ -149,24 +173,10 @@ impl Upload {
     /// Stores the chunks and commits them. Deletes them if the write is rejected.
     async fn run<R: Replicator>(self, session: &Session<R>) -> Result<Outcome, ServiceError> {
         let mut stored = Vec::new();
-        let upload = async {
-            for chunk in self.chunks {
-                let name = chunk.name.clone();
-                match propose(session, vec![chunk]).await? {
-                    Outcome::Transacted(_) => stored.push(name),
-                    // Report the chunk like an operation of the commit, not like the client's condition.
-                    Outcome::Rejected(Rejection::Unexpected { actual, .. }) => {
-                        return Ok(Outcome::Rejected(Rejection::Unexpected {
-                            op_index: 1,
-                            actual,
-                        }));
-                    }
-                    other => return Ok(other),
-                }
-            }
-            propose(session, self.commit).await
-        };
-        let result = upload.await;
+        let result = self.store_and_commit(session, &mut stored).await;
+
+        // After an unknown outcome, the key may refer to the chunks. Without a leader, they cannot
+        // be deleted.
         let is_rejected = match &result {
             Ok(outcome) => matches!(outcome, Outcome::Rejected(_)),
             Err(error) => error.is_not_done() && *error != ServiceError::NoLeader,
@@ -177,6 +187,27 @@ impl Upload {
             session.shared.service.propose_all(&session.request.detached(), deletes).await;
         }
         result
+    }
+
+    /// Proposes each chunk and then the commit, and stops at the first failure. Adds the name of
+    /// each stored chunk to `stored`.
+    async fn store_and_commit<R: Replicator>(
+        self,
+        session: &Session<R>,
+        stored: &mut Vec<LockName>,
+    ) -> Result<Outcome, ServiceError> {
+        for chunk in self.chunks {
+            let name = chunk.name.clone();
+            match propose(session, vec![chunk]).await? {
+                Outcome::Transacted(_) => stored.push(name),
+                // The index 0 would be taken for the client's condition.
+                Outcome::Rejected(Rejection::Unexpected { actual, .. }) => {
+                    return Ok(Outcome::Rejected(Rejection::Unexpected { op_index: 1, actual }));
+                }
+                other => return Ok(other),
+            }
+        }
+        propose(session, self.commit).await
     }
 }
 
@@ -193,7 +224,7 @@ async fn delete_orphans<R: Replicator>(session: &Session<R>) -> Result<bool, Ser
     let service = &session.shared.service;
     let request = &session.request;
     let work = service.work.admit_over_quota(&request.caller, None);
-    let _turn = work.search_turn(request.deadline()).await?;
+    let _search_guard = work.search_turn(request.deadline()).await?;
     let deletes = orphans::find(service).await;
     Ok(!service.propose_all(request, deletes.into()).await.is_empty())
 }
@@ -202,8 +233,8 @@ async fn propose<R: Replicator>(
     session: &Session<R>,
     ops: Vec<TxnOp>,
 ) -> Result<Outcome, ServiceError> {
-    let transact = Txn::new(ops);
-    session.shared.service.propose_all(&session.request, smallvec![transact]).await.remove(0)
+    let txn = Txn::new(ops);
+    session.shared.service.propose_all(&session.request, smallvec![txn]).await.remove(0)
 }
 
 async fn read<'a, R: Replicator>(
@@ -234,18 +265,26 @@ async fn try_read_value<R: Replicator>(
 ) -> Result<Option<Reply>, Reply> {
     let views = read(session, [key]).await?;
     let Some(value_ref) = LargeValueRef::of(views.get(key)) else {
-        return get(&views.get(key).map_or(KeyState::Free, KeyState::of)).map(Some);
+        // The key has been deleted or has got an ordinary value since the caller read it.
+        let state = views.get(key).map_or(KeyState::Free, KeyState::of);
+        return Ok(Some(get(&state)?));
     };
-    let names = value_ref.chunk_names()?;
+
+    let chunk_names = value_ref.chunk_names()?;
+    let chunks = read(session, &chunk_names).await?;
+
+    // A chunk that is missing, or has the id of another value, leaves the result too short.
     let id = value_ref.id.to_string();
-    let views = read(session, &names).await?;
     let mut value = Vec::with_capacity(value_ref.length.min(LARGE_VALUE_BYTES_MAX));
-    for name in &names {
-        if let Some(KeyView::Held { payload, .. }) = views.get(name)
+    for name in &chunk_names {
+        if let Some(KeyView::Held { payload, .. }) = chunks.get(name)
             && let Some(chunk) = payload.as_bytes().strip_prefix(id.as_bytes())
         {
             value.extend_from_slice(chunk);
         }
     }
-    Ok((value.len() == value_ref.length).then(|| Reply::Bulk(value.into())))
+    if value.len() != value_ref.length {
+        return Ok(None);
+    }
+    Ok(Some(Reply::Bulk(value.into())))
 }

@@ -77,8 +77,10 @@ impl Attempt<'_> {
             let mut steps_left = self.limits.steps;
             for name in plan.accesses() {
                 let steps = value_steps(plan, &self.overlay, name);
-                let over_limit = || Interruption::Aborted(OverBudget::Steps.into());
-                steps_left = steps_left.checked_sub(steps).ok_or_else(over_limit)?;
+                if steps > steps_left {
+                    return Err(Interruption::Aborted(OverBudget::Steps.into()));
+                }
+                steps_left -= steps;
             }
         }
         Ok(plan.run(&mut self.overlay)?)
@@ -111,7 +113,7 @@ impl From<KeyNotLoaded> for Interruption {
 /// The result of an attempt that ran to its end.
 struct Completed {
     reply: Reply,
-    changes: WriteSet,
+    writes: WriteSet,
     has_read_ttl: bool,
 }
 
@@ -136,6 +138,7 @@ impl<R: Replicator> LeaseIds for Program<R> {
 }
 
 impl<R: Replicator> Program<R> {
+    /// Runs the program once on a new overlay.
     fn attempt(&self, keys: &KeySnapshot, searches: &Searches, limits: Limits) -> AttemptResult {
         let context = Context {
             database: self.database,
@@ -146,14 +149,17 @@ impl<R: Replicator> Program<R> {
         };
         let mut attempt = Attempt { context, overlay: KeyOverlay::new(keys), limits, searches };
         let result = (self.run)(&mut attempt);
+
+        // After a guess, the result is meaningless, even if it is an error.
         let overlay = attempt.overlay;
         if !overlay.assumed().is_empty() {
             return Err(Interruption::Guessed(overlay.assumed().to_vec()));
         }
         let reply = result?;
+
         let unused = self.unused(keys, |name| overlay.has_accessed(name));
         let has_read_ttl = overlay.has_read_ttl();
-        Ok(Completed { reply, changes: WriteSet { unused, ..overlay.changes() }, has_read_ttl })
+        Ok(Completed { reply, writes: WriteSet { unused, ..overlay.changes() }, has_read_ttl })
     }
 
     /// Returns the keys to leave out of the commit. Declared keys stay in it if they fit, because a
@@ -164,9 +170,14 @@ impl<R: Replicator> Program<R> {
         is_accessed: impl Fn(&LockName) -> bool,
     ) -> BTreeSet<LockName> {
         let all_fit = keys.views.len() <= TXN_KEYS_MAX;
-        let is_used =
-            |name: &LockName| is_accessed(name) || all_fit && self.declared.contains(name);
-        keys.views.keys().filter(|name| !is_used(name)).cloned().collect()
+        let mut unused = BTreeSet::new();
+        for name in keys.views.keys() {
+            let is_used = is_accessed(name) || (all_fit && self.declared.contains(name));
+            if !is_used {
+                unused.insert(name.clone());
+            }
+        }
+        unused
     }
 }
 
@@ -176,6 +187,35 @@ struct OverQuota {
     error: ServiceError,
     /// The number of the program's keys that are held according to this node's state.
     live_keys: usize,
+}
+
+impl OverQuota {
+    /// Lets a program with these declared keys run although a quota has rejected it with `error`.
+    /// Returns that error if the program may not even be tried.
+    fn admit<R: Replicator>(
+        session: &Session<R>,
+        names: &BTreeSet<LockName>,
+        error: ServiceError,
+    ) -> Result<Self, ServiceError> {
+        // A program must declare the key that it renews or releases.
+        if names.is_empty() {
+            return Err(error);
+        }
+
+        // The number only scales the program's limits, so counting stops where they are full.
+        let live_keys = names
+            .iter()
+            .take(TXN_KEYS_MAX)
+            .filter(|name| admission::is_live(session, name, &Precondition::Held))
+            .take(Limits::UPKEEP_KEYS_MAX)
+            .count();
+
+        // Without a live key, the program uses the separate budget for unknown leases.
+        if session.request.caller.count_upkeep(|| live_keys > 0).is_err() {
+            return Err(error);
+        }
+        Ok(Self { error, live_keys })
+    }
 }
 
 /// The state of a program across its attempts.
@@ -199,18 +239,12 @@ pub(crate) async fn run<R: Replicator>(
     quota: Result<(), ServiceError>,
     run: impl Fn(&mut Attempt<'_>) -> Result<Reply, Interruption> + Send + Sync + 'static,
 ) -> CommandResult {
+    let over_quota = match quota {
+        Ok(()) => None,
+        Err(error) => Some(OverQuota::admit(session, &names, error)?),
+    };
+
     let service = &session.shared.service;
-    let caller = &session.request.caller;
-    let mut over_quota = None;
-    if let Err(error) = quota {
-        let is_live = |name: &&LockName| admission::is_live(session, name, &Precondition::Held);
-        let live_names = names.iter().take(TXN_KEYS_MAX).filter(is_live);
-        let live_keys = live_names.take(Limits::UPKEEP_KEYS_MAX).count();
-        if names.is_empty() || caller.count_upkeep(|| live_keys > 0).is_err() {
-            return Err(error.into());
-        }
-        over_quota = Some(OverQuota { error, live_keys });
-    }
     let program = Program {
         run: Box::new(run),
         kind,
@@ -222,15 +256,19 @@ pub(crate) async fn run<R: Replicator>(
     let execution = Execution {
         session,
         program: Arc::new(program),
-        work: service.work.admit_over_quota(caller, Some(session.id)),
+        // The quotas have been applied above, and must not reject upkeep here.
+        work: service.work.admit_over_quota(&session.request.caller, Some(session.id)),
         over_quota,
         is_long: AtomicBool::new(false),
         restarts_cpu_time: Mutex::default(),
         searches: Mutex::default(),
     };
+
     let committed = service.compute(&session.request, names, |keys| execution.decide(keys)).await?;
     let Committed { value: reply, first_token } =
         committed.map_err(|rejection| error::rejected(&rejection))?;
+
+    // The commit cannot check that the results of KEYS were complete, so that is done afterwards.
     let searches = execution.searches().clone();
     Box::pin(searches.verify(session, first_token)).await?;
     Ok(reply)
@@ -241,62 +279,77 @@ impl<R: Replicator> Execution<'_, R> {
         self.searches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs the program on one snapshot of its keys.
+    /// Runs the program on one snapshot of its keys, and returns what to commit or to read next.
     async fn decide(&self, mut keys: Arc<KeySnapshot>) -> Result<TxnDecision<Reply>, ServiceError> {
+        // Above a quota, the first run only *probes* on the local state whether the program is
+        // upkeep. Approximate TTLs are enough for that, and cost the leader nothing.
         let is_probe = self.over_quota.is_some() && keys.age == ReadFreshness::Any;
         if is_probe {
-            // Approximate TTLs are enough to classify the program, and cost the leader nothing.
             Arc::make_mut(&mut keys).age = ReadFreshness::Leader;
         }
         self.searches().discard_if_outdated(&keys);
-        let Completed { reply, mut changes, has_read_ttl } = loop {
+
+        let Completed { reply, mut writes, has_read_ttl } = loop {
             match self.attempt(&keys).await? {
-                Ok(done) => break done,
+                Ok(completed) => break completed,
                 Err(Interruption::Aborted(Abort::NeedsKeys(KeyNotLoaded(name)))) => {
                     return Ok(TxnDecision::Reads(name.into_iter().collect()));
                 }
                 Err(Interruption::Guessed(names)) => {
                     return Ok(TxnDecision::Reads(self.keys_to_read(&names, &keys)));
                 }
+                // A program that exceeds a limit writes nothing, so it is not upkeep.
                 Err(Interruption::Aborted(Abort::OverLimit(reply))) => {
-                    if let Some(over_quota) = &self.over_quota {
-                        return Err(over_quota.error.clone());
-                    }
+                    self.check_quota()?;
                     let unused = self.program.unused(&keys, |_| false);
-                    let changes = WriteSet { unused, ..WriteSet::default() };
-                    break Completed { reply, changes, has_read_ttl: false };
+                    let writes = WriteSet { unused, ..WriteSet::default() };
+                    break Completed { reply, writes, has_read_ttl: false };
                 }
+                // A listing is work for the leader, so it is not exempt from the quotas.
                 Err(Interruption::NeedsSearch(pattern)) => {
-                    if let Some(over_quota) = &self.over_quota {
-                        return Err(over_quota.error.clone());
-                    }
-                    let known = self.searches().clone();
-                    let extended = Box::pin(known.with(self.session, pattern)).await?;
-                    *self.searches() = extended;
+                    self.check_quota()?;
+                    let searches = self.searches().clone();
+                    let searches = Box::pin(searches.with_listing(self.session, pattern)).await?;
+                    *self.searches() = searches;
                 }
             }
         };
+
         if let Some(OverQuota { error, live_keys }) = &self.over_quota {
             // Without a live key, this node may only lag behind the leader.
             let may_lag = is_probe && *live_keys == 0;
-            if !may_lag && !is_upkeep(&keys, &changes) {
+            if !may_lag && !is_upkeep(&keys, &writes) {
                 return Err(error.clone());
             }
+            // A probe has approximate TTLs, so the program runs again on the leader's state.
             if is_probe {
                 return Ok(TxnDecision::Reads(Vec::new()));
             }
         }
-        let unread_guard = self.searches().add_guard(&self.session.context(), &keys, &mut changes);
+
+        // A script that has called KEYS may have to overwrite a guard, which it must read first.
+        let unread_guard = self.searches().add_guard(&self.session.context(), &keys, &mut writes);
         if let Some(guard) = unread_guard {
             return Ok(TxnDecision::Reads(vec![guard]));
         }
-        changes.unused.retain(|name| !changes.by_name.contains_key(name));
-        let may_be_split = changes.is_empty() || changes.only_sets_ttls() && !has_read_ttl;
-        Ok(if self.program.kind == ProgramKind::Script && may_be_split {
-            TxnDecision::Renews(reply, changes)
-        } else {
-            TxnDecision::Done(reply, changes)
-        })
+        // The program itself never accesses the guard, but the commit must check it.
+        writes.unused.retain(|name| !writes.by_name.contains_key(name));
+
+        // A commit in parts is not serializable, so it is allowed only for a script that reads, or
+        // that sets TTLs without depending on any.
+        let may_be_split = writes.is_empty() || (writes.only_sets_ttls() && !has_read_ttl);
+        if self.program.kind == ProgramKind::Script && may_be_split {
+            return Ok(TxnDecision::Renews(reply, writes));
+        }
+        Ok(TxnDecision::Done(reply, writes))
+    }
+
+    /// Fails if the caller has used up a quota.
+    fn check_quota(&self) -> Result<(), ServiceError> {
+        match &self.over_quota {
+            Some(over_quota) => Err(over_quota.error.clone()),
+            None => Ok(()),
+        }
     }
 
     /// Returns the key that a script needs, and those that it will probably need next. A guess must
@@ -313,7 +366,8 @@ impl<R: Replicator> Execution<'_, R> {
     /// Makes an attempt. If it needs a restart, pays for the attempt and for reading the keys again.
     async fn attempt(&self, keys: &Arc<KeySnapshot>) -> Result<AttemptResult, ServiceError> {
         let (result, cpu_time) = self.run_short_or_long(keys).await?;
-        if matches!(result, Ok(_) | Err(Interruption::Aborted(Abort::OverLimit(_)))) {
+        let is_final = matches!(result, Ok(_) | Err(Interruption::Aborted(Abort::OverLimit(_))));
+        if is_final {
             return Ok(result);
         }
 
@@ -322,11 +376,12 @@ impl<R: Replicator> Execution<'_, R> {
         if *total <= RESTARTS_CPU_TIME_MAX {
             return Ok(result);
         }
-        let text = format!(
+
+        let message = format!(
             "ERR script aborted after {RESTARTS_CPU_TIME_MAX:?} of CPU time in restarts for \
              undeclared keys; pass the keys in KEYS"
         );
-        Ok(Err(Interruption::Aborted(Abort::OverLimit(Reply::Error(text)))))
+        Ok(Err(Interruption::Aborted(Abort::OverLimit(Reply::Error(message)))))
     }
 
     /// Makes a short attempt, and a long one if that is not enough. Also returns its CPU time, for
@@ -335,44 +390,63 @@ impl<R: Replicator> Execution<'_, R> {
         &self,
         keys: &Arc<KeySnapshot>,
     ) -> Result<(AttemptResult, Duration), ServiceError> {
-        let job = |limits| {
-            let program = Arc::clone(&self.program);
-            let keys = Arc::clone(keys);
-            let searches = self.searches().clone();
-            move || program.attempt(&keys, &searches, limits)
-        };
-        if !self.is_long.load(Ordering::Relaxed) && input_bytes(keys) <= Limits::SHORT_INPUT_BYTES {
-            match self.work.run_short(job(Limits::SHORT)).await? {
+        // A program that has exceeded the short limits once would probably exceed them again.
+        let may_be_short =
+            !self.is_long.load(Ordering::Relaxed) && input_bytes(keys) <= Limits::SHORT_INPUT_BYTES;
+        if may_be_short {
+            match self.work.run_short(self.job(keys, Limits::SHORT)).await? {
                 Err(Interruption::Aborted(Abort::OverLimit(_))) => {}
                 result => return Ok((result, Limits::SHORT.cpu_time)),
             }
             self.is_long.store(true, Ordering::Relaxed);
         }
-        // Undeclared keys count too: Redisson declares a read lock, but not its readers' keys.
-        let limits = self.over_quota.as_ref().map(|over_quota| {
-            let held = keys.views.values().filter(|view| matches!(view, KeyView::Held { .. }));
-            Limits::of_upkeep(held.count().max(over_quota.live_keys))
-        });
-        let long_job = job(limits.unwrap_or(Limits::FULL));
+
+        let job = self.job(keys, self.long_limits(keys));
         let timed_job = move || {
             let started = thread_cpu_time();
-            (long_job(), thread_cpu_time().saturating_sub(started))
+            let result = job();
+            (result, thread_cpu_time().saturating_sub(started))
         };
         self.work.run(timed_job).await
+    }
+
+    /// Returns one attempt as a job that can move to another thread.
+    fn job(
+        &self,
+        keys: &Arc<KeySnapshot>,
+        limits: Limits,
+    ) -> impl FnOnce() -> AttemptResult + Send + use<R> {
+        let program = Arc::clone(&self.program);
+        let keys = Arc::clone(keys);
+        let searches = self.searches().clone();
+        move || program.attempt(&keys, &searches, limits)
+    }
+
+    /// Returns the limits of an attempt on a pool thread.
+    fn long_limits(&self, keys: &KeySnapshot) -> Limits {
+        let Some(over_quota) = &self.over_quota else { return Limits::FULL };
+
+        // Undeclared keys count too: Redisson declares a read lock, but not its readers' keys.
+        let held = keys.views.values().filter(|view| matches!(view, KeyView::Held { .. }));
+        Limits::of_upkeep(held.count().max(over_quota.live_keys))
     }
 }
 
 /// Returns the CPU time that reading these keys counts as.
 fn read_time(keys: &KeySnapshot) -> Duration {
-    let times = |time: Duration, count: usize| time * u32::try_from(count).unwrap_or(u32::MAX);
-    times(READ_TIME_PER_KEY, keys.views.len()) + times(READ_TIME_PER_BYTE, input_bytes(keys))
+    let key_count = u32::try_from(keys.views.len()).unwrap_or(u32::MAX);
+    let bytes = u32::try_from(input_bytes(keys)).unwrap_or(u32::MAX);
+    READ_TIME_PER_KEY * key_count + READ_TIME_PER_BYTE * bytes
 }
 
 /// Returns the total size of the keys and their values.
 fn input_bytes(keys: &KeySnapshot) -> usize {
-    let size = |(name, view): (&LockName, &KeyView)| match view {
-        KeyView::Held { payload, .. } => name.as_str().len() + payload.as_bytes().len(),
-        KeyView::Free | KeyView::Other(_) => name.as_str().len(),
-    };
-    keys.views.iter().map(size).sum()
+    let mut bytes = 0;
+    for (name, view) in &keys.views {
+        bytes += name.as_str().len();
+        if let KeyView::Held { payload, .. } = view {
+            bytes += payload.as_bytes().len();
+        }
+    }
+    bytes
 }

@@ -59,34 +59,43 @@ pub(crate) async fn handle<R: Replicator>(
 struct Page {
     names: Vec<LockName>,
     /// Number of locks examined, including those that the type filter removed.
-    seen: usize,
+    examined: usize,
     /// The name after which the next page starts, or `None` on the last page.
     next: Option<LockName>,
 }
 
-/// Reads the next page of locks under `prefix`, optionally only those of the Redis type `kind`.
+/// Reads the next page of locks under `prefix`, optionally only those of one Redis type.
 async fn page<R: Replicator>(
     session: &Session<R>,
     prefix: &str,
     after: Option<&LockName>,
-    kind: Option<&Bytes>,
+    type_filter: Option<&Bytes>,
 ) -> Result<Page, Reply> {
     let prefix = prefix.to_owned();
     let after = after.map(|name| name.as_str().to_owned());
-    let Some(kind) = kind else {
+
+    // Only the type filter needs the payloads.
+    let Some(type_filter) = type_filter else {
         let page = read_page(session, typed::locks(prefix, after, PAGE_KEYS)).await?;
         let names: Vec<LockName> = page.locks.into_iter().map(|lock| lock.name).collect();
-        return Ok(Page { seen: names.len(), names, next: page.next });
+        return Ok(Page { examined: names.len(), names, next: page.next });
     };
+
     let page = read_page(session, typed::key_page(prefix, after, PAGE_KEYS)).await?;
-    let has_type = |view: &KeyView| match view {
-        KeyView::Free => false,
-        KeyView::Held { payload, .. } => is(kind, type_of(payload)),
-        KeyView::Other(_) => is(kind, "string"),
-    };
-    let seen = page.keys.len();
-    let matching = page.keys.into_iter().filter(|(_, view)| has_type(view));
-    Ok(Page { names: matching.map(|(name, _)| name).collect(), seen, next: page.next })
+    let examined = page.keys.len();
+    let mut names = Vec::new();
+    for (name, view) in page.keys {
+        let type_name = match &view {
+            KeyView::Free => continue,
+            KeyView::Held { payload, .. } => type_of(payload),
+            // A lock that is held through another protocol appears as a string.
+            KeyView::Other(_) => "string",
+        };
+        if is(type_filter, type_name) {
+            names.push(name);
+        }
+    }
+    Ok(Page { names, examined, next: page.next })
 }
 
 /// Reads one page from the leader. An identity reads one page at a time, because the leader serves
@@ -98,7 +107,7 @@ pub(crate) async fn read_page<R: Replicator, T>(
     let service = &session.shared.service;
     let request = &session.request;
     let work = service.work.admit_over_quota(&request.caller, None);
-    let _turn = work.search_turn(request.deadline()).await?;
+    let _search_guard = work.search_turn(request.deadline()).await?;
     Ok(service.send(request, query).await?.body)
 }
 
@@ -119,21 +128,29 @@ pub(crate) async fn matching<R: Replicator, T: Send + 'static>(
     pattern: &Bytes,
     name_of: fn(&T) -> &LockName,
 ) -> Result<Vec<T>, ServiceError> {
+    // There is nothing to compare, so the change of threads is not needed.
     if items.is_empty() || pattern.as_ref() == b"*" {
         return Ok(items);
     }
+
+    // The work is divided, so that the jobs of other identities can run in between.
     let prefix = prefix(session.info.database);
     let pattern = pattern.clone();
-    let mut items = items.into_iter();
-    let mut found = Vec::new();
+    let mut unexamined = items.into_iter();
+    let mut matches = Vec::new();
     let step = move || {
-        let next = items.by_ref().take(MATCHED_KEYS_PER_STEP);
-        found.extend(next.filter(|item| is_key_match(name_of(item), prefix, &pattern)));
-        match items.len() {
-            0 => ControlFlow::Break(std::mem::take(&mut found)),
+        for item in unexamined.by_ref().take(MATCHED_KEYS_PER_STEP) {
+            if is_key_match(name_of(&item), prefix, &pattern) {
+                matches.push(item);
+            }
+        }
+        match unexamined.len() {
+            0 => ControlFlow::Break(std::mem::take(&mut matches)),
             _ => ControlFlow::Continue(()),
         }
     };
+
+    // The CPU quota is checked once for a whole search, and not for each page.
     let pool = &session.shared.service.work;
     pool.admit_over_quota(&session.request.caller, Some(session.id)).run_in_steps(step).await
 }
@@ -164,21 +181,57 @@ pub(crate) fn narrow_prefix(database: u8, pattern: &[u8]) -> String {
 
 async fn keys<R: Replicator>(session: &Session<R>, pattern: &Bytes) -> CommandResult {
     check_search(session, pattern)?;
-    let mut found = Vec::new();
+
+    let prefix = narrow_prefix(session.info.database, pattern);
+    let mut keys = Vec::new();
     let mut after = None;
-    let narrow = narrow_prefix(session.info.database, pattern);
     loop {
-        let page = page(session, &narrow, after.as_ref(), None).await?;
-        found.extend(matching_keys(session, page.names, pattern).await?);
-        if found.len() > KEYS_RESULTS_MAX {
+        let page = page(session, &prefix, after.as_ref(), None).await?;
+        keys.extend(matching_keys(session, page.names, pattern).await?);
+        if keys.len() > KEYS_RESULTS_MAX {
             return Err(Reply::Error(format!(
                 "ERR more than {KEYS_RESULTS_MAX} keys match; use SCAN"
             )));
         }
+
         match page.next {
             Some(next) => after = Some(next),
-            None => return Ok(Reply::Array(found)),
+            None => return Ok(Reply::Array(keys)),
         }
+    }
+}
+
+/// The arguments of `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`.
+struct ScanArguments<'a> {
+    cursor: u64,
+    pattern: Bytes,
+    type_filter: Option<&'a Bytes>,
+}
+
+impl<'a> ScanArguments<'a> {
+    fn parse(cursor: &[u8], options: &'a [Bytes]) -> Result<Self, Reply> {
+        let Ok(cursor) = std::str::from_utf8(cursor).unwrap_or_default().parse() else {
+            return Err(Reply::error("ERR invalid cursor"));
+        };
+
+        let mut arguments = Self { cursor, pattern: Bytes::from_static(b"*"), type_filter: None };
+        for option in options.chunks(2) {
+            let [keyword, value] = option else { return Err(syntax()) };
+            if is(keyword, "MATCH") {
+                arguments.pattern = value.clone();
+            } else if is(keyword, "TYPE") {
+                arguments.type_filter = Some(value);
+            } else if is(keyword, "COUNT") {
+                // COUNT is validated but ignored. Every reply covers as many keys as the limit
+                // allows.
+                if integer(value)? <= 0 {
+                    return Err(syntax());
+                }
+            } else {
+                return Err(syntax());
+            }
+        }
+        Ok(arguments)
     }
 }
 
@@ -187,52 +240,44 @@ async fn scan<R: Replicator>(
     cursor: &[u8],
     options: &[Bytes],
 ) -> CommandResult {
-    let invalid = || Reply::error("ERR invalid cursor");
-    let cursor: u64 =
-        std::str::from_utf8(cursor).ok().and_then(|text| text.parse().ok()).ok_or_else(invalid)?;
-    let mut pattern = Bytes::from_static(b"*");
-    let mut kind = None;
-    for option in options.chunks(2) {
-        match option {
-            [word, value] if is(word, "MATCH") => pattern = value.clone(),
-            // COUNT is validated but ignored. Every reply covers as many keys as the limit allows.
-            [word, value] if is(word, "COUNT") => {
-                integer(value).and_then(|it| if it > 0 { Ok(it) } else { Err(syntax()) })?;
-            }
-            [word, value] if is(word, "TYPE") => kind = Some(value),
-            _ => return Err(syntax()),
-        }
-    }
+    let ScanArguments { cursor, pattern, type_filter } = ScanArguments::parse(cursor, options)?;
     check_search(session, &pattern)?;
+
+    // A cursor must be a number, so this node stores the lock name that it stands for. The cursor 0
+    // starts a scan.
     let cursors = &session.shared.cursors;
-    let mut after = match cursor {
-        0 => None,
-        cursor => Some(cursors.get(&cursor).ok_or_else(|| {
-            Reply::error(
+    let mut after = None;
+    if cursor != 0 {
+        let Some(last_name) = cursors.get(&cursor) else {
+            return Err(Reply::error(
                 "ERR invalid cursor: it has expired or came from another node; restart the scan \
                  at 0",
-            )
-        })?),
-    };
+            ));
+        };
+        after = Some(last_name);
+    }
+
     let prefix = prefix(session.info.database);
-    let mut found = Vec::new();
-    let mut seen = 0;
-    let next = loop {
-        let page = page(session, prefix, after.as_ref(), kind).await?;
-        seen += page.seen;
-        found.extend(matching_keys(session, page.names, &pattern).await?);
-        match page.next {
-            Some(next) if seen >= SCAN_KEYS_MAX => break Some(next),
-            Some(next) => after = Some(next),
-            None => break None,
+    let mut keys = Vec::new();
+    let mut examined = 0;
+    loop {
+        let page = page(session, prefix, after.as_ref(), type_filter).await?;
+        examined += page.examined;
+        keys.extend(matching_keys(session, page.names, &pattern).await?);
+
+        after = page.next;
+        if after.is_none() || examined >= SCAN_KEYS_MAX {
+            break;
         }
-    };
-    let cursor = next.map_or(0, |name| {
-        let cursor = session.shared.next_cursor();
-        cursors.insert(cursor, name);
-        cursor
-    });
-    Ok(Reply::Array(vec![Reply::bulk(cursor.to_string().as_bytes()), Reply::Array(found)]))
+    }
+
+    // In the reply, the cursor 0 means that the scan is complete.
+    let mut next_cursor = 0;
+    if let Some(last_name) = after {
+        next_cursor = session.shared.next_cursor();
+        cursors.insert(next_cursor, last_name);
+    }
+    Ok(Reply::Array(vec![Reply::bulk(next_cursor.to_string().as_bytes()), Reply::Array(keys)]))
 }
 
 async fn size<R: Replicator>(session: &Session<R>) -> CommandResult {
@@ -241,7 +286,7 @@ async fn size<R: Replicator>(session: &Session<R>) -> CommandResult {
     let mut after = None;
     loop {
         let page = page(session, prefix, after.as_ref(), None).await?;
-        count += page.seen;
+        count += page.examined;
         match page.next {
             Some(next) => after = Some(next),
             None => return Ok(Reply::count(count)),
@@ -250,8 +295,8 @@ async fn size<R: Replicator>(session: &Session<R>) -> CommandResult {
 }
 
 /// Returns true for valid options of a flush command: none, SYNC or ASYNC.
-pub(crate) fn are_flush_options(words: &[Bytes]) -> bool {
-    words.len() < 2 && words.iter().all(|option| is(option, "SYNC") || is(option, "ASYNC"))
+pub(crate) fn are_flush_options(options: &[Bytes]) -> bool {
+    options.len() < 2 && options.iter().all(|option| is(option, "SYNC") || is(option, "ASYNC"))
 }
 
 async fn flush_all<R: Replicator>(session: &Session<R>) -> CommandResult {
@@ -265,12 +310,13 @@ async fn flush_all<R: Replicator>(session: &Session<R>) -> CommandResult {
 pub(crate) async fn flush<R: Replicator>(session: &Session<R>, prefix: &str) -> CommandResult {
     let service = &session.shared.service;
     service.permit(&session.request.caller, Action::Force, Scope::Prefix(prefix))?;
+
     let mut after = None;
     loop {
         let page = page(session, prefix, after.as_ref(), None).await?;
         for names in page.names.chunks(FLUSH_BATCH_KEYS) {
-            let delete = |name: &LockName| Txn::new(delete([name.clone()]));
-            let deletes = names.iter().map(delete).collect();
+            // A lock of another protocol fails its whole transaction, so each key gets its own.
+            let deletes = names.iter().map(|name| Txn::new(delete([name.clone()]))).collect();
             for result in service.propose_all(&session.request, deletes).await {
                 match result? {
                     Outcome::Rejected(Rejection::Unexpected { .. }) | Outcome::Transacted(_) => {}
@@ -278,6 +324,7 @@ pub(crate) async fn flush<R: Replicator>(session: &Session<R>, prefix: &str) -> 
                 }
             }
         }
+
         match page.next {
             Some(next) => after = Some(next),
             None => return Ok(Reply::ok()),
@@ -291,16 +338,18 @@ pub(crate) async fn flush<R: Replicator>(session: &Session<R>, prefix: &str) -> 
 /// It stops at the first character that might be escaped in a name. It also stops at a slash that
 /// follows an empty segment, because names encode an empty segment as `%`.
 fn literal_prefix(pattern: &[u8]) -> &str {
-    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b":-_".contains(byte);
     let mut length = 0;
-    while let Some(byte) = pattern.get(length) {
-        let is_after_segment = length > 0 && pattern.get(length - 1) != Some(&b'/');
-        if !(is_plain(byte) || *byte == b'/' && is_after_segment) {
+    let mut is_segment_empty = true;
+    for &byte in pattern {
+        let is_plain = byte.is_ascii_alphanumeric() || b":-_".contains(&byte);
+        let ends_segment = byte == b'/' && !is_segment_empty;
+        if !is_plain && !ends_segment {
             break;
         }
+        is_segment_empty = ends_segment;
         length += 1;
     }
-    pattern.get(..length).and_then(|text| std::str::from_utf8(text).ok()).unwrap_or_default()
+    std::str::from_utf8(&pattern[..length]).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -75,49 +75,49 @@ impl Searches {
         budget: &Budget,
     ) -> Result<Option<Reply>, Abort> {
         let Some(listing) = self.by_pattern.get(pattern) else {
-            let is_allowed =
-                self.by_pattern.len() < PATTERNS_MAX && pattern.len() <= PATTERN_BYTES_MAX;
-            return Ok((!is_allowed).then(|| {
-                Reply::Error(format!(
+            if self.by_pattern.len() >= PATTERNS_MAX || pattern.len() > PATTERN_BYTES_MAX {
+                return Ok(Some(Reply::Error(format!(
                     "ERR a script can call KEYS with at most {PATTERNS_MAX} different patterns of \
                      {PATTERN_BYTES_MAX} bytes"
-                ))
-            }));
+                ))));
+            }
+            return Ok(None);
         };
         if listing.len() > FOUND_KEYS_MAX {
             return Ok(Some(Reply::Error(format!(
                 "ERR more than {FOUND_KEYS_MAX} keys match; use SCAN outside a script"
             ))));
         }
-        let known = &overlay.read.views;
-        for name in listing.keys().chain(known.keys()) {
+
+        // The rest visits each listed key and each key that was read, so the script pays first.
+        let views = &overlay.snapshot.views;
+        for name in listing.keys().chain(views.keys()) {
             budget.charge(2 * STEPS_PER_VALUE + name.as_str().len())?;
         }
 
         // For keys that were read, the overlay decides, so that a script sees its own writes.
         let prefix = prefix(context.database);
-        let mut found: BTreeSet<&LockName> = listing.keys().collect();
-        for name in known.keys() {
+        let mut matches: BTreeSet<&LockName> = listing.keys().collect();
+        for name in views.keys() {
             let exists = overlay.peek(name) != Some(KeyState::Free);
-            if exists == found.contains(name) {
-                continue;
-            }
-            if !exists {
-                found.remove(name);
-            } else if is_match(name, prefix, pattern, budget)? {
-                found.insert(name);
+            let is_listed = matches.contains(name);
+            if is_listed && !exists {
+                matches.remove(name);
+            } else if !is_listed && exists && is_match(name, prefix, pattern, budget)? {
+                matches.insert(name);
             } else {
                 continue;
             }
             // The reply now depends on this key, so the commit must check it.
             overlay.view(name)?;
         }
-        let keys = found.into_iter().filter_map(|name| scan::key_of(name, prefix));
+
+        let keys = matches.into_iter().filter_map(|name| scan::key_of(name, prefix));
         Ok(Some(Reply::Array(keys.collect())))
     }
 
     /// Adds the listing of a pattern.
-    pub(crate) async fn with<R: Replicator>(
+    pub(crate) async fn with_listing<R: Replicator>(
         mut self,
         session: &Session<R>,
         pattern: Bytes,
@@ -142,39 +142,42 @@ impl Searches {
 
     /// Discards the listings if another script has overwritten the guard since they were made.
     pub(crate) fn discard_if_outdated(&mut self, keys: &KeySnapshot) {
-        let Some((guard, listed_at)) = &mut self.guard else { return };
-        let token = keys.views.get(guard).and_then(token_of);
-        if std::mem::replace(listed_at, token) != token {
+        let Some((guard, token_at_listing)) = &mut self.guard else { return };
+        let current_token = keys.views.get(guard).and_then(token_of);
+        if current_token != *token_at_listing {
+            *token_at_listing = current_token;
             self.by_pattern.clear();
         }
     }
 
-    /// Adds the write of the guard to changes that need it. Returns the guard instead if it must be
+    /// Adds the write of the guard to writes that need it. Returns the guard instead if it must be
     /// read first.
     pub(crate) fn add_guard(
         &mut self,
         context: &Context<'_>,
         keys: &KeySnapshot,
-        changes: &mut WriteSet,
+        writes: &mut WriteSet,
     ) -> Option<LockName> {
+        // A script that stores no value can at worst miss a new key, and needs no guard.
         self.guarded_writes.clear();
-        let stores = |it: &Mutation| {
-            matches!(it, Mutation::Put(_) | Mutation::Write { payload: Some(_), .. })
-        };
-        if self.by_pattern.is_empty() || !changes.by_name.values().any(stores) {
+        let has_called_keys = !self.by_pattern.is_empty();
+        if !has_called_keys || !writes.by_name.values().any(stores_value) {
             return None;
         }
+
+        // The guard must be read before the listings, so they are made again.
         let guard = LockName::new(&format!("{GUARD_PREFIX}{}", context.database)).ok()?;
         if !keys.views.contains_key(&guard) {
             self.by_pattern.clear();
             self.guard = Some((guard.clone(), None));
             return Some(guard);
         }
+
         // A new value creates a new grant, with a new token.
         let value = context.lease_ids.mint().to_string();
         let put = context.put(value.as_bytes(), ttl(GUARD_TTL_MS)).ok()?;
-        self.guarded_writes.extend(changes.by_name.keys().cloned());
-        changes.by_name.insert(guard, put);
+        self.guarded_writes.extend(writes.by_name.keys().cloned());
+        writes.by_name.insert(guard, put);
         None
     }
 
@@ -184,25 +187,44 @@ impl Searches {
         session: &Session<R>,
         first_token: Option<Token>,
     ) -> Result<(), Reply> {
-        if self.guarded_writes.is_empty() {
+        let is_guarded = !self.guarded_writes.is_empty();
+        if !is_guarded {
             return Ok(());
         }
-        let failed = |why: &str| Reply::Error(format!("ERR the script was applied, but {why}"));
-        for (pattern, before) in &self.by_pattern {
-            let listed = list(session, pattern).await;
-            let after =
-                listed.map_err(|_| failed("the result of its KEYS could not be verified"))?;
-            let was_missed = |(name, token): (&LockName, &Option<Token>)| {
-                !before.contains_key(name)
-                    && !self.guarded_writes.contains(name)
-                    && token.zip(first_token).is_none_or(|(token, first)| token < first)
+
+        for (pattern, old_listing) in &self.by_pattern {
+            let Ok(new_listing) = list(session, pattern).await else {
+                return Err(applied_but("the result of its KEYS could not be verified"));
             };
-            if before.len() <= FOUND_KEYS_MAX && after.iter().any(was_missed) {
-                return Err(failed("its KEYS missed a key that another client had just created"));
+            // Such a listing is incomplete, and the script has got an error instead of it.
+            if old_listing.len() > FOUND_KEYS_MAX {
+                continue;
+            }
+
+            for (name, token) in &new_listing {
+                let is_known = old_listing.contains_key(name) || self.guarded_writes.contains(name);
+                let is_after_commit = match (token, &first_token) {
+                    (Some(token), Some(first_token)) => token >= first_token,
+                    // Without both tokens, the order is unknown.
+                    _ => false,
+                };
+                if !is_known && !is_after_commit {
+                    return Err(applied_but(
+                        "its KEYS missed a key that another client had just created",
+                    ));
+                }
             }
         }
         Ok(())
     }
+}
+
+fn stores_value(mutation: &Mutation) -> bool {
+    matches!(mutation, Mutation::Put(_) | Mutation::Write { payload: Some(_), .. })
+}
+
+fn applied_but(problem: &str) -> Reply {
+    Reply::Error(format!("ERR the script was applied, but {problem}"))
 }
 
 /// Matches the key of a lock against a pattern, and pays for the steps.
@@ -221,19 +243,25 @@ async fn list<R: Replicator>(
     pattern: &Bytes,
 ) -> Result<Listing, ServiceError> {
     let service = &session.shared.service;
-    let caller = &session.request.caller;
-    let narrow = scan::narrow_prefix(session.info.database, pattern);
-    // Without any permitted prefix, the leader's error names the missing permission.
-    let permitted = service.visible_freeze_prefixes(caller, &narrow).filter(|it| !it.is_empty());
+    let pattern_prefix = scan::narrow_prefix(session.info.database, pattern);
+    let prefixes = match service.visible_freeze_prefixes(&session.request.caller, &pattern_prefix) {
+        Some(permitted) if !permitted.is_empty() => permitted,
+        // The caller may read either everything or nothing. In the second case, the leader's error
+        // names the missing permission.
+        Some(_) | None => vec![pattern_prefix],
+    };
+
     let mut listing = Listing::new();
-    for prefix in permitted.unwrap_or_else(|| vec![narrow]) {
+    for prefix in prefixes {
         let mut after = None;
         while listing.len() <= FOUND_KEYS_MAX {
             let query = typed::key_page(prefix.clone(), after, PAGE_KEYS);
             let page = scan::read_page(session, query).await?;
-            let held = page.keys.into_iter().filter(|(_, view)| *view != KeyView::Free);
-            let tokens = held.map(|(name, view)| (name, token_of(&view))).collect();
-            listing.extend(scan::matching(session, tokens, pattern, |(name, _)| name).await?);
+
+            let existing = page.keys.into_iter().filter(|(_, view)| *view != KeyView::Free);
+            let entries = existing.map(|(name, view)| (name, token_of(&view))).collect();
+            listing.extend(scan::matching(session, entries, pattern, |(name, _)| name).await?);
+
             let Some(next) = page.next else { break };
             after = Some(next.as_str().to_owned());
         }

@@ -11,7 +11,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use oarlock_core::ids::LockName;
 use oarlock_core::limits::STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 as TXN_KEYS_MAX;
-use oarlock_core::outcome::Contention;
 use oarlock_core::query::KeyView;
 use oarlock_service::gateway::work_pool::CpuTimer;
 use oarlock_service::replicator::Replicator;
@@ -49,34 +48,36 @@ impl Transaction {
     /// Starts or discards a transaction, or queues a command in it. Returns `None` if the command
     /// must be executed now.
     pub(crate) fn intercept(&mut self, request: &[Bytes]) -> Option<Reply> {
+        const WITHOUT_ARGUMENTS: [&str; 4] = ["MULTI", "EXEC", "DISCARD", "UNWATCH"];
+
         let (name, arguments) = request.split_first()?;
-        let is = |word| is(name, word);
-        if ["MULTI", "EXEC", "DISCARD", "UNWATCH"].into_iter().any(is) && !arguments.is_empty() {
+        if !arguments.is_empty() && WITHOUT_ARGUMENTS.iter().any(|command| is(name, command)) {
             return Some(wrong_arity(name));
         }
+
         let Some(queue) = &mut self.queue else {
-            if is("MULTI") {
-                self.queue = Some(CommandQueue::default());
-                return Some(Reply::ok());
-            }
-            let name = if is("EXEC") { "EXEC" } else { "DISCARD" };
-            let is_end = is("EXEC") || is("DISCARD");
-            return is_end.then(|| Reply::Error(format!("ERR {name} without MULTI")));
+            return self.intercept_outside_transaction(name);
         };
-        if is("QUIT") || is("RESET") {
+
+        // QUIT and RESET take effect immediately, and discard the transaction.
+        if is(name, "QUIT") || is(name, "RESET") {
             return None;
         }
-        if is("MULTI") {
+        // Unlike an error while queueing, these two do not abort the transaction.
+        if is(name, "MULTI") {
             return Some(Reply::error("ERR MULTI calls can not be nested"));
         }
-        if is("WATCH") {
+        if is(name, "WATCH") {
             return Some(Reply::error("ERR WATCH inside MULTI is not allowed"));
         }
-        if is("DISCARD") {
+
+        // Ending a transaction also discards its watched keys.
+        if is(name, "DISCARD") {
             *self = Self::default();
             return Some(Reply::ok());
         }
-        if is("EXEC") {
+        if is(name, "EXEC") {
+            // Running the queue needs the service, so it is left to `handle`.
             if !queue.has_error {
                 return None;
             }
@@ -85,40 +86,64 @@ impl Transaction {
                 "EXECABORT Transaction discarded because of previous errors.",
             ));
         }
+
         Some(queue.add(request))
+    }
+
+    fn intercept_outside_transaction(&mut self, name: &Bytes) -> Option<Reply> {
+        if is(name, "MULTI") {
+            self.queue = Some(CommandQueue::default());
+            Some(Reply::ok())
+        } else if is(name, "EXEC") {
+            Some(Reply::error("ERR EXEC without MULTI"))
+        } else if is(name, "DISCARD") {
+            Some(Reply::error("ERR DISCARD without MULTI"))
+        } else {
+            None
+        }
     }
 }
 
 impl CommandQueue {
+    /// Queues a command, or rejects it and makes the whole transaction fail at EXEC.
     fn add(&mut self, request: &[Bytes]) -> Reply {
-        self.bytes += request.iter().map(|word| word.len().max(ARGUMENT_BYTES_MIN)).sum::<usize>();
-        let accepted = if self.bytes > BYTES_MAX {
-            Err(Reply::Error(format!("ERR a transaction must be at most {BYTES_MAX} bytes long")))
-        } else {
-            check(request)
-        };
-        if let Err(error_reply) = accepted {
+        let sizes = request.iter().map(|argument| argument.len().max(ARGUMENT_BYTES_MIN));
+        self.bytes += sizes.sum::<usize>();
+        if self.bytes > BYTES_MAX {
+            self.has_error = true;
+            return Reply::Error(format!(
+                "ERR a transaction must be at most {BYTES_MAX} bytes long"
+            ));
+        }
+        if let Err(error_reply) = check(request) {
             self.has_error = true;
             return error_reply;
         }
+
         // A slice would retain the connection's whole input buffer.
-        self.requests.push(request.iter().map(|word| Bytes::copy_from_slice(word)).collect());
+        let copy = request.iter().map(|argument| Bytes::copy_from_slice(argument)).collect();
+        self.requests.push(copy);
         Reply::Status("QUEUED".into())
     }
 }
 
 /// Checks that a command can be queued in a transaction.
 fn check(request: &[Bytes]) -> Result<(), Reply> {
-    let is_unwatch = || request.first().is_some_and(|name| is(name, "UNWATCH"));
-    match table::check(request).or_else(|| eval::check(request)) {
-        Some(checked) => checked,
-        None if connection_commands::echo(request, 0).is_some() || is_unwatch() => Ok(()),
-        None if connection_commands::is_known(request) => Err(Reply::Error(format!(
-            "ERR '{}' is not supported inside a transaction",
-            String::from_utf8_lossy(&request[0]).to_lowercase()
-        ))),
-        None => Err(error::unknown(request)),
+    if let Some(arity_check) = table::check(request).or_else(|| eval::check(request)) {
+        return arity_check;
     }
+
+    // Only the kind of the command matters here, so `echo` needs no clock.
+    let is_unwatch = request.first().is_some_and(|name| is(name, "UNWATCH"));
+    if is_unwatch || connection_commands::echo(request, 0).is_some() {
+        return Ok(());
+    }
+
+    if connection_commands::is_known(request) {
+        let name = String::from_utf8_lossy(&request[0]).to_lowercase();
+        return Err(Reply::Error(format!("ERR '{name}' is not supported inside a transaction")));
+    }
+    Err(error::unknown(request))
 }
 
 /// Handles EXEC, WATCH and UNWATCH. Returns `None` for other commands.
@@ -128,51 +153,65 @@ pub(crate) async fn handle<R: Replicator>(
 ) -> Option<CommandResult> {
     let (name, keys) = request.split_first()?;
     if is(name, "WATCH") {
-        return Some(watch(session, name, keys).await);
-    }
-    if is(name, "UNWATCH") {
+        Some(watch(session, name, keys).await)
+    } else if is(name, "UNWATCH") {
         session.transaction.watched.clear();
-        return Some(Ok(Reply::ok()));
+        Some(Ok(Reply::ok()))
+    } else if is(name, "EXEC") {
+        Some(exec(session).await)
+    } else {
+        None
     }
-    if !is(name, "EXEC") {
-        return None;
-    }
+}
+
+/// Runs the queued commands, and ends the transaction whatever their result is.
+async fn exec<R: Replicator>(session: &mut Session<R>) -> CommandResult {
     let Transaction { queue, watched } = std::mem::take(&mut session.transaction);
     let quota = admission::count_program(session);
-    let mut commands = Vec::new();
+
+    // The watched keys are read with the others, so that the commit checks them too.
     let mut names: BTreeSet<LockName> = watched.keys().cloned().collect();
+    let mut commands = Vec::new();
     for request in queue.unwrap_or_default().requests {
-        // A transaction can have a hundred thousand commands.
+        // A transaction can have a hundred thousand commands, so let other tasks run in between.
         tokio::task::consume_budget().await;
         let command = prepare_command(session, &request).await;
         names.extend(command.names(&session.context()));
         commands.push(command);
     }
+
     let run = move |attempt: &mut Attempt<'_>| {
-        for (name, before) in &watched {
-            if !is_unchanged(before, attempt.overlay.view(name)?) {
+        for (name, watched_view) in &watched {
+            if !is_unchanged(watched_view, attempt.overlay.view(name)?) {
                 return Ok(Reply::NilArray);
             }
         }
         run_all(&commands, attempt)
     };
-    Some(program::run(session, ProgramKind::Transaction, names, quota, run).await)
+    program::run(session, ProgramKind::Transaction, names, quota, run).await
 }
 
 fn run_all(commands: &[QueuedCommand], attempt: &mut Attempt<'_>) -> Result<Reply, Interruption> {
+    // The full limits are those of one script, but a transaction can contain many. The client sees
+    // the error below only under these limits, so it always names `CPU_TIME_MAX`.
     let limits = attempt.limits;
-    let time_max = if limits == Limits::FULL { CPU_TIME_MAX } else { limits.cpu_time };
-    let mut timer = CpuTimer::start(time_max);
+    let cpu_time_max = if limits == Limits::FULL { CPU_TIME_MAX } else { limits.cpu_time };
+    let mut timer = CpuTimer::start(cpu_time_max);
+
     let mut replies = Vec::new();
     let mut reply_bytes = 0;
     for command in commands {
         if timer.has_expired() {
-            let text = format!("ERR transaction aborted after {CPU_TIME_MAX:?} of CPU time");
-            return Err(Interruption::Aborted(Abort::OverLimit(Reply::Error(text))));
+            let message = format!("ERR transaction aborted after {CPU_TIME_MAX:?} of CPU time");
+            return Err(Interruption::Aborted(Abort::OverLimit(Reply::Error(message))));
         }
+
+        // As in Redis, an error reply of one command does not stop the others.
         let reply = command.run(attempt)?;
         reply_bytes += reply.size_bytes();
-        check_size(reply_bytes).map_err(|error| Interruption::Aborted(Abort::OverLimit(error)))?;
+        if let Err(too_large) = check_size(reply_bytes) {
+            return Err(Interruption::Aborted(Abort::OverLimit(too_large)));
+        }
         replies.push(reply);
     }
     Ok(Reply::Array(replies))
@@ -186,11 +225,14 @@ async fn watch<R: Replicator>(
     if keys.is_empty() {
         return Err(wrong_arity(name));
     }
-    let names: BTreeSet<LockName> = session.context().names(keys)?.into_iter().collect();
-    let names = names.into_iter().take(WATCHED_MAX).collect();
-    let read = session.shared.service.read_keys(&session.request, names).await?;
+
+    // With `WATCHED_MAX` distinct keys, EXEC fails anyway, so the others are not even read.
+    let distinct: BTreeSet<LockName> = session.context().names(keys)?.into_iter().collect();
+    let names = distinct.into_iter().take(WATCHED_MAX).collect();
+    let snapshot = session.shared.service.read_keys(&session.request, names).await?;
+
     let watched = &mut session.transaction.watched;
-    for (name, view) in read.views {
+    for (name, view) in snapshot.views {
         if watched.len() == WATCHED_MAX {
             break;
         }
@@ -202,22 +244,24 @@ async fn watch<R: Replicator>(
 
 /// Returns true if the key has not been written between the two reads. A key that was created and
 /// deleted again in between appears unchanged.
-fn is_unchanged(before: &KeyView, now: &KeyView) -> bool {
-    match (before, now) {
+fn is_unchanged(old: &KeyView, new: &KeyView) -> bool {
+    match (old, new) {
         (KeyView::Free, KeyView::Free) => true,
         (
-            KeyView::Held { token, version, .. },
-            KeyView::Held { token: now, version: version_now, .. },
-        ) => (token, version) == (now, version_now),
-        (KeyView::Other(before), KeyView::Other(now)) => {
-            let tokens =
-                |it: &Contention| it.holders.iter().map(|holder| holder.token).collect::<Vec<_>>();
-            tokens(before) == tokens(now)
+            KeyView::Held { token: old_token, version: old_version, .. },
+            KeyView::Held { token: new_token, version: new_version, .. },
+        ) => old_token == new_token && old_version == new_version,
+        // A lock of another protocol has no version, so only its holders are compared.
+        (KeyView::Other(old), KeyView::Other(new)) => {
+            let old_tokens = old.holders.iter().map(|holder| holder.token);
+            let new_tokens = new.holders.iter().map(|holder| holder.token);
+            old_tokens.eq(new_tokens)
         }
         _ => false,
     }
 }
 
+/// Parses a queued command. An invalid one becomes its error reply, and does not stop the others.
 async fn prepare_command<R: Replicator>(session: &Session<R>, request: &[Bytes]) -> QueuedCommand {
     if let Some(plan) = table::plan(&session.context(), request) {
         return plan.map_or_else(QueuedCommand::Reply, QueuedCommand::Plan);
@@ -225,9 +269,10 @@ async fn prepare_command<R: Replicator>(session: &Session<R>, request: &[Bytes])
     if let Some(eval) = eval::prepare(session, request).await {
         return eval.map_or_else(QueuedCommand::Reply, QueuedCommand::Script);
     }
-    QueuedCommand::Reply(
-        connection_commands::echo(request, session.context().wall_ms).unwrap_or_else(Reply::ok),
-    )
+
+    // `check` has admitted only PING, ECHO, TIME and UNWATCH. The last has no effect here.
+    let reply = connection_commands::echo(request, session.context().wall_ms);
+    QueuedCommand::Reply(reply.unwrap_or_else(Reply::ok))
 }
 
 impl QueuedCommand {

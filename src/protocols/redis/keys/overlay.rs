@@ -50,10 +50,11 @@ pub(crate) struct KeyNotLoaded(pub(crate) Option<LockName>);
 
 /// The keys that were read for one computation, with its uncommitted writes and messages.
 pub(crate) struct KeyOverlay<'a> {
-    pub(crate) read: &'a KeySnapshot,
+    pub(crate) snapshot: &'a KeySnapshot,
+    /// The state of each written key, and the mutation that leads to it from `snapshot`.
     changed: BTreeMap<LockName, (KeyState<'a>, Mutation)>,
     messages: Vec<Message>,
-    /// The keys of `read` on which the computation depends so far.
+    /// The keys of `snapshot` on which the computation depends so far.
     accessed: RefCell<BTreeSet<&'a LockName>>,
     /// The keys that were passed to [`Self::assume_absent`], in order.
     assumed: Vec<LockName>,
@@ -61,9 +62,9 @@ pub(crate) struct KeyOverlay<'a> {
 }
 
 impl<'a> KeyOverlay<'a> {
-    pub(crate) fn new(read: &'a KeySnapshot) -> Self {
+    pub(crate) fn new(snapshot: &'a KeySnapshot) -> Self {
         Self {
-            read,
+            snapshot,
             changed: BTreeMap::new(),
             messages: Vec::new(),
             accessed: RefCell::default(),
@@ -75,8 +76,12 @@ impl<'a> KeyOverlay<'a> {
     /// Returns the merged changes and the messages to commit.
     pub(crate) fn changes(self) -> WriteSet {
         assert!(self.assumed.is_empty(), "changes that rest on a guess must not be committed");
-        let changes = self.changed.into_iter().map(|(name, (_, change))| (name, change));
-        let by_name = changes.filter(|(_, change)| *change != Mutation::Nothing).collect();
+        let by_name = self
+            .changed
+            .into_iter()
+            .map(|(name, (_, mutation))| (name, mutation))
+            .filter(|(_, mutation)| *mutation != Mutation::Nothing)
+            .collect();
         WriteSet { by_name, messages: self.messages, ..WriteSet::default() }
     }
 
@@ -93,7 +98,7 @@ impl<'a> KeyOverlay<'a> {
 
     /// Returns a key as it was read, without the uncommitted writes.
     pub(crate) fn view(&self, name: &LockName) -> Result<&'a KeyView, KeyNotLoaded> {
-        let Some((name, view)) = self.read.views.get_key_value(name) else {
+        let Some((name, view)) = self.snapshot.views.get_key_value(name) else {
             return Err(KeyNotLoaded(Some(name.clone())));
         };
         self.accessed.borrow_mut().insert(name);
@@ -104,7 +109,7 @@ impl<'a> KeyOverlay<'a> {
     pub(crate) fn peek(&self, name: &LockName) -> Option<KeyState<'a>> {
         match self.changed.get(name) {
             Some((key, _)) => Some(key.clone()),
-            None => self.read.views.get(name).map(KeyState::of),
+            None => self.snapshot.views.get(name).map(KeyState::of),
         }
     }
 
@@ -134,7 +139,10 @@ impl<'a> KeyOverlay<'a> {
     /// this node's state, whose clock does not advance between log entries.
     pub(crate) fn now(&self) -> Result<LeaseTime, KeyNotLoaded> {
         self.record_ttl_read();
-        if self.read.age > ReadFreshness::Any { Ok(self.read.now) } else { Err(KeyNotLoaded(None)) }
+        if self.snapshot.age == ReadFreshness::Any {
+            return Err(KeyNotLoaded(None));
+        }
+        Ok(self.snapshot.now)
     }
 
     pub(crate) fn record_ttl_read(&self) {
@@ -156,81 +164,96 @@ impl<'a> KeyOverlay<'a> {
                 return Ok(Err(error));
             }
         }
+
         let mut deleted = 0;
         for op in ops {
-            deleted += usize::from(self.change(op)?);
+            deleted += usize::from(self.apply_unchecked(op)?);
         }
         Ok(Ok(deleted))
     }
 
     /// Applies one operation without checking its precondition. Returns true if it deleted the key.
-    fn change(&mut self, op: &TxnOp) -> Result<bool, KeyNotLoaded> {
-        let before = self.key(&op.name)?;
-        let (payload, remaining_ms, token) = match &before {
+    fn apply_unchecked(&mut self, op: &TxnOp) -> Result<bool, KeyNotLoaded> {
+        let old_state = self.key(&op.name)?;
+        let (old_payload, remaining_ms, token) = match &old_state {
             KeyState::Free => (None, None, None),
             KeyState::Held { payload, remaining_ms, token } => {
                 (Some(payload), *remaining_ms, *token)
             }
+            // Such a key meets no precondition, so `apply` does not get here.
             KeyState::Other(_) => return Ok(false),
         };
-        let key = match op.mutation.effect(payload) {
+
+        let new_state = match op.mutation.effect(old_payload) {
             TxnEffect::Nothing => return Ok(false),
             TxnEffect::Release => KeyState::Free,
+            // A new grant gets its fencing token only at the commit.
             TxnEffect::Grant(put) => held(&put.payload, put.ttl, remaining_ms, None),
-            TxnEffect::Write { payload: new, ttl } => {
-                let Some(payload) = new.or(payload) else { return Ok(false) };
+            TxnEffect::Write { payload: new_payload, ttl } => {
+                let Some(payload) = new_payload.or(old_payload) else { return Ok(false) };
                 held(payload, ttl, remaining_ms, token)
             }
         };
-        let change = self.merged(&op.name, &op.mutation, &key, payload.is_some());
-        let is_deleted = key == KeyState::Free;
-        self.changed.insert(op.name.clone(), (key, change));
+
+        let mutation = self.merged(&op.name, &op.mutation, &new_state, old_payload.is_some());
+        let is_deleted = new_state == KeyState::Free;
+        self.changed.insert(op.name.clone(), (new_state, mutation));
         Ok(is_deleted)
     }
 
-    /// Merges `next` with the key's earlier change, if any. `key` is the state after `next`, and
-    /// `was_held` is true if the key existed just before it.
+    /// Merges `next` with the key's earlier mutation, if any. `new_state` is the state after
+    /// `next`, and `was_held` is true if the key existed just before it.
     fn merged(
         &self,
         name: &LockName,
         next: &Mutation,
-        key: &KeyState<'_>,
+        new_state: &KeyState<'_>,
         was_held: bool,
     ) -> Mutation {
-        match (next, key) {
-            (Mutation::Put(put), _) => {
-                // If the overlay deleted the key, the state machine still sees the old grant.
-                // `Keep` must not inherit that grant's deadline.
-                let kept = if was_held { self.ttl(name, put.ttl) } else { NewTtl::Never };
-                let ttl = if put.ttl == NewTtl::Keep { kept } else { put.ttl };
-                Mutation::Put(Put { ttl, ..put.clone() })
-            }
-            (Mutation::Write { payload: new, ttl }, KeyState::Held { payload, .. }) => {
-                let ttl = self.ttl(name, *ttl);
-                match self.changed.get(name) {
-                    Some((_, Mutation::Put(put))) => {
-                        Mutation::Put(Put { payload: payload.clone(), ttl, ..put.clone() })
-                    }
-                    Some((_, Mutation::Write { payload: earlier, .. })) => {
-                        Mutation::Write { payload: new.clone().or_else(|| earlier.clone()), ttl }
-                    }
-                    Some(_) | None => Mutation::Write { payload: new.clone(), ttl },
+        // A put replaces the earlier mutation.
+        if let Mutation::Put(put) = next {
+            // If the overlay deleted the key, the state machine still sees the old grant. `Keep`
+            // must not inherit that grant's deadline.
+            let ttl = if put.ttl == NewTtl::Keep && !was_held {
+                NewTtl::Never
+            } else {
+                self.resolve_keep(name, put.ttl)
+            };
+            return Mutation::Put(Put { ttl, ..put.clone() });
+        }
+
+        // A write amends the earlier mutation, which may still have to create the key.
+        if let Mutation::Write { payload: new_payload, ttl } = next
+            && let KeyState::Held { payload, .. } = new_state
+        {
+            let ttl = self.resolve_keep(name, *ttl);
+            return match self.changed.get(name) {
+                Some((_, Mutation::Put(put))) => {
+                    Mutation::Put(Put { payload: payload.clone(), ttl, ..put.clone() })
                 }
-            }
-            _ if matches!(self.read.views.get(name), Some(KeyView::Free)) => Mutation::Nothing,
-            _ => Mutation::Release,
+                Some((_, Mutation::Write { payload: earlier_payload, .. })) => {
+                    let payload = new_payload.as_ref().or(earlier_payload.as_ref()).cloned();
+                    Mutation::Write { payload, ttl }
+                }
+                Some(_) | None => Mutation::Write { payload: new_payload.clone(), ttl },
+            };
+        }
+
+        // The key is deleted. If it existed only in the overlay, there is nothing to commit.
+        match self.snapshot.views.get(name) {
+            Some(KeyView::Free) => Mutation::Nothing,
+            Some(_) | None => Mutation::Release,
         }
     }
 
-    /// Resolves `Keep` to the TTL of the key's earlier change, if there is one.
-    fn ttl(&self, name: &LockName, new: NewTtl) -> NewTtl {
-        match self.changed.get(name).map(|(_, change)| change) {
-            Some(Mutation::Put(Put { ttl, .. }) | Mutation::Write { ttl, .. })
-                if new == NewTtl::Keep =>
-            {
-                *ttl
-            }
-            _ => new,
+    /// Resolves `Keep` to the TTL of the key's earlier mutation, if there is one.
+    fn resolve_keep(&self, name: &LockName, ttl: NewTtl) -> NewTtl {
+        if ttl != NewTtl::Keep {
+            return ttl;
+        }
+        match self.changed.get(name) {
+            Some((_, Mutation::Put(Put { ttl, .. }) | Mutation::Write { ttl, .. })) => *ttl,
+            Some(_) | None => NewTtl::Keep,
         }
     }
 }
@@ -287,13 +310,14 @@ mod tests {
         let transact = Command::from(Txn::new(ops));
         let commands = vec![(machine.now(), transact)];
         let applied = machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands });
-        applied.expect("its own level").outcomes.remove(0)
+        applied.expect("a supported feature level").outcomes.remove(0)
     }
 
     /// Returns every kind of change to a key.
     fn changes(next_id: &mut u128) -> Vec<Mutation> {
         let owner = Owner::new("me").expect("an owner");
-        let ttls = [NewTtl::Keep, NewTtl::Never, NewTtl::Ms(PayloadTtl::new(9_000).expect("it"))];
+        let ttls =
+            [NewTtl::Keep, NewTtl::Never, NewTtl::Ms(PayloadTtl::new(9_000).expect("a TTL"))];
         let mut changes = vec![Mutation::Release];
         for ttl in ttls {
             changes.push(Mutation::Write { payload: None, ttl });
@@ -344,12 +368,13 @@ mod tests {
                         let mut overlay = KeyOverlay::new(&read);
                         for op in [op(&Precondition::Anything, &first), op(expect, &second)] {
                             let deleted =
-                                overlay.apply(std::slice::from_ref(&op)).expect("it was read");
+                                overlay.apply(std::slice::from_ref(&op)).expect("a loaded key");
                             let outcome = apply(&mut one_by_one, vec![op]);
                             let expected = match outcome {
                                 Outcome::Transacted(done) => {
-                                    let is_end =
-                                        |it: &&TxnOpResult| matches!(it, TxnOpResult::Released(_));
+                                    let is_end = |result: &&TxnOpResult| {
+                                        matches!(result, TxnOpResult::Released(_))
+                                    };
                                     Ok(done.iter().filter(is_end).count())
                                 }
                                 Outcome::Rejected(Rejection::Unexpected { .. }) => {
@@ -362,7 +387,7 @@ mod tests {
                         let changes = overlay.changes().by_name.into_values();
                         apply(
                             &mut merged_machine,
-                            changes.map(|it| op(&Precondition::Anything, &it)).collect(),
+                            changes.map(|change| op(&Precondition::Anything, &change)).collect(),
                         );
                         let end = |machine: &Machine| match machine
                             .keys([&name].into_iter(), now)

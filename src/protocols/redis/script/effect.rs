@@ -8,7 +8,7 @@ use crate::redis::arguments::ExpiryUnit;
 /// A cached script, with its effect if it is a recognized release or renewal script.
 #[derive(Debug, Clone)]
 pub(in crate::redis) struct Script {
-    pub(in crate::redis) text: Bytes,
+    pub(in crate::redis) source: Bytes,
     pub(in crate::redis) effect: Option<ScriptEffect>,
 }
 
@@ -35,47 +35,60 @@ const EARLY_RETURN: &str =
     "local token=redis.call('get',KEYS[1])if not token or token~=ARGV[1]then return 0 end ";
 
 impl Script {
-    pub(in crate::redis) fn new(text: Bytes) -> Self {
-        let effect = match effect(&text) {
-            Some(effect) if super::check(&text).is_ok() => Some(effect),
+    pub(in crate::redis) fn new(source: Bytes) -> Self {
+        // Recognition ignores the end of a script, which may have a syntax error.
+        let effect = match recognize(&source) {
+            Some(effect) if super::check(&source).is_ok() => Some(effect),
             _ => None,
         };
-        Self { text, effect }
+        Self { source, effect }
     }
 }
 
-fn effect(source: &[u8]) -> Option<ScriptEffect> {
+/// Returns the effect of a script that consists of a known comparison and a known call.
+fn recognize(source: &[u8]) -> Option<ScriptEffect> {
     if source.len() > RECOGNIZED_BYTES_MAX {
         return None;
     }
     let text = canonical(std::str::from_utf8(source).ok()?)?;
-    let (rest, returns_call) = match text.strip_prefix(CONDITION) {
-        Some(rest) => (rest, true),
-        None => (text.strip_prefix(EARLY_RETURN)?, false),
-    };
-    let (rest, effect) =
-        CALLS.iter().find_map(|(call, effect)| Some((rest.strip_prefix(call)?, *effect)))?;
-    // No code runs after the returned call, so the rest of the script does not matter.
-    let ends = rest.starts_with("else") || rest.starts_with("end");
-    if returns_call { ends } else { rest == "return 1" }.then_some(effect)
+
+    // The call must be the whole returned expression. No code runs after it, so the rest of the
+    // script does not matter.
+    if let Some(rest) = text.strip_prefix(CONDITION) {
+        let (effect, rest) = strip_call(rest)?;
+        let ends_branch = rest.starts_with("else") || rest.starts_with("end");
+        return ends_branch.then_some(effect);
+    }
+
+    // The write that replaces the script replies 1, so the script must do the same.
+    let (effect, rest) = strip_call(text.strip_prefix(EARLY_RETURN)?)?;
+    (rest == "return 1").then_some(effect)
+}
+
+/// Returns the effect of the known call at the start of the text, and the text after that call.
+fn strip_call(text: &str) -> Option<(ScriptEffect, &str)> {
+    CALLS.iter().find_map(|(call, effect)| Some((*effect, text.strip_prefix(call)?)))
 }
 
 /// Normalizes a script: strings become lower case and single-quoted, and whitespace is kept only
 /// between words. Returns `None` if the script has comments, or strings with quotes or escapes.
 fn canonical(mut text: &str) -> Option<String> {
-    let is_word = |it: char| it.is_alphanumeric() || it == '_';
     let mut canonical = String::new();
     while let Some(first) = text.trim_start().chars().next() {
-        let has_gap = text.starts_with(char::is_whitespace);
+        let follows_whitespace = text.starts_with(char::is_whitespace);
         text = text.trim_start();
-        if has_gap && is_word(first) && canonical.ends_with(is_word) {
+        if follows_whitespace && is_word_character(first) && canonical.ends_with(is_word_character)
+        {
             canonical.push(' ');
         }
+
         if matches!(first, '\'' | '"') {
+            // With an escape or a quote inside, the string could end elsewhere than it appears to.
             let (quoted, rest) = text[1..].split_once(first)?;
             if quoted.contains(['\'', '\\']) {
                 return None;
             }
+            // The strings of a known script are command names, whose case does not matter.
             canonical.extend(["'", &quoted.to_lowercase(), "'"]);
             text = rest;
         } else {
@@ -83,7 +96,16 @@ fn canonical(mut text: &str) -> Option<String> {
             text = &text[first.len_utf8()..];
         }
     }
-    (!canonical.contains("--")).then_some(canonical)
+
+    // The line breaks are gone, so the end of a comment would be unknown.
+    if canonical.contains("--") {
+        return None;
+    }
+    Some(canonical)
+}
+
+fn is_word_character(character: char) -> bool {
+    character.is_alphanumeric() || character == '_'
 }
 
 #[cfg(test)]

@@ -122,7 +122,7 @@ async fn keys_read_until_abort(node: &Node) -> usize {
     let key_count = Arc::new(AtomicUsize::new(0));
     let latest_count = Arc::clone(&key_count);
     let script = move |attempt: &mut Attempt<'_>| {
-        let count = attempt.overlay.read.views.len();
+        let count = attempt.overlay.snapshot.views.len();
         latest_count.store(count, Ordering::Relaxed);
         Err(Interruption::Guessed(vec![name_of(&format!("k{}", count - 1))]))
     };

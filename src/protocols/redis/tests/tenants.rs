@@ -239,7 +239,8 @@ async fn script_whose_keys_missed_a_new_key_does_not_report_success() {
     let guard = [name("redis/scripts/search-0")].into();
     let keys: KeySnapshot =
         node.service.read_keys(&RequestContext::default(), guard).await.expect("keys");
-    let mut searches = Searches::default().with(&session, "reader:*".into()).await.expect("keys");
+    let mut searches =
+        Searches::default().with_listing(&session, "reader:*".into()).await.expect("keys");
     let mut changes = WriteSet::default();
     let put = session.context().put(b"1", Some(oarlock_core::command::NewTtl::Never));
     changes.by_name.insert(name("redis/0/writer"), put.expect("a change"));
