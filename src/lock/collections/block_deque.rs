@@ -34,10 +34,11 @@ impl<T> BlockDeque<T> {
 
     /// Splits an index into a block number and an offset.
     fn split(&self, index: usize) -> (usize, usize) {
-        let first = self.blocks.front().map_or(0, VecDeque::len);
-        match index.checked_sub(first) {
+        // The first block may be short, so the blocks of equal size start after it.
+        let first_block_len = self.blocks.front().map_or(0, VecDeque::len);
+        match index.checked_sub(first_block_len) {
             None => (0, index),
-            Some(behind) => ((behind / BLOCK).saturating_add(1), behind % BLOCK),
+            Some(rest) => ((rest / BLOCK).saturating_add(1), rest % BLOCK),
         }
     }
 
@@ -64,6 +65,8 @@ impl<T> BlockDeque<T> {
     pub(crate) fn pop_front(&mut self) -> Option<T> {
         let item = self.blocks.front_mut()?.pop_front()?;
         self.len = self.len.saturating_sub(1);
+
+        // The only block stays, so that the next push can reuse its allocation.
         if self.blocks.len() > 1 && self.blocks.front().is_some_and(VecDeque::is_empty) {
             self.blocks.pop_front();
         }
@@ -73,6 +76,8 @@ impl<T> BlockDeque<T> {
     fn pop_back(&mut self) -> Option<T> {
         let item = self.blocks.back_mut()?.pop_back()?;
         self.len = self.len.saturating_sub(1);
+
+        // The only block stays, so that the next push can reuse its allocation.
         if self.blocks.len() > 1 && self.blocks.back().is_some_and(VecDeque::is_empty) {
             self.blocks.pop_back();
         }
@@ -84,9 +89,11 @@ impl<T> BlockDeque<T> {
         if index >= self.len {
             return None;
         }
+
         let last = self.pop_back()?;
         match self.get_mut(index) {
-            Some(there) => Some(core::mem::replace(there, last)),
+            Some(slot) => Some(core::mem::replace(slot, last)),
+            // The item to remove was itself the last one.
             None => Some(last),
         }
     }
@@ -98,29 +105,29 @@ mod tests {
 
     #[test]
     fn block_deque_matches_vec_deque_across_blocks() {
-        let (mut line, mut plain) = (BlockDeque::default(), VecDeque::new());
-        let agree = |line: &BlockDeque<usize>, plain: &VecDeque<usize>| {
-            assert_eq!(line.len(), plain.len());
-            assert!(line.iter().eq(plain));
-            assert!((0..=plain.len()).all(|index| line.get(index) == plain.get(index)));
+        let (mut deque, mut plain) = (BlockDeque::default(), VecDeque::new());
+        let agree = |deque: &BlockDeque<usize>, plain: &VecDeque<usize>| {
+            assert_eq!(deque.len(), plain.len());
+            assert!(deque.iter().eq(plain));
+            assert!((0..=plain.len()).all(|index| deque.get(index) == plain.get(index)));
         };
         for round in 0..4 {
             for number in 0..BLOCK + 700 {
-                line.push_back(number);
+                deque.push_back(number);
                 plain.push_back(number);
             }
             for index in [plain.len(), plain.len() - 1, plain.len() / 2, 5] {
-                assert_eq!(line.swap_remove_back(index), plain.swap_remove_back(index));
+                assert_eq!(deque.swap_remove_back(index), plain.swap_remove_back(index));
             }
-            agree(&line, &plain);
+            agree(&deque, &plain);
             for _ in 0..BLOCK - 100 * round {
-                assert_eq!(line.pop_front(), plain.pop_front());
+                assert_eq!(deque.pop_front(), plain.pop_front());
             }
-            agree(&line, &plain);
+            agree(&deque, &plain);
         }
         while let Some(last) = plain.len().checked_sub(1) {
-            assert_eq!(line.swap_remove_back(last), plain.swap_remove_back(last));
+            assert_eq!(deque.swap_remove_back(last), plain.swap_remove_back(last));
         }
-        assert!(line.is_empty() && line.pop_front().is_none());
+        assert!(deque.is_empty() && deque.pop_front().is_none());
     }
 }

@@ -31,8 +31,8 @@ impl<T, const BITS: u32> BlockVec<T, BITS> {
     /// Replaces the item with this index, if there is one.
     #[inline]
     pub(crate) fn set(&mut self, index: usize, item: T) {
-        if let Some(there) = self.get_mut(index) {
-            *there = item;
+        if let Some(slot) = self.get_mut(index) {
+            *slot = item;
         }
     }
 
@@ -48,8 +48,8 @@ impl<T, const BITS: u32> BlockVec<T, BITS> {
     #[cold]
     fn begin_block(&mut self, item: T) {
         // The first block grows on demand, so that a small state needs little memory.
-        let size = if self.blocks.is_empty() { 0 } else { Self::BLOCK };
-        let mut block = Vec::with_capacity(size);
+        let capacity = if self.blocks.is_empty() { 0 } else { Self::BLOCK };
+        let mut block = Vec::with_capacity(capacity);
         block.push(item);
         self.blocks.push(block);
     }
@@ -70,7 +70,8 @@ impl<T, const BITS: u32> BlockVec<T, BITS> {
     pub(crate) fn swap_remove(&mut self, index: usize) -> Option<T> {
         let last = self.pop()?;
         match self.get_mut(index) {
-            Some(there) => Some(core::mem::replace(there, last)),
+            Some(slot) => Some(core::mem::replace(slot, last)),
+            // The item to remove was itself the last one.
             None => Some(last),
         }
     }

@@ -74,11 +74,13 @@ impl<K: GeneratedId + fmt::Debug, V: fmt::Debug> fmt::Debug for IdMap<K, V> {
 }
 
 /// Returns the bucket of a key. Adding a bucket moves ids out of only one other bucket.
-fn bucket(key: SearchKey, buckets: usize) -> usize {
-    let mixed = usize::try_from(key.mixed() >> 32).unwrap_or_default();
-    let mask = buckets.next_power_of_two().saturating_sub(1);
-    let wide = mixed & mask;
-    if wide < buckets { wide } else { mixed & (mask >> 1) }
+fn bucket(key: SearchKey, bucket_count: usize) -> usize {
+    let hash = usize::try_from(key.mixed() >> 32).unwrap_or_default();
+    let mask = bucket_count.next_power_of_two().saturating_sub(1);
+    let bucket = hash & mask;
+
+    // Until a bucket is added, its ids stay in the bucket from which it will be split.
+    if bucket < bucket_count { bucket } else { hash & (mask >> 1) }
 }
 
 impl<K: GeneratedId, V> IdMap<K, V> {
@@ -86,7 +88,7 @@ impl<K: GeneratedId, V> IdMap<K, V> {
         self.nodes.len()
     }
 
-    fn first(&self, bucket: usize) -> SlotId {
+    fn first_node(&self, bucket: usize) -> SlotId {
         self.buckets.get(bucket).copied().unwrap_or(NO_SLOT)
     }
 
@@ -99,8 +101,9 @@ impl<K: GeneratedId, V> IdMap<K, V> {
     /// Returns the slot of the value whose id has the bits of `key`.
     #[inline]
     pub(crate) fn search(&self, key: SearchKey) -> Option<SlotId> {
-        let mut slot_id = self.first(bucket(key, self.buckets.len()));
+        let mut slot_id = self.first_node(bucket(key, self.buckets.len()));
         loop {
+            // The list of a bucket ends with `NO_SLOT`, which has no node.
             let node = self.nodes.get(slot_id)?;
             if SearchKey::of(node.id) == key {
                 return Some(slot_id);
@@ -123,8 +126,9 @@ impl<K: GeneratedId, V> IdMap<K, V> {
 
     #[inline]
     pub(crate) fn get(&self, id: &K) -> Option<&V> {
-        let mut slot_id = self.first(bucket(SearchKey::of(*id), self.buckets.len()));
+        let mut slot_id = self.first_node(bucket(SearchKey::of(*id), self.buckets.len()));
         loop {
+            // The list of a bucket ends with `NO_SLOT`, which has no node.
             let node = self.nodes.get(slot_id)?;
             if node.id == *id {
                 return Some(&node.value);
@@ -144,57 +148,70 @@ impl<K: GeneratedId, V> IdMap<K, V> {
 
     /// Inserts a value and returns the one that it replaces.
     pub(crate) fn insert(&mut self, id: K, value: V) -> Option<V> {
-        if let Some(known) = self.get_mut(&id) {
-            return Some(core::mem::replace(known, value));
+        if let Some(existing) = self.get_mut(&id) {
+            return Some(core::mem::replace(existing, value));
         }
+
         // Keep twice as many buckets as nodes: most lookups are for new ids, and should hit an
         // empty bucket.
         while self.buckets.len() <= self.nodes.len().saturating_mul(2) {
             self.grow();
         }
+
         let bucket = bucket(SearchKey::of(id), self.buckets.len());
-        let slot_id = self.nodes.insert(Node { id, next: self.first(bucket), value });
+        let slot_id = self.nodes.insert(Node { id, next: self.first_node(bucket), value });
         self.buckets.set(bucket, slot_id);
         None
     }
 
     /// Adds a bucket by splitting an existing one.
     fn grow(&mut self) {
-        let fresh = self.buckets.len();
+        let new_bucket = self.buckets.len();
         self.buckets.push(NO_SLOT);
-        let buckets = self.buckets.len();
-        let other = fresh & (buckets.next_power_of_two() >> 1).saturating_sub(1);
-        let mut slot_id = if other == fresh { NO_SLOT } else { self.first(other) };
-        let mut stay = NO_SLOT;
-        let mut go = NO_SLOT;
+        let bucket_count = self.buckets.len();
+
+        // The bucket to split has the number of the new one without its highest bit. The very first
+        // bucket splits none.
+        let old_bucket = new_bucket & (bucket_count.next_power_of_two() >> 1).saturating_sub(1);
+        let mut slot_id =
+            if old_bucket == new_bucket { NO_SLOT } else { self.first_node(old_bucket) };
+
+        // Prepend each of its nodes to one of two new lists.
+        let mut old_head = NO_SLOT;
+        let mut new_head = NO_SLOT;
         while let Some(node) = self.nodes.get_mut(slot_id) {
             let next = node.next;
-            let moves = bucket(SearchKey::of(node.id), buckets) == fresh;
-            let end = if moves { &mut go } else { &mut stay };
-            node.next = core::mem::replace(end, slot_id);
+            let must_move = bucket(SearchKey::of(node.id), bucket_count) == new_bucket;
+            let head = if must_move { &mut new_head } else { &mut old_head };
+            node.next = core::mem::replace(head, slot_id);
             slot_id = next;
         }
-        if other != fresh {
-            self.buckets.set(other, stay);
+
+        if old_bucket != new_bucket {
+            self.buckets.set(old_bucket, old_head);
         }
-        self.buckets.set(fresh, go);
+        self.buckets.set(new_bucket, new_head);
     }
 
     pub(crate) fn remove(&mut self, id: &K) -> Option<V> {
         let bucket = bucket(SearchKey::of(*id), self.buckets.len());
-        let mut before = None;
-        let mut slot_id = self.first(bucket);
+
+        // Find the node and its predecessor. If the list ends first, the id is not in the map.
+        let mut previous = None;
+        let mut slot_id = self.first_node(bucket);
         loop {
             let node = self.nodes.get(slot_id)?;
             if node.id == *id {
                 break;
             }
-            before = Some(slot_id);
+            previous = Some(slot_id);
             slot_id = node.next;
         }
+
+        // Unlink the node. Without a predecessor, it was the head of the list.
         let node = self.nodes.remove(slot_id)?;
-        match before.and_then(|before| self.nodes.get_mut(before)) {
-            Some(before) => before.next = node.next,
+        match previous.and_then(|previous| self.nodes.get_mut(previous)) {
+            Some(previous) => previous.next = node.next,
             None => self.buckets.set(bucket, node.next),
         }
         Some(node.value)
@@ -202,9 +219,10 @@ impl<K: GeneratedId, V> IdMap<K, V> {
 
     /// Iterates in id order, which requires sorting all entries first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (K, &V)> + Clone {
-        let mut all: Vec<(K, &V)> = self.nodes.iter().map(|node| (node.id, &node.value)).collect();
-        all.sort_unstable_by_key(|(id, _)| *id);
-        all.into_iter()
+        let mut entries: Vec<(K, &V)> =
+            self.nodes.iter().map(|node| (node.id, &node.value)).collect();
+        entries.sort_unstable_by_key(|(id, _)| *id);
+        entries.into_iter()
     }
 }
 
@@ -227,7 +245,8 @@ mod tests {
         prop_oneof![
             (0..40_u128).prop_map(|half| (half << 64) | half),
             0..200_u128,
-            (0..100_u128).prop_map(|it| it.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835)),
+            (0..100_u128)
+                .prop_map(|number| number.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835)),
         ]
     }
 
@@ -249,8 +268,8 @@ mod tests {
         ) {
             let mut map = IdMap::default();
             let mut ordered = BTreeMap::new();
-            for (number, (id, what)) in steps.into_iter().enumerate() {
-                match what {
+            for (number, (id, operation)) in steps.into_iter().enumerate() {
+                match operation {
                     0 | 1 => prop_assert_eq!(map.insert(id, number), ordered.insert(id, number)),
                     2 | 3 => prop_assert_eq!(map.remove(&id), ordered.remove(&id)),
                     _ => prop_assert_eq!(map.get_mut(&id), ordered.get_mut(&id)),

@@ -18,12 +18,12 @@ pub(crate) const NO_SLOT: SlotId = SlotId::MAX;
 pub(crate) struct Slab<T> {
     /// Uses small blocks, so that a small state needs little memory.
     items: BlockVec<Option<T>, 8>,
-    left: BlockVec<SlotId>,
+    free_slots: BlockVec<SlotId>,
 }
 
 impl<T> Default for Slab<T> {
     fn default() -> Self {
-        Self { items: BlockVec::default(), left: BlockVec::default() }
+        Self { items: BlockVec::default(), free_slots: BlockVec::default() }
     }
 }
 
@@ -34,7 +34,7 @@ pub(crate) fn index(slot_id: SlotId) -> usize {
 
 impl<T> Slab<T> {
     pub(crate) fn len(&self) -> usize {
-        self.items.len().saturating_sub(self.left.len())
+        self.items.len().saturating_sub(self.free_slots.len())
     }
 
     /// Returns the slot id after the highest one ever used.
@@ -52,20 +52,21 @@ impl<T> Slab<T> {
         self.items.get_mut(index(slot_id))?.as_mut()
     }
 
-    pub(crate) fn insert(&mut self, new_item: T) -> SlotId {
-        if let Some(slot_id) = self.left.pop() {
-            self.items.set(index(slot_id), Some(new_item));
+    pub(crate) fn insert(&mut self, item: T) -> SlotId {
+        if let Some(slot_id) = self.free_slots.pop() {
+            self.items.set(index(slot_id), Some(item));
             return slot_id;
         }
+
         let slot_id = self.end();
-        self.items.push(Some(new_item));
+        self.items.push(Some(item));
         slot_id
     }
 
     pub(crate) fn remove(&mut self, slot_id: SlotId) -> Option<T> {
-        let new_item = self.items.get_mut(index(slot_id))?.take()?;
-        self.left.push(slot_id);
-        Some(new_item)
+        let item = self.items.get_mut(index(slot_id))?.take()?;
+        self.free_slots.push(slot_id);
+        Some(item)
     }
 
     /// Iterates in slot order, which is not deterministic across nodes.
@@ -84,15 +85,15 @@ mod tests {
     fn slab_reuses_most_recently_freed_slot() {
         let mut slab = Slab::default();
         let slot_ids: Vec<SlotId> = (0..1_000).map(|number| slab.insert(number)).collect();
-        for left in [3, 700, 255, 256] {
-            assert_eq!(slab.remove(slot_ids[left]), Some(left));
-            assert_eq!(slab.remove(slot_ids[left]), None, "it is gone");
+        for freed in [3, 700, 255, 256] {
+            assert_eq!(slab.remove(slot_ids[freed]), Some(freed));
+            assert_eq!(slab.remove(slot_ids[freed]), None, "the slot is already free");
         }
         assert_eq!(slab.len(), 996);
-        for taken in [256, 255, 700, 3, 1_000] {
-            assert_eq!(slab.get(slot_ids.get(taken).copied().unwrap_or(1_000)), None);
-            let slot_id = slab.insert(taken);
-            assert_eq!(slot_id, slot_ids.get(taken).copied().unwrap_or(1_000));
+        for reused in [256, 255, 700, 3, 1_000] {
+            assert_eq!(slab.get(slot_ids.get(reused).copied().unwrap_or(1_000)), None);
+            let slot_id = slab.insert(reused);
+            assert_eq!(slot_id, slot_ids.get(reused).copied().unwrap_or(1_000));
         }
         assert!(slab.iter().copied().eq(0..=1_000));
     }

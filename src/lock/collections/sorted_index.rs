@@ -34,8 +34,8 @@ impl<K: Copy + Default + Ord, H: Copy + Eq> SortedIndex<K, H> {
 
     pub(crate) fn get(&self, key: K, key_of: impl Fn(H) -> K) -> Option<H> {
         let (_, block) = self.blocks.range(..=key).next_back()?;
-        let at = block.binary_search_by_key(&key, |handle| key_of(*handle)).ok()?;
-        block.get(at).copied()
+        let offset = block.binary_search_by_key(&key, |handle| key_of(*handle)).ok()?;
+        block.get(offset).copied()
     }
 
     /// Inserts a handle whose key is not in the index.
@@ -43,11 +43,13 @@ impl<K: Copy + Default + Ord, H: Copy + Eq> SortedIndex<K, H> {
         let key = key_of(handle);
         let block = match self.blocks.range_mut(..=key).next_back() {
             Some((_, block)) => block,
+            // The key is below all blocks, so it starts a new first block.
             None => self.blocks.entry(K::default()).or_default(),
         };
-        let at = block.partition_point(|other| key_of(*other) < key);
-        block.insert(at, handle);
+        let offset = block.partition_point(|other| key_of(*other) < key);
+        block.insert(offset, handle);
         self.len = self.len.saturating_add(1);
+
         if block.len() == BLOCK_MAX {
             // Copy both halves, so that neither keeps spare capacity. With increasing keys, the
             // lower half never grows again.
@@ -60,14 +62,16 @@ impl<K: Copy + Default + Ord, H: Copy + Eq> SortedIndex<K, H> {
         }
     }
 
-    /// Removes a handle. Reads no keys, so the caller may already have dropped its item.
+    /// Removes a handle. Reads no keys, so the caller may already have dropped its item. Does
+    /// nothing if the handle is not in the index.
     pub(crate) fn remove(&mut self, key: K, handle: H) {
-        let Some((&bound, block)) = self.blocks.range_mut(..=key).next_back() else { return };
-        let Some(at) = block.iter().position(|other| *other == handle) else { return };
-        block.remove(at);
+        let Some((&lower_bound, block)) = self.blocks.range_mut(..=key).next_back() else { return };
+        let Some(offset) = block.iter().position(|other| *other == handle) else { return };
+
+        block.remove(offset);
         self.len = self.len.saturating_sub(1);
         if block.is_empty() {
-            self.blocks.remove(&bound);
+            self.blocks.remove(&lower_bound);
         }
     }
 }
@@ -105,8 +109,8 @@ mod tests {
                 }
                 prop_assert_eq!(index.len(), expected.len());
                 for handle in 0..700 {
-                    let found = index.get(key_of(handle), key_of);
-                    prop_assert_eq!(found, expected.get(&handle).copied());
+                    let actual = index.get(key_of(handle), key_of);
+                    prop_assert_eq!(actual, expected.get(&handle).copied());
                 }
             }
         }
