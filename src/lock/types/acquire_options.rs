@@ -89,9 +89,11 @@ impl AcquireOptions {
     /// Returns the options for the successor in a hand-over, after the lock was held for `held_ms`.
     /// The minimum hold continues rather than restarting.
     pub(crate) fn inherited(&self, held_ms: u64) -> Self {
-        let left = |it: MinHold| MinHold::new(it.ms().saturating_sub(held_ms)).ok();
-        let min_hold = self.min_hold.and_then(left);
-        let max_hold = self.max_hold.map(|it| it.inherited(held_ms));
+        let min_hold = match self.min_hold {
+            Some(min_hold) => MinHold::new(min_hold.ms().saturating_sub(held_ms)).ok(),
+            None => None,
+        };
+        let max_hold = self.max_hold.map(|max_hold| max_hold.inherited(held_ms));
         Self { bypass: None, is_any: false, min_hold, max_hold, ..self.clone() }
     }
 }

@@ -37,14 +37,17 @@ fn number_of(digits: &[u8]) -> Option<u128> {
     if digits.len() != 32 {
         return None;
     }
-    digits.iter().try_fold(0, |id: u128, digit| {
+
+    let mut id = 0_u128;
+    for digit in digits {
         let value = match digit {
             b'0'..=b'9' => digit - b'0',
             b'a'..=b'f' => digit - b'a' + 10,
             _ => return None,
         };
-        Some(id << 4 | u128::from(value))
-    })
+        id = id << 4 | u128::from(value);
+    }
+    Some(id)
 }
 
 macro_rules! random_id {
@@ -72,8 +75,8 @@ macro_rules! random_id {
 
             fn from_str(text: &str) -> Result<Self, ValidationError> {
                 number_of(text.as_bytes()).map(Self).ok_or_else(|| {
-                    let text = concat!("a ", $what, " must be 32 lowercase hexadecimal digits");
-                    ValidationError(text.to_string())
+                    let message = concat!("a ", $what, " must be 32 lowercase hexadecimal digits");
+                    ValidationError(message.to_string())
                 })
             }
         }
@@ -117,9 +120,11 @@ impl FromStr for WaiterId {
     type Err = ValidationError;
 
     fn from_str(text: &str) -> Result<Self, ValidationError> {
-        let is_digit = |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+        // `from_str_radix` alone would also accept upper case, a plus sign and other lengths.
+        let is_canonical =
+            text.len() == 12 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
         match u64::from_str_radix(text, 16) {
-            Ok(id) if text.len() == 12 && text.bytes().all(is_digit) => Ok(Self(id)),
+            Ok(id) if is_canonical => Ok(Self(id)),
             _ => Err(ValidationError(
                 "a waiter ID must be 12 lowercase hexadecimal digits; inspect the lock to find it"
                     .to_string(),
@@ -197,11 +202,13 @@ macro_rules! shared_text {
 /// Scans the bytes first, which is fast, and decodes characters only if a byte is not printable
 /// ASCII.
 fn has_control_character(text: &str) -> bool {
-    let is_unusual = |byte| !(b' '..=b'~').contains(&byte);
-    text.bytes().fold(false, |found, byte| found | is_unusual(byte))
-        && text.chars().any(char::is_control)
+    // Unlike `any`, the fold has no early exit, so the compiler can vectorize it.
+    let has_unusual_byte =
+        text.bytes().fold(false, |has_any, byte| has_any | !(b' '..=b'~').contains(&byte));
+    has_unusual_byte && text.chars().any(char::is_control)
 }
 
+/// Removes the marker of a freeze, if the text has one.
 fn shown(text: &str) -> &str {
     text.strip_prefix(OF_FREEZE).unwrap_or(text)
 }
@@ -289,6 +296,8 @@ impl LockName {
         Self(text.into())
     }
 
+    /// Validates a name from the log or a row. Unlike [`Self::new`], it accepts the reserved name
+    /// of a freeze.
     fn decoded(text: &str) -> Result<Self, ValidationError> {
         match text.strip_prefix(OF_FREEZE) {
             Some(covered) => Self::new(covered).map(|covered| covered.of_freeze()),
@@ -414,16 +423,16 @@ impl Permits {
     /// Checks the bounds.
     pub fn new(count: u64, limit: u64) -> Result<Self, ValidationError> {
         let max = limits::PERMITS_MAX;
-        match (u32::try_from(count), u32::try_from(limit)) {
-            (Ok(count), Ok(limit))
-                if (1..=max).contains(&limit) && (1..=limit).contains(&count) =>
-            {
-                Ok(Self { count, limit })
-            }
-            (Ok(_) | Err(_), Ok(_) | Err(_)) => Err(ValidationError(format!(
-                "permits must be 1 to limit, and limit must be 1 to {max}; got {count} of {limit}"
-            ))),
+        if let Ok(count) = u32::try_from(count)
+            && let Ok(limit) = u32::try_from(limit)
+            && (1..=max).contains(&limit)
+            && (1..=limit).contains(&count)
+        {
+            return Ok(Self { count, limit });
         }
+        Err(ValidationError(format!(
+            "permits must be 1 to limit, and limit must be 1 to {max}; got {count} of {limit}"
+        )))
     }
 
     /// The number of permits requested.

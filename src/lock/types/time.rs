@@ -41,10 +41,10 @@ pub fn ms(duration: Duration) -> u64 {
 }
 
 /// Checks the bounds of a duration.
-fn within<T: TryFrom<u64>>(what: &str, min: u64, max: u64, ms: u64) -> Result<T, ValidationError> {
+fn within<T: TryFrom<u64>>(field: &str, min: u64, max: u64, ms: u64) -> Result<T, ValidationError> {
     match T::try_from(ms) {
-        Ok(known) if (min..=max).contains(&ms) => Ok(known),
-        _ => Err(ValidationError(format!("{what} must be {min} to {max} milliseconds, got {ms}"))),
+        Ok(value) if (min..=max).contains(&ms) => Ok(value),
+        _ => Err(ValidationError(format!("{field} must be {min} to {max} milliseconds, got {ms}"))),
     }
 }
 
@@ -112,16 +112,17 @@ impl Wait {
     /// seconds.
     pub fn new(ms: u64) -> Result<Self, ValidationError> {
         let ms: u64 = within("wait_ms", 0, limits::LONG_WAIT_MS_MAX, ms)?;
-        let seconds = ms.saturating_sub(limits::WAIT_MS_MAX).div_ceil(1000);
-        let units = ms.min(limits::WAIT_MS_MAX).saturating_add(seconds);
+
+        let extra_seconds = ms.saturating_sub(limits::WAIT_MS_MAX).div_ceil(1000);
+        let units = ms.min(limits::WAIT_MS_MAX).saturating_add(extra_seconds);
         Ok(Self(u32::try_from(units).unwrap_or(u32::MAX)))
     }
 
     /// The duration in milliseconds.
     pub fn ms(self) -> u64 {
         let units = u64::from(self.0);
-        let seconds = units.saturating_sub(limits::WAIT_MS_MAX);
-        units.min(limits::WAIT_MS_MAX).saturating_add(seconds.saturating_mul(1000))
+        let extra_seconds = units.saturating_sub(limits::WAIT_MS_MAX);
+        units.min(limits::WAIT_MS_MAX).saturating_add(extra_seconds.saturating_mul(1000))
     }
 }
 

@@ -51,6 +51,7 @@ impl Mutation {
             (Self::Write { payload, ttl }, Some(_)) => {
                 TxnEffect::Write { payload: payload.as_ref(), ttl: *ttl }
             }
+            // The payload identifies the holder, so a put of the same one continues the grant.
             (Self::Put(put), Some(payload)) if put.payload == *payload => {
                 TxnEffect::Write { payload: None, ttl: put.ttl }
             }

@@ -39,9 +39,9 @@ impl Metadata {
     }
 
     /// Returns a copy with one entry added or replaced.
-    pub fn with(&self, key: &str, text: &str) -> Result<Self, ValidationError> {
+    pub fn with(&self, key: &str, value: &str) -> Result<Self, ValidationError> {
         let mut entries = BTreeMap::from(self.clone());
-        entries.insert(key.into(), text.into());
+        entries.insert(key.into(), value.into());
         entries.try_into()
     }
 }
@@ -66,6 +66,8 @@ struct MetadataPacker {
 impl MetadataPacker {
     fn push(&mut self, text: &str) {
         self.bytes = self.bytes.saturating_add(text.len());
+
+        // Beyond the limit, `finish` reports the error. Within it, every length is a valid `char`.
         if self.bytes <= METADATA_BYTES_MAX
             && let Some(length) = u32::try_from(text.len()).ok().and_then(char::from_u32)
         {
@@ -82,7 +84,11 @@ impl MetadataPacker {
                 "metadata must be at most {METADATA_BYTES_MAX} bytes long, got {bytes}"
             )));
         }
-        Ok(Metadata((!packed.is_empty()).then(|| packed.into())))
+
+        if packed.is_empty() {
+            return Ok(Metadata(None));
+        }
+        Ok(Metadata(Some(packed.into())))
     }
 }
 
@@ -91,7 +97,10 @@ impl TryFrom<BTreeMap<String, String>> for Metadata {
 
     fn try_from(map: BTreeMap<String, String>) -> Result<Self, ValidationError> {
         let mut packer = MetadataPacker::default();
-        map.iter().flat_map(|(key, value)| [key, value]).for_each(|text| packer.push(text));
+        for (key, value) in &map {
+            packer.push(key);
+            packer.push(value);
+        }
         packer.finish()
     }
 }
@@ -116,6 +125,7 @@ impl<'de> Visitor<'de> for MetadataPacker {
             map.next_value_seed(NextText(&mut self))?;
         }
         let metadata = self.finish().map_err(A::Error::custom)?;
+
         // Nodes write the keys in order, but other sources need not.
         if metadata.entries().is_sorted_by(|(first, _), (second, _)| first < second) {
             return Ok(metadata);
@@ -159,7 +169,9 @@ impl From<Metadata> for BTreeMap<String, String> {
 impl Serialize for Metadata {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(Some(self.entries().count()))?;
-        self.entries().try_for_each(|(key, value)| map.serialize_entry(key, value))?;
+        for (key, value) in self.entries() {
+            map.serialize_entry(key, value)?;
+        }
         map.end()
     }
 }
@@ -200,7 +212,8 @@ mod tests {
             let entries = MapDeserializer::<_, value::Error>::new(entries.iter().copied());
             Metadata::deserialize(entries)
         };
-        let expected = Metadata::default().with("a", "2").and_then(|it| it.with("b", "")).ok();
+        let expected =
+            Metadata::default().with("a", "2").and_then(|metadata| metadata.with("b", "")).ok();
         assert_eq!(decode(&[("a", "2"), ("b", "")]).ok(), expected);
         assert_eq!(decode(&[("b", ""), ("a", "2")]).ok(), expected);
         assert_eq!(decode(&[("a", "1"), ("a", "2"), ("b", "")]).ok(), expected);
@@ -212,7 +225,10 @@ mod tests {
     fn limit_counts_only_keys_and_values() {
         let of_length = |bytes| Metadata::default().with("", &"x".repeat(bytes));
         let largest = of_length(METADATA_BYTES_MAX).expect("at the limit");
-        assert_eq!(largest.entries().map(|(_, it)| it.len()).sum::<usize>(), METADATA_BYTES_MAX);
+        assert_eq!(
+            largest.entries().map(|(_, value)| value.len()).sum::<usize>(),
+            METADATA_BYTES_MAX
+        );
         assert!(of_length(METADATA_BYTES_MAX + 1).is_err());
     }
 }
