@@ -74,22 +74,23 @@ impl<C: Chunk> ChunkedLog<C> {
         (self.first..).zip(&self.kept)
     }
 
-    /// Appends an item, starting a new chunk if the last one has `size` items. Returns the chunk
-    /// number and the offset of the item.
+    /// Appends an item, starting a new chunk if the last one has `chunk_size` items. Returns the
+    /// chunk number and the offset of the item.
     pub(crate) fn push(
         &mut self,
         item: C::Item,
-        size: usize,
+        chunk_size: usize,
         row_key: impl Fn(u64) -> RowKey,
         dirty: &mut DirtyRows,
     ) -> (u64, u8) {
-        let fresh = self.kept.back().is_none_or(|chunk| chunk.len() >= size);
-        if fresh {
+        let is_new_chunk = self.kept.back().is_none_or(|chunk| chunk.len() >= chunk_size);
+        if is_new_chunk {
             if self.kept.is_empty() {
                 self.first = 0;
             }
-            self.kept.push_back(C::with_capacity(size));
+            self.kept.push_back(C::with_capacity(chunk_size));
         }
+
         let number = self.first.saturating_add(count(self.kept.len()).saturating_sub(1));
         let mut offset = 0;
         if let Some(chunk) = self.kept.back_mut() {
@@ -97,7 +98,8 @@ impl<C: Chunk> ChunkedLog<C> {
             chunk.push(item);
             self.len = self.len.saturating_add(1);
         }
-        if fresh {
+
+        if is_new_chunk {
             dirty.created(row_key(number));
         } else {
             dirty.changed(row_key(number));
@@ -125,10 +127,11 @@ impl<C: Chunk> ChunkedLog<C> {
         let mut log = Self { first, ..Self::default() };
         let mut expected = first;
         for (number, chunk) in rows {
-            if number != expected || number > NUMBER_MAX || !(1..=ITEMS_MAX).contains(&chunk.len())
-            {
+            let has_valid_len = (1..=ITEMS_MAX).contains(&chunk.len());
+            if number != expected || number > NUMBER_MAX || !has_valid_len {
                 return Err(number);
             }
+
             expected = number.saturating_add(1);
             log.len = log.len.saturating_add(chunk.len());
             log.kept.push_back(chunk);

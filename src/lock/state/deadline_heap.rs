@@ -16,7 +16,7 @@ const BRANCHES: usize = 4;
 pub(crate) struct DeadlineHeap {
     entries: BlockVec<(LeaseTime, SlotId)>,
     /// Maps each slot to the index of its entry, or to `NO_SLOT`.
-    numbers: BlockVec<SlotId>,
+    positions: BlockVec<SlotId>,
 }
 
 impl DeadlineHeap {
@@ -28,13 +28,13 @@ impl DeadlineHeap {
         self.entries.get(0).copied()
     }
 
-    fn number(&self, slot_id: SlotId) -> Option<usize> {
-        let number = self.numbers.get(index(slot_id)).copied().filter(|it| *it != NO_SLOT)?;
-        Some(index(number))
+    fn position(&self, slot_id: SlotId) -> Option<usize> {
+        let position = *self.positions.get(index(slot_id))?;
+        if position == NO_SLOT { None } else { Some(index(position)) }
     }
 
     pub(crate) fn get(&self, slot_id: SlotId) -> Option<LeaseTime> {
-        self.entries.get(self.number(slot_id)?).map(|(deadline, _)| *deadline)
+        self.entries.get(self.position(slot_id)?).map(|(deadline, _)| *deadline)
     }
 
     /// Sets, changes or removes the deadline of a slot. `earlier` orders two slots with equal
@@ -45,73 +45,89 @@ impl DeadlineHeap {
         deadline: Option<LeaseTime>,
         earlier: impl Fn(SlotId, SlotId) -> bool,
     ) {
-        let number = match (self.number(slot_id), deadline) {
+        let position = match (self.position(slot_id), deadline) {
             (None, None) => return,
             (None, Some(deadline)) => {
-                self.numbers.extend_to(index(slot_id), &NO_SLOT);
+                self.positions.extend_to(index(slot_id), &NO_SLOT);
                 self.entries.push((deadline, slot_id));
                 self.entries.len().saturating_sub(1)
             }
-            (Some(number), Some(deadline)) => {
-                match self.entries.get_mut(number) {
+            (Some(position), Some(deadline)) => {
+                match self.entries.get_mut(position) {
                     Some(entry) if entry.0 != deadline => entry.0 = deadline,
+                    // The deadline is unchanged, so the entry is already in order.
                     Some(_) | None => return,
                 }
-                number
+                position
             }
-            (Some(number), None) => {
-                self.numbers.set(index(slot_id), NO_SLOT);
-                self.entries.swap_remove(number);
-                number
+            (Some(position), None) => {
+                self.positions.set(index(slot_id), NO_SLOT);
+                // The last entry fills the gap, and is sorted below.
+                self.entries.swap_remove(position);
+                position
             }
         };
-        if self.sift_up(number, &earlier) == number {
-            self.sift_down(number, &earlier);
+
+        // An entry that has moved up is already before its children.
+        if self.sift_up(position, &earlier) == position {
+            self.sift_down(position, &earlier);
         }
     }
 
-    fn put(&mut self, number: usize, entry: (LeaseTime, SlotId)) {
-        self.entries.set(number, entry);
-        self.numbers.set(index(entry.1), SlotId::try_from(number).unwrap_or(NO_SLOT));
+    /// Stores an entry, and records its position for its slot.
+    fn put(&mut self, position: usize, entry: (LeaseTime, SlotId)) {
+        self.entries.set(position, entry);
+        self.positions.set(index(entry.1), SlotId::try_from(position).unwrap_or(NO_SLOT));
     }
 
     /// Moves an entry up past all later ones. Returns its new index.
-    fn sift_up(&mut self, mut number: usize, earlier: &impl Fn(SlotId, SlotId) -> bool) -> usize {
-        let Some(entry) = self.entries.get(number).copied() else { return number };
-        while let Some(above) = number.checked_sub(1).map(|it| it / BRANCHES) {
-            let Some(parent) = self.entries.get(above).copied() else { break };
+    fn sift_up(&mut self, mut position: usize, earlier: &impl Fn(SlotId, SlotId) -> bool) -> usize {
+        // If the last entry was removed, nothing has filled its position.
+        let Some(entry) = self.entries.get(position).copied() else { return position };
+
+        while let Some(previous) = position.checked_sub(1) {
+            let parent_position = previous / BRANCHES;
+            let Some(parent) = self.entries.get(parent_position).copied() else { break };
             if !is_before(entry, parent, earlier) {
                 break;
             }
-            self.put(number, parent);
-            number = above;
+            self.put(position, parent);
+            position = parent_position;
         }
-        self.put(number, entry);
-        number
+
+        // Even an entry that has not moved may be new here, so its position must be recorded.
+        self.put(position, entry);
+        position
     }
 
     /// Moves an entry down past all earlier ones.
-    fn sift_down(&mut self, mut number: usize, earlier: &impl Fn(SlotId, SlotId) -> bool) {
-        let Some(entry) = self.entries.get(number).copied() else { return };
-        let mut moved = false;
+    fn sift_down(&mut self, mut position: usize, earlier: &impl Fn(SlotId, SlotId) -> bool) {
+        // If the last entry was removed, nothing has filled its position.
+        let Some(entry) = self.entries.get(position).copied() else { return };
+
+        let mut has_moved = false;
         loop {
-            let first = number.saturating_mul(BRANCHES).saturating_add(1);
-            let mut best: Option<(usize, (LeaseTime, SlotId))> = None;
-            for number in first..first.saturating_add(BRANCHES) {
-                let Some(child) = self.entries.get(number).copied() else { break };
-                if best.is_none_or(|(_, best)| is_before(child, best, earlier)) {
-                    best = Some((number, child));
+            let first_child = position.saturating_mul(BRANCHES).saturating_add(1);
+            let mut earliest: Option<(usize, (LeaseTime, SlotId))> = None;
+            for child_position in first_child..first_child.saturating_add(BRANCHES) {
+                let Some(child) = self.entries.get(child_position).copied() else { break };
+                if earliest.is_none_or(|(_, earliest)| is_before(child, earliest, earlier)) {
+                    earliest = Some((child_position, child));
                 }
             }
-            let Some((child, below)) = best.filter(|(_, it)| is_before(*it, entry, earlier)) else {
+
+            // The entry is in order once it has no children, or precedes all of them.
+            let Some((child_position, child)) = earliest else { break };
+            if !is_before(child, entry, earlier) {
                 break;
-            };
-            self.put(number, below);
-            number = child;
-            moved = true;
+            }
+            self.put(position, child);
+            position = child_position;
+            has_moved = true;
         }
-        if moved {
-            self.put(number, entry);
+
+        if has_moved {
+            self.put(position, entry);
         }
     }
 }

@@ -71,10 +71,10 @@ impl Deadlines {
     }
 
     /// Adds a deadline other than that of a lease.
-    pub(crate) fn add(&mut self, deadline: LeaseTime, due: DeadlineKind) {
-        match due {
+    pub(crate) fn add(&mut self, deadline: LeaseTime, kind: DeadlineKind) {
+        match kind {
             DeadlineKind::Build(name) => self.builds.insert((deadline, name)),
-            due => self.others.insert((deadline, due)),
+            kind => self.others.insert((deadline, kind)),
         };
     }
 
@@ -89,10 +89,10 @@ impl Deadlines {
     }
 
     /// Removes a deadline other than that of a lease.
-    pub(crate) fn remove(&mut self, deadline: LeaseTime, due: DeadlineKind) {
-        match due {
+    pub(crate) fn remove(&mut self, deadline: LeaseTime, kind: DeadlineKind) {
+        match kind {
             DeadlineKind::Build(name) => self.builds.remove(&(deadline, name)),
-            due => self.others.remove(&(deadline, due)),
+            kind => self.others.remove(&(deadline, kind)),
         };
     }
 
@@ -101,9 +101,9 @@ impl Deadlines {
         &mut self,
         leases: &Leases,
         deadline: LeaseTime,
-        due: &DeadlineKind,
+        kind: &DeadlineKind,
     ) {
-        match due {
+        match kind {
             DeadlineKind::Lease(lease_id) => {
                 if let Some(slot_id) = leases.find(*lease_id) {
                     self.forget(leases, slot_id);
@@ -114,7 +114,7 @@ impl Deadlines {
             | DeadlineKind::Lock(_)
             | DeadlineKind::Build(_)
             | DeadlineKind::Tick(_) => {
-                self.remove(deadline, due.clone());
+                self.remove(deadline, kind.clone());
             }
         }
     }
@@ -128,29 +128,35 @@ impl Deadlines {
         earlier(earlier(lease, other), build)
     }
 
+    /// Returns the earliest deadline with its object.
     pub(crate) fn first(&self, leases: &Leases) -> Option<(LeaseTime, DeadlineKind)> {
-        let lease = self
-            .leases
-            .first()
-            .and_then(|(deadline, it)| Some((deadline, DeadlineKind::Lease(leases.id_at(it)?))));
-        let is_before = |one: LeaseTime, other: Option<&(LeaseTime, DeadlineKind)>| {
-            other.is_none_or(|(other, _)| one < *other)
-        };
-        let other = self.others.first().filter(|(other, _)| is_before(*other, lease.as_ref()));
-        let first = other.or(lease.as_ref());
-        match self.builds.first() {
-            Some((until, name)) if is_before(*until, first) => {
-                Some((*until, DeadlineKind::Build(name.clone())))
-            }
-            Some(_) | None => first.cloned(),
+        let mut lease_entry = None;
+        if let Some((deadline, slot_id)) = self.leases.first()
+            && let Some(lease_id) = leases.id_at(slot_id)
+        {
+            lease_entry = Some((deadline, DeadlineKind::Lease(lease_id)));
         }
+
+        // On equal deadlines, a lease comes first and a build number last.
+        let mut first = lease_entry.as_ref();
+        if let Some(other) = self.others.first()
+            && first.is_none_or(|(deadline, _)| other.0 < *deadline)
+        {
+            first = Some(other);
+        }
+        if let Some((kept_until, name)) = self.builds.first()
+            && first.is_none_or(|(deadline, _)| kept_until < deadline)
+        {
+            return Some((*kept_until, DeadlineKind::Build(name.clone())));
+        }
+        first.cloned()
     }
 
     /// Whether the index has this entry. Does not cover leases.
-    pub(crate) fn contains(&self, deadline: LeaseTime, due: DeadlineKind) -> bool {
-        match due {
+    pub(crate) fn contains(&self, deadline: LeaseTime, kind: DeadlineKind) -> bool {
+        match kind {
             DeadlineKind::Build(name) => self.builds.contains(&(deadline, name)),
-            due => self.others.contains(&(deadline, due)),
+            kind => self.others.contains(&(deadline, kind)),
         }
     }
 

@@ -51,9 +51,10 @@ pub(crate) type TombstoneLog = ChunkedLog<TombstoneChunk>;
 
 impl TombstoneLog {
     /// Returns the end of the retention time of the oldest chunk.
-    fn kept_until(&self, kept_ms: u64) -> Option<LeaseTime> {
-        let newest = self.kept.front().and_then(|chunk| chunk.iter().next_back());
-        newest.map(|tombstone| tombstone.ended_at().plus_ms(kept_ms))
+    fn kept_until(&self, retention_ms: u64) -> Option<LeaseTime> {
+        // A chunk is evicted as a whole, so its newest tombstone decides.
+        let newest = self.kept.front()?.iter().next_back()?;
+        Some(newest.ended_at().plus_ms(retention_ms))
     }
 
     fn at(&self, pos: TombstonePos) -> Option<TombstoneRef<'_>> {
@@ -189,23 +190,31 @@ impl DedupTable {
         dirty: &mut DirtyRows,
     ) {
         let kind = if tombstone.request_id.is_some() { LogKind::Answers } else { LogKind::Recent };
+
+        // Only tombstones without a request id may be evicted early: no retry depends on them.
         while kind == LogKind::Recent
             && self.recent.len >= limits.tombstones_without_request_id_max.max(1)
         {
             self.evict_chunk(kind, dirty);
         }
+
+        // If the request id belongs to a session, the tombstone now takes it over.
         if let Some(request_id) = tombstone.request_id {
             self.session_requests.remove(&request_id);
         }
-        let row_key = |chunk| kind.row_key(chunk);
+
         let log = self.log_mut(kind);
-        let (chunk, offset) = log.push(tombstone, limits.tombstones_per_chunk, row_key, dirty);
+        let (chunk, offset) =
+            log.push(tombstone, limits.tombstones_per_chunk, |chunk| kind.row_key(chunk), dirty);
         self.index_tombstone(TombstonePos::new(kind, chunk, offset));
     }
 
     /// Adds a tombstone that is in its log to the indexes.
     pub(crate) fn index_tombstone(&mut self, pos: TombstonePos) {
-        let Some(tombstone) = self.log(pos.kind()).at(pos) else { return };
+        let tombstone = self.log(pos.kind()).at(pos);
+        debug_assert!(tombstone.is_some(), "a tombstone must be in its log before it is indexed");
+        let Some(tombstone) = tombstone else { return };
+
         match tombstone.effect() {
             RequestEffect::Created(subject) => self.ended.insert(subject, pos),
             RequestEffect::HolderResult(request_id) => {
@@ -219,9 +228,12 @@ impl DedupTable {
 
     /// Returns the earliest time at which [`Self::forget`] can evict a chunk.
     pub(crate) fn next_eviction_at(&self, limits: &Limits) -> Option<LeaseTime> {
-        let until = |log: &TombstoneLog| log.kept_until(limits.tombstone_retention_ms);
-        let first = earlier(until(&self.answers), until(&self.recent));
-        first.map(|LeaseTime(until)| LeaseTime(until.saturating_add(1)))
+        let retention_ms = limits.tombstone_retention_ms;
+        let LeaseTime(kept_until) =
+            earlier(self.answers.kept_until(retention_ms), self.recent.kept_until(retention_ms))?;
+
+        // A chunk is still retained at that very microsecond.
+        Some(LeaseTime(kept_until.saturating_add(1)))
     }
 
     /// Evicts at most `chunks` chunks whose tombstones have all passed their retention time.
@@ -233,21 +245,25 @@ impl DedupTable {
         dirty: &mut DirtyRows,
     ) {
         let mut budget = chunks;
-        let is_old = |log: &TombstoneLog| {
-            log.kept_until(limits.tombstone_retention_ms).is_some_and(|until| until < clock)
-        };
         for kind in [LogKind::Answers, LogKind::Recent] {
-            while budget > 0 && is_old(self.log(kind)) {
+            while budget > 0
+                && let Some(kept_until) = self.log(kind).kept_until(limits.tombstone_retention_ms)
+                && kept_until < clock
+            {
                 self.evict_chunk(kind, dirty);
                 budget = budget.saturating_sub(1);
             }
         }
     }
 
+    /// Removes the oldest chunk of a log, and its tombstones from the indexes.
     fn evict_chunk(&mut self, kind: LogKind, dirty: &mut DirtyRows) {
         let chunk = self.log(kind).first;
         let evicted = self.log_mut(kind).pop(|chunk| kind.row_key(chunk), dirty);
-        for (tombstone, offset) in evicted.iter().flat_map(TombstoneChunk::iter).zip(0..=u8::MAX) {
+        debug_assert!(evicted.is_some(), "an empty log has no chunk to evict");
+        let Some(evicted) = evicted else { return };
+
+        for (tombstone, offset) in evicted.iter().zip(0..=u8::MAX) {
             let pos = TombstonePos::new(kind, chunk, offset);
             match tombstone.effect() {
                 RequestEffect::Created(subject) => self.ended.remove(subject, pos),

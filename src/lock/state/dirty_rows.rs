@@ -45,6 +45,7 @@ impl DirtyRows {
 
     pub(crate) fn deleted(&mut self, key: RowKey) {
         match self.others.entry(key) {
+            // The store has never had this row, so it has nothing to delete.
             Entry::Occupied(mark) if *mark.get() == Origin::Fresh => {
                 mark.remove();
             }
@@ -55,8 +56,8 @@ impl DirtyRows {
     }
 
     pub(crate) fn len(&self) -> usize {
-        let placed = self.locks.len().saturating_add(self.leases.len());
-        placed.saturating_add(self.others.len())
+        let slot_count = self.locks.len().saturating_add(self.leases.len());
+        slot_count.saturating_add(self.others.len())
     }
 
     /// Drains at most `at_most` dirty keys in key order, excluding locks and leases.
@@ -104,8 +105,9 @@ impl<K> Default for DirtySlots<K> {
 impl<K: Ord + Clone> DirtySlots<K> {
     /// Marks a new item. The store may still have the row of an earlier item with the same key.
     pub(crate) fn created(&mut self, slot_id: SlotId, key: &K) {
-        let before = !self.deleted_keys.is_empty() && self.deleted_keys.remove(key);
-        self.mark(slot_id, if before { Origin::Flushed } else { Origin::Fresh }, key);
+        let may_be_stored = !self.deleted_keys.is_empty() && self.deleted_keys.remove(key);
+        let origin = if may_be_stored { Origin::Flushed } else { Origin::Fresh };
+        self.mark(slot_id, origin, key);
     }
 
     pub(crate) fn changed(&mut self, slot_id: SlotId, key: &K) {
@@ -134,26 +136,31 @@ impl<K: Ord + Clone> DirtySlots<K> {
             self.numbers.set(index(mark.slot_id), NO_SLOT);
             taken.push((mark.key, Some(mark.slot_id)));
         }
+
         // There are no more marks than slots, so the count fits.
         let count = SlotId::try_from(count).unwrap_or(NO_SLOT);
         self.first = if self.live.is_empty() { 0 } else { self.first.saturating_add(count) };
+
         while taken.len() < at_most {
             let Some(key) = self.deleted_keys.pop_first() else { break };
             taken.push((key, None));
         }
+
         taken.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
         taken
     }
 
     fn mark(&mut self, slot_id: SlotId, origin: Origin, key: &K) {
-        let at = index(slot_id);
-        self.numbers.extend_to(at, &NO_SLOT);
+        let position = index(slot_id);
+        self.numbers.extend_to(position, &NO_SLOT);
         if self.next() == NO_SLOT {
             self.renumber();
         }
+
         let next = self.next();
-        match self.numbers.get_mut(at) {
+        match self.numbers.get_mut(position) {
             Some(number) if *number == NO_SLOT => *number = next,
+            // The slot is already marked, and its first mark has the right origin.
             Some(_) | None => return,
         }
         self.live.push_back(DirtySlot { slot_id, origin, key: key.clone() });
@@ -173,12 +180,15 @@ impl<K: Ord + Clone> DirtySlots<K> {
         }
     }
 
+    /// Removes the mark of a slot and returns its origin, or `None` if the slot has no mark.
     fn unmark(&mut self, slot_id: SlotId) -> Option<Origin> {
         let number = core::mem::replace(self.numbers.get_mut(index(slot_id))?, NO_SLOT);
-        let at = index(number.checked_sub(self.first)?);
-        let mark = self.live.swap_remove_back(at)?;
+        // For an unmarked slot, `NO_SLOT` yields a position beyond the last mark.
+        let position = index(number.checked_sub(self.first)?);
+        let mark = self.live.swap_remove_back(position)?;
+
         // The last mark moved into the gap and takes over the number.
-        if let Some(moved) = self.live.get(at) {
+        if let Some(moved) = self.live.get(position) {
             self.numbers.set(index(moved.slot_id), number);
         }
         Some(mark.origin)
@@ -217,11 +227,11 @@ mod tests {
             let mut reference = ReferenceModel::default();
             // The slots of existing items. The most recently freed slot is reused first.
             let mut slot_ids: BTreeMap<u8, SlotId> = BTreeMap::new();
-            let mut left: Vec<SlotId> = (0..12).collect();
-            for (key, what) in steps {
-                match (what, slot_ids.get(&key).copied()) {
+            let mut free_slots: Vec<SlotId> = (0..12).collect();
+            for (key, operation) in steps {
+                match (operation, slot_ids.get(&key).copied()) {
                     (0..5, None) => {
-                        let slot_id = left.pop().expect("as many places as keys");
+                        let slot_id = free_slots.pop().expect("as many places as keys");
                         slot_ids.insert(key, slot_id);
                         marks.created(slot_id, &key);
                         reference.0.entry(key).or_insert(Origin::Fresh);
@@ -232,7 +242,7 @@ mod tests {
                     }
                     (3..8, Some(slot_id)) => {
                         slot_ids.remove(&key);
-                        left.push(slot_id);
+                        free_slots.push(slot_id);
                         marks.deleted(slot_id, &key);
                         reference.deleted(key);
                     }

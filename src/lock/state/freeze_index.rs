@@ -29,24 +29,27 @@ struct PrefixFreezes {
 }
 
 /// All names and prefixes that cover a lock, the widest first.
-fn above(lock: &str) -> impl Iterator<Item = &str> {
-    let prefixes = lock.match_indices('/').filter_map(|(at, _)| lock.get(..=at));
-    let itself = Some(lock).filter(|lock| !lock.ends_with('/'));
-    core::iter::once("/").chain(prefixes.filter(|prefix| *prefix != "/")).chain(itself)
+fn covering_names(lock: &str) -> impl Iterator<Item = &str> {
+    let prefixes = lock.match_indices('/').filter_map(|(slash, _)| lock.get(..=slash));
+    // A name that ends in a slash is already the last of its prefixes.
+    let own_name = Some(lock).filter(|lock| !lock.ends_with('/'));
+    core::iter::once("/").chain(prefixes.filter(|prefix| *prefix != "/")).chain(own_name)
 }
 
 /// Returns the exceptions that lie within `covered`, without nested ones. Returns `None` if an
 /// exception cancels the whole freeze.
-fn parts<'a>(covered: &str, except: &'a [LockName]) -> Option<Vec<&'a LockName>> {
-    if except.iter().any(|it| covers(it.as_str(), covered)) {
+fn effective_exceptions<'a>(covered: &str, except: &'a [LockName]) -> Option<Vec<&'a LockName>> {
+    if except.iter().any(|exception| covers(exception.as_str(), covered)) {
         return None;
     }
-    let mut parts: Vec<&LockName> =
-        except.iter().filter(|it| covers(covered, it.as_str())).collect();
+
+    let mut exceptions: Vec<&LockName> =
+        except.iter().filter(|exception| covers(covered, exception.as_str())).collect();
+
     // A prefix sorts before the names that it covers.
-    parts.sort_unstable();
-    parts.dedup_by(|later, earlier| earlier.covers(later));
-    Some(parts)
+    exceptions.sort_unstable();
+    exceptions.dedup_by(|later, earlier| earlier.covers(later));
+    Some(exceptions)
 }
 
 impl FreezeIndex {
@@ -58,46 +61,55 @@ impl FreezeIndex {
         except: &[LockName],
     ) {
         self.len = self.len.saturating_add(1);
-        let (Some(parts), Ok(covered)) = (parts(covered, except), LockName::new(covered)) else {
-            return;
-        };
+
+        // A freeze that its exceptions cancel covers nothing, and is only counted.
+        let Some(exceptions) = effective_exceptions(covered, except) else { return };
+        // `covered` comes from the name of a freeze, so it is a valid name itself.
+        let Ok(covered) = LockName::new(covered) else { return };
+
         self.by_prefix.entry(covered).or_default().frozen.insert(token, lease_id);
-        for part in parts {
-            self.by_prefix.entry(part.clone()).or_default().excepted.insert(token, lease_id);
+        for exception in exceptions {
+            self.by_prefix.entry(exception.clone()).or_default().excepted.insert(token, lease_id);
         }
     }
 
     pub(crate) fn remove(&mut self, token: Token, covered: &str, except: &[LockName]) {
         self.len = self.len.saturating_sub(1);
-        let parts = parts(covered, except).unwrap_or_default();
-        for name in parts.into_iter().map(LockName::as_str).chain([covered]) {
-            let Some(by_prefix) = self.by_prefix.get_mut(name) else { continue };
-            by_prefix.frozen.remove(&token);
-            by_prefix.excepted.remove(&token);
-            if *by_prefix == PrefixFreezes::default() {
+        let exceptions = effective_exceptions(covered, except).unwrap_or_default();
+        for name in exceptions.into_iter().map(LockName::as_str).chain([covered]) {
+            // A freeze that its exceptions cancel has created no entry.
+            let Some(entry) = self.by_prefix.get_mut(name) else { continue };
+            entry.frozen.remove(&token);
+            entry.excepted.remove(&token);
+            if *entry == PrefixFreezes::default() {
                 self.by_prefix.remove(name);
             }
         }
     }
 
-    fn above<'a>(&'a self, lock: &'a LockName) -> impl Iterator<Item = &'a PrefixFreezes> {
-        above(lock.as_str()).filter_map(|name| self.by_prefix.get(name))
+    fn covering_entries<'a>(
+        &'a self,
+        lock: &'a LockName,
+    ) -> impl Iterator<Item = &'a PrefixFreezes> {
+        covering_names(lock.as_str()).filter_map(|name| self.by_prefix.get(name))
     }
 
     /// Returns the *edge* of a lock: its longest prefix, or its own name, that is a key of the
     /// index. Locks with the same edge are covered by the same freezes.
     pub(crate) fn edge(&self, lock: &LockName) -> Option<&LockName> {
-        let edges = above(lock.as_str()).filter_map(|name| self.by_prefix.get_key_value(name));
+        let edges =
+            covering_names(lock.as_str()).filter_map(|name| self.by_prefix.get_key_value(name));
         edges.last().map(|(name, _)| name)
     }
 
     /// Returns the number of freezes that cover a lock.
     pub(crate) fn count(&self, lock: &LockName) -> usize {
-        let add = |(frozen, excepted): (usize, usize), by_prefix: &PrefixFreezes| {
-            let frozen = frozen.saturating_add(by_prefix.frozen.len());
-            (frozen, excepted.saturating_add(by_prefix.excepted.len()))
-        };
-        let (frozen, excepted) = self.above(lock).fold((0, 0), add);
+        let mut frozen = 0_usize;
+        let mut excepted = 0_usize;
+        for entry in self.covering_entries(lock) {
+            frozen = frozen.saturating_add(entry.frozen.len());
+            excepted = excepted.saturating_add(entry.excepted.len());
+        }
         frozen.saturating_sub(excepted)
     }
 
@@ -107,10 +119,11 @@ impl FreezeIndex {
         lock: &'a LockName,
     ) -> impl Iterator<Item = (Token, LeaseId)> + 'a {
         let mut excepted: Vec<Token> =
-            self.above(lock).flat_map(|by_prefix| by_prefix.excepted.keys().copied()).collect();
+            self.covering_entries(lock).flat_map(|entry| entry.excepted.keys().copied()).collect();
         excepted.sort_unstable();
-        self.above(lock)
-            .flat_map(|by_prefix| &by_prefix.frozen)
+
+        self.covering_entries(lock)
+            .flat_map(|entry| &entry.frozen)
             .filter(move |(token, _)| excepted.binary_search(token).is_err())
             .map(|(token, lease_id)| (*token, *lease_id))
     }
@@ -158,7 +171,8 @@ mod tests {
                 }
                 for lock in (0..NAMES.len()).map(name) {
                     let over = freezes.iter().filter(|(covered, _, except)| {
-                        name(*covered).covers(&lock) && !except.iter().any(|it| it.covers(&lock))
+                        name(*covered).covers(&lock)
+                            && !except.iter().any(|exception| exception.covers(&lock))
                     });
                     // Of two that cover one lock, the wider one has the shorter name, or the lower
                     // number.
@@ -167,9 +181,10 @@ mod tests {
                         over.map(|(covered, token, _)| (width(*covered), *token)).collect();
                     over.sort_unstable();
                     let over: Vec<Token> = over.into_iter().map(|(_, token)| token).collect();
-                    let found: Vec<Token> = freeze_index.over(&lock).map(|(token, _)| token).collect();
+                    let actual: Vec<Token> =
+                        freeze_index.over(&lock).map(|(token, _)| token).collect();
                     prop_assert_eq!(freeze_index.count(&lock), over.len());
-                    prop_assert_eq!(found, over);
+                    prop_assert_eq!(actual, over);
                 }
             }
             for (covered, token, except) in freezes {

@@ -38,8 +38,8 @@ fn permits(mode: Mode) -> u32 {
 fn fits_beside(held: Mode, taken: u32, mode: Mode, limit: u32) -> bool {
     match (held, mode) {
         (Mode::Shared, Mode::Shared) => true,
-        (Mode::Permits(_), Mode::Permits(asked)) => {
-            taken.checked_add(asked.count()).is_some_and(|all| all <= limit)
+        (Mode::Permits(_), Mode::Permits(requested)) => {
+            taken.checked_add(requested.count()).is_some_and(|total| total <= limit)
         }
         (Mode::Exclusive | Mode::Shared | Mode::Permits(_), _) => false,
     }
@@ -73,6 +73,7 @@ impl HolderSet {
         let held = match self {
             Self::None => return true,
             Self::One(_, _, held) => Some(held),
+            // All holders have the same kind of mode, so any of them represents the others.
             Self::Many(shared) => shared.members.values().next().map(|(_, held)| held),
         };
         held.is_none_or(|held| fits_beside(*held, self.permits(), mode, limit))
@@ -83,17 +84,18 @@ impl HolderSet {
         if !self.compatible(mode, limit) || self.get(token).is_some() {
             return false;
         }
-        let all = self.permits().saturating_add(permits(mode));
+
+        let total_permits = self.permits().saturating_add(permits(mode));
         match self {
             Self::None => *self = Self::One(token, lease, mode),
-            Self::One(first_token, first, first_mode) => {
-                let first = (*first_token, (*first, *first_mode));
+            Self::One(first_token, first_slot, first_mode) => {
+                let first = (*first_token, (*first_slot, *first_mode));
                 let members = BTreeMap::from([first, (token, (lease, mode))]);
-                *self = Self::Many(Box::new(SharedHolders { members, permits: all }));
+                *self = Self::Many(Box::new(SharedHolders { members, permits: total_permits }));
             }
             Self::Many(shared) => {
                 shared.members.insert(token, (lease, mode));
-                shared.permits = all;
+                shared.permits = total_permits;
             }
         }
         true
@@ -107,8 +109,11 @@ impl HolderSet {
                 if let Some((_, mode)) = shared.members.remove(&token) {
                     shared.permits = shared.permits.saturating_sub(permits(mode));
                 }
-                let last = shared.members.first_key_value();
-                if let (1, Some((token, (lease, mode)))) = (shared.members.len(), last) {
+
+                // A single holder needs no allocation.
+                if shared.members.len() == 1
+                    && let Some((token, (lease, mode))) = shared.members.first_key_value()
+                {
                     *self = Self::One(*token, *lease, *mode);
                 }
             }

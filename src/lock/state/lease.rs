@@ -156,6 +156,7 @@ impl Lease {
     /// Returns when the lease expires, ignoring the deadline of its session.
     pub(crate) fn deadline(&self) -> Option<LeaseTime> {
         match &self.state {
+            // The first lease has the deadline of its group. A background waiter has none.
             LeaseState::Waiting(_) if self.is_member() || self.is_background() => None,
             LeaseState::Waiting(waiting) => earlier(Some(waiting.wait_until), waiting.grace_until),
             LeaseState::Held(held) => {
@@ -231,7 +232,7 @@ impl Lease {
 
     /// Whether it is queued at the position of a take-over.
     pub(crate) fn takes_over(&self) -> bool {
-        matches!(&self.state, LeaseState::Waiting(it) if it.ticket < TICKET_OF_OVERRIDES)
+        matches!(&self.state, LeaseState::Waiting(waiting) if waiting.ticket < TICKET_OF_OVERRIDES)
     }
 
     /// Modifies the options of the lease, starting from the defaults if it has none.
@@ -256,6 +257,7 @@ impl Lease {
     /// Whether it represents a request that needs multiple locks atomically.
     pub(crate) fn is_joint(&self) -> bool {
         match self.membership() {
+            // An any-of request has a count only if it needs more than one lock.
             Some(Membership::First { any_count, .. }) => any_count.is_some() || !self.is_any(),
             Some(Membership::Member { .. }) | None => false,
         }
@@ -309,14 +311,14 @@ impl Lease {
         if let Some(attached) = self.attached() {
             return attached.ttl.map(|ttl| now.plus_ms(ttl.ms()));
         }
+
+        // A renewal restarts the TTL, but the maximum hold time always counts from the grant.
         let granted_at = match &self.state {
             LeaseState::Held(held) => held.granted_at,
             LeaseState::Waiting(_) => now,
         };
-        earlier(
-            own_deadline(self.lifetime, now),
-            self.options().and_then(|it| it.latest_end(granted_at)),
-        )
+        let max_hold_end = self.options().and_then(|options| options.latest_end(granted_at));
+        earlier(own_deadline(self.lifetime, now), max_hold_end)
     }
 
     /// Returns the grant, if a client may be working under it.
@@ -333,7 +335,7 @@ impl Lease {
         level: u16,
     ) -> Option<LeaseTime> {
         let is_lost = end_reason.is_holder_loss() && self.used_grant(level).is_some();
-        is_lost.then(|| now.plus_ms(self.lock_delay.ms()))
+        if is_lost { Some(now.plus_ms(self.lock_delay.ms())) } else { None }
     }
 
     /// Returns the end of the minimum hold, if it still applies after the lease ends for this
@@ -342,8 +344,8 @@ impl Lease {
         let min_hold = self.options()?.min_hold?;
         let held = self.used_grant(level)?;
         let is_voluntary = matches!(end_reason, EndReason::Released | EndReason::SessionClosed);
-        (is_voluntary || end_reason.is_holder_loss())
-            .then(|| held.granted_at.plus_ms(min_hold.ms()))
+        let still_applies = is_voluntary || end_reason.is_holder_loss();
+        if still_applies { Some(held.granted_at.plus_ms(min_hold.ms())) } else { None }
     }
 
     /// Builds the claim for a lease that replaces this one.

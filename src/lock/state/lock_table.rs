@@ -51,8 +51,8 @@ pub struct LatestBuild {
 pub(crate) struct Lock {
     pub(crate) holders: HolderSet,
     pub(crate) queue: Queue,
-    /// The latest token; zero before the first grant. No grant has token zero.
-    newest: Token,
+    /// Zero before the first grant. No grant has token zero.
+    latest_token: Token,
     pub(crate) revision: Revision,
     /// `None` if all fields of [`LockExtras`] are unset.
     extras: Option<Box<LockExtras>>,
@@ -101,7 +101,7 @@ impl Lock {
         static FREE: Lock = Lock {
             holders: HolderSet::None,
             queue: Queue::EMPTY,
-            newest: Token(0),
+            latest_token: Token(0),
             revision: Revision(0),
             extras: None,
         };
@@ -112,13 +112,14 @@ impl Lock {
         self.extras.as_deref().unwrap_or(&NO_EXTRAS)
     }
 
+    /// Modifies the extras, and frees them if they end up unset. [`Self::is_idle`] relies on that.
     pub(crate) fn update_extras<T>(&mut self, change: impl FnOnce(&mut LockExtras) -> T) -> T {
         let extras = self.extras.get_or_insert_default();
-        let changed = change(extras);
+        let result = change(extras);
         if **extras == NO_EXTRAS {
             self.extras = None;
         }
-        changed
+        result
     }
 
     /// The latest build that was granted the lock.
@@ -126,24 +127,25 @@ impl Lock {
         self.extras().builds.as_deref().and_then(|builds| builds.newest)
     }
 
+    /// Modifies the build numbers, and frees them if none is left.
     pub(crate) fn change_builds<T>(&mut self, change: impl FnOnce(&mut LockBuilds) -> T) -> T {
         self.update_extras(|extras| {
             let builds = extras.builds.get_or_insert_default();
-            let changed = change(builds);
+            let result = change(builds);
             if **builds == LockBuilds::default() {
                 extras.builds = None;
             }
-            changed
+            result
         })
     }
 
     /// The latest token of the lock. It never decreases.
     pub(crate) fn last_token(&self) -> Option<Token> {
-        Some(self.newest).filter(|newest| *newest > Token(0))
+        if self.latest_token > Token(0) { Some(self.latest_token) } else { None }
     }
 
     pub(crate) fn record_token(&mut self, token: Option<Token>) {
-        self.newest = self.newest.max(token.unwrap_or_default());
+        self.latest_token = self.latest_token.max(token.unwrap_or_default());
     }
 
     /// Whether the lock has no state and can be removed. A lock with deferred grants is not idle
@@ -165,10 +167,11 @@ impl Lock {
 
     /// The lock's permit limit, if `mode` names a different one.
     pub(crate) fn other_limit(&self, mode: Mode) -> Option<u32> {
-        let Mode::Permits(asked) = mode else { return None };
-        self.permit_limit().filter(|limit| *limit != asked.limit())
+        let Mode::Permits(requested) = mode else { return None };
+        self.permit_limit().filter(|limit| *limit != requested.limit())
     }
 
+    /// Counts a claim with permits. The first such claim sets the permit limit.
     pub(crate) fn join_pool(&mut self, mode: Mode) {
         if let Mode::Permits(permits) = mode {
             self.update_extras(|extras| {
@@ -179,10 +182,13 @@ impl Lock {
         }
     }
 
+    /// Reverses [`Self::join_pool`]. After the last claim, the next one may set another limit.
     pub(crate) fn leave_pool(&mut self, mode: Mode) {
-        if let (Mode::Permits(_), Some(pool)) = (mode, self.extras().pool) {
+        if let Mode::Permits(_) = mode
+            && let Some(pool) = self.extras().pool
+        {
             let claims = pool.claims.saturating_sub(1);
-            let pool = (claims > 0).then_some(PermitPool { claims, ..pool });
+            let pool = if claims > 0 { Some(PermitPool { claims, ..pool }) } else { None };
             self.update_extras(|extras| extras.pool = pool);
         }
     }
@@ -201,7 +207,7 @@ pub(crate) struct LockLookup {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LockTable {
     slot_ids: BTreeMap<LockName, SlotId>,
-    kept: Slab<Lock>,
+    slab: Slab<Lock>,
     /// The number of entries that are freezes. It is usually zero, which lets requests skip the
     /// freeze check.
     pub(crate) freezes: usize,
@@ -209,7 +215,7 @@ pub(crate) struct LockTable {
 
 impl LockTable {
     pub(crate) fn len(&self) -> usize {
-        self.kept.len()
+        self.slab.len()
     }
 
     pub(crate) fn find(&self, name: &LockName) -> Option<SlotId> {
@@ -217,11 +223,11 @@ impl LockTable {
     }
 
     pub(crate) fn at(&self, slot_id: SlotId) -> Option<&Lock> {
-        self.kept.get(slot_id)
+        self.slab.get(slot_id)
     }
 
     pub(crate) fn at_mut(&mut self, slot_id: SlotId) -> Option<&mut Lock> {
-        self.kept.get_mut(slot_id)
+        self.slab.get_mut(slot_id)
     }
 
     pub(crate) fn get(&self, name: &LockName) -> Option<&Lock> {
@@ -235,12 +241,12 @@ impl LockTable {
     /// Finds the lock with this name, or inserts it.
     pub(crate) fn find_or_insert(&mut self, name: &LockName) -> LockLookup {
         match self.slot_ids.entry(name.clone()) {
-            Entry::Occupied(known) => {
-                LockLookup { name: known.key().clone(), lock: *known.get(), is_new: false }
+            Entry::Occupied(entry) => {
+                LockLookup { name: entry.key().clone(), lock: *entry.get(), is_new: false }
             }
-            Entry::Vacant(free) => {
-                let lock = self.kept.insert(Lock::default());
-                free.insert(lock);
+            Entry::Vacant(entry) => {
+                let lock = self.slab.insert(Lock::default());
+                entry.insert(lock);
                 self.freezes = self.freezes.saturating_add(usize::from(name.frozen().is_some()));
                 LockLookup { name: name.clone(), lock, is_new: true }
             }
@@ -249,7 +255,8 @@ impl LockTable {
 
     pub(crate) fn remove(&mut self, name: &LockName) {
         if let Some(slot_id) = self.slot_ids.remove(name) {
-            self.kept.remove(slot_id);
+            let removed = self.slab.remove(slot_id);
+            debug_assert!(removed.is_some(), "every name must refer to an occupied slot");
             self.freezes = self.freezes.saturating_sub(usize::from(name.frozen().is_some()));
         }
     }
@@ -262,8 +269,8 @@ impl LockTable {
         at_most: usize,
     ) -> (impl Iterator<Item = &Lock>, Option<SlotId>) {
         let end = from.saturating_add(SlotId::try_from(at_most.max(1)).unwrap_or(NO_SLOT));
-        let next = (end < self.kept.end()).then_some(end);
-        let slot_ids = from..end.min(self.kept.end());
+        let next = (end < self.slab.end()).then_some(end);
+        let slot_ids = from..end.min(self.slab.end());
         (slot_ids.filter_map(|slot_id| self.at(slot_id)), next)
     }
 

@@ -37,13 +37,27 @@ pub(crate) enum Rank {
     Of(Priority),
 }
 
+impl Rank {
+    /// Returns the high bits of the rank's tickets.
+    fn number(self) -> u64 {
+        match self {
+            Self::Overrides => 0,
+            Self::UnderFreeze => 1,
+            Self::Of(priority) => u64::from(PRIORITY_MAX.saturating_sub(priority.number()))
+                .saturating_add(FIRST_OF_PRIORITIES),
+        }
+    }
+}
+
 /// The number of the rank of the highest priority.
 const FIRST_OF_PRIORITIES: u64 = 2;
 
-/// Whether a waiter with the ticket `own` may inherit the ticket `left` of a superseded build. The
+/// Whether a waiter with the ticket `own` may inherit the ticket of a superseded build. The
 /// ranks that bypass freezes are reserved for such requests.
-pub(crate) fn may_inherit(own: u64, left: u64) -> bool {
-    left >> RANK_BITS >= (own >> RANK_BITS).min(FIRST_OF_PRIORITIES)
+pub(crate) fn may_inherit(own: u64, superseded: u64) -> bool {
+    // Lower ranks are served first.
+    let best_allowed_rank = (own >> RANK_BITS).min(FIRST_OF_PRIORITIES);
+    superseded >> RANK_BITS >= best_allowed_rank
 }
 
 /// The wait queue of one lock in the state machine: higher priorities first, and in arrival order
@@ -51,7 +65,7 @@ pub(crate) fn may_inherit(own: u64, left: u64) -> bool {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Queue {
     /// `None` if the queue is empty, which is the common case.
-    line: Option<Box<Waiters>>,
+    waiters: Option<Box<Waiters>>,
 }
 
 /// The storage of a lock's non-empty wait queue in the state machine. Waiters are kept in blocks,
@@ -68,35 +82,34 @@ struct Waiters {
 type Block = BTreeMap<u64, LeaseId>;
 
 impl Queue {
-    pub(crate) const EMPTY: Self = Self { line: None };
+    pub(crate) const EMPTY: Self = Self { waiters: None };
 
     fn blocks(&self) -> impl Iterator<Item = &Block> {
-        self.line.iter().flat_map(|line| line.blocks.values())
+        self.waiters.iter().flat_map(|waiters| waiters.blocks.values())
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.line.as_ref().map_or(0, |line| line.len)
+        self.waiters.as_ref().map_or(0, |waiters| waiters.len)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.line.is_none()
+        self.waiters.is_none()
     }
 
     /// Whether no block is empty or out of order, and the length is right.
     pub(crate) fn is_consistent(&self) -> bool {
-        let Some(line) = &self.line else { return true };
-        let ends = line.blocks.iter().map(|(first, block)| {
-            let is_within = block.first_key_value().is_some_and(|(ticket, _)| ticket >= first);
-            (is_within, block.last_key_value().map(|(ticket, _)| *ticket))
-        });
-        let is_ordered = ends
-            .clone()
-            .zip(line.blocks.keys().skip(1))
-            .all(|((_, last), next)| last < Some(*next));
-        line.len > 0
-            && line.len == line.blocks.values().map(BTreeMap::len).sum::<usize>()
-            && is_ordered
-            && ends.clone().all(|(is_within, _)| is_within)
+        let Some(waiters) = &self.waiters else { return true };
+
+        let mut previous_ticket = None;
+        for (lower_bound, block) in &waiters.blocks {
+            let Some((first_ticket, _)) = block.first_key_value() else { return false };
+            if first_ticket < lower_bound || previous_ticket >= Some(lower_bound) {
+                return false;
+            }
+            previous_ticket = block.keys().next_back();
+        }
+
+        waiters.len > 0 && waiters.len == waiters.blocks.values().map(BTreeMap::len).sum::<usize>()
     }
 
     pub(crate) fn front(&self) -> Option<LeaseId> {
@@ -106,19 +119,20 @@ impl Queue {
     /// Returns the ticket for a new waiter of this rank. `None` selects the plain FIFO order used
     /// before level 5.
     pub(crate) fn next_ticket(&self, rank: Option<Rank>) -> u64 {
-        let rank = rank.map(|rank| match rank {
-            Rank::Overrides => 0,
-            Rank::UnderFreeze => 1,
-            Rank::Of(priority) => u64::from(PRIORITY_MAX.saturating_sub(priority.number()))
-                .saturating_add(FIRST_OF_PRIORITIES),
-        });
-        let first = rank.map_or(0, |rank| rank << RANK_BITS);
-        let end = rank.map_or(u64::MAX, |rank| rank.saturating_add(1) << RANK_BITS);
-        let blocks = self.line.iter().flat_map(|line| line.blocks.range(..end));
+        let (start, end) = match rank.map(Rank::number) {
+            Some(number) => (number << RANK_BITS, number.saturating_add(1) << RANK_BITS),
+            None => (0, u64::MAX),
+        };
+        let Some(waiters) = &self.waiters else { return start };
+
         // The last of these blocks may contain only later tickets, in which case the previous block
         // has the result.
-        let last = blocks.rev().find_map(|(_, block)| block.range(..end).next_back());
-        last.map_or(0, |(ticket, _)| ticket.saturating_add(1)).max(first)
+        let mut blocks = waiters.blocks.range(..end).rev();
+        match blocks.find_map(|(_, block)| block.range(..end).next_back()) {
+            // If that ticket has an earlier rank, the new waiter is the first of its own.
+            Some((last_ticket, _)) => last_ticket.saturating_add(1).max(start),
+            None => start,
+        }
     }
 
     /// A ticket before those of all waiters. `None` if a waiter from before level 6 has the lowest
@@ -133,56 +147,63 @@ impl Queue {
         if self.get(ticket).is_some() {
             return false;
         }
-        let line = self.line.get_or_insert_default();
-        line.len = line.len.saturating_add(1);
-        match line.blocks.range_mut(..=ticket).next_back() {
+
+        let waiters = self.waiters.get_or_insert_default();
+        waiters.len = waiters.len.saturating_add(1);
+        match waiters.blocks.range_mut(..=ticket).next_back() {
             Some((_, block)) if block.len() < BLOCK_MAX => {
                 block.insert(ticket, lease_id);
             }
-            Some((first, block)) => {
-                // An append starts a new block here, so a queue that only grows has full blocks.
-                let mut rest = block.split_off(&ticket);
-                rest.insert(ticket, lease_id);
-                let first = *first;
-                line.blocks.insert(ticket, rest);
-                line.join(first);
+            Some((lower_bound, block)) => {
+                // Split the full block at the ticket. An append thus starts a new block, so a queue
+                // that only grows has full blocks.
+                let mut new_block = block.split_off(&ticket);
+                new_block.insert(ticket, lease_id);
+                let lower_bound = *lower_bound;
+                waiters.blocks.insert(ticket, new_block);
+                waiters.merge_block(lower_bound);
             }
+            // The queue is empty, or the ticket precedes all blocks.
             None => {
-                line.blocks.insert(ticket, BTreeMap::from([(ticket, lease_id)]));
-                line.join(ticket);
+                waiters.blocks.insert(ticket, BTreeMap::from([(ticket, lease_id)]));
+                waiters.merge_block(ticket);
             }
         }
         true
     }
 
+    /// Removes the waiter with this ticket, if there is one.
     pub(crate) fn remove(&mut self, ticket: u64) {
-        let Some(line) = &mut self.line else { return };
-        let Some((first, block)) = line.blocks.range_mut(..=ticket).next_back() else { return };
+        let Some(waiters) = &mut self.waiters else { return };
+        let Some((lower_bound, block)) = waiters.blocks.range_mut(..=ticket).next_back() else {
+            return;
+        };
         if block.remove(&ticket).is_none() {
             return;
         }
-        line.len = line.len.saturating_sub(1);
-        let first = *first;
+        waiters.len = waiters.len.saturating_sub(1);
+
+        let lower_bound = *lower_bound;
         if block.len() < BLOCK_MIN {
-            line.join(first);
+            waiters.merge_block(lower_bound);
         }
-        if line.len == 0 {
-            self.line = None;
+        if waiters.len == 0 {
+            self.waiters = None;
         }
     }
 
     pub(crate) fn get(&self, ticket: u64) -> Option<LeaseId> {
-        let (_, block) = self.line.as_ref()?.blocks.range(..=ticket).next_back()?;
+        let (_, block) = self.waiters.as_ref()?.blocks.range(..=ticket).next_back()?;
         block.get(&ticket).copied()
     }
 
     /// The position in the queue; 1 for the first waiter.
     pub(crate) fn position(&self, ticket: u64) -> u64 {
-        let Some(line) = &self.line else { return 1 };
-        let mut blocks = line.blocks.range(..=ticket).map(|(_, block)| block);
-        let within = blocks.next_back().map_or(0, |block| block.range(..ticket).count());
-        let before: usize = blocks.map(BTreeMap::len).sum();
-        count(before).saturating_add(count(within)).saturating_add(1)
+        let Some(waiters) = &self.waiters else { return 1 };
+        let mut blocks = waiters.blocks.range(..=ticket).map(|(_, block)| block);
+        let ahead_in_block = blocks.next_back().map_or(0, |block| block.range(..ticket).count());
+        let in_earlier_blocks: usize = blocks.map(BTreeMap::len).sum();
+        count(in_earlier_blocks).saturating_add(count(ahead_in_block)).saturating_add(1)
     }
 
     /// Tickets and waiters in queue order.
@@ -193,23 +214,28 @@ impl Queue {
 
 impl Waiters {
     /// Merges a short block with a neighbour, if both fit into one block.
-    fn join(&mut self, first: u64) {
-        let size =
-            |block: Option<(&u64, &Block)>| block.map(|(first, block)| (*first, block.len()));
-        let own = self.blocks.get(&first).map_or(0, BTreeMap::len);
-        let fits = |it: &(u64, usize)| own.saturating_add(it.1) <= BLOCK_MAX;
-        let before = size(self.blocks.range(..first).next_back()).filter(fits);
-        let after = size(self.blocks.range(first.saturating_add(1)..).next()).filter(fits);
-        let (into, from) = match (before, after) {
-            (Some((before, _)), _) => (before, first),
-            (None, Some((after, _))) => (first, after),
-            (None, None) => {
-                if own == 0 {
-                    self.blocks.remove(&first);
-                }
-                return;
+    fn merge_block(&mut self, lower_bound: u64) {
+        let len = self.blocks.get(&lower_bound).map_or(0, BTreeMap::len);
+        let previous = self.blocks.range(..lower_bound).next_back();
+        let next = self.blocks.range(lower_bound.saturating_add(1)..).next();
+
+        // The later block joins the earlier one, whose lower bound is valid for both.
+        let (into, from) = if let Some((previous_bound, block)) = previous
+            && len.saturating_add(block.len()) <= BLOCK_MAX
+        {
+            (*previous_bound, lower_bound)
+        } else if let Some((next_bound, block)) = next
+            && len.saturating_add(block.len()) <= BLOCK_MAX
+        {
+            (lower_bound, *next_bound)
+        } else {
+            // An empty block must not stay, even if it has no neighbour.
+            if len == 0 {
+                self.blocks.remove(&lower_bound);
             }
+            return;
         };
+
         let mut moved = self.blocks.remove(&from).unwrap_or_default();
         if let Some(block) = self.blocks.get_mut(&into) {
             block.append(&mut moved);
@@ -225,7 +251,11 @@ mod tests {
 
     /// Few tickets that lie close together, and some far apart.
     fn any_ticket() -> impl Strategy<Value = u64> {
-        prop_oneof![3 => 0..1_500_u64, 1 => (0..40_u64).prop_map(|it| it << 40), 1 => Just(u64::MAX)]
+        prop_oneof![
+            3 => 0..1_500_u64,
+            1 => (0..40_u64).prop_map(|number| number << 40),
+            1 => Just(u64::MAX),
+        ]
     }
 
     proptest! {
@@ -236,9 +266,9 @@ mod tests {
             steps in prop::collection::vec((any_ticket(), 0..5_u8, 1..400_u64), 0..60),
         ) {
             let (mut queue, mut ordered) = (Queue::default(), BTreeMap::new());
-            for (ticket, what, size) in steps {
+            for (ticket, operation, size) in steps {
                 for ticket in ticket..ticket.saturating_add(size) {
-                    if what < 3 {
+                    if operation < 3 {
                         let is_new = !ordered.contains_key(&ticket);
                         prop_assert_eq!(queue.insert(ticket, LeaseId(ticket.into())), is_new);
                         ordered.insert(ticket, LeaseId(ticket.into()));
@@ -256,7 +286,7 @@ mod tests {
                 let next = ordered.range(..1 << RANK_BITS).next_back().map_or(0, |(last, _)| last + 1);
                 prop_assert_eq!(queue.next_ticket(Some(Rank::Overrides)), next);
             }
-            let blocks = queue.line.as_ref().map_or(0, |line| line.blocks.len());
+            let blocks = queue.waiters.as_ref().map_or(0, |waiters| waiters.blocks.len());
             prop_assert!(blocks <= 2 + 2 * ordered.len() / BLOCK_MIN, "{} short blocks", blocks);
         }
     }

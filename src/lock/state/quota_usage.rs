@@ -114,7 +114,7 @@ impl Accounts {
         true
     }
 
-    /// Returns the account that was charged.
+    /// Removes the charge of an item. Returns its account, or `None` if it was not charged.
     pub(crate) fn discharge(
         &mut self,
         item: &QuotaItem,
@@ -126,10 +126,12 @@ impl Accounts {
     }
 
     /// Records that the payload of a lease has been replaced.
-    pub(crate) fn resize_payload(&mut self, lease_id: LeaseId, before: usize, after: usize) {
-        let account = self.charged.get(&QuotaItem::Lease(lease_id));
-        if let Some(usage) = account.and_then(|account| self.usage.get_mut(account)) {
-            usage.payload_bytes = usage.payload_bytes.saturating_sub(before).saturating_add(after);
+    pub(crate) fn resize_payload(&mut self, lease_id: LeaseId, old_bytes: usize, new_bytes: usize) {
+        // Not every lease is charged to an account.
+        let Some(account) = self.charged.get(&QuotaItem::Lease(lease_id)) else { return };
+        if let Some(usage) = self.usage.get_mut(account) {
+            usage.payload_bytes =
+                usage.payload_bytes.saturating_sub(old_bytes).saturating_add(new_bytes);
         }
     }
 

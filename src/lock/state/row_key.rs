@@ -84,8 +84,8 @@ impl RowKey {
         })
     }
 
-    pub(crate) fn account_of(counted: &QuotaItem) -> Self {
-        match counted {
+    pub(crate) fn account_of(item: &QuotaItem) -> Self {
+        match item {
             QuotaItem::Lease(lease_id) => Self::LeaseAccount(*lease_id),
             QuotaItem::Session(session_id) => Self::SessionAccount(*session_id),
             QuotaItem::Closed(name) => Self::ClosedAccount(name.clone()),

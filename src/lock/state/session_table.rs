@@ -42,8 +42,8 @@ impl Sessions {
 
     /// Adds a lease to a session. Returns `false` if there is no such session.
     pub(crate) fn join(&mut self, session_id: SessionId, lease_id: LeaseId) -> bool {
-        let opened = self.open.get_mut(&session_id);
-        opened.is_some_and(|opened| opened.leases.insert(lease_id))
+        let Some(opened) = self.open.get_mut(&session_id) else { return false };
+        opened.leases.insert(lease_id)
     }
 
     pub(crate) fn leave(&mut self, session_id: SessionId, lease_id: LeaseId) {

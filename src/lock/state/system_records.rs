@@ -49,17 +49,22 @@ impl SystemRecords {
 
     /// See [`Machine::records_changed_since`](crate::machine::Machine::records_changed_since).
     pub(crate) fn changed_since(&self, seen: Revision) -> Option<impl Iterator<Item = &RecordKey>> {
+        // The changes since then have been evicted, or precede the loading of this state.
+        if seen < self.complete_from {
+            return None;
+        }
+
         // A deletion does not advance the revision, so the reader may have missed changes at `seen`
         // itself.
         let newer = self.changed.iter().rev().take_while(move |(revision, _)| *revision >= seen);
-        (seen >= self.complete_from).then(|| newer.map(|(_, key)| key))
+        Some(newer.map(|(_, key)| key))
     }
 
     fn record_change(&mut self, key: &RecordKey) {
         if self.changed.len() >= RECORD_CHANGES_KEPT
-            && let Some((evicted_item, _)) = self.changed.pop_front()
+            && let Some((evicted_revision, _)) = self.changed.pop_front()
         {
-            self.complete_from = Revision(evicted_item.0.saturating_add(1));
+            self.complete_from = Revision(evicted_revision.0.saturating_add(1));
         }
         self.changed.push_back((self.revision, key.clone()));
     }
@@ -67,11 +72,9 @@ impl SystemRecords {
     /// Deletes the records of a restored state, which describe another cluster, except those under
     /// [`KEPT_RECORDS`] and [`CREDENTIAL_RECORDS`]. Their revisions are not reused.
     pub(crate) fn forget(&mut self, dirty: &mut DirtyRows) {
-        let is_kept = |key: &RecordKey| {
-            [KEPT_RECORDS, CREDENTIAL_RECORDS].iter().any(|kept| key.as_str().starts_with(kept))
-        };
-        let evicted_item: Vec<_> = self.kept.keys().filter(|key| !is_kept(key)).cloned().collect();
-        for key in evicted_item {
+        let obsolete_keys: Vec<_> =
+            self.kept.keys().filter(|key| !survives_restore(key)).cloned().collect();
+        for key in obsolete_keys {
             self.kept.remove(&key);
             self.record_change(&key);
             dirty.deleted(RowKey::Record(key));
@@ -83,19 +86,21 @@ impl SystemRecords {
         &mut self,
         key: &RecordKey,
         value: Option<&RecordValue>,
-        expected: RecordPrecondition,
+        precondition: RecordPrecondition,
         limit: usize,
         dirty: &mut DirtyRows,
     ) -> CommandResult {
-        let known = self.kept.get(key).map(|record| record.revision);
-        let fits = match expected {
+        let current_revision = self.kept.get(key).map(|record| record.revision);
+        let is_met = match precondition {
             RecordPrecondition::Anything => true,
-            RecordPrecondition::Absent => known.is_none(),
-            RecordPrecondition::At(revision) => known == Some(revision),
+            RecordPrecondition::Absent => current_revision.is_none(),
+            RecordPrecondition::At(revision) => current_revision == Some(revision),
         };
-        if !fits {
-            return Err(Rejection::RecordChanged { revision: known });
+        if !is_met {
+            return Err(Rejection::RecordChanged { revision: current_revision });
         }
+
+        // No value means a deletion, which also succeeds if the record does not exist.
         let Some(value) = value else {
             if self.kept.remove(key).is_some() {
                 self.record_change(key);
@@ -103,19 +108,27 @@ impl SystemRecords {
             }
             return Ok(Outcome::RecordPut(None));
         };
-        if known.is_none() && self.kept.len() >= limit {
+
+        // An existing record can be updated even if the store is full.
+        if current_revision.is_none() && self.kept.len() >= limit {
             return Err(Rejection::RecordsFull { limit: count(limit) });
         }
+
         let revision = Revision(self.revision.0.saturating_add(1));
         self.revision = revision;
         self.record_change(key);
         dirty.changed(RowKey::RecordRevision);
-        let row = RowKey::Record(key.clone());
-        match known {
-            Some(_) => dirty.changed(row),
-            None => dirty.created(row),
+
+        let row_key = RowKey::Record(key.clone());
+        match current_revision {
+            Some(_) => dirty.changed(row_key),
+            None => dirty.created(row_key),
         }
         self.kept.insert(key.clone(), Record { value: value.clone(), revision });
         Ok(Outcome::RecordPut(Some(revision)))
     }
+}
+
+fn survives_restore(key: &RecordKey) -> bool {
+    key.as_str().starts_with(KEPT_RECORDS) || key.as_str().starts_with(CREDENTIAL_RECORDS)
 }

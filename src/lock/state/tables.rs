@@ -81,10 +81,15 @@ impl Tables {
         inserted
     }
 
+    /// Adds a lease that is in `leases` to its lock and to the indexes. Returns `false` and changes
+    /// nothing if the lock does not admit it.
     fn join(&mut self, lease_id: LeaseId) -> bool {
-        let Some(slot_id) = self.leases.find(lease_id) else { return false };
+        let slot_id = self.leases.find(lease_id);
+        debug_assert!(slot_id.is_some(), "a lease must be stored before it joins its lock");
+        let Some(slot_id) = slot_id else { return false };
         let Some(lease) = self.leases.at(slot_id) else { return false };
         let Some(lock) = self.locks.at_mut(lease.lock) else { return false };
+
         // After the limit was changed, claims may specify different limits and the holders may
         // exceed it.
         let limit = match (lock.extras().new_limit, lease.mode) {
@@ -92,25 +97,30 @@ impl Tables {
             (None, Mode::Permits(permits)) => permits.limit(),
             (Some(_), _) | (None, Mode::Exclusive | Mode::Shared) => u32::MAX,
         };
+
         let inserted = match &lease.state {
             LeaseState::Waiting(waiting) => lock.queue.insert(waiting.ticket, lease_id),
             LeaseState::Held(held) => match lock.holders.get(held.token) {
                 None => lock.holders.insert(held.token, slot_id, lease.mode, limit),
+                // A token may be in use only by another lease of the same grant.
                 Some(first) => {
-                    let again = self.leases.at(first).is_some_and(|first| first.shares(lease));
-                    if let (true, Some(first_id)) = (again, self.leases.id_at(first)) {
+                    let is_same_grant =
+                        self.leases.at(first).is_some_and(|first| first.shares(lease));
+                    if is_same_grant && let Some(first_id) = self.leases.id_at(first) {
+                        // The lowest id represents the grant, whatever the order of insertion.
                         self.shares.entry(held.token).or_default().insert(first_id.max(lease_id));
                         if lease_id < first_id {
                             lock.holders.replace(held.token, slot_id);
                         }
                     }
-                    again
+                    is_same_grant
                 }
             },
         };
         if !inserted {
             return false;
         }
+
         lock.join_pool(lease.mode);
         if lease.request_id.is_some() {
             self.requests.insert(slot_id, |slot_id| request_id_at(&self.leases, slot_id));
@@ -127,6 +137,7 @@ impl Tables {
             lock.update_extras(|extras| extras.bypassing.insert(ticket));
         }
         self.payload_bytes = self.payload_bytes.saturating_add(lease.payload_bytes());
+
         match &lease.state {
             LeaseState::Waiting(_) => {
                 self.waiting_count = self.waiting_count.saturating_add(1);
@@ -153,12 +164,14 @@ impl Tables {
     pub(crate) fn remove(&mut self, lease_id: LeaseId) -> Option<LeaseEntry> {
         let slot_id = self.leases.find(lease_id)?;
         let lease = self.leases.remove(&lease_id)?;
+
         if let Some(request_id) = lease.request_id() {
             self.requests.remove(request_id, slot_id);
         }
         self.payload_bytes = self.payload_bytes.saturating_sub(lease.payload_bytes());
         if self.locks.freezes > 0
-            && let (Some(covered), Some(token)) = (lease.name.frozen(), lease.token())
+            && let Some(covered) = lease.name.frozen()
+            && let Some(token) = lease.token()
         {
             self.freeze_index.remove(token, covered, lease.except());
         }
@@ -167,6 +180,7 @@ impl Tables {
         {
             holder.remove(lease_id, &lease.name, lease.status(), link.role);
         }
+
         let mut lock = self.locks.at_mut(lease.lock);
         if let Some(lock) = &mut lock {
             lock.leave_pool(lease.mode);
@@ -177,6 +191,7 @@ impl Tables {
                 lock.update_extras(|extras| extras.bypassing.remove(&ticket));
             }
         }
+
         match &lease.state {
             LeaseState::Waiting(waiting) => {
                 self.waiting_count = self.waiting_count.saturating_sub(1);
@@ -189,19 +204,21 @@ impl Tables {
                 }
             }
             LeaseState::Held(held) => {
-                let left = self.shares.get_mut(&held.token);
-                let heir = left
-                    .map(|shares| if shares.remove(&lease_id) { None } else { shares.pop_first() });
-                if self.shares.get(&held.token).is_some_and(BTreeSet::is_empty) {
-                    self.shares.remove(&held.token);
-                }
-                match (lock, heir) {
-                    (Some(lock), None) => lock.holders.remove(held.token),
-                    (Some(lock), Some(Some(heir))) => {
-                        let heir = self.leases.find(heir).unwrap_or(NO_SLOT);
-                        lock.holders.replace(held.token, heir);
+                if let Some(shares) = self.shares.get_mut(&held.token) {
+                    // The grant continues under its other leases. If this lease is not among the
+                    // shares, it was in the holder set, where the next lowest id replaces it.
+                    if !shares.remove(&lease_id)
+                        && let Some(successor) = shares.pop_first()
+                        && let Some(lock) = lock
+                    {
+                        let successor_slot = self.leases.find(successor).unwrap_or(NO_SLOT);
+                        lock.holders.replace(held.token, successor_slot);
                     }
-                    (Some(_), Some(None)) | (None, _) => {}
+                    if shares.is_empty() {
+                        self.shares.remove(&held.token);
+                    }
+                } else if let Some(lock) = lock {
+                    lock.holders.remove(held.token);
                 }
             }
         }
@@ -247,21 +264,20 @@ impl Tables {
     pub(crate) fn needed_by(&self, lease_id: LeaseId) -> usize {
         match self.first_of(lease_id).and_then(|first| first.membership()) {
             Some(Membership::First { any_count: Some(count), .. }) => usize::from(*count),
+            // An any-of request without a count needs one lock, like a single-lock request.
             _ => self.all_of(lease_id).map_or(1, Vec::len),
         }
     }
 
     /// All leases of a waiter's request, if it needs all of multiple locks.
     pub(crate) fn all_of(&self, lease_id: LeaseId) -> Option<&Vec<LeaseId>> {
-        let options = self.leases.get(&lease_id)?.options();
-        if options.is_some_and(|options| options.is_any) { None } else { self.group(lease_id) }
+        let lease = self.leases.get(&lease_id)?;
+        if lease.is_any() { None } else { self.group(lease_id) }
     }
 
     /// Whether the lock is open and clients wait for it.
     pub(crate) fn is_awaited(&self, lock: SlotId) -> bool {
-        let lock = self.locks.at(lock);
-        lock.is_some_and(|lock| {
-            lock.extras().closed_until.is_none() && lock.queue.front().is_some()
-        })
+        let Some(lock) = self.locks.at(lock) else { return false };
+        lock.extras().closed_until.is_none() && lock.queue.front().is_some()
     }
 }

@@ -152,6 +152,7 @@ impl Chunk for TombstoneChunk {
         };
         self.entries.push(PackedTombstone { fingerprint, ended_at, kind });
         self.request_ids.extend(request_id);
+
         if self.entries.len() == self.entries.capacity() {
             // Drop the spare capacity by copying: mimalloc does not shrink a block by less than
             // half.
@@ -167,10 +168,13 @@ impl TryFrom<Vec<Tombstone>> for TombstoneChunk {
         if tombstones.len() > ITEMS_MAX {
             return Err("a chunk has too many tombstones");
         }
+
         let mut chunk = Self::with_capacity(tombstones.len());
         for tombstone in tombstones {
             chunk.push(tombstone);
         }
+
+        // Request ids are found by offset, so a missing one would shift all later ones.
         if !chunk.request_ids.is_empty() && chunk.request_ids.len() != chunk.len() {
             return Err("a chunk mixes tombstones with and without a request ID");
         }

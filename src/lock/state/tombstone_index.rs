@@ -125,14 +125,19 @@ impl TombstoneIndex {
     /// Returns the positions of the tombstones whose hash matches this key, in arbitrary order.
     pub(crate) fn candidates(&self, key: SearchKey) -> impl Iterator<Item = TombstonePos> {
         let (table, hash) = locate(key);
-        let slots =
-            self.tables.get(table).into_iter().flat_map(move |it| it.iter_hash(widened(hash)));
+        let slots = self
+            .tables
+            .get(table)
+            .into_iter()
+            .flat_map(move |table| table.iter_hash(widened(hash)));
         slots.filter(move |slot| slot.hash == hash).map(|slot| slot.tombstone_pos)
     }
 
     pub(crate) fn insert(&mut self, subject: Subject, tombstone_pos: TombstonePos) {
         let (table, hash) = locate(SearchKey::of(subject));
         let Some(table) = self.tables.get_mut(table) else { return };
+
+        // A full table would double by itself, which is often more than it needs.
         if table.len() == table.capacity() {
             rebuild(table);
         }
@@ -143,10 +148,10 @@ impl TombstoneIndex {
     pub(crate) fn remove(&mut self, subject: Subject, tombstone_pos: TombstonePos) {
         let (table, hash) = locate(SearchKey::of(subject));
         let Some(table) = self.tables.get_mut(table) else { return };
-        if let Ok(found) =
+        if let Ok(entry) =
             table.find_entry(widened(hash), |slot| slot.tombstone_pos == tombstone_pos)
         {
-            found.remove();
+            entry.remove();
         }
         if table.len() < table.capacity() / 8 {
             rebuild(table);

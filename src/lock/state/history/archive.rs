@@ -55,7 +55,9 @@ impl Archive {
         for (name, row) in rows {
             archive.locks.insert(name, ArchivedLock { row, in_ring: 0 });
         }
-        ring.for_each(|grant| archive.count_in_ring(grant));
+        for grant in ring {
+            archive.count_in_ring(grant);
+        }
         archive
     }
 
@@ -79,18 +81,24 @@ impl Archive {
         let Some(ArchivedLock { row, in_ring }) = self.locks.get_mut(&grant.name) else {
             return self.admit(grant, token_last, limits, dirty);
         };
+
+        // `count_in_ring` has counted only the grants above `since`.
         if grant.token > row.since {
             *in_ring = in_ring.saturating_sub(1);
         }
+
+        // The ring still has enough newer grants of a busy lock, so this one is dropped. Older ones
+        // go too, because the history of a lock must have no gap.
         let is_busy = *in_ring >= limits.archived_per_lock_max;
-        if is_busy && row.grants.is_empty() {
-            return;
-        }
-        dirty.changed(RowKey::Archive(grant.name.clone()));
         if is_busy {
-            row.grants = Vec::new();
+            if !row.grants.is_empty() {
+                dirty.changed(RowKey::Archive(grant.name.clone()));
+                row.grants = Vec::new();
+            }
             return;
         }
+
+        dirty.changed(RowKey::Archive(grant.name.clone()));
         if row.grants.len() >= limits.archived_per_lock_max.max(1) {
             row.grants.remove(0);
         }
@@ -100,9 +108,11 @@ impl Archive {
     /// Creates the row for a lock, if the archive has capacity or another lock can be evicted.
     fn admit(&mut self, grant: PastGrant, since: Token, limits: &Limits, dirty: &mut DirtyRows) {
         if self.locks.entries().len() >= limits.archived_locks_max {
+            // If the new lock would itself be evicted first, its grant is dropped.
             let Some(evicted) = self.locks.evict_for(&grant.name) else { return };
             dirty.deleted(RowKey::Archive(evicted));
         }
+
         let name = grant.name.clone();
         dirty.created(RowKey::Archive(name.clone()));
         let row = ArchiveRow { since, grants: alloc::vec![grant] };
@@ -125,10 +135,12 @@ impl Archive {
 
     /// Whether the archive is within its limits and each grant is stored under its own lock.
     pub(crate) fn is_consistent(&self, limits: &Limits) -> bool {
-        let is_consistent = |(name, grants): (&LockName, &[PastGrant])| {
+        if self.locks.entries().len() > limits.archived_locks_max {
+            return false;
+        }
+        self.all().all(|(name, grants)| {
             grants.len() <= limits.archived_per_lock_max.max(1)
                 && grants.iter().all(|grant| grant.name == *name)
-        };
-        self.locks.entries().len() <= limits.archived_locks_max && self.all().all(is_consistent)
+        })
     }
 }

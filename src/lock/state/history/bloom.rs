@@ -20,28 +20,34 @@ const PIECES_MAX: usize = 8;
 #[derive(Debug, Clone)]
 pub(crate) struct ChunkFilter {
     bits: [u64; WORDS],
-    lowest: Token,
-    highest: Token,
+    lowest_token: Token,
+    highest_token: Token,
     has_freeze: bool,
 }
 
 impl Default for ChunkFilter {
     fn default() -> Self {
-        Self { bits: [0; WORDS], lowest: Token(u64::MAX), highest: Token(0), has_freeze: false }
+        Self {
+            bits: [0; WORDS],
+            lowest_token: Token(u64::MAX),
+            highest_token: Token(0),
+            has_freeze: false,
+        }
     }
 }
 
 impl ChunkFilter {
     pub(super) fn add(&mut self, grant: &PastGrant) {
-        self.lowest = self.lowest.min(grant.token);
-        self.highest = self.highest.max(grant.token);
+        self.lowest_token = self.lowest_token.min(grant.token);
+        self.highest_token = self.highest_token.max(grant.token);
         self.has_freeze |= grant.name.frozen().is_some();
-        let whole = hash(grant.name.as_str(), |on_prefix| self.set(on_prefix));
-        self.set(whole);
+
+        let name_hash = hash(grant.name.as_str(), |prefix_hash| self.set(prefix_hash));
+        self.set(name_hash);
     }
 
     pub(crate) fn may_have_token(&self, token: Token) -> bool {
-        (self.lowest..=self.highest).contains(&token)
+        (self.lowest_token..=self.highest_token).contains(&token)
     }
 
     pub(crate) fn may_have_name(&self, name: &LockName) -> bool {
@@ -50,7 +56,7 @@ impl ChunkFilter {
 
     pub(crate) fn may_have_prefix(&self, prefix: &str) -> bool {
         let mut has_all = true;
-        hash(prefix, |on_prefix| has_all &= self.has(on_prefix));
+        hash(prefix, |prefix_hash| has_all &= self.has(prefix_hash));
         has_all
     }
 
@@ -78,18 +84,23 @@ fn bit_position(hash: u64) -> (usize, u64) {
 
 /// Hashes a string, and calls `on_prefix` with the hash of each prefix that the filter stores.
 fn hash(text: &str, mut on_prefix: impl FnMut(u64)) -> u64 {
-    let mix = |hash: u64, more: u32| {
-        (hash.rotate_left(29) ^ u64::from(more)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
-    };
+    // The empty prefix reports no hash, so it matches every chunk.
     let Some((first, rest)) = text.as_bytes().split_first() else { return 0 };
     let mut hash = mix(0, u32::from(*first));
     on_prefix(hash);
-    let (pieces, last) = rest.as_chunks::<PIECE_BYTES>();
+
+    let (pieces, remainder) = rest.as_chunks::<PIECE_BYTES>();
     for (number, piece) in pieces.iter().enumerate() {
         hash = mix(hash, u32::from_le_bytes(*piece));
         if number < PIECES_MAX {
             on_prefix(hash);
         }
     }
-    mix(hash, last.iter().fold(1, |word, byte| (word << 8) | u32::from(*byte)))
+
+    // The leading 1 makes the word depend on the length of the remainder.
+    mix(hash, remainder.iter().fold(1, |word, byte| (word << 8) | u32::from(*byte)))
+}
+
+fn mix(hash: u64, word: u32) -> u64 {
+    (hash.rotate_left(29) ^ u64::from(word)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }

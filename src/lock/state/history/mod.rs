@@ -72,8 +72,8 @@ impl PastGrant {
     }
 
     /// Builds the entry for one exception of this freeze.
-    pub(crate) fn exception(&self, open: &LockName) -> Self {
-        let name = open.of_freeze();
+    pub(crate) fn exception(&self, excepted: &LockName) -> Self {
+        let name = excepted.of_freeze();
         Self { name, mode: Mode::Exclusive, metadata: Metadata::default(), ..self.clone() }
     }
 
@@ -93,16 +93,19 @@ impl PastGrant {
         if level >= LEVEL_OF_PAST_OPTIONS
             && let Some(options) = lease.options()
         {
-            let is_over = end.as_ref().is_some_and(|end| end.end_reason == EndReason::Expired)
-                && options.latest_end(held.granted_at).is_some_and(|latest| latest <= now);
-            let build = options.build.map(|build| (BUILD_KEY, build.to_string()));
-            for (key, text) in
-                build.into_iter().chain(is_over.then(|| (MAX_HOLD_KEY, "over".into())))
-            {
-                // If the metadata is full, leave it unchanged.
-                metadata = metadata.with(key, &text).unwrap_or(metadata);
+            // An entry that does not fit into the metadata is omitted.
+            if let Some(build) = options.build {
+                metadata = metadata.with(BUILD_KEY, &build.to_string()).unwrap_or(metadata);
+            }
+
+            let reached_max_hold =
+                end.as_ref().is_some_and(|end| end.end_reason == EndReason::Expired)
+                    && options.latest_end(held.granted_at).is_some_and(|latest| latest <= now);
+            if reached_max_hold {
+                metadata = metadata.with(MAX_HOLD_KEY, "over").unwrap_or(metadata);
             }
         }
+
         Self {
             name: lease.name.clone(),
             token: held.token,
@@ -144,7 +147,7 @@ pub(crate) struct EndedGrants {
     /// In the order of their ends.
     pub(crate) ring: ChunkedLog<Vec<PastGrant>>,
     /// One for each chunk of the ring.
-    digests: VecDeque<ChunkFilter>,
+    filters: VecDeque<ChunkFilter>,
     pub(crate) archive: Archive,
 }
 
@@ -171,16 +174,18 @@ impl EndedGrants {
         archived: BTreeMap<LockName, ArchiveRow>,
     ) -> Result<Self, u64> {
         let ring = ChunkedLog::from_rows(chunks)?;
-        let digest_of = |chunk: &Vec<PastGrant>| {
-            let mut digest = ChunkFilter::default();
+
+        let mut filters = VecDeque::with_capacity(ring.kept.len());
+        for chunk in &ring.kept {
+            let mut filter = ChunkFilter::default();
             for grant in chunk {
-                digest.add(grant);
+                filter.add(grant);
             }
-            digest
-        };
-        let digests = ring.kept.iter().map(digest_of).collect();
+            filters.push_back(filter);
+        }
+
         let archive = Archive::from_rows(archived, ring.kept.iter().flatten());
-        Ok(Self { ring, digests, archive })
+        Ok(Self { ring, filters, archive })
     }
 
     /// Iterates backwards over the chunks before `end`, or over all chunks, with their numbers and
@@ -190,10 +195,15 @@ impl EndedGrants {
         end: Option<u64>,
     ) -> impl Iterator<Item = (u64, &ChunkFilter, &[PastGrant])> {
         let first = self.ring.first;
-        let len = end.and_then(|end| usize::try_from(end.saturating_sub(first)).ok());
-        let chunks = self.digests.iter().zip(&self.ring.kept).enumerate();
-        chunks.take(len.unwrap_or(usize::MAX)).rev().map(move |(offset, (digest, chunk))| {
-            (first.saturating_add(count(offset)), digest, chunk.as_slice())
+        let chunk_count = match end {
+            // If the chunks before `end` have been evicted since the last call, none is left.
+            Some(end) => usize::try_from(end.saturating_sub(first)).unwrap_or(usize::MAX),
+            None => usize::MAX,
+        };
+
+        let chunks = self.filters.iter().zip(&self.ring.kept).enumerate();
+        chunks.take(chunk_count).rev().map(move |(offset, (filter, chunk))| {
+            (first.saturating_add(count(offset)), filter, chunk.as_slice())
         })
     }
 
@@ -204,19 +214,20 @@ impl EndedGrants {
         &self,
         end: Option<u64>,
         at_most: usize,
-        may_have: impl Fn(&ChunkFilter) -> bool,
+        may_match: impl Fn(&ChunkFilter) -> bool,
     ) -> HistoryPart<'_> {
         let mut chunks = Vec::new();
-        let mut checks = 0_usize;
-        for (number, digest, chunk) in self.back_from(end) {
-            if checks >= at_most.max(1) {
+        let mut cost = 0_usize;
+        for (number, filter, chunk) in self.back_from(end) {
+            if cost >= at_most.max(1) {
+                // The cursor is exclusive, and this chunk has not been scanned.
                 return HistoryPart { chunks, next: Some(number.saturating_add(1)) };
             }
-            if may_have(digest) {
+            if may_match(filter) {
                 chunks.push(chunk);
-                checks = checks.saturating_add(chunk.len());
+                cost = cost.saturating_add(chunk.len());
             } else {
-                checks = checks.saturating_add(1);
+                cost = cost.saturating_add(1);
             }
         }
         HistoryPart { chunks, next: None }
@@ -231,24 +242,30 @@ impl EndedGrants {
         limits: &Limits,
         dirty: &mut DirtyRows,
     ) {
-        let Self { ring, digests, archive } = self;
+        let Self { ring, filters, archive } = self;
         while ring.len >= limits.history_max.max(1) {
             let Some(oldest) = ring.pop(RowKey::History, dirty) else { break };
-            digests.pop_front();
+            filters.pop_front();
             if let Some(token_last) = token_last {
-                for old in oldest {
-                    archive.take(old, token_last, limits, dirty);
+                for evicted in oldest {
+                    archive.take(evicted, token_last, limits, dirty);
                 }
             }
         }
+
         archive.count_in_ring(&grant);
         ring.push(grant, limits.tombstones_per_chunk, RowKey::History, dirty);
-        if digests.len() < ring.kept.len() {
-            digests.push_back(ChunkFilter::default());
+
+        // If the push has started a new chunk, that chunk needs a filter.
+        if filters.len() < ring.kept.len() {
+            filters.push_back(ChunkFilter::default());
         }
         let newest = ring.kept.back().and_then(|chunk| chunk.last());
-        if let (Some(digest), Some(grant)) = (digests.back_mut(), newest) {
-            digest.add(grant);
+        debug_assert!(newest.is_some(), "the ring must end with the grant that was just pushed");
+        if let Some(filter) = filters.back_mut()
+            && let Some(grant) = newest
+        {
+            filter.add(grant);
         }
     }
 }

@@ -66,32 +66,39 @@ impl<T> PrefixFairMap<T> {
     }
 
     pub(crate) fn get(&self, name: &LockName) -> Option<&T> {
-        let (found, value) = self.entries.get(self.nearest(name))?;
-        (found == name).then_some(value)
+        let (nearest_name, value) = self.entries.get(self.nearest(name))?;
+        (nearest_name == name).then_some(value)
     }
 
     pub(crate) fn get_mut(&mut self, name: &LockName) -> Option<&mut T> {
         let nearest = self.nearest(name);
-        let (found, value) = self.entries.get_mut(nearest)?;
-        (found == name).then_some(value)
+        let (nearest_name, value) = self.entries.get_mut(nearest)?;
+        (nearest_name == name).then_some(value)
     }
 
     /// Inserts a name that is not in the map yet.
     pub(crate) fn insert(&mut self, name: LockName, value: T) {
-        let mut at = 0;
+        // The only entry of a map needs no fork.
+        let mut index = 0;
         if let Some(bit) = self.branch_bit(&name) {
+            // Descend to the subtree from which the name branches off, and count the name in each
+            // fork on the way.
             let mut branch = self.root();
-            while let Some(fork) = self.fork_of(branch).filter(|fork| fork.bit < bit) {
+            while let Some(fork) = self.fork_of(branch)
+                && fork.bit < bit
+            {
                 let is_high = has_bit(&name, fork.bit);
                 self.set_low_len(branch, fork.low_len.saturating_add(usize::from(!is_high)));
                 branch = branch.side(fork, is_high);
             }
+
+            // A new fork has that subtree on one side, and only the name on the other.
             let is_high = has_bit(&name, bit);
             let low_len = if is_high { branch.len } else { 1 };
             self.forks.insert(branch.fork, Fork { bit, low_len });
-            at = branch.first.saturating_add(if is_high { branch.len } else { 0 });
+            index = branch.first.saturating_add(if is_high { branch.len } else { 0 });
         }
-        self.entries.insert(at, (name, value));
+        self.entries.insert(index, (name, value));
     }
 
     /// Evicts a name to make room for `name`, and returns it. Evicts nothing if the new name would
@@ -100,7 +107,8 @@ impl<T> PrefixFairMap<T> {
     pub(crate) fn evict_for(&mut self, name: &LockName) -> Option<LockName> {
         let mut subtree = self.larger_subtree(name)?;
         while let Some(fork) = self.fork_of(subtree) {
-            subtree = subtree.side(fork, subtree.len.saturating_sub(fork.low_len) > fork.low_len);
+            let high_len = subtree.len.saturating_sub(fork.low_len);
+            subtree = subtree.side(fork, high_len > fork.low_len);
         }
         Some(self.remove(subtree.first))
     }
@@ -110,7 +118,9 @@ impl<T> PrefixFairMap<T> {
     fn larger_subtree(&self, name: &LockName) -> Option<Branch> {
         let bit = self.branch_bit(name)?;
         let mut branch = self.root();
-        while let Some(fork) = self.fork_of(branch).filter(|fork| fork.bit < bit) {
+        while let Some(fork) = self.fork_of(branch)
+            && fork.bit < bit
+        {
             let is_high = has_bit(name, fork.bit);
             let other = branch.side(fork, !is_high);
             branch = branch.side(fork, is_high);
@@ -118,23 +128,27 @@ impl<T> PrefixFairMap<T> {
                 return Some(other);
             }
         }
-        Some(branch).filter(|branch| branch.len > 1)
+
+        // At its own fork, the new name would be alone on its side.
+        if branch.len > 1 { Some(branch) } else { None }
     }
 
     /// Removes the entry at this index, and its parent fork.
-    fn remove(&mut self, at: usize) -> LockName {
+    fn remove(&mut self, index: usize) -> LockName {
         let mut branch = self.root();
-        let mut above = None;
+        let mut parent = None;
         while let Some(fork) = self.fork_of(branch) {
-            let is_high = at >= branch.first.saturating_add(fork.low_len);
+            let is_high = index >= branch.first.saturating_add(fork.low_len);
             self.set_low_len(branch, fork.low_len.saturating_sub(usize::from(!is_high)));
-            above = Some(branch.fork);
+            parent = Some(branch.fork);
             branch = branch.side(fork, is_high);
         }
-        if let Some(above) = above {
-            self.forks.remove(above);
+
+        // The only entry of a map has no parent.
+        if let Some(parent) = parent {
+            self.forks.remove(parent);
         }
-        self.entries.remove(at).0
+        self.entries.remove(index).0
     }
 
     /// Returns the index of an entry that shares the longest bit prefix with `name`.
@@ -150,15 +164,17 @@ impl<T> PrefixFairMap<T> {
     fn branch_bit(&self, name: &LockName) -> Option<usize> {
         let (nearest, _) = self.entries.get(self.nearest(name))?;
         let pairs = name.as_str().bytes().zip(nearest.as_str().bytes());
-        let equal = pairs.take_while(|(one, other)| one == other).count();
-        let bits = (byte_at(name, equal) ^ byte_at(nearest, equal)).leading_zeros();
-        Some(equal.saturating_mul(8).saturating_add(usize::try_from(bits).ok()?))
+        let equal_bytes = pairs.take_while(|(one, other)| one == other).count();
+        let equal_bits =
+            (byte_at(name, equal_bytes) ^ byte_at(nearest, equal_bytes)).leading_zeros();
+        Some(equal_bytes.saturating_mul(8).saturating_add(usize::try_from(equal_bits).ok()?))
     }
 
     fn root(&self) -> Branch {
         Branch { fork: 0, first: 0, len: self.entries.len() }
     }
 
+    /// Returns the root of a subtree, or `None` if it has at most one entry.
     fn fork_of(&self, branch: Branch) -> Option<Fork> {
         if branch.len > 1 { self.forks.get(branch.fork).copied() } else { None }
     }
@@ -171,8 +187,8 @@ impl<T> PrefixFairMap<T> {
 }
 
 /// Names are padded with zeros. No name ends with a zero byte, so any two names differ in some bit.
-fn byte_at(name: &LockName, at: usize) -> u8 {
-    name.as_str().as_bytes().get(at).copied().unwrap_or(0)
+fn byte_at(name: &LockName, index: usize) -> u8 {
+    name.as_str().as_bytes().get(index).copied().unwrap_or(0)
 }
 
 fn has_bit(name: &LockName, bit: usize) -> bool {
@@ -189,7 +205,7 @@ mod tests {
     fn reference_victim(kept: &[LockName], new: &LockName) -> LockName {
         let mut subtree: Vec<&LockName> = kept.iter().chain([new]).collect();
         for bit in 0..64 {
-            let (high, low): (Vec<_>, Vec<_>) = subtree.iter().partition(|it| has_bit(it, bit));
+            let (high, low): (Vec<_>, Vec<_>) = subtree.iter().partition(|name| has_bit(name, bit));
             let rank = |side: &[&LockName]| (side.len(), side.contains(&new));
             subtree = if rank(&high) > rank(&low) { high } else { low };
         }
@@ -215,7 +231,7 @@ mod tests {
                 if kept.len() == capacity {
                     let victim = reference_victim(&kept, &name);
                     prop_assert_eq!(&map.evict_for(&name).unwrap_or(name.clone()), &victim);
-                    kept.retain(|it| *it != victim);
+                    kept.retain(|name| *name != victim);
                 }
                 if kept.len() < capacity {
                     map.insert(name.clone(), text);
