@@ -8,7 +8,7 @@ use core::ops::ControlFlow;
 
 use crate::collections::slab::SlotId;
 use crate::machine::Machine;
-use crate::state::history::{HistoryPage, PastEnd, PastGrant};
+use crate::state::history::{HistoryPage, PastGrant};
 use crate::state::lease::LeaseState;
 use crate::types::command::Mode;
 use crate::types::ids::{LeaseId, LockName, Token};
@@ -20,7 +20,8 @@ pub struct HistorySearch {
     name: LockName,
     before: Option<Token>,
     limit: usize,
-    found: Vec<PastGrant>,
+    /// The matches so far, highest token first.
+    grants: Vec<PastGrant>,
     /// The chunk before which the search continues; `None` before the first call.
     end: Option<u64>,
 }
@@ -28,7 +29,11 @@ pub struct HistorySearch {
 impl HistorySearch {
     /// Starts a search for at most `limit` grants with tokens below `before`.
     pub fn new(name: LockName, before: Option<Token>, limit: usize) -> Self {
-        Self { name, before, limit, found: Vec::new(), end: None }
+        Self { name, before, limit, grants: Vec::new(), end: None }
+    }
+
+    fn includes(&self, token: Token) -> bool {
+        self.before.is_none_or(|before| token < before)
     }
 }
 
@@ -36,7 +41,7 @@ impl HistorySearch {
 #[derive(Debug)]
 pub struct TokenSearch {
     token: Token,
-    next: SearchPhase,
+    phase: SearchPhase,
 }
 
 /// The phase in which a [`TokenSearch`] resumes. The search for the grant with a given fencing
@@ -54,16 +59,17 @@ enum SearchPhase {
 impl TokenSearch {
     /// Starts a search among held and ended grants.
     pub fn new(token: Token) -> Self {
-        Self { token, next: SearchPhase::Newest }
+        Self { token, phase: SearchPhase::Newest }
     }
 
     /// Starts a search among ended grants only.
     pub fn ended(token: Token) -> Self {
-        Self { token, next: SearchPhase::Ended(None) }
+        Self { token, phase: SearchPhase::Ended(None) }
     }
 }
 
 impl Machine {
+    /// Describes a held lease as a history entry without an end.
     pub(crate) fn present_grant(&self, lease_id: LeaseId) -> Option<PastGrant> {
         let lease = self.table.leases.get(&lease_id)?;
         let LeaseState::Held(held) = &lease.state else { return None };
@@ -78,54 +84,68 @@ impl Machine {
         search: &mut HistorySearch,
         at_most: usize,
     ) -> ControlFlow<HistoryPage> {
-        let asked = |token: Token| search.before.is_none_or(|before| token < before);
         // Collect one more than the limit, to detect whether older grants exist.
-        let enough = search.limit.saturating_add(1);
-        let mut found = core::mem::take(&mut search.found);
+        let collect_max = search.limit.saturating_add(1);
+        let mut grants = core::mem::take(&mut search.grants);
+
+        // The first call starts with the current holders, which are not in the history yet.
         if search.end.is_none()
             && let Some(lock) = self.table.locks.get(&search.name)
         {
-            let held = lock.holders.iter().rev().filter(|(token, _)| asked(*token)).take(enough);
-            let leases = held.filter_map(|(_, slot_id)| self.table.leases.id_at(slot_id));
-            found.extend(leases.filter_map(|lease_id| self.present_grant(lease_id)));
+            let holders = lock.holders.iter().rev().filter(|(token, _)| search.includes(*token));
+            for (_, slot_id) in holders.take(collect_max) {
+                if let Some(lease_id) = self.table.leases.id_at(slot_id) {
+                    grants.extend(self.present_grant(lease_id));
+                }
+            }
         }
-        let part =
-            self.history.part(search.end, at_most, |digest| digest.may_have_name(&search.name));
+
         // Scan the archive last, because grants move into it during the search.
-        let archived = part.next.map_or_else(|| self.history.archive.of(&search.name), |_| &[]);
-        let ended = part.grants().chain(archived.iter().filter(|grant| !grant.is_exception()));
-        let mut matching: Vec<&PastGrant> =
-            ended.filter(|grant| grant.name == search.name && asked(grant.token)).collect();
-        matching.sort_unstable_by_key(|grant| Reverse(grant.token));
-        found.extend(matching.into_iter().take(enough).cloned());
-        found.sort_by_key(|grant| Reverse(grant.token));
-        found.dedup_by_key(|grant| grant.token);
-        found.truncate(enough);
-        if part.next.is_some() {
-            search.found = found;
+        let part =
+            self.history.part(search.end, at_most, |filter| filter.may_have_name(&search.name));
+        let is_last_part = part.next.is_none();
+        let archived = if is_last_part { self.history.archive.of(&search.name) } else { &[] };
+        let mut ended: Vec<&PastGrant> = part
+            .grants()
+            .chain(archived.iter().filter(|grant| !grant.is_exception()))
+            .filter(|grant| grant.name == search.name && search.includes(grant.token))
+            .collect();
+
+        // The history is ordered by end rather than by token, so any part can have higher tokens
+        // than those collected so far. If a grant is seen twice, the stable sort keeps the first.
+        ended.sort_unstable_by_key(|grant| Reverse(grant.token));
+        grants.extend(ended.into_iter().take(collect_max).cloned());
+        grants.sort_by_key(|grant| Reverse(grant.token));
+        grants.dedup_by_key(|grant| grant.token);
+        grants.truncate(collect_max);
+
+        if !is_last_part {
+            search.grants = grants;
             search.end = part.next;
             return ControlFlow::Continue(());
         }
-        let more = found.len() > search.limit;
-        found.truncate(search.limit);
-        let next = if more { found.last().map(|grant| grant.token) } else { None };
-        ControlFlow::Break(HistoryPage { grants: found, next })
+
+        let has_more = grants.len() > search.limit;
+        grants.truncate(search.limit);
+        let next = if has_more { grants.last().map(|grant| grant.token) } else { None };
+        ControlFlow::Break(HistoryPage { grants, next })
     }
 
     /// Returns the lock's last ended grant if it expired or was force-released, and may thus have
     /// caused a lock-delay. Scans at most `searched_max` ended grants of all locks.
     pub fn last_loss(&self, name: &LockName, searched_max: usize) -> Option<&PastGrant> {
-        let is_loss =
-            |end: &PastEnd| end.end_reason == EndReason::Forced || end.end_reason.is_holder_loss();
         let part = self.history.part(None, searched_max, |_| true);
-        let mut newest = part.grants().take(searched_max);
-        let last = newest.find(|grant| grant.name == *name)?;
-        let was_lost = |it: &&PastGrant| it.name == *name && it.end.as_ref().is_some_and(is_loss);
-        if last.mode == Mode::Exclusive {
-            return Some(last).filter(was_lost);
+        let mut grants = part.grants().take(searched_max).filter(|grant| grant.name == *name);
+        let last = grants.next()?;
+        if was_lost(last) {
+            return Some(last);
         }
-        // Holders that share a lock end in any order.
-        core::iter::once(last).chain(newest).find(was_lost)
+        if last.mode == Mode::Exclusive {
+            return None;
+        }
+
+        // Holders that share a lock end in any order, so the loss may precede another's release.
+        grants.find(|grant| was_lost(grant))
     }
 
     /// Scans the next `at_most` ended grants, or four times as many locks, which are cheaper to
@@ -138,38 +158,51 @@ impl Machine {
         search: &mut TokenSearch,
         at_most: usize,
     ) -> ControlFlow<Option<PastGrant>> {
+        // No such token has been granted yet.
         let token = search.token;
         if token > self.token_last {
             return ControlFlow::Break(None);
         }
-        let end = match search.next {
+
+        let end = match search.phase {
             SearchPhase::Newest => None,
+            SearchPhase::Ended(end) => end,
             SearchPhase::Locks(from) => {
-                let (mut locks, next) = self.table.locks.part(from, at_most.saturating_mul(4));
-                let held = locks.find_map(|lock| self.table.holder(lock, token));
-                if let Some(lease_id) = held {
+                let (mut locks, next_slot) = self.table.locks.part(from, at_most.saturating_mul(4));
+                if let Some(lease_id) = locks.find_map(|lock| self.table.holder(lock, token)) {
                     return ControlFlow::Break(self.present_grant(lease_id));
                 }
-                search.next = next.map_or(SearchPhase::Ended(None), SearchPhase::Locks);
+                search.phase = match next_slot {
+                    Some(slot_id) => SearchPhase::Locks(slot_id),
+                    None => SearchPhase::Ended(None),
+                };
                 return ControlFlow::Continue(());
             }
-            SearchPhase::Ended(end) => end,
         };
-        let part = self.history.part(end, at_most, |digest| digest.may_have_token(token));
-        if let Some(found) = part.grants().find(|grant| grant.token == token) {
-            return ControlFlow::Break(Some(found.clone()));
+
+        // The two other phases scan a part of the ring.
+        let part = self.history.part(end, at_most, |filter| filter.may_have_token(token));
+        if let Some(grant) = part.grants().find(|grant| grant.token == token) {
+            return ControlFlow::Break(Some(grant.clone()));
         }
-        search.next = match search.next {
-            SearchPhase::Newest => SearchPhase::Locks(0),
-            SearchPhase::Locks(_) | SearchPhase::Ended(_) if part.next.is_some() => {
-                SearchPhase::Ended(part.next)
-            }
-            SearchPhase::Locks(_) | SearchPhase::Ended(_) => {
-                let mut archived = self.history.archive.all().flat_map(|(_, grants)| grants);
-                let found = archived.find(|grant| grant.token == token && !grant.is_exception());
-                return ControlFlow::Break(found.cloned());
-            }
-        };
-        ControlFlow::Continue(())
+        if matches!(search.phase, SearchPhase::Newest) {
+            search.phase = SearchPhase::Locks(0);
+            return ControlFlow::Continue(());
+        }
+        if part.next.is_some() {
+            search.phase = SearchPhase::Ended(part.next);
+            return ControlFlow::Continue(());
+        }
+
+        // Only the archive is left. The exceptions of a freeze have the token of that freeze.
+        let mut archived = self.history.archive.all().flat_map(|(_, grants)| grants);
+        let grant = archived.find(|grant| grant.token == token && !grant.is_exception());
+        ControlFlow::Break(grant.cloned())
     }
+}
+
+/// Whether the grant expired or was force-released.
+fn was_lost(grant: &PastGrant) -> bool {
+    let Some(end) = &grant.end else { return false };
+    end.end_reason == EndReason::Forced || end.end_reason.is_holder_loss()
 }

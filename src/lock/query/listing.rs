@@ -23,11 +23,9 @@ pub struct PageBuilder<T> {
     prefix: String,
     /// The last name visited.
     after: Option<String>,
-    /// The remaining number of locks for this page.
-    left: usize,
-    /// The remaining size budget for this page.
+    locks_left: usize,
     bytes_left: usize,
-    shown: Vec<T>,
+    items: Vec<T>,
 }
 
 impl<T> PageBuilder<T> {
@@ -36,7 +34,7 @@ impl<T> PageBuilder<T> {
     pub fn new(prefix: &str, after: Option<&str>, limit: usize) -> Self {
         let prefix = prefix.to_owned();
         let after = after.map(ToOwned::to_owned);
-        Self { prefix, after, left: limit, bytes_left: PAGE_BYTES_MAX, shown: Vec::new() }
+        Self { prefix, after, locks_left: limit, bytes_left: PAGE_BYTES_MAX, items: Vec::new() }
     }
 }
 
@@ -54,7 +52,7 @@ pub(crate) fn text_bytes(owner: &Owner, metadata: &Metadata) -> usize {
 }
 
 fn bytes_of(holders: &[Holder]) -> usize {
-    holders.iter().map(|it| text_bytes(&it.owner, &it.metadata)).sum()
+    holders.iter().map(|holder| text_bytes(&holder.owner, &holder.metadata)).sum()
 }
 
 impl KeyView {
@@ -74,7 +72,7 @@ impl LockView {
     /// Returns its approximate size: the total length of its strings.
     pub(crate) fn text_bytes(&self) -> usize {
         let waiters: usize =
-            self.waiters.iter().map(|it| text_bytes(&it.owner, &it.metadata)).sum();
+            self.waiters.iter().map(|waiter| text_bytes(&waiter.owner, &waiter.metadata)).sum();
         self.name.as_str().len().saturating_add(bytes_of(&self.holders)).saturating_add(waiters)
     }
 }
@@ -87,15 +85,14 @@ impl Machine {
         listing: &mut PageBuilder<LockView>,
         at_most: usize,
     ) -> ControlFlow<LockPage> {
-        let shown = HOLDERS_SHOWN_MAX;
-        let ControlFlow::Break(next) = self.list(listing, at_most, |name, lock| {
-            let item = self.lock_view(name, Some(lock), shown, shown);
+        let progress = self.list(listing, at_most, |name, lock| {
+            let item = self.lock_view(name, Some(lock), HOLDERS_SHOWN_MAX, HOLDERS_SHOWN_MAX);
             let clients = item.holders.len().saturating_add(item.waiters.len());
             ListedItem { bytes: item.text_bytes(), clients, item }
-        }) else {
-            return ControlFlow::Continue(());
-        };
-        let locks = core::mem::take(&mut listing.shown);
+        });
+        let ControlFlow::Break(next) = progress else { return ControlFlow::Continue(()) };
+
+        let locks = core::mem::take(&mut listing.items);
         ControlFlow::Break(LockPage { locks, next, now: self.now() })
     }
 
@@ -105,7 +102,7 @@ impl Machine {
         listing: &mut PageBuilder<(LockName, KeyView)>,
         at_most: usize,
     ) -> ControlFlow<KeyPage> {
-        let ControlFlow::Break(next) = self.list(listing, at_most, |name, lock| {
+        let progress = self.list(listing, at_most, |name, lock| {
             let view =
                 self.key_view(name, &self.key_of(name, lock, &BypassedFreezes::None), self.now());
             let clients = match &view {
@@ -115,10 +112,10 @@ impl Machine {
             };
             let bytes = view.bytes().saturating_add(name.as_str().len());
             ListedItem { item: (name.clone(), view), bytes, clients }
-        }) else {
-            return ControlFlow::Continue(());
-        };
-        ControlFlow::Break(KeyPage { keys: core::mem::take(&mut listing.shown), next })
+        });
+        let ControlFlow::Break(next) = progress else { return ControlFlow::Continue(()) };
+
+        ControlFlow::Break(KeyPage { keys: core::mem::take(&mut listing.items), next })
     }
 
     /// Adds items to a page until about `at_most` holders and waiters have been copied. Once the
@@ -127,31 +124,38 @@ impl Machine {
         &self,
         listing: &mut PageBuilder<T>,
         at_most: usize,
-        show: impl Fn(&LockName, &Lock) -> ListedItem<T>,
+        build_item: impl Fn(&LockName, &Lock) -> ListedItem<T>,
     ) -> ControlFlow<Option<LockName>> {
         let prefix = listing.prefix.as_str();
         let after = listing.after.take();
         let start = match after.as_deref() {
             Some(after) if after >= prefix => Bound::Excluded(after),
+            // A cursor before the prefix is ignored. Freezes sort before all locks.
             Some(_) | None => Bound::Included(prefix.max(FIRST_NAME)),
         };
         let range = self.table.locks.range((start, Bound::Unbounded));
-        let mut found = range.take_while(|(name, _)| name.as_str().starts_with(prefix));
+        let mut locks = range.take_while(|(name, _)| name.as_str().starts_with(prefix));
+
         let mut last = None;
-        let mut cost = 0_usize;
-        while listing.left > 0 && listing.bytes_left > 0 {
-            if cost >= at_most.max(1) {
+        let mut effort = 0_usize;
+        while listing.locks_left > 0 && listing.bytes_left > 0 {
+            // Each call adds at least one lock, so that `last` is set and the listing progresses.
+            if effort >= at_most.max(1) {
                 listing.after = last.map(|name: &LockName| name.as_str().to_owned());
                 return ControlFlow::Continue(());
             }
-            let Some((name, lock)) = found.next() else { return ControlFlow::Break(None) };
-            let ListedItem { item, bytes, clients } = show(name, lock);
-            listing.left = listing.left.saturating_sub(1);
+
+            let Some((name, lock)) = locks.next() else { return ControlFlow::Break(None) };
+            let ListedItem { item, bytes, clients } = build_item(name, lock);
+            listing.locks_left = listing.locks_left.saturating_sub(1);
             listing.bytes_left = listing.bytes_left.saturating_sub(bytes);
-            listing.shown.push(item);
-            cost = cost.saturating_add(clients).saturating_add(1);
+            listing.items.push(item);
+            effort = effort.saturating_add(clients).saturating_add(1);
             last = Some(name);
         }
-        ControlFlow::Break(if found.next().is_some() { last.cloned() } else { None })
+
+        // The page is full. The client needs a cursor only if another lock follows.
+        let has_more = locks.next().is_some();
+        ControlFlow::Break(if has_more { last.cloned() } else { None })
     }
 }

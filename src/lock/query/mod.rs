@@ -207,8 +207,8 @@ impl Machine {
         prefix: &'a str,
     ) -> impl Iterator<Item = (&'a RecordKey, &'a Record)> {
         let range = (Bound::Included(prefix), Bound::Unbounded);
-        let from = self.records.kept.range::<str, _>(range);
-        from.take_while(move |(key, _)| key.as_str().starts_with(prefix))
+        let records = self.records.kept.range::<str, _>(range);
+        records.take_while(move |(key, _)| key.as_str().starts_with(prefix))
     }
 
     /// Returns a superset of the keys of the records that were written or deleted since
@@ -242,15 +242,20 @@ impl Machine {
     /// Whether the first holder of the lock needs no renewals, and keeps the lock until a release
     /// or its maximum hold time.
     pub fn is_reserved(&self, name: &LockName) -> bool {
-        let first = self.table.locks.get(name).and_then(|lock| self.table.holders(lock).next());
-        let Some(lease) = first.and_then(|(_, id)| self.table.leases.get(&id)) else {
-            return false;
-        };
+        let Some(lock) = self.table.locks.get(name) else { return false };
+        let Some((_, first_holder)) = self.table.holders(lock).next() else { return false };
+        let Some(lease) = self.table.leases.get(&first_holder) else { return false };
         let lease = self.visible_lease(lease);
         let LeaseState::Held(held) = &lease.state else { return false };
-        lease.lifetime == LeaseLifetime::Forever
-            && self.kept_until(lease).is_none()
-            && lease.deadline() == lease.options().and_then(|it| it.latest_end(held.granted_at))
+
+        // A lease without a TTL may still expire with its named holder.
+        if lease.lifetime != LeaseLifetime::Forever || self.kept_until(lease).is_some() {
+            return false;
+        }
+
+        // It must have no other deadline either, such as that of a payload or an unclaimed grant.
+        let max_hold_end = lease.options().and_then(|options| options.latest_end(held.granted_at));
+        lease.deadline() == max_hold_end
     }
 
     /// The value that a lock carries.
@@ -273,7 +278,7 @@ impl Machine {
     /// Returns the key views that a transaction would see.
     pub fn keys_of(&self, transact: &Txn, now: LeaseTime) -> Vec<KeyView> {
         let bypassed = self.bypassed_by(transact, self.level);
-        let names = transact.ops.iter().map(|step| &step.name);
+        let names = transact.ops.iter().map(|op| &op.name);
         names.map(|name| self.key_view(name, &self.key_at(name, &bypassed), now)).collect()
     }
 
@@ -296,12 +301,15 @@ impl Machine {
         if let Some(grant) = self.grant(lease_id) {
             return LeaseView::Held(*grant);
         }
+
         let Some(lease) = self.table.leases.get(&lease_id) else {
             return match self.dedup.lease_end(lease_id) {
                 Some(ended) => LeaseView::Ended(ended),
                 None => LeaseView::Unknown,
             };
         };
+
+        // The lease exists and has no grant.
         LeaseView::Waiting {
             name: lease.name.clone(),
             owner: lease.owner.clone(),
@@ -313,20 +321,21 @@ impl Machine {
 
     /// The tokens of the grants of a lock, in their order.
     pub fn tokens_of(&self, name: &LockName) -> Vec<Token> {
-        let lock = self.table.locks.get(name);
-        lock.map_or_else(Vec::new, |lock| lock.holders.iter().map(|(token, _)| token).collect())
+        let Some(lock) = self.table.locks.get(name) else { return Vec::new() };
+        lock.holders.iter().map(|(token, _)| token).collect()
     }
 
     /// Returns the waiters of a lock in queue order. For internal use: a protocol must never reveal
     /// the lease id of another client.
     pub fn queue(&self, name: &LockName) -> Vec<LeaseId> {
-        self.table.locks.get(name).into_iter().flat_map(|lock| self.line(lock)).collect()
+        let Some(lock) = self.table.locks.get(name) else { return Vec::new() };
+        self.line(lock).collect()
     }
 
     /// Returns the ids of the first `max` waiters of a lock, in the order of [`LockView::waiters`].
     pub fn waiter_ids(&self, name: &LockName, max: usize) -> Vec<WaiterId> {
-        let waiters = self.table.locks.get(name).into_iter().flat_map(|lock| self.line(lock));
-        waiters.take(max).map(WaiterId::of).collect()
+        let Some(lock) = self.table.locks.get(name) else { return Vec::new() };
+        self.line(lock).take(max).map(WaiterId::of).collect()
     }
 
     /// Returns the next eligible waiter, the queue length, and the highest waiting build. Waiters
@@ -334,14 +343,19 @@ impl Machine {
     pub fn wanted(&self, name: &LockName) -> Option<(WaiterView, u64, Option<u64>)> {
         let lock = self.table.locks.get(name)?;
         let NextWaiter::Waiter(next) = self.next_waiter(lock, None) else { return None };
-        let builds = lock.extras().builds.as_deref();
-        let mut waiting = builds.into_iter().flat_map(|it| it.waiting.iter().rev());
-        let first_free = waiting.find(|(_, ticket)| {
-            lock.queue.get(*ticket).is_some_and(|lease_id| !self.is_blocked(lease_id))
-        });
+
+        let mut highest_build = None;
+        if let Some(builds) = &lock.extras().builds {
+            for (build, ticket) in builds.waiting.iter().rev() {
+                if lock.queue.get(*ticket).is_some_and(|lease_id| !self.is_blocked(lease_id)) {
+                    highest_build = Some(*build);
+                    break;
+                }
+            }
+        }
+
         let position = self.position_of(self.table.leases.get(&next)?);
-        let newest = first_free.map(|(build, _)| *build);
-        Some((self.waiter(next, position)?, count(lock.queue.len()), newest))
+        Some((self.waiter(next, position)?, count(lock.queue.len()), highest_build))
     }
 
     /// Whether this request id is in the deduplication table.
@@ -381,6 +395,7 @@ impl Machine {
     /// The leases that wait under a request id, with their locks: one lease, or all of a request
     /// for multiple locks.
     pub fn waiting_of_request(&self, request_id: RequestId) -> Vec<(LockName, LeaseId)> {
+        // If nobody waits, the search for the request id can be skipped.
         if self.table.waiting_count == 0 {
             return Vec::new();
         }
@@ -388,24 +403,31 @@ impl Machine {
         else {
             return Vec::new();
         };
-        let single = [first];
-        let all = self.waiting_group(first).map_or(single.as_slice(), Vec::as_slice);
-        let waits = |lease_id: &LeaseId| {
-            let lease = self.table.leases.get(lease_id)?;
-            let waiting = matches!(lease.state, LeaseState::Waiting(_));
-            waiting.then(|| (lease.name.clone(), *lease_id))
+        let lease_ids = match self.waiting_group(first) {
+            Some(group) => group.as_slice(),
+            None => core::slice::from_ref(&first),
         };
-        all.iter().filter_map(waits).collect()
+
+        // A request id also finds a lease that has been granted or has ended.
+        let mut waiters = Vec::new();
+        for lease_id in lease_ids {
+            if let Some(lease) = self.table.leases.get(lease_id)
+                && matches!(lease.state, LeaseState::Waiting(_))
+            {
+                waiters.push((lease.name.clone(), *lease_id));
+            }
+        }
+        waiters
     }
 
     /// The state of a session, or how it ended.
     pub fn session(&self, session_id: SessionId) -> SessionView {
-        match self.session_info(session_id) {
-            Some(info) => SessionView::Open(info),
-            None => match self.dedup.session_end(session_id) {
-                Some(end_reason) => SessionView::Ended { end_reason },
-                None => SessionView::Unknown,
-            },
+        if let Some(info) = self.session_info(session_id) {
+            return SessionView::Open(info);
+        }
+        match self.dedup.session_end(session_id) {
+            Some(end_reason) => SessionView::Ended { end_reason },
+            None => SessionView::Unknown,
         }
     }
 
@@ -413,12 +435,13 @@ impl Machine {
     /// and otherwise the lock's state. The grant may end immediately afterwards (P10).
     pub fn fence(&self, name: &LockName, token: Token) -> Result<Holder, Box<LockView>> {
         let lock = self.table.locks.get(name);
-        let holder = lock
-            .and_then(|lock| self.table.holder(lock, token))
-            .and_then(|lease_id| self.holder(lease_id));
-        holder.ok_or_else(|| {
-            Box::new(self.lock_view(name, lock, HOLDERS_SHOWN_MAX, HOLDERS_SHOWN_MAX))
-        })
+        if let Some(lock) = lock
+            && let Some(lease_id) = self.table.holder(lock, token)
+            && let Some(holder) = self.holder(lease_id)
+        {
+            return Ok(holder);
+        }
+        Err(Box::new(self.lock_view(name, lock, HOLDERS_SHOWN_MAX, HOLDERS_SHOWN_MAX)))
     }
 
     /// Numbers of live objects.
@@ -433,6 +456,7 @@ impl Machine {
         }
     }
 
+    /// Builds the view of a lock, without its value. `lock` is `None` if the lock has no state.
     pub(crate) fn lock_view(
         &self,
         name: &LockName,
@@ -440,22 +464,25 @@ impl Machine {
         holders_max: usize,
         waiters_max: usize,
     ) -> LockView {
-        let queue = lock.map(|lock| &lock.queue);
-        let waiters = lock.into_iter().flat_map(|lock| self.line(lock)).take(waiters_max);
+        let revision = lock.map(|lock| lock.revision);
+        let lock = lock.unwrap_or(Lock::free());
+
+        let mut waiters = Vec::new();
+        for (lease_id, position) in self.line(lock).take(waiters_max).zip(1_u64..) {
+            waiters.extend(self.waiter(lease_id, position));
+        }
+
         LockView {
             name: name.clone(),
-            holders: lock.map_or_else(Vec::new, |lock| self.holders(lock, holders_max)),
-            holder_count: lock.map_or(0, |lock| count(lock.holders.len())),
-            waiters: waiters
-                .zip(1_u64..)
-                .filter_map(|(lease_id, position)| self.waiter(lease_id, position))
-                .collect(),
-            queue_length: queue.map_or(0, |queue| count(queue.len())),
-            last_token: lock.and_then(Lock::last_token),
+            holders: self.holders(lock, holders_max),
+            holder_count: count(lock.holders.len()),
+            waiters,
+            queue_length: count(lock.queue.len()),
+            last_token: lock.last_token(),
             token_ceiling: self.token_last,
-            revision: lock.map(|lock| lock.revision),
+            revision,
             now: self.clock,
-            closed_until: lock.and_then(|lock| lock.extras().closed_until),
+            closed_until: lock.extras().closed_until,
             value: None,
         }
     }
@@ -466,49 +493,65 @@ impl Machine {
         holders.filter_map(|(_, lease_id)| self.holder(lease_id)).collect()
     }
 
+    /// A held lease, as other clients see it; `None` if the lease waits or has ended.
     pub(crate) fn holder(&self, lease_id: LeaseId) -> Option<Holder> {
         let lease = self.visible_lease(self.table.leases.get(&lease_id)?);
         let LeaseState::Held(held) = &lease.state else { return None };
         let session = lease.session_id().and_then(|session_id| self.sessions.get(session_id));
-        let session_renewed_at = session.map_or(LeaseTime::default(), |s| s.renewed_at);
-        let holder_renewed_at =
-            self.ttl_holder(lease).map_or(LeaseTime::default(), |it| it.row.renewed_at);
+
+        // A renewal of the session or the named holder does not update each of its leases.
+        let mut renewed_at = held.renewed_at;
+        if let Some(session) = session {
+            renewed_at = renewed_at.max(session.renewed_at);
+        }
+        if let Some(named_holder) = self.ttl_holder(lease) {
+            renewed_at = renewed_at.max(named_holder.row.renewed_at);
+        }
+
+        // The lease also expires with them.
+        let shared_deadline = match session {
+            Some(session) => Some(session.deadline),
+            None => self.kept_until(lease),
+        };
+
         Some(Holder {
             owner: lease.owner.clone(),
             mode: lease.mode,
             token: held.token,
             granted_at: held.granted_at,
             since_wall_ms: held.since_wall_ms,
-            renewed_at: held.renewed_at.max(session_renewed_at).max(holder_renewed_at),
-            deadline: earlier(
-                lease.deadline(),
-                session.map(|it| it.deadline).or_else(|| self.kept_until(lease)),
-            ),
+            renewed_at,
+            deadline: earlier(lease.deadline(), shared_deadline),
             metadata: lease.metadata.clone(),
             in_session: lease.session_id().is_some(),
         })
     }
 
+    /// A waiting lease, as other clients see it; `None` if the lease is held or has ended.
     pub(crate) fn waiter(&self, lease_id: LeaseId, position: u64) -> Option<WaiterView> {
         let lease = self.table.leases.get(&lease_id)?;
         if lease.token().is_some() {
             return None;
         }
+
+        // Only the first lease of a multi-lock request records whether its client is connected.
+        let is_attached =
+            lease.is_background() || self.table.attached.contains(&self.representative(lease_id));
         Some(WaiterView {
             owner: lease.owner.clone(),
             mode: lease.mode,
             position,
             waiting_ms: self.clock.ms_since(lease.acquired_at),
-            is_attached: lease.is_background()
-                || self.table.attached.contains(&self.representative(lease_id)),
+            is_attached,
             metadata: lease.metadata.clone(),
         })
     }
 
+    /// The queue position of a waiter, starting at 1; 0 for a held lease.
     pub(crate) fn position_of(&self, lease: &Lease) -> u64 {
         let LeaseState::Waiting(waiting) = &lease.state else { return 0 };
-        let lock = self.table.locks.get(&lease.name);
-        lock.map_or(0, |lock| self.position(lock, waiting.ticket))
+        let Some(lock) = self.table.locks.get(&lease.name) else { return 0 };
+        self.position(lock, waiting.ticket)
     }
 
     /// A held lease, as its holder sees it; `None` if the lease waits or has ended.
@@ -519,8 +562,9 @@ impl Machine {
     /// The grant of a lease that holds its lock.
     pub(crate) fn grant_of_lease(&self, lease_id: LeaseId, lease: &Lease) -> Option<Box<Grant>> {
         let LeaseState::Held(held) = &lease.state else { return None };
+
         // A lease without its own TTL may expire with its session or named holder.
-        let (ttl_ms, lives_until) = match lease.lifetime {
+        let (ttl_ms, shared_deadline) = match lease.lifetime {
             LeaseLifetime::Ttl(ttl) => (Some(ttl.ms()), None),
             LeaseLifetime::Forever => {
                 let ttl_ms = match lease.attached() {
@@ -529,10 +573,12 @@ impl Machine {
                 };
                 (ttl_ms, self.kept_until(lease))
             }
-            LeaseLifetime::Session(session_id) => {
-                self.sessions.get(session_id).map(|it| (it.ttl.ms(), it.deadline)).unzip()
-            }
+            LeaseLifetime::Session(session_id) => match self.sessions.get(session_id) {
+                Some(session) => (Some(session.ttl.ms()), Some(session.deadline)),
+                None => (None, None),
+            },
         };
+
         Some(Box::new(Grant {
             lease_id,
             name: lease.name.clone(),
@@ -543,7 +589,7 @@ impl Machine {
             ttl_ms,
             granted_at: held.granted_at,
             waited_ms: held.granted_at.ms_since(lease.acquired_at),
-            deadline: earlier(lease.deadline(), lives_until),
+            deadline: earlier(lease.deadline(), shared_deadline),
             metadata: lease.metadata.clone(),
         }))
     }

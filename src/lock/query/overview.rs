@@ -107,10 +107,15 @@ impl OverviewSearch {
         Self { prefixes, words, state, skip, limit, ..Self::default() }
     }
 
+    /// Counts a matching lock, and keeps it if it is among the most urgent ones so far.
     fn offer(&mut self, urgency: Urgency, name: &LockName) {
         self.overview.match_count = self.overview.match_count.saturating_add(1);
+
+        // The top of a full heap is the least urgent lock, which a more urgent one displaces.
         if self.urgent.len() >= self.skip.saturating_add(self.limit) {
-            if self.urgent.peek().is_none_or(|(least, last)| (least, last) < (&urgency, name)) {
+            // A full heap is empty only if the client has requested no locks.
+            let Some((top_urgency, top_name)) = self.urgent.peek() else { return };
+            if (top_urgency, top_name) < (&urgency, name) {
                 return;
             }
             self.urgent.pop();
@@ -130,9 +135,12 @@ impl Machine {
         let mut effort = 0_usize;
         while let Some(prefix) = search.prefixes.last().cloned() {
             let after = search.after.take();
-            // Freezes sort before all locks.
-            let first = Bound::Included(prefix.as_str().max(FIRST_NAME));
-            let start = after.as_ref().map_or(first, |it| Bound::Excluded(it.as_str()));
+            let start = match &after {
+                Some(name) => Bound::Excluded(name.as_str()),
+                // Freezes sort before all locks.
+                None => Bound::Included(prefix.as_str().max(FIRST_NAME)),
+            };
+
             let locks = self.table.locks.range((start, Bound::Unbounded));
             for (name, lock) in locks.take_while(|(name, _)| name.as_str().starts_with(&prefix)) {
                 effort = effort.saturating_add(self.survey(search, name, lock));
@@ -143,6 +151,9 @@ impl Machine {
             }
             search.prefixes.pop();
         }
+
+        // All prefixes are scanned. The heap yields the page from its end, and retains the `skip`
+        // locks that precede the page.
         while search.urgent.len() > search.skip {
             search.page.extend(search.urgent.pop().map(|(_, name)| name));
         }
@@ -152,60 +163,74 @@ impl Machine {
     /// Counts a lock, and keeps its name if it may be on the page. Returns the effort.
     fn survey(&self, search: &mut OverviewSearch, name: &LockName, lock: &Lock) -> usize {
         let is_held = !lock.holders.is_empty();
-        let counted = &mut search.overview;
-        counted.held_count = counted.held_count.saturating_add(u64::from(is_held));
-        counted.queue_count = counted.queue_count.saturating_add(u64::from(!lock.queue.is_empty()));
-        counted.waiter_count = counted.waiter_count.saturating_add(count(lock.queue.len()));
+        let overview = &mut search.overview;
+        overview.held_count = overview.held_count.saturating_add(u64::from(is_held));
+        overview.queue_count =
+            overview.queue_count.saturating_add(u64::from(!lock.queue.is_empty()));
+        overview.waiter_count = overview.waiter_count.saturating_add(count(lock.queue.len()));
+
         // Priorities order a queue, so its first waiter need not be its oldest.
-        let oldest = lock.queue.iter().filter_map(|(_, it)| self.since(it)).min();
+        let oldest =
+            lock.queue.iter().filter_map(|(_, lease_id)| self.waiting_since(lease_id)).min();
         if let Some((since, lease_id)) = oldest
-            && counted.longest_waiter.as_ref().is_none_or(|(longest, ..)| since < *longest)
+            && overview.longest_waiter.as_ref().is_none_or(|(longest, ..)| since < *longest)
+            && let Some(lease) = self.table.leases.get(&lease_id)
+            && let Some(waiter) = self.waiter(lease_id, self.position_of(lease))
         {
-            let lease = self.table.leases.get(&lease_id);
-            let waiter = lease.and_then(|lease| self.waiter(lease_id, self.position_of(lease)));
-            counted.longest_waiter = waiter.map(|waiter| (since, name.clone(), waiter));
+            overview.longest_waiter = Some((since, name.clone(), waiter));
         }
+
         let urgency = match oldest {
             Some((since, _)) => Urgency::WaitedForSince(since),
             None if lock.extras().closed_until.is_some() => Urgency::Closed,
             None if is_held => Urgency::Held,
             None => Urgency::Free,
         };
-        let is_in_state = search.state.is_none_or(|state| match state {
-            StateFilter::Held => is_held,
-            StateFilter::Waiting => !lock.queue.is_empty(),
-            StateFilter::Frozen => self.table.is_frozen(name, None),
-            StateFilter::Delayed => lock.extras().closed_until.is_some(),
-        });
+        let is_in_state = match search.state {
+            None => true,
+            Some(StateFilter::Held) => is_held,
+            Some(StateFilter::Waiting) => !lock.queue.is_empty(),
+            Some(StateFilter::Frozen) => self.table.is_frozen(name, None),
+            Some(StateFilter::Delayed) => lock.extras().closed_until.is_some(),
+        };
         if is_in_state && (search.words.is_empty() || self.has_words(name, lock, &search.words)) {
             search.offer(urgency, name);
         }
+
         let clients = lock.queue.len().saturating_add(lock.holders.len()).max(1);
         if search.words.is_empty() { clients } else { clients.saturating_mul(COST_PER_TEXT) }
     }
 
-    fn since(&self, lease_id: LeaseId) -> Option<(LeaseTime, LeaseId)> {
+    fn waiting_since(&self, lease_id: LeaseId) -> Option<(LeaseTime, LeaseId)> {
         Some((self.table.leases.get(&lease_id)?.acquired_at, lease_id))
     }
 
+    /// Whether each word occurs in the lock's name or in a searched string of one of its clients.
     fn has_words(&self, name: &LockName, lock: &Lock, words: &[String]) -> bool {
         let holders = self.table.holders(lock).map(|(_, lease_id)| lease_id);
         let clients = holders.chain(lock.queue.iter().map(|(_, lease_id)| lease_id));
         let leases = clients.filter_map(|lease_id| self.table.leases.get(&lease_id));
         let texts = leases.flat_map(|lease| searched_texts(self.visible_lease(lease)));
+
         let mut missing: Vec<&str> = words.iter().map(String::as_str).collect();
-        core::iter::once(name.as_str()).chain(texts).any(|text| {
+        for text in core::iter::once(name.as_str()).chain(texts) {
             let text = text.to_lowercase();
             missing.retain(|word| !text.contains(word));
-            missing.is_empty()
-        })
+            if missing.is_empty() {
+                return true;
+            }
+        }
+        false
     }
 
+    /// Copies the locks of the page, up to an effort of about `at_most`. Returns the overview once
+    /// all are copied, or the page has reached its size limit.
     fn copy_page(&self, search: &mut OverviewSearch, at_most: usize) -> ControlFlow<Overview> {
         let mut effort = 0_usize;
         while search.page_bytes < PAGE_BYTES_MAX
             && let Some(name) = search.page.pop()
         {
+            // The lock may have been removed since an earlier call selected it.
             let lock = self.table.locks.get(&name);
             let view = self.lock_view(&name, lock, HOLDERS_SHOWN_MAX, HOLDERS_SHOWN_MAX);
             let clients = view.holders.len().saturating_add(view.waiters.len()).max(1);

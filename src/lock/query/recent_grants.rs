@@ -32,11 +32,12 @@ pub enum HistoryScope {
 
 impl HistoryScope {
     /// Whether a history chunk may contain an entry in this scope.
-    fn may_be_in(&self, digest: &ChunkFilter) -> bool {
-        digest.has_freeze()
+    fn may_be_in(&self, filter: &ChunkFilter) -> bool {
+        // A freeze may cover the scope under a name outside it, which the filter cannot rule out.
+        filter.has_freeze()
             || match self {
-                Self::Lock(name) => digest.may_have_name(name),
-                Self::Prefix(prefix) => digest.may_have_prefix(prefix),
+                Self::Lock(name) => filter.may_have_name(name),
+                Self::Prefix(prefix) => filter.may_have_prefix(prefix),
             }
     }
 
@@ -76,13 +77,14 @@ pub struct RecentGrants {
 #[derive(Debug)]
 pub struct RecentSearch {
     scope: HistoryScope,
+    /// The number of the oldest chunk to scan; 0 for the whole history with its archive.
     after: u64,
     grants_left: usize,
     bytes_left: usize,
-    found: RecentGrants,
+    result: RecentGrants,
     /// The lock after which the search for held grants continues; `None` before the first call.
     lock: Option<LockName>,
-    are_held_found: bool,
+    has_scanned_held: bool,
     /// The chunk before which the search continues; `None` before the first call.
     end: Option<u64>,
 }
@@ -97,25 +99,25 @@ impl RecentSearch {
             after,
             grants_left: grants_max,
             bytes_left: bytes_max,
-            found: RecentGrants::default(),
+            result: RecentGrants::default(),
             lock: None,
-            are_held_found: false,
+            has_scanned_held: false,
             end: None,
         }
     }
 
     /// Adds a grant to the result if the limits allow it.
     fn add(&mut self, grant: &PastGrant) {
-        let texts = text_bytes(&grant.owner, &grant.metadata);
-        let bytes = texts.saturating_add(grant.name.as_str().len());
-        let left = (self.grants_left.checked_sub(1), self.bytes_left.checked_sub(bytes));
-        let (Some(grants_left), Some(bytes_left)) = left else {
-            self.found.has_more = true;
+        let bytes =
+            text_bytes(&grant.owner, &grant.metadata).saturating_add(grant.name.as_str().len());
+        if self.grants_left == 0 || bytes > self.bytes_left {
+            self.result.has_more = true;
             return;
-        };
-        self.grants_left = grants_left;
-        self.bytes_left = bytes_left;
-        self.found.grants.push(grant.clone());
+        }
+
+        self.grants_left = self.grants_left.saturating_sub(1);
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+        self.result.grants.push(grant.clone());
     }
 }
 
@@ -127,43 +129,52 @@ impl Machine {
         search: &mut RecentSearch,
         at_most: usize,
     ) -> ControlFlow<RecentGrants> {
-        if !search.are_held_found {
+        if !search.has_scanned_held {
             self.search_held(search, at_most);
             return ControlFlow::Continue(());
         }
+
         let mut effort = 0_usize;
-        for (number, digest, chunk) in self.history.back_from(search.end) {
+        for (number, filter, chunk) in self.history.back_from(search.end) {
             if effort >= at_most.max(1) {
                 return ControlFlow::Continue(());
             }
+
+            // The latest chunk may still grow, so the next search has to include it again.
             if search.end.is_none() {
-                search.found.next = number;
+                search.result.next = number;
                 // Chunk numbers can restart after a restore, which invalidates the cursor.
-                search.after = if search.after > number { 0 } else { search.after };
+                if search.after > number {
+                    search.after = 0;
+                }
             }
+
+            // The client has received the older chunks in an earlier result.
             if number < search.after {
                 break;
             }
             search.end = Some(number);
+
             // If the chunk has nothing in scope, only its oldest end time is needed.
-            let looked_at = if search.scope.may_be_in(digest) { chunk.len() } else { 1 };
-            for grant in chunk.iter().take(looked_at).rev() {
+            let scanned_len = if search.scope.may_be_in(filter) { chunk.len() } else { 1 };
+            for grant in chunk.iter().take(scanned_len).rev() {
                 effort = effort.saturating_add(1);
                 if search.scope.concerns(&grant.name) {
                     search.add(grant);
                     effort = effort.saturating_add(COST_PER_COPY);
                 }
-                if search.found.has_more {
-                    return ControlFlow::Break(core::mem::take(&mut search.found));
+                if search.result.has_more {
+                    return ControlFlow::Break(core::mem::take(&mut search.result));
                 }
-                let ended = grant.end.as_ref().map(|end| end.wall_ms);
-                search.found.complete_from_wall_ms = ended;
+                search.result.complete_from_wall_ms = grant.end.as_ref().map(|end| end.wall_ms);
             }
         }
+
+        // The archive is older than the ring, so only a search of the whole history needs it.
         if search.after == 0 {
             self.search_archive(search);
         }
-        ControlFlow::Break(core::mem::take(&mut search.found))
+        ControlFlow::Break(core::mem::take(&mut search.result))
     }
 
     /// Adds the latest archived grants that fit. They are older than the ring, and the history of
@@ -171,28 +182,35 @@ impl Machine {
     fn search_archive(&self, search: &mut RecentSearch) {
         let locks = self.history.archive.all().filter(|(name, _)| search.scope.concerns(name));
         let mut grants: Vec<&PastGrant> = locks.flat_map(|(_, grants)| grants).collect();
-        grants.sort_by_cached_key(|it| Reverse((it.end.as_ref().map(|end| end.wall_ms), it.token)));
+        grants.sort_by_cached_key(|grant| {
+            Reverse((grant.end.as_ref().map(|end| end.wall_ms), grant.token))
+        });
+
         for grant in grants {
             search.add(grant);
-            if search.found.has_more {
+            if search.result.has_more {
                 break;
             }
         }
     }
 
+    /// Adds the held grants in scope, up to an effort of about `at_most`.
     fn search_held(&self, search: &mut RecentSearch, at_most: usize) {
-        let asked = search.scope.clone();
-        let first = match &asked {
+        let scope = search.scope.clone();
+        let first = match &scope {
             HistoryScope::Lock(name) => name.as_str(),
             // Freezes sort before all locks.
             HistoryScope::Prefix(prefix) => prefix.as_str().max(FIRST_NAME),
         };
         let after = search.lock.take();
-        let start =
-            after.as_ref().map_or(Bound::Included(first), |it| Bound::Excluded(it.as_str()));
+        let start = match &after {
+            Some(name) => Bound::Excluded(name.as_str()),
+            None => Bound::Included(first),
+        };
+
         let mut effort = 0_usize;
         let locks = self.table.locks.range((start, Bound::Unbounded));
-        for (name, lock) in locks.take_while(|(name, _)| asked.concerns(name)) {
+        for (name, lock) in locks.take_while(|(name, _)| scope.concerns(name)) {
             for (_, lease_id) in self.table.holders(lock).take(HOLDERS_SHOWN_MAX) {
                 if let Some(grant) = self.present_grant(lease_id) {
                     search.add(&grant);
@@ -200,7 +218,8 @@ impl Machine {
                 effort = effort.saturating_add(COST_PER_COPY);
             }
             effort = effort.saturating_add(1);
-            if search.found.grants.len() >= HELD_MAX {
+
+            if search.result.grants.len() >= HELD_MAX {
                 break;
             }
             if effort >= at_most {
@@ -208,7 +227,7 @@ impl Machine {
                 return;
             }
         }
-        search.are_held_found = true;
+        search.has_scanned_held = true;
     }
 }
 
@@ -221,7 +240,7 @@ mod tests {
         let name = |text: &str| LockName::new(text).expect("a name");
         let lock = HistoryScope::Lock(name("prod/web"));
         let prefix = HistoryScope::Prefix("prod/w".into());
-        for (found, by_lock, by_prefix) in [
+        for (entry, by_lock, by_prefix) in [
             (name("prod/web"), true, true),
             (name("prod/web2"), false, true),
             (name("prod/mail"), false, false),
@@ -231,8 +250,8 @@ mod tests {
             (name("prod/web2").of_freeze(), false, true),
             (name("prod/mail").of_freeze(), false, false),
         ] {
-            assert_eq!(lock.concerns(&found), by_lock, "{found:?}");
-            assert_eq!(prefix.concerns(&found), by_prefix, "{found:?}");
+            assert_eq!(lock.concerns(&entry), by_lock, "{entry:?}");
+            assert_eq!(prefix.concerns(&entry), by_prefix, "{entry:?}");
         }
     }
 }
