@@ -73,7 +73,7 @@ impl Peers {
     /// Adds or updates the members' addresses. openraft reports only the nodes to which it
     /// replicates, but a follower may have to forward requests to any member.
     pub fn set_members<'a>(&self, members: impl Iterator<Item = (NodeId, &'a Member)>) {
-        // A removal is recorded before the membership changes, and must not be undone here.
+        // A removed member gets no channel again, even if the caller's list is outdated.
         let removed = self.local.removed.borrow().clone();
         for (id, member) in members {
             if id != self.local.node_id && !removed.contains(&id) {
