@@ -25,7 +25,9 @@ const LOSSES: [&str; 3] = ["expired", "session-expired", "forced"];
 
 /// Returns the lease ids of the enclosing `oarlock run` commands, outermost first.
 pub(crate) fn enclosing_leases() -> Vec<String> {
-    std::env::var(ENCLOSING).unwrap_or_default().lines().map(str::to_owned).collect()
+    // An unquoted expansion in a shell turns the line breaks into spaces.
+    let lease_ids = std::env::var(ENCLOSING).unwrap_or_default();
+    lease_ids.split_whitespace().map(str::to_owned).collect()
 }
 
 /// The leases of a holder on locks, without those of this process.

@@ -403,6 +403,13 @@ fn run_with_malformed_enclosing_lease_does_not_fall_back_on_current_cluster() {
 }
 
 #[test]
+fn run_accepts_enclosing_leases_separated_by_spaces() {
+    let lease_ids = format!("{} {} ", "1".repeat(32), "2".repeat(32));
+    let variables = format!("OARLOCK_AS=spaced OARLOCK_ENCLOSING_LEASES='{lease_ids}'");
+    Shell::new().run_expecting(0, &format!("{variables} oarlock run spaced/web -- true"));
+}
+
+#[test]
 fn commands_fall_back_on_cluster_at_level_6() {
     let shell = Shell::new();
     let cluster = Cluster::single_with("behaviour_level_max = 6");
