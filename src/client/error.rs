@@ -3,7 +3,7 @@
 use std::fmt;
 
 use hyper::StatusCode;
-use oarlock_core::command::{LEVEL, LEVEL_OF_HOLDER_RULES};
+use oarlock_core::command::LEVEL_OF_HOLDER_RULES;
 use oarlock_text::escape::escape_line;
 use oarlock_text::jwt;
 
@@ -28,8 +28,8 @@ pub(crate) const PROXY_LOGIN: &str =
     "the proxy requires authentication (status 407); check the user and password in the proxy URL";
 /// Precedes the operator's reason in the `detail` of `lease-gone`.
 const FORCED: &str = "force-released: ";
-/// Precedes the cluster's feature level at the end of a `title`; see [`record_feature_level`].
-const AT_FEATURE_LEVEL: &str = " (feature level ";
+/// Ends the `title` of a rejection that an older form of the request may avoid.
+const MAY_BE_TOO_OLD: &str = " (the cluster may be too old)";
 
 /// A failed request. The variant indicates whether the request may have been applied.
 #[derive(Debug, Clone)]
@@ -53,15 +53,6 @@ impl ClientError {
     pub(crate) fn certificate_rejected(detail: String) -> Self {
         let title = "The nodes rejected the client certificate";
         Self::Refused(Box::new(Problem::new(CERTIFICATE_REFUSED, title, 401, detail)))
-    }
-
-    /// Creates the error for a request that fails the client's own checks. It is the error that a
-    /// current cluster would return, so it causes no fallback to an older form of the request.
-    pub(crate) fn invalid(mut problem: Box<Problem>) -> Self {
-        if has_feature_level(&problem) {
-            record_feature_level(&mut problem, LEVEL);
-        }
-        Self::Refused(problem)
     }
 
     /// Whether a node kept rejecting the request until the deadline because it or the cluster is
@@ -110,16 +101,7 @@ impl ClientError {
     /// level 7 or higher, which supports every request of this library. Such a cluster could grant
     /// the older form of an invalid request, with another meaning.
     pub fn may_be_unsupported(&self) -> bool {
-        let Self::Refused(problem) = self else { return false };
-        if !has_feature_level(problem) {
-            return false;
-        }
-
-        match recorded_feature_level(problem) {
-            Some(level) => level < LEVEL_OF_HOLDER_RULES,
-            // Only an old node omits the level.
-            None => true,
-        }
+        matches!(self, Self::Refused(problem) if problem.title.ends_with(MAY_BE_TOO_OLD))
     }
 
     /// Whether retries cannot succeed with the current client certificate.
@@ -195,27 +177,17 @@ pub(crate) fn has_feature_level(problem: &Problem) -> bool {
     matches!(problem.kind.as_str(), "bad-request" | "not-upgraded")
 }
 
-/// Appends the cluster's feature level to the title: "Invalid request (feature level 7)".
-///
-/// [`ClientError::may_be_unsupported`] needs the level, but neither [`ClientError`] nor [`Problem`]
-/// can gain a field. The title is text for people, and unlike `detail` it is in no error message.
-fn record_feature_level(problem: &mut Problem, level: u16) {
-    problem.title = format!("{}{AT_FEATURE_LEVEL}{level})", problem.title);
-}
+/// Marks a rejection for [`ClientError::may_be_unsupported`] if the node reports no feature level,
+/// or one that is too low. Neither [`ClientError`] nor [`Problem`] can gain a field, so the mark is
+/// in the title, which is text for people.
+fn mark_if_cluster_is_old(mut problem: Problem, body: &[u8]) -> Problem {
+    if !has_feature_level(&problem) {
+        return problem;
+    }
 
-/// Returns the level that [`record_feature_level`] has appended, if any.
-fn recorded_feature_level(problem: &Problem) -> Option<u16> {
-    let (_, level) = problem.title.strip_suffix(')')?.rsplit_once(AT_FEATURE_LEVEL)?;
-    level.parse().ok()
-}
-
-/// Keeps the field `feature_level` of an error response, which [`Problem`] lacks.
-fn with_feature_level(mut problem: Problem, body: &[u8]) -> Problem {
-    if has_feature_level(&problem)
-        && let Ok(ProblemExtensions { feature_level: Some(level), .. }) =
-            serde_json::from_slice(body)
-    {
-        record_feature_level(&mut problem, level);
+    let extensions: ProblemExtensions = serde_json::from_slice(body).unwrap_or_default();
+    if extensions.feature_level.is_none_or(|level| level < LEVEL_OF_HOLDER_RULES) {
+        problem.title.push_str(MAY_BE_TOO_OLD);
     }
     problem
 }
@@ -232,7 +204,7 @@ pub(crate) fn response_error(status: StatusCode, body: &[u8]) -> ClientError {
             ClientError::Unknown(problem.detail)
         }
         Ok(problem) => {
-            let problem = with_feature_level(problem, body);
+            let problem = mark_if_cluster_is_old(problem, body);
             ClientError::Refused(Box::new(with_force_reason(problem, body)))
         }
         // The proxy has not forwarded the request.

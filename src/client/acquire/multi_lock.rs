@@ -100,7 +100,7 @@ impl Client {
         id_source: IdSource,
         mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Leases, Trust), AcquireError> {
-        check_acquire_many(&request.request).map_err(ClientError::invalid)?;
+        check_acquire_many(&request.request).map_err(ClientError::Refused)?;
 
         let acquire = EncodedAcquire {
             path: "/v1/locks",

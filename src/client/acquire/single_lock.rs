@@ -75,7 +75,7 @@ impl Client {
         id_source: IdSource,
         mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Lease, Trust), AcquireError> {
-        check_acquire(name, request).map_err(ClientError::invalid)?;
+        check_acquire(name, request).map_err(ClientError::Refused)?;
 
         let wait = Duration::from_millis(request.wait_ms.unwrap_or(0));
         let path = lock_path(name);

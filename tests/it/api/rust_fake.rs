@@ -24,13 +24,7 @@ fn of_node(response: &Response) -> Rejection {
     if response.status == 200 {
         return None;
     }
-
-    // `Problem` has no field for the feature level, so the client appends it to the title.
-    let title = match response.body["feature_level"].as_u64() {
-        Some(level) => format!("{} (feature level {level})", text("title")),
-        None => text("title"),
-    };
-    Some((response.status, text("type"), title, text("detail")))
+    Some((response.status, text("type"), text("title"), text("detail")))
 }
 
 fn of_fake<T>(result: Result<T, ClientError>) -> Rejection {
