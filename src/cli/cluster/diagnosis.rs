@@ -25,7 +25,6 @@ use tokio::time::{sleep, timeout};
 use crate::cli::CliError;
 use crate::cli::cluster::global_args::{GlobalArgs, TlsMode};
 use crate::cli::cluster::probe;
-use crate::cli::flags::warning::warn;
 use crate::cli::output::rejection::{self, TLS_ADVICE, TLS_REQUIRED, UNKNOWN};
 
 /// Time after which the endpoints of an unfinished command are probed.
@@ -338,19 +337,11 @@ pub(crate) async fn with_diagnosis<T>(
     }
 }
 
-/// Waits for [`DIAGNOSE_AFTER`], and returns the error with which to abort a command whose request
-/// no node can have received.
+/// Waits for [`DIAGNOSE_AFTER`], and returns the error with which to abort a command that no running
+/// node can serve.
 async fn diagnose_slow_command(globals: &GlobalArgs) -> Option<CliError> {
     sleep(DIAGNOSE_AFTER).await;
-    let mismatch = find_tls_mismatch(globals).await?;
-
-    // A node that is down now may have received the request first. The command has to continue,
-    // because only the client knows whether its outcome is unknown.
-    if mismatch.has_stopped_node {
-        warn(&mismatch.message);
-        return None;
-    }
-    Some(CliError::usage(mismatch.message))
+    find_tls_mismatch(globals).await.map(CliError::usage)
 }
 
 /// Returns a more specific error for a command that got no usable response.
@@ -361,12 +352,11 @@ async fn diagnose_no_response(globals: &GlobalArgs, error: CliError) -> CliError
 
     // An unknown outcome means that a request was sent, and the exit code has to keep saying so.
     // The exception is a plaintext request to endpoints that all require TLS: none could read it.
-    let was_unreadable = !globals.uses_tls() && !mismatch.has_stopped_node;
-    if error.exit_code == UNKNOWN && !was_unreadable {
-        let message = format!("{}\n  {}", error.message, mismatch.message);
+    if error.exit_code == UNKNOWN && globals.uses_tls() {
+        let message = format!("{}\n  {mismatch}", error.message);
         return error.with_message(message);
     }
-    CliError::usage(mismatch.message)
+    CliError::usage(mismatch)
 }
 
 /// Adds getting-started advice to an error if the default endpoints are in use and nothing listens
@@ -392,16 +382,9 @@ async fn with_first_steps(globals: &GlobalArgs, error: CliError) -> CliError {
     error.with_message(message)
 }
 
-/// A TLS misconfiguration that prevents communication with every running node.
-struct TlsMismatch {
-    /// The address of one of the nodes, its problem and the remedy.
-    message: String,
-    /// True if nothing listens at one of the other endpoints.
-    has_stopped_node: bool,
-}
-
-/// Probes the endpoints. Returns `None` if any running node may be able to receive requests.
-async fn find_tls_mismatch(globals: &GlobalArgs) -> Option<TlsMismatch> {
+/// Probes the endpoints, and describes the TLS misconfiguration that prevents communication with
+/// every running node. Returns `None` if any running node may be able to receive requests.
+async fn find_tls_mismatch(globals: &GlobalArgs) -> Option<String> {
     // Most slow commands are just waiting for a lock, and one probe is enough to confirm that.
     let mut others = globals.addresses();
     let first = others.drain(..1).collect();
@@ -413,7 +396,6 @@ async fn find_tls_mismatch(globals: &GlobalArgs) -> Option<TlsMismatch> {
 
     let mut wrong_protocol = None;
     let mut bad_certificate = None;
-    let mut has_stopped_node = false;
     for (address, response) in results {
         match response {
             Err(reason @ (ProbeError::TlsRequired | ProbeError::PlaintextOnly)) => {
@@ -422,7 +404,7 @@ async fn find_tls_mismatch(globals: &GlobalArgs) -> Option<TlsMismatch> {
             Err(reason @ ProbeError::BadCertificate(_)) => {
                 bad_certificate.get_or_insert_with(|| format!("{address}: {reason}"));
             }
-            Err(ProbeError::NotListening(_)) => has_stopped_node = true,
+            Err(ProbeError::NotListening(_)) => {}
             // This node speaks the client's protocol, or may only be slow.
             Ok(_)
             | Err(
@@ -434,8 +416,7 @@ async fn find_tls_mismatch(globals: &GlobalArgs) -> Option<TlsMismatch> {
     }
 
     // Without either, all nodes are down, and TLS is not the problem.
-    let message = wrong_protocol.or(bad_certificate)?;
-    Some(TlsMismatch { message, has_stopped_node })
+    wrong_protocol.or(bad_certificate)
 }
 
 #[cfg(test)]
