@@ -26,7 +26,8 @@ use crate::audit::record::AuditRecord;
 /// lists at most 256 locks.
 pub(super) const LINE_BYTES_MAX: usize = 512 * 1024;
 
-const HASH: &str = ",\"hash\":\"";
+/// The start of the last field of a line. The hash covers everything before it.
+const HASH_FIELD: &str = ",\"hash\":\"";
 
 /// An inclusive range of log indexes whose audit lines may be missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,11 +42,9 @@ impl Gap {
     }
 
     /// The smallest range that covers both.
-    pub(super) fn with(self, other: Option<Self>) -> Self {
-        other.map_or(self, |other| Self {
-            from: self.from.min(other.from),
-            to: self.to.max(other.to),
-        })
+    pub(super) fn union(self, other: Option<Self>) -> Self {
+        let Some(other) = other else { return self };
+        Self { from: self.from.min(other.from), to: self.to.max(other.to) }
     }
 }
 
@@ -118,8 +117,12 @@ pub(super) struct LinePosition<'a> {
     pub(super) wall_ms: Option<u64>,
 }
 
-fn hash(text: &str) -> String {
-    sha256_hex(text)
+/// An audit line whose own hash is correct.
+pub(super) struct ParsedLine {
+    /// The head of a chain that ends with this line.
+    pub(super) head: Head,
+    previous_hash: String,
+    action: String,
 }
 
 impl Head {
@@ -133,14 +136,19 @@ impl Head {
     ) {
         let number = self.line.saturating_add(1);
         let line = LineBody { line: number, previous: &self.hash, position, record };
+
         // Serializing strings and numbers cannot fail. The escapes make the file safe to print, and
         // come before the hash, which covers the bytes as written.
         let mut body = escape_json(&serde_json::to_string(&line).unwrap_or_default());
+
+        // Remove the closing brace, because the hash follows as the last field.
         body.pop();
+        let hash = sha256_hex(&body);
         let LinePosition { cluster, index, more, .. } = position;
-        *self = Self { line: number, cluster: cluster.to_owned(), index, more, hash: hash(&body) };
+        *self = Self { line: number, cluster: cluster.to_owned(), index, more, hash };
+
         text.push_str(&body);
-        text.push_str(HASH);
+        text.push_str(HASH_FIELD);
         text.push_str(&self.hash);
         text.push_str("\"}\n");
     }
@@ -151,20 +159,24 @@ impl Head {
         if self.cluster != cluster {
             return 0;
         }
-        self.index.saturating_sub(u64::from(self.more > 0))
+
+        let is_entry_complete = self.more == 0;
+        if is_entry_complete { self.index } else { self.index.saturating_sub(1) }
     }
 
-    /// Parses one line and checks its own hash, but not its link to the previous line. Returns the
-    /// head at this line, its `previous` hash and its action.
-    pub(super) fn parse_line(line: &str) -> Result<(Self, String, String), String> {
-        let read: ChainFields = serde_json::from_str(line)
+    /// Parses one line and checks its own hash, but not its link to the previous line.
+    pub(super) fn parse_line(line: &str) -> Result<ParsedLine, String> {
+        let fields: ChainFields = serde_json::from_str(line)
             .map_err(|error| format!("not a valid audit record: {error}"))?;
-        let body = line.rsplit_once(HASH).map_or("", |(body, _)| body);
-        if hash(body) != read.hash {
+
+        let (body, _) = line.rsplit_once(HASH_FIELD).unwrap_or_default();
+        if sha256_hex(body) != fields.hash {
             return Err("hash mismatch: the record was modified".to_owned());
         }
-        let ChainFields { line, previous, cluster, index, more, action, hash } = read;
-        Ok((Self { line, cluster, index, more, hash }, previous, action))
+
+        let ChainFields { line, previous, cluster, index, more, action, hash } = fields;
+        let head = Self { line, cluster, index, more, hash };
+        Ok(ParsedLine { head, previous_hash: previous, action })
     }
 }
 
@@ -205,60 +217,68 @@ pub enum VerifyError {
 /// line is not checked, unless that line starts a chain.
 pub fn verify(mut file: impl BufRead, before: Option<&Head>) -> Result<VerifyReport, VerifyError> {
     let mut head = before.cloned();
-    let mut verified = VerifyReport::default();
+    let mut report = VerifyReport::default();
     let mut line_in_file = 0;
     let mut line = String::new();
     loop {
+        line_in_file += 1;
         line.clear();
-        let mut bounded = io::Read::take(&mut file, LINE_BYTES_MAX as u64);
-        let read = match bounded.read_line(&mut line) {
+
+        // The limit bounds the memory for a file without newlines. A longer line counts as
+        // truncated.
+        let mut limited_reader = io::Read::take(&mut file, LINE_BYTES_MAX as u64);
+        match limited_reader.read_line(&mut line) {
+            Ok(0) => break,
+            Ok(_) => {}
+            // A node writes only UTF-8, so the file was readable but has been modified.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 let why = "the record is not valid UTF-8".to_owned();
-                return Err(VerifyError::Broken(ChainBreak {
-                    line_in_file: line_in_file + 1,
-                    why,
-                }));
+                return Err(VerifyError::Broken(ChainBreak { line_in_file, why }));
             }
-            read => read.map_err(VerifyError::Unreadable)?,
-        };
-        if read == 0 {
-            verified.head = head.unwrap_or_default();
-            return Ok(verified);
+            Err(error) => return Err(VerifyError::Unreadable(error)),
         }
-        line_in_file += 1;
-        match verify_line(head.as_ref(), &line) {
-            Ok((next, action)) => {
-                if line_in_file == 1 {
-                    verified.first_line = next.line;
-                }
-                verified.gaps += u64::from(action == "gap");
-                let changed = head.as_ref().is_some_and(|head| head.cluster != next.cluster);
-                verified.changes_of_cluster += u64::from(changed);
-                head = Some(next);
-            }
-            Err(why) => return Err(VerifyError::Broken(ChainBreak { line_in_file, why })),
+
+        let parsed = verify_line(head.as_ref(), &line)
+            .map_err(|why| VerifyError::Broken(ChainBreak { line_in_file, why }))?;
+
+        if line_in_file == 1 {
+            report.first_line = parsed.head.line;
         }
+        if parsed.action == "gap" {
+            report.gaps += 1;
+        }
+        if head.as_ref().is_some_and(|head| head.cluster != parsed.head.cluster) {
+            report.changes_of_cluster += 1;
+        }
+        head = Some(parsed.head);
     }
+
+    report.head = head.unwrap_or_default();
+    Ok(report)
 }
 
-fn verify_line(head: Option<&Head>, line: &str) -> Result<(Head, String), String> {
+/// Checks the hash of a line, and that the line follows `previous`.
+fn verify_line(previous: Option<&Head>, line: &str) -> Result<ParsedLine, String> {
     let line = line.strip_suffix('\n').ok_or("the record is truncated")?;
-    let (next, previous, action) = Head::parse_line(line)?;
-    let start = Head::default();
-    let expected = head.or((next.line == 1).then_some(&start));
-    if let Some(head) = expected {
-        if next.line != head.line.saturating_add(1) {
-            return Err(format!(
-                "the record has the sequence number {}; expected {}",
-                next.line,
-                head.line + 1
-            ));
-        }
-        if previous != head.hash {
-            return Err(
-                "broken hash chain: the record does not follow the previous record".to_owned()
-            );
-        }
+    let parsed = Head::parse_line(line)?;
+
+    let chain_start = Head::default();
+    let previous = match previous {
+        Some(previous) => previous,
+        None if parsed.head.line == 1 => &chain_start,
+        // The line continues a rotated file whose head is unknown, so its link cannot be checked.
+        None => return Ok(parsed),
+    };
+
+    if parsed.head.line != previous.line.saturating_add(1) {
+        return Err(format!(
+            "the record has the sequence number {}; expected {}",
+            parsed.head.line,
+            previous.line + 1
+        ));
     }
-    Ok((next, action))
+    if parsed.previous_hash != previous.hash {
+        return Err("broken hash chain: the record does not follow the previous record".to_owned());
+    }
+    Ok(parsed)
 }

@@ -42,10 +42,10 @@ pub(super) struct AuditFile {
     /// `None` after a write error. The next write reopens the file.
     file: Option<File>,
     /// The sidecar file. It is overwritten without truncation, so only its first line is valid.
-    last: File,
+    sidecar: File,
     head: Head,
     /// Inclusive range of line numbers that a previous process wrote but the file no longer has.
-    lost: Option<(u64, u64)>,
+    lost_lines: Option<(u64, u64)>,
     /// Entries whose lines could not be written.
     missing: Option<Gap>,
     rotation: Option<Rotation>,
@@ -54,36 +54,38 @@ pub(super) struct AuditFile {
 impl AuditFile {
     /// Opens or creates the file, and recovers the head of its chain.
     pub(super) fn open(path: &Path, cluster_id: u128) -> io::Result<Self> {
-        let path = path.to_owned();
-        let cluster = format!("{cluster_id:032x}");
-        let mut last = OpenOptions::new()
+        let mut sidecar = OpenOptions::new()
             .read(true)
             .write(true)
             .create(true)
             .truncate(false)
             .mode(0o600)
             .open(path.with_added_extension("last"))?;
-        let copied = read_last_line_copy(&mut last)?;
-        let head = Head::default();
-        let mut it = Self {
-            path,
-            cluster,
+        let sidecar_head = read_sidecar(&mut sidecar)?;
+
+        let mut audit_file = Self {
+            path: path.to_owned(),
+            cluster: format!("{cluster_id:032x}"),
             file: None,
-            last,
-            head,
-            lost: None,
+            sidecar,
+            head: Head::default(),
+            lost_lines: None,
             missing: None,
             rotation: None,
         };
-        it.reopen()?;
-        match copied {
-            Some(copied) if it.head.line == 0 => it.head = copied,
-            Some(copied) if it.head.line < copied.line => {
-                it.lost = Some((it.head.line + 1, copied.line));
+        audit_file.reopen()?;
+
+        if let Some(sidecar_head) = sidecar_head {
+            let last_line = audit_file.head.line;
+            if last_line == 0 {
+                // The file was rotated just before the node stopped.
+                audit_file.head = sidecar_head;
+            } else if last_line < sidecar_head.line {
+                // The file has lost its tail, for example in a power failure.
+                audit_file.lost_lines = Some((last_line + 1, sidecar_head.line));
             }
-            Some(_) | None => {}
         }
-        Ok(it)
+        Ok(audit_file)
     }
 
     /// Enables rotation according to `retention`. Must be called before the first write.
@@ -101,13 +103,19 @@ impl AuditFile {
     /// Writes the `began` line for a node that has applied the log up to `applied`. If the file
     /// stops at an earlier entry, a `gap` line is written first, and that gap is returned.
     pub(super) fn begin(&mut self, applied: u64) -> io::Result<Option<Gap>> {
+        // A new file has no gap, and neither has a file whose indexes refer to another cluster.
         let is_same_cluster = self.head.cluster == self.cluster;
-        let last = self.index();
-        let missing =
-            (is_same_cluster && applied > last).then_some(Gap { from: last + 1, to: applied });
+        let last_index = self.index();
+        let missing = if is_same_cluster && applied > last_index {
+            Some(Gap { from: last_index + 1, to: applied })
+        } else {
+            None
+        };
+
         let records = vec![AuditRecord::began()];
-        let index = applied.max(last);
+        let index = applied.max(last_index);
         match self.write(&[Batch { index, wall_ms: None, missing, records }]) {
+            Ok(_) => {}
             // A full disk must not prevent startup. As with any later write error, a `gap` line is
             // added once there is free space.
             Err(error) if is_out_of_space(&error) => {
@@ -116,7 +124,7 @@ impl AuditFile {
                     "cannot write the audit file; the node continues without it"
                 );
             }
-            written => drop(written?),
+            Err(error) => return Err(error),
         }
         Ok(missing)
     }
@@ -124,68 +132,97 @@ impl AuditFile {
     /// Writes the batches and returns the number of lines. After an error, the next successful
     /// write starts with a `gap` line for these batches.
     pub(super) fn write(&mut self, batches: &[Batch]) -> io::Result<u64> {
-        let written = self.try_write(batches);
-        if written.is_err() {
+        let result = self.try_write(batches);
+        if result.is_err() {
             // The write may have been partial. `reopen` determines which lines reached the file.
             self.file = None;
+
             for batch in batches {
                 let index = if batch.index == PREVIOUS_INDEX { self.index() } else { batch.index };
-                let gap = Gap { from: index, to: index }.with(batch.missing);
-                self.missing = Some(gap.with(self.missing));
+                let gap = Gap { from: index, to: index }.union(batch.missing);
+                self.missing = Some(gap.union(self.missing));
             }
         }
-        written
+        result
     }
 
     fn try_write(&mut self, batches: &[Batch]) -> io::Result<u64> {
         if let Some(rotation) = &mut self.rotation
-            && let Ok(found) = std::fs::metadata(&self.path)
+            && let Ok(metadata) = std::fs::metadata(&self.path)
             // After an error the last line may be incomplete. `reopen` must truncate it first.
             && self.file.is_some()
         {
-            rotation.rotate_if_due(found.len());
+            rotation.rotate_if_due(metadata.len());
         }
-        if self.is_rotated()? {
+        if self.needs_reopen()? {
             self.reopen()?;
         }
+
+        let (text, new_head) = self.format_lines(batches);
+        let file = self.file.as_mut().ok_or(io::ErrorKind::NotFound)?;
+        file.write_all(text.as_bytes())?;
+
+        // The sidecar is written second. If it were ahead, a restart would report lost lines.
+        let last_line = text.trim_end().rsplit('\n').next().unwrap_or_default();
+        self.sidecar.write_all_at(format!("{last_line}\n").as_bytes(), 0)?;
+
+        // Only now is it certain that the chain has advanced, and that the gaps are reported.
+        let line_count = new_head.line.saturating_sub(self.head.line);
+        self.head = new_head;
+        self.missing = None;
+        self.lost_lines = None;
+        Ok(line_count)
+    }
+
+    /// Returns the lines for all unreported gaps and for the batches, and the head after them.
+    fn format_lines(&self, batches: &[Batch]) -> (String, Head) {
         let mut head = self.head.clone();
         let mut text = String::new();
-        let at = |index| LinePosition { cluster: &self.cluster, index, more: 0, wall_ms: None };
         if let Some(gap) = self.missing {
-            head.append(&mut text, at(self.index()), &AuditRecord::gap(gap.from, gap.to));
+            head.append(
+                &mut text,
+                self.position(self.index()),
+                &AuditRecord::gap(gap.from, gap.to),
+            );
         }
-        let mut missing_lines = self.lost.map(|(from, to)| AuditRecord::lost(from, to));
+
+        // Lost lines are reported once, as the first record of the first batch.
+        let mut lost_record = self.lost_lines.map(|(from, to)| AuditRecord::lost(from, to));
         for batch in batches {
-            let records: Vec<_> =
-                missing_lines.take().into_iter().chain(batch.records.iter().cloned()).collect();
             if let Some(gap) = batch.missing {
-                head.append(&mut text, at(gap.to), &AuditRecord::gap(gap.from, gap.to));
+                head.append(&mut text, self.position(gap.to), &AuditRecord::gap(gap.from, gap.to));
             }
+
             let index = match batch.index {
                 PREVIOUS_INDEX => head.last_complete_index(&self.cluster),
                 index => index,
             };
-            for (more, record) in (0..records.len() as u64).rev().zip(&records) {
-                let position = LinePosition { more, wall_ms: batch.wall_ms, ..at(index) };
+
+            // `more` counts down to 0, so that a restart can tell whether an entry is complete.
+            let mut more = batch.records.len() as u64 + u64::from(lost_record.is_some());
+            for record in lost_record.take().iter().chain(&batch.records) {
+                more -= 1;
+                let position =
+                    LinePosition { more, wall_ms: batch.wall_ms, ..self.position(index) };
                 head.append(&mut text, position, record);
             }
         }
-        let file = self.file.as_mut().ok_or(io::ErrorKind::NotFound)?;
-        file.write_all(text.as_bytes())?;
-        let last = text.trim_end().rsplit('\n').next().unwrap_or_default();
-        self.last.write_all_at(format!("{last}\n").as_bytes(), 0)?;
-        let lines = head.line.saturating_sub(self.head.line);
-        (self.head, self.missing, self.lost) = (head, None, None);
-        Ok(lines)
+        (text, head)
+    }
+
+    /// Returns the position of a single line without a time.
+    fn position(&self, index: u64) -> LinePosition<'_> {
+        LinePosition { cluster: &self.cluster, index, more: 0, wall_ms: None }
     }
 
     /// Whether the file must be reopened, because it is closed or its path now refers to another
     /// file or none.
-    fn is_rotated(&self) -> io::Result<bool> {
+    fn needs_reopen(&self) -> io::Result<bool> {
         let Some(file) = &self.file else { return Ok(true) };
-        let ours = file.metadata()?;
+
+        let open = file.metadata()?;
         match std::fs::metadata(&self.path) {
-            Ok(there) => Ok((there.dev(), there.ino()) != (ours.dev(), ours.ino())),
+            Ok(at_path) => Ok(at_path.dev() != open.dev() || at_path.ino() != open.ino()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
             Err(error) => Err(error),
         }
@@ -210,36 +247,50 @@ fn is_out_of_space(error: &io::Error) -> bool {
 
 /// Reads the head from the sidecar file. Returns `None` if the file is empty or its line is
 /// invalid.
-fn read_last_line_copy(last: &mut File) -> io::Result<Option<Head>> {
-    let mut text = Vec::new();
-    last.take(LINE_BYTES_MAX as u64).read_to_end(&mut text)?;
-    let line = text.split(|byte| *byte == b'\n').next().unwrap_or_default();
-    Ok(Head::parse_line(&String::from_utf8_lossy(line)).ok().map(|(head, _, _)| head))
+fn read_sidecar(sidecar: &mut File) -> io::Result<Option<Head>> {
+    let mut bytes = Vec::new();
+    sidecar.take(LINE_BYTES_MAX as u64).read_to_end(&mut bytes)?;
+
+    // The remainder of a longer, earlier line may follow the first line.
+    let first_line = bytes.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    let parsed = Head::parse_line(&String::from_utf8_lossy(first_line)).ok();
+    Ok(parsed.map(|line| line.head))
 }
 
 /// Reads the head from the last complete line, and truncates any incomplete line after it.
 fn recover_head(file: &mut File, path: &Path) -> io::Result<Option<Head>> {
+    // The tail must have room for one complete line and an incomplete one after it.
     let length = file.metadata()?.len();
-    let from = length.saturating_sub(2 * LINE_BYTES_MAX as u64);
-    file.seek(SeekFrom::Start(from))?;
+    let tail_offset = length.saturating_sub(2 * LINE_BYTES_MAX as u64);
+    file.seek(SeekFrom::Start(tail_offset))?;
     let mut tail = Vec::new();
     file.read_to_end(&mut tail)?;
-    let whole = tail.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-    if whole < tail.len() {
+
+    let (complete_lines, incomplete_line) = split_after_last_newline(&tail);
+    if !incomplete_line.is_empty() {
         // Logged at debug level, because every write to a full disk leaves an incomplete line.
-        tracing::debug!(path = %path.display(), bytes = tail.len() - whole,
+        tracing::debug!(path = %path.display(), bytes = incomplete_line.len(),
             "truncating an incomplete last line of the audit file");
-        file.set_len(from + whole as u64)?;
+        file.set_len(tail_offset + complete_lines.len() as u64)?;
     }
-    let Some(lines) = tail[..whole].strip_suffix(b"\n") else { return Ok(None) };
-    let start = lines.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-    let line = String::from_utf8_lossy(&lines[start..]);
-    let (head, _, _) = Head::parse_line(&line).map_err(|why| {
-        io::Error::other(format!(
-            "cannot append to {}, because its last line is invalid: {why}; move the file away to \
-             start a new one",
+
+    // A file without a complete line has no head.
+    let Some(complete_lines) = complete_lines.strip_suffix(b"\n") else { return Ok(None) };
+    let (_, last_line) = split_after_last_newline(complete_lines);
+    match Head::parse_line(&String::from_utf8_lossy(last_line)) {
+        Ok(line) => Ok(Some(line.head)),
+        Err(reason) => Err(io::Error::other(format!(
+            "cannot append to {}, because its last line is invalid: {reason}; move the file away \
+             to start a new one",
             path.display()
-        ))
-    })?;
-    Ok(Some(head))
+        ))),
+    }
+}
+
+/// Splits the bytes after their last newline. The first part is empty if there is no newline.
+fn split_after_last_newline(bytes: &[u8]) -> (&[u8], &[u8]) {
+    match bytes.iter().rposition(|byte| *byte == b'\n') {
+        Some(newline) => bytes.split_at(newline + 1),
+        None => (&[], bytes),
+    }
 }

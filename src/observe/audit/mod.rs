@@ -76,7 +76,7 @@ const ENTRIES_PER_WRITE: usize = 256;
 /// A node's handle to its audit log. It enqueues records for a background writer without blocking.
 pub struct Audit {
     entries: Mutex<EntryQueue>,
-    calls: Mutex<RequestQueue>,
+    requests: Mutex<RequestQueue>,
     metrics: Arc<Metrics>,
 }
 
@@ -84,10 +84,12 @@ pub struct Audit {
 /// does not wait while a log entry is converted to records.
 #[derive(Default)]
 struct RequestQueue {
-    queue: Option<mpsc::Sender<Batch>>,
-    waiting: Arc<AtomicUsize>,
+    /// `None` if auditing is disabled or has finished.
+    sender: Option<mpsc::Sender<Batch>>,
+    /// Number of queued batches. The writer decrements it.
+    queued_batches: Arc<AtomicUsize>,
     /// Number of requests dropped since the last one that was enqueued.
-    dropped: u64,
+    dropped_requests: u64,
     rejections: RejectionCounts,
     /// This node's wall clock for the next lines.
     wall_ms: u64,
@@ -96,15 +98,17 @@ struct RequestQueue {
 /// The sending side of the audit queue for applied log entries.
 #[derive(Default)]
 struct EntryQueue {
-    queue: Option<mpsc::Sender<Batch>>,
+    /// `None` if auditing is disabled or has finished.
+    sender: Option<mpsc::Sender<Batch>>,
     /// Number of queued lines. The writer decrements it.
-    waiting: Arc<AtomicUsize>,
+    queued_lines: Arc<AtomicUsize>,
     writer: Option<JoinHandle<()>>,
     /// Index of the last entry that was already in the file at startup. Entries up to it may be
     /// applied again after a restart, and are skipped.
-    written: u64,
+    index_at_start: u64,
     /// The log index that is expected next. A higher one means that the node installed a snapshot.
-    next: u64,
+    next_index: u64,
+    /// Entries without lines, which the next batch reports.
     missing: Option<Gap>,
     /// Its windows follow the leader's clock in the entries, so all nodes count alike.
     rejections: RejectionCounts,
@@ -124,47 +128,54 @@ impl Audit {
     ) -> io::Result<Arc<Self>> {
         let mut file = AuditFile::open(path, cluster_id)?;
         file.retain(retention)?;
-        let written = file.index();
-        let missing = file.begin(applied)?;
-        metrics.audit_entries_missing.inc_by(missing.map_or(0, Gap::entries));
-        let (queue, batches) = mpsc::channel(QUEUE_ENTRIES_MAX + QUEUE_REQUESTS_MAX);
-        let waiting: Arc<AtomicUsize> = Arc::default();
-        let calls = RequestQueue { queue: Some(queue.clone()), ..RequestQueue::default() };
+        let index_at_start = file.index();
+        if let Some(gap) = file.begin(applied)? {
+            metrics.audit_entries_missing.inc_by(gap.entries());
+        }
+
+        // Entries and requests share one channel, but each kind has its own counter and limit.
+        let (sender, receiver) = mpsc::channel(QUEUE_ENTRIES_MAX + QUEUE_REQUESTS_MAX);
+        let queued_lines: Arc<AtomicUsize> = Arc::default();
+        let requests = RequestQueue { sender: Some(sender.clone()), ..RequestQueue::default() };
+
         let writer = tokio::task::spawn_blocking({
             let metrics = Arc::clone(&metrics);
-            let waiting = Arc::clone(&waiting);
-            let calls = Arc::clone(&calls.waiting);
-            move || write(file, batches, &waiting, &calls, &metrics)
+            let queued_lines = Arc::clone(&queued_lines);
+            let queued_requests = Arc::clone(&requests.queued_batches);
+            move || run_writer(file, receiver, &queued_lines, &queued_requests, &metrics)
         });
+
         let entries = EntryQueue {
-            queue: Some(queue),
-            waiting,
+            sender: Some(sender),
+            queued_lines,
             writer: Some(writer),
-            written,
-            next: applied.saturating_add(1),
+            index_at_start,
+            next_index: applied.saturating_add(1),
             ..EntryQueue::default()
         };
-        Ok(Arc::new(Self { entries: Mutex::new(entries), calls: Mutex::new(calls), metrics }))
+        Ok(Arc::new(Self { entries: Mutex::new(entries), requests: Mutex::new(requests), metrics }))
     }
 
     /// Creates a disabled audit log, which discards all records.
     pub fn off(metrics: Arc<Metrics>) -> Arc<Self> {
-        Arc::new(Self { entries: Mutex::default(), calls: Mutex::default(), metrics })
+        Arc::new(Self { entries: Mutex::default(), requests: Mutex::default(), metrics })
     }
 
     /// Whether auditing is enabled.
     pub fn is_on(&self) -> bool {
-        self.calls().queue.is_some()
+        self.requests().sender.is_some()
     }
 
     /// Records an applied entry. Never blocks.
     pub fn record_entry(&self, index: u64, entry: &AppliedEntry<'_>) {
         let mut entries = self.entries();
-        if entries.next < index {
-            let skipped = Gap { from: entries.next, to: index - 1 };
+        let is_on = entries.sender.is_some();
+
+        if entries.next_index < index {
+            let skipped = Gap { from: entries.next_index, to: index - 1 };
             // This is not an error. A new or lagging node receives a snapshot, and the other nodes
             // have the lines for these entries.
-            if entries.queue.is_some() {
+            if is_on {
                 tracing::info!(
                     from = skipped.from,
                     to = skipped.to,
@@ -172,12 +183,16 @@ impl Audit {
                      other nodes"
                 );
             }
-            entries.missing = Some(skipped.with(entries.missing));
+            entries.missing = Some(skipped.union(entries.missing));
         }
-        entries.next = index.saturating_add(1);
-        if index <= entries.written || entries.queue.is_none() {
+        entries.next_index = index.saturating_add(1);
+
+        // After a restart, the node may apply entries again whose lines are already in the file.
+        if !is_on || index <= entries.index_at_start {
             return;
         }
+
+        // Only an entry with commands has a wall clock time, and only commands can be rejected.
         let (wall_ms, mut records) = record::of(entry);
         if let Some(wall_ms) = wall_ms {
             records = entries.aggregate(records, wall_ms);
@@ -188,31 +203,37 @@ impl Audit {
     /// Records a request with the break-glass key of this node's configuration. Never blocks.
     pub fn break_glass(&self, request: &str) {
         let mut entries = self.entries();
-        let last = entries.last_index();
-        entries.enqueue(last, None, vec![AuditRecord::break_glass(request)], &self.metrics);
+        let index = entries.last_index();
+        entries.enqueue(index, None, vec![AuditRecord::break_glass(request)], &self.metrics);
     }
 
     /// Records a client request that this node received. `wall_ms` is this node's wall clock. Never
     /// blocks.
-    pub fn called(&self, called: &AuditedCall<'_>, wall_ms: u64) {
-        let record = AuditRecord::called(called);
-        let mut calls = self.calls();
-        let mut records = calls.rejections.advance(wall_ms);
-        match called.budget {
+    pub fn called(&self, request: &AuditedCall<'_>, wall_ms: u64) {
+        let record = AuditRecord::called(request);
+        let mut requests = self.requests();
+
+        // If this request starts a new window, the counts of the previous one come first.
+        let mut records = requests.rejections.advance(wall_ms);
+        match request.budget {
             AuditBudget::Within => records.push(record),
-            AuditBudget::Unauthenticated if calls.rejections.admit(UNAUTHENTICATED) => {
-                records.push(record);
+            AuditBudget::Unauthenticated => {
+                if requests.rejections.admit(UNAUTHENTICATED) {
+                    records.push(record);
+                } else {
+                    requests.rejections.count(UNAUTHENTICATED, record);
+                }
             }
-            AuditBudget::Unauthenticated => calls.rejections.count(UNAUTHENTICATED, record),
             AuditBudget::Exceeded => {
                 // All tokens of an identity are one source.
-                let identity = called.identity.as_str();
-                let name = identity.rsplit_once('/').map_or(identity, |(name, _)| name);
-                calls.rejections.count(name, record);
+                let identity = request.identity.as_str();
+                let name = identity.rsplit_once('/').map_or(identity, |(name, _token_id)| name);
+                requests.rejections.count(name, record);
             }
         }
-        calls.wall_ms = wall_ms;
-        calls.enqueue(records);
+
+        requests.wall_ms = wall_ms;
+        requests.enqueue(records);
     }
 
     /// Periodically writes the counts of retry loops that have ended, and a `limited` line for the new
@@ -226,41 +247,49 @@ impl Audit {
         loop {
             tokio::time::sleep(COUNT_INTERVAL).await;
             self.write_counts(RejectionCounts::take_if_idle);
+
             let records = quota_rejections.update(readings());
-            let mut calls = self.calls();
-            calls.wall_ms = wall_ms();
-            calls.enqueue(records);
+            let mut requests = self.requests();
+            requests.wall_ms = wall_ms();
+            requests.enqueue(records);
         }
     }
 
-    fn write_counts(&self, take: fn(&mut RejectionCounts) -> Vec<AuditRecord>) {
+    /// Enqueues the counts of rejections that `take_counts` returns, first those of client requests
+    /// and then those of log entries.
+    fn write_counts(&self, take_counts: fn(&mut RejectionCounts) -> Vec<AuditRecord>) {
         {
-            let mut calls = self.calls();
-            let records = take(&mut calls.rejections);
-            calls.enqueue(records);
+            let mut requests = self.requests();
+            let records = take_counts(&mut requests.rejections);
+            requests.enqueue(records);
         }
+
         let mut entries = self.entries();
-        let records = take(&mut entries.rejections);
-        let last = entries.last_index();
+        let records = take_counts(&mut entries.rejections);
+        let index = entries.last_index();
         let wall_ms = entries.wall_ms;
-        entries.enqueue(last, Some(wall_ms), records, &self.metrics);
+        entries.enqueue(index, Some(wall_ms), records, &self.metrics);
     }
 
-    fn calls(&self) -> MutexGuard<'_, RequestQueue> {
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner)
+    fn requests(&self) -> MutexGuard<'_, RequestQueue> {
+        self.requests.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Writes the remaining lines and closes the file.
     pub async fn finish(&self) {
         self.write_counts(RejectionCounts::take);
-        self.calls().queue = None;
+
+        // The writer exits when both senders are dropped. That of the requests goes first, so that
+        // no line follows the `stopped` line.
+        self.requests().sender = None;
         let writer = {
             let mut entries = self.entries();
-            let last = entries.last_index();
-            entries.enqueue(last, None, vec![AuditRecord::stopped()], &self.metrics);
-            entries.queue = None;
+            let index = entries.last_index();
+            entries.enqueue(index, None, vec![AuditRecord::stopped()], &self.metrics);
+            entries.sender = None;
             entries.writer.take()
         };
+
         if let Some(writer) = writer
             && writer.await.is_err()
         {
@@ -276,24 +305,28 @@ impl Audit {
 impl RequestQueue {
     /// Enqueues the records, after a `gap` line if earlier requests were dropped.
     fn enqueue(&mut self, mut records: Vec<AuditRecord>) {
-        let Some(queue) = &self.queue else { return };
-        let requests: u64 = records.iter().map(AuditRecord::count).sum();
-        if self.dropped > 0 {
-            records.insert(0, AuditRecord::dropped(self.dropped));
+        let Some(sender) = &self.sender else { return };
+
+        // Counted before the `gap` line is added, which is no request.
+        let request_count: u64 = records.iter().map(AuditRecord::count).sum();
+        if self.dropped_requests > 0 {
+            records.insert(0, AuditRecord::dropped(self.dropped_requests));
         }
         if records.is_empty() {
             return;
         }
         let wall_ms = Some(self.wall_ms);
         let batch = Batch { index: PREVIOUS_INDEX, wall_ms, missing: None, records };
-        // Only this function increments the counter, under the mutex, so the check cannot race.
-        let fits = self.waiting.load(Ordering::Acquire) < QUEUE_REQUESTS_MAX;
-        self.waiting.fetch_add(1, Ordering::AcqRel);
-        if fits && queue.try_send(batch).is_ok() {
-            self.dropped = 0;
+
+        // Only this function increments the counter, under the mutex, so the check cannot race. The
+        // increment precedes the send, because the writer may decrement immediately.
+        let fits = self.queued_batches.load(Ordering::Acquire) < QUEUE_REQUESTS_MAX;
+        self.queued_batches.fetch_add(1, Ordering::AcqRel);
+        if fits && sender.try_send(batch).is_ok() {
+            self.dropped_requests = 0;
         } else {
-            self.waiting.fetch_sub(1, Ordering::AcqRel);
-            self.dropped += requests;
+            self.queued_batches.fetch_sub(1, Ordering::AcqRel);
+            self.dropped_requests += request_count;
         }
     }
 }
@@ -301,25 +334,30 @@ impl RequestQueue {
 impl EntryQueue {
     /// The index for lines that follow the latest entry.
     fn last_index(&self) -> u64 {
-        self.next.saturating_sub(1).max(self.written)
+        self.next_index.saturating_sub(1).max(self.index_at_start)
     }
 
     /// Counts and removes the rejections that exceed the rate of their prefix. If the entry starts a
     /// new window, its records are preceded by the counts of the previous one.
     fn aggregate(&mut self, mut records: Vec<AuditRecord>, wall_ms: u64) -> Vec<AuditRecord> {
         self.wall_ms = wall_ms;
-        let counts = self.rejections.advance(wall_ms);
-        records.retain(|record| match record.rejected_under() {
-            Some(prefix) if !self.rejections.admit(prefix) => {
+        let previous_counts = self.rejections.advance(wall_ms);
+
+        records.retain(|record| {
+            // Changes are never aggregated, so that no load can hide a grant.
+            let Some(prefix) = record.rejected_under() else { return true };
+            let is_admitted = self.rejections.admit(prefix);
+            if !is_admitted {
                 self.rejections.count(prefix, record.clone());
-                false
             }
-            Some(_) | None => true,
+            is_admitted
         });
-        records.splice(..0, counts);
+
+        records.splice(..0, previous_counts);
         records
     }
 
+    /// Enqueues the records of an entry, or adds the entry to the next gap if the queue is full.
     fn enqueue(
         &mut self,
         index: u64,
@@ -327,56 +365,71 @@ impl EntryQueue {
         records: Vec<AuditRecord>,
         metrics: &Metrics,
     ) {
-        let Some(queue) = &self.queue else { return };
+        let Some(sender) = &self.sender else { return };
         if records.is_empty() {
             return;
         }
-        // Only this function increments the counter, so the value read here is an upper bound.
+
+        // Only this function increments the counter, so the value read here is an upper bound. An
+        // empty queue accepts any entry, because a very large one would otherwise never fit.
         let lines = records.len();
-        let waiting = self.waiting.load(Ordering::Acquire);
-        let fits = waiting == 0 || waiting.saturating_add(lines) <= QUEUE_LINES_MAX;
+        let queued_lines = self.queued_lines.load(Ordering::Acquire);
+        let fits = queued_lines == 0 || queued_lines.saturating_add(lines) <= QUEUE_LINES_MAX;
+
+        // The increment precedes the send, because the writer may decrement immediately.
         let batch = Batch { index, wall_ms, missing: self.missing, records };
-        self.waiting.fetch_add(lines, Ordering::AcqRel);
-        if fits && queue.try_send(batch).is_ok() {
+        self.queued_lines.fetch_add(lines, Ordering::AcqRel);
+        if fits && sender.try_send(batch).is_ok() {
             self.missing = None;
         } else {
-            self.waiting.fetch_sub(lines, Ordering::AcqRel);
+            self.queued_lines.fetch_sub(lines, Ordering::AcqRel);
             self.record_gap(Gap { from: index, to: index }, metrics);
         }
     }
 
     fn record_gap(&mut self, gap: Gap, metrics: &Metrics) {
+        // Log once for each gap, not for each of its entries.
         if self.missing.is_none() {
             tracing::error!(from = gap.from, "audit records are being dropped on this node");
         }
         metrics.audit_entries_missing.inc_by(gap.entries());
-        self.missing = Some(gap.with(self.missing));
+        self.missing = Some(gap.union(self.missing));
     }
 }
 
-fn write(
+/// Writes the queued batches to the file until all senders are dropped.
+fn run_writer(
     mut file: AuditFile,
-    mut queue: mpsc::Receiver<Batch>,
-    waiting: &AtomicUsize,
-    calls: &AtomicUsize,
+    mut receiver: mpsc::Receiver<Batch>,
+    queued_lines: &AtomicUsize,
+    queued_requests: &AtomicUsize,
     metrics: &Metrics,
 ) {
     let mut is_failing = false;
-    while let Some(first) = queue.blocking_recv() {
-        let mut batches = vec![first];
+    while let Some(first_batch) = receiver.blocking_recv() {
+        // Batches that are already queued share the write.
+        let mut batches = vec![first_batch];
         while batches.len() < ENTRIES_PER_WRITE
-            && let Ok(next) = queue.try_recv()
+            && let Ok(batch) = receiver.try_recv()
         {
-            batches.push(next);
+            batches.push(batch);
         }
-        let written = file.write(&batches);
+        let result = file.write(&batches);
+
         // Decrement the counters only now, because the batches occupied memory during the write.
-        let (of_calls, of_entries): (Vec<_>, Vec<_>) =
-            batches.iter().partition(|batch| batch.index == PREVIOUS_INDEX);
-        let lines = of_entries.iter().map(|batch| batch.records.len()).sum();
-        waiting.fetch_sub(lines, Ordering::AcqRel);
-        calls.fetch_sub(of_calls.len(), Ordering::AcqRel);
-        match written {
+        let mut entry_lines = 0;
+        let mut request_batches = 0;
+        for batch in &batches {
+            if batch.index == PREVIOUS_INDEX {
+                request_batches += 1;
+            } else {
+                entry_lines += batch.records.len();
+            }
+        }
+        queued_lines.fetch_sub(entry_lines, Ordering::AcqRel);
+        queued_requests.fetch_sub(request_batches, Ordering::AcqRel);
+
+        match result {
             Ok(lines) => {
                 if is_failing {
                     tracing::warn!(

@@ -66,18 +66,25 @@ impl AuditRecord {
 
     /// Adds what nodes have recorded about the holder in its metadata.
     fn of_holder(self, metadata: Option<&Metadata>) -> Self {
-        let value = |wanted: &str| {
-            let mut entries = metadata.into_iter().flat_map(Metadata::entries);
-            entries.find(|(key, _)| *key == wanted).map(|(_, value)| value.to_owned())
-        };
-        Self { holder: value(HOLDER_KEY), subject: value(SUBJECT_KEY), run: value(RUN_KEY), ..self }
+        Self {
+            holder: metadata_value(metadata, HOLDER_KEY),
+            subject: metadata_value(metadata, SUBJECT_KEY),
+            run: metadata_value(metadata, RUN_KEY),
+            ..self
+        }
     }
 
     /// Sets the `lock` field to the space-separated lock names.
     fn on<'a>(self, locks: impl IntoIterator<Item = &'a LockName>) -> Self {
         let mut names = locks.into_iter().map(LockName::shown);
-        let first = names.next().map(str::to_owned);
-        Self { lock: first.map(|first| names.fold(first, |all, name| all + " " + name)), ..self }
+        let Some(first_name) = names.next() else { return Self { lock: None, ..self } };
+
+        let mut joined = first_name.to_owned();
+        for name in names {
+            joined.push(' ');
+            joined.push_str(name);
+        }
+        Self { lock: Some(joined), ..self }
     }
 
     fn with_detail(self, detail: impl Into<String>) -> Self {
@@ -96,8 +103,15 @@ impl AuditRecord {
     /// If the record describes a rejected command, returns the first segment of its lock name with the
     /// slash. It is empty for a name with one segment.
     pub(super) fn rejected_under(&self) -> Option<&str> {
+        if self.action != REFUSED {
+            return None;
+        }
+
         let lock = self.lock.as_deref().unwrap_or_default();
-        (self.action == REFUSED).then(|| lock.find('/').map_or("", |slash| &lock[..=slash]))
+        match lock.find('/') {
+            Some(slash) => Some(&lock[..=slash]),
+            None => Some(""),
+        }
     }
 
     /// Reduces a rejection to its action and its source, which is an identity or a lock prefix.
@@ -134,29 +148,39 @@ impl AuditRecord {
     }
 
     /// Reports the number of client requests that were dropped because the queue was full.
-    pub(super) fn dropped(calls: u64) -> Self {
-        Self::new("gap").with_detail(format!("{calls} calls to this node have no line"))
+    pub(super) fn dropped(request_count: u64) -> Self {
+        Self::new("gap").with_detail(format!("{request_count} calls to this node have no line"))
     }
 
     /// Describes a client request to this node: the caller, the action and the result.
-    pub(super) fn called(called: &AuditedCall<'_>) -> Self {
-        let is_denied = matches!(called.end, CallEnd::Failed(error) if error.is_denial());
+    pub(super) fn called(request: &AuditedCall<'_>) -> Self {
+        let is_denied = matches!(request.end, CallEnd::Failed(error) if error.is_denial());
         let action = if is_denied { "denied" } else { "called" };
-        let (end, locks, token) = match called.end {
-            CallEnd::Answered(reply) => summarize_reply(reply),
-            CallEnd::Failed(error) => (failed(error), Vec::new(), None),
-            CallEnd::Abandoned => ("unheard", Vec::new(), None),
+        let summary = match request.end {
+            CallEnd::Answered(response) => ResultSummary::of(response),
+            CallEnd::Failed(error) => ResultSummary::without_locks(error_label(error)),
+            CallEnd::Abandoned => ResultSummary::without_locks("unheard"),
         };
-        let locks = if called.locks.is_empty() { locks } else { called.locks.iter().collect() };
-        let record = Self::new(action).on(locks).with_detail(format!("{}: {end}", called.action));
-        if let Some(rejected) = called.rejected_jwt {
-            let identity = Some(called.identity.clone());
-            let reason = Some(rejected.error.to_string());
-            return Self { identity, subject: rejected.subject.clone(), reason, ..record };
+
+        // If the request specifies only a lease id, the lock names come from the response.
+        let locks =
+            if request.locks.is_empty() { summary.locks } else { request.locks.iter().collect() };
+        let detail = format!("{}: {}", request.action, summary.label);
+        let mut record = Self::new(action).on(locks).with_detail(detail);
+        record.identity = Some(request.identity.clone());
+
+        if let Some(rejected) = request.rejected_jwt {
+            record.subject.clone_from(&rejected.subject);
+            record.reason = Some(rejected.error.to_string());
+            return record;
         }
-        let subject = called.jwt.and_then(|jwt| jwt.subject.clone());
-        let run = called.jwt.and_then(|jwt| jwt.run.clone());
-        Self { identity: Some(called.identity.clone()), subject, run, token, ..record }
+
+        if let Some(jwt) = request.jwt {
+            record.subject.clone_from(&jwt.subject);
+            record.run.clone_from(&jwt.run);
+        }
+        record.token = summary.token;
+        record
     }
 
     /// A quota or share has rejected requests of an identity, or evicted what it held.
@@ -171,38 +195,69 @@ impl AuditRecord {
     }
 }
 
-/// Summarizes a reply as a one-word result, the locks that it lists, and the fencing token if it is
-/// a grant. The locks are needed for requests that specify only a lease id.
-fn summarize_reply(reply: &RpcResponse) -> (&'static str, Vec<&LockName>, Option<u64>) {
-    let word = |word| (word, Vec::new(), None);
-    let granted = |grant: &Grant| Some(grant.token.0);
-    match &reply.body {
-        ResponseBody::Outcome(Outcome::Granted(grant)) => {
-            ("granted", vec![&grant.name], granted(grant))
+fn metadata_value(metadata: Option<&Metadata>, key: &str) -> Option<String> {
+    let (_, value) = metadata?.entries().find(|(entry_key, _)| *entry_key == key)?;
+    Some(value.to_owned())
+}
+
+/// The result of a client request, as its audit line reports it.
+struct ResultSummary<'a> {
+    /// The result in one word, such as `granted`.
+    label: &'static str,
+    /// The locks that the response lists.
+    locks: Vec<&'a LockName>,
+    /// The fencing token of the first grant in the response.
+    token: Option<u64>,
+}
+
+impl<'a> ResultSummary<'a> {
+    fn of(response: &'a RpcResponse) -> Self {
+        match &response.body {
+            ResponseBody::Outcome(outcome) => Self::of_outcome(outcome),
+            ResponseBody::Members(MembershipResponse::Rejected(_))
+            | ResponseBody::Tokens(CredentialResponse::Rejected(_))
+            | ResponseBody::Schedules(ScheduleResponse::Rejected(_)) => {
+                Self::without_locks("refused")
+            }
+            _ => Self::without_locks("done"),
         }
-        ResponseBody::Outcome(Outcome::GrantedMany(grants)) => {
-            let names = grants.iter().map(|grant| &grant.name).collect();
-            ("granted", names, grants.first().and_then(granted))
+    }
+
+    fn of_outcome(outcome: &'a Outcome) -> Self {
+        match outcome {
+            Outcome::Granted(grant) => Self::of_grant("granted", grant),
+            Outcome::Renewed(grant) => Self::of_grant("done", grant),
+            Outcome::GrantedMany(grants) => Self {
+                label: "granted",
+                locks: grants.iter().map(|grant| &grant.name).collect(),
+                token: grants.first().map(|grant| grant.token.0),
+            },
+            Outcome::Released(ended) => {
+                Self { label: "released", locks: vec![&ended.name], token: None }
+            }
+            Outcome::HolderReleased { ended, .. } => Self {
+                label: "released",
+                locks: ended.iter().map(|ended| &ended.name).collect(),
+                token: None,
+            },
+            Outcome::Queued(_) | Outcome::QueuedMany(_) | Outcome::QueuedInBackground(_) => {
+                Self::without_locks("queued")
+            }
+            Outcome::Rejected(rejection) => Self::without_locks(labels::rejection(rejection)),
+            _ => Self::without_locks("done"),
         }
-        ResponseBody::Outcome(Outcome::Released(ended)) => ("released", vec![&ended.name], None),
-        ResponseBody::Outcome(Outcome::Rejected(rejection)) => word(labels::rejection(rejection)),
-        ResponseBody::Outcome(Outcome::HolderReleased { ended, .. }) => {
-            ("released", ended.iter().map(|ended| &ended.name).collect(), None)
-        }
-        ResponseBody::Outcome(Outcome::Renewed(grant)) => {
-            ("done", vec![&grant.name], granted(grant))
-        }
-        ResponseBody::Outcome(
-            Outcome::Queued(_) | Outcome::QueuedMany(_) | Outcome::QueuedInBackground(_),
-        ) => word("queued"),
-        ResponseBody::Members(MembershipResponse::Rejected(_))
-        | ResponseBody::Tokens(CredentialResponse::Rejected(_))
-        | ResponseBody::Schedules(ScheduleResponse::Rejected(_)) => word("refused"),
-        _ => word("done"),
+    }
+
+    fn of_grant(label: &'static str, grant: &'a Grant) -> Self {
+        Self { label, locks: vec![&grant.name], token: Some(grant.token.0) }
+    }
+
+    fn without_locks(label: &'static str) -> Self {
+        Self { label, locks: Vec::new(), token: None }
     }
 }
 
-fn failed(error: &ServiceError) -> &'static str {
+fn error_label(error: &ServiceError) -> &'static str {
     match error {
         ServiceError::NoLeader | ServiceError::NotLeader(_) | ServiceError::Unverified => {
             "no-leader"
@@ -229,59 +284,70 @@ pub(super) fn of(entry: &AppliedEntry<'_>) -> (Option<u64>, Vec<AuditRecord>) {
             (None, vec![AuditRecord::new("members").with_detail(detail)])
         }
         AppliedEntry::Commands(entry, applied) => {
-            let commands = entry.commands.iter().map(|(_, command)| command);
-            let with_outcomes = commands.zip(&applied.outcomes);
-            let mut records: Vec<AuditRecord> = with_outcomes
-                .filter_map(|(command, outcome)| of_command(command, outcome))
-                .collect();
+            let mut records = Vec::new();
+            for ((_, command), outcome) in entry.commands.iter().zip(&applied.outcomes) {
+                records.extend(of_command(command, outcome));
+            }
             records.extend(applied.events.iter().filter_map(of_event));
             (Some(entry.wall_ms), records)
         }
     }
 }
 
+/// Describes a rejection, or an effect of a command that its events do not show.
 fn of_command(command: &Command, outcome: &Outcome) -> Option<AuditRecord> {
-    if let Outcome::Rejected(reason) = outcome {
-        return rejected(command, labels::rejection(reason));
+    if let Outcome::Rejected(rejection) = outcome {
+        return rejected(command, labels::rejection(rejection));
     }
+
     match &command.operation {
         Operation::ForceRelease { name, reason, target, .. } => {
-            let ended = if let Outcome::ForceReleased(ended) = outcome { ended.len() } else { 0 };
+            let ended_count = match outcome {
+                Outcome::ForceReleased(ended) => ended.len(),
+                _ => 0,
+            };
             let record = AuditRecord::new("forced")
                 .on([name])
-                .with_detail(format!("{target}; taken from {ended}"));
+                .with_detail(format!("{target}; taken from {ended_count}"));
             Some(AuditRecord { reason: Some(reason.as_str().to_owned()), ..record })
         }
         Operation::PutRecord { key, value, .. } => {
-            let what = if value.is_some() { "written" } else { "deleted" };
-            Some(AuditRecord::new("record").with_detail(format!("{} {what}", key.as_str())))
+            let change = if value.is_some() { "written" } else { "deleted" };
+            Some(AuditRecord::new("record").with_detail(format!("{} {change}", key.as_str())))
         }
         Operation::Acquire(acquire) if acquire.extras.is_some() => {
-            let descriptor = CommandInfo::of(command);
-            let (action, reason) = match descriptor.takes_over {
+            // An acquire has its own line only if it takes over the lock or overrides freezes.
+            let info = CommandInfo::of(command);
+            let (action, reason) = match info.takes_over {
                 Some(reason) => ("take-over", reason),
-                None => ("override", descriptor.overrides?),
+                None => ("override", info.overrides?),
             };
-            let mut record = AuditRecord::new(action).by(descriptor.owner?).on(descriptor.locks());
-            if let Some(passed) = descriptor.takes_over.and(descriptor.overrides) {
-                record = record.with_detail(format!("override: {passed}"));
+            let mut record = AuditRecord::new(action).by(info.owner?).on(info.locks());
+
+            // If it does both, the reason for the override goes into the detail.
+            if info.takes_over.is_some()
+                && let Some(override_reason) = info.overrides
+            {
+                record = record.with_detail(format!("override: {override_reason}"));
             }
             let reason = Some(reason.as_str().to_owned());
-            Some(AuditRecord { reason, ..record.of_holder(descriptor.metadata) })
+            Some(AuditRecord { reason, ..record.of_holder(info.metadata) })
         }
         Operation::Edit(edit) => {
             let Outcome::Renewed(grant) = outcome else { return None };
-            let by = match edit.target {
+            let target = match edit.target {
                 EditTarget::Lease(_) => "by its lease id",
                 EditTarget::Freeze { .. } => "by force",
             };
             let end = match edit.end {
                 NewEnd::Keep => "the end stays".to_owned(),
                 NewEnd::Never => "no end".to_owned(),
-                NewEnd::After(left) => format!("ends in {} ms", left.ms()),
+                NewEnd::After(time_left) => format!("ends in {} ms", time_left.ms()),
             };
-            let record =
-                AuditRecord::new("edited").on([&grant.name]).with_detail(format!("{by}; {end}"));
+
+            let record = AuditRecord::new("edited")
+                .on([&grant.name])
+                .with_detail(format!("{target}; {end}"));
             let reason = edit.reason.as_ref().map(|reason| reason.as_str().to_owned());
             Some(AuditRecord { token: Some(grant.token.0), reason, ..record })
         }
@@ -293,17 +359,20 @@ fn of_command(command: &Command, outcome: &Outcome) -> Option<AuditRecord> {
 /// Describes a rejected command. Returns `None` for a command that specifies only a lease or
 /// session id, because the audit log must not contain those.
 fn rejected(command: &Command, reason: &str) -> Option<AuditRecord> {
-    let descriptor = CommandInfo::of(command);
-    let what = match &command.operation {
+    let info = CommandInfo::of(command);
+    let action_or_key = match &command.operation {
         Operation::PutRecord { key, .. } => key.as_str(),
-        _ => descriptor.rejected_action?,
+        _ => info.rejected_action?,
     };
-    let record =
-        AuditRecord::new(REFUSED).on(descriptor.locks()).with_detail(format!("{what}: {reason}"));
-    let actor = descriptor.owner.map(|owner| owner.as_str().to_owned());
-    Some(AuditRecord { actor, ..record.of_holder(descriptor.metadata) })
+
+    let record = AuditRecord::new(REFUSED)
+        .on(info.locks())
+        .with_detail(format!("{action_or_key}: {reason}"));
+    let actor = info.owner.map(|owner| owner.as_str().to_owned());
+    Some(AuditRecord { actor, ..record.of_holder(info.metadata) })
 }
 
+/// Describes a grant or the end of a lease. Other events have no line.
 fn of_event(event: &Event) -> Option<AuditRecord> {
     match &event.kind {
         EventKind::Granted { grant, .. } => {
@@ -312,24 +381,27 @@ fn of_event(event: &Event) -> Option<AuditRecord> {
                 Mode::Shared => "shared".to_owned(),
                 Mode::Permits(permits) => format!("{} of {}", permits.count(), permits.limit()),
             };
-            let event = if grant.name.frozen().is_some() { "frozen" } else { "granted" };
+            let action = if grant.name.frozen().is_some() { "frozen" } else { "granted" };
+
             let record =
-                AuditRecord::new(event).by(&grant.owner).on([&grant.name]).with_detail(mode);
+                AuditRecord::new(action).by(&grant.owner).on([&grant.name]).with_detail(mode);
             Some(AuditRecord {
                 token: Some(grant.token.0),
                 ..record.of_holder(Some(&grant.metadata))
             })
         }
         EventKind::Ended { ended, owner, reason, .. } => {
-            let event = match ended.token {
+            let action = match ended.token {
                 Some(_) if ended.name.frozen().is_some() => "thawed",
                 Some(_) => "ended",
                 None if ended.is_removed_waiter() => "left-queue",
+                // The lease never held the lock, and no operator was involved.
                 None => return None,
             };
+
             let token = ended.token.map(|token| token.0);
             let reason = reason.as_ref().map(|reason| reason.as_str().to_owned());
-            let record = AuditRecord::new(event)
+            let record = AuditRecord::new(action)
                 .by(owner)
                 .on([&ended.name])
                 .with_detail(labels::lease_end(ended.end_reason));

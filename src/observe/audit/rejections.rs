@@ -44,10 +44,12 @@ struct SourceCounts {
 impl RejectionCounts {
     /// Moves to the window that contains `wall_ms`, and returns the counts of the previous one.
     pub(super) fn advance(&mut self, wall_ms: u64) -> Vec<AuditRecord> {
-        if self.window == wall_ms / WINDOW_MS {
+        let window = wall_ms / WINDOW_MS;
+        if window == self.window {
             return Vec::new();
         }
-        self.window = wall_ms / WINDOW_MS;
+
+        self.window = window;
         let records = self.take();
         self.sources.clear();
         records
@@ -63,21 +65,30 @@ impl RejectionCounts {
     /// Counts a rejection instead of writing its line.
     pub(super) fn count(&mut self, source: &str, record: AuditRecord) {
         self.is_active = true;
+
+        // A loop that varies its requests must not grow the map without bound.
         let (name, SourceCounts { counts, .. }) = self.source(source);
         let fits = counts.len() < COUNTED_LINES_MAX || counts.contains_key(&record);
-        *counts.entry(if fits { record } else { record.without_details(name) }).or_default() += 1;
+        let counted_record = if fits { record } else { record.without_details(name) };
+        *counts.entry(counted_record).or_default() += 1;
     }
 
     /// Returns the counts if none has changed since the previous call. After a loop has ended, there
     /// may be no further request that would advance the window.
     pub(super) fn take_if_idle(&mut self) -> Vec<AuditRecord> {
-        if std::mem::take(&mut self.is_active) { Vec::new() } else { self.take() }
+        let was_active = std::mem::take(&mut self.is_active);
+        if was_active { Vec::new() } else { self.take() }
     }
 
     /// Returns one record for each count, and resets the counts.
     pub(super) fn take(&mut self) -> Vec<AuditRecord> {
-        let counts = self.sources.values_mut().flat_map(|it| std::mem::take(&mut it.counts));
-        counts.map(|(record, count)| record.with_count(count)).collect()
+        let mut records = Vec::new();
+        for source in self.sources.values_mut() {
+            for (record, count) in std::mem::take(&mut source.counts) {
+                records.push(record.with_count(count));
+            }
+        }
+        records
     }
 
     /// Returns the name and the counts of a source. The shared source has an empty name.
@@ -96,16 +107,22 @@ pub(super) struct QuotaRejections(BTreeMap<(String, Resource), u64>);
 impl QuotaRejections {
     /// Returns one record for each identity and resource with rejections since the previous call.
     pub(super) fn update(&mut self, readings: Vec<MeterReading>) -> Vec<AuditRecord> {
-        let reported = std::mem::take(&mut self.0);
+        // The map is rebuilt, which drops the identities that no longer have a reading.
+        let previous_totals = std::mem::take(&mut self.0);
+
         let mut records = Vec::new();
-        // Aggregated audit lines have their own counts.
-        for reading in readings.into_iter().filter(|it| it.resource != Resource::AuditLines) {
-            let total = reading.rejected_total;
-            let key = (reading.identity, reading.resource);
+        for MeterReading { identity, resource, rejected_total: total, .. } in readings {
+            // Aggregated audit lines have their own counts.
+            if resource == Resource::AuditLines {
+                continue;
+            }
+
             // The total starts at zero again if the identity was removed and created again.
-            let new = total.checked_sub(reported.get(&key).copied().unwrap_or(0)).unwrap_or(total);
-            if new > 0 {
-                records.push(AuditRecord::limited(&key.0, key.1).with_count(new));
+            let key = (identity, resource);
+            let previous_total = previous_totals.get(&key).copied().unwrap_or(0);
+            let new_rejections = total.checked_sub(previous_total).unwrap_or(total);
+            if new_rejections > 0 {
+                records.push(AuditRecord::limited(&key.0, resource).with_count(new_rejections));
             }
             self.0.insert(key, total);
         }

@@ -53,17 +53,21 @@ fn number_of(name: &str) -> Option<u64> {
 /// ignored.
 pub fn rotated(file: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let entries = match fs::read_dir(folder_of(file)) {
+        Ok(entries) => entries,
+        // The directory exists only if the node rotates the file.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries?,
+        Err(error) => return Err(error),
     };
-    let mut found = Vec::new();
+
+    let mut files = Vec::new();
     for entry in entries {
         let entry = entry?;
-        let number = entry.file_name().to_str().and_then(number_of);
-        found.extend(number.map(|number| (number, entry.path())));
+        if let Some(number) = entry.file_name().to_str().and_then(number_of) {
+            files.push((number, entry.path()));
+        }
     }
-    found.sort_unstable();
-    Ok(found)
+    files.sort_unstable();
+    Ok(files)
 }
 
 /// Advice for the operator if no rotation policy applies to the audit file.
@@ -75,10 +79,14 @@ impl Retention {
     /// Whether the operator still has to choose a policy: none is configured, and the chain was
     /// started without rotation, for example by an earlier release.
     pub fn is_undecided(self, file: &Path) -> bool {
-        let has_lines = |path: &Path| fs::metadata(path).is_ok_and(|it| it.len() > 0);
-        let has_chain = has_lines(file) || has_lines(&file.with_added_extension("last"));
+        // Right after an external rotation, only the sidecar file shows that a chain exists.
+        let has_chain = has_content(file) || has_content(&file.with_added_extension("last"));
         self == Self::Default && has_chain && !folder_of(file).is_dir()
     }
+}
+
+fn has_content(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|metadata| metadata.len() > 0)
 }
 
 /// Rotates one audit file and deletes its oldest rotated files.
@@ -93,6 +101,7 @@ impl Rotation {
     /// Returns `None` if the node does not rotate this file. Call it before the first line is
     /// written.
     pub(super) fn begin(file: &Path, retention: Retention) -> io::Result<Option<Self>> {
+        // An upgrade must not start to delete records that the operator expects to keep.
         if retention.is_undecided(file) {
             tracing::warn!(
                 file = %file.display(),
@@ -100,6 +109,7 @@ impl Rotation {
             );
             return Ok(None);
         }
+
         let bytes_max = match retention {
             Retention::External => return Ok(None),
             Retention::Bytes(bytes) => bytes,
@@ -110,9 +120,12 @@ impl Rotation {
                 if share == 0 { BYTES_MAX_DEFAULT } else { share.min(BYTES_MAX_DEFAULT) }
             }
         };
+
+        // The directory marks the chain as one that the node rotates, so it must exist before the
+        // first line. A failure is not fatal, because each rotation tries again.
         let mut rotation = Self { file: file.to_owned(), bytes_max, is_failing: false };
-        let made = rotation.create_directory();
-        rotation.log_first_failure(made);
+        let result = rotation.create_directory();
+        rotation.log_first_failure(result);
         Ok(Some(rotation))
     }
 
@@ -120,8 +133,8 @@ impl Rotation {
     /// opens a new file.
     pub(super) fn rotate_if_due(&mut self, length: u64) {
         if length >= self.bytes_max / PARTS {
-            let rotated = self.rotate();
-            self.log_first_failure(rotated);
+            let result = self.rotate();
+            self.log_first_failure(result);
         }
     }
 
@@ -142,11 +155,13 @@ impl Rotation {
     /// first, because a full disk may have no space for another directory entry.
     fn rotate(&self) -> io::Result<()> {
         self.create_directory()?;
-        let earlier = rotated(&self.file)?;
-        let mut bytes = fs::metadata(&self.file)?.len() + self.bytes_max / PARTS;
-        for (_, path) in earlier.iter().rev() {
-            bytes = bytes.saturating_add(fs::metadata(path)?.len());
-            if bytes > self.bytes_max {
+        let rotated_files = rotated(&self.file)?;
+
+        // Keep the newest files that fit next to the current file and a full successor.
+        let mut total_bytes = fs::metadata(&self.file)?.len() + self.bytes_max / PARTS;
+        for (_, path) in rotated_files.iter().rev() {
+            total_bytes = total_bytes.saturating_add(fs::metadata(path)?.len());
+            if total_bytes > self.bytes_max {
                 fs::remove_file(path)?;
                 tracing::info!(
                     file = %path.display(), audit_bytes_max = self.bytes_max,
@@ -154,7 +169,12 @@ impl Rotation {
                 );
             }
         }
-        let number = earlier.last().map_or(1, |(last, _)| last.saturating_add(1));
+
+        let number = match rotated_files.last() {
+            Some((newest, _)) => newest.saturating_add(1),
+            None => 1,
+        };
+
         // Fsync first. Otherwise a power failure could lose the tail of this file while the next
         // file already continues its chain.
         fs::File::open(&self.file)?.sync_data()?;

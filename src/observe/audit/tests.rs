@@ -215,7 +215,7 @@ async fn failed_audit_write_is_recorded_as_gap() {
     let folder = dir.path().join("folder");
     fs::create_dir(&folder).expect("made");
     let path = folder.join("audit");
-    let mut file = super::file::AuditFile::open(&path, CLUSTER).expect("it opens");
+    let mut file = super::file::AuditFile::open(&path, CLUSTER).expect("the audit file opens");
     assert_eq!(file.begin(0).expect("written"), None);
     let batch = |index| super::file::Batch {
         index,
@@ -236,9 +236,9 @@ async fn failed_audit_write_is_recorded_as_gap() {
 
 /// Creates an audit log without a writer task. The test reads the queue itself.
 fn audit_with_queue(queue: tokio::sync::mpsc::Sender<super::file::Batch>) -> Audit {
-    let entries = super::EntryQueue { queue: Some(queue), next: 1, ..Default::default() };
-    let calls = std::sync::Mutex::default();
-    Audit { entries: std::sync::Mutex::new(entries), calls, metrics: Metrics::new() }
+    let entries = super::EntryQueue { sender: Some(queue), next_index: 1, ..Default::default() };
+    let requests = std::sync::Mutex::default();
+    Audit { entries: std::sync::Mutex::new(entries), requests, metrics: Metrics::new() }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -249,7 +249,7 @@ async fn full_audit_queue_drops_entries_and_records_gap() {
     let audit = audit_with_queue(queue);
     // The test does not read the queue, so the third and fourth entry are dropped without waiting.
     record_entries(&audit, 1..=4);
-    let mut file = super::file::AuditFile::open(&path, CLUSTER).expect("it opens");
+    let mut file = super::file::AuditFile::open(&path, CLUSTER).expect("the audit file opens");
     let first = waiting.recv().await.expect("the first");
     file.write(&[first]).expect("written");
     record_entries(&audit, [5]);
@@ -279,7 +279,7 @@ async fn oversized_entry_is_accepted_only_by_empty_audit_queue() {
     entry(2, 1);
     let first = waiting.recv().await.expect("the first");
     assert_eq!((first.index, first.records.len()), (1, more_than_fits));
-    audit.entries().waiting.fetch_sub(more_than_fits, std::sync::atomic::Ordering::Relaxed);
+    audit.entries().queued_lines.fetch_sub(more_than_fits, std::sync::atomic::Ordering::Relaxed);
     entry(3, 1);
     entry(4, more_than_fits);
     entry(5, 1);
@@ -340,7 +340,7 @@ async fn partially_written_entry_is_rewritten_or_reported_as_gap() {
         let torn = format!("{}\n{}", all[..kept].join("\n"), &all[kept][..10]);
         for applied in [1, 2] {
             fs::write(&path, &torn).expect("written");
-            fs::remove_file(dir.path().join("audit.last")).expect("as if it were behind, too");
+            fs::remove_file(dir.path().join("audit.last")).expect("the sidecar file is removed");
             let audit = start(&path, applied);
             if applied == 1 {
                 record_three_commands(&audit, 2);
@@ -497,17 +497,17 @@ async fn request_flood_is_reported_without_displacing_entries() {
     let path = dir.path().join("audit");
     let (queue, mut waiting) = tokio::sync::mpsc::channel(3 * super::QUEUE_REQUESTS_MAX);
     let audit = audit_with_queue(queue.clone());
-    audit.calls().queue = Some(queue);
+    audit.requests().sender = Some(queue);
     for _ in 0..2 * super::QUEUE_REQUESTS_MAX {
         call(&audit, "ci/7", AuditBudget::Within, &ServiceError::NoLeader, 5_000);
     }
     record_entries(&audit, [1]);
-    let mut file = super::file::AuditFile::open(&path, CLUSTER).expect("it opens");
+    let mut file = super::file::AuditFile::open(&path, CLUSTER).expect("the audit file opens");
     while let Ok(batch) = waiting.try_recv() {
         file.write(&[batch]).expect("written");
     }
     // Reset the counter, as the writer task would after writing the batches.
-    audit.calls().waiting.store(0, std::sync::atomic::Ordering::Relaxed);
+    audit.requests().queued_batches.store(0, std::sync::atomic::Ordering::Relaxed);
     call(&audit, "ci/7", AuditBudget::Within, &ServiceError::NoLeader, 5_000);
     file.write(&[waiting.try_recv().expect("one more")]).expect("written");
     let all = actions(&path);

@@ -64,34 +64,36 @@ pub(crate) struct AuditGuard<'a, R: Replicator> {
 impl<R: Replicator> AuditGuard<'_, R> {
     pub(crate) fn end(mut self, result: &Result<RpcResponse, ServiceError>) {
         self.has_ended = true;
+
         match result {
             // Nothing was applied, and the transaction will be retried.
             Ok(RpcResponse { body: ResponseBody::Conflict { .. }, .. }) => {}
-            Ok(reply) if self.subject.is_audited => self.report(CallEnd::Answered(reply)),
+            Ok(response) if self.subject.is_audited => self.report(CallEnd::Answered(response)),
             Err(error) if self.subject.is_audited || error.is_denial() => {
                 self.report(CallEnd::Failed(error));
             }
+            // Renewals and reads are reported only when they are denied.
             Ok(_) | Err(_) => {}
         }
     }
 
     fn report(&self, end: CallEnd<'_>) {
         // Checked after the request, because creating the first credential enables authentication.
-        if self.service.requires_credentials() {
-            let Subject { action, locks, .. } = &self.subject;
-            let identity = identity(self.caller);
-            let budget = charge(self.caller, end);
-            let jwt = self.caller.jwt();
-            (self.listener)(&AuditedCall {
-                identity,
-                jwt,
-                rejected_jwt: None,
-                budget,
-                action,
-                locks,
-                end,
-            });
+        if !self.service.requires_credentials() {
+            return;
         }
+
+        let identity = identity(self.caller);
+        let budget = charge(self.caller, end);
+        (self.listener)(&AuditedCall {
+            identity,
+            jwt: self.caller.jwt(),
+            rejected_jwt: None,
+            budget,
+            action: &self.subject.action,
+            locks: &self.subject.locks,
+            end,
+        });
     }
 }
 
@@ -127,6 +129,9 @@ impl<R: Replicator> Service<R> {
         call: &RpcRequest,
     ) -> Option<AuditGuard<'a, R>> {
         let listener = self.call_listener.get()?;
+
+        // Nothing is reported while authentication is disabled, but a request that creates the
+        // first credential enables it.
         if !self.requires_credentials() && !matches!(call, RpcRequest::Tokens(_)) {
             return None;
         }
@@ -144,17 +149,20 @@ impl<R: Replicator> Service<R> {
     pub fn permit(
         &self,
         caller: &Caller,
-        verb: Action,
+        action: Action,
         scope: Scope<'_>,
     ) -> Result<(), ServiceError> {
-        self.access.check_permission(caller, &[verb], scope).inspect_err(|error| {
-            let named = if let Scope::Name(name) = scope { LockName::new(name).ok() } else { None };
-            self.audit_denied(caller, format_args!("{verb}"), named.as_slice(), error);
-        })
+        let Err(error) = self.access.check_permission(caller, &[action], scope) else {
+            return Ok(());
+        };
+
+        let lock = if let Scope::Name(name) = scope { LockName::new(name).ok() } else { None };
+        self.audit_denied(caller, format_args!("{action}"), lock.as_slice(), &error);
+        Err(error)
     }
 
     /// Requires permission for one of `actions` on any lock, and audits a denial. `request`
-    /// describes the request in the audit log.
+    /// describes the request in the audit log. An empty list requires no permission.
     pub fn permit_one_of(
         &self,
         caller: &Caller,
@@ -164,8 +172,10 @@ impl<R: Replicator> Service<R> {
         if actions.is_empty() {
             return Ok(());
         }
-        let checked = self.access.check_permission(caller, actions, Scope::Any);
-        checked.inspect_err(|error| self.audit_denied(caller, request, &[], error))
+
+        self.access
+            .check_permission(caller, actions, Scope::Any)
+            .inspect_err(|error| self.audit_denied(caller, request, &[], error))
     }
 
     /// Requires permission for one of `actions` on the scope, and audits a denial. For a prefix, a
@@ -177,14 +187,20 @@ impl<R: Replicator> Service<R> {
         scope: Scope<'_>,
         request: fmt::Arguments<'_>,
     ) -> Result<(), ServiceError> {
-        let part = |prefix| self.access.permitted_prefixes(caller, actions, prefix);
-        let has_part = |prefix| part(prefix).is_none_or(|part| !part.is_empty());
-        let scope = match scope {
-            Scope::Prefix(prefix) if has_part(prefix) => Scope::Any,
-            scope => scope,
+        // The check also rejects a credential that is no longer valid, so it always runs.
+        let required_scope = match scope {
+            Scope::Prefix(prefix) => {
+                match self.access.permitted_prefixes(caller, actions, prefix) {
+                    Some(permitted_prefixes) if permitted_prefixes.is_empty() => scope,
+                    Some(_) | None => Scope::Any,
+                }
+            }
+            _ => scope,
         };
-        let checked = self.access.check_permission(caller, actions, scope);
-        checked.inspect_err(|error| self.audit_denied(caller, request, &[], error))
+
+        self.access
+            .check_permission(caller, actions, required_scope)
+            .inspect_err(|error| self.audit_denied(caller, request, &[], error))
     }
 
     /// Audits a request that failed authentication.
@@ -194,54 +210,53 @@ impl<R: Replicator> Service<R> {
         request: fmt::Arguments<'_>,
         error: &ServiceError,
     ) {
+        let Some(listener) = self.call_listener.get() else { return };
+
+        // The text of a token is a secret, even if it is not valid here.
         let identity = match presented {
             PresentedCredential::Nothing => ANONYMOUS.to_owned(),
             PresentedCredential::Token(text) if is_jwt(text) => INVALID_JWT.to_owned(),
             PresentedCredential::Token(_) => "an unknown token".to_owned(),
             PresentedCredential::Certificate(name) => format!("a certificate of {name}"),
         };
-        if let Some(listener) = self.call_listener.get() {
-            let action = &request.to_string();
-            let budget = AuditBudget::Unauthenticated;
-            let end = CallEnd::Failed(error);
-            listener(&AuditedCall {
-                identity,
-                jwt: None,
-                rejected_jwt: None,
-                budget,
-                action,
-                locks: &[],
-                end,
-            });
-        }
+        listener(&AuditedCall {
+            identity,
+            jwt: None,
+            rejected_jwt: None,
+            budget: AuditBudget::Unauthenticated,
+            action: &request.to_string(),
+            locks: &[],
+            end: CallEnd::Failed(error),
+        });
     }
 
     /// Audits a request whose JWT was not accepted.
     pub(crate) fn audit_rejected_jwt(&self, request: fmt::Arguments<'_>, rejected: &RejectedJwt) {
-        if let Some(listener) = self.call_listener.get() {
-            listener(&AuditedCall {
-                identity: INVALID_JWT.to_owned(),
-                jwt: None,
-                rejected_jwt: Some(rejected),
-                budget: AuditBudget::Unauthenticated,
-                action: &request.to_string(),
-                locks: &[],
-                end: CallEnd::Failed(&rejected.error),
-            });
-        }
+        let Some(listener) = self.call_listener.get() else { return };
+
+        listener(&AuditedCall {
+            identity: INVALID_JWT.to_owned(),
+            jwt: None,
+            rejected_jwt: Some(rejected),
+            budget: AuditBudget::Unauthenticated,
+            action: &request.to_string(),
+            locks: &[],
+            end: CallEnd::Failed(&rejected.error),
+        });
     }
 
     /// Audits a denied stale read.
     pub(crate) fn audit_denied_read(
         &self,
         caller: &Caller,
-        call: &RpcRequest,
+        rpc: &RpcRequest,
         error: &ServiceError,
     ) {
-        let Subject { action, locks, .. } = subject(call);
+        let Subject { action, locks, .. } = subject(rpc);
         self.audit_denied(caller, format_args!("{action}"), &locks, error);
     }
 
+    /// Audits a request that was denied to an authenticated or anonymous caller.
     pub(crate) fn audit_denied(
         &self,
         caller: &Caller,
@@ -249,21 +264,19 @@ impl<R: Replicator> Service<R> {
         locks: &[LockName],
         error: &ServiceError,
     ) {
-        if let Some(listener) = self.call_listener.get() {
-            let action = &request.to_string();
-            let end = CallEnd::Failed(error);
-            let budget = charge(caller, end);
-            let jwt = caller.jwt();
-            listener(&AuditedCall {
-                identity: identity(caller),
-                jwt,
-                rejected_jwt: None,
-                budget,
-                action,
-                locks,
-                end,
-            });
-        }
+        let Some(listener) = self.call_listener.get() else { return };
+
+        let end = CallEnd::Failed(error);
+        let budget = charge(caller, end);
+        listener(&AuditedCall {
+            identity: identity(caller),
+            jwt: caller.jwt(),
+            rejected_jwt: None,
+            budget,
+            action: &request.to_string(),
+            locks,
+            end,
+        });
     }
 }
 
@@ -279,28 +292,34 @@ fn identity(caller: &Caller) -> String {
 
 /// Charges the line of a request to its caller, and decides whether it is written.
 fn charge(caller: &Caller, end: CallEnd<'_>) -> AuditBudget {
-    let quota = changed_nothing(end).then_some(REJECTION_LINES_PER_S);
-    match caller.account() {
-        None if quota.is_some() => AuditBudget::Unauthenticated,
-        Some(account) if !account.try_spend(Resource::AuditLines, 1, quota) => {
-            account.record_rejection(Resource::AuditLines);
-            AuditBudget::Exceeded
-        }
-        None | Some(_) => AuditBudget::Within,
+    // A change always gets its line. Otherwise a client could hide one behind a flood of requests.
+    let is_limited = changed_nothing(end);
+
+    // Without an account to charge, the audit log itself limits the rate.
+    let Some(account) = caller.account() else {
+        return if is_limited { AuditBudget::Unauthenticated } else { AuditBudget::Within };
+    };
+
+    let quota = is_limited.then_some(REJECTION_LINES_PER_S);
+    if account.try_spend(Resource::AuditLines, 1, quota) {
+        return AuditBudget::Within;
     }
+    account.record_rejection(Resource::AuditLines);
+    AuditBudget::Exceeded
 }
 
 /// Whether a request was certainly rejected, denied or not applied.
 fn changed_nothing(end: CallEnd<'_>) -> bool {
-    let is_rejected = |outcome: &Outcome| matches!(outcome, Outcome::Rejected(_));
     match end {
+        // The request may still be applied after its client has disconnected.
         CallEnd::Abandoned => false,
         CallEnd::Failed(error) => error.is_not_done(),
-        CallEnd::Answered(reply) => match &reply.body {
-            ResponseBody::Outcome(outcome) => is_rejected(outcome),
-            ResponseBody::Outcomes(results) => results
-                .iter()
-                .all(|result| result.as_ref().map_or_else(ServiceError::is_not_done, is_rejected)),
+        CallEnd::Answered(response) => match &response.body {
+            ResponseBody::Outcome(outcome) => matches!(outcome, Outcome::Rejected(_)),
+            ResponseBody::Outcomes(results) => results.iter().all(|result| match result {
+                Ok(outcome) => matches!(outcome, Outcome::Rejected(_)),
+                Err(error) => error.is_not_done(),
+            }),
             ResponseBody::Members(MembershipResponse::Rejected(_))
             | ResponseBody::Tokens(CredentialResponse::Rejected(_))
             | ResponseBody::Schedules(ScheduleResponse::Rejected(_)) => true,
