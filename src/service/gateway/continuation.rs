@@ -1,5 +1,5 @@
-//! Applies the rules of `workload::continuation` to the requests of
-//! an expired JWT. The leader does not see the JWT, so only the gateway node can do that.
+//! Applies the rules of `workload::continuation` to the requests of an expired JWT. The leader does
+//! not see the JWT, so only the gateway node can do that.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{Query, RpcRequest, RpcResponse};
 use crate::workload::continuation::{Continuation, OwnKey, Verdict, clear_waits, redact};
-use crate::workload::origin::{has_pod_uid, without_pod_uid};
+use crate::workload::origin::{Origin, has_pod_uid, without_pod_uid};
 
 /// The locks among which a protocol looks for the id that its client has presented.
 #[derive(Debug, Clone, Copy)]
@@ -30,25 +30,32 @@ impl<R: Replicator> Service<R> {
     /// Executes the request of a caller whose JWT can only continue running work.
     pub(super) async fn call_with_expired_jwt(
         &self,
-        request: &RequestContext,
-        call: RpcRequest,
+        context: &RequestContext,
+        request: RpcRequest,
         deadline: Duration,
     ) -> Result<RpcResponse, ServiceError> {
+        // The decision may wait for this node to catch up, which counts towards the deadline.
         let started = Instant::now();
-        let allowed = self.continue_work(request, call).await?;
+        let allowed_request = self.continue_work(context, request).await?;
         let is_attach = matches!(
-            allowed,
+            allowed_request,
             RpcRequest::Propose(Command { operation: Operation::Attach { .. }, .. })
         );
+
         let time_left = deadline.saturating_sub(Instant::now() - started);
-        let mut reply = self.call_with_deadline(request, allowed, time_left).await?;
+        let mut response = self.call_with_deadline(context, allowed_request, time_left).await?;
+
+        // The waiter may be older than this request, and its wait must not extend the client's
+        // local lease deadline.
         if is_attach {
-            clear_waits(&mut reply.body);
+            clear_waits(&mut response.body);
         }
-        if let Some(jwt) = request.caller.jwt() {
-            redact(&jwt.origin, &mut reply.body);
+
+        // The JWT could use any lease whose id it learns, so the leases of other runs are removed.
+        if let Some(jwt) = context.caller.jwt() {
+            redact(&jwt.origin, &mut response.body);
         }
-        Ok(reply)
+        Ok(response)
     }
 
     /// Returns the request to send on behalf of the caller, or an error if its JWT is too old for it.
@@ -56,19 +63,23 @@ impl<R: Replicator> Service<R> {
     /// result before it sends the request.
     pub async fn continue_work(
         &self,
-        request: &RequestContext,
-        call: RpcRequest,
+        context: &RequestContext,
+        request: RpcRequest,
     ) -> Result<RpcRequest, ServiceError> {
-        let caller = &request.caller;
-        let Some(restriction) = caller.restriction() else { return Ok(call) };
-        if self.verdict(caller, &call, self.replicator.lease_now()) == Verdict::Allow {
-            return Ok(call);
+        let caller = &context.caller;
+        let Some(restriction) = caller.restriction() else { return Ok(request) };
+
+        // A request that is allowed in any state, such as a renewal by lease id, need not wait for
+        // this node to catch up.
+        if self.verdict(caller, &request, self.replicator.lease_now()) == Verdict::Allow {
+            return Ok(request);
         }
+
         // A stale state may lack the run's lease, or still show it after another run has the name.
-        self.catch_up_within(request).await?;
-        let now = self.lease_time_for(request, &call).await?;
-        match self.verdict(caller, &call, now) {
-            Verdict::Allow | Verdict::AllowNow => Ok(call),
+        self.catch_up_within(context).await?;
+        let now = self.lease_time_for(context, &request).await?;
+        match self.verdict(caller, &request, now) {
+            Verdict::Allow | Verdict::AllowNow => Ok(request),
             Verdict::Replace(operation) => Ok(RpcRequest::Propose((*operation).into())),
             Verdict::Reject => Err(restriction.into()),
         }
@@ -78,9 +89,9 @@ impl<R: Replicator> Service<R> {
     pub(super) fn continue_stale_read(
         &self,
         caller: &Caller,
-        call: &RpcRequest,
+        request: &RpcRequest,
     ) -> Result<(), ServiceError> {
-        match self.verdict(caller, call, self.replicator.lease_now()) {
+        match self.verdict(caller, request, self.replicator.lease_now()) {
             Verdict::Allow | Verdict::AllowNow => Ok(()),
             Verdict::Replace(_) | Verdict::Reject => caller.require_current(),
         }
@@ -93,39 +104,44 @@ impl<R: Replicator> Service<R> {
     /// and `None` if the named lock is free. Any other caller keeps its context.
     pub async fn continue_with_key(
         &self,
-        request: &RequestContext,
+        context: &RequestContext,
         search: KeySearch<'_>,
         has_id: impl Fn(&Payload) -> bool,
     ) -> Result<Option<RequestContext>, ServiceError> {
-        let caller = &request.caller;
-        let Some((restriction, jwt)) = caller.restriction().zip(caller.jwt()) else {
-            return Ok(Some(request.clone()));
-        };
-        self.catch_up_within(request).await?;
-        let own_key = |(name, view): &(LockName, KeyView)| match view {
-            KeyView::Held { payload, .. } if has_id(payload) => OwnKey::of(name, view, &jwt.origin),
-            KeyView::Held { .. } | KeyView::Free | KeyView::Other(_) => None,
-        };
-        let key = match search {
+        let caller = &context.caller;
+        let Some(restriction) = caller.restriction() else { return Ok(Some(context.clone())) };
+        let Some(jwt) = caller.jwt() else { return Ok(Some(context.clone())) };
+
+        // A stale state may lack the grant, or still show it after another client has the lock.
+        self.catch_up_within(context).await?;
+
+        let own_key = match search {
             KeySearch::Name(name) => match self.local_key(name) {
                 KeyView::Free => return Ok(None),
-                view => own_key(&(name.clone(), view)),
+                view => match_own_key(name, &view, &jwt.origin, &has_id),
             },
             KeySearch::Prefix(prefix) => {
                 let mut after = None;
                 loop {
                     let page = self.local_key_page(prefix, after.as_ref()).await?;
-                    let found = page.keys.iter().find_map(own_key);
-                    if found.is_some() || page.next.is_none() {
-                        break found;
+                    let own_key = page
+                        .keys
+                        .iter()
+                        .find_map(|(name, view)| match_own_key(name, view, &jwt.origin, &has_id));
+                    if own_key.is_some() || page.next.is_none() {
+                        break own_key;
                     }
                     after = page.next;
                 }
             }
         };
-        let mut continued = request.clone();
-        continued.caller = caller.with_key(key.ok_or(restriction)?);
-        Ok(Some(continued))
+
+        // Without a grant of its own, the JWT has no running work to continue.
+        let Some(own_key) = own_key else { return Err(restriction.into()) };
+
+        let mut context_with_key = context.clone();
+        context_with_key.caller = caller.with_key(own_key);
+        Ok(Some(context_with_key))
     }
 
     /// Returns the metadata to record for a request: with or without the UID of a pod.
@@ -137,6 +153,7 @@ impl<R: Replicator> Service<R> {
         if !has_pod_uid(&metadata) {
             return metadata;
         }
+
         let original =
             self.replicator.with_machine(|machine| machine.metadata_of_request(request_id?));
         let records_uid = match &original {
@@ -150,32 +167,37 @@ impl<R: Replicator> Service<R> {
     /// leader's lease clock, and that of a follower stands still between log entries.
     async fn lease_time_for(
         &self,
-        request: &RequestContext,
-        call: &RpcRequest,
+        context: &RequestContext,
+        request: &RpcRequest,
     ) -> Result<LeaseTime, ServiceError> {
-        if let RpcRequest::Propose(command) = call
+        if let RpcRequest::Propose(command) = request
             && let Operation::Edit(edit) = &command.operation
             && let EditTarget::Lease(lease_id) = edit.target
         {
+            // The read serves only to get the leader's lease time, which every response carries.
             let read = RpcRequest::Read(Query::Lease(lease_id));
-            let reply =
-                Box::pin(self.call_with_deadline(request, read, request.deadline())).await?;
-            return Ok(reply.now);
+            let response =
+                Box::pin(self.call_with_deadline(context, read, context.deadline())).await?;
+            return Ok(response.now);
         }
+
         Ok(self.replicator.lease_now())
     }
 
-    fn verdict(&self, caller: &Caller, call: &RpcRequest, now: LeaseTime) -> Verdict {
-        let Some(jwt) = caller.restriction().and(caller.jwt()) else {
+    /// Decides about a request in the local state. Only an expired JWT is subject to the rules.
+    fn verdict(&self, caller: &Caller, request: &RpcRequest, now: LeaseTime) -> Verdict {
+        if caller.restriction().is_none() {
             return Verdict::Allow;
-        };
+        }
+        let Some(jwt) = caller.jwt() else { return Verdict::Allow };
+
         self.replicator.with_machine(|machine| {
-            Continuation { origin: &jwt.origin, key: caller.key(), machine, now }.decide(call)
+            Continuation { origin: &jwt.origin, key: caller.key(), machine, now }.decide(request)
         })
     }
 
     /// Catches up with the leader, and waits for an election as long as any other request would.
-    async fn catch_up_within(&self, request: &RequestContext) -> Result<(), ServiceError> {
+    async fn catch_up_within(&self, context: &RequestContext) -> Result<(), ServiceError> {
         let attempts = async {
             while !self.catch_up().await {
                 if self.is_draining() {
@@ -184,6 +206,20 @@ impl<R: Replicator> Service<R> {
             }
             Ok(())
         };
-        timeout(request.deadline(), attempts).await.unwrap_or(Err(ServiceError::NoLeader))
+        timeout(context.deadline(), attempts).await.unwrap_or(Err(ServiceError::NoLeader))
+    }
+}
+
+/// Returns the grant of a lock if it has the presented id and was acquired with the same origin.
+/// Other clients can see the id, so the id alone proves nothing.
+fn match_own_key(
+    name: &LockName,
+    view: &KeyView,
+    origin: &Origin,
+    has_id: &impl Fn(&Payload) -> bool,
+) -> Option<OwnKey> {
+    match view {
+        KeyView::Held { payload, .. } if has_id(payload) => OwnKey::of(name, view, origin),
+        KeyView::Held { .. } | KeyView::Free | KeyView::Other(_) => None,
     }
 }

@@ -90,18 +90,29 @@ impl OwnKey {
     /// such as the chunks of a rejected Terraform state.
     fn covers(&self, transaction: &Txn) -> bool {
         let Txn { ops, messages, holder } = transaction;
-        let requires_grant = |step: &TxnOp| match step.precondition {
-            Precondition::Seen { token, .. } => step.name == self.name && token == self.token,
+        if !messages.is_empty() || holder.is_some() {
+            return false;
+        }
+
+        ops.iter().any(|op| self.is_required_by(op)) || ops.iter().all(|op| self.is_clean_up(op))
+    }
+
+    /// Whether an operation makes its transaction fail once this grant has ended.
+    fn is_required_by(&self, op: &TxnOp) -> bool {
+        match op.precondition {
+            Precondition::Seen { token, .. } => op.name == self.name && token == self.token,
             _ => false,
-        };
-        let cleans_up = |step: &TxnOp| match step.mutation {
+        }
+    }
+
+    /// Whether an operation at most releases another key. This lock is excluded, because another
+    /// client may hold it by the time the transaction is applied.
+    fn is_clean_up(&self, op: &TxnOp) -> bool {
+        match op.mutation {
             Mutation::Nothing => true,
-            Mutation::Release => step.name != self.name,
+            Mutation::Release => op.name != self.name,
             Mutation::Put(_) | Mutation::Write { .. } => false,
-        };
-        messages.is_empty()
-            && holder.is_none()
-            && (ops.iter().any(requires_grant) || ops.iter().all(cleans_up))
+        }
     }
 }
 
@@ -141,6 +152,7 @@ impl Continuation<'_> {
 
     fn query(&self, query: &Query) -> Verdict {
         match query {
+            // Rule 1: the query presents a secret id.
             Query::Lease(_) | Query::Session(_) => Verdict::Allow,
             // `oarlock run --on-failure keep` asks whether a name is unused.
             Query::Holder(holder) => {
@@ -176,6 +188,7 @@ impl Continuation<'_> {
 
         let operation = &command.operation;
         match operation {
+            // Rule 1: the command presents a secret id.
             Operation::Attach { .. }
             | Operation::Detach { .. }
             | Operation::Renew { .. }
@@ -216,14 +229,24 @@ impl Continuation<'_> {
         by_name: impl FnOnce() -> Option<Operation>,
     ) -> Verdict {
         let request_id = operation.request_id();
+
+        // The state machine recognizes the retry, and creates nothing new.
         if request_id.is_some_and(|id| self.machine.is_live_request(id)) {
             return Verdict::AllowNow;
         }
-        let ended = request_id.and_then(|id| self.machine.lease_of_request(id));
-        // The tombstone may be dropped at any moment, after which the retry would be a new request.
-        // An attach reports how the lease ended too.
-        let replacement = by_name().or(ended.map(|lease_id| Operation::Attach { lease_id }));
-        replacement.map_or(Verdict::Reject, |operation| Verdict::Replace(Box::new(operation)))
+
+        if let Some(replacement) = by_name() {
+            return Verdict::Replace(Box::new(replacement));
+        }
+
+        // The tombstone of an ended lease may be dropped at any moment, after which the retry would
+        // be a new request. An attach reports how the lease ended too.
+        if let Some(request_id) = request_id
+            && let Some(lease_id) = self.machine.lease_of_request(request_id)
+        {
+            return Verdict::Replace(Box::new(Operation::Attach { lease_id }));
+        }
+        Verdict::Reject
     }
 
     /// Parallel jobs that request the same persistent lease share one waiter, which has the request
@@ -231,11 +254,23 @@ impl Continuation<'_> {
     fn attach_to_duplicate(&self, request: &Acquire) -> Option<Operation> {
         let holder = request.holder()?;
         let lease_id = self.machine.waiting_duplicate(request)?;
+
+        // Several runs can use one holder name, and the waiter may belong to another run.
         let leases = self.machine.holder_entries(&holder.id);
         let is_own = leases.iter().any(|lease| lease.lease_id == lease_id && self.is_own(lease));
-        let waits = request.wait.ms() > 0;
-        (is_own && waits && self.extends_no_ttl(&holder.id, holder.ttl(), &leases))
-            .then_some(Operation::Attach { lease_id })
+        if !is_own {
+            return None;
+        }
+
+        // An attach waits, so it cannot replace a request that does not.
+        if request.wait.ms() == 0 {
+            return None;
+        }
+
+        if !self.extends_no_ttl(&holder.id, holder.ttl(), &leases) {
+            return None;
+        }
+        Some(Operation::Attach { lease_id })
     }
 
     /// Returns the request as one that can only join, if the run holds its locks and no option has an
@@ -251,67 +286,109 @@ impl Continuation<'_> {
             request_id: _,
             metadata: _,
         } = request;
+        let claims = claims.as_slice();
+
+        // Only a named holder can join.
         let AcquireExtras { options, holder, take_over, any_count: _, job_start: _, encoding: _ } =
             extras.as_deref()?;
-        let AcquireOptions { max_hold, min_hold, build, bypass, is_any, priority: _, except: _ } =
-            options;
-        let claims = claims.as_slice();
-        let holder = holder.as_ref()?;
-        let AsHolder { id, kind, only_if_held: _ } = holder;
+        let AsHolder { id: holder_id, kind, only_if_held: _ } = holder.as_ref()?;
+
+        // `options_add_nothing` checks the hold times for each lock.
+        let AcquireOptions {
+            build,
+            bypass,
+            is_any,
+            max_hold: _,
+            min_hold: _,
+            priority: _,
+            except: _,
+        } = options;
+
+        // Rule 2 allows nothing that affects other clients. A higher build number would supersede
+        // the next deployments.
         let overrides = match bypass.as_deref() {
             Some(FreezeBypass::All(_)) => true,
             Some(FreezeBypass::Under(_)) | None => false,
         };
-        // A higher build number would supersede the next deployments.
-        let supersedes = |claim: &Claim| *build > self.machine.newest_build(&claim.name);
-        if take_over.is_some() || overrides || request.is_freeze() || claims.iter().any(supersedes)
-        {
+        let supersedes = claims.iter().any(|claim| *build > self.machine.newest_build(&claim.name));
+        if take_over.is_some() || overrides || request.is_freeze() || supersedes {
             return None;
         }
 
-        let leases = self.machine.holder_entries(id);
-        let is_persistent = matches!(kind, LeaseKind::Kept { .. });
-        // A longer minimum hold time or lock-delay would keep the lock closed after the run.
-        let repeats_options = |claim: &Claim, lease: &HolderEntry<'_>| {
-            let Claim { lock_delay, name: _, lease_id: _, mode: _ } = claim;
-            let Some(own) = self.machine.lease_limits(lease.lease_id) else { return false };
-            // The lease keeps its end, so the request must not ask for an earlier one either.
-            let repeats_max_hold = max_hold.is_none_or(|asked| {
-                own.latest_end.is_some_and(|end| end.ms_since(self.now) <= asked.ms())
-                    && Some(asked.ms()) <= own.max_hold_ms
-            });
-            lock_delay.ms() <= own.lock_delay_ms
-                && min_hold.map_or(0, MinHold::ms) <= own.min_hold_ms
-                && (!is_persistent || (lease.role.is_kept() && repeats_max_hold))
-        };
-        let can_join = |claim: &Claim| {
-            self.can_join(&claim.name, kind, *lifetime, &leases)
-                && held(&leases, &claim.name).any(|lease| repeats_options(claim, lease))
-        };
-        // The state machine chooses among the locks of a pool that the holder has.
-        let is_skipped = |claim: &Claim| *is_any && held(&leases, &claim.name).next().is_none();
-        if !claims.iter().any(can_join)
-            || !claims.iter().all(|claim| can_join(claim) || is_skipped(claim))
-        {
+        // The run must be able to join every lock of the request. For a pool, that applies only to
+        // the locks that the holder has, because the state machine chooses among those.
+        let leases = self.machine.holder_entries(holder_id);
+        let mut joins_any_lock = false;
+        for claim in claims {
+            if *is_any && held(&leases, &claim.name).next().is_none() {
+                continue;
+            }
+
+            let can_join = self.can_join(&claim.name, kind, *lifetime, &leases)
+                && held(&leases, &claim.name)
+                    .any(|lease| self.options_add_nothing(claim, options, kind, lease));
+            if !can_join {
+                return None;
+            }
+            joins_any_lock = true;
+        }
+        if !joins_any_lock {
             return None;
         }
 
-        let mut joining = request.clone();
+        let mut join_request = request.clone();
         let kind = match kind {
             LeaseKind::Inside | LeaseKind::Inherited { .. } => LeaseKind::Inside,
             // This restates the persistent lease that the run has.
             LeaseKind::Kept { ttl, is_background: _ } => {
-                let has_ttl = *ttl != NewHolderTtl::Never;
-                if !has_ttl || !self.extends_no_ttl(id, *ttl, &leases) {
+                if *ttl == NewHolderTtl::Never || !self.extends_no_ttl(holder_id, *ttl, &leases) {
                     return None;
                 }
                 // The maximum hold time would start again.
-                joining.extras_mut().options.max_hold = None;
+                join_request.extras_mut().options.max_hold = None;
                 kind.clone()
             }
         };
-        joining.extras_mut().holder = Some(AsHolder { id: id.clone(), kind, only_if_held: true });
-        Some(joining.into())
+
+        // The run may lose its locks before the command is applied, which must not cause a grant.
+        join_request.extras_mut().holder =
+            Some(AsHolder { id: holder_id.clone(), kind, only_if_held: true });
+        Some(join_request.into())
+    }
+
+    /// Whether the lock-delay and the hold times of a join have no effect beyond those of `lease`,
+    /// which holds the lock.
+    fn options_add_nothing(
+        &self,
+        claim: &Claim,
+        options: &AcquireOptions,
+        kind: &LeaseKind,
+        lease: &HolderEntry<'_>,
+    ) -> bool {
+        let Claim { lock_delay, name: _, lease_id: _, mode: _ } = claim;
+        let Some(limits) = self.machine.lease_limits(lease.lease_id) else { return false };
+
+        // A longer minimum hold time or lock-delay would keep the lock closed after the run.
+        let min_hold_ms = options.min_hold.map_or(0, MinHold::ms);
+        if lock_delay.ms() > limits.lock_delay_ms || min_hold_ms > limits.min_hold_ms {
+            return false;
+        }
+
+        // Only a persistent request restates a lease, which must then be persistent too.
+        if !matches!(kind, LeaseKind::Kept { .. }) {
+            return true;
+        }
+        if !lease.role.is_kept() {
+            return false;
+        }
+
+        // The lease keeps its end, so the request must ask for neither a longer maximum hold time
+        // nor an earlier end.
+        let Some(max_hold) = options.max_hold else { return true };
+        let is_no_longer = limits.max_hold_ms.is_some_and(|current_ms| max_hold.ms() <= current_ms);
+        let ends_no_earlier =
+            limits.latest_end.is_some_and(|end| end.ms_since(self.now) <= max_hold.ms());
+        is_no_longer && ends_no_earlier
     }
 
     /// Whether the run holds a lock in a way that a new lease of this kind and lifetime may join.
@@ -322,20 +399,15 @@ impl Continuation<'_> {
         lifetime: LeaseLifetime,
         leases: &[HolderEntry<'_>],
     ) -> bool {
-        let mut own = held(leases, name).filter(|lease| self.is_own(lease));
-        let lasts_as_long = |lease: &HolderEntry<'_>| {
-            let LeaseLifetime::Ttl(ttl) = lifetime else { return false };
-            lease.ttl_ms.is_none_or(|own_ms| ttl.ms() <= own_ms.max(SHORT_TTL_MS))
-        };
+        let mut own_leases = held(leases, name).filter(|lease| self.is_own(lease));
         match kind {
-            LeaseKind::Kept { .. } => own.any(|lease| lease.role.is_kept()),
-            LeaseKind::Inside => own.any(lasts_as_long),
+            LeaseKind::Kept { .. } => own_leases.any(|lease| lease.role.is_kept()),
+            LeaseKind::Inside => own_leases.any(|lease| allows_lifetime(lease, lifetime)),
             // An inherited name does not join a parallel command, but would queue behind it.
             LeaseKind::Inherited { enclosing } => {
-                let is_anchor = |lease: &HolderEntry<'_>| {
-                    lease.role.is_kept() || enclosing.contains(&lease.lease_id)
-                };
-                own.any(lasts_as_long) && held(leases, name).any(is_anchor)
+                let has_lease_to_join = held(leases, name)
+                    .any(|lease| lease.role.is_kept() || enclosing.contains(&lease.lease_id));
+                has_lease_to_join && own_leases.any(|lease| allows_lifetime(lease, lifetime))
             }
         }
     }
@@ -343,12 +415,18 @@ impl Continuation<'_> {
     /// Whether an edit leaves the end of a lease as it is, or moves it earlier.
     fn ends_no_later(&self, lease_id: LeaseId, new_end: NewEnd) -> bool {
         // The state machine reports a lease that has ended.
-        let Some(own) = self.machine.lease_limits(lease_id) else { return true };
+        let Some(limits) = self.machine.lease_limits(lease_id) else { return true };
+
+        // Without a maximum hold time, the lease has no end that an edit could postpone.
+        if limits.max_hold_ms.is_none() {
+            return true;
+        }
+
         match new_end {
             NewEnd::Keep => true,
-            NewEnd::Never => own.max_hold_ms.is_none(),
-            NewEnd::After(left) => {
-                own.max_hold_ms.is_none() || Some(self.now.plus_ms(left.ms())) <= own.latest_end
+            NewEnd::Never => false,
+            NewEnd::After(time_left) => {
+                limits.latest_end.is_some_and(|end| self.now.plus_ms(time_left.ms()) <= end)
             }
         }
     }
@@ -356,15 +434,20 @@ impl Continuation<'_> {
     /// Whether a successor with this TTL lasts no longer than the lease, or keeps the lock of a failed
     /// command. A maximum hold time would start again with the successor.
     fn may_hand_over(&self, request: &HandOver, new_ttl_ms: Option<u64>) -> bool {
-        let Some(own) = self.machine.lease_limits(request.lease_id) else { return true };
+        // The state machine reports a lease that has ended.
+        let Some(limits) = self.machine.lease_limits(request.lease_id) else { return true };
+
+        // `oarlock run --on-failure keep` may lift all limits, because a half-migrated database
+        // must stay locked.
         let is_keep = request.metadata.entries().any(|(key, _)| key == KEPT_KEY);
-        let has_no_longer_ttl = own.ttl_ms.is_none_or(|own_ms| {
-            new_ttl_ms.is_some_and(|new_ms| new_ms <= own_ms.max(SHORT_TTL_MS))
-        });
-        (has_no_longer_ttl && own.max_hold_ms.is_none())
-            || (is_keep && !own.is_freeze_or_persistent)
+        if is_keep && !limits.is_freeze_or_persistent {
+            return true;
+        }
+
+        limits.max_hold_ms.is_none() && is_ttl_allowed(limits.ttl_ms, new_ttl_ms)
     }
 
+    /// Returns the TTL of a lease with this lifetime in milliseconds, or `None` if it has no TTL.
     fn ttl_of(&self, lifetime: LeaseLifetime) -> Option<u64> {
         match lifetime {
             LeaseLifetime::Ttl(ttl) => Some(ttl.ms()),
@@ -377,14 +460,23 @@ impl Continuation<'_> {
         }
     }
 
-    /// Returns an upper bound for the TTL that a new persistent lease of this holder gets.
+    /// Returns an upper bound for the TTL that a new persistent lease of this holder gets, or
+    /// `None` if the lease may never expire.
     fn ttl_in_holder(&self, id: &HolderId, ttl: NewHolderTtl) -> Option<u64> {
-        match (ttl, self.machine.named_holder(id)) {
-            (NewHolderTtl::Never | NewHolderTtl::Exempt, _) | (NewHolderTtl::Keep, None) => None,
-            (NewHolderTtl::Ms(ttl), _) | (NewHolderTtl::AtLeast(ttl), None) => Some(ttl.ms()),
-            (NewHolderTtl::AtLeast(ttl), Some(holder)) => holder.ttl_ms.map(|ms| ms.max(ttl.ms())),
-            (NewHolderTtl::Keep | NewHolderTtl::Default, Some(holder)) => holder.ttl_ms,
-            (NewHolderTtl::Default, None) => Some(HOLDER_TTL_MS_DEFAULT),
+        let holder = self.machine.named_holder(id);
+        match ttl {
+            NewHolderTtl::Never | NewHolderTtl::Exempt => None,
+            NewHolderTtl::Ms(ttl) => Some(ttl.ms()),
+            NewHolderTtl::AtLeast(ttl) => match holder {
+                Some(holder) => holder.ttl_ms.map(|current_ms| current_ms.max(ttl.ms())),
+                None => Some(ttl.ms()),
+            },
+            // A new holder does not expire.
+            NewHolderTtl::Keep => holder?.ttl_ms,
+            NewHolderTtl::Default => match holder {
+                Some(holder) => holder.ttl_ms,
+                None => Some(HOLDER_TTL_MS_DEFAULT),
+            },
         }
     }
 
@@ -400,20 +492,31 @@ impl Continuation<'_> {
 
         // The lease id allows a hand-over, but no change to the receiving holder's other locks.
         let leases = self.machine.holder_entries(holder);
-        let ttl = match *ttl {
-            // For a new holder, these have the same effect. They spare the leases of a client that
-            // creates the holder first.
-            NewHolderTtl::Never if leases.is_empty() => NewHolderTtl::Exempt,
-            NewHolderTtl::Ms(ttl) if leases.is_empty() => NewHolderTtl::AtLeast(ttl),
-            ttl if leases.is_empty() => ttl,
-            _ if !self.has_any_of(&leases) => return None,
-            ttl if !ttl.affects_other_leases() || self.extends_no_ttl(holder, ttl, &leases) => ttl,
-            _ => return None,
+        let ttl = if leases.is_empty() {
+            // For a new holder, the replacements have the same effect. They spare the leases of a
+            // client that creates the holder first.
+            match *ttl {
+                NewHolderTtl::Never => NewHolderTtl::Exempt,
+                NewHolderTtl::Ms(ttl) => NewHolderTtl::AtLeast(ttl),
+                ttl => ttl,
+            }
+        } else {
+            // The name belongs to other runs.
+            if !self.has_any_of(&leases) {
+                return None;
+            }
+            if ttl.affects_other_leases() && !self.extends_no_ttl(holder, *ttl, &leases) {
+                return None;
+            }
+            *ttl
         };
+
         let holder = Some(Box::new(ReceivingHolder { id: holder.clone(), ttl }));
         Some(HandOver { holder, ..request.clone() }.into())
     }
 
+    /// Whether the run holds the named lock, or has any lease of the holder if no lock is named,
+    /// and the renewal extends no TTL.
     fn may_renew(&self, renewal: &RenewHolder) -> bool {
         let RenewHolder { holder, ttl, lock, request_id: _ } = renewal;
         let leases = self.machine.holder_entries(holder);
@@ -432,6 +535,7 @@ impl Continuation<'_> {
             Some(name) => leases.iter().all(|lease| lease.name != name || self.is_own(lease)),
             None => self.has_all_of(&leases),
         };
+
         // The first attempt may have ended the holder.
         let is_retry = request_id.is_some_and(|id| self.machine.is_duplicate_request(id));
         spares_others && (is_retry || self.has_any_of(&leases))
@@ -439,17 +543,24 @@ impl Continuation<'_> {
 
     /// Whether a new TTL of a holder extends none of its leases, and shortens only those of the run.
     fn extends_no_ttl(&self, id: &HolderId, ttl: NewHolderTtl, leases: &[HolderEntry<'_>]) -> bool {
-        let current_ms = || self.machine.named_holder(id).and_then(|holder| holder.ttl_ms);
         match ttl {
             NewHolderTtl::Keep | NewHolderTtl::Default => true,
             NewHolderTtl::Ms(ttl) | NewHolderTtl::AtLeast(ttl) => {
-                self.has_all_of(leases) && current_ms().is_none_or(|ms| ttl.ms() <= ms)
+                self.has_all_of(leases)
+                    && self.holder_ttl_ms(id).is_none_or(|current_ms| ttl.ms() <= current_ms)
             }
-            NewHolderTtl::Never => self.has_all_of(leases) && current_ms().is_none(),
+            NewHolderTtl::Never => self.has_all_of(leases) && self.holder_ttl_ms(id).is_none(),
+            // The requested leases would lose their TTL.
             NewHolderTtl::Exempt => false,
         }
     }
 
+    /// Returns the current TTL of a holder, or `None` if it has none or does not exist.
+    fn holder_ttl_ms(&self, id: &HolderId) -> Option<u64> {
+        self.machine.named_holder(id)?.ttl_ms
+    }
+
+    /// Whether the latest request for the lease came from the run of this JWT.
     fn is_own(&self, lease: &HolderEntry<'_>) -> bool {
         self.origin.is_run_of(lease.metadata)
     }
@@ -462,6 +573,19 @@ impl Continuation<'_> {
     fn has_all_of(&self, leases: &[HolderEntry<'_>]) -> bool {
         leases.iter().all(|lease| lease.role.is_bound() || self.is_own(lease))
     }
+}
+
+/// Whether a command that joins `lease` may have this lifetime, which must be a TTL.
+fn allows_lifetime(lease: &HolderEntry<'_>, lifetime: LeaseLifetime) -> bool {
+    let LeaseLifetime::Ttl(ttl) = lifetime else { return false };
+    is_ttl_allowed(lease.ttl_ms, Some(ttl.ms()))
+}
+
+/// Whether a new lease gets at most the TTL of the run's current lease, or a short one. `None`
+/// stands for a lease without a TTL.
+fn is_ttl_allowed(current_ttl_ms: Option<u64>, new_ttl_ms: Option<u64>) -> bool {
+    let Some(current_ttl_ms) = current_ttl_ms else { return true };
+    new_ttl_ms.is_some_and(|new_ttl_ms| new_ttl_ms <= current_ttl_ms.max(SHORT_TTL_MS))
 }
 
 /// Iterates over the leases that hold a lock.
