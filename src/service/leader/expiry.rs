@@ -28,7 +28,7 @@ const IDLE_ADVANCE_INTERVAL: Duration = Duration::from_mins(1);
 /// queue.
 const SCAN_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// Deduplication entries are evicted up to this much later than necessary, to batch evictions.
-const FORGET_SLACK_MS: u64 = 1_000;
+const EVICTION_SLACK_MS: u64 = 1_000;
 /// Minimum sleep between scans.
 const SLEEP_MIN: Duration = Duration::from_millis(1);
 /// Minimum sleep while the lease clock is stopped, which means that this node has lost its
@@ -37,18 +37,52 @@ const STOPPED_CLOCK_SLEEP_MIN: Duration = Duration::from_millis(20);
 /// Delay after a failed `Advance`.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// The part of the state that decides when the leader proposes the next `Advance`.
+struct PendingWork {
+    /// The earliest deadline or deferred grant.
+    next_due: Option<LeaseTime>,
+    /// The earliest time at which deduplication entries can be evicted.
+    next_eviction_at: Option<LeaseTime>,
+    /// The interval of the periodic `Advance`, or `None` if nothing is pending.
+    advance_interval: Option<Duration>,
+    /// The lease time of the last applied entry.
+    last_entry_at: LeaseTime,
+}
+
+impl PendingWork {
+    fn of(machine: &Machine) -> Self {
+        let advance_interval = if !machine.has_pending() {
+            None
+        } else if machine.has_only_build_deadlines() {
+            Some(IDLE_ADVANCE_INTERVAL)
+        } else {
+            Some(ADVANCE_INTERVAL)
+        };
+        Self {
+            next_due: machine.next_due(),
+            next_eviction_at: machine.next_eviction_at(),
+            advance_interval,
+            last_entry_at: machine.now(),
+        }
+    }
+}
+
 impl<R: Replicator> LeaderService<R> {
     /// Runs the leader's background tasks during each term in which this node is the leader.
     /// Returns only when replication stops.
     pub(crate) async fn expire(&self) {
         let mut leadership = self.replicator.leadership();
         loop {
-            let serving = leadership.wait_for(|now| now.serving_here).await.map(|now| now.term);
-            let Ok(term) = serving else { return };
+            let term = match leadership.wait_for(|state| state.serving_here).await {
+                Ok(state) => state.term,
+                Err(_) => return,
+            };
             self.observer.leadership_began();
+
+            // The end of the term cancels all tasks, and the next term starts them again.
             tokio::select! {
                 biased;
-                _ = leadership.wait_for(|now| !now.serving_here || now.term != term) => {}
+                _ = leadership.wait_for(|state| !state.serving_here || state.term != term) => {}
                 () = self.expire_while_serving() => {}
                 () = self.finish_removals() => {}
                 () = self.collect_expired_records() => {}
@@ -58,46 +92,53 @@ impl<R: Replicator> LeaderService<R> {
         }
     }
 
+    /// Proposes `Advance` whenever a deadline has passed or the periodic one is due. Never returns.
     async fn expire_while_serving(&self) {
-        let mut last_now = None;
+        let mut previous_now = None;
         // Whether an eviction is in progress. Its remainder then proceeds without the slack.
-        let mut is_forgetting = false;
+        let mut is_evicting = false;
         loop {
             // From here on, every event wakes the task, so that no wakeup is lost between the scan
             // and the sleep.
             self.expiry_timer.sleep_until(None);
             let next_scan = tokio::time::sleep(SCAN_INTERVAL_MIN);
-            let (due, next_eviction_at, tick, applied) =
-                self.replicator.with_machine(|machine: &Machine| {
-                    let tick = match (machine.has_pending(), machine.has_only_build_deadlines()) {
-                        (true, false) => Some(ADVANCE_INTERVAL),
-                        (true, true) => Some(IDLE_ADVANCE_INTERVAL),
-                        (false, _) => None,
-                    };
-                    (machine.next_due(), machine.next_eviction_at(), tick, machine.now())
-                });
-            is_forgetting = next_eviction_at.is_some_and(|at| is_forgetting && at <= applied);
-            let slack_ms = if is_forgetting { 0 } else { FORGET_SLACK_MS };
-            let next_eviction_at = next_eviction_at.map(|at| at.plus_ms(slack_ms));
+            let pending = self.replicator.with_machine(PendingWork::of);
+
+            // One `Advance` evicts a bounded amount. The eviction is complete when nothing is left
+            // that was due at the last entry.
+            is_evicting &= pending.next_eviction_at.is_some_and(|at| at <= pending.last_entry_at);
+            let slack_ms = if is_evicting { 0 } else { EVICTION_SLACK_MS };
+            let eviction_due = pending.next_eviction_at.map(|at| at.plus_ms(slack_ms));
+
             // Followers judge token expiry by the time of the last entry, so an expiry needs an
             // entry.
-            let token_due = self.access.credentials.next_expiry(applied);
-            let due = due.into_iter().chain(token_due).chain(next_eviction_at).min();
-            let every = tick.or(token_due.map(|_| IDLE_ADVANCE_INTERVAL));
+            let token_due = self.access.credentials.next_expiry(pending.last_entry_at);
+            let next_due = [pending.next_due, token_due, eviction_due].into_iter().flatten().min();
+            let advance_interval = match pending.advance_interval {
+                None if token_due.is_some() => Some(IDLE_ADVANCE_INTERVAL),
+                interval => interval,
+            };
+
             let now = self.replicator.lease_now();
-            let idle = Duration::from_millis(now.ms_since(applied));
-            if due.is_some_and(|due| due <= now) || every.is_some_and(|every| idle >= every) {
-                is_forgetting = true;
+            let idle_time = Duration::from_millis(now.ms_since(pending.last_entry_at));
+            let has_deadline_passed = next_due.is_some_and(|due| due <= now);
+            let has_interval_passed =
+                advance_interval.is_some_and(|interval| idle_time >= interval);
+            if has_deadline_passed || has_interval_passed {
+                is_evicting = true;
                 // `Advance` has no outcome; expiries are reported as events.
                 if self.replicator.propose(Operation::Advance.into()).await.is_err() {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
                 continue;
             }
-            let is_clock_stopped = last_now.replace(now) == Some(now);
-            let least = if is_clock_stopped { STOPPED_CLOCK_SLEEP_MIN } else { SLEEP_MIN };
-            let tick = every.map(|every| every.saturating_sub(idle));
-            self.sleep(due, tick, now, least, next_scan).await;
+
+            // While the clock is stopped, a close deadline never arrives, and the task would spin.
+            let is_clock_stopped = previous_now == Some(now);
+            previous_now = Some(now);
+            let sleep_min = if is_clock_stopped { STOPPED_CLOCK_SLEEP_MIN } else { SLEEP_MIN };
+            let until_advance = advance_interval.map(|interval| interval.saturating_sub(idle_time));
+            self.sleep(next_due, until_advance, now, sleep_min, next_scan).await;
         }
     }
 
@@ -105,19 +146,22 @@ impl<R: Replicator> LeaderService<R> {
     /// is delayed until `next_scan`.
     async fn sleep(
         &self,
-        due: Option<LeaseTime>,
-        tick: Option<Duration>,
+        next_due: Option<LeaseTime>,
+        until_advance: Option<Duration>,
         now: LeaseTime,
-        least: Duration,
+        sleep_min: Duration,
         next_scan: Sleep,
     ) {
-        let until_due = due.map(|due| Duration::from_micros(due.0.saturating_sub(now.0)));
-        self.expiry_timer.sleep_until(due);
-        let pause = until_due.into_iter().chain(tick).min();
-        let sleeping = pause.map(|pause| tokio::time::sleep(pause.max(least)));
+        self.expiry_timer.sleep_until(next_due);
+
+        // If nothing is pending, there is no timeout, and only a wakeup ends the sleep.
+        let until_due = next_due.map(|due| Duration::from_micros(due.0.saturating_sub(now.0)));
+        let duration = [until_due, until_advance].into_iter().flatten().min();
+        let timeout = duration.map(|duration| tokio::time::sleep(duration.max(sleep_min)));
+
         tokio::select! {
             biased;
-            Some(()) = OptionFuture::from(sleeping) => {}
+            Some(()) = OptionFuture::from(timeout) => {}
             () = async { self.expiry_timer.woken().await; next_scan.await } => {}
         }
     }

@@ -9,30 +9,33 @@ use tokio::sync::Notify;
 /// deadline, and is woken early when a command creates an earlier one.
 #[derive(Debug, Default)]
 pub(super) struct ExpiryTimer {
-    wake: Notify,
+    wakeup: Notify,
     /// The task's planned wakeup, in microseconds of lease time. 0 until the task has started.
-    sleeps_until: AtomicU64,
+    planned_wakeup_us: AtomicU64,
 }
 
 impl ExpiryTimer {
-    /// Wakes the task if it would sleep past `at`.
-    pub(super) fn due_at(&self, at: Option<LeaseTime>) {
-        if at.is_some_and(|at| at.0 < self.sleeps_until.load(Ordering::Acquire)) {
+    /// Wakes the task if it would sleep past `deadline`.
+    pub(super) fn due_at(&self, deadline: Option<LeaseTime>) {
+        if let Some(LeaseTime(deadline_us)) = deadline
+            && deadline_us < self.planned_wakeup_us.load(Ordering::Acquire)
+        {
             self.wake_now();
         }
     }
 
     /// Wakes the task unconditionally, for a new deadline whose time is not known here.
     pub(super) fn wake_now(&self) {
-        self.wake.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Records the task's planned wakeup. With `None`, every new deadline wakes the task.
-    pub(super) fn sleep_until(&self, at: Option<LeaseTime>) {
-        self.sleeps_until.store(at.map_or(u64::MAX, |at| at.0), Ordering::Release);
+    pub(super) fn sleep_until(&self, planned_wakeup: Option<LeaseTime>) {
+        let LeaseTime(wakeup_us) = planned_wakeup.unwrap_or(LeaseTime(u64::MAX));
+        self.planned_wakeup_us.store(wakeup_us, Ordering::Release);
     }
 
     pub(super) async fn woken(&self) {
-        self.wake.notified().await;
+        self.wakeup.notified().await;
     }
 }

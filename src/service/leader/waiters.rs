@@ -5,6 +5,7 @@
 //! connection is still open.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use oarlock_core::command::Operation;
@@ -35,9 +36,14 @@ struct WaiterTable {
 }
 
 impl WaiterTable {
-    fn has(&self, lease_id: LeaseId) -> bool {
-        self.senders.range((lease_id, 0)..=(lease_id, u64::MAX)).next().is_some()
+    fn has_waiter(&self, lease_id: LeaseId) -> bool {
+        self.senders.range(keys_of(lease_id)).next().is_some()
     }
+}
+
+/// Returns the range of keys of all requests that wait for a lease.
+fn keys_of(lease_id: LeaseId) -> RangeInclusive<(LeaseId, u64)> {
+    (lease_id, 0)..=(lease_id, u64::MAX)
 }
 
 /// All requests that wait on this node. The mutex is never held across an await.
@@ -45,12 +51,12 @@ impl WaiterTable {
 pub(super) struct Waiters(Mutex<WaiterTable>);
 
 impl Waiters {
-    fn entries(&self) -> MutexGuard<'_, WaiterTable> {
+    fn table(&self) -> MutexGuard<'_, WaiterTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn len(&self) -> usize {
-        self.entries().senders.len()
+        self.table().senders.len()
     }
 
     /// Registers a request that waits for the lease. Returns `None` if `limit` is reached.
@@ -60,28 +66,30 @@ impl Waiters {
         lease_id: LeaseId,
         limit: usize,
     ) -> Option<Waiter<'a, R>> {
-        let (key, woken) = self.insert(lease_id, limit)?;
-        Some(Waiter { waiters: self, replicator, lease_id, key, woken, detaches: true })
+        let (key, receiver) = self.insert(lease_id, limit)?;
+        Some(Waiter { waiters: self, replicator, lease_id, key, receiver, detaches_on_drop: true })
     }
 
     fn insert(&self, lease_id: LeaseId, limit: usize) -> Option<(u64, oneshot::Receiver<Wake>)> {
-        let mut entries = self.entries();
-        if entries.senders.len() >= limit {
+        let mut table = self.table();
+        if table.senders.len() >= limit {
             return None;
         }
-        let key = entries.next_key;
-        entries.next_key += 1;
-        let (sender, woken) = oneshot::channel();
-        entries.senders.insert((lease_id, key), sender);
-        Some((key, woken))
+
+        let key = table.next_key;
+        table.next_key += 1;
+        let (sender, receiver) = oneshot::channel();
+        table.senders.insert((lease_id, key), sender);
+        Some((key, receiver))
     }
 
     /// Wakes and unregisters all requests that wait for the lease.
     pub(super) fn wake(&self, lease_id: LeaseId, wake: &Wake) {
         // Remove all senders atomically, so that a request which registers again waits for the next
         // event.
-        let all = (lease_id, 0)..=(lease_id, u64::MAX);
-        let senders: Vec<_> = self.entries().senders.extract_if(all, |_, _| true).collect();
+        let senders: Vec<_> =
+            self.table().senders.extract_if(keys_of(lease_id), |_, _| true).collect();
+
         for (_, sender) in senders {
             // Fails if the request has just ended, in which case its `Waiter` cleans up.
             let _ = sender.send(wake.clone());
@@ -90,9 +98,9 @@ impl Waiters {
 
     /// Unregisters a request. Returns whether it was the last one for the lease.
     fn remove(&self, lease_id: LeaseId, key: u64) -> bool {
-        let mut entries = self.entries();
-        entries.senders.remove(&(lease_id, key));
-        !entries.has(lease_id)
+        let mut table = self.table();
+        table.senders.remove(&(lease_id, key));
+        !table.has_waiter(lease_id)
     }
 }
 
@@ -105,42 +113,46 @@ pub(super) struct Waiter<'a, R: Replicator> {
     replicator: &'a R,
     pub(super) lease_id: LeaseId,
     key: u64,
-    woken: oneshot::Receiver<Wake>,
-    detaches: bool,
+    receiver: oneshot::Receiver<Wake>,
+    detaches_on_drop: bool,
 }
 
 impl<R: Replicator> Waiter<'_, R> {
     /// Waits for the next event. Never returns `None` while the request is registered.
     pub(super) async fn woken(&mut self) -> Option<Wake> {
-        (&mut self.woken).await.ok()
+        (&mut self.receiver).await.ok()
     }
 
     /// Registers the request again after an event that did not end the wait.
     pub(super) fn register_again(&mut self) {
         // No limit applies, since the request was counted a moment ago.
-        if let Some((key, woken)) = self.waiters.insert(self.lease_id, usize::MAX) {
+        if let Some((key, receiver)) = self.waiters.insert(self.lease_id, usize::MAX) {
             self.key = key;
-            self.woken = woken;
+            self.receiver = receiver;
         }
     }
 
     /// Unregisters without a detach, because the wait has ended or continues at another node.
     pub(super) fn settle(mut self) {
-        self.detaches = false;
+        self.detaches_on_drop = false;
     }
 }
 
 impl<R: Replicator> Drop for Waiter<'_, R> {
     fn drop(&mut self) {
-        let is_last = self.waiters.remove(self.lease_id, self.key);
-        if is_last && self.detaches {
-            let lease_id = self.lease_id;
-            self.replicator.propose_detached(Operation::Detach { lease_id }.into());
-            // Another request may have registered and attached just before the detach. Attach again
-            // so that the detach does not win.
-            if self.waiters.entries().has(lease_id) {
-                self.replicator.propose_detached(Operation::Attach { lease_id }.into());
-            }
+        let lease_id = self.lease_id;
+        let was_last = self.waiters.remove(lease_id, self.key);
+
+        // The lease stays attached while another request, such as a retry, waits for it.
+        if !was_last || !self.detaches_on_drop {
+            return;
+        }
+        self.replicator.propose_detached(Operation::Detach { lease_id }.into());
+
+        // Another request may have registered and attached just before the detach. Attach again so
+        // that the detach does not win.
+        if self.waiters.table().has_waiter(lease_id) {
+            self.replicator.propose_detached(Operation::Attach { lease_id }.into());
         }
     }
 }

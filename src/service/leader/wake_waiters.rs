@@ -10,17 +10,12 @@ use crate::replicator::Replicator;
 impl<R: Replicator> LeaderService<R> {
     /// Called with each applied entry.
     pub(crate) fn applied(&self, events: &[Event], outcomes: &[Outcome]) {
-        // Some outcomes can shorten a deadline without an event: a force release shortens a
-        // lock-delay, a transaction the TTL of a lease, and a renewal the TTL of a named holder.
-        let shortens = |outcome: &Outcome| {
-            matches!(
-                outcome,
-                Outcome::ForceReleased(_) | Outcome::Transacted(_) | Outcome::HolderRenewed(_)
-            )
-        };
-        if outcomes.iter().any(shortens) {
+        if outcomes.iter().any(may_shorten_deadline) {
             self.expiry_timer.wake_now();
         }
+
+        // Every node applies the events. Only the leader reports them to the observer, so that the
+        // cluster counts each event once.
         let is_leader = self.leadership.borrow().serving_here;
         for event in events {
             self.handle_event(event);
@@ -39,9 +34,11 @@ impl<R: Replicator> LeaderService<R> {
                     // blocks.
                     self.expiry_timer.wake_now();
                 }
+
                 if *was_queued {
-                    // An event contains a single grant. Only an attach returns all grants of a
-                    // request.
+                    // A detached lease lasts only for its grace period until the request attaches.
+                    // A multi-lock request must attach too, because an event contains a single
+                    // grant, and only an attach returns all of them.
                     let wake = if *is_attached && !*is_in_group {
                         Wake::Granted(grant.clone())
                     } else {
@@ -60,6 +57,7 @@ impl<R: Replicator> LeaderService<R> {
                 self.expiry_timer.wake_now();
                 self.waiters.wake(*lease_id, &Wake::AttachFirst);
             }
+            // The event does not contain the deadline of the new waiter or session.
             EventKind::Queued { .. } | EventKind::SessionOpened { .. } => {
                 self.expiry_timer.wake_now();
             }
@@ -69,4 +67,14 @@ impl<R: Replicator> LeaderService<R> {
             | EventKind::Published(_) => {}
         }
     }
+}
+
+/// Whether a command with this outcome can shorten a deadline without an event. A force release
+/// shortens a lock-delay, a transaction the TTL of a lease, and a renewal the TTL of a named
+/// holder.
+fn may_shorten_deadline(outcome: &Outcome) -> bool {
+    matches!(
+        outcome,
+        Outcome::ForceReleased(_) | Outcome::Transacted(_) | Outcome::HolderRenewed(_)
+    )
 }
