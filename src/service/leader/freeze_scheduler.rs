@@ -36,6 +36,8 @@ const POLL_INTERVAL: Duration = Duration::from_mins(1);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Delay before a rejected freeze is proposed again.
 const REJECTION_BACKOFF_MS: u64 = 60_000;
+/// Space that a new record must leave for the last frozen window, which is added to it later.
+const LAST_WINDOW_BYTES: usize = 100;
 
 /// The ids of the schedules that were stored since the scheduler last ran. It evaluates only these,
 /// so that a file of new schedules does not cost a pass over all schedules for each entry.
@@ -62,7 +64,7 @@ impl ChangedSchedules {
 #[derive(Default)]
 struct FailedSteps {
     /// The wall clock time at which the state machine rejected the freeze.
-    rejected: BTreeMap<String, u64>,
+    rejected_at_ms: BTreeMap<String, u64>,
     /// The proposal failed, which has been logged.
     delayed: BTreeSet<String>,
 }
@@ -72,90 +74,111 @@ impl<R: Replicator> LeaderService<R> {
     pub(super) async fn handle_schedule_request(
         &self,
         credential_id: Option<&str>,
-        call: &ScheduleRequest,
+        request: &ScheduleRequest,
     ) -> Result<RpcResponse, ServiceError> {
+        // Both requests decide on the stored schedules, which must be current and must not change
+        // meanwhile.
         let _guard = self.schedule_mutex.lock().await;
         self.replicator.read_barrier().await?;
-        let reply = match call {
+
+        let response = match request {
             ScheduleRequest::Create { covers, plan }
             | ScheduleRequest::CreateNamed { covers, plan } => {
                 self.create_schedule(credential_id, covers, plan).await?
             }
-            ScheduleRequest::Remove { id } => {
-                let stored = self.record(&key_of(id)).as_ref().and_then(read);
-                let plan = stored.filter(|plan| self.access.can_see_schedule(credential_id, plan));
-                if let Some(plan) = &plan {
-                    let by = self.access.permit_removal(credential_id, plan)?;
-                    // Lift the freezes before deleting the record, so that a retry after a failure
-                    // can still find them.
-                    for lease_id in plan.lease_ids(self.replicator.wall_ms()) {
-                        self.lift(lease_id, by.as_deref()).await?;
-                    }
-                    self.put(&key_of(id), None, RecordPrecondition::Anything).await?;
-                    tracing::info!(
-                        plan = id,
-                        covers = plan.covers.as_str(),
-                        "scheduled freeze removed"
-                    );
-                }
-                ScheduleResponse::Removed { existed: plan.is_some() }
-            }
+            ScheduleRequest::Remove { id } => self.remove_schedule(credential_id, id).await?,
         };
-        Ok(RpcResponse { now: self.replicator.lease_now(), body: ResponseBody::Schedules(reply) })
+        Ok(RpcResponse {
+            now: self.replicator.lease_now(),
+            body: ResponseBody::Schedules(response),
+        })
     }
 
+    /// Removes a schedule and lifts its freezes.
+    async fn remove_schedule(
+        &self,
+        credential_id: Option<&str>,
+        id: &str,
+    ) -> Result<ScheduleResponse, ServiceError> {
+        // A schedule that the caller may not see is treated like one that does not exist.
+        let plan = match self.record(&key_of(id)).as_ref().and_then(read) {
+            Some(plan) if self.access.can_see_schedule(credential_id, &plan) => plan,
+            Some(_) | None => return Ok(ScheduleResponse::Removed { existed: false }),
+        };
+        let forced_by = self.access.permit_removal(credential_id, &plan)?;
+
+        // Lift the freezes before deleting the record, so that a retry after a failure can still
+        // find them.
+        for lease_id in plan.lease_ids(self.replicator.wall_ms()) {
+            self.lift(lease_id, forced_by.as_deref()).await?;
+        }
+        self.put(&key_of(id), None, RecordPrecondition::Anything).await?;
+
+        tracing::info!(plan = id, covers = plan.covers.as_str(), "scheduled freeze removed");
+        Ok(ScheduleResponse::Removed { existed: true })
+    }
+
+    /// Stores a new schedule or replaces an existing one, and freezes its current window.
     async fn create_schedule(
         &self,
         credential_id: Option<&str>,
         covers: &LockName,
-        text: &str,
+        plan_json: &str,
     ) -> Result<ScheduleResponse, ServiceError> {
         // The caller was authorized for `covers`, so the record must not freeze anything else.
-        let plan =
-            serde_json::from_str(text).ok().filter(|plan: &ScheduledFreeze| plan.covers == *covers);
-        let Some(mut plan) = plan else {
-            return Err(ServiceError::unknown(
-                "cannot decode a scheduled freeze from a node of another release",
-            ));
+        let mut plan = match serde_json::from_str::<ScheduledFreeze>(plan_json) {
+            Ok(plan) if plan.covers == *covers => plan,
+            Ok(_) | Err(_) => {
+                return Err(ServiceError::unknown(
+                    "cannot decode a scheduled freeze from a node of another release",
+                ));
+            }
         };
-        if let Some(why) = plan.unreadable() {
-            return Ok(ScheduleResponse::Rejected(ScheduleError::Unreadable(why)));
+        if let Some(reason) = plan.unreadable() {
+            return Ok(ScheduleResponse::Rejected(ScheduleError::Unreadable(reason)));
         }
         plan.maker = self.access.name_of(credential_id);
+
         let replaced = self.access.schedules().replaced_by(&plan);
         let former = replaced.as_ref().map(|stored| &stored.plan);
         if let Some(former) = former {
+            // Nothing needs to be stored, but a previous leader may have failed before it activated
+            // the schedule.
             if plan.is_equivalent(former) {
-                // A previous leader may have failed before it activated the schedule.
                 self.activate(former, Some(former)).await?;
                 return Ok(ScheduleResponse::Created);
             }
-            let is_held = |lease_id| is_held(self.replicator.as_ref(), lease_id);
-            plan = plan.replacing(former, self.replicator.wall_ms(), is_held);
+            plan = plan.replacing(former, self.replicator.wall_ms(), |id| self.is_freeze_held(id));
         }
-        let text = &serde_json::to_string(&plan).unwrap_or_default();
-        // A replacement adds no schedule, and neither does a retry, which must succeed at the limit.
+
+        // A replacement adds no schedule, and neither does a retry, which must succeed at the
+        // limit.
         let is_new = self.access.schedules().get(&plan.id).is_none();
         if is_new && let Some(error) = self.check_schedule_limits(credential_id, &plan)? {
             return Ok(ScheduleResponse::Rejected(error));
         }
-        // Leave space for the last frozen window, which is added to the record later.
-        if text.len().saturating_add(100) > RECORD_BYTES_MAX {
+        let record_json = serde_json::to_string(&plan).unwrap_or_default();
+        if record_json.len().saturating_add(LAST_WINDOW_BYTES) > RECORD_BYTES_MAX {
             return Ok(ScheduleResponse::Rejected(ScheduleError::TooLarge));
         }
-        let expected = if former.is_some() {
-            RecordPrecondition::Anything
-        } else {
-            RecordPrecondition::Absent
+
+        let key = key_of(&plan.id);
+        let precondition = match former {
+            Some(_) => RecordPrecondition::Anything,
+            None => RecordPrecondition::Absent,
         };
-        if !self.put(&key_of(&plan.id), Some(text), expected).await? {
-            let known = self.record(&key_of(&plan.id)).as_ref().and_then(read);
-            if known.is_none_or(|known| !known.is_same_request(&plan)) {
+        let was_stored = self.put(&key, Some(&record_json), precondition).await?;
+        if !was_stored {
+            // The id is taken. That is no error if an earlier attempt of this request took it.
+            let existing = self.record(&key).as_ref().and_then(read);
+            let is_retry = existing.is_some_and(|existing| existing.is_same_request(&plan));
+            if !is_retry {
                 return Err(ServiceError::Overloaded(
                     "another scheduled freeze has this ID; retry with a new request ID".to_owned(),
                 ));
             }
         }
+
         self.changed_schedules.add(&plan.id);
         self.activate(&plan, former).await?;
         Ok(ScheduleResponse::Created)
@@ -167,22 +190,25 @@ impl<R: Replicator> LeaderService<R> {
         credential_id: Option<&str>,
         plan: &ScheduledFreeze,
     ) -> Result<Option<ScheduleError>, ServiceError> {
+        // The last places are reserved for callers with the `force` permission.
         let frozen = plan.covers.of_freeze();
-        let force = self.access.check_permission_by_id(
-            credential_id,
-            route_actions::FORCE,
-            scope_of(&frozen),
-        );
-        let count = self.access.schedules().count();
-        let shared = limits::schedules(self.replicator.as_ref(), count, force.is_ok());
-        if shared.is_full {
-            return Ok(Some(ScheduleError::TooMany { limit: shared.limit }));
+        let has_force = self
+            .access
+            .check_permission_by_id(credential_id, route_actions::FORCE, scope_of(&frozen))
+            .is_ok();
+        let total_count = self.access.schedules().count();
+        let cluster_usage = limits::schedules(self.replicator.as_ref(), total_count, has_force);
+        if cluster_usage.is_full {
+            return Ok(Some(ScheduleError::TooMany { limit: cluster_usage.limit }));
         }
-        if let Some(identity) = credential_id.and_then(|id| self.access.identity(id))
+
+        // An anonymous caller has no share, and neither has anyone below the level of accounts.
+        if let Some(credential_id) = credential_id
+            && let Some(identity) = self.access.identity(credential_id)
             && self.replicator.writes_level(LEVEL_OF_ACCOUNTS)
         {
-            let own = self.access.schedules().count_made_by(&identity.credential.name);
-            identity.check(Resource::ScheduledFreezes, own as u64, 1, shared)?;
+            let own_count = self.access.schedules().count_made_by(&identity.credential.name);
+            identity.check(Resource::ScheduledFreezes, own_count as u64, 1, cluster_usage)?;
         }
         Ok(None)
     }
@@ -196,50 +222,65 @@ impl<R: Replicator> LeaderService<R> {
         plan: &ScheduledFreeze,
         former: Option<&ScheduledFreeze>,
     ) -> Result<(), ServiceError> {
-        if let Some(why) = self.reconcile(&plan.id, self.replicator.wall_ms()).await? {
-            let text = former.and_then(|former| serde_json::to_string(former).ok());
-            self.put(&key_of(&plan.id), text.as_deref(), RecordPrecondition::Anything).await?;
-            return Err(ServiceError::Overloaded(format!("the freeze cannot start now ({why})")));
+        if let Some(reason) = self.reconcile(&plan.id, self.replicator.wall_ms()).await? {
+            // Without a former schedule, this deletes the record.
+            let former_json = former.and_then(|former| serde_json::to_string(former).ok());
+            let key = key_of(&plan.id);
+            self.put(&key, former_json.as_deref(), RecordPrecondition::Anything).await?;
+            let message = format!("the freeze cannot start now ({reason})");
+            return Err(ServiceError::Overloaded(message));
         }
+
         for lease_id in &plan.replaced {
             self.lift(*lease_id, None).await?;
         }
         Ok(())
     }
 
-    /// Lifts a freeze. `by` is set if an identity other than the creator removes the schedule; the
-    /// freeze is then force-released, and the history records the name.
-    async fn lift(&self, lease_id: LeaseId, by: Option<&str>) -> Result<(), ServiceError> {
+    /// Lifts a freeze if it is active. `forced_by` is set if an identity other than the creator
+    /// removes the schedule; the freeze is then force-released, and the history records the name.
+    async fn lift(&self, lease_id: LeaseId, forced_by: Option<&str>) -> Result<(), ServiceError> {
         let view = self.replicator.with_machine(|machine| machine.lease(lease_id));
         let LeaseView::Held(grant) = view else { return Ok(()) };
-        let reason = by.and_then(|by| Reason::new(&format!("its plan was removed by {by}")).ok());
-        let command = match reason {
-            Some(reason) => Command::from(Operation::ForceRelease {
+
+        let operation = if let Some(name) = forced_by
+            && let Ok(reason) = Reason::new(&format!("its plan was removed by {name}"))
+        {
+            Operation::ForceRelease {
                 name: grant.name,
                 target: ForceTarget::Token(grant.token),
                 reason,
                 lock_delay: None,
-            }),
-            None => Command::from(Operation::Release { lease_id }),
+            }
+        } else {
+            Operation::Release { lease_id }
         };
-        self.replicator.propose(command).await?;
+        self.replicator.propose(Command::from(operation)).await?;
         Ok(())
+    }
+
+    fn is_freeze_held(&self, lease_id: LeaseId) -> bool {
+        is_held(self.replicator.as_ref(), lease_id)
     }
 
     /// Starts and ends scheduled freezes while this node is the leader. Never returns.
     pub(super) async fn run_scheduler(&self) {
         let mut failed = FailedSteps::default();
         loop {
-            let all = self.access.schedules().all();
-            let ids = all.into_iter().map(|stored| stored.plan.id.clone()).collect();
-            let mut next_pass = pin!(sleep(self.reconcile_each(ids, &mut failed).await));
+            let schedules = self.access.schedules().all();
+            let all_ids = schedules.into_iter().map(|stored| stored.plan.id.clone()).collect();
+            let delay = self.reconcile_each(all_ids, &mut failed).await;
+            let mut next_pass = pin!(sleep(delay));
+
+            // Until the next pass over all schedules, evaluate only those that change. If one of
+            // them has an earlier step, the next pass moves forward.
             loop {
-                let ids = tokio::select! {
+                let changed_ids = tokio::select! {
                     biased;
                     () = &mut next_pass => break,
                     ids = self.changed_schedules.take() => ids,
                 };
-                let next_step = sleep(self.reconcile_each(ids, &mut failed).await);
+                let next_step = sleep(self.reconcile_each(changed_ids, &mut failed).await);
                 if next_step.deadline() < next_pass.deadline() {
                     next_pass.set(next_step);
                 }
@@ -250,31 +291,45 @@ impl<R: Replicator> LeaderService<R> {
     /// Executes the due steps of these schedules, and returns the time until their next step.
     async fn reconcile_each(&self, ids: BTreeSet<String>, failed: &mut FailedSteps) -> Duration {
         let now_ms = self.replicator.wall_ms();
-        failed.rejected.retain(|_, at_ms| now_ms.abs_diff(*at_ms) < REJECTION_BACKOFF_MS);
+
+        // The wall clock can jump back, which must not prolong a backoff.
+        failed.rejected_at_ms.retain(|_, at_ms| now_ms.abs_diff(*at_ms) < REJECTION_BACKOFF_MS);
+
         let mut delay = POLL_INTERVAL;
         for id in ids {
+            // The schedule may have been removed since its id was collected.
             let Some(stored) = self.access.schedules().get(&id) else { continue };
-            let next_ms = stored.plan.next_change(now_ms).map(|at_ms| at_ms.saturating_sub(now_ms));
-            delay = delay.min(next_ms.map_or(POLL_INTERVAL, Duration::from_millis));
-            if failed.rejected.contains_key(&id) {
+            if let Some(next_change_ms) = stored.plan.next_change(now_ms) {
+                delay = delay.min(Duration::from_millis(next_change_ms.saturating_sub(now_ms)));
+            }
+
+            let is_in_backoff = failed.rejected_at_ms.contains_key(&id);
+            if is_in_backoff {
                 continue;
             }
+
             let guard = self.schedule_mutex.lock().await;
-            let done = self.reconcile(&id, now_ms).await;
+            let result = self.reconcile(&id, now_ms).await;
             drop(guard);
-            match done {
+
+            match result {
                 Ok(None) => {
                     failed.delayed.remove(&id);
                 }
-                Ok(Some(why)) => {
-                    let covers = stored.plan.covers.as_str();
-                    tracing::warn!(plan = id, covers, why, "cannot start a scheduled freeze");
-                    failed.rejected.insert(id, now_ms);
+                Ok(Some(reason)) => {
+                    tracing::warn!(
+                        plan = id,
+                        covers = stored.plan.covers.as_str(),
+                        why = reason,
+                        "cannot start a scheduled freeze"
+                    );
+                    failed.rejected_at_ms.insert(id, now_ms);
                 }
                 // The leader may have briefly lost its quorum, or its disk may be full.
                 Err(error) => {
                     delay = delay.min(RETRY_DELAY);
-                    if failed.delayed.insert(id.clone()) {
+                    let is_first_failure = failed.delayed.insert(id.clone());
+                    if is_first_failure {
                         tracing::warn!(plan = id, %error, "start of a scheduled freeze is delayed");
                     }
                 }
@@ -286,38 +341,44 @@ impl<R: Replicator> LeaderService<R> {
     /// Executes the next step of a schedule, if one is due. The caller must hold `schedule_mutex`.
     /// Returns the rejection label if the state machine rejects the freeze.
     async fn reconcile(&self, id: &str, now_ms: u64) -> Result<Option<&'static str>, ServiceError> {
-        let key = key_of(id);
         // Reload the record, which may have changed while the caller waited for the mutex.
         let Some(stored) = self.access.schedules().get(id) else { return Ok(None) };
         let plan = &stored.plan;
-        let expected = RecordPrecondition::At(stored.revision);
-        let is_held = |lease_id| is_held(self.replicator.as_ref(), lease_id);
-        let (window, outdated) = match plan.step(now_ms, is_held) {
-            None => return Ok(None),
-            Some(SchedulerStep::Forget) => {
-                return self.put(&key, None, expected).await.map(|_| None);
+        let key = key_of(id);
+        let if_unchanged = RecordPrecondition::At(stored.revision);
+
+        let Some(step) = plan.step(now_ms, |lease_id| self.is_freeze_held(lease_id)) else {
+            return Ok(None);
+        };
+        let (window, outdated_freeze) = match step {
+            SchedulerStep::Forget => {
+                self.put(&key, None, if_unchanged).await?;
+                return Ok(None);
             }
-            Some(SchedulerStep::Begin(window)) => (window, None),
+            SchedulerStep::Begin(window) => (window, None),
             // The lease clock stops during an outage, so the freeze of an earlier window can still
             // be active. Start the current window first, so that there is no gap.
-            Some(SchedulerStep::End(ended)) => {
-                match plan.step(now_ms, |id| id != ended && is_held(id)) {
-                    Some(SchedulerStep::Begin(window)) => (window, Some(ended)),
-                    Some(SchedulerStep::End(_) | SchedulerStep::Forget) | None => {
-                        return self.lift(ended, None).await.map(|()| None);
-                    }
-                }
+            SchedulerStep::End(outdated) => {
+                let step_after_end = plan
+                    .step(now_ms, |lease_id| lease_id != outdated && self.is_freeze_held(lease_id));
+                let Some(SchedulerStep::Begin(window)) = step_after_end else {
+                    self.lift(outdated, None).await?;
+                    return Ok(None);
+                };
+                (window, Some(outdated))
             }
         };
-        if let Some(why) = plan.unreadable() {
-            let covers = plan.covers.as_str();
+
+        if let Some(reason) = plan.unreadable() {
             tracing::error!(
                 plan = id,
-                covers,
-                why,
+                covers = plan.covers.as_str(),
+                why = reason,
                 "cannot evaluate the schedule of a freeze; activating it as a precaution"
             );
         }
+
+        // The rest of the window becomes the maximum hold time, and may be too short for one.
         let Some(freeze) = plan.freeze(window, now_ms) else { return Ok(None) };
         match self.replicator.propose(freeze).await? {
             // A previous leader has already created this freeze, which may have ended since.
@@ -325,11 +386,13 @@ impl<R: Replicator> LeaderService<R> {
             Outcome::Rejected(rejection) => return Ok(Some(labels::rejection(&rejection))),
             _ => {}
         }
-        if let Some(lease_id) = outdated {
+        if let Some(lease_id) = outdated_freeze {
             self.lift(lease_id, None).await?;
         }
-        let text = serde_json::to_string(&plan.clone().begun(window)).unwrap_or_default();
-        self.put(&key, Some(&text), expected).await?;
+
+        // Record the window, so that its freeze does not return after an operator has lifted it.
+        let record_json = serde_json::to_string(&plan.clone().begun(window)).unwrap_or_default();
+        self.put(&key, Some(&record_json), if_unchanged).await?;
         Ok(None)
     }
 }

@@ -11,8 +11,8 @@ use crate::read::queries;
 use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 
-pub(super) fn unexpected(why: &str) -> ServiceError {
-    ServiceError::Unknown(format!("invalid system record: {why}"))
+pub(super) fn unexpected(reason: &str) -> ServiceError {
+    ServiceError::Unknown(format!("invalid system record: {reason}"))
 }
 
 impl<R: Replicator> LeaderService<R> {
@@ -27,41 +27,45 @@ impl<R: Replicator> LeaderService<R> {
         &self,
         key: &str,
         text: Option<&str>,
-        expected: RecordPrecondition,
+        precondition: RecordPrecondition,
     ) -> Result<bool, ServiceError> {
         // Terminates: before each further iteration, this or another writer has deleted a record.
         loop {
-            match self.propose_record(key, text, expected).await? {
-                Outcome::Rejected(Rejection::RecordsFull { .. })
-                    if self.evict_expired_record().await? => {}
-                outcome => return was_put(&outcome),
+            let outcome = self.propose_record(key, text, precondition).await?;
+            let is_full = matches!(outcome, Outcome::Rejected(Rejection::RecordsFull { .. }));
+            let has_freed_space = is_full && self.evict_expired_record().await?;
+            if !has_freed_space {
+                return was_put(&outcome);
             }
         }
     }
 
     /// Deletes a record if it still has this revision, and returns whether it did.
     pub(super) async fn delete(&self, key: &str, revision: Revision) -> Result<bool, ServiceError> {
-        was_put(&self.propose_record(key, None, RecordPrecondition::At(revision)).await?)
+        let outcome = self.propose_record(key, None, RecordPrecondition::At(revision)).await?;
+        was_put(&outcome)
     }
 
     async fn propose_record(
         &self,
         key: &str,
         text: Option<&str>,
-        expected: RecordPrecondition,
+        precondition: RecordPrecondition,
     ) -> Result<Outcome, ServiceError> {
-        let key = RecordKey::new(key).map_err(|invalid| unexpected(&invalid.0))?;
-        let value = text
-            .map(|text| RecordValue::new(text.as_bytes()))
-            .transpose()
-            .map_err(|invalid| unexpected(&invalid.0))?;
-        Ok(self
-            .replicator
-            .propose(Operation::PutRecord { key, value, precondition: expected }.into())
-            .await?)
+        let key = RecordKey::new(key).map_err(|error| unexpected(&error.0))?;
+        let value = match text {
+            Some(text) => {
+                Some(RecordValue::new(text.as_bytes()).map_err(|error| unexpected(&error.0))?)
+            }
+            None => None,
+        };
+
+        let operation = Operation::PutRecord { key, value, precondition };
+        Ok(self.replicator.propose(operation.into()).await?)
     }
 }
 
+/// Whether a record was written or deleted. False means that the precondition has failed.
 fn was_put(outcome: &Outcome) -> Result<bool, ServiceError> {
     match outcome {
         Outcome::RecordPut(_) => Ok(true),
