@@ -53,9 +53,11 @@ pub fn serve(node: &Arc<SingleNode>) -> Arc<Service<SingleNode>> {
 
 /// Creates a service with the given options on this node.
 pub fn serve_with(node: &Arc<SingleNode>, options: Options) -> Arc<Service<SingleNode>> {
-    let next = AtomicU64::new(1);
-    let ids = Box::new(move || next.fetch_add(1, Ordering::Relaxed).into());
+    // Sequential ids keep the tests deterministic.
+    let next_id = AtomicU64::new(1);
+    let ids = Box::new(move || next_id.fetch_add(1, Ordering::Relaxed).into());
     let service = Service::new(Arc::clone(node), Arc::new(NoopObserver), ids, options);
+
     let callbacks: Arc<dyn ReplicationCallbacks> = service.clone();
     node.attach(Arc::downgrade(&callbacks));
     service
@@ -112,9 +114,11 @@ impl SingleNode {
         let applied = machine.apply(&entry).map_err(|_| {
             ProposeError::NotDone("the state machine does not support its own feature level")
         })?;
+
         if let Some(callbacks) = self.callbacks.get().and_then(Weak::upgrade) {
             callbacks.applied(applied.events, &applied.outcomes);
         }
+
         let outcome = applied.outcomes.into_iter().next();
         outcome.ok_or(ProposeError::Unknown("the command produced no outcome"))
     }
@@ -130,6 +134,7 @@ impl Replicator for SingleNode {
     }
 
     async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
+        // Fails if a test has taken the leadership away.
         self.read_barrier().await?;
         self.apply(command)
     }
@@ -150,19 +155,22 @@ impl Replicator for SingleNode {
     }
 
     async fn transfer_leader(&self, to: Option<NodeId>) -> Result<TransferResult, ProposeError> {
-        let here = to == Some(NODE_ID);
-        Ok(if here { TransferResult::To(NODE_ID) } else { TransferResult::NoSuchVoter })
+        match to {
+            Some(NODE_ID) => Ok(TransferResult::To(NODE_ID)),
+            Some(_) | None => Ok(TransferResult::NoSuchVoter),
+        }
     }
 
     async fn backup(&self, applied_index: u64) -> Result<Backup, ProposeError> {
+        // The content is a placeholder that depends on the state. It cannot be restored.
         let state = format!("{:?}", self.machine().totals()).into_bytes();
         let bytes = state.len() as u64;
+
         let read_at = move |buffer: &mut [u8], offset: u64| {
-            let rest = usize::try_from(offset)
-                .ok()
-                .and_then(|at| state.get(at..at + buffer.len()))
-                .ok_or(io::ErrorKind::UnexpectedEof)?;
-            buffer.copy_from_slice(rest);
+            let start = usize::try_from(offset).map_err(|_| io::ErrorKind::UnexpectedEof)?;
+            let chunk =
+                state.get(start..start + buffer.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+            buffer.copy_from_slice(chunk);
             Ok(())
         };
         Ok(Backup { applied_index, bytes, read_at: Box::new(read_at) })

@@ -18,6 +18,8 @@ const FORWARDED_SLACK: Duration = Duration::from_secs(5);
 impl<R: Replicator> ReplicationCallbacks for Service<R> {
     fn applied(&self, events: Vec<Event>, outcomes: &[Outcome]) {
         self.access.credentials.applied(outcomes);
+
+        // A lease without a token only waited, so it has no hold time.
         for event in &events {
             if let EventKind::Ended { ended, held_ms, .. } = &event.kind
                 && ended.token.is_some()
@@ -25,6 +27,7 @@ impl<R: Replicator> ReplicationCallbacks for Service<R> {
                 self.hold_times.add(&ended.name, *held_ms);
             }
         }
+
         self.leader.applied(&events, outcomes);
         self.recent_events.push(events);
     }
@@ -32,15 +35,16 @@ impl<R: Replicator> ReplicationCallbacks for Service<R> {
     fn call(
         &self,
         credential_id: Option<String>,
-        call: RpcRequest,
+        request: RpcRequest,
     ) -> BoxFuture<Result<RpcResponse, ServiceError>> {
         let this = Weak::clone(&self.this);
         Box::pin(async move {
             let Some(service) = this.upgrade() else { return Err(ServiceError::ShuttingDown) };
+
             // The gateway enforces the real deadline. This timeout only cleans up after a gateway
             // that disappeared without closing its connection.
-            let deadline = deadline_of(&call) + FORWARDED_SLACK;
-            let response = service.leader.serve_as(credential_id.as_deref(), &call);
+            let deadline = deadline_of(&request) + FORWARDED_SLACK;
+            let response = service.leader.serve_as(credential_id.as_deref(), &request);
             tokio::time::timeout(deadline, response)
                 .await
                 .unwrap_or_else(|_| Err(ServiceError::unknown("no response within the deadline")))

@@ -30,11 +30,11 @@ pub(super) struct Cancellable<'a> {
 impl<'a> Cancellable<'a> {
     /// Returns `None` if the request is not affected by a cancellation.
     pub(super) fn new(
-        request: &'a RequestContext,
+        context: &'a RequestContext,
         call: &RpcRequest,
         observer: &'a dyn Observer,
     ) -> Option<Self> {
-        let cancellation = request.cancellation()?;
+        let cancellation = context.cancellation()?;
         stops_at_cancel(call).then_some(Self { cancellation, observer })
     }
 
@@ -46,19 +46,24 @@ impl<'a> Cancellable<'a> {
     /// Rule 2: returns the leases that must be released after this response.
     pub(super) fn on_response(
         &self,
-        call: &RpcRequest,
+        request: &RpcRequest,
         response: &Result<RpcResponse, ServiceError>,
     ) -> Vec<LeaseId> {
         if !may_hold(response) {
             return Vec::new();
         }
+
+        // The client is still connected, but it may disconnect before it reads the response. The
+        // flag lets the protocol report the grant in that case.
         if !self.is_cancelled() {
             self.cancellation.set_may_hold();
             return Vec::new();
         }
-        let leases = leases_only_in_response(call);
+
+        // A grant that must not be released on the client's behalf can only be reported.
+        let leases = leases_only_in_response(request);
         if leases.is_empty() {
-            self.count(call, Some(response));
+            self.count(request, Some(response));
         }
         leases
     }
@@ -66,17 +71,19 @@ impl<'a> Cancellable<'a> {
     /// Counts and logs the locks that may have been granted to a disconnected client.
     pub(super) fn count(
         &self,
-        call: &RpcRequest,
+        request: &RpcRequest,
         response: Option<&Result<RpcResponse, ServiceError>>,
     ) {
-        let acquiring_commands = acquiring_commands(call, response);
+        let acquiring_commands = acquiring_commands(request, response);
         if acquiring_commands.is_empty() {
             return;
         }
+
         for _ in &acquiring_commands {
             self.observer.grant_unread();
         }
-        let locks: Vec<&str> = acquiring_commands.into_iter().flat_map(names).collect();
+
+        let locks: Vec<&str> = acquiring_commands.into_iter().flat_map(lock_names).collect();
         tracing::info!(
             locks = locks.join(", "),
             "client disconnected while the leader was processing its request, and may hold a lock \
@@ -112,7 +119,7 @@ pub(crate) fn acquiring_commands<'a>(
     }
 }
 
-fn names(command: &Command) -> impl Iterator<Item = &str> {
+fn lock_names(command: &Command) -> impl Iterator<Item = &str> {
     CommandInfo::of(command).locks().map(LockName::as_str)
 }
 
@@ -152,11 +159,11 @@ pub(crate) fn acquires_lock(command: &Command) -> bool {
 }
 
 /// Whether a transaction only releases locks, each on the condition that its holder is unchanged.
-fn only_releases(transact: &Txn) -> bool {
-    transact.ops.iter().all(|step| match step.mutation {
+fn only_releases(txn: &Txn) -> bool {
+    txn.ops.iter().all(|op| match op.mutation {
         Mutation::Nothing => true,
         Mutation::Release => {
-            matches!(step.precondition, Precondition::Is(_) | Precondition::Seen { .. })
+            matches!(op.precondition, Precondition::Is(_) | Precondition::Seen { .. })
         }
         Mutation::Put(_) | Mutation::Write { .. } => false,
     })
@@ -164,23 +171,31 @@ fn only_releases(transact: &Txn) -> bool {
 
 /// Whether a request with this response may have acquired a lock.
 fn may_hold(response: &Result<RpcResponse, ServiceError>) -> bool {
-    match response.as_ref().map(|reply| &reply.body) {
-        Ok(ResponseBody::Outcome(outcome)) => is_grant(outcome),
-        Ok(ResponseBody::Outcomes(all)) => all.iter().any(may_grant),
-        Ok(_) => false,
+    match response {
+        Ok(response) => match &response.body {
+            ResponseBody::Outcome(outcome) => is_grant(outcome),
+            ResponseBody::Outcomes(results) => results.iter().any(may_grant),
+            _ => false,
+        },
+        // If the outcome is unknown, the lock may have been granted.
         Err(error) => !error.is_not_done(),
     }
 }
 
 /// Whether a command with this result may have acquired a lock.
 fn may_grant(result: &Result<Outcome, ServiceError>) -> bool {
-    result.as_ref().map_or_else(|error| !error.is_not_done(), is_grant)
+    match result {
+        Ok(outcome) => is_grant(outcome),
+        Err(error) => !error.is_not_done(),
+    }
 }
 
 fn is_grant(outcome: &Outcome) -> bool {
     match outcome {
         Outcome::Granted(_) | Outcome::GrantedMany(_) => true,
-        Outcome::Transacted(steps) => steps.iter().any(|it| matches!(it, TxnOpResult::Granted(_))),
+        Outcome::Transacted(results) => {
+            results.iter().any(|result| matches!(result, TxnOpResult::Granted(_)))
+        }
         _ => false,
     }
 }
@@ -190,11 +205,15 @@ fn is_grant(outcome: &Outcome) -> bool {
 /// With a request id, the client can retry and receive the same leases. A persistent lease is
 /// available to any client with the holder's name, and may even belong to an earlier job. Neither
 /// kind may be released on the client's behalf.
-fn leases_only_in_response(call: &RpcRequest) -> Vec<LeaseId> {
-    let RpcRequest::Propose(command) = call else { return Vec::new() };
+fn leases_only_in_response(request: &RpcRequest) -> Vec<LeaseId> {
+    let RpcRequest::Propose(command) = request else { return Vec::new() };
     let Operation::Acquire(acquire) = &command.operation else { return Vec::new() };
-    if acquire.request_id.is_some() || CommandInfo::of(command).persistent_holder.is_some() {
+
+    let can_be_found_again =
+        acquire.request_id.is_some() || CommandInfo::of(command).persistent_holder.is_some();
+    if can_be_found_again {
         return Vec::new();
     }
+
     acquire.claims().iter().map(|claim| claim.lease_id).collect()
 }

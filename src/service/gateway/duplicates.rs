@@ -22,13 +22,13 @@ pub enum DedupKey {
 impl DedupKey {
     /// Returns `None` if the command is never deduplicated.
     pub fn of(command: &Command) -> Option<Self> {
-        let descriptor = CommandInfo::of(command);
-        match descriptor.persistent_holder {
+        let info = CommandInfo::of(command);
+        match info.persistent_holder {
             Some(holder) => {
-                let locks = descriptor.locks().cloned().collect();
+                let locks = info.locks().cloned().collect();
                 Some(Self::Holder(Box::new((holder.clone(), locks))))
             }
-            None => descriptor.request_id.map(Self::Request),
+            None => info.request_id.map(Self::Request),
         }
     }
 }
@@ -38,11 +38,15 @@ impl<R: Replicator> Service<R> {
     pub fn queued_leases(&self, key: &DedupKey) -> Vec<(LockName, LeaseId)> {
         self.replicator.with_machine(|machine| match key {
             DedupKey::Request(id) => machine.waiting_of_request(*id),
-            DedupKey::Holder(asked) => {
-                let (holder, locks) = &**asked;
-                let place =
-                    |name: &LockName| Some((name.clone(), machine.kept_waiter(holder, name)?));
-                locks.iter().filter_map(place).collect()
+            DedupKey::Holder(holder_and_locks) => {
+                let (holder, locks) = &**holder_and_locks;
+                let mut leases = Vec::new();
+                for name in locks {
+                    if let Some(lease_id) = machine.kept_waiter(holder, name) {
+                        leases.push((name.clone(), lease_id));
+                    }
+                }
+                leases
             }
         })
     }

@@ -60,12 +60,19 @@ impl<R: Replicator> Service<R> {
     pub async fn force_reason(&self, ended: &LeaseEnd) -> Option<Reason> {
         if ended.is_removed_waiter() {
             let event =
-                self.find(|_| self.recent_events.end_of(ended.lease_id, EVENTS_MAX)).await?;
+                self.wait_for(|_| self.recent_events.end_of(ended.lease_id, EVENTS_MAX)).await?;
             let EventKind::Ended { reason, .. } = event.kind else { return None };
             return reason;
         }
-        let token = if ended.end_reason == EndReason::Forced { ended.token? } else { return None };
+
+        if ended.end_reason != EndReason::Forced {
+            return None;
+        }
+        let token = ended.token?;
+
+        // The history has the reason only after this node has applied the force release.
         self.after_end(ended, |_| ()).await?;
+
         let replicator = self.replicator.as_ref();
         let search = TokenSearch::ended(token);
         let grant =
@@ -75,8 +82,12 @@ impl<R: Replicator> Service<R> {
 
     /// Returns the grant of an expired lease, if it is among the latest history entries.
     pub async fn expired_grant(&self, ended: &LeaseEnd) -> Option<PastGrant> {
-        let grant = |machine: &Machine| machine.last_loss(&ended.name, EXPIRED_MAX).cloned();
-        self.after_end(ended, grant).await?.filter(|grant| Some(grant.token) == ended.token)
+        let last_loss = self
+            .after_end(ended, |machine| machine.last_loss(&ended.name, EXPIRED_MAX).cloned())
+            .await?;
+
+        // Another holder may have lost the lock since.
+        last_loss.filter(|grant| Some(grant.token) == ended.token)
     }
 
     /// Returns the build number that superseded a queued request, after the lease has ended
@@ -104,20 +115,28 @@ impl<R: Replicator> Service<R> {
     /// Returns the lost grant that made the lock unavailable until `until`, if it is still in the
     /// history.
     pub async fn lock_delay_cause(&self, name: &LockName, until: LeaseTime) -> Option<PastGrant> {
-        let is_closed = |machine: &Machine| machine.lock(name, 0, 0).closed_until == Some(until);
-        self.find(|machine| is_closed(machine).then(|| last_loss_in(machine, name))).await?
+        self.wait_for(|machine| {
+            // Until this node has applied the loss, its history may show an earlier one.
+            let has_caught_up = machine.lock(name, 0, 0).closed_until == Some(until);
+            has_caught_up.then(|| last_loss_in(machine, name))
+        })
+        .await?
     }
 
     /// Returns the recent grants of a lock, latest first, once the local state agrees that `holder`
     /// does not hold it.
     pub async fn grants_before(&self, holder: &HolderId, name: &LockName) -> Vec<PastGrant> {
-        let lacks_lock = |machine: &Machine| {
-            let mut leases = machine.named_holder(holder).into_iter().flat_map(|view| view.leases);
-            leases.all(|lease| lease.grant.name != *name).then_some(())
-        };
-        if self.find(lacks_lock).await.is_none() {
+        let caught_up = self.wait_for(|machine| {
+            let has_lease = machine
+                .named_holder(holder)
+                .is_some_and(|view| view.leases.iter().any(|lease| lease.grant.name == *name));
+            if has_lease { None } else { Some(()) }
+        });
+        // This node is still behind, so its history lacks the end of the holder's grant.
+        if caught_up.await.is_none() {
             return Vec::new();
         }
+
         let search = HistorySearch::new(name.clone(), None, RECENT_MAX);
         read_in_chunks(self.replicator.as_ref(), search, GRANTS_PER_CHUNK, Machine::search_history)
             .await
@@ -137,79 +156,94 @@ impl<R: Replicator> Service<R> {
     /// Whether a lock is unavailable only because its holders released it within the minimum hold
     /// time. False if any of them was lost, or if this node cannot tell.
     pub async fn is_in_min_hold(&self, lock: &LockView) -> bool {
-        if lock.closed_until.is_none() || lock.holder_count > 0 {
+        let is_closed_without_holder = lock.closed_until.is_some() && lock.holder_count == 0;
+        if !is_closed_without_holder {
             return false;
         }
+
         if !self.is_at_level(LEVEL_OF_STORED_DELAYS) {
             return self.history_shows_no_loss(lock).await;
         }
-        let stored = self.find(|machine| {
-            let is_current = machine.lock(&lock.name, 0, 0).closed_until == lock.closed_until;
-            is_current.then(|| machine.is_in_min_hold(&lock.name, lock.now))
+
+        // The view may come from the leader, so wait until the local state agrees with it.
+        let is_in_min_hold = self.wait_for(|machine| {
+            let has_caught_up = machine.lock(&lock.name, 0, 0).closed_until == lock.closed_until;
+            has_caught_up.then(|| machine.is_in_min_hold(&lock.name, lock.now))
         });
-        stored.await.unwrap_or(false)
+        is_in_min_hold.await.unwrap_or(false)
     }
 
     /// Infers the cause from the history, for feature levels that do not store why a lock is
     /// unavailable.
     async fn history_shows_no_loss(&self, lock: &LockView) -> bool {
         let TypedQuery { query, decoder } = typed::history(lock.name.clone(), None, SHARED_MAX);
-        let Ok(RpcResponse { body: page, .. }) =
-            decoder.of(query_local(self.replicator.as_ref(), &query).await)
-        else {
-            return false;
+        let response = query_local(self.replicator.as_ref(), &query).await;
+        let Ok(RpcResponse { body: page, .. }) = decoder.of(response) else { return false };
+
+        // On a busy cluster, the grant of a long hold may already be evicted from the history.
+        let has_last_grant = page.grants.iter().any(|grant| Some(grant.token) == lock.last_token);
+        let last_grant = match page.grants.first() {
+            Some(grant) if has_last_grant => grant,
+            Some(_) | None => return self.has_minimum(&lock.name, lock.now),
         };
-        let has_minimum = || self.has_minimum(&lock.name, lock.now);
-        let is_newest_known = page.grants.iter().any(|grant| Some(grant.token) == lock.last_token);
-        let (Some(last), true) = (page.grants.first(), is_newest_known) else {
-            // On a busy cluster, the grant of a long hold may already be evicted from the history.
-            return has_minimum();
-        };
-        let voluntary = [EndReason::Released, EndReason::SessionClosed, EndReason::HandedOver];
-        // Shared holders can end in any order, so all overlapping grants are checked.
-        let was_lost = |grant: &PastGrant| {
-            let end = grant.end.as_ref();
-            end.is_some_and(|end| {
-                !voluntary.contains(&end.end_reason) && end.wall_ms >= last.granted_wall_ms
-            })
-        };
+
+        // Shared holders can end in any order, so all grants that overlap the last one are checked.
+        let mut has_named_holder = false;
+        for grant in &page.grants {
+            let Some(end) = &grant.end else { continue };
+            if end.wall_ms < last_grant.granted_wall_ms {
+                continue;
+            }
+
+            let was_voluntary = matches!(
+                end.end_reason,
+                EndReason::Released | EndReason::SessionClosed | EndReason::HandedOver
+            );
+            if !was_voluntary {
+                return false;
+            }
+            has_named_holder |= grant.metadata.entries().any(|(key, _)| key == HOLDER_KEY);
+        }
+
         // A release by holder name also starts a lock-delay if a command was running, but the
         // history shows only a release.
-        let is_named = |grant: &PastGrant| {
-            grant.end.as_ref().is_some_and(|end| end.wall_ms >= last.granted_wall_ms)
-                && grant.metadata.entries().any(|(key, _)| key == HOLDER_KEY)
-        };
-        !page.grants.iter().any(was_lost) && (!page.grants.iter().any(is_named) || has_minimum())
+        !has_named_holder || self.has_minimum(&lock.name, lock.now)
     }
 
     /// Reads a lock after a force release, if the caller may see it.
     pub async fn read_after_force_release(
         &self,
-        request: &RequestContext,
+        context: &RequestContext,
         name: &LockName,
     ) -> Option<RpcResponse<LockView>> {
-        self.access
-            .check_permission(&request.caller, route_actions::ASK, Scope::Name(name.as_str()))
-            .ok()?;
-        self.send(&request.clone().within(READ_DEADLINE), typed::lock(name.clone(), 0)).await.ok()
+        // The client has not requested this read, so a missing permission is not audited as a
+        // denial, as it would be by `send`.
+        let scope = Scope::Name(name.as_str());
+        self.access.check_permission(&context.caller, route_actions::ASK, scope).ok()?;
+
+        let context = context.clone().within(READ_DEADLINE);
+        self.send(&context, typed::lock(name.clone(), 0)).await.ok()
     }
 
     /// Reads the local state once the lease has also ended there.
     async fn after_end<T>(&self, ended: &LeaseEnd, inspect: impl Fn(&Machine) -> T) -> Option<T> {
-        let has_ended =
-            |machine: &Machine| matches!(machine.lease(ended.lease_id), LeaseView::Ended(_));
-        self.find(|machine| has_ended(machine).then(|| inspect(machine))).await
+        self.wait_for(|machine| {
+            let has_ended = matches!(machine.lease(ended.lease_id), LeaseView::Ended(_));
+            has_ended.then(|| inspect(machine))
+        })
+        .await
     }
 
     /// Runs `inspect` after each applied entry until it returns a value or the timeout passes.
-    async fn find<T>(&self, inspect: impl Fn(&Machine) -> Option<T>) -> Option<T> {
-        let mut news = self.recent_events.news();
+    async fn wait_for<T>(&self, inspect: impl Fn(&Machine) -> Option<T>) -> Option<T> {
+        // Subscribe before the first inspection, so that no entry is missed in between.
+        let mut new_events = self.recent_events.news();
         let search = async {
             loop {
-                if let Some(found) = self.replicator.with_machine(&inspect) {
-                    return Some(found);
+                if let Some(value) = self.replicator.with_machine(&inspect) {
+                    return Some(value);
                 }
-                news.changed().await.ok()?;
+                new_events.changed().await.ok()?;
             }
         };
         timeout(CATCH_UP_TIMEOUT, search).await.ok()?

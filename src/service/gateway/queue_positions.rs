@@ -59,8 +59,12 @@ impl<R: Replicator> QueuePositions<R> {
         if let Some(sender) = queues.get(name.as_str()) {
             return sender.subscribe();
         }
+
         let (sender, receiver) = watch::channel(Arc::new(self.read(name)));
         queues.insert(name.clone(), sender);
+
+        // The first stream of a lock starts the polling task, which ends after the last stream. It
+        // has a weak reference, so that it does not keep the replicator of a stopped node alive.
         let this = Arc::downgrade(self);
         let name = name.clone();
         tokio::spawn(async move {
@@ -78,17 +82,20 @@ impl<R: Replicator> QueuePositions<R> {
     /// Polls a queue and wakes its streams if it has changed. If no stream is left, removes the
     /// queue and returns false.
     fn update(&self, name: &LockName) -> bool {
-        let new = self.read(name);
+        let current = self.read(name);
+
         let mut queues = self.queues();
         let Some(sender) = queues.get(name.as_str()) else { return false };
         if sender.receiver_count() == 0 {
             queues.remove(name.as_str());
             return false;
         }
-        sender.send_if_modified(|last| {
-            let has_changed = last.positions != new.positions || last.frozen_by != new.frozen_by;
+
+        sender.send_if_modified(|published| {
+            let has_changed = published.positions != current.positions
+                || published.frozen_by != current.frozen_by;
             if has_changed {
-                *last = Arc::new(new);
+                *published = Arc::new(current);
             }
             has_changed
         });
@@ -98,7 +105,11 @@ impl<R: Replicator> QueuePositions<R> {
     fn read(&self, name: &LockName) -> QueueSnapshot {
         self.replicator.with_machine(|machine| QueueSnapshot {
             view: machine.lock(name, HOLDERS_SHOWN_MAX, 0),
-            frozen_by: machine.freezes_over(name).iter().map(|it| it.holder.token).collect(),
+            frozen_by: machine
+                .freezes_over(name)
+                .iter()
+                .map(|freeze| freeze.holder.token)
+                .collect(),
             positions: machine.queue(name).into_iter().zip(1..).collect(),
         })
     }

@@ -36,17 +36,32 @@ const RECENT_BYTES_MAX: usize = 8 << 20;
 
 /// Merges the results for two prefixes. A freeze can cover locks under both, so duplicates are
 /// removed.
-fn merge(mut all: RecentGrants, found: RecentGrants) -> RecentGrants {
-    // The exceptions of a freeze share its token, so their names are part of the key.
-    let key = |grant: &PastGrant| (grant.token, grant.is_exception().then(|| grant.name.clone()));
-    let known: BTreeSet<(Token, Option<LockName>)> = all.grants.iter().map(key).collect();
-    let new = found.grants.into_iter().filter(|grant| !known.contains(&key(grant)));
-    all.grants.extend(new);
+fn merge(mut merged: RecentGrants, other: RecentGrants) -> RecentGrants {
+    let known_keys: BTreeSet<_> = merged.grants.iter().map(grant_key).collect();
+    for grant in other.grants {
+        if !known_keys.contains(&grant_key(&grant)) {
+            merged.grants.push(grant);
+        }
+    }
+
     // Restore the order of the inputs: held grants first, then by latest end.
-    all.grants.sort_by_key(|grant| Reverse(grant.end.as_ref().map_or(u64::MAX, |end| end.wall_ms)));
-    all.complete_from_wall_ms = all.complete_from_wall_ms.max(found.complete_from_wall_ms);
-    (all.has_more, all.next) = (all.has_more || found.has_more, all.next.min(found.next));
-    all
+    merged.grants.sort_by_key(|grant| match &grant.end {
+        None => Reverse(u64::MAX),
+        Some(end) => Reverse(end.wall_ms),
+    });
+
+    // The result is complete only where both inputs are. The earlier cursor makes the next search
+    // skip nothing under either prefix.
+    merged.complete_from_wall_ms = merged.complete_from_wall_ms.max(other.complete_from_wall_ms);
+    merged.has_more |= other.has_more;
+    merged.next = merged.next.min(other.next);
+    merged
+}
+
+/// Identifies a grant. The exceptions of a freeze share its token, so their names are part of the
+/// key.
+fn grant_key(grant: &PastGrant) -> (Token, Option<LockName>) {
+    (grant.token, grant.is_exception().then(|| grant.name.clone()))
 }
 
 /// Whether a lock is under one of the prefixes, or is a freeze that covers such a lock.
@@ -54,8 +69,10 @@ pub fn matches_any_prefix(name: &LockName, prefixes: &[String]) -> bool {
     prefixes.iter().any(|prefix| match name.frozen() {
         None => name.as_str().starts_with(prefix),
         Some(frozen) => {
-            let is_above = frozen == "/" || frozen.ends_with('/') && prefix.starts_with(frozen);
-            is_above || frozen.starts_with(prefix)
+            // A freeze of `/` covers all locks, and one of `a/` covers all locks under `a/`.
+            let covers_whole_prefix =
+                frozen == "/" || (frozen.ends_with('/') && prefix.starts_with(frozen));
+            covers_whole_prefix || frozen.starts_with(prefix)
         }
     })
 }
@@ -73,31 +90,38 @@ impl<R: Replicator> Service<R> {
         caller: &Caller,
         TypedQuery { query, decoder }: TypedQuery<T>,
     ) -> Result<(RpcResponse<T>, Option<Duration>), ServiceError> {
-        let call = RpcRequest::Read(query);
-        self.continue_stale_read(caller, &call)
-            .and_then(|()| self.access.authorize(caller, &call))
-            .inspect_err(|error| self.audit_denied_read(caller, &call, error))?;
-        let RpcRequest::Read(query) = &call else { return Err(ServiceError::NoLeader) };
+        // A stale read needs the same permission as a linearizable one.
+        let request = RpcRequest::Read(query);
+        self.continue_stale_read(caller, &request)
+            .and_then(|()| self.access.authorize(caller, &request))
+            .inspect_err(|error| self.audit_denied_read(caller, &request, error))?;
+
+        // This only takes the query back out of the request, so the pattern always matches.
+        let RpcRequest::Read(query) = &request else { return Err(ServiceError::NoLeader) };
+
         // Taken before the read, so that it is an upper bound.
         let age = self.replicator.staleness();
-        let mut reply = query_local(self.replicator.as_ref(), query).await;
-        caller.redact(&mut reply);
-        Ok((decoder.of(reply)?, age))
+        let mut response = query_local(self.replicator.as_ref(), query).await;
+        caller.redact(&mut response);
+        Ok((decoder.of(response)?, age))
     }
 
     /// Reads a session in order to get its owner. The owner never changes, so the local state is
     /// used if it has the session.
     pub async fn session(
         &self,
-        request: &RequestContext,
+        context: &RequestContext,
         id: SessionId,
     ) -> Result<SessionView, ServiceError> {
-        self.permit(&request.caller, Action::Acquire, Scope::Any)?;
-        let known = self.replicator.with_machine(|machine| machine.session(id));
-        if let SessionView::Open(_) = known {
-            return Ok(known);
+        self.permit(&context.caller, Action::Acquire, Scope::Any)?;
+
+        let local_view = self.replicator.with_machine(|machine| machine.session(id));
+        if let SessionView::Open(_) = local_view {
+            return Ok(local_view);
         }
-        Ok(self.send(request, typed::session(id)).await?.body)
+
+        // The session may be so new that this node has not applied it yet.
+        Ok(self.send(context, typed::session(id)).await?.body)
     }
 
     /// Lists locks for the caller that has just frozen them, after this node has applied the
@@ -108,9 +132,14 @@ impl<R: Replicator> Service<R> {
         freeze: LeaseId,
         read: TypedQuery<T>,
     ) -> Result<RpcResponse<T>, ServiceError> {
-        let knows = |machine: &Machine| !matches!(machine.lease(freeze), LeaseView::Unknown);
-        wait_until_applied(|| self.replicator.with_machine(knows)).await;
-        read.decoder.of(query_local(self.replicator.as_ref(), &read.query).await)
+        wait_until_applied(|| {
+            let lease = self.replicator.with_machine(|machine| machine.lease(freeze));
+            !matches!(lease, LeaseView::Unknown)
+        })
+        .await;
+
+        let response = query_local(self.replicator.as_ref(), &read.query).await;
+        read.decoder.of(response)
     }
 
     /// Returns the prefixes under `prefix` that the caller may inspect, or `None` if it may inspect
@@ -120,10 +149,16 @@ impl<R: Replicator> Service<R> {
         caller: &Caller,
         prefix: &str,
     ) -> Result<Option<Vec<String>>, ServiceError> {
-        match self.access.permitted_prefixes(caller, route_actions::LIST, prefix) {
-            Some(part) if !part.is_empty() => Ok(Some(part)),
-            _ => self.permit(caller, Action::Inspect, Scope::Prefix(prefix)).map(|()| None),
+        if let Some(prefixes) = self.access.permitted_prefixes(caller, route_actions::LIST, prefix)
+            && !prefixes.is_empty()
+        {
+            return Ok(Some(prefixes));
         }
+
+        // The caller may inspect either everything or nothing. The check denies and audits the
+        // second case.
+        self.permit(caller, Action::Inspect, Scope::Prefix(prefix))?;
+        Ok(None)
     }
 
     /// Returns the prefixes under `prefix` whose freezes the caller may see, which are those that
@@ -149,16 +184,18 @@ impl<R: Replicator> Service<R> {
 
     /// Whether an acquire would be granted immediately, according to the local state.
     pub fn would_grant(&self, caller: &Caller, acquire: &Acquire) -> Result<bool, Rejection> {
-        let result = self.replicator.with_machine(|machine| machine.would_grant(acquire));
-        result.map_err(|mut rejection| {
-            caller.redact_rejection(&mut rejection);
-            rejection
-        })
+        let mut result = self.replicator.with_machine(|machine| machine.would_grant(acquire));
+        if let Err(rejection) = &mut result {
+            caller.redact_rejection(rejection);
+        }
+        result
     }
 
     /// Returns the error that a command would currently get for exceeding the caller's quota.
     pub fn quota_error(&self, caller: &Caller, command: &Command) -> Option<ServiceError> {
-        self.leader.quota_error(&caller.identity.as_ref()?.credential.id, command)
+        // An anonymous caller has no quota.
+        let identity = caller.identity.as_ref()?;
+        self.leader.quota_error(&identity.credential.id, command)
     }
 
     /// Returns the first waiter of a lock, the queue length and the highest build number in the
@@ -202,10 +239,11 @@ impl<R: Replicator> Service<R> {
     ) -> Result<(RpcResponse<Overview>, Option<Duration>), ServiceError> {
         let prefixes =
             self.visible_prefixes(caller, prefix)?.unwrap_or_else(|| vec![prefix.to_owned()]);
+        let skip = usize::try_from(skip).unwrap_or(usize::MAX);
+        let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+
         // Taken before the read, so that it is an upper bound.
         let age = self.replicator.staleness();
-        let [skip, limit] =
-            [skip, limit.into()].map(|it| usize::try_from(it).unwrap_or(usize::MAX));
         let search = OverviewSearch::new(prefixes, find, state, skip, limit);
         let body = self.search(caller, search, LOCKS_PER_CHUNK, Machine::search_overview).await?;
         Ok((RpcResponse { now: self.replicator.lease_now(), body }, age))
@@ -222,8 +260,9 @@ impl<R: Replicator> Service<R> {
     ) -> Result<T, ServiceError> {
         let work = self.work.admit(caller, None)?;
         loop {
-            let chunk = || self.replicator.with_machine(|it| step(it, &mut search, chunk_size));
-            if let ControlFlow::Break(result) = work.search_chunk(chunk).await {
+            let read_chunk =
+                || self.replicator.with_machine(|machine| step(machine, &mut search, chunk_size));
+            if let ControlFlow::Break(result) = work.search_chunk(read_chunk).await {
                 return Ok(result);
             }
         }
@@ -234,34 +273,38 @@ impl<R: Replicator> Service<R> {
     pub async fn recent_grants(
         &self,
         caller: &Caller,
-        asked: HistoryScope,
+        scope: HistoryScope,
         after: u64,
     ) -> Result<(RecentGrants, Option<Duration>), ServiceError> {
-        let part = match &asked {
+        // A caller that may inspect only parts of a prefix gets one search for each part.
+        let visible_scopes = match &scope {
             HistoryScope::Lock(name) => {
                 self.permit(caller, Action::Inspect, Scope::Name(name.as_str()))?;
-                None
+                vec![scope]
             }
-            HistoryScope::Prefix(prefix) => self.visible_prefixes(caller, prefix)?,
+            HistoryScope::Prefix(prefix) => match self.visible_prefixes(caller, prefix)? {
+                Some(prefixes) => prefixes.into_iter().map(HistoryScope::Prefix).collect(),
+                None => vec![scope],
+            },
         };
+
+        // The searches share the size limits of one response.
+        let search_count = visible_scopes.len().max(1);
+        let grants_max = RECENT_MAX / search_count;
+        let bytes_max = RECENT_BYTES_MAX / search_count;
+
         // Taken before the read, so that it is an upper bound.
         let age = self.replicator.staleness();
-        let asked = part.map_or_else(
-            || vec![asked],
-            |part| part.into_iter().map(HistoryScope::Prefix).collect(),
-        );
-        let grants_max = RECENT_MAX / asked.len().max(1);
-        let bytes_max = RECENT_BYTES_MAX / asked.len().max(1);
-        let mut all: Option<RecentGrants> = None;
-        for asked in asked {
-            let search = RecentSearch::new(asked, after, grants_max, bytes_max);
-            let found =
+        let mut merged: Option<RecentGrants> = None;
+        for scope in visible_scopes {
+            let search = RecentSearch::new(scope, after, grants_max, bytes_max);
+            let grants =
                 self.search(caller, search, GRANTS_PER_CHUNK, Machine::search_recent).await?;
-            all = Some(match all {
-                Some(all) => merge(all, found),
-                None => found,
+            merged = Some(match merged {
+                Some(merged) => merge(merged, grants),
+                None => grants,
             });
         }
-        Ok((all.unwrap_or_default(), age))
+        Ok((merged.unwrap_or_default(), age))
     }
 }

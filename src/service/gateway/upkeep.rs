@@ -4,8 +4,9 @@
 //! loop would make the other jobs lose their locks. A protocol therefore calls one of these methods
 //! instead of `Caller::count_request`. See [`Caller::count_upkeep`] for the rule.
 
+use std::iter;
+
 use oarlock_core::ids::{LeaseId, LockName, Payload, SessionId};
-use oarlock_core::machine::Machine;
 use oarlock_core::named::HolderId;
 use oarlock_core::query::{KeyView, LeaseView, SessionView};
 
@@ -34,26 +35,31 @@ impl<R: Replicator> Service<R> {
         target: UpkeepTarget<'_>,
     ) -> Result<(), ServiceError> {
         let Err(over_quota) = caller.count_upkeep(|| self.is_live(target)) else { return Ok(()) };
+
         // The target may be so new that this node has not applied it yet.
         Box::pin(self.catch_up()).await;
         if self.is_live(target) { Ok(()) } else { Err(over_quota) }
     }
 
+    /// Whether the target exists in the local state.
     fn is_live(&self, target: UpkeepTarget<'_>) -> bool {
         let replicator = self.replicator.as_ref();
         match target {
-            UpkeepTarget::Lease(id) => matches!(
-                replicator.with_machine(|machine| machine.lease(id)),
-                LeaseView::Held(_) | LeaseView::Waiting { .. }
-            ),
-            UpkeepTarget::Session(id) => {
-                matches!(replicator.with_machine(|it| it.session(id)), SessionView::Open(_))
+            UpkeepTarget::Lease(id) => {
+                let lease = replicator.with_machine(|machine| machine.lease(id));
+                matches!(lease, LeaseView::Held(_) | LeaseView::Waiting { .. })
             }
-            UpkeepTarget::Holder(id) => replicator.with_machine(|it| it.named_holder(id)).is_some(),
+            UpkeepTarget::Session(id) => {
+                let session = replicator.with_machine(|machine| machine.session(id));
+                matches!(session, SessionView::Open(_))
+            }
+            UpkeepTarget::Holder(id) => {
+                replicator.with_machine(|machine| machine.named_holder(id)).is_some()
+            }
             UpkeepTarget::Key(name, is_own) => {
                 let now = replicator.lease_now();
-                let read = |machine: &Machine| machine.keys(std::iter::once(name), now).pop();
-                let view = replicator.with_machine(read);
+                let view =
+                    replicator.with_machine(|machine| machine.keys(iter::once(name), now).pop());
                 matches!(view, Some(KeyView::Held { payload, .. }) if is_own(&payload))
             }
         }

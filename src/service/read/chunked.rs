@@ -28,8 +28,9 @@ pub(crate) async fn read_in_chunks<S, T>(
     step: impl Fn(&Machine, &mut S, usize) -> ControlFlow<T> + Send,
 ) -> T {
     loop {
-        let read_chunk = |machine: &Machine| step(machine, &mut search, chunk_size);
-        if let ControlFlow::Break(result) = replicator.with_machine(read_chunk) {
+        if let ControlFlow::Break(result) =
+            replicator.with_machine(|machine| step(machine, &mut search, chunk_size))
+        {
             return result;
         }
         tokio::time::sleep(CHUNK_DELAY).await;

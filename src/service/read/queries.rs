@@ -26,10 +26,12 @@ const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub(crate) async fn query_local(replicator: &impl Replicator, query: &Query) -> RpcResponse {
     let now = replicator.lease_now();
     let body = match query {
-        Query::Lock { name, waiters_max } => ResponseBody::Lock(
-            replicator
-                .with_machine(|machine| machine.lock(name, HOLDERS_MAX, as_count(*waiters_max))),
-        ),
+        Query::Lock { name, waiters_max } => {
+            let waiters_max = as_count(*waiters_max);
+            let view =
+                replicator.with_machine(|machine| machine.lock(name, HOLDERS_MAX, waiters_max));
+            ResponseBody::Lock(view)
+        }
         Query::LockWithWaiterIds { name, waiters_max } => replicator.with_machine(|machine| {
             let waiters_max = as_count(*waiters_max);
             let view = Box::new(machine.lock(name, HOLDERS_MAX, waiters_max));
@@ -57,13 +59,16 @@ pub(crate) async fn query_local(replicator: &impl Replicator, query: &Query) -> 
             }))
         }
         Query::FreezesOf(covers) => {
+            // The search by prefix also finds the freezes of other names.
             let mut freezes = replicator.with_machine(|machine| machine.freezes(covers.as_str()));
             freezes.retain(|freeze| freeze.covers == *covers);
             ResponseBody::FreezesOf(freezes)
         }
-        Query::Holder(id) => ResponseBody::Holder(
-            replicator.with_machine(|machine| machine.named_holder(id)).map(Box::new),
-        ),
+        Query::Holder(id) => {
+            let holder = replicator.with_machine(|machine| machine.named_holder(id));
+            ResponseBody::Holder(holder.map(Box::new))
+        }
+
         // The remaining queries scan many locks or grants. They are boxed to keep this future
         // small.
         Query::Locks { prefix, after, limit } => {
@@ -84,8 +89,8 @@ pub(crate) async fn query_local(replicator: &impl Replicator, query: &Query) -> 
         }
         Query::Token(token) => {
             let search = TokenSearch::new(*token);
-            let found = read_in_chunks(replicator, search, GRANTS_PER_CHUNK, Machine::search_token);
-            ResponseBody::Grant(Box::pin(found).await)
+            let grant = read_in_chunks(replicator, search, GRANTS_PER_CHUNK, Machine::search_token);
+            ResponseBody::Grant(Box::pin(grant).await)
         }
     };
     RpcResponse { now, body }
@@ -99,6 +104,7 @@ pub(crate) async fn wait_until_applied(is_applied: impl Fn() -> bool) {
             sleep(APPLY_POLL_INTERVAL).await;
         }
     };
+
     // A timeout is not an error: the change is committed either way.
     let _ = timeout(APPLY_WAIT_MAX, applied).await;
 }
@@ -110,15 +116,21 @@ pub(crate) fn all_identities(replicator: &impl Replicator) -> Vec<(String, Ident
         let records = machine.cluster_records(identity::RECORDS);
         records.map(|(key, record)| (key.clone(), record.value.clone())).collect()
     });
-    let identities = records.iter().filter_map(|(key, value)| {
-        let name = key.as_str().strip_prefix(identity::RECORDS)?;
-        Some((name.to_owned(), IdentitySettings::decode(value.as_bytes())?))
-    });
-    identities.collect()
+
+    let mut identities = Vec::new();
+    for (key, value) in &records {
+        if let Some(name) = key.as_str().strip_prefix(identity::RECORDS)
+            && let Some(settings) = IdentitySettings::decode(value.as_bytes())
+        {
+            identities.push((name.to_owned(), settings));
+        }
+    }
+    identities
 }
 
 /// Reads a system record from the local state.
 pub(crate) fn record(replicator: &impl Replicator, key: &str) -> Option<Record> {
+    // No record can be stored under an invalid key.
     let key = RecordKey::new(key).ok()?;
     replicator.with_machine(|machine| machine.cluster_record(&key).cloned())
 }

@@ -35,30 +35,41 @@ pub(crate) fn of_call(call: &RpcRequest, record: impl Fn(SpanAttribute<'_>)) -> 
     }
 }
 
+/// Records the label and the locks of a command. Returns whether a lock name was recorded.
 pub(crate) fn of_command(command: &Command, record: impl Fn(SpanAttribute<'_>)) -> bool {
-    let descriptor = CommandInfo::of(command);
-    record(SpanAttribute::Command(descriptor.label));
-    let locks = descriptor.claims.len() + descriptor.steps.len();
-    if locks > 0 {
-        record(SpanAttribute::Locks(locks));
+    let info = CommandInfo::of(command);
+    record(SpanAttribute::Command(info.label));
+
+    let lock_count = info.claims.len() + info.steps.len();
+    if lock_count > 0 {
+        record(SpanAttribute::Locks(lock_count));
     }
-    descriptor.lock.map(|name| record(SpanAttribute::Lock(name))).is_some()
+
+    // A command such as a release has only a lease id. The name then comes from its outcome.
+    let Some(name) = info.lock else { return false };
+    record(SpanAttribute::Lock(name));
+    true
 }
 
-/// Records the outcome in a response, and its lock unless `is_named` is set.
-pub(crate) fn of_reply(reply: &RpcResponse, is_named: bool, record: impl Fn(SpanAttribute<'_>)) {
-    if let ResponseBody::Outcome(outcome) = &reply.body {
-        of_outcome(outcome, is_named, record);
-    }
-}
-
-pub(crate) fn of_proposal(
-    outcome: &Result<Outcome, ProposeError>,
-    is_named: bool,
+/// Records the outcome in a response, and its lock unless the span already has a lock name.
+pub(crate) fn of_reply(
+    response: &RpcResponse,
+    has_lock_name: bool,
     record: impl Fn(SpanAttribute<'_>),
 ) {
-    match outcome {
-        Ok(outcome) => of_outcome(outcome, is_named, record),
+    if let ResponseBody::Outcome(outcome) = &response.body {
+        of_outcome(outcome, has_lock_name, record);
+    }
+}
+
+/// Records the result of a proposal, and its lock unless the span already has a lock name.
+pub(crate) fn of_proposal(
+    result: &Result<Outcome, ProposeError>,
+    has_lock_name: bool,
+    record: impl Fn(SpanAttribute<'_>),
+) {
+    match result {
+        Ok(outcome) => of_outcome(outcome, has_lock_name, record),
         Err(ProposeError::NotDone(_)) => record(SpanAttribute::Outcome("not-done")),
         Err(ProposeError::NotLeader(_)) => record(SpanAttribute::Outcome("not-leader")),
         Err(ProposeError::Unknown(_)) => record(SpanAttribute::Outcome("unknown")),
@@ -71,7 +82,7 @@ pub(crate) fn of_forward_result(
     record: impl Fn(SpanAttribute<'_>),
 ) {
     match result {
-        Ok(reply) => of_reply(reply, false, record),
+        Ok(response) => of_reply(response, false, record),
         Err(ForwardError::NotSent(_)) => record(SpanAttribute::Outcome("not-sent")),
         Err(ForwardError::Broken(_) | ForwardError::Remote(ServiceError::Unknown(_))) => {
             record(SpanAttribute::Outcome("unknown"));
@@ -80,9 +91,9 @@ pub(crate) fn of_forward_result(
     }
 }
 
-fn of_outcome(outcome: &Outcome, is_named: bool, record: impl Fn(SpanAttribute<'_>)) {
+fn of_outcome(outcome: &Outcome, has_lock_name: bool, record: impl Fn(SpanAttribute<'_>)) {
     record(SpanAttribute::Outcome(labels::outcome(outcome)));
-    if !is_named && let Some(name) = lock_in(outcome) {
+    if !has_lock_name && let Some(name) = lock_in(outcome) {
         record(SpanAttribute::Lock(name));
     }
 }
