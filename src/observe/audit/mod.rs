@@ -18,8 +18,8 @@
 //! queue is full. Requests have a separate limit within the queue, so a flood of them cannot
 //! displace log entries.
 //!
-//! Rejected requests change nothing, and a retry loop can send thousands per second. Beyond a modest
-//! rate, `rejections` aggregates their lines.
+//! Rejected requests change nothing, and a retry loop can send thousands per second. Beyond a
+//! modest rate, `rejections` aggregates their lines.
 //!
 //! If the lines of a log entry are missing, the file reports it. A `gap` line lists the affected
 //! log indexes if the queue was full, a write failed, the node crashed before writing, or it
@@ -236,8 +236,8 @@ impl Audit {
         requests.enqueue(records);
     }
 
-    /// Periodically writes the counts of retry loops that have ended, and a `limited` line for the new
-    /// rejections in `readings`. Never returns.
+    /// Periodically writes the counts of retry loops that have ended, and a `limited` line for the
+    /// new rejections in `readings`. Never returns.
     pub async fn write_counts_periodically(
         &self,
         readings: impl Fn() -> Vec<MeterReading>,
@@ -337,8 +337,8 @@ impl EntryQueue {
         self.next_index.saturating_sub(1).max(self.index_at_start)
     }
 
-    /// Counts and removes the rejections that exceed the rate of their prefix. If the entry starts a
-    /// new window, its records are preceded by the counts of the previous one.
+    /// Counts and removes the rejections that exceed the rate of their prefix. If the entry starts
+    /// a new window, its records are preceded by the counts of the previous one.
     fn aggregate(&mut self, mut records: Vec<AuditRecord>, wall_ms: u64) -> Vec<AuditRecord> {
         self.wall_ms = wall_ms;
         let previous_counts = self.rejections.advance(wall_ms);

@@ -100,8 +100,8 @@ impl AuditRecord {
         self.count.unwrap_or(1)
     }
 
-    /// If the record describes a rejected command, returns the first segment of its lock name with the
-    /// slash. It is empty for a name with one segment.
+    /// If the record describes a rejected command, returns the first segment of its lock name with
+    /// the slash. It is empty for a name with one segment.
     pub(super) fn rejected_under(&self) -> Option<&str> {
         if self.action != REFUSED {
             return None;

@@ -1,13 +1,13 @@
 //! Aggregates the audit lines of rejected requests.
 //!
-//! A client that retries a held lock without backoff is rejected thousands of times per second. With
-//! a line for each rejection, it would rotate out the audit trail of all teams within minutes. Beyond
-//! a modest rate, equal lines are therefore counted, and written once with a `count`. This applies
-//! only to requests that changed nothing.
+//! A client that retries a held lock without backoff is rejected thousands of times per second.
+//! With a line for each rejection, it would rotate out the audit trail of all teams within minutes.
+//! Beyond a modest rate, equal lines are therefore counted, and written once with a `count`. This
+//! applies only to requests that changed nothing.
 //!
-//! The limits apply to each *source*, so that one team's loop does not reduce the detail about other
-//! teams. The source is the identity if the node knows it, and otherwise the first segment of the
-//! lock name.
+//! The limits apply to each *source*, so that one team's loop does not reduce the detail about
+//! other teams. The source is the identity if the node knows it, and otherwise the first segment of
+//! the lock name.
 
 use std::collections::BTreeMap;
 
@@ -73,8 +73,8 @@ impl RejectionCounts {
         *counts.entry(counted_record).or_default() += 1;
     }
 
-    /// Returns the counts if none has changed since the previous call. After a loop has ended, there
-    /// may be no further request that would advance the window.
+    /// Returns the counts if none has changed since the previous call. After a loop has ended,
+    /// there may be no further request that would advance the window.
     pub(super) fn take_if_idle(&mut self) -> Vec<AuditRecord> {
         let was_active = std::mem::take(&mut self.is_active);
         if was_active { Vec::new() } else { self.take() }

@@ -4,9 +4,9 @@
 //! even if the client disconnects. Renewals and reads are reported only when they are denied.
 //! Nothing is reported while authentication is disabled.
 //!
-//! Each line is charged to the caller's account. A retry loop must not rotate out the audit trail of
-//! other teams, so requests that changed nothing have a fixed budget, beyond which the audit log only
-//! counts them.
+//! Each line is charged to the caller's account. A retry loop must not rotate out the audit trail
+//! of other teams, so requests that changed nothing have a fixed budget, beyond which the audit log
+//! only counts them.
 //!
 //! The matches are exhaustive, so a new request type does not compile until it is classified here.
 
@@ -116,8 +116,8 @@ impl<R: Replicator> Service<R> {
         self.call_listener.get().is_some() && self.requires_credentials()
     }
 
-    /// Returns this node's readings of all accounts. Quotas are checked in many places, mostly before a
-    /// request reaches the service, so the audit log takes their rejections from here.
+    /// Returns this node's readings of all accounts. Quotas are checked in many places, mostly
+    /// before a request reaches the service, so the audit log takes their rejections from here.
     pub fn meter_readings(&self) -> Vec<MeterReading> {
         readings(&self.access, None)
     }

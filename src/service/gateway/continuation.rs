@@ -58,9 +58,9 @@ impl<R: Replicator> Service<R> {
         Ok(response)
     }
 
-    /// Returns the request to send on behalf of the caller, or an error if its JWT is too old for it.
-    /// The service does this for every request. A protocol needs to call it only if it must know the
-    /// result before it sends the request.
+    /// Returns the request to send on behalf of the caller, or an error if its JWT is too old for
+    /// it. The service does this for every request. A protocol needs to call it only if it must
+    /// know the result before it sends the request.
     pub async fn continue_work(
         &self,
         context: &RequestContext,
@@ -97,11 +97,11 @@ impl<R: Replicator> Service<R> {
         }
     }
 
-    /// Returns the context in which a request uses a lock that has no lease id, as those of Terraform
-    /// and Tracker. `has_id` recognizes the payload of that lock.
+    /// Returns the context in which a request uses a lock that has no lease id, as those of
+    /// Terraform and Tracker. `has_id` recognizes the payload of that lock.
     ///
-    /// An expired JWT gets a context for the current grant of the lock if it has acquired that lock,
-    /// and `None` if the named lock is free. Any other caller keeps its context.
+    /// An expired JWT gets a context for the current grant of the lock if it has acquired that
+    /// lock, and `None` if the named lock is free. Any other caller keeps its context.
     pub async fn continue_with_key(
         &self,
         context: &RequestContext,

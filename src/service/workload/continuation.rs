@@ -1,18 +1,18 @@
 //! Decides what an expired JWT may still do, for every protocol.
 //!
 //! A deployment can outlast its JWT while the issuer is down, so an expired JWT must keep running
-//! work alive. But expired JWTs end up in build logs, so the JWT alone must not be enough. There are
-//! two rules, which also apply to a JWT whose key was retired:
+//! work alive. But expired JWTs end up in build logs, so the JWT alone must not be enough. There
+//! are two rules, which also apply to a JWT whose key was retired:
 //!
-//! 1. **By id.** It may use a lease, a session or a request whose secret id it presents. The id of a
-//!    Terraform or Tracker lock is visible to other clients, so the lock's owner must also show the
-//!    JWT's [`Origin`].
-//! 2. **By name.** It may renew, release, check or join what its own run holds. It never causes a new
-//!    grant, a take-over or an override.
+//! 1. **By id.** It may use a lease, a session or a request whose secret id it presents. The id of
+//!    a Terraform or Tracker lock is visible to other clients, so the lock's owner must also show
+//!    the JWT's [`Origin`].
+//! 2. **By name.** It may renew, release, check or join what its own run holds. It never causes a
+//!    new grant, a take-over or an override.
 //!
-//! Rule 2 reveals lease ids, so neither rule raises a TTL above 60 s or extends a maximum hold time.
-//! The one exception is the hand-over of `oarlock run --on-failure keep`: a half-migrated database
-//! must stay locked.
+//! Rule 2 reveals lease ids, so neither rule raises a TTL above 60 s or extends a maximum hold
+//! time. The one exception is the hand-over of `oarlock run --on-failure keep`: a half-migrated
+//! database must stay locked.
 //!
 //! The state can change between this decision and the application of the command. A request that
 //! could then acquire a lock is therefore never passed on as it is:
@@ -24,8 +24,8 @@
 //! | any other retry | an attach to the original lease |
 //! | a write under a Terraform lock | a transaction that requires the grant of that lock |
 //!
-//! The matches and patterns are exhaustive, so a new request or option does not compile until it has
-//! a decision here.
+//! The matches and patterns are exhaustive, so a new request or option does not compile until it
+//! has a decision here.
 
 use oarlock_core::acquire_options::{AcquireOptions, FreezeBypass};
 use oarlock_core::command::{
@@ -273,8 +273,8 @@ impl Continuation<'_> {
         Some(Operation::Attach { lease_id })
     }
 
-    /// Returns the request as one that can only join, if the run holds its locks and no option has an
-    /// effect beyond the run's grant.
+    /// Returns the request as one that can only join, if the run holds its locks and no option has
+    /// an effect beyond the run's grant.
     fn join(&self, request: &Acquire) -> Option<Operation> {
         let Acquire {
             claims,
@@ -431,8 +431,8 @@ impl Continuation<'_> {
         }
     }
 
-    /// Whether a successor with this TTL lasts no longer than the lease, or keeps the lock of a failed
-    /// command. A maximum hold time would start again with the successor.
+    /// Whether a successor with this TTL lasts no longer than the lease, or keeps the lock of a
+    /// failed command. A maximum hold time would start again with the successor.
     fn may_hand_over(&self, request: &HandOver, new_ttl_ms: Option<u64>) -> bool {
         // The state machine reports a lease that has ended.
         let Some(limits) = self.machine.lease_limits(request.lease_id) else { return true };
@@ -541,7 +541,8 @@ impl Continuation<'_> {
         spares_others && (is_retry || self.has_any_of(&leases))
     }
 
-    /// Whether a new TTL of a holder extends none of its leases, and shortens only those of the run.
+    /// Whether a new TTL of a holder extends none of its leases, and shortens only those of the
+    /// run.
     fn extends_no_ttl(&self, id: &HolderId, ttl: NewHolderTtl, leases: &[HolderEntry<'_>]) -> bool {
         match ttl {
             NewHolderTtl::Keep | NewHolderTtl::Default => true,
@@ -606,8 +607,8 @@ pub(crate) fn redact(origin: &Origin, body: &mut ResponseBody) {
     }
 }
 
-/// Reports the grants after an attach as if the request had not waited. A client adds the wait to its
-/// local lease deadline (P3), and a shared waiter may be older than the client's request.
+/// Reports the grants after an attach as if the request had not waited. A client adds the wait to
+/// its local lease deadline (P3), and a shared waiter may be older than the client's request.
 pub(crate) fn clear_waits(body: &mut ResponseBody) {
     match body {
         ResponseBody::Outcome(Outcome::Granted(grant)) => grant.waited_ms = 0,
