@@ -63,7 +63,7 @@ fn is_held(kind: &str) -> bool {
     kind == "wait-timeout" || kind == "lock-held"
 }
 
-/// Deletes a lock's value, which only a holder may do, and releases the lock again.
+/// Acquires a lock, which shows that it is not stuck, deletes its value, and releases it.
 async fn acquire_and_delete_value(client: &Client, name: &str) -> Result<(), ClientError> {
     let request = AcquireRequest {
         owner: Some("who clears up".to_owned()),

@@ -323,7 +323,7 @@ fn access(config: &Config, anonymous: AnonymousAccess) -> Finding {
         AnonymousAccess::NotProbed => config.auth_required,
     };
 
-    // Without `auth_required`, the probe is skipped only if all listeners are on loopback.
+    // Without `auth_required`, the probe is skipped only if all client listeners are on loopback.
     if !rejects_anonymous {
         return pass(
             "the API listens on loopback only; authentication starts with the first access token",
