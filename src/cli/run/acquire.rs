@@ -309,12 +309,12 @@ impl RunArgs {
     ) -> Result<LockGuard, CliError> {
         let AcquireContext { client, wait_until, stop_before, terminal, probe, withdrawn, .. } =
             *context;
+        let mut wait_left_ms = ms(wait_until.saturating_sub(since_boot()));
         loop {
             // The previous id would return the result of the wait that has just ended.
             request.request_id = Some(request_id());
 
             // A request for a tick never queues.
-            let wait_left_ms = ms(wait_until.saturating_sub(since_boot()));
             if request.tick.is_none() {
                 request.wait_ms = Some(wait_left_ms.min(LONG_WAIT_MS_MAX));
             }
@@ -341,7 +341,10 @@ impl RunArgs {
                 let message = format!("{reason}; if the lock was granted, it expires after {ttl}");
                 return Err(CliError::unknown(message));
             }
-            if !should_requeue(&failure.error, wait_left_ms, wait_until) {
+
+            let sent_wait_ms = wait_left_ms;
+            wait_left_ms = ms(wait_until.saturating_sub(since_boot()));
+            if !should_requeue(&failure.error, sent_wait_ms, wait_left_ms) {
                 return Err(request.to_error(failure));
             }
         }
@@ -349,9 +352,15 @@ impl RunArgs {
 }
 
 /// Whether an error only means that a request has dropped out of the queue before the end of
-/// `--wait`. `wait_left_ms` is the part of `--wait` that remained when the request was sent.
-fn should_requeue(error: &ClientError, wait_left_ms: u64, wait_until: Duration) -> bool {
+/// `--wait`. Of that wait, `sent_wait_ms` remained when the request was sent, and `wait_left_ms`
+/// remains now.
+fn should_requeue(error: &ClientError, sent_wait_ms: u64, wait_left_ms: u64) -> bool {
     let ClientError::Refused(problem) = error else { return false };
+
+    // A request without a wait would fail with `lock-held`, and hide how the wait ended.
+    if wait_left_ms == 0 {
+        return false;
+    }
 
     // A release by name also ends the waits of the holder, and that is intended.
     if problem.how.as_deref() == Some("released") {
@@ -360,9 +369,25 @@ fn should_requeue(error: &ClientError, wait_left_ms: u64, wait_until: Duration) 
 
     match problem.kind.as_str() {
         // Below feature level 7, a wait ends after an hour.
-        "wait-timeout" => wait_left_ms > WAIT_MS_MAX,
+        "wait-timeout" => sent_wait_ms > WAIT_MS_MAX,
         // No node was reachable for longer than the grace period of the waiter.
-        "lease-gone" => since_boot() < wait_until,
+        "lease-gone" => true,
         _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_run_wait_is_requeued_only_before_its_deadline() {
+        let problem = serde_json::json!({
+            "type": "wait-timeout", "title": "", "status": 409, "detail": "", "outcome": "not_done",
+        });
+        let timeout = ClientError::Refused(serde_json::from_value(problem).expect("a problem"));
+        assert!(should_requeue(&timeout, 2 * WAIT_MS_MAX, WAIT_MS_MAX));
+        assert!(!should_requeue(&timeout, 2 * WAIT_MS_MAX, 0));
+        assert!(!should_requeue(&timeout, WAIT_MS_MAX, 5));
     }
 }

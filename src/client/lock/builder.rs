@@ -17,7 +17,9 @@ use crate::lock::default_owner;
 use crate::lock::guard::LockGuard;
 use crate::request::id::request_id;
 use crate::transport::hedge::HEDGE_DELAY;
-use crate::wire::{AcquireManyRequest, ClaimRequest, Metadata, Mode, Terms, TtlMs, WithTerms};
+use crate::wire::{
+    AcquireManyRequest, ClaimRequest, Metadata, Mode, Problem, Terms, TtlMs, WithTerms,
+};
 
 /// Default TTL.
 pub(crate) const TTL: Duration = Duration::from_secs(30);
@@ -238,23 +240,14 @@ impl LockBuilder {
         let deadline = since_boot().saturating_add(self.wait);
 
         // A wait can end in the cluster before the deadline, and then continues with a new request.
+        let mut remaining = deadline.saturating_sub(since_boot());
         loop {
-            let remaining = deadline.saturating_sub(since_boot());
             let wait = remaining.min(Duration::from_millis(LONG_WAIT_MS_MAX));
             let result = self.acquire_with_new_request(wait).await;
             let Err(ClientError::Refused(problem)) = &result else { return result };
 
-            let may_queue_again = match problem.kind.as_str() {
-                // Below feature level 7, a wait ends after an hour.
-                "wait-timeout" => ms(remaining) > WAIT_MS_MAX,
-                // The application cancelled the wait, with the lease id from `on_queued`.
-                "lease-gone" if problem.how.as_deref() == Some("released") => false,
-                // No node was reachable for longer than the grace period, so queue again if time
-                // remains.
-                "lease-gone" | "lease-unknown" => since_boot() < deadline,
-                _ => false,
-            };
-            if !may_queue_again {
+            remaining = deadline.saturating_sub(since_boot());
+            if !should_requeue(problem, wait, remaining) {
                 return result;
             }
         }
@@ -305,6 +298,25 @@ impl LockBuilder {
     }
 }
 
+/// Whether a rejection only means that a request with this `wait` has dropped out of the queue
+/// early. `remaining` is the time until the caller's deadline.
+fn should_requeue(problem: &Problem, wait: Duration, remaining: Duration) -> bool {
+    // A request without a wait would fail with `lock-held`, and hide how the wait ended.
+    if ms(remaining) == 0 {
+        return false;
+    }
+
+    match problem.kind.as_str() {
+        // Below feature level 7, a wait ends after an hour.
+        "wait-timeout" => ms(wait) > WAIT_MS_MAX,
+        // The application cancelled the wait, with the lease id from `on_queued`.
+        "lease-gone" if problem.how.as_deref() == Some("released") => false,
+        // No node was reachable for longer than the grace period.
+        "lease-gone" | "lease-unknown" => true,
+        _ => false,
+    }
+}
+
 /// Renews a session during the wait for a lock. Afterwards the guard renews it.
 async fn keep_session(client: &Client, request: &AcquireManyRequest, wait: Duration) -> Infallible {
     if let Some(session_id) = &request.session_id
@@ -320,4 +332,18 @@ async fn keep_session(client: &Client, request: &AcquireManyRequest, wait: Durat
         }
     }
     std::future::pending().await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_wait_is_requeued_only_before_its_deadline() {
+        let timeout = Problem::new("wait-timeout", "The wait timed out", 409, String::new());
+        let hour = Duration::from_hours(1);
+        assert!(should_requeue(&timeout, 2 * hour, hour));
+        assert!(!should_requeue(&timeout, 2 * hour, Duration::ZERO));
+        assert!(!should_requeue(&timeout, hour, Duration::from_millis(5)));
+    }
 }
