@@ -122,6 +122,17 @@ async fn expired_invitations_are_evicted_from_full_record_table() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn join_token_utilization_excludes_expired_invitations() {
+    let (node, service) = leader();
+    put_invitations(&node, 3, LeaseTime(0));
+    put(&node, "invite/9", &format!("1 {} {} -", "00".repeat(32), u64::MAX));
+
+    let fills = service.node_state().fills;
+    let (_, usage) = fills.iter().find(|(limit, _)| *limit == "join-tokens").expect("the limit");
+    assert_eq!((count(&node, "invite/"), usage.used), (4, 1));
+}
+
+#[tokio::test(start_paused = true)]
 async fn valid_invitations_are_limited_below_record_capacity() {
     let (node, service) = leader();
     put(&node, "member-id", "20000");

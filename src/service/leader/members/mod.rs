@@ -32,6 +32,7 @@ use std::time::Duration;
 use oarlock_core::command::RecordPrecondition;
 use oarlock_core::query::utilization::LimitUsage;
 use oarlock_core::system_records::Record;
+use oarlock_core::time::LeaseTime;
 
 use self::invitation::{Invitation, JoinCheck};
 use crate::leader::LeaderService;
@@ -104,7 +105,7 @@ impl<R: Replicator> LeaderService<R> {
     /// Returns the number of valid or used join tokens, and their limit.
     pub(crate) fn invitations(&self) -> LimitUsage {
         let count = self.replicator.with_machine(|machine| machine.cluster_records(INVITE).count());
-        let expired_count = self.expired_invitations(Retention::NONE).len();
+        let expired_count = self.all_expired_invitations(self.replicator.lease_now()).len();
         LimitUsage::of(count.saturating_sub(expired_count), INVITATIONS_MAX)
     }
 
@@ -166,6 +167,16 @@ impl<R: Replicator> LeaderService<R> {
 
     /// Returns the expired invitations that may be deleted, oldest first.
     pub(super) fn expired_invitations(&self, retention: Retention) -> Vec<ExpiredRecord> {
+        let now = self.replicator.lease_now();
+        let mut expired = self.all_expired_invitations(now);
+        expired.sort_by_key(|(expires_at, _)| *expires_at);
+
+        let expired_count = expired.len();
+        retention.surplus(expired.into_iter(), expired_count, now)
+    }
+
+    /// Returns each expired invitation that no member uses, with its expiry time.
+    fn all_expired_invitations(&self, now: LeaseTime) -> Vec<(LeaseTime, ExpiredRecord)> {
         // Parse outside the lock, because no entry can be applied while it is held.
         let records: Vec<_> = self.replicator.with_machine(|machine| {
             let records = machine.cluster_records(INVITE);
@@ -177,7 +188,6 @@ impl<R: Replicator> LeaderService<R> {
 
         // The invitation of a current member is retained, because that node may retry its join
         // request.
-        let now = self.replicator.lease_now();
         let members = self.replicator.status().members;
         let keys_of_members: Vec<String> =
             members.iter().map(|member| format!("{INVITE}{}", member.id)).collect();
@@ -193,10 +203,7 @@ impl<R: Replicator> LeaderService<R> {
                 expired.push((invitation.expires_at, expired_record));
             }
         }
-
-        expired.sort_by_key(|(expires_at, _)| *expires_at);
-        let expired_count = expired.len();
-        retention.surplus(expired.into_iter(), expired_count, now)
+        expired
     }
 
     /// Returns the highest node id ever used, and the precondition for updating its record.
