@@ -99,8 +99,18 @@ pub(crate) fn avoid_huge_pages() {
     platform().disable_huge_pages();
 }
 
-/// File descriptors that a node needs in addition to client connections.
-const RESERVED_DESCRIPTORS: usize = 512;
+/// File descriptors that a node needs for peers, log, state and snapshots, in addition to client
+/// connections.
+pub(crate) const RESERVED_DESCRIPTORS: u64 = 512;
+
+/// Returns the highest `connections_max` that a node accepts if it can open `files_max` files.
+pub(crate) fn connections_that_fit(config: &Config, files_max: u64) -> usize {
+    let client_descriptors = files_max.saturating_sub(RESERVED_DESCRIPTORS);
+
+    // The Redis listener has its own `connections_max` connections.
+    let listeners = if config.redis_address.is_empty() { 1 } else { 2 };
+    usize::try_from(client_descriptors / listeners).unwrap_or(usize::MAX).max(1)
+}
 
 /// Raises the open file limit as far as possible, and lowers `connections_max` to fit. Most shells
 /// and containers start with 1,024, and clients must not use up the descriptors that the log needs.
@@ -111,12 +121,7 @@ fn raise_file_limit(config: &mut Config) {
 
     // `None` means unlimited.
     let Some(files_max) = getrlimit(Resource::Nofile).current else { return };
-    let client_descriptors =
-        usize::try_from(files_max).unwrap_or(usize::MAX).saturating_sub(RESERVED_DESCRIPTORS);
-
-    // The Redis listener has its own `connections_max` connections.
-    let listeners = if config.redis_address.is_empty() { 1 } else { 2 };
-    let per_listener = (client_descriptors / listeners).max(1);
+    let per_listener = connections_that_fit(config, files_max);
     if config.connections_max > per_listener {
         tracing::warn!(
             connections_max = per_listener,

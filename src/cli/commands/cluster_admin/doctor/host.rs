@@ -20,10 +20,7 @@ use tokio::time::timeout;
 use super::disk::{self, DISK_DEADLINE, STATE_DIRECTORY};
 use super::{Check, Finding, certificates, clock_skew, fail, pass, warn};
 use crate::cli::cluster::probe;
-
-/// File descriptors that a node needs for peers, log, state and snapshots, in addition to client
-/// connections.
-const RESERVED_DESCRIPTORS: u64 = 256;
+use crate::cli::commands::node::serve::{RESERVED_DESCRIPTORS, connections_that_fit};
 
 /// Duration of the clock rate measurement.
 const CLOCK_MEASUREMENT_TIME: Duration = Duration::from_secs(1);
@@ -174,30 +171,37 @@ fn user(config: &Config) -> Option<Finding> {
 /// Checks the limit of open files. Without a valid configuration, only the node's own files count.
 fn open_files(config: Option<&Config>) -> Finding {
     // A node raises its soft limit as far as it can. `None` means unlimited.
-    let limit = platform().open_files_max().unwrap_or(u64::MAX);
+    compare_file_limit(config, platform().open_files_max().unwrap_or(u64::MAX))
+}
 
-    let (connections_max, observation) = match config {
-        Some(config) => {
-            let count = u64::try_from(config.connections_max).unwrap_or(0);
-            (count, format!("this shell allows {limit} open files; connections_max is {count}"))
+/// Warns exactly if `oarlock serve` would lower `connections_max` under this limit of open files,
+/// and fails if the limit does not even cover the node's own files.
+fn compare_file_limit(config: Option<&Config>, limit: u64) -> Finding {
+    let observation = match config {
+        Some(Config { connections_max, .. }) => {
+            format!("this shell allows {limit} open files; connections_max is {connections_max}")
         }
-        None => (0, format!("this shell allows {limit} open files")),
+        None => format!("this shell allows {limit} open files"),
     };
 
     if limit < RESERVED_DESCRIPTORS {
-        fail(
-            observation,
-            "a node needs at least 256 open files; raise `ulimit -Hn` or LimitNOFILE=",
-        )
-    } else if limit < connections_max.saturating_add(RESERVED_DESCRIPTORS) {
-        warn(
-            observation,
-            "raise `ulimit -Hn` or LimitNOFILE= above connections_max, or lower connections_max; a \
-             systemd service has its own limit",
-        )
-    } else {
-        pass(observation)
+        let advice = format!(
+            "a node needs at least {RESERVED_DESCRIPTORS} open files; raise `ulimit -Hn` or \
+             LimitNOFILE="
+        );
+        return fail(observation, advice);
     }
+
+    let Some(config) = config else { return pass(observation) };
+    let fitting_count = connections_that_fit(config, limit);
+    if config.connections_max > fitting_count {
+        let advice = format!(
+            "raise `ulimit -Hn` or LimitNOFILE=, or lower connections_max to {fitting_count}; a \
+             systemd service has its own limit"
+        );
+        return warn(observation, advice);
+    }
+    pass(observation)
 }
 
 fn system() -> Option<Finding> {
@@ -480,6 +484,18 @@ mod tests {
     fn open_files_check_omits_setting_without_configuration() {
         assert!(!open_files(None).found.contains("connections_max"));
         assert!(open_files(Some(&Config::default())).found.contains("connections_max"));
+    }
+
+    #[test]
+    fn open_files_check_warns_if_serve_would_lower_connections_max() {
+        let mut config = Config { connections_max: 1_000, ..Config::default() };
+        assert_eq!(compare_file_limit(Some(&config), 511).verdict, Verdict::Fail);
+        assert_eq!(compare_file_limit(Some(&config), 1_511).verdict, Verdict::Warn);
+        assert_eq!(compare_file_limit(Some(&config), 1_512).verdict, Verdict::Pass);
+
+        config.redis_address = "127.0.0.1:6379".to_owned();
+        assert_eq!(compare_file_limit(Some(&config), 2_511).verdict, Verdict::Warn);
+        assert_eq!(compare_file_limit(Some(&config), 2_512).verdict, Verdict::Pass);
     }
 
     #[test]
