@@ -244,6 +244,7 @@ where
     F: Future<Output = Result<T, ClientError>>,
 {
     let mut last_rejection = String::new();
+    let mut is_in_flight = true;
     let attempts = async {
         loop {
             let problem = match send().await {
@@ -256,14 +257,17 @@ where
                 note(&format!("waiting: {}", problem.detail));
                 last_rejection.clone_from(&problem.detail);
             }
+
+            is_in_flight = false;
             tokio::time::sleep(RETRY_INTERVAL).await;
+            is_in_flight = true;
         }
     };
 
     match timeout(time_limit, attempts).await {
         Ok(response) => Ok(response?),
-        // The first request was still in flight.
-        Err(_) if last_rejection.is_empty() => Err(CliError::unknown(
+        // The leader may still apply this attempt, even if it has rejected all earlier ones.
+        Err(_) if is_in_flight => Err(CliError::unknown(
             "timed out, and the change may have been applied; check with `oarlock members list`",
         )),
         Err(_) => Err(CliError::rejected(format!("timed out waiting: {last_rejection}"))),
@@ -309,4 +313,37 @@ fn pipe_table(list: &Members) -> String {
         );
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    /// Retries a change that is rejected `rejections` times, and then gets no response. Returns the
+    /// exit code after a time limit that ends between the times of the second and third attempt.
+    async fn exit_code_after(rejections: u32) -> u8 {
+        let attempts = Cell::new(0);
+        let send = || async {
+            attempts.set(attempts.get() + 1);
+            if attempts.get() > rejections {
+                std::future::pending::<()>().await;
+            }
+            let problem = serde_json::json!({
+                "type": "members-busy", "title": "", "status": 409, "detail": "busy",
+                "outcome": "not_done",
+            });
+            Err::<(), _>(ClientError::Refused(serde_json::from_value(problem).expect("a problem")))
+        };
+        retry_change(RETRY_INTERVAL * 3 / 2, send).await.expect_err("a timeout").exit_code
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn membership_timeout_is_unknown_while_attempt_is_in_flight() {
+        let unknown = CliError::unknown("").exit_code;
+        assert_eq!(exit_code_after(0).await, unknown);
+        assert_eq!(exit_code_after(1).await, unknown);
+        assert_eq!(exit_code_after(2).await, CliError::rejected("").exit_code);
+    }
 }
