@@ -78,6 +78,7 @@ impl SharedBody {
         if self.is_end_stream() {
             return true;
         }
+
         let is_broken = matches!(*self.state(), BodyState::Broken);
         let is_read_by_response = Arc::strong_count(&self.0) > 1;
         if is_broken || is_read_by_response || expects_continue {

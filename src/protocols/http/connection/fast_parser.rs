@@ -33,7 +33,7 @@ pub(crate) struct RawRequest<'a> {
     pub(crate) number: Option<usize>,
     pub(crate) body: &'a [u8],
     /// The length of the whole request. The buffer may contain another request after it.
-    pub(crate) bytes: usize,
+    pub(crate) length: usize,
 }
 
 /// The reason why a buffer does not start with a fast path request.
@@ -54,29 +54,35 @@ impl<'a> RawRequest<'a> {
     pub(crate) fn parse(buffer: &'a [u8]) -> Result<Self, FastPathMiss> {
         let mut headers = [const { MaybeUninit::uninit() }; HEADERS_MAX];
         let mut request = Request::new(&mut []);
-        let head = match request.parse_with_uninit_headers(buffer, &mut headers) {
-            Ok(Status::Complete(head)) => head,
+        let head_length = match request.parse_with_uninit_headers(buffer, &mut headers) {
+            Ok(Status::Complete(head_length)) => head_length,
             Ok(Status::Partial) if buffer.len() < BYTES_MAX => {
                 return Err(FastPathMiss::Incomplete);
             }
             Ok(Status::Partial) | Err(_) => return Err(FastPathMiss::Other),
         };
-        let read = Self::of(&request, buffer, head).ok_or(FastPathMiss::Other)?;
-        if read.bytes > buffer.len() { Err(FastPathMiss::Incomplete) } else { Ok(read) }
+
+        let request = Self::of(&request, buffer, head_length).ok_or(FastPathMiss::Other)?;
+        if request.length > buffer.len() {
+            return Err(FastPathMiss::Incomplete);
+        }
+        Ok(request)
     }
 
-    /// Interprets a parsed request head of `head` bytes. The body may not have arrived yet.
-    fn of(request: &Request<'_, 'a>, buffer: &'a [u8], head: usize) -> Option<Self> {
+    /// Interprets a parsed request head. The body may not have arrived yet. Returns `None` for
+    /// anything that the fast path leaves to hyper.
+    fn of(request: &Request<'_, 'a>, buffer: &'a [u8], head_length: usize) -> Option<Self> {
         let path = request.path?;
         if request.version != Some(1) || !path.bytes().all(is_path_byte) {
             return None;
         }
         let method = Method::from_bytes(request.method?.as_bytes()).ok()?;
         let (kind, argument) = FastPathOp::of(&method, path)?;
+
         let mut authorization = None;
         let mut idempotency_key = None;
         let mut number = None;
-        let mut length = None;
+        let mut content_length = None;
         for header in request.headers.iter() {
             let is = |name: &str| header.name.eq_ignore_ascii_case(name);
             let value = || text(header.value);
@@ -84,7 +90,9 @@ impl<'a> RawRequest<'a> {
             match header.name.len() {
                 13 if is("authorization") => set_once(&mut authorization, value()?)?,
                 15 if is("idempotency-key") => set_once(&mut idempotency_key, value()?)?,
-                14 if is("content-length") => set_once(&mut length, parse_decimal(header.value)?)?,
+                14 if is("content-length") => {
+                    set_once(&mut content_length, parse_decimal(header.value)?)?
+                }
                 12 if is("oarlock-call") => set_once(&mut number, parse_decimal(header.value)?)?,
                 10 if is("connection") && !header.value.eq_ignore_ascii_case(b"keep-alive") => {
                     return None;
@@ -102,9 +110,14 @@ impl<'a> RawRequest<'a> {
                 _ => {}
             }
         }
-        let bytes = head.checked_add(length.unwrap_or(0)).filter(|bytes| *bytes <= BYTES_MAX)?;
-        let body = buffer.get(head..bytes).unwrap_or_default();
-        Some(Self { kind, method, argument, authorization, idempotency_key, number, body, bytes })
+
+        let length = head_length.checked_add(content_length.unwrap_or(0))?;
+        if length > BYTES_MAX {
+            return None;
+        }
+        // The body is empty if it is incomplete, which the caller detects by the length.
+        let body = buffer.get(head_length..length).unwrap_or_default();
+        Some(Self { kind, method, argument, authorization, idempotency_key, number, body, length })
     }
 }
 
@@ -129,8 +142,10 @@ fn set_once<T>(slot: &mut Option<T>, value: T) -> Option<()> {
 /// Parses up to eight decimal digits, which cannot overflow. Signs and spaces are not accepted.
 fn parse_decimal(value: &[u8]) -> Option<usize> {
     let is_number = !value.is_empty() && value.len() < 9 && value.iter().all(u8::is_ascii_digit);
-    let digit = |sum: usize, byte: &u8| sum * 10 + usize::from(byte - b'0');
-    is_number.then(|| value.iter().fold(0, digit))
+    if !is_number {
+        return None;
+    }
+    Some(value.iter().fold(0, |number, digit| number * 10 + usize::from(digit - b'0')))
 }
 
 #[cfg(test)]
@@ -151,10 +166,13 @@ mod tests {
         let read = RawRequest::read(sent.as_bytes()).expect("a plain request");
         assert_eq!((read.kind, read.argument), (FastPathOp::Acquire, "deploy/prod%20x"));
         assert_eq!((read.idempotency_key, read.authorization), (Some("k"), Some("Bearer word")));
-        assert_eq!((read.body, &sent[read.bytes..]), (&b"{}"[..], "DELETE"));
+        assert_eq!((read.body, &sent[read.length..]), (&b"{}"[..], "DELETE"));
         let sent = request("DELETE", LEASE, "", "");
         let read = RawRequest::read(sent.as_bytes()).expect("a plain request");
-        assert_eq!((read.kind, read.body, read.bytes), (FastPathOp::Release, &b""[..], sent.len()));
+        assert_eq!(
+            (read.kind, read.body, read.length),
+            (FastPathOp::Release, &b""[..], sent.len())
+        );
     }
 
     #[test]

@@ -64,31 +64,28 @@ pub(crate) struct FastPath<'a, R: Replicator> {
 impl<R: Replicator> FastPath<'_, R> {
     /// Serves requests one at a time, until the input ends or a request is not recognized.
     pub(crate) async fn serve(mut self) -> io::Result<NextMode> {
-        let mut read = Vec::new();
-        let mut response = Vec::new();
+        let mut input = Vec::new();
+        let mut output = Vec::new();
         loop {
-            if read.is_empty() {
-                for buffer in [&mut read, &mut response] {
+            // Wait for the next request, unless it arrived together with the previous one.
+            if input.is_empty() {
+                for buffer in [&mut input, &mut output] {
                     buffer.clear();
                     // Keep enough for any fast path request, so that the next one allocates nothing.
                     buffer.shrink_to(READ_BYTES);
                 }
-                if poll_fn(|context| self.poll_idle(context, &mut read)).await? == 0 {
+                if poll_fn(|context| self.poll_idle(context, &mut input)).await? == 0 {
                     // This fails if the client disconnected without reading its last response.
                     protocol::close(self.stream).await?;
                     return Ok(NextMode::Closed);
                 }
             }
-            let Some(request) = RawRequest::read(&read) else {
-                let upgrade = Upgrade::read(&read);
-                self.stream.put_back(read.split_off(upgrade.as_ref().map_or(0, |it| it.bytes)));
-                return Ok(match upgrade {
-                    Some(Upgrade { authorization, .. }) => NextMode::Multiplexed { authorization },
-                    None => NextMode::Hyper,
-                });
+            let Some(request) = RawRequest::read(&input) else {
+                return Ok(self.leave(&mut input));
             };
-            response.clear();
-            let bytes = request.bytes;
+            let request_length = request.length;
+
+            // Keep reading while the request runs, to detect that its client has disconnected.
             self.app.client.start_request();
             let result = {
                 let call = pin!(async {
@@ -99,18 +96,35 @@ impl<R: Replicator> FastPath<'_, R> {
             };
             let Some(result) = result else { return Ok(NextMode::Closed) };
             self.app.client.end_request();
-            let closes = self.write(result, &mut response).await;
-            send(self.stream, &response).await?;
-            if closes {
+
+            output.clear();
+            let must_close = self.write(result, &mut output).await;
+            send(self.stream, &output).await?;
+            if must_close {
                 Box::pin(close(self.stream, true)).await?;
                 return Ok(NextMode::Closed);
             }
-            read.drain(..bytes);
-            self.stream.take_read_ahead(&mut read);
-            // Skip a stray CRLF after the body; some clients send one.
-            let blank = read.iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count();
-            read.drain(..blank);
+
+            // Continue with the bytes that were read meanwhile. Skip a stray CRLF after the body;
+            // some clients send one.
+            input.drain(..request_length);
+            self.stream.take_read_ahead(&mut input);
+            let stray_bytes = input.iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count();
+            input.drain(..stray_bytes);
         }
+    }
+
+    /// Selects the next mode for input that does not start with a fast path request, and puts the
+    /// bytes that this mode must read back into the stream.
+    fn leave(&mut self, input: &mut Vec<u8>) -> NextMode {
+        let (consumed_bytes, next_mode) = match Upgrade::read(input) {
+            Some(Upgrade { length, authorization }) => {
+                (length, NextMode::Multiplexed { authorization })
+            }
+            None => (0, NextMode::Hyper),
+        };
+        self.stream.put_back(input.split_off(consumed_bytes));
+        next_mode
     }
 
     /// Reads the first bytes of the next request. Returns 0 at EOF, or if the connection is closing
@@ -118,7 +132,7 @@ impl<R: Replicator> FastPath<'_, R> {
     fn poll_idle(
         &mut self,
         context: &mut Context<'_>,
-        read: &mut Vec<u8>,
+        input: &mut Vec<u8>,
     ) -> Poll<io::Result<usize>> {
         let mut space = [const { MaybeUninit::uninit() }; READ_BYTES];
         let mut buffer = ReadBuf::uninit(&mut space);
@@ -126,23 +140,24 @@ impl<R: Replicator> FastPath<'_, R> {
         if polled.is_pending() && self.closing.load(Ordering::Acquire) {
             return Poll::Ready(Ok(0));
         }
+
         ready!(polled)?;
-        read.extend_from_slice(buffer.filled());
+        input.extend_from_slice(buffer.filled());
         Poll::Ready(Ok(buffer.filled().len()))
     }
 
-    /// Encodes a response into `text`. Returns whether the connection must close after it.
-    async fn write(&self, result: Result<JsonResponse, ApiError>, text: &mut Vec<u8>) -> bool {
-        let closes =
+    /// Encodes a response into `output`. Returns whether the connection must close after it.
+    async fn write(&self, result: Result<JsonResponse, ApiError>, output: &mut Vec<u8>) -> bool {
+        let must_close =
             self.closing.load(Ordering::Acquire) || is_last_response(self.app, result.is_err());
         match result {
             Ok(response) => {
-                text.extend_from_slice(response.status_line());
-                text.extend_from_slice(b"content-type: application/json\r\n");
-                write_rest(self.app, closes, &response.json, text);
-                closes
+                output.extend_from_slice(response.status_line());
+                output.extend_from_slice(b"content-type: application/json\r\n");
+                write_rest(self.app, must_close, &response.json, output);
+                must_close
             }
-            Err(error) => write_error(self.app, error, closes, text).await,
+            Err(error) => write_error(self.app, error, must_close, output).await,
         }
     }
 }
@@ -158,33 +173,35 @@ pub(crate) async fn send(stream: &mut TimeoutStream, responses: &[u8]) -> io::Re
 pub(crate) async fn write_error<R: Replicator>(
     app: &App<R>,
     error: ApiError,
-    closes: bool,
-    text: &mut Vec<u8>,
+    must_close: bool,
+    output: &mut Vec<u8>,
 ) -> bool {
     let (head, body) = error.with_feature_level(&app.service).into_response().into_parts();
-    let _ = write!(text, "HTTP/1.1 {}\r\n", head.status);
+    let _ = write!(output, "HTTP/1.1 {}\r\n", head.status);
+    // `write_rest` writes the `Connection` header, so skip it here.
     for (name, value) in head.headers.iter().filter(|(name, _)| **name != CONNECTION) {
         for part in [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"] {
-            text.extend_from_slice(part);
+            output.extend_from_slice(part);
         }
     }
-    let closes = closes || head.headers.contains_key(CONNECTION);
+
+    let must_close = must_close || head.headers.contains_key(CONNECTION);
     // The body of an error is already in memory, so this does not wait.
     let body = body.collect().await.map(Collected::to_bytes).unwrap_or_default();
-    write_rest(app, closes, &body, text);
-    closes
+    write_rest(app, must_close, &body, output);
+    must_close
 }
 
 /// Appends the headers that all responses have, and the body.
-fn write_rest<R: Replicator>(app: &App<R>, closes: bool, body: &[u8], text: &mut Vec<u8>) {
+fn write_rest<R: Replicator>(app: &App<R>, must_close: bool, body: &[u8], output: &mut Vec<u8>) {
     if let Some(id) = app.service.leadership().leader_id {
-        let _ = write!(text, "oarlock-leader: {id}\r\n");
+        let _ = write!(output, "oarlock-leader: {id}\r\n");
     }
-    if closes {
-        text.extend_from_slice(b"connection: close\r\n");
+    if must_close {
+        output.extend_from_slice(b"connection: close\r\n");
     }
-    let _ = write!(text, "content-length: {}\r\ndate: {}\r\n\r\n", body.len(), date::now());
-    text.extend_from_slice(body);
+    let _ = write!(output, "content-length: {}\r\ndate: {}\r\n\r\n", body.len(), date::now());
+    output.extend_from_slice(body);
 }
 
 /// Authorizes and handles a fast path request, and records its metrics. `may_wait` allows an
@@ -206,7 +223,11 @@ pub(crate) async fn handle_request<R: Replicator>(
             Box::pin(validate_and_dispatch(&app, request, may_wait)).await
         }
     };
-    let status = result.as_ref().map_or_else(ApiError::status, |response| response.status.as_u16());
+
+    let status = match &result {
+        Ok(response) => response.status.as_u16(),
+        Err(error) => error.status(),
+    };
     app.service.observer().answered(route.pattern, status, stopwatch.time());
     result
 }
@@ -216,11 +237,11 @@ async fn validate_and_dispatch<R: Replicator>(
     request: &RawRequest<'_>,
     may_wait: bool,
 ) -> Result<JsonResponse, ApiError> {
-    let call = FastPathTarget::new(request.kind, request.argument)?;
+    let target = FastPathTarget::new(request.kind, request.argument)?;
     let RawRequest { idempotency_key, body, .. } = *request;
     fast_dispatch::dispatch(
         app,
-        FastPathRequest { call, is_stale: false, may_wait, idempotency_key, body },
+        FastPathRequest { target, is_stale: false, may_wait, idempotency_key, body },
     )
     .await
 }
@@ -228,10 +249,10 @@ async fn validate_and_dispatch<R: Replicator>(
 /// Drives a request, or a whole hyper connection, to completion. Returns `None` instead if the
 /// current request is abandoned because its client has disconnected.
 pub(crate) async fn unless_abandoned<F: Future>(
-    mut call: Pin<&mut F>,
+    mut future: Pin<&mut F>,
     mut poll_abandoned: impl FnMut(&mut Context<'_>) -> Poll<()>,
 ) -> Option<F::Output> {
-    poll_fn(|context| match call.as_mut().poll(context) {
+    poll_fn(|context| match future.as_mut().poll(context) {
         Poll::Ready(output) => Poll::Ready(Some(output)),
         Poll::Pending => poll_abandoned(context).map(|()| None),
     })

@@ -28,15 +28,17 @@ const HEAD_BYTES_MAX: u32 = 32 * 1024;
 
 /// Checks whether the client has sent the HTTP/2 preface. The bytes read are put back.
 pub(crate) async fn has_preface(stream: &mut TimeoutStream) -> bool {
-    let mut read = Vec::new();
-    while read.len() < PREFACE.len() && PREFACE.starts_with(&read) {
-        match stream.read_buf(&mut read).await {
+    let mut input = Vec::new();
+    // Stop at the first mismatch, because an HTTP/1.1 client may send nothing more.
+    while input.len() < PREFACE.len() && PREFACE.starts_with(&input) {
+        match stream.read_buf(&mut input).await {
             Ok(0) | Err(_) => break,
-            Ok(_more) => {}
+            Ok(_) => {}
         }
     }
-    let has_preface = read.starts_with(PREFACE);
-    stream.put_back(read);
+
+    let has_preface = input.starts_with(PREFACE);
+    stream.put_back(input);
     has_preface
 }
 
@@ -50,6 +52,7 @@ pub(crate) async fn serve<R: Replicator>(
     // gRPC clients keep a connection open for hours, as Redis clients do. Keep-alive probes detect
     // dead ones.
     api.app.client.disable_idle_timeout();
+
     let connection = Arc::new((api, peer));
     let service =
         service_fn(move |request: Request<Incoming>| handle(Arc::clone(&connection), request));
@@ -57,16 +60,17 @@ pub(crate) async fn serve<R: Replicator>(
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size(HEAD_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), service);
+
     let mut connection = pin!(serving);
-    let ended = tokio::select! {
+    let result = tokio::select! {
         biased;
-        ended = connection.as_mut() => Some(ended),
-        why = end => {
+        result = connection.as_mut() => Some(result),
+        reason = end => {
             connection.as_mut().graceful_shutdown();
-            why.finish_response(address, connection).await
+            reason.finish_response(address, connection).await
         }
     };
-    if let Some(Err(error)) = ended {
+    if let Some(Err(error)) = result {
         tracing::debug!(peer = %address, %error, "HTTP/2 connection failed");
     }
 }
@@ -78,6 +82,7 @@ async fn handle<R: Replicator>(
     let (api, peer) = &*connection;
     let busy_guard = peer.slot.keep_busy();
     request.extensions_mut().insert(peer.clone());
+
     // If the client cancels this request, hyper drops this future. The connection's other requests
     // continue.
     api.app.client.wait_for_disconnect_check().await;
@@ -85,6 +90,7 @@ async fn handle<R: Replicator>(
     if response.body().size_hint().exact().is_some() {
         return Ok(response);
     }
+
     // A stream keeps the connection busy until its body is dropped.
     Ok(response.map(|body| {
         Body::new(body.map_frame(move |frame| {

@@ -9,6 +9,7 @@ use std::convert::Infallible;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Context;
 
 use axum::body::{Body, HttpBody as _};
 use axum::http::header::{CONNECTION, EXPECT, HeaderValue};
@@ -58,9 +59,11 @@ pub(crate) async fn serve<R: Replicator>(
     let HyperConnection { api: Api { app, .. }, peer, is_sending } = &*connection;
     let address = peer.address;
     let stream = HyperStream::new(stream);
-    let ended = run_hyper(&stream, Arc::clone(&connection), end).await;
-    let (Some(ended), Some(mut stream)) = (ended, stream.into_inner()) else { return };
-    let error = match ended {
+    let Some(result) = run_hyper(&stream, Arc::clone(&connection), end).await else { return };
+    let Some(mut stream) = stream.into_inner() else { return };
+
+    let final_error = match result {
+        // No request was served. If the connection limit is the reason, tell the client.
         Ok(()) if app.client.phase() == 0 => peer.slot.check_limit().err().map(ApiError::from),
         Ok(()) => None,
         Err(_) if stream.has_head_timed_out() => Some(ApiError::head_timeout()),
@@ -69,7 +72,8 @@ pub(crate) async fn serve<R: Replicator>(
             parse_error(&error)
         }
     };
-    if let Some(error) = error {
+
+    if let Some(error) = final_error {
         send_final_error(app, stream, error).await;
     } else if close(&mut stream, is_sending.load(Ordering::Acquire)).await.is_err() {
         app.client.report_unread_responses(address, app.service.observer());
@@ -109,8 +113,11 @@ fn parse_error(error: &hyper::Error) -> Option<ApiError> {
         let detail = format!("the request line or headers are not valid HTTP/1.1: {error}");
         return Some(ApiError::bad_request(detail));
     }
-    let detail = "the client closed its side of the connection before the request was complete";
-    error.is_incomplete_message().then(|| ApiError::bad_request(detail))
+    if error.is_incomplete_message() {
+        let detail = "the client closed its side of the connection before the request was complete";
+        return Some(ApiError::bad_request(detail));
+    }
+    None
 }
 
 /// Runs hyper until the connection closes. Returns `None` if the connection must be dropped without
@@ -131,14 +138,18 @@ async fn run_hyper<R: Replicator>(
         .keep_alive(!is_over_limit)
         .serve_connection(TokioIo::new(stream.clone()), service);
     let mut connection = pin!(serving);
-    let why = tokio::select! {
+
+    let poll_abandoned = |context: &mut Context<'_>| stream.poll_abandoned(context);
+    let reason = tokio::select! {
         biased;
-        ended = unless_abandoned(connection.as_mut(), |it| stream.poll_abandoned(it)) => return ended,
-        why = end => why,
+        result = unless_abandoned(connection.as_mut(), poll_abandoned) => return result,
+        reason = end => reason,
     };
+
+    // The node is ending the connection. Let the current request finish first.
     connection.as_mut().graceful_shutdown();
-    let rest = unless_abandoned(connection, |context| stream.poll_abandoned(context));
-    why.finish_response(address, rest).await.flatten()
+    let last_response = unless_abandoned(connection, poll_abandoned);
+    reason.finish_response(address, last_response).await.flatten()
 }
 
 /// Handles one request, and marks the connection as active until the response is complete.
@@ -150,26 +161,32 @@ async fn handle<R: Replicator>(
     let client = api.app.client.clone();
     client.start_request();
     peer.write_timeout.allow_slow_reader(false);
-    let phase = ActiveRequestGuard(client.clone());
+    let active_guard = ActiveRequestGuard(client.clone());
     client.wait_for_disconnect_check().await;
+
     request.extensions_mut().insert(peer.clone());
     let is_get = request.method() == Method::GET;
     let mut response = respond(api, request).await;
+
     if is_last_response(&api.app, !response.status().is_success()) {
         announce_close(&mut response);
     }
-    peer.write_timeout
-        .allow_slow_reader(response.extensions().get::<SlowReaderAllowed>().is_some());
+    let allows_slow_reader = response.extensions().get::<SlowReaderAllowed>().is_some();
+    peer.write_timeout.allow_slow_reader(allows_slow_reader);
     if response.headers().contains_key(CONNECTION) {
         is_sending.store(true, Ordering::Release);
     }
+
+    // A body of known size is already complete, so the request ends here.
     if response.body().size_hint().exact().is_some() {
         return Ok(response);
     }
+
+    // A watch or a hold never ends by itself, so even a half-close must end it.
     if is_get && sse::is_stream(&response) {
         client.abort_on_eof();
     }
-    Ok(with_guard(response, phase))
+    Ok(with_guard(response, active_guard))
 }
 
 /// Runs the handler, and then makes sure that the request's body is out of the way of the next
@@ -202,10 +219,10 @@ impl Drop for ActiveRequestGuard {
 
 /// Moves the guard into a streaming body, so that the connection is not considered idle before the
 /// stream is complete.
-fn with_guard(response: Response, phase: ActiveRequestGuard) -> Response {
+fn with_guard(response: Response, active_guard: ActiveRequestGuard) -> Response {
     response.map(|body| {
         Body::from_stream(body.into_data_stream().inspect(move |_| {
-            let _guard = &phase;
+            let _guard = &active_guard;
         }))
     })
 }

@@ -76,33 +76,39 @@ pub(crate) async fn serve<R: Replicator>(
     let batch = Arc::<CommandBatch>::default();
     let contexts = RequestContexts::new(app, &batch);
     let mut inflight = InflightRequests::new(&app.service, &batch);
+
     loop {
+        // Run requests until there are responses to send, or nothing is left to do.
         poll_fn(|context| {
+            // Start all requests that have arrived before polling any, so that they share a batch.
             let was_idle = inflight.is_empty();
             loop {
                 while inflight.has_capacity()
                     && let Some((number, request)) = input.next()
                 {
-                    let is_only_request = inflight.requests.is_empty() && input.bytes.is_empty();
+                    let is_only_request = inflight.ordered.is_empty() && input.bytes.is_empty();
                     let app = contexts.for_request(is_only_request);
                     inflight.push(number, handle(app, peer, authorization, request));
                 }
-                let has_capacity = inflight.has_capacity() && !input.has_ended;
-                if !has_capacity || input.poll_more(stream, context).is_pending() {
+                let may_read = inflight.has_capacity() && !input.has_ended;
+                if !may_read || input.poll_more(stream, context).is_pending() {
                     break;
                 }
             }
+
+            // Disconnect detection treats all overlapping requests as a single one.
             if was_idle && !inflight.is_empty() {
                 app.client.start_request();
             }
-            if input.client_is_gone {
+            if input.is_disconnected {
                 app.client.cancel();
             }
-            let is_busy = !inflight.is_empty();
+            let was_busy = !inflight.is_empty();
             inflight.poll(context, &mut output);
-            if is_busy && inflight.is_empty() {
+            if was_busy && inflight.is_empty() {
                 app.client.end_request();
             }
+
             // Checked after the reads above, so that requests that have already arrived get a
             // response.
             input.has_ended |= closing.load(Ordering::Acquire);
@@ -110,11 +116,12 @@ pub(crate) async fn serve<R: Replicator>(
             if is_finished || !output.is_empty() { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
+
         if output.is_empty() {
             // All responses have been sent, and no more requests will be read.
             break;
         }
-        if !input.client_is_gone
+        if !input.is_disconnected
             && let Err(error) = send(stream, &output).await
         {
             // Keep driving the requests in flight, so that they release any grant that cannot be
@@ -124,6 +131,7 @@ pub(crate) async fn serve<R: Replicator>(
         output.clear();
         output.shrink_to(READ_BYTES);
     }
+
     match input.error {
         Some(error) => Err(error),
         None => close(stream).await,
@@ -164,25 +172,25 @@ impl<R: Replicator> RequestContexts<R> {
 struct InflightRequests<'a, R: Replicator> {
     service: &'a Service<R>,
     batch: &'a CommandBatch,
-    requests: FuturesOrdered<BoxFuture<'a, ResponseResult>>,
+    ordered: FuturesOrdered<BoxFuture<'a, ResponseResult>>,
     numbered: FuturesUnordered<BoxFuture<'a, (usize, ResponseResult)>>,
     proposals: FuturesUnordered<BoxFuture<'a, ()>>,
 }
 
 impl<'a, R: Replicator> InflightRequests<'a, R> {
     fn new(service: &'a Service<R>, batch: &'a CommandBatch) -> Self {
-        let requests = FuturesOrdered::new();
+        let ordered = FuturesOrdered::new();
         let numbered = FuturesUnordered::new();
         let proposals = FuturesUnordered::new();
-        Self { service, batch, requests, numbered, proposals }
+        Self { service, batch, ordered, numbered, proposals }
     }
 
     fn is_empty(&self) -> bool {
-        self.requests.is_empty() && self.numbered.is_empty()
+        self.ordered.is_empty() && self.numbered.is_empty()
     }
 
     fn has_capacity(&self) -> bool {
-        self.requests.len() < ORDERED_MAX && self.numbered.len() < NUMBERED_MAX
+        self.ordered.len() < ORDERED_MAX && self.numbered.len() < NUMBERED_MAX
     }
 
     fn push(
@@ -191,8 +199,10 @@ impl<'a, R: Replicator> InflightRequests<'a, R> {
         response: impl Future<Output = ResponseResult> + Send + 'a,
     ) {
         match number {
-            Some(number) => self.numbered.push(Box::pin(response.map(move |it| (number, it)))),
-            None => self.requests.push_back(Box::pin(response)),
+            Some(number) => {
+                self.numbered.push(Box::pin(response.map(move |result| (number, result))));
+            }
+            None => self.ordered.push_back(Box::pin(response)),
         }
     }
 
@@ -200,13 +210,15 @@ impl<'a, R: Replicator> InflightRequests<'a, R> {
     /// to `output`.
     fn poll(&mut self, context: &mut Context<'_>, output: &mut Vec<u8>) {
         loop {
-            while let Poll::Ready(Some(response)) = self.requests.poll_next_unpin(context) {
+            while let Poll::Ready(Some(response)) = self.ordered.poll_next_unpin(context) {
                 write(None, &response, output);
             }
             while let Poll::Ready(Some((number, response))) = self.numbered.poll_next_unpin(context)
             {
                 write(Some(number), &response, output);
             }
+
+            // The requests have added their commands to the batch. Each `take` fills one RPC.
             loop {
                 let commands = self.batch.take();
                 if commands.is_empty() {
@@ -214,6 +226,7 @@ impl<'a, R: Replicator> InflightRequests<'a, R> {
                 }
                 self.proposals.push(Box::pin(propose_batch(self.service, commands)));
             }
+
             // A completed batch has woken its requests, so they must be polled again.
             if !matches!(self.proposals.poll_next_unpin(context), Poll::Ready(Some(()))) {
                 return;
@@ -237,7 +250,7 @@ struct Input {
     /// Whether to stop reading requests.
     has_ended: bool,
     /// Whether the client has disconnected and will read no more responses.
-    client_is_gone: bool,
+    is_disconnected: bool,
     error: Option<io::Error>,
 }
 
@@ -251,8 +264,8 @@ impl Input {
             return None;
         }
         match RawRequest::parse(&self.bytes) {
-            Ok(RawRequest { number, bytes, .. }) => {
-                Some((number, self.bytes.split_to(bytes).freeze()))
+            Ok(RawRequest { number, length, .. }) => {
+                Some((number, self.bytes.split_to(length).freeze()))
             }
             Err(FastPathMiss::Incomplete) => None,
             Err(FastPathMiss::Other) => {
@@ -266,10 +279,10 @@ impl Input {
     fn poll_more(&mut self, stream: &mut TimeoutStream, context: &mut Context<'_>) -> Poll<()> {
         let mut space = [const { MaybeUninit::uninit() }; READ_BYTES];
         let mut buffer = ReadBuf::uninit(&mut space);
-        let read = ready!(Pin::new(stream).poll_read(context, &mut buffer));
+        let result = ready!(Pin::new(stream).poll_read(context, &mut buffer));
         self.bytes.extend_from_slice(buffer.filled());
-        if buffer.filled().is_empty() || read.is_err() {
-            self.end(read.err());
+        if buffer.filled().is_empty() || result.is_err() {
+            self.end(result.err());
         }
         Poll::Ready(())
     }
@@ -277,7 +290,7 @@ impl Input {
     /// Records that the client has disconnected.
     fn end(&mut self, error: Option<io::Error>) {
         self.has_ended = true;
-        self.client_is_gone = true;
+        self.is_disconnected = true;
         self.error = error;
         self.bytes.clear();
     }
@@ -303,36 +316,39 @@ async fn handle<R: Replicator>(
         )
         .and_close()),
     };
+
     match result {
         Ok(response) => Ok(response),
         Err(error) => {
-            let mut text = Vec::new();
-            write_error(app, error, false, &mut text).await;
-            Err(text)
+            let mut encoded = Vec::new();
+            write_error(app, error, false, &mut encoded).await;
+            Err(encoded)
         }
     }
 }
 
 /// Encodes a response. The number of its request, if any, directly follows the status line.
-fn write(number: Option<usize>, response: &ResponseResult, text: &mut Vec<u8>) {
-    let write_number = |text: &mut Vec<u8>| {
-        if let Some(number) = number {
-            let _ = write!(text, "oarlock-call: {number}\r\n");
-        }
-    };
+fn write(number: Option<usize>, response: &ResponseResult, output: &mut Vec<u8>) {
     match response {
         Ok(response) => {
-            text.extend_from_slice(response.status_line());
-            write_number(text);
-            let _ = write!(text, "content-length: {}\r\n\r\n", response.json.len());
-            text.extend_from_slice(&response.json);
+            output.extend_from_slice(response.status_line());
+            write_number(number, output);
+            let _ = write!(output, "content-length: {}\r\n\r\n", response.json.len());
+            output.extend_from_slice(&response.json);
         }
         Err(encoded) => {
             let mut lines = encoded.split_inclusive(|byte| *byte == b'\n');
-            text.extend_from_slice(lines.next().unwrap_or_default());
-            write_number(text);
-            text.extend(lines.flatten());
+            let status_line = lines.next().unwrap_or_default();
+            output.extend_from_slice(status_line);
+            write_number(number, output);
+            output.extend(lines.flatten());
         }
+    }
+}
+
+fn write_number(number: Option<usize>, output: &mut Vec<u8>) {
+    if let Some(number) = number {
+        let _ = write!(output, "oarlock-call: {number}\r\n");
     }
 }
 

@@ -39,11 +39,11 @@ async fn serve_fast_path<R: Replicator>(
 /// HTTP/1.1 can announce the end of a connection only in a response. If the client sends a request
 /// during the delay, that response closes the connection, and its next request opens a new one.
 async fn after_last_request(end: impl Future<Output = CloseReason>, client: Client) -> CloseReason {
-    let why = end.await;
-    if matches!(why, CloseReason::Stop) && client.may_have_one_address() {
+    let reason = end.await;
+    if matches!(reason, CloseReason::Stop) && client.may_have_one_address() {
         Box::pin(tokio::time::sleep(LAST_REQUEST_WAIT)).await;
     }
-    why
+    reason
 }
 
 impl<R: Replicator> Protocol for Api<R> {
@@ -58,7 +58,9 @@ impl<R: Replicator> Protocol for Api<R> {
         let mut stream = TimeoutStream::new(stream, self.app.client.clone())
             .with_write_timeout(&peer.write_timeout);
         let mut end = pin!(after_last_request(end, self.app.client.clone()));
-        // Tracing needs request headers that the fast path does not parse.
+
+        // Tracing needs request headers that the fast path does not parse. A connection that is
+        // over the limit goes straight to hyper, which closes it after one request.
         if !self.app.tracer.is_open() && !peer.slot.is_over_limit() {
             let closing = AtomicBool::new(false);
             let app = &self.app;
@@ -67,12 +69,16 @@ impl<R: Replicator> Protocol for Api<R> {
             let next_mode = tokio::select! {
                 biased;
                 next_mode = fast_path.as_mut() => next_mode,
-                why = end.as_mut() => {
+                reason = end.as_mut() => {
+                    // Finish the current request, but do not continue in another mode.
                     closing.store(true, Ordering::Release);
-                    let last = why.finish_response(address, fast_path).await;
-                    last.map_or(Ok(NextMode::Closed), |last| last.and(Ok(NextMode::Closed)))
+                    match reason.finish_response(address, fast_path).await {
+                        Some(Err(error)) => Err(error),
+                        Some(Ok(_)) | None => Ok(NextMode::Closed),
+                    }
                 }
             };
+
             match next_mode {
                 Ok(NextMode::Hyper) => {}
                 Ok(NextMode::Closed | NextMode::Multiplexed { .. }) => return,
@@ -82,21 +88,24 @@ impl<R: Replicator> Protocol for Api<R> {
                             .client
                             .report_unread_responses(address, self.app.service.observer());
                     }
-                    return tracing::debug!(peer = %address, %error, "HTTP connection failed");
+                    tracing::debug!(peer = %address, %error, "HTTP connection failed");
+                    return;
                 }
             }
         }
+
         if !peer.slot.is_over_limit() && self.needs_http2() {
             let has_preface = tokio::select! {
                 biased;
                 has_preface = Box::pin(http2_path::has_preface(&mut stream)) => has_preface,
                 // The client has sent no request, or only its first bytes, so no response is owed.
-                _why = end.as_mut() => return,
+                _reason = end.as_mut() => return,
             };
             if has_preface {
                 return Box::pin(http2_path::serve(stream, self, peer, end)).await;
             }
         }
+
         // Boxed to keep the connection task small: most connections never leave the fast path.
         Box::pin(hyper_path::serve(stream, self, peer, end)).await;
     }

@@ -13,34 +13,46 @@ const HEADERS_MAX: usize = 16;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Upgrade {
     /// The length of the request in bytes.
-    pub(crate) bytes: usize,
+    pub(crate) length: usize,
     /// The default for later requests that have no `Authorization` header.
     pub(crate) authorization: Option<String>,
 }
 
 impl Upgrade {
+    /// Parses the first request in the buffer, if it is a complete and valid upgrade. Any other
+    /// request is left to hyper.
     pub(crate) fn read(buffer: &[u8]) -> Option<Self> {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut request = Request::new(&mut headers);
-        let Ok(Status::Complete(bytes)) = request.parse(buffer) else { return None };
-        if (request.method, request.path) != (Some("GET"), Some(PATH)) {
+        let Ok(Status::Complete(length)) = request.parse(buffer) else { return None };
+        if request.method != Some("GET") || request.path != Some(PATH) {
             return None;
         }
-        let values = |name: &str| {
-            let headers = request.headers.iter().filter(|it| it.name.eq_ignore_ascii_case(name));
-            headers.map(|it| it.value).collect::<Vec<_>>()
-        };
-        let [protocol] = values("upgrade")[..] else { return None };
-        let authorization = match values("authorization")[..] {
+
+        let [protocol] = header_values(&request, "upgrade")[..] else { return None };
+        if !protocol.eq_ignore_ascii_case(PROTOCOL) {
+            return None;
+        }
+
+        // A body would be mistaken for the first multiplexed request.
+        let has_body = !header_values(&request, "content-length").is_empty()
+            || !header_values(&request, "transfer-encoding").is_empty();
+        if has_body {
+            return None;
+        }
+
+        let authorization = match header_values(&request, "authorization")[..] {
             [] => None,
-            [one] => Some(std::str::from_utf8(one).ok()?.to_owned()),
+            [value] => Some(std::str::from_utf8(value).ok()?.to_owned()),
             _ => return None,
         };
-        let has_body =
-            !values("content-length").is_empty() || !values("transfer-encoding").is_empty();
-        let is_upgrade = !has_body && protocol.eq_ignore_ascii_case(PROTOCOL);
-        is_upgrade.then_some(Self { bytes, authorization })
+        Some(Self { length, authorization })
     }
+}
+
+fn header_values<'a>(request: &Request<'_, 'a>, name: &str) -> Vec<&'a [u8]> {
+    let headers = request.headers.iter().filter(|header| header.name.eq_ignore_ascii_case(name));
+    headers.map(|header| header.value).collect()
 }
 
 #[cfg(test)]
@@ -54,10 +66,13 @@ mod tests {
     fn upgrade_requires_exact_method_path_and_protocol() {
         let read = |text: &str| Upgrade::read(text.as_bytes());
         let plain = format!("{HEAD}\r\n");
-        let expected = Upgrade { bytes: plain.len(), authorization: None };
+        let expected = Upgrade { length: plain.len(), authorization: None };
         assert_eq!(read(&format!("{plain}DELETE")), Some(expected));
         let with_token = read(&format!("{HEAD}authorization: Bearer word\r\n\r\n"));
-        assert_eq!(with_token.and_then(|it| it.authorization).as_deref(), Some("Bearer word"));
+        assert_eq!(
+            with_token.and_then(|upgrade| upgrade.authorization).as_deref(),
+            Some("Bearer word")
+        );
         for other in [
             HEAD.to_owned(),
             plain.replace("oarlock-calls", "websocket"),

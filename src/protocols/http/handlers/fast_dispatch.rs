@@ -32,19 +32,22 @@ impl FastPathOp {
     /// Matches a method and path, and returns the operation with the lock name or id from the path.
     /// This must agree with the axum router; a test compares the two.
     pub(crate) fn of<'a>(method: &Method, path: &'a str) -> Option<(Self, &'a str)> {
-        let named = |kind: Self| Some((kind, LOCK.argument(path)?));
-        let with_id = |kind: Self| {
-            let id = kind.route().argument(path)?;
-            (!id.is_empty() && !id.contains('/')).then_some((kind, id))
+        let candidates: &[Self] = match *method {
+            Method::POST => &[Self::Acquire, Self::Renew, Self::RenewSession],
+            Method::GET => &[Self::Inspect],
+            Method::DELETE => &[Self::Release],
+            _ => return None,
         };
-        match *method {
-            Method::POST => named(Self::Acquire)
-                .or_else(|| with_id(Self::Renew))
-                .or_else(|| with_id(Self::RenewSession)),
-            Method::GET => named(Self::Inspect),
-            Method::DELETE => with_id(Self::Release),
-            _ => None,
+
+        for &operation in candidates {
+            let Some(argument) = operation.route().argument(path) else { continue };
+            // As in the router, a lock name may be any rest of the path, but an id is one segment.
+            let takes_name = matches!(operation, Self::Acquire | Self::Inspect);
+            if takes_name || (!argument.is_empty() && !argument.contains('/')) {
+                return Some((operation, argument));
+            }
         }
+        None
     }
 
     pub(crate) fn route(self) -> &'static Route {
@@ -67,8 +70,8 @@ pub(crate) enum FastPathTarget {
 }
 
 impl FastPathTarget {
-    pub(crate) fn new(kind: FastPathOp, argument: &str) -> Result<Self, ApiError> {
-        Ok(match kind {
+    pub(crate) fn new(operation: FastPathOp, argument: &str) -> Result<Self, ApiError> {
+        Ok(match operation {
             FastPathOp::Acquire => Self::Acquire(name::from_path(argument)?),
             FastPathOp::Inspect => Self::Inspect(name::from_path(argument)?),
             FastPathOp::Release => Self::Release(name::lease_id(argument)?),
@@ -81,7 +84,7 @@ impl FastPathTarget {
 /// A parsed acquire, inspect, release or renew request, independent of the HTTP parser that read
 /// it.
 pub(crate) struct FastPathRequest<'a> {
-    pub(crate) call: FastPathTarget,
+    pub(crate) target: FastPathTarget,
     /// Whether the client accepts a stale read from this node's state.
     pub(crate) is_stale: bool,
     /// Whether an acquire may wait in a queue. If not, its `wait_ms` is ignored.
@@ -95,13 +98,14 @@ pub(crate) async fn dispatch<R: Replicator>(
     app: &App<R>,
     request: FastPathRequest<'_>,
 ) -> Result<JsonResponse, ApiError> {
-    let FastPathRequest { call, is_stale, may_wait, idempotency_key, body } = request;
+    let FastPathRequest { target, is_stale, may_wait, idempotency_key, body } = request;
     if let FastPathTarget::Release(_) | FastPathTarget::Renew(_) | FastPathTarget::RenewSession(_) =
-        call
+        target
     {
         body::expect_nothing(body)?;
     }
-    let json = match call {
+
+    let json = match target {
         FastPathTarget::Acquire(lock) => {
             return locks::acquire(app, lock, may_wait, idempotency_key, body).await;
         }
@@ -117,32 +121,36 @@ pub(crate) async fn dispatch<R: Replicator>(
 /// The axum handler of the fast path operations. It also supports what the fast path does not:
 /// query parameters, dry runs and event streams. The path is validated before the body is read.
 pub(crate) async fn dispatch_routed<R: Replicator>(
-    kind: FastPathOp,
+    operation: FastPathOp,
     mut request: ApiRequest<R>,
 ) -> Result<Response, ApiError> {
-    let call = FastPathTarget::new(kind, request.argument())?;
-    let parameters = request.query(match kind {
+    let target = FastPathTarget::new(operation, request.argument())?;
+    let parameters = request.query(match operation {
         FastPathOp::Inspect => &["consistency"],
         FastPathOp::Acquire => &["dry_run"],
         FastPathOp::Release | FastPathOp::Renew | FastPathOp::RenewSession => &[],
     })?;
     let is_stale = parameters.stale()?;
     let is_dry_run = parameters.is_set("dry_run")?;
-    let body = if kind == FastPathOp::Inspect { Bytes::new() } else { request.bytes().await? };
+
+    let body =
+        if operation == FastPathOp::Inspect { Bytes::new() } else { request.bytes().await? };
     let idempotency_key =
-        if kind == FastPathOp::Acquire { request.idempotency_key()? } else { None };
+        if operation == FastPathOp::Acquire { request.idempotency_key()? } else { None };
+
     let app = &request.app;
     let body = &body[..];
-    let response = match call {
+    let response = match target {
         FastPathTarget::Acquire(lock) if is_dry_run => {
             JsonResponse::ok(dry_run::acquire(app, lock, body).await?)
         }
         FastPathTarget::Acquire(lock) if sse::is_requested(request.headers()) => {
             return locks::acquire_with_events(app, lock, idempotency_key, body).await;
         }
-        call => {
-            dispatch(app, FastPathRequest { call, is_stale, may_wait: true, idempotency_key, body })
-                .await?
+        target => {
+            let request =
+                FastPathRequest { target, is_stale, may_wait: true, idempotency_key, body };
+            dispatch(app, request).await?
         }
     };
     Ok(response.into_response())

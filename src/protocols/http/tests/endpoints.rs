@@ -51,10 +51,15 @@ async fn fast_path_and_router_agree_on_every_path() {
         matched += 1;
         let node = Node::new();
         let result = match FastPathTarget::new(kind, argument) {
-            Ok(call) => {
+            Ok(target) => {
                 let (is_stale, idempotency_key) = (false, None);
-                let request =
-                    FastPathRequest { call, is_stale, may_wait: true, idempotency_key, body: &[] };
+                let request = FastPathRequest {
+                    target,
+                    is_stale,
+                    may_wait: true,
+                    idempotency_key,
+                    body: &[],
+                };
                 dispatch(&node.api.app, request).await
             }
             Err(error) => Err(error),
