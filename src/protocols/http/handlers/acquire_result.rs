@@ -89,8 +89,10 @@ async fn acquire_error<R: Replicator>(
 ) -> ApiError {
     let Outcome::Rejected(rejection) = body else { return unexpected() };
     let contention: &Contention = match &rejection {
-        Rejection::LockHeld(found) if context.takes_over && found.closed_until.is_some() => {
-            return wait_too_short(app, found, now).await;
+        Rejection::LockHeld(contention)
+            if context.takes_over && contention.closed_until.is_some() =>
+        {
+            return wait_too_short(app, contention, now).await;
         }
         Rejection::LockHeld(contention) => contention,
         Rejection::Frozen(frozen) => &frozen.lock,
@@ -106,14 +108,18 @@ async fn acquire_error<R: Replicator>(
         }
         _ => return app.rejection_error(&rejection, now).await,
     };
-    let why = app.explain(contention, now).await;
-    let error = ApiError::from_rejection(&rejection, now).with_explanation(why);
+
+    let explanation = app.explain(contention, now).await;
+    let error = ApiError::from_rejection(&rejection, now).with_explanation(explanation);
     if !matches!(rejection, Rejection::LockHeld(_)) {
         return error;
     }
+
+    // Tell a scheduled job if the lock is held by another run. Clients of earlier releases record
+    // no tick, and use a minimum hold time instead.
     if context.is_scheduled {
-        if let Some(run) =
-            app.service.last_tick(&contention.name).filter(|it| it.end_reason.is_none())
+        if let Some(run) = app.service.last_tick(&contention.name)
+            && run.end_reason.is_none()
         {
             return error.with_tick(&run);
         }
@@ -128,13 +134,13 @@ async fn acquire_error<R: Replicator>(
 /// state machine reports when the lock would open, although the lock may not be closed now.
 async fn wait_too_short<R: Replicator>(
     app: &App<R>,
-    found: &Contention,
+    reported: &Contention,
     now: LeaseTime,
 ) -> ApiError {
-    let opens_in_ms = found.closed_until.map_or(0, |until| until.ms_since(now));
-    let local = app.service.read_stale(app.caller(), typed::lock(found.name.clone(), 0)).await;
-    let closed_until = local.ok().and_then(|(reply, _)| reply.body.closed_until);
-    let actual = Contention { closed_until, ..found.clone() };
+    let opens_in_ms = reported.closed_until.map_or(0, |until| until.ms_since(now));
+    let local = app.service.read_stale(app.caller(), typed::lock(reported.name.clone(), 0)).await;
+    let closed_until = local.ok().and_then(|(response, _)| response.body.closed_until);
+    let actual = Contention { closed_until, ..reported.clone() };
     ApiError::take_over_too_short(&actual, opens_in_ms, now)
         .with_explanation(app.explain(&actual, now).await)
 }
@@ -145,6 +151,7 @@ async fn is_in_min_hold<R: Replicator>(app: &App<R>, contention: &Contention) ->
     if contention.closed_until.is_none() || contention.holder_count > 0 {
         return false;
     }
+
     let local = app.service.read_stale(app.caller(), typed::lock(contention.name.clone(), 0)).await;
     let Ok((RpcResponse { body: view, .. }, _)) = local else { return false };
     if view.closed_until.is_none() {
@@ -158,12 +165,12 @@ async fn is_in_min_hold<R: Replicator>(app: &App<R>, contention: &Contention) ->
 ///
 /// The timeout in the log refers to the first lock of the request, which may have been free all
 /// along and would mislead the client.
-async fn first_unavailable<R: Replicator>(app: &App<R>, context: &[LockName]) -> Option<LockName> {
-    for name in context {
+async fn first_unavailable<R: Replicator>(app: &App<R>, locks: &[LockName]) -> Option<LockName> {
+    for name in locks {
         let local = app.service.read_stale(app.caller(), typed::lock(name.clone(), 0)).await;
         let Ok((RpcResponse { now, body: view }, _)) = local else { continue };
-        let why = app.explain_locally(&contention::of_view(&view), 0, now);
-        if matches!(why.cause, Cause::Held | Cause::LockDelay) {
+        let explanation = app.explain_locally(&contention::of_view(&view), 0, now);
+        if matches!(explanation.cause, Cause::Held | Cause::LockDelay) {
             return Some(name.clone());
         }
     }
@@ -177,10 +184,10 @@ async fn wait_timeout<R: Replicator>(app: &App<R>, ended: &LeaseEnd) -> ApiError
     match app.service.send(&request, typed::lock(ended.name.clone(), 0)).await {
         Ok(RpcResponse { now, body: view }) => {
             let contention = contention::of_view(&view);
-            let why = app.explain(&contention, now).await;
+            let explanation = app.explain(&contention, now).await;
             let freezes = app.freezes_covering(&ended.name, now);
             ApiError::wait_timeout(ended, Some(&contention), now)
-                .with_explanation(why)
+                .with_explanation(explanation)
                 .with_freezes(freezes)
         }
         Err(_) => ApiError::wait_timeout(ended, None, LeaseTime::default()),

@@ -31,16 +31,18 @@ pub(crate) async fn download<R: Replicator>(
     mut request: ApiRequest<R>,
 ) -> Result<Response, ApiError> {
     request.expect_empty().await?;
+
     // A download is finite, so unlike other streams it may finish during a shutdown. It still
     // counts against the node's and the caller's stream limits.
-    let permits = request.app.service.stream_permit(request.app.caller())?;
+    let permit = request.app.service.stream_permit(request.app.caller())?;
     let backup = Arc::new(request.app.service.backup(&request.app.request).await?);
-    let bytes = backup.bytes;
+    let size_bytes = backup.bytes;
     let applied_index = backup.applied_index;
+
     let service = Arc::clone(&request.app.service);
     let caller = request.app.caller().clone();
     let chunks = stream::try_unfold(0, move |offset| {
-        let _stream_guard = &permits;
+        let _stream_guard = &permit;
         let backup = Arc::clone(&backup);
         let service = Arc::clone(&service);
         let caller = caller.clone();
@@ -50,17 +52,20 @@ pub(crate) async fn download<R: Replicator>(
                 () = service.revoked(&caller) => Err(io::Error::other("credential expired or revoked")),
                 chunk = read(backup, offset) => chunk,
             }?;
-            Ok::<_, io::Error>(chunk.map(|chunk| (chunk.clone(), offset + chunk.len() as u64)))
+            let Some(chunk) = chunk else { return Ok(None) };
+            let next_offset = offset + chunk.len() as u64;
+            Ok::<_, io::Error>(Some((chunk, next_offset)))
         }
     });
+
     let mut response =
         typed_response(StatusCode::OK, "application/octet-stream", Body::from_stream(chunks));
     response.extensions_mut().insert(SlowReaderAllowed);
     let headers = response.headers_mut();
-    headers.insert(CONTENT_LENGTH, bytes.into());
+    headers.insert(CONTENT_LENGTH, size_bytes.into());
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    let file = "attachment; filename=\"oarlock.backup\"";
-    headers.insert(CONTENT_DISPOSITION, HeaderValue::from_static(file));
+    let disposition = "attachment; filename=\"oarlock.backup\"";
+    headers.insert(CONTENT_DISPOSITION, HeaderValue::from_static(disposition));
     headers.insert("oarlock-applied-index", applied_index.into());
     Ok(response)
 }
@@ -83,11 +88,13 @@ pub(crate) async fn confirm<R: Replicator>(
     Ok(json_response(&Nothing {}))
 }
 
+/// Reads the chunk at `offset` on a blocking thread. Returns `None` at the end of the backup.
 async fn read(backup: Arc<Backup>, offset: u64) -> io::Result<Option<Bytes>> {
     let length = CHUNK_BYTES.min(backup.bytes.saturating_sub(offset));
     if length == 0 {
         return Ok(None);
     }
+
     let reading = tokio::task::spawn_blocking(move || {
         let mut chunk = vec![0; usize::try_from(length).unwrap_or(0)];
         (backup.read_at)(&mut chunk, offset)?;

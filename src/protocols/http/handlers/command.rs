@@ -28,20 +28,24 @@ use crate::http::wire::translate::IDENTITY_KEY;
 /// The metadata key for the reason of a freeze override. Only nodes set it.
 pub(crate) const OVERRIDE: &str = "oarlock.override";
 
+/// The metadata keys that only nodes may set, apart from those for the origin of a workload.
+const RESERVED_KEYS: [&str; 7] =
+    [OVERRIDE, HOLDER_KEY, BACKGROUND_KEY, IDENTITY_KEY, BUILD_KEY, MAX_HOLD_KEY, ONCE_KEY];
+
 /// Builds the command for an acquire of one lock.
 pub(crate) async fn one<R: Replicator>(
     app: &App<R>,
     lock: LockName,
     params: WithTerms<wire::AcquireRequest>,
-    key: Option<&str>,
+    idempotency_key: Option<&str>,
 ) -> Result<Command, ApiError> {
     if params.terms == wire::Terms::default() {
-        return Ok(acquire(app, lock, params.request, key).await?.into());
+        return Ok(acquire(app, lock, params.request, idempotency_key).await?.into());
     }
 
     // Boxed to keep this future small: most requests have no options.
     let once = params.terms.once;
-    finish(app, Box::pin(one_with_extras(app, lock, params, key)).await?, once)
+    finish(app, Box::pin(one_with_extras(app, lock, params, idempotency_key)).await?, once)
 }
 
 /// Builds an acquire of one lock that has extras, even if the client sent no options. It still has
@@ -50,39 +54,39 @@ pub(crate) async fn one_with_extras<R: Replicator>(
     app: &App<R>,
     lock: LockName,
     params: WithTerms<wire::AcquireRequest>,
-    key: Option<&str>,
+    idempotency_key: Option<&str>,
 ) -> Result<Acquire, ApiError> {
-    let WithTerms { mut request, terms } = params;
+    let WithTerms { mut request, terms: options } = params;
     let fields = LeaseFields {
         owner: &mut request.owner,
         ttl_ms: &mut request.ttl_ms,
         session_id: request.session_id.as_deref(),
         wait_ms: request.wait_ms,
     };
-    let holder = holder_fields::holder(app, &terms, fields)?;
-    with_extras(acquire(app, lock, request, key).await?, &terms, holder)
+    let holder = holder_fields::holder(app, &options, fields)?;
+    with_extras(acquire(app, lock, request, idempotency_key).await?, &options, holder)
 }
 
 /// Builds the command for a multi-lock acquire.
 pub(crate) async fn many<R: Replicator>(
     app: &App<R>,
     params: WithTerms<wire::AcquireManyRequest>,
-    key: Option<&str>,
+    idempotency_key: Option<&str>,
 ) -> Result<Command, ApiError> {
-    let WithTerms { mut request, terms } = params;
+    let WithTerms { mut request, terms: options } = params;
     let fields = LeaseFields {
         owner: &mut request.owner,
         ttl_ms: &mut request.ttl_ms,
         session_id: request.session_id.as_deref(),
         wait_ms: request.wait_ms,
     };
-    let holder = holder_fields::holder(app, &terms, fields)?;
+    let holder = holder_fields::holder(app, &options, fields)?;
 
-    let acquire = acquire_many(app, request, key).await?;
-    if terms == wire::Terms::default() {
+    let acquire = acquire_many(app, request, idempotency_key).await?;
+    if options == wire::Terms::default() {
         return Ok(acquire.into());
     }
-    finish(app, with_extras(acquire, &terms, holder)?, terms.once)
+    finish(app, with_extras(acquire, &options, holder)?, options.once)
 }
 
 /// Turns an acquire with extras into its command. `once` makes it the start of a scheduled job.
@@ -109,11 +113,11 @@ async fn acquire<R: Replicator>(
     app: &App<R>,
     lock: LockName,
     request: wire::AcquireRequest,
-    key: Option<&str>,
+    idempotency_key: Option<&str>,
 ) -> Result<Acquire, ApiError> {
     name::check_new(lock.as_str())?;
     let lifetime = lifetime(request.ttl_ms, request.session_id.as_deref())?;
-    let request_id = request_id(request.request_id.as_deref(), key)?;
+    let request_id = request_id(request.request_id.as_deref(), idempotency_key)?;
     let metadata = metadata_of(app, request_id, request.metadata)?;
     let wait = wait(app, request.wait_ms)?;
     let grace = Grace::new(request.grace_ms.unwrap_or(limits::GRACE_MS_DEFAULT))?;
@@ -129,7 +133,7 @@ async fn acquire<R: Replicator>(
 async fn acquire_many<R: Replicator>(
     app: &App<R>,
     request: wire::AcquireManyRequest,
-    key: Option<&str>,
+    idempotency_key: Option<&str>,
 ) -> Result<Acquire, ApiError> {
     let count = request.locks.len();
     let max = limits::LOCKS_PER_ACQUIRE_MAX;
@@ -137,28 +141,28 @@ async fn acquire_many<R: Replicator>(
         let detail = format!("`locks` must have 1 to {max} entries, got {count}");
         return Err(ApiError::bad_request(detail));
     }
+
     let lifetime = lifetime(request.ttl_ms, request.session_id.as_deref())?;
-    let claim = |one: &wire::ClaimRequest| {
-        name::check_new(&one.name)?;
-        Ok::<_, ApiError>(Claim {
-            lease_id: app.service.mint_lease_id(),
-            name: name::checked(&one.name)?,
-            mode: mode_of(one.mode, one.permits, one.limit)?,
-            lock_delay: LockDelay::new(one.lock_delay_ms.unwrap_or(0))?,
-        })
-    };
-    let request_id = request_id(request.request_id.as_deref(), key)?;
+    let request_id = request_id(request.request_id.as_deref(), idempotency_key)?;
     let metadata = metadata_of(app, request_id, request.metadata)?;
-    Ok(Acquire {
-        claims: Claims::List(request.locks.iter().map(claim).collect::<Result<_, _>>()?),
-        lifetime,
-        wait: wait(app, request.wait_ms)?,
-        grace: Grace::new(request.grace_ms.unwrap_or(limits::GRACE_MS_DEFAULT))?,
-        request_id,
-        metadata,
-        owner: owner(app, request.owner.as_deref(), lifetime).await?,
-        extras: None,
-    })
+
+    // Each lock gets its own lease.
+    let mut claims = Vec::with_capacity(count);
+    for lock in &request.locks {
+        name::check_new(&lock.name)?;
+        claims.push(Claim {
+            lease_id: app.service.mint_lease_id(),
+            name: name::checked(&lock.name)?,
+            mode: mode_of(lock.mode, lock.permits, lock.limit)?,
+            lock_delay: LockDelay::new(lock.lock_delay_ms.unwrap_or(0))?,
+        });
+    }
+    let claims = Claims::List(claims);
+
+    let wait = wait(app, request.wait_ms)?;
+    let grace = Grace::new(request.grace_ms.unwrap_or(limits::GRACE_MS_DEFAULT))?;
+    let owner = owner(app, request.owner.as_deref(), lifetime).await?;
+    Ok(Acquire { claims, owner, lifetime, wait, grace, request_id, metadata, extras: None })
 }
 
 /// The wait of a request, shortened to one hour while the cluster cannot store a longer one.
@@ -174,13 +178,13 @@ fn wait<R: Replicator>(app: &App<R>, wait_ms: Option<u64>) -> Result<WaitMs, Api
 /// request as its extras.
 fn with_extras(
     mut acquire: Acquire,
-    terms: &wire::Terms,
+    wire_options: &wire::Terms,
     holder: Option<AsHolder>,
 ) -> Result<Acquire, ApiError> {
     let lock_count = acquire.claims().len();
-    let options = options_of(terms)?;
-    let take_over = holder_fields::take_over(terms, lock_count)?;
-    let any_count = any_count(terms, lock_count)?;
+    let options = options_of(wire_options)?;
+    let take_over = holder_fields::take_over(wire_options, lock_count)?;
+    let any_count = any_count(wire_options, lock_count)?;
 
     let is_exclusive = acquire.claims().iter().all(|claim| claim.mode == Mode::Exclusive);
     if options.build.is_some() && (options.is_any || lock_count > 1 || !is_exclusive) {
@@ -205,11 +209,12 @@ fn with_extras(
 
 /// Validates `count` of an `any` request. Returns the number of locks to acquire, or `None` for the
 /// default of one.
-fn any_count(terms: &wire::Terms, lock_count: usize) -> Result<Option<u8>, ApiError> {
-    let Some(count) = terms.count else { return Ok(None) };
-    if terms.any != Some(true) {
+fn any_count(options: &wire::Terms, lock_count: usize) -> Result<Option<u8>, ApiError> {
+    let Some(count) = options.count else { return Ok(None) };
+    if options.any != Some(true) {
         return Err(ApiError::bad_request("`count` requires `any`"));
     }
+
     match u8::try_from(count) {
         Ok(count) if (1..=lock_count).contains(&count.into()) => Ok((count > 1).then_some(count)),
         _ => Err(ApiError::bad_request(format!(
@@ -226,8 +231,8 @@ fn with_override_reason(metadata: Metadata, reason: &Reason) -> Metadata {
     Metadata::try_from(map).unwrap_or(metadata)
 }
 
-fn options_of(terms: &wire::Terms) -> Result<AcquireOptions, ApiError> {
-    let bypass = match (&terms.under, &terms.overrides) {
+fn options_of(options: &wire::Terms) -> Result<AcquireOptions, ApiError> {
+    let bypass = match (&options.under, &options.overrides) {
         (Some(_), Some(_)) => {
             return Err(ApiError::bad_request(
                 "`under` and `override` cannot be combined; send the lease ID of a freeze in \
@@ -235,18 +240,20 @@ fn options_of(terms: &wire::Terms) -> Result<AcquireOptions, ApiError> {
             ));
         }
         (Some(lease_id), None) => Some(FreezeBypass::Under(name::lease_id(lease_id)?)),
-        (None, Some(reason)) => Some(FreezeBypass::All(
-            Reason::new(reason)
-                .map_err(|why| ApiError::bad_request(format!("`override`: {why}")))?,
-        )),
+        (None, Some(reason)) => {
+            let reason = Reason::new(reason)
+                .map_err(|error| ApiError::bad_request(format!("`override`: {error}")))?;
+            Some(FreezeBypass::All(reason))
+        }
         (None, None) => None,
     };
+
     Ok(AcquireOptions {
-        max_hold: terms.max_hold_ms.map(MaxHold::new).transpose()?,
-        min_hold: terms.min_hold_ms.map(MinHold::new).transpose()?,
-        build: terms.build,
-        priority: Priority::try_from(terms.priority.unwrap_or_default())?,
-        is_any: terms.any.unwrap_or_default(),
+        max_hold: options.max_hold_ms.map(MaxHold::new).transpose()?,
+        min_hold: options.min_hold_ms.map(MinHold::new).transpose()?,
+        build: options.build,
+        priority: Priority::try_from(options.priority.unwrap_or_default())?,
+        is_any: options.any.unwrap_or_default(),
         bypass: bypass.map(Box::new),
         except: Vec::new(),
     })
@@ -256,29 +263,31 @@ fn options_of(terms: &wire::Terms) -> Result<AcquireOptions, ApiError> {
 /// session's owner.
 pub(crate) async fn owner<R: Replicator>(
     app: &App<R>,
-    given: Option<&str>,
+    requested_owner: Option<&str>,
     lifetime: LeaseLifetime,
 ) -> Result<Owner, ApiError> {
-    match (given, lifetime) {
-        (Some(owner), _) => parse_owner(app, owner),
-        (None, LeaseLifetime::Session(id)) => {
-            match Box::pin(app.service.session(&app.request, id)).await? {
-                SessionView::Open(info) => Ok(info.owner),
-                SessionView::Ended { end_reason } => Err(ApiError::session_gone(end_reason)),
-                SessionView::Unknown => Err(ApiError::session_unknown()),
-            }
-        }
-        (None, LeaseLifetime::Ttl(_) | LeaseLifetime::Forever) => Err(ApiError::bad_request(
+    if let Some(owner) = requested_owner {
+        return parse_owner(app, owner);
+    }
+
+    let LeaseLifetime::Session(session_id) = lifetime else {
+        return Err(ApiError::bad_request(
             "`owner` is required: a name that identifies you to other users",
-        )),
+        ));
+    };
+    match Box::pin(app.service.session(&app.request, session_id)).await? {
+        SessionView::Open(session) => Ok(session.owner),
+        SessionView::Ended { end_reason } => Err(ApiError::session_gone(end_reason)),
+        SessionView::Unknown => Err(ApiError::session_unknown()),
     }
 }
 
 /// Parses an owner. Authenticated clients send `@HOST:PID` by default, and the node prepends the
 /// name of their credential: `@vm:123` becomes `anna@vm:123`.
 pub(crate) fn parse_owner<R: Replicator>(app: &App<R>, text: &str) -> Result<Owner, ApiError> {
-    let place = text.strip_prefix('@').and_then(|place| place.rsplit_once(':'));
-    let is_default = place.is_some_and(|(_, pid)| pid.parse::<u64>().is_ok());
+    let host_and_pid = text.strip_prefix('@').and_then(|rest| rest.rsplit_once(':'));
+    let is_default = host_and_pid.is_some_and(|(_, pid)| pid.parse::<u64>().is_ok());
+
     // An older node does not expand the owner. It would compute a different owner for a retry of
     // this request and reject the retry, so expansion depends on the feature level.
     if is_default
@@ -351,19 +360,17 @@ pub(crate) fn request_id(
 pub(crate) fn metadata_of<R: Replicator>(
     app: &App<R>,
     request_id: Option<RequestId>,
-    map: Option<wire::Metadata>,
+    entries: Option<wire::Metadata>,
 ) -> Result<Metadata, ApiError> {
-    let mut map = map.unwrap_or_default();
-    map.retain(|key, _| {
-        ![OVERRIDE, HOLDER_KEY, BACKGROUND_KEY, IDENTITY_KEY, BUILD_KEY, MAX_HOLD_KEY, ONCE_KEY]
-            .contains(&key.as_str())
-            && !is_origin_key(key)
-    });
-    let metadata = Metadata::try_from(map)?;
+    let mut entries = entries.unwrap_or_default();
+    entries.retain(|key, _| !RESERVED_KEYS.contains(&key.as_str()) && !is_origin_key(key));
+    let metadata = Metadata::try_from(entries)?;
+
+    // Only a workload, which authenticates with a JWT, has an origin.
     let Some(jwt) = app.caller().jwt() else { return Ok(metadata) };
-    let with_origin = jwt.origin.add_to_metadata(&metadata).map_err(|why| {
+    let with_origin = jwt.origin.add_to_metadata(&metadata).map_err(|error| {
         ApiError::bad_request(format!(
-            "`metadata` is too large once the subject of the JWT is added: {why}"
+            "`metadata` is too large once the subject of the JWT is added: {error}"
         ))
     })?;
     Ok(app.service.recorded_metadata(request_id, with_origin))

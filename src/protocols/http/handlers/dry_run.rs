@@ -7,9 +7,10 @@ use oarlock_client::stream::Cause;
 use oarlock_client::wire::{self, Obstacle};
 use oarlock_core::acquire_options::FreezeBypass;
 use oarlock_core::command::{Acquire, Command, Operation};
-use oarlock_core::ids::{LockName, Reason, Token};
+use oarlock_core::ids::{LockName, Reason};
 use oarlock_core::outcome::Rejection;
 use oarlock_core::query::LockView;
+use oarlock_core::time::LeaseTime;
 use oarlock_service::auth::permission::{Action, Scope};
 use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::command_info::CommandInfo;
@@ -41,61 +42,85 @@ pub(crate) async fn acquire<R: Replicator>(
     let once = params.terms.once;
     let acquire = command::one_with_extras(app, lock.clone(), params, None).await?;
     let command = command::finish(app, acquire.clone(), once)?;
+
     let mut obstacles = missing_permissions(app, &lock, &command);
+    let is_permitted = obstacles.is_empty();
     let view = match synchronized_view(app, &lock).await {
         Ok(view) => view,
         // A caller that may neither acquire nor inspect the lock gets only the permission errors.
-        Err(_) if !obstacles.is_empty() => {
+        Err(_) if !is_permitted => {
             return Ok(encode(&wire::DryRun::new(lock.to_string(), obstacles)));
         }
         Err(error) => return Err(error),
     };
-    if let (Some(holder), true) = (acquire.holder(), obstacles.is_empty()) {
+
+    if is_permitted && let Some(holder) = acquire.holder() {
         // If the feature level does not support named holders yet, this read fails with the same
         // error as the real request.
         app.call_leader(typed::holder(holder.id.clone())).await?;
+        // The options of the request may need a higher level than the read.
+        if app.service.is_below_level(command.level()) {
+            return Err(ServiceError::NotUpgraded.into());
+        }
     }
-    if obstacles.is_empty()
-        && acquire.holder().is_some()
-        && app.service.is_below_level(command.level())
-    {
-        return Err(ServiceError::NotUpgraded.into());
-    }
+
+    // `would_grant` ignores ticks, so they need a separate check.
     if let Operation::Acquire(scheduled) = &command.operation
         && let Some(start) = scheduled.job_start()
-        && let Err(taken) = app.service.tick_is_new(&lock, start)
+        && let Err(rejection) = app.service.tick_is_new(&lock, start)
     {
-        obstacles.push(ApiError::from_rejection(&taken, view.now).as_obstacle());
+        obstacles.push(ApiError::from_rejection(&rejection, view.now).as_obstacle());
     }
     if app.service.would_grant(app.caller(), &acquire) != Ok(true) {
-        match app.service.would_grant(app.caller(), &with_override(acquire.clone())) {
-            Ok(true) => {}
-            Ok(false) | Err(Rejection::LockHeld(_) | Rejection::HoldersFull { .. }) => {
-                let why = app.explain_ignoring_freezes(&contention::of_view(&view), view.now);
-                obstacles.push(Obstacle::new(kind(why.cause), why.text));
-            }
-            // This rejection would occur even if the lock were free.
-            Err(rejection) => {
-                let error = Box::pin(app.rejection_error(&rejection, view.now)).await;
-                obstacles.push(error.as_obstacle());
-            }
-        }
-        let options = acquire.options().cloned().unwrap_or_default();
-        let (is_frozen, newer_build) = app.service.kept_out(&lock, &options);
-        if is_frozen {
-            let freezes = app.freezes_covering(&lock, view.now);
-            obstacles.push(Obstacle::new("frozen", contention::frozen(&freezes)));
-        }
-        if let Some(newer) = newer_build {
-            let text =
-                format!("newer build {newer} has been granted the lock or is waiting for it");
-            obstacles.push(Obstacle::new("superseded", text));
-        }
+        obstacles.extend(obstacle_despite_override(app, &acquire, &view).await);
+        obstacles.extend(freeze_and_build_obstacles(app, &lock, &acquire, view.now));
     }
     if let Some(error) = app.service.quota_error(app.caller(), &command) {
         obstacles.push(Obstacle::new("quota-exceeded", error.to_string()));
     }
     Ok(encode(&wire::DryRun::new(lock.to_string(), obstacles)))
+}
+
+/// Returns what would block an acquire even if it overrode all freezes and newer builds.
+async fn obstacle_despite_override<R: Replicator>(
+    app: &App<R>,
+    acquire: &Acquire,
+    view: &LockView,
+) -> Option<Obstacle> {
+    match app.service.would_grant(app.caller(), &with_override(acquire.clone())) {
+        Ok(true) => None,
+        Ok(false) | Err(Rejection::LockHeld(_) | Rejection::HoldersFull { .. }) => {
+            let explanation = app.explain_ignoring_freezes(&contention::of_view(view), view.now);
+            Some(Obstacle::new(obstacle_kind(explanation.cause), explanation.text))
+        }
+        // This rejection would occur even if the lock were free.
+        Err(rejection) => {
+            let error = Box::pin(app.rejection_error(&rejection, view.now)).await;
+            Some(error.as_obstacle())
+        }
+    }
+}
+
+/// Returns the obstacles that an override would remove.
+fn freeze_and_build_obstacles<R: Replicator>(
+    app: &App<R>,
+    lock: &LockName,
+    acquire: &Acquire,
+    now: LeaseTime,
+) -> Vec<Obstacle> {
+    let options = acquire.options().cloned().unwrap_or_default();
+    let (is_frozen, newer_build) = app.service.kept_out(lock, &options);
+
+    let mut obstacles = Vec::new();
+    if is_frozen {
+        let freezes = app.freezes_covering(lock, now);
+        obstacles.push(Obstacle::new("frozen", contention::frozen(&freezes)));
+    }
+    if let Some(build) = newer_build {
+        let text = format!("newer build {build} has been granted the lock or is waiting for it");
+        obstacles.push(Obstacle::new("superseded", text));
+    }
+    obstacles
 }
 
 /// Returns the leader's view of a lock, once this node's state agrees with it. The dry run is
@@ -104,23 +129,29 @@ async fn synchronized_view<R: Replicator>(
     app: &App<R>,
     lock: &LockName,
 ) -> Result<LockView, ApiError> {
-    let at = |view: &LockView| {
-        let holders: Vec<Token> = view.holders.iter().map(|holder| holder.token).collect();
-        (holders, view.queue_length, view.closed_until)
-    };
     for _ in 0..ATTEMPTS_MAX {
-        let view = app.call_leader(typed::lock(lock.clone(), 0)).await?.body;
+        let leader_view = app.call_leader(typed::lock(lock.clone(), 0)).await?.body;
         let (local, _) = app.read(typed::lock(lock.clone(), 0), true).await?;
-        if at(&local.body) == at(&view) {
-            return Ok(view);
+        if views_agree(&local.body, &leader_view) {
+            return Ok(leader_view);
         }
         sleep(RETRY_DELAY).await;
     }
+
     Err(ApiError::from(ServiceError::Overloaded(
         "the state of the lock changed during the check, or this node is lagging; retry the \
          request"
             .to_owned(),
     )))
+}
+
+/// Whether two views of a lock have the same holders, queue length and lock-delay.
+fn views_agree(local: &LockView, leader: &LockView) -> bool {
+    let local_tokens = local.holders.iter().map(|holder| holder.token);
+    let leader_tokens = leader.holders.iter().map(|holder| holder.token);
+    local_tokens.eq(leader_tokens)
+        && local.queue_length == leader.queue_length
+        && local.closed_until == leader.closed_until
 }
 
 /// Returns an obstacle for each permission that the command requires and the caller lacks.
@@ -130,11 +161,18 @@ fn missing_permissions<R: Replicator>(
     command: &Command,
 ) -> Vec<Obstacle> {
     let CommandInfo { overrides, takes_over, .. } = CommandInfo::of(command);
-    let verbs =
-        [Action::Acquire].into_iter().chain(overrides.or(takes_over).map(|_| Action::Force));
-    let scope = Scope::Name(lock.as_str());
-    let missing = verbs.filter_map(|verb| app.service.permit(app.caller(), verb, scope).err());
-    missing.map(|error| Obstacle::new("forbidden", error.to_string())).collect()
+    let mut required_actions = vec![Action::Acquire];
+    if overrides.is_some() || takes_over.is_some() {
+        required_actions.push(Action::Force);
+    }
+
+    let mut obstacles = Vec::new();
+    for action in required_actions {
+        if let Err(error) = app.service.permit(app.caller(), action, Scope::Name(lock.as_str())) {
+            obstacles.push(Obstacle::new("forbidden", error.to_string()));
+        }
+    }
+    obstacles
 }
 
 /// Adds an override to the request, so that neither freezes nor newer builds block it.
@@ -144,7 +182,7 @@ fn with_override(mut acquire: Acquire) -> Acquire {
     acquire
 }
 
-fn kind(cause: Cause) -> &'static str {
+fn obstacle_kind(cause: Cause) -> &'static str {
     match cause {
         Cause::LockDelay => "lock-delay",
         Cause::Queue => "queue",

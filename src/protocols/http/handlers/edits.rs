@@ -25,6 +25,7 @@ pub(crate) async fn lease<R: Replicator>(mut request: ApiRequest<R>) -> Result<R
     let lease_id = name::lease_id(request.argument())?;
     let params: wire::EditLeaseRequest = request.json().await?;
     let (end, reason) = parse_changes(params.for_ms, params.reason.as_deref())?;
+
     request.app.count_upkeep(UpkeepTarget::Lease(lease_id)).await?;
     let edit = Edit { target: EditTarget::Lease(lease_id), end, reason };
     let RpcResponse { now, body: grant } = request.app.propose(typed::edit(edit)).await?;
@@ -40,18 +41,23 @@ pub(crate) async fn freeze<R: Replicator>(
     let app = &request.app;
     let covers = freezes::covered(&params.name)?;
     let (end, reason) = parse_changes(params.for_ms, params.reason.as_deref())?;
-    let mut freeze =
-        select_freeze(app.call_leader(typed::freezes_of(covers.clone())).await?.body, &params)?;
+
+    let candidates = app.call_leader(typed::freezes_of(covers.clone())).await?.body;
+    let mut freeze = select_freeze(candidates, &params)?;
+
     let target = EditTarget::Freeze { name: covers.of_freeze(), token: freeze.holder.token };
     let RpcResponse { now, body } =
         app.call_leader(typed::edit(Edit { target, end, reason })).await?;
     let grant = match body {
         Ok(grant) => grant,
+        // The freeze ended between the read and the edit.
         Err(Rejection::LeaseUnknown | Rejection::LeaseGone(_)) => {
             return Err(freeze_unknown(&params));
         }
         Err(rejection) => return Err(app.rejection_error(&rejection, now).await),
     };
+
+    // The freeze was read before the edit, so update the fields that the edit can change.
     freeze.holder.deadline = grant.deadline;
     freeze.holder.metadata = grant.metadata;
     Ok(json_response(&translate::freeze(&freeze, now)))
@@ -80,6 +86,7 @@ fn select_freeze(
     params: &wire::EditFreezeRequest,
 ) -> Result<Freeze, ApiError> {
     freezes.retain(|freeze| params.token.is_none_or(|token| freeze.holder.token.0 == token));
+
     if freezes.len() > 1 {
         let shown = freezes.iter().take(TOKENS_SHOWN_MAX);
         let tokens: Vec<String> = shown.map(|freeze| freeze.holder.token.0.to_string()).collect();

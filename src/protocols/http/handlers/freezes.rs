@@ -46,7 +46,7 @@ pub(crate) fn covered(text: &str) -> Result<LockName, ApiError> {
 
 /// Validates `for_ms`, the duration of a freeze or of an edited lease.
 pub(crate) fn duration(for_ms: u64) -> Result<MaxHold, ApiError> {
-    MaxHold::new(for_ms).map_err(|why| ApiError::bad_request(format!("`for_ms`: {why}")))
+    MaxHold::new(for_ms).map_err(|error| ApiError::bad_request(format!("`for_ms`: {error}")))
 }
 
 /// Returns the named holder of a new freeze, if any, and the owner that is displayed for it.
@@ -62,6 +62,7 @@ fn holder_and_owner<R: Replicator>(
         }
         return Ok((None, command::parse_owner(app, &params.owner)?));
     };
+
     let id = holder_fields::holder_id(app.caller(), name)?;
     // A freeze without `ttl_ms` must not change the holder's TTL, on which its locks depend.
     let ttl = holder_fields::holder_ttl(params.ttl_ms.map_or(TtlMs::Absent, TtlMs::Ms))?;
@@ -86,10 +87,10 @@ pub(crate) async fn freeze<R: Replicator>(
     mut request: ApiRequest<R>,
 ) -> Result<Response, ApiError> {
     let mut params: wire::FreezeRequest = request.json().await?;
-    let when = scheduled_freezes::parse_schedule(&mut params, request.app.service.wall_ms())?;
+    let schedule = scheduled_freezes::parse_schedule(&mut params, request.app.service.wall_ms())?;
     let max_hold = match params.for_ms {
         TtlMs::Ms(ms) => Some(duration(ms)?),
-        TtlMs::Absent if when.is_none() => {
+        TtlMs::Absent if schedule.is_none() => {
             return Err(ApiError::bad_request(
                 "`for_ms` is required: a number of milliseconds, or null to freeze until lifted; \
                  to schedule a freeze, send `from` and `until`, or `every`",
@@ -100,26 +101,32 @@ pub(crate) async fn freeze<R: Replicator>(
     let (covers, except) = scope_and_exceptions(&params)?;
     let app = &request.app;
     let (holder, owner) = holder_and_owner(app, &params)?;
+
     let mut entries = params.metadata.unwrap_or_default();
-    entries.extend(params.reason.map(|reason| ("reason".to_owned(), reason)));
+    if let Some(reason) = params.reason {
+        entries.insert("reason".to_owned(), reason);
+    }
     let request_id = command::request_id(params.request_id.as_deref(), request.idempotency_key()?)?;
     let mut metadata = command::metadata_of(app, request_id, Some(entries))?;
     if let Some(holder) = &holder {
         metadata = holder_fields::with_holder_metadata(metadata, holder)?;
     }
-    if let Some(when) = when {
+
+    if let Some(schedule) = schedule {
         if params.ttl_ms.is_some() {
             return Err(ApiError::bad_request("`ttl_ms` cannot be used with a scheduled freeze"));
         }
-        let plan = app.service.new_plan(request_id, covers, owner, metadata, except, when);
+        let plan = app.service.new_plan(request_id, covers, owner, metadata, except, schedule);
         return Ok(json_response(&scheduled_freezes::create(app, plan).await?));
     }
+
     let claim = Claim {
         lease_id: app.service.mint_lease_id(),
         name: covers.of_freeze(),
         mode: Mode::Shared,
         lock_delay: LockDelay::NONE,
     };
+    // With a named holder, `ttl_ms` is the TTL of the holder, and the lease has none.
     let lifetime = match params.ttl_ms {
         Some(ms) if holder.is_none() => LeaseLifetime::Ttl(Ttl::new(ms)?),
         Some(_) | None => LeaseLifetime::Forever,
@@ -129,11 +136,12 @@ pub(crate) async fn freeze<R: Replicator>(
     let options = AcquireOptions { max_hold, except, ..AcquireOptions::default() };
     let extras = AcquireExtras { options, holder, ..AcquireExtras::default() };
     let command = command::finish(app, freeze.with_extras(extras), None)?;
+
     let RpcResponse { now, body: grant } = app.propose(typed::acquire(command)).await?;
     let ends_in_ms = translate::remaining(grant.deadline, now);
     let lease_id = grant.lease_id.to_string();
     let mut frozen = wire::Frozen::new(covers.to_string(), lease_id, grant.token.0, ends_in_ms);
-    frozen.running = running(app, &covers, grant.lease_id).await;
+    frozen.running = held_locks(app, &covers, grant.lease_id).await;
     Ok(json_response(&WithHolder::new(frozen, &grant)))
 }
 
@@ -145,9 +153,11 @@ fn scope_and_exceptions(
         let detail = format!("`except` must have at most {EXCEPTIONS_MAX} names");
         return Err(ApiError::bad_request(detail));
     }
+
     for name in params.except.iter().chain([&params.name]).filter(|name| *name != "/") {
         name::check_new(name.strip_suffix('/').unwrap_or(name))?;
     }
+
     let covers = covered(&params.name)?;
     let except = exceptions(&covers, &params.except)?;
     Ok((covers, except))
@@ -155,33 +165,39 @@ fn scope_and_exceptions(
 
 /// Lists the locks in the scope of a new freeze that are still held. The list is best effort: it is
 /// truncated at the limits above, and on an error.
-async fn running<R: Replicator>(
+async fn held_locks<R: Replicator>(
     app: &App<R>,
     covers: &LockName,
-    freeze: LeaseId,
+    freeze_id: LeaseId,
 ) -> Vec<wire::Running> {
     let prefix = if covers.as_str() == "/" { "" } else { covers.as_str() };
     let is_one_lock = !prefix.is_empty() && !prefix.ends_with('/');
+
     let mut running = Vec::new();
     let mut after = None;
     for _ in 0..PAGES_MAX {
+        // A single lock is not scanned as a prefix, which would also match longer names.
         let page = if is_one_lock {
-            let lock = app.service.frozen_locks(freeze, typed::lock(covers.clone(), 0)).await;
+            let lock = app.service.frozen_locks(freeze_id, typed::lock(covers.clone(), 0)).await;
             lock.map(|lock| (lock.now, vec![lock.body], None))
         } else {
-            let read = typed::locks(prefix.to_owned(), after.take(), SCAN_PAGE_SIZE);
-            let page = app.service.frozen_locks(freeze, read).await;
+            let query = typed::locks(prefix.to_owned(), after.take(), SCAN_PAGE_SIZE);
+            let page = app.service.frozen_locks(freeze_id, query).await;
             page.map(|page| (page.now, page.body.locks, page.body.next))
         };
+        // The freeze already exists, so a failed read must not fail the request.
         let Ok((now, locks, next)) = page else { break };
-        let held = locks.iter().filter_map(|it| Some((it.name.to_string(), it.holders.first()?)));
-        let shown = held.take(RUNNING_SHOWN_MAX - running.len());
-        running
-            .extend(shown.map(|(lock, it)| wire::Running::new(lock, translate::holder(it, now))));
-        after = next.map(|next| next.to_string());
-        if after.is_none() || running.len() >= RUNNING_SHOWN_MAX {
-            break;
+
+        for lock in &locks {
+            let Some(holder) = lock.holders.first() else { continue };
+            running.push(wire::Running::new(lock.name.to_string(), translate::holder(holder, now)));
+            if running.len() >= RUNNING_SHOWN_MAX {
+                return running;
+            }
         }
+
+        let Some(next) = next else { break };
+        after = Some(next.to_string());
     }
     running
 }
@@ -193,17 +209,24 @@ pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
     let plans = scheduled_freezes::list(&request.app, lock.as_ref(), &prefix);
     let service = &request.app.service;
     let caller = request.app.caller();
+
     // Reject a caller that may see nothing in this scope. An empty list would wrongly suggest that
     // nothing is frozen.
-    let scope = lock.as_ref().map_or(Scope::Prefix(&prefix), |lock| Scope::Name(lock.as_str()));
+    let scope = match &lock {
+        Some(lock) => Scope::Name(lock.as_str()),
+        None => Scope::Prefix(&prefix),
+    };
     service.permit_partial(caller, route_actions::ASK, scope, format_args!("GET /v1/freezes"))?;
-    let only = if lock.is_none() { service.visible_freeze_prefixes(caller, &prefix) } else { None };
-    let read = typed::freezes(lock, prefix);
+    let visible_prefixes =
+        if lock.is_none() { service.visible_freeze_prefixes(caller, &prefix) } else { None };
+
+    let query = typed::freezes(lock, prefix);
     let (RpcResponse { now, body: freezes }, staleness_ms) =
-        request.app.read(read, parameters.stale()?).await?;
-    let freezes = freezes.iter().map(|it| translate::freeze(it, now)).collect();
+        request.app.read(query, parameters.stale()?).await?;
+    let freezes = freezes.iter().map(|freeze| translate::freeze(freeze, now)).collect();
     let mut body = wire::Freezes::new(freezes, plans);
-    (body.only, body.staleness_ms) = (only.unwrap_or_default(), staleness_ms);
+    body.only = visible_prefixes.unwrap_or_default();
+    body.staleness_ms = staleness_ms;
     Ok(json_response(&body))
 }
 

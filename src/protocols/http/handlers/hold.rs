@@ -76,8 +76,8 @@ enum HoldEvent {
     Ping,
     Granted(Box<Grant>, LeaseTime),
     Rejected(ApiError),
-    /// A renewal attempt has finished, successfully or not. `news` is set if the waiters have
-    /// changed since they were last reported.
+    /// A renewal attempt has finished, successfully or not. `new_waiters` is set if the waiters
+    /// have changed since they were last reported.
     Renewal {
         is_renewed: bool,
         new_waiters: Option<Box<wire::Wanted>>,
@@ -95,7 +95,7 @@ struct Hold<R: Replicator> {
     /// Delay before the next renewal.
     delay: Duration,
     interval: Duration,
-    ended: StreamEnd,
+    stream_end: StreamEnd,
     /// The waiters as of the last successful renewal.
     wanted: Option<wire::Wanted>,
 }
@@ -112,6 +112,7 @@ pub(crate) async fn open<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
              on loopback",
         ));
     }
+
     let lock = request.lock()?;
     name::check_new(lock.as_str())?;
     let parameters = request.query(QUERY_PARAMETERS)?;
@@ -119,31 +120,30 @@ pub(crate) async fn open<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
     if grace_ms < GRACE_MS_MIN {
         return Err(ApiError::bad_request("`grace_ms` must be at least 1000"));
     }
-    let key = request.idempotency_key()?;
+
+    let idempotency_key = request.idempotency_key()?;
     let is_plain_text = plain_text::is_requested(request.headers());
-    if !is_plain_text && parameters.text("request_id").or(key).is_none() {
+    if !is_plain_text && parameters.text("request_id").or(idempotency_key).is_none() {
         return Err(ApiError::bad_request(
             "`request_id` is required: a UUID that lets you resume the hold after a reconnect",
         ));
     }
-    let acquire =
-        command::one(&request.app, lock.clone(), acquire_request(&parameters, grace_ms)?, key)
-            .await?;
-    // Check the permission before the stream starts, while the status code can still report it.
-    request.app.service.permit(
-        request.app.caller(),
-        Action::Acquire,
-        Scope::Name(lock.as_str()),
-    )?;
-    let call = RpcRequest::Propose(acquire.clone());
-    request.app.service.continue_work(&request.app.request, call).await?;
-    let permits = request.app.service.stream_permit(request.app.caller())?;
+    let app = &request.app;
+    let params = acquire_request(&parameters, grace_ms)?;
+    let acquire = command::one(app, lock.clone(), params, idempotency_key).await?;
+
+    // Check the permission, the age of a JWT and the stream limits before the stream starts, while
+    // the status code can still report a failure.
+    app.service.permit(app.caller(), Action::Acquire, Scope::Name(lock.as_str()))?;
+    app.service.continue_work(&app.request, RpcRequest::Propose(acquire.clone())).await?;
+    let permit = app.service.stream_permit(app.caller())?;
+
     let interval = Duration::from_millis(grace_ms / 3).min(sse::PING_INTERVAL);
-    let state = HoldState::Waiting(Wait::one(&request.app, acquire), interval);
-    let write = if is_plain_text { HoldEvent::into_lines } else { HoldEvent::into_event };
-    let mut response = sse::respond(permits, state, move |state| async move {
+    let state = HoldState::Waiting(Wait::one(app, acquire), interval);
+    let encode = if is_plain_text { HoldEvent::into_lines } else { HoldEvent::into_event };
+    let mut response = sse::respond(permit, state, move |state| async move {
         let (event, next) = state.next().await?;
-        Some((write(event), next))
+        Some((encode(event), next))
     });
     if is_plain_text {
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(TEXT));
@@ -156,32 +156,41 @@ fn acquire_request(
     parameters: &Parameters,
     grace_ms: u64,
 ) -> Result<WithTerms<wire::AcquireRequest>, ApiError> {
-    let text = |key| parameters.text(key).map(str::to_owned);
-    let parsed =
-        parameters.text("mode").map(|name| wire::Mode::deserialize(name.into_deserializer()));
-    let mode = parsed.transpose().map_err(|_: de::value::Error| {
-        ApiError::bad_request("`mode` must be exclusive, shared or permits")
-    })?;
+    let mode = parameters.text("mode").map(parse_mode).transpose()?;
+
+    // A named holder's lease is command-scoped here, because it lasts as long as the connection.
+    let mut options = wire::Terms::default();
+    if let Some(holder_name) = parameters.text("as") {
+        options.holder = Some(holder_name.to_owned());
+        options.inside = Some(true);
+    }
+    if parameters.is_set("held")? {
+        options.held = Some(true);
+    }
+
     let permits_max = u64::from(limits::PERMITS_MAX);
-    let mut terms = wire::Terms::default();
-    terms.holder = text("as");
-    terms.inside = terms.holder.as_ref().map(|_| true);
-    terms.held = parameters.is_set("held")?.then_some(true);
     let request = wire::AcquireRequest {
-        owner: text("owner"),
+        owner: parameters.text("owner").map(str::to_owned),
         ttl_ms: wire::TtlMs::Ms(grace_ms),
         wait_ms: parameters.number("wait_ms", limits::WAIT_MS_MAX)?,
         mode,
         permits: parameters.number("permits", permits_max)?,
         limit: parameters.number("limit", permits_max)?,
-        request_id: text("request_id"),
+        request_id: parameters.text("request_id").map(str::to_owned),
         grace_ms: Some(grace_ms),
         ..wire::AcquireRequest::default()
     };
-    Ok(WithTerms { request, terms })
+    Ok(WithTerms { request, terms: options })
+}
+
+fn parse_mode(name: &str) -> Result<wire::Mode, ApiError> {
+    wire::Mode::deserialize(name.into_deserializer()).map_err(|_: de::value::Error| {
+        ApiError::bad_request("`mode` must be exclusive, shared or permits")
+    })
 }
 
 impl<R: Replicator> HoldState<R> {
+    /// Waits for the next event, and returns it with the following state. `None` closes the stream.
     async fn next(self) -> Option<(HoldEvent, Self)> {
         match self {
             Self::Finished => None,
@@ -203,7 +212,7 @@ impl<R: Replicator> HoldState<R> {
                     let new_waiters = if is_renewed { hold.new_waiters() } else { None };
                     (HoldEvent::Renewal { is_renewed, new_waiters }, Self::Held(hold))
                 }
-                Err(last) => (last, Self::Finished),
+                Err(final_event) => (final_event, Self::Finished),
             }),
         }
     }
@@ -226,7 +235,7 @@ impl HoldEvent {
             }
             Self::Renewal { new_waiters: Some(wanted), .. } => sse::event("wanted", None, &wanted),
             Self::Lost(lost) => sse::event("lost", Some(sse::FINAL_EVENT_ID), &lost),
-            Self::End(why) => sse::event("end", None, &End { why: why.to_owned() }),
+            Self::End(reason) => sse::event("end", None, &End { why: reason.to_owned() }),
         }
     }
 
@@ -251,7 +260,7 @@ impl HoldEvent {
             Self::Lost(lost) => {
                 line(&["lost", lost.how, lost.reason.as_deref().unwrap_or_default()])
             }
-            Self::End(why) => line(&["end", why]),
+            Self::End(reason) => line(&["end", reason]),
         }
     }
 }
@@ -269,11 +278,13 @@ struct LostEvent {
 impl<R: Replicator> Hold<R> {
     fn new(app: App<R>, grant: &Grant, now: LeaseTime, interval: Duration) -> Self {
         // A lease that is resumed after a reconnect may be about to expire. Renew it immediately.
-        let left = Duration::from_millis(translate::remaining(grant.deadline, now).unwrap_or(0));
-        let delay = if left > interval * 2 { interval } else { Duration::ZERO };
-        let ended = sse::stream_end(&app);
+        let remaining_ms = translate::remaining(grant.deadline, now).unwrap_or(0);
+        let expires_soon = Duration::from_millis(remaining_ms) <= interval * 2;
+        let delay = if expires_soon { Duration::ZERO } else { interval };
+
+        let stream_end = sse::stream_end(&app);
         let lock = grant.name.clone();
-        Self { app, lease_id: grant.lease_id, lock, delay, interval, ended, wanted: None }
+        Self { app, lease_id: grant.lease_id, lock, delay, interval, stream_end, wanted: None }
     }
 
     /// Returns the lock's waiters if the first waiter or the latest waiting build has changed since
@@ -281,8 +292,10 @@ impl<R: Replicator> Hold<R> {
     fn new_waiters(&mut self) -> Option<Box<wire::Wanted>> {
         let previous = std::mem::replace(&mut self.wanted, leases::wanted(&self.app, &self.lock));
         let wanted = self.wanted.as_ref()?;
-        let is_sent = previous.is_some_and(|previous| wanted.is_same(&previous));
-        (!is_sent).then(|| Box::new(wanted.clone()))
+        if previous.is_some_and(|previous| wanted.is_same(&previous)) {
+            return None;
+        }
+        Some(Box::new(wanted.clone()))
     }
 
     /// Waits for the renewal delay, renews the lease, and returns whether the leader acknowledged
@@ -293,27 +306,30 @@ impl<R: Replicator> Hold<R> {
     /// and the lease clock does not advance while there is no leader.
     async fn renew(&mut self) -> Result<bool, HoldEvent> {
         let delay = std::mem::replace(&mut self.delay, self.interval);
-        let Self { app, lease_id, lock, interval, ended, .. } = self;
-        let renewed = async {
+        let Self { app, lease_id, lock, interval, stream_end, .. } = self;
+        let renewal = async {
             tokio::time::sleep(delay).await;
             app.service.send(&app.request.clone().within(*interval), typed::renew(*lease_id)).await
         };
-        let reply = tokio::select! {
+        let response = tokio::select! {
             biased;
-            reply = renewed => reply,
-            why = ended => return Err(HoldEvent::End(why)),
+            response = renewal => response,
+            reason = stream_end => return Err(HoldEvent::End(reason)),
         };
-        let Ok(RpcResponse { body: result, .. }) = reply else { return Ok(false) };
-        let Err(rejection) = result else { return Ok(true) };
-        let (how, reason) = match rejection {
-            Rejection::LeaseGone(ended) => {
+
+        let Ok(RpcResponse { body: result, .. }) = response else { return Ok(false) };
+        let (end_label, force_reason) = match result {
+            Ok(_) => return Ok(true),
+            Err(Rejection::LeaseGone(ended)) => {
                 let reason =
                     app.service.force_reason(&ended).await.filter(contention::is_specified);
                 (labels::lease_end(ended.end_reason), reason.map(|reason| reason.to_string()))
             }
-            Rejection::LeaseUnknown => ("unknown", None),
-            _ => return Ok(false),
+            Err(Rejection::LeaseUnknown) => ("unknown", None),
+            // No other rejection proves that the lease is gone.
+            Err(_) => return Ok(false),
         };
-        Err(HoldEvent::Lost(LostEvent { lock: lock.to_string(), how, reason }))
+        let lost = LostEvent { lock: lock.to_string(), how: end_label, reason: force_reason };
+        Err(HoldEvent::Lost(lost))
     }
 }

@@ -30,7 +30,7 @@ pub(crate) struct LeaseFields<'a> {
 /// Returns the id of the caller's named holder with this name.
 pub(crate) fn holder_id(caller: &Caller, name: &str) -> Result<HolderId, ApiError> {
     let name =
-        HolderName::new(name).map_err(|why| ApiError::bad_request(format!("`as`: {why}")))?;
+        HolderName::new(name).map_err(|error| ApiError::bad_request(format!("`as`: {error}")))?;
     Ok(caller.holder(name))
 }
 
@@ -41,95 +41,110 @@ pub(crate) fn holder_id(caller: &Caller, name: &str) -> Result<HolderId, ApiErro
 /// so the lease itself gets no TTL.
 pub(crate) fn holder<R: Replicator>(
     app: &App<R>,
-    terms: &wire::Terms,
+    options: &wire::Terms,
     fields: LeaseFields<'_>,
 ) -> Result<Option<AsHolder>, ApiError> {
-    let invalid = |why: &str| Err(ApiError::bad_request(why));
-    let is_inside = terms.inside == Some(true);
-    let only_if_held = terms.held == Some(true);
-    let is_background = terms.background == Some(true);
-    let is_inherited = terms.inherited == Some(true);
-    if terms.enclosing.is_some() && !is_inherited {
-        return invalid("`enclosing` requires `inherited`");
-    }
-    if is_inherited && (!is_inside || only_if_held) {
-        return invalid("`inherited` requires `inside`, and cannot be combined with `held`");
-    }
-    let Some(name) = &terms.holder else {
-        let flags = [
-            ("inside", is_inside),
-            ("held", only_if_held),
-            ("background", is_background),
-            ("ttl_scope", terms.ttl_scope.is_some()),
-        ];
-        return match flags.iter().find(|(_, is_set)| *is_set) {
-            Some((field, _)) => invalid(&format!("`{field}` requires a holder name in `as`")),
-            None => Ok(None),
-        };
-    };
+    check_prerequisites(options)?;
+    let Some(name) = &options.holder else { return Ok(None) };
     let id = holder_id(app.caller(), name)?;
+
     let LeaseFields { owner, ttl_ms, session_id, wait_ms } = fields;
+    let is_inside = options.inside == Some(true);
+    let is_background = options.background == Some(true);
     if session_id.is_some() {
-        return invalid(
+        return Err(ApiError::bad_request(
             "`as` and `session_id` cannot be combined: a lease belongs to a named holder or to a \
              session",
-        );
+        ));
     }
     if is_background && is_inside {
-        return invalid(
+        return Err(ApiError::bad_request(
             "`background` and `inside` cannot be combined: a command-scoped lease needs a \
              connected client",
-        );
+        ));
     }
     if is_background && wait_ms.is_some_and(|ms| ms > 0) {
-        return invalid(
+        return Err(ApiError::bad_request(
             "`background` and `wait_ms` cannot be combined: a background request waits until the \
              named holder expires",
-        );
+        ));
     }
-    let kind = match (is_inside, *ttl_ms) {
-        (true, _) if terms.ttl_scope.is_some() => {
-            return invalid(
-                "`inside` and `ttl_scope` cannot be combined: a command-scoped lease has its own \
-                 TTL",
-            );
-        }
-        (true, TtlMs::Ms(_)) if is_inherited => inherited(terms)?,
-        (true, TtlMs::Ms(_)) => LeaseKind::Inside,
-        (true, TtlMs::Absent | TtlMs::Forever) => {
-            return invalid("`inside` requires a number of milliseconds in `ttl_ms`");
-        }
-        (false, ttl) => {
-            *ttl_ms = TtlMs::Forever;
-            let ttl = persistent_lease_ttl(app, terms, ttl)?;
-            LeaseKind::Kept { ttl, is_background }
-        }
+
+    let kind = if is_inside {
+        command_scoped_kind(options, *ttl_ms)?
+    } else {
+        let requested_ttl = std::mem::replace(ttl_ms, TtlMs::Forever);
+        LeaseKind::Kept { ttl: persistent_lease_ttl(app, options, requested_ttl)?, is_background }
     };
     owner.get_or_insert_with(|| name.clone());
-    Ok(Some(AsHolder { id, kind, only_if_held }))
+    Ok(Some(AsHolder { id, kind, only_if_held: options.held == Some(true) }))
+}
+
+/// Rejects a field for named holders that was sent without the field that it depends on.
+fn check_prerequisites(options: &wire::Terms) -> Result<(), ApiError> {
+    let is_inside = options.inside == Some(true);
+    let only_if_held = options.held == Some(true);
+    let is_inherited = options.inherited == Some(true);
+    if options.enclosing.is_some() && !is_inherited {
+        return Err(ApiError::bad_request("`enclosing` requires `inherited`"));
+    }
+    if is_inherited && (!is_inside || only_if_held) {
+        return Err(ApiError::bad_request(
+            "`inherited` requires `inside`, and cannot be combined with `held`",
+        ));
+    }
+
+    let dependent_fields = [
+        ("inside", is_inside),
+        ("held", only_if_held),
+        ("background", options.background == Some(true)),
+        ("ttl_scope", options.ttl_scope.is_some()),
+    ];
+    for (field, is_set) in dependent_fields {
+        if is_set && options.holder.is_none() {
+            return Err(ApiError::bad_request(format!("`{field}` requires a holder name in `as`")));
+        }
+    }
+    Ok(())
 }
 
 /// Returns how a request for a persistent lease changes the TTL of its holder.
 fn persistent_lease_ttl<R: Replicator>(
     app: &App<R>,
-    terms: &wire::Terms,
+    options: &wire::Terms,
     ttl: TtlMs,
 ) -> Result<NewHolderTtl, ApiError> {
-    let only_if_held = terms.held == Some(true);
-    Ok(match (ttl, terms.ttl_scope) {
+    let only_if_held = options.held == Some(true);
+    let is_for_lock = options.ttl_scope == Some(TtlScope::Lock);
+    Ok(match ttl {
         // Level 6 supports only this case without a TTL.
-        (TtlMs::Absent, _) if only_if_held && !app.service.is_at_level(LEVEL_OF_HOLDER_RULES) => {
+        TtlMs::Absent if only_if_held && !app.service.is_at_level(LEVEL_OF_HOLDER_RULES) => {
             NewHolderTtl::Keep
         }
-        (TtlMs::Absent, _) => NewHolderTtl::Default,
-        (TtlMs::Forever, Some(TtlScope::Lock)) => NewHolderTtl::Exempt,
-        (TtlMs::Ms(ms), Some(TtlScope::Lock)) => NewHolderTtl::AtLeast(HolderTtl::new(ms)?),
-        (ttl, _) => holder_ttl(ttl)?,
+        TtlMs::Absent => NewHolderTtl::Default,
+        TtlMs::Forever if is_for_lock => NewHolderTtl::Exempt,
+        TtlMs::Ms(ms) if is_for_lock => NewHolderTtl::AtLeast(HolderTtl::new(ms)?),
+        TtlMs::Forever | TtlMs::Ms(_) => holder_ttl(ttl)?,
     })
 }
 
-fn inherited(terms: &wire::Terms) -> Result<LeaseKind, ApiError> {
-    let ids = terms.enclosing.as_deref().unwrap_or_default();
+/// Validates a request with `inside`, and returns the kind of its lease.
+fn command_scoped_kind(options: &wire::Terms, ttl_ms: TtlMs) -> Result<LeaseKind, ApiError> {
+    if options.ttl_scope.is_some() {
+        return Err(ApiError::bad_request(
+            "`inside` and `ttl_scope` cannot be combined: a command-scoped lease has its own TTL",
+        ));
+    }
+    if !matches!(ttl_ms, TtlMs::Ms(_)) {
+        return Err(ApiError::bad_request(
+            "`inside` requires a number of milliseconds in `ttl_ms`",
+        ));
+    }
+    if options.inherited != Some(true) {
+        return Ok(LeaseKind::Inside);
+    }
+
+    let ids = options.enclosing.as_deref().unwrap_or_default();
     if ids.len() > ENCLOSING_LEASES_MAX {
         let detail = format!("`enclosing` must have at most {ENCLOSING_LEASES_MAX} lease IDs");
         return Err(ApiError::bad_request(detail));
@@ -148,28 +163,28 @@ pub(crate) fn holder_ttl(ttl_ms: TtlMs) -> Result<NewHolderTtl, ApiError> {
 
 /// Parses the take-over of a request for `lock_count` locks, if it has one.
 pub(crate) fn take_over(
-    terms: &wire::Terms,
+    options: &wire::Terms,
     lock_count: usize,
 ) -> Result<Option<TakeOver>, ApiError> {
-    let invalid = |why: &str| Err(ApiError::bad_request(why));
-    let reopens_immediately = terms.now == Some(true);
-    let Some(reason) = &terms.take_over else {
-        return if reopens_immediately {
-            invalid("`now` requires a reason in `take_over`")
-        } else {
-            Ok(None)
-        };
+    let reopens_immediately = options.now == Some(true);
+    let Some(reason) = &options.take_over else {
+        if reopens_immediately {
+            return Err(ApiError::bad_request("`now` requires a reason in `take_over`"));
+        }
+        return Ok(None);
     };
-    if lock_count > 1 || terms.any == Some(true) {
-        return invalid("`take_over` requires a single lock");
+
+    if lock_count > 1 || options.any == Some(true) {
+        return Err(ApiError::bad_request("`take_over` requires a single lock"));
     }
-    if terms.held == Some(true) {
-        return invalid(
+    if options.held == Some(true) {
+        return Err(ApiError::bad_request(
             "`take_over` and `held` cannot be combined: `held` only joins an existing grant",
-        );
+        ));
     }
-    let reason =
-        Reason::new(reason).map_err(|why| ApiError::bad_request(format!("`take_over`: {why}")))?;
+
+    let reason = Reason::new(reason)
+        .map_err(|error| ApiError::bad_request(format!("`take_over`: {error}")))?;
     Ok(Some(TakeOver { reason, reopens_immediately }))
 }
 
@@ -178,15 +193,18 @@ pub(crate) fn with_holder_metadata(
     metadata: Metadata,
     holder: &AsHolder,
 ) -> Result<Metadata, ApiError> {
-    let mut map = wire::Metadata::from(metadata);
-    map.insert(HOLDER_KEY.to_owned(), holder.id.name.to_string());
-    map.extend(identity_mark(&holder.id).map(|mark| (IDENTITY_KEY.to_owned(), mark)));
-    if let LeaseKind::Kept { is_background: true, .. } = holder.kind {
-        map.insert(BACKGROUND_KEY.to_owned(), "true".to_owned());
+    let mut entries = wire::Metadata::from(metadata);
+    entries.insert(HOLDER_KEY.to_owned(), holder.id.name.to_string());
+    if let Some(mark) = identity_mark(&holder.id) {
+        entries.insert(IDENTITY_KEY.to_owned(), mark);
     }
-    Metadata::try_from(map).map_err(|why| {
+    if let LeaseKind::Kept { is_background: true, .. } = holder.kind {
+        entries.insert(BACKGROUND_KEY.to_owned(), "true".to_owned());
+    }
+
+    Metadata::try_from(entries).map_err(|error| {
         ApiError::bad_request(format!(
-            "`metadata` is too large once the holder name in `as` is added: {why}"
+            "`metadata` is too large once the holder name in `as` is added: {error}"
         ))
     })
 }

@@ -23,20 +23,20 @@ use crate::http::wire::{name, translate};
 use crate::net::http::json_response;
 
 pub(crate) async fn renew<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
-    let wanted: wire::RenewHolderRequest = request.json().await?;
+    let params: wire::RenewHolderRequest = request.json().await?;
     let app = &request.app;
-    let holder = holder_fields::holder_id(app.caller(), &wanted.holder)?;
+    let holder = holder_fields::holder_id(app.caller(), &params.holder)?;
     app.count_upkeep(UpkeepTarget::Holder(&holder)).await?;
-    let ttl = holder_fields::holder_ttl(wanted.ttl_ms)?;
-    let lock = wanted.lock.as_deref().map(name::checked).transpose()?;
-    let request_id = request_id(&request, wanted.request_id.as_deref())?;
+    let ttl = holder_fields::holder_ttl(params.ttl_ms)?;
+    let lock = params.lock.as_deref().map(name::checked).transpose()?;
+    let request_id = request_id(&request, params.request_id.as_deref())?;
 
     // A renewal that sets no TTL is idempotent by itself.
     let request_id = if ttl == NewHolderTtl::Keep { None } else { request_id };
     let renew = RenewHolder { holder: holder.clone(), ttl, lock, request_id };
     let RpcResponse { now, body } = app.call_leader(typed::renew_holder(renew)).await?;
     match body {
-        Ok(view) => Ok(json_response(&shown(&view, now))),
+        Ok(view) => Ok(json_response(&to_wire(&view, now))),
         Err(Rejection::NotHeld(contention)) => Err(app.not_held(&holder, &contention, now).await),
         Err(rejection) => Err(app.rejection_error(&rejection, now).await),
     }
@@ -44,19 +44,22 @@ pub(crate) async fn renew<R: Replicator>(mut request: ApiRequest<R>) -> Result<R
 
 pub(crate) async fn inspect<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     let parameters = request.query(&["as"])?;
-    let missing = || ApiError::bad_request("`as` is required: the name of the holder");
-    let holder =
-        holder_fields::holder_id(request.app.caller(), parameters.text("as").ok_or_else(missing)?)?;
+    let Some(holder_name) = parameters.text("as") else {
+        return Err(ApiError::bad_request("`as` is required: the name of the holder"));
+    };
+    let holder = holder_fields::holder_id(request.app.caller(), holder_name)?;
+
     let RpcResponse { now, body } = request.app.call_leader(typed::holder(holder)).await?;
-    Ok(json_response(&shown(&*body.ok_or_else(ApiError::holder_unknown)?, now)))
+    let view = body.ok_or_else(ApiError::holder_unknown)?;
+    Ok(json_response(&to_wire(&view, now)))
 }
 
 pub(crate) async fn release<R: Replicator>(
     mut request: ApiRequest<R>,
 ) -> Result<Response, ApiError> {
-    let wanted: wire::ReleaseHolderRequest = request.json().await?;
-    let holder = holder_fields::holder_id(request.app.caller(), &wanted.holder)?;
-    let lock = match (&wanted.lock, &wanted.freeze) {
+    let params: wire::ReleaseHolderRequest = request.json().await?;
+    let holder = holder_fields::holder_id(request.app.caller(), &params.holder)?;
+    let lock = match (&params.lock, &params.freeze) {
         (Some(_), Some(_)) => {
             return Err(ApiError::bad_request("`lock` and `freeze` cannot be combined"));
         }
@@ -67,15 +70,15 @@ pub(crate) async fn release<R: Replicator>(
     request.app.count_upkeep(UpkeepTarget::Holder(&holder)).await?;
 
     // Releasing only abandoned leases needs a request id, which an older cluster cannot store.
-    let request_id = request_id(&request, wanted.request_id.as_deref())?;
-    if wanted.abandoned && request_id.is_none() {
+    let request_id = request_id(&request, params.request_id.as_deref())?;
+    if params.abandoned && request_id.is_none() {
         return Err(ServiceError::NotUpgraded.into());
     }
 
-    let release = ReleaseHolder { holder, lock, only_abandoned: wanted.abandoned, request_id };
+    let release = ReleaseHolder { holder, lock, only_abandoned: params.abandoned, request_id };
     let (ended, running) = request.app.propose(typed::release_holder(release)).await?.body;
     let mut released = wire::HolderReleased::default();
-    released.holder = wanted.holder;
+    released.holder = params.holder;
     released.released = ended.iter().map(released_lock).collect();
     released.running = running;
     Ok(json_response(&released))
@@ -88,13 +91,14 @@ fn request_id<R: Replicator>(
     in_body: Option<&str>,
 ) -> Result<Option<RequestId>, ApiError> {
     let service = &request.app.service;
-    let given = command::request_id(in_body, request.idempotency_key()?)?;
-    let is_stored = service.is_at_level(LEVEL_OF_HOLDER_RULES);
+    let sent_id = command::request_id(in_body, request.idempotency_key()?)?;
+    let can_store_id = service.is_at_level(LEVEL_OF_HOLDER_RULES);
+
     // Earlier releases ignored the header here, so it must not make an older cluster reject.
-    if !is_stored && in_body.is_none() {
+    if !can_store_id && in_body.is_none() {
         return Ok(None);
     }
-    Ok(given.or_else(|| Some(RequestId(service.mint_lease_id().0))))
+    Ok(sent_id.or_else(|| Some(RequestId(service.mint_lease_id().0))))
 }
 
 fn released_lock(ended: &LeaseEnd) -> wire::ReleasedLock {
@@ -105,20 +109,20 @@ fn released_lock(ended: &LeaseEnd) -> wire::ReleasedLock {
     released
 }
 
-fn shown(view: &HolderView, now: LeaseTime) -> wire::NamedHolder {
-    let lease = |HolderLease { grant, role }: &HolderLease| {
-        let frozen = grant.name.frozen().map(str::to_owned);
-        let mut lease = wire::HolderLease::new(translate::lease(grant, now), frozen);
-        lease.inside = role.is_inside();
-        lease
-    };
-    let places = view.waiting.iter();
+fn to_wire(view: &HolderView, now: LeaseTime) -> wire::NamedHolder {
     let mut holder = wire::NamedHolder::default();
     holder.holder = view.name.to_string();
     holder.ttl_ms = view.ttl_ms;
     holder.remaining_ms = translate::remaining(view.deadline, now);
-    holder.leases = view.leases.iter().map(lease).collect();
-    holder.waiting =
-        places.map(|it| wire::HolderPlace::new(it.name.to_string(), it.position)).collect();
+
+    for HolderLease { grant, role } in &view.leases {
+        let frozen_scope = grant.name.frozen().map(str::to_owned);
+        let mut lease = wire::HolderLease::new(translate::lease(grant, now), frozen_scope);
+        lease.inside = role.is_inside();
+        holder.leases.push(lease);
+    }
+    for waiter in &view.waiting {
+        holder.waiting.push(wire::HolderPlace::new(waiter.name.to_string(), waiter.position));
+    }
     holder
 }

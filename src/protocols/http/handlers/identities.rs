@@ -35,8 +35,9 @@ pub(crate) fn list<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, A
         let mut identity = wire::IdentitySettings::default();
         identity.name = name;
         identity.rights = settings.rights;
-        let quotas = settings.quotas.set();
-        identity.quotas = quotas.map(|(it, quota)| (it.label().to_owned(), Some(quota))).collect();
+        for (resource, quota) in settings.quotas.set() {
+            identity.quotas.insert(resource.label().to_owned(), Some(quota));
+        }
         identity.jwt = settings.jwt.map(|conditions| Some(wire_conditions(conditions)));
         response.identities.push(identity);
     }
@@ -48,12 +49,13 @@ pub(crate) async fn change<R: Replicator>(
 ) -> Result<Response, ApiError> {
     let params: wire::IdentitiesRequest = request.json_within(ACCESS_FILE_LIMITS).await?;
     let mut names = BTreeSet::new();
-    for name in params.identities.iter().map(|it| &it.name).chain(&params.remove) {
+    for name in params.identities.iter().map(|identity| &identity.name).chain(&params.remove) {
         check_name(name)?;
         if !names.insert(name) {
             return Err(ApiError::bad_request(format!("the identity `{name}` is listed twice")));
         }
     }
+
     let mut response = wire::IdentitiesChanged::default();
     let mut edits = Vec::new();
     let mut workloads = Vec::new();
@@ -61,27 +63,31 @@ pub(crate) async fn change<R: Replicator>(
     for identity in &params.identities {
         let in_context = |text: String| format!("identity `{}`: {text}", identity.name);
         let (edit, warnings) =
-            edit(identity).map_err(|it| ApiError::bad_request(in_context(it)))?;
+            parse_edit(identity).map_err(|error| ApiError::bad_request(in_context(error)))?;
         if let JwtEdit::Set(conditions) = &edit.jwt {
             workloads.push((edit.name.clone(), conditions.clone()));
         }
+        edits.push(edit);
+
         let capacity = WARNINGS_MAX - response.warnings.len();
         omitted_warnings += warnings.len().saturating_sub(capacity);
         response.warnings.extend(warnings.into_iter().take(capacity).map(in_context));
-        edits.push(edit);
+
         // A large file must not keep other requests from this thread.
         yield_now().await;
     }
     if omitted_warnings > 0 {
         response.warnings.push(format!("{omitted_warnings} more warnings are omitted"));
     }
+
     let wire::IdentitiesRequest { remove, prune, dry_run, planned_issuers, .. } = params;
     let change = IdentitiesRequest { edits, remove, prune, dry_run, planned_issuers };
-    response.changes =
-        match request.app.service.change_identities(&request.app.request, change).await? {
-            IdentitiesResponse::Accepted(changes) => changes.into_iter().map(wire_change).collect(),
-            IdentitiesResponse::Rejected(error) => return Err(error.into()),
-        };
+    let decision = request.app.service.change_identities(&request.app.request, change).await?;
+    response.changes = match decision {
+        IdentitiesResponse::Accepted(changes) => changes.into_iter().map(wire_change).collect(),
+        IdentitiesResponse::Rejected(error) => return Err(error.into()),
+    };
+
     // An issuer that is only just added reaches this node with the change, at the latest.
     for (name, conditions) in &workloads {
         response.warnings.extend(request.app.service.warn_if_open(name, conditions));
@@ -90,33 +96,42 @@ pub(crate) async fn change<R: Replicator>(
 }
 
 /// Validates the settings of one identity. Also returns warnings.
-fn edit(identity: &wire::IdentitySettings) -> Result<(IdentityEdit, Vec<String>), String> {
-    let (rights, warnings) = identity.rights.as_deref().map(parse_rights).transpose()?.unzip();
-    let quotas = identity.quotas.iter().map(|(label, quota)| {
-        let found = Resource::WITH_QUOTA.into_iter().find(|it| it.label() == label);
-        let resource = found.ok_or_else(|| {
-            let known = Resource::WITH_QUOTA.map(Resource::label).join(", ");
-            format!("there is no quota {label:?}; the quotas are {known}")
-        })?;
-        check_quota(resource, *quota).map(|()| (resource, *quota))
-    });
-    let mut all_warnings = warnings.unwrap_or_default();
+fn parse_edit(identity: &wire::IdentitySettings) -> Result<(IdentityEdit, Vec<String>), String> {
+    let mut warnings = Vec::new();
+    let mut rights = None;
+    if let Some(texts) = &identity.rights {
+        let (permissions, permission_warnings) = parse_rights(texts)?;
+        rights = Some(permissions.iter().map(ToString::to_string).collect());
+        warnings.extend(permission_warnings);
+    }
+
+    // A missing `jwt` keeps the stored conditions, and `null` removes them.
     let jwt = match identity.jwt.clone() {
         None => JwtEdit::Keep,
         Some(None) => JwtEdit::Unset,
-        Some(Some(given)) => {
-            let conditions = parse_conditions(given)?;
-            all_warnings.extend(conditions.warnings());
+        Some(Some(conditions)) => {
+            let conditions = parse_conditions(conditions)?;
+            warnings.extend(conditions.warnings());
             JwtEdit::Set(conditions)
         }
     };
-    let edit = IdentityEdit {
-        jwt,
-        name: identity.name.clone(),
-        rights: rights.map(|rights| rights.iter().map(ToString::to_string).collect()),
-        quotas: quotas.collect::<Result<_, String>>()?,
+
+    let quotas = identity
+        .quotas
+        .iter()
+        .map(|(label, quota)| parse_quota(label, *quota))
+        .collect::<Result<_, _>>()?;
+    Ok((IdentityEdit { jwt, name: identity.name.clone(), rights, quotas }, warnings))
+}
+
+fn parse_quota(label: &str, quota: Option<u32>) -> Result<(Resource, Option<u32>), String> {
+    let resource = Resource::WITH_QUOTA.into_iter().find(|resource| resource.label() == label);
+    let Some(resource) = resource else {
+        let known = Resource::WITH_QUOTA.map(Resource::label).join(", ");
+        return Err(format!("there is no quota {label:?}; the quotas are {known}"));
     };
-    Ok((edit, all_warnings))
+    check_quota(resource, quota)?;
+    Ok((resource, quota))
 }
 
 fn wire_change(IdentityChange { name, kind, details }: IdentityChange) -> wire::IdentityChange {
@@ -140,6 +155,7 @@ pub(crate) async fn usage<R: Replicator>(request: ApiRequest<R>) -> Result<Respo
     let (report, unreachable) = request.app.service.usage(request.app.caller()).await;
     let mut response = wire::Usage::default();
     response.unreachable = unreachable;
+
     for (name, usage) in report.identities {
         let mut identity = wire::IdentityUsage::default();
         identity.name = name;
@@ -148,7 +164,8 @@ pub(crate) async fn usage<R: Replicator>(request: ApiRequest<R>) -> Result<Respo
     }
     for (resource, shared) in report.limits {
         let mut limit = wire::SharedLimit::default();
-        (limit.used, limit.limit) = (shared.used, shared.limit);
+        limit.used = shared.used;
+        limit.limit = shared.limit;
         response.limits.insert(resource.label().to_owned(), limit);
     }
     Ok(json_response(&response))
@@ -164,6 +181,7 @@ pub(crate) fn whoami<R: Replicator>(request: &ApiRequest<R>) -> Result<Response,
         let report = request.app.service.local_usage(Some(name));
         response.usage = report.identities.get(name).map(wire_usage).unwrap_or_default();
     }
+
     if let Some(jwt) = caller.jwt() {
         let mut workload = wire::Workload::default();
         workload.issuer.clone_from(&jwt.issuer);
@@ -177,13 +195,14 @@ pub(crate) fn whoami<R: Replicator>(request: &ApiRequest<R>) -> Result<Response,
 }
 
 fn wire_usage(usage: &BTreeMap<Resource, ResourceUsage>) -> BTreeMap<String, wire::ResourceUsage> {
-    let entry = |(resource, usage): (&Resource, &ResourceUsage)| {
+    let mut entries = BTreeMap::new();
+    for (resource, usage) in usage {
         let mut entry = wire::ResourceUsage::default();
         entry.used = usage.used;
         entry.quota = usage.quota.map(u64::from);
         entry.available = usage.available;
         entry.rejected = usage.rejected;
-        (resource.label().to_owned(), entry)
-    };
-    usage.iter().map(entry).collect()
+        entries.insert(resource.label().to_owned(), entry);
+    }
+    entries
 }

@@ -21,6 +21,7 @@ const AUTHORITIES_MAX: usize = 16;
 
 pub(crate) fn list<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
     request.query(&[])?;
+
     let now_ms = request.app.service.cluster_wall_ms();
     let mut response = wire::Issuers::default();
     for (name, stored) in request.app.service.issuers().iter() {
@@ -43,19 +44,22 @@ pub(crate) async fn put<R: Replicator>(mut request: ApiRequest<R>) -> Result<Res
     let wire::IssuerRequest { name, url, keys, ca, dry_run, .. } = request.json().await?;
     check_name(&name)?;
     validate_url(&url, keys.is_none()).map_err(ApiError::bad_request)?;
+
     let keys = match (keys, ca) {
         (Some(_), Some(_)) => {
             return Err(ApiError::bad_request(
                 "`keys` and `ca` cannot be combined; a CA is needed only to fetch the keys",
             ));
         }
-        (Some(set), None) => KeySource::Given(serde_json::Value::Object(set).to_string()),
+        (Some(key_set), None) => KeySource::Given(serde_json::Value::Object(key_set).to_string()),
         (None, Some(pem)) => KeySource::Discovery { authorities: authorities_in(&pem)? },
         (None, None) => KeySource::Discovery { authorities: Vec::new() },
     };
+
     let warnings = request.app.service.warnings_for_issuer_url(&name, &url);
     let issuer = IssuerRequest { name: name.clone(), url, keys, dry_run };
-    respond(name, request.app.service.put_issuer(&request.app.request, issuer).await?, warnings)
+    let decision = request.app.service.put_issuer(&request.app.request, issuer).await?;
+    respond(name, decision, warnings)
 }
 
 fn respond(
@@ -67,13 +71,16 @@ fn respond(
         IssuerResponse::Accepted(change) => change,
         IssuerResponse::Rejected(error) => return Err(error.into()),
     };
+
     let mut response = wire::IssuerChanged::default();
     change.kind.map_or("none", action_of).clone_into(&mut response.action);
     response.details = change.details;
     response.warnings = warnings;
-    response.warnings.extend(change.fetch_error.map(|why| {
-        format!("cannot refresh the keys of `{name}`, so the stored keys stay in use: {why}")
-    }));
+    if let Some(error) = change.fetch_error {
+        response.warnings.push(format!(
+            "cannot refresh the keys of `{name}`, so the stored keys stay in use: {error}"
+        ));
+    }
     response.name = name;
     Ok(json_response(&response))
 }
@@ -96,7 +103,9 @@ pub(crate) async fn remove<R: Replicator>(
     let name = request.argument().to_owned();
     check_name(&name)?;
     request.expect_empty().await?;
+
     match request.app.service.remove_issuer(&request.app.request, &name).await? {
+        // A removal changes nothing only if the issuer does not exist.
         IssuerResponse::Accepted(change) if change.kind.is_none() => Err(problems::ISSUER_UNKNOWN
             .error(format!("there is no issuer `{name}`; `oarlock issuers list` shows them"))),
         decision => respond(name, decision, Vec::new()),

@@ -39,8 +39,8 @@ pub(crate) async fn renew<R: Replicator>(
 
 /// Summarizes the waiters of a lock for its holder. Returns `None` if there are none.
 pub(crate) fn wanted<R: Replicator>(app: &App<R>, name: &LockName) -> Option<wire::Wanted> {
-    let (first, waiting, newest) = app.service.first_waiter(name)?;
-    Some(wire::Wanted::new(waiting, translate::waiter(&first), newest))
+    let (first_waiter, queue_length, highest_build) = app.service.first_waiter(name)?;
+    Some(wire::Wanted::new(queue_length, translate::waiter(&first_waiter), highest_build))
 }
 
 /// Releases a lease and returns the JSON of a [`wire::Released`].
@@ -61,15 +61,14 @@ pub(crate) async fn release<R: Replicator>(
 pub(crate) async fn inspect<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     let lease_id = name::lease_id(request.argument())?;
     let parameters = request.query(&["consistency"])?;
-    let (reply, staleness_ms) =
+    let (response, staleness_ms) =
         request.app.read(typed::lease(lease_id), parameters.stale()?).await?;
-    let state = match &reply.body {
+
+    let state = match &response.body {
         LeaseView::Held(grant) => {
-            let held = wire::LeaseState::Held(translate::lease(grant, reply.now));
-            return Ok(json_response(&wire::Aged {
-                body: WithHolder::new(held, grant),
-                staleness_ms,
-            }));
+            let held = wire::LeaseState::Held(translate::lease(grant, response.now));
+            let body = WithHolder::new(held, grant);
+            return Ok(json_response(&wire::Aged { body, staleness_ms }));
         }
         LeaseView::Waiting { name, owner, mode, position, waiting_ms } => {
             wire::LeaseState::Waiting {

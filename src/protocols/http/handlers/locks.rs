@@ -7,7 +7,7 @@ use oarlock_client::wire::{self, WithTerms};
 use oarlock_core::command::{ForceTarget, LEVEL_OF_WAITER_REMOVAL};
 use oarlock_core::ids::{LockName, Reason, Token};
 use oarlock_core::limits;
-use oarlock_core::outcome::{LeaseEnd, Outcome};
+use oarlock_core::outcome::Outcome;
 use oarlock_core::time::LockDelay;
 use oarlock_service::accounts::Resource;
 use oarlock_service::auth::credential::{bytes_of, hex};
@@ -56,6 +56,8 @@ pub(crate) async fn acquire<R: Replicator>(
     body: &[u8],
 ) -> Result<JsonResponse, ApiError> {
     let mut params = body::parse::<WithTerms<wire::AcquireRequest>>(body)?;
+
+    // A background request keeps its `wait_ms`, so that the invalid combination is still rejected.
     let is_background = params.terms.background == Some(true);
     let may_wait = may_wait
         && (!app.is_multiplexed
@@ -64,19 +66,23 @@ pub(crate) async fn acquire<R: Replicator>(
         params.request.wait_ms = None;
     }
     let acquire = command::one(app, lock.clone(), params, idempotency_key).await?;
+
+    // The leader makes a duplicate wait together with its original, even without `wait_ms`.
     if !may_wait && app.is_duplicate_of_waiter(&acquire) {
         return Err(ApiError::already_queued());
     }
+
     let context = AcquireContext::of(&acquire);
     let reply = app.call_leader(typed::outcome(acquire)).await?;
-    if let Some(place) = context.in_background(&reply.body, &lock) {
-        return Ok(JsonResponse { status: StatusCode::ACCEPTED, json: encode(&place) });
+    if let Some(queued) = context.in_background(&reply.body, &lock) {
+        return Ok(JsonResponse { status: StatusCode::ACCEPTED, json: encode(&queued) });
     }
     // The request is a duplicate of a queued one that this node had not applied yet when it checked
     // above.
     if let Outcome::Queued(_) | Outcome::QueuedMany(_) = &reply.body {
         return Err(ApiError::already_queued());
     }
+
     let (grant, now) = acquire_result::granted(app, reply, &context).await?;
     Ok(JsonResponse::ok(encode(&translate::named_lease(&grant, now))))
 }
@@ -119,25 +125,35 @@ pub(crate) async fn inspect<R: Replicator>(
     name: LockName,
     is_stale: bool,
 ) -> Result<Vec<u8>, ApiError> {
-    let has_ids = app.service.is_at_level(LEVEL_OF_WAITER_REMOVAL);
-    let query = typed::lock_with_waiter_ids(name, WAITERS_SHOWN_MAX, has_ids);
-    let (reply, staleness) = app.read(query, is_stale).await?;
-    let (view, waiter_ids) = &reply.body;
-    let mut lock = translate::lock(view, reply.now);
-    let contention = contention::of_view(view);
-    lock.why = Some(app.explain(&contention, reply.now).await);
+    let has_waiter_ids = app.service.is_at_level(LEVEL_OF_WAITER_REMOVAL);
+    let query = typed::lock_with_waiter_ids(name, WAITERS_SHOWN_MAX, has_waiter_ids);
+    let (response, staleness) = app.read(query, is_stale).await?;
+    let (view, waiter_ids) = &response.body;
+    let now = response.now;
+
+    let mut lock = translate::lock(view, now);
+    lock.why = Some(app.explain(&contention::of_view(view), now).await);
     lock.staleness_ms = staleness;
-    let (freezes, newest_build) = app.service.coordination_of(app.caller(), &view.name);
-    let freezes = freezes.iter().map(|it| translate::freeze(it, reply.now)).collect();
-    let mut inspected = wire::InspectedLock::new(lock, freezes, newest_build);
+
+    // The view has no freezes or build numbers, so they come from this node's state.
+    let (freezes, granted_build) = app.service.coordination_of(app.caller(), &view.name);
+    let freezes = freezes.iter().map(|freeze| translate::freeze(freeze, now)).collect();
+    let mut inspected = wire::InspectedLock::new(lock, freezes, granted_build);
     inspected.waiter_ids = waiter_ids.iter().map(ToString::to_string).collect();
     if view.queue_length > 0 {
-        let in_front = app.service.highest_build(&view.name);
-        inspected.waiting_build = in_front.filter(|build| Some(*build) > newest_build);
+        // A build above the latest granted one can only be that of a waiter.
+        let highest_build = app.service.highest_build(&view.name);
+        if highest_build > granted_build {
+            inspected.waiting_build = highest_build;
+        }
     }
+
+    // `closed_until` does not distinguish a minimum hold time from a lock-delay.
     inspected.in_shortest_hold = app.service.is_in_min_hold(view).await;
-    let delay_until = view.closed_until.and_then(|_| app.service.lock_delay_until(&view.name));
-    inspected.lock_delay_ms = translate::remaining(delay_until, reply.now);
+    if view.closed_until.is_some() {
+        let delay_until = app.service.lock_delay_until(&view.name);
+        inspected.lock_delay_ms = translate::remaining(delay_until, now);
+    }
     Ok(encode(&inspected))
 }
 
@@ -146,39 +162,56 @@ pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
     let limit = parameters.limit()?;
     let after = parameters.text("cursor").map(decode_cursor).transpose()?;
     let prefix = parameters.prefix()?;
-    let only =
+
+    // The list is empty if the caller may inspect everything under the prefix.
+    let visible_prefixes =
         request.app.service.visible_prefixes(request.app.caller(), prefix)?.unwrap_or_default();
-    let parts = if only.is_empty() { vec![prefix.to_owned()] } else { only.clone() };
-    let page = next_page(&request.app, parts, after, limit, parameters.stale()?).await?;
-    Ok(json_response(&wire::ListedLocks::new(page, only)))
+    let prefixes = if visible_prefixes.is_empty() {
+        vec![prefix.to_owned()]
+    } else {
+        visible_prefixes.clone()
+    };
+    let page = next_page(&request.app, prefixes, after, limit, parameters.stale()?).await?;
+    Ok(json_response(&wire::ListedLocks::new(page, visible_prefixes)))
 }
 
-/// Returns the next page of locks under any of the prefixes in `parts`, in name order.
+/// Returns the next page of locks under any of the `prefixes`, in name order.
 ///
 /// A caller that may inspect only some prefixes needs one query for each. A page never spans two
 /// prefixes, so it can be shorter than `limit` even though more pages follow.
 async fn next_page<R: Replicator>(
     app: &App<R>,
-    parts: Vec<String>,
+    prefixes: Vec<String>,
     after: Option<String>,
     limit: u32,
     is_stale: bool,
 ) -> Result<wire::Locks, ApiError> {
-    let last = parts.len().saturating_sub(1);
-    let is_exhausted =
-        |part: &String| after.as_ref().is_some_and(|at| at > part && !at.starts_with(part));
-    let mut at = parts.iter().position(|part| !is_exhausted(part)).unwrap_or(last);
+    // Skip the prefixes whose names all sort before the cursor.
+    let last_index = prefixes.len().saturating_sub(1);
+    let mut index = 0;
+    if let Some(after) = &after {
+        index = prefixes
+            .iter()
+            .position(|prefix| after <= prefix || after.starts_with(prefix))
+            .unwrap_or(last_index);
+    }
+
     loop {
-        let read = typed::locks(parts.get(at).cloned().unwrap_or_default(), after.clone(), limit);
-        let (RpcResponse { now, body: page }, staleness_ms) = app.read(read, is_stale).await?;
+        let prefix = prefixes.get(index).cloned().unwrap_or_default();
+        let query = typed::locks(prefix, after.clone(), limit);
+        let (RpcResponse { now, body: page }, staleness_ms) = app.read(query, is_stale).await?;
+
+        // If more prefixes follow, the page needs a cursor even at the end of its own prefix. An
+        // empty page has no name to use as one, so continue with the next prefix instead.
         let mut next = page.next;
-        if at < last {
-            let Some(end) = page.locks.last() else {
-                at += 1;
+        if index < last_index {
+            let Some(last_lock) = page.locks.last() else {
+                index += 1;
                 continue;
             };
-            next.get_or_insert_with(|| end.name.clone());
+            next.get_or_insert_with(|| last_lock.name.clone());
         }
+
         let cursor = next.map(|name| hex(name.as_str().as_bytes()));
         let locks = page.locks.iter().map(|view| translate::lock(view, now)).collect();
         return Ok(wire::Locks { locks, cursor, staleness_ms });
@@ -187,14 +220,18 @@ async fn next_page<R: Replicator>(
 
 /// Decodes a cursor. It is the last lock name of the previous page, hex-encoded to be URL-safe.
 fn decode_cursor(cursor: &str) -> Result<String, ApiError> {
-    let is_digits = cursor.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+    let is_hex = cursor.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     // Reject an empty cursor. It would select the first page, which a client that lost its cursor
     // would mistake for the next one.
-    let fits = (1..=2 * limits::NAME_BYTES_MAX).contains(&cursor.len());
-    let bytes = if is_digits && fits { bytes_of(cursor) } else { None };
-    bytes.and_then(|bytes| String::from_utf8(bytes).ok()).ok_or_else(|| {
-        ApiError::bad_request("invalid `cursor`; pass the cursor from the previous page")
-    })
+    let has_valid_length = (1..=2 * limits::NAME_BYTES_MAX).contains(&cursor.len());
+    if is_hex
+        && has_valid_length
+        && let Some(bytes) = bytes_of(cursor)
+        && let Ok(name) = String::from_utf8(bytes)
+    {
+        return Ok(name);
+    }
+    Err(ApiError::bad_request("invalid `cursor`; pass the cursor from the previous page"))
 }
 
 /// Revokes one grant or all grants of a lock, or removes one of its waiters.
@@ -204,6 +241,7 @@ pub(crate) async fn force_release<R: Replicator>(
     let lock = request.lock()?;
     let parameters = request.query(&["token", "all", "waiter", "reason", "lock_delay_ms"])?;
     body::expect_nothing(&request.bytes().await?)?;
+
     let token = parameters.number("token", limits::TOKEN_MAX)?;
     let target = match (token, parameters.text("all"), parameters.text("waiter")) {
         (Some(token), None, None) => ForceTarget::Token(Token(token)),
@@ -216,6 +254,7 @@ pub(crate) async fn force_release<R: Replicator>(
             ));
         }
     };
+
     let delay_ms = parameters.number("lock_delay_ms", limits::LOCK_DELAY_MS_MAX)?;
     if delay_ms.is_some() && matches!(target, ForceTarget::Waiter(_)) {
         return Err(ApiError::bad_request(
@@ -225,6 +264,7 @@ pub(crate) async fn force_release<R: Replicator>(
     }
     let lock_delay = delay_ms.map(LockDelay::new).transpose()?;
     let reason = Reason::new(parameters.text("reason").unwrap_or(contention::UNSPECIFIED))?;
+
     // User-supplied text is logged as strings, which the log quotes. Unquoted, it could forge
     // further fields.
     tracing::info!(
@@ -238,44 +278,46 @@ pub(crate) async fn force_release<R: Replicator>(
     );
     let force = typed::force_release(lock.clone(), target, reason, lock_delay);
     let ended = request.app.propose(force).await?.body;
-    let one = |it: &LeaseEnd| wire::Taken { token: it.token.map(|token| token.0) };
-    let released = ended.iter().map(one).collect();
-    let why = match request.app.service.read_after_force_release(&request.app.request, &lock).await
-    {
+    let released =
+        ended.iter().map(|lease| wire::Taken { token: lease.token.map(|token| token.0) }).collect();
+
+    let app = &request.app;
+    let explanation = match app.service.read_after_force_release(&app.request, &lock).await {
         Some(RpcResponse { now, body: view }) => {
-            Some(request.app.explain(&contention::of_view(&view), now).await)
+            Some(app.explain(&contention::of_view(&view), now).await)
         }
         None => None,
     };
     let forced = wire::ForceReleased { lock: lock.to_string(), released };
-    Ok(json_response(&ForceReleaseResponse { forced, why }))
+    Ok(json_response(&ForceReleaseResponse { forced, why: explanation }))
 }
 
 pub(crate) async fn fence<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
     let params: wire::FenceRequest = request.json().await?;
     let lock = name::checked(&params.name)?;
-    let reply = request.app.call_leader(typed::fence(lock.clone(), Token(params.token))).await?;
-    let Some(grant) = reply.body else {
-        let newest = newest_token(&request.app, lock)
-            .await
-            .map(|newest| format!("; the latest fencing token is {newest}"));
+    let response = request.app.call_leader(typed::fence(lock.clone(), Token(params.token))).await?;
+
+    let Some(grant) = response.body else {
+        let hint = match latest_token(&request.app, lock).await {
+            Some(latest) => format!("; the latest fencing token is {latest}"),
+            None => String::new(),
+        };
         let detail = format!(
             "fencing token {} does not belong to a current holder of `{}`; stop the work that \
-             uses it{}",
-            params.token,
-            params.name,
-            newest.unwrap_or_default()
+             uses it{hint}",
+            params.token, params.name,
         );
         return Err(problems::TOKEN_STALE.error(detail).with(|problem| {
             problem.lock = Some(params.name);
             problem.token = Some(params.token);
         }));
     };
+
     let fence = wire::Fence {
         held: true,
         lock: params.name,
         token: params.token,
-        remaining_ms: translate::remaining(grant.deadline, reply.now),
+        remaining_ms: translate::remaining(grant.deadline, response.now),
         note: FENCE_NOTE.to_owned(),
     };
     Ok(json_response(&fence))
@@ -283,7 +325,7 @@ pub(crate) async fn fence<R: Replicator>(mut request: ApiRequest<R>) -> Result<R
 
 /// Returns the latest fencing token of a lock, if it is retained and the caller may inspect the
 /// lock.
-async fn newest_token<R: Replicator>(app: &App<R>, name: LockName) -> Option<u64> {
+async fn latest_token<R: Replicator>(app: &App<R>, name: LockName) -> Option<u64> {
     let view = app.call_leader(typed::lock(name, 0)).await.ok()?.body;
     view.last_token.map(|token| token.0)
 }

@@ -35,8 +35,9 @@ pub(crate) async fn invite<R: Replicator>(
             "`ttl_ms` of a join token must be {INVITATION_MS_MIN} to {INVITATION_MS_MAX}"
         )));
     }
-    let invited = request.app.call_leader(typed::invite(node_id, ttl_ms)).await?.body;
-    let (token, expires_in_ms) = invited.map_err(|error| membership_error(&error))?;
+
+    let result = request.app.call_leader(typed::invite(node_id, ttl_ms)).await?.body;
+    let (token, expires_in_ms) = result.map_err(|error| membership_error(&error))?;
     let node_id = token.node_id;
     let join_token = token.to_string();
     Ok(json_response(&Invitation { node_id, join_token, expires_in_ms }))
@@ -74,8 +75,8 @@ pub(crate) async fn replace<R: Replicator>(
     Ok(changed(old, "removed"))
 }
 
-fn changed(node_id: NodeId, is_now: &str) -> Response {
-    json_response(&MembersChanged { node_id, is_now: is_now.to_owned() })
+fn changed(node_id: NodeId, new_state: &str) -> Response {
+    json_response(&MembersChanged { node_id, is_now: new_state.to_owned() })
 }
 
 fn node_id<R: Replicator>(request: &ApiRequest<R>) -> Result<NodeId, ApiError> {
@@ -83,8 +84,8 @@ fn node_id<R: Replicator>(request: &ApiRequest<R>) -> Result<NodeId, ApiError> {
     id.map_err(|_| ApiError::bad_request("a node ID must be a number"))
 }
 
-async fn change<R: Replicator>(app: &App<R>, call: MembershipRequest) -> Result<(), ApiError> {
-    match app.call_leader(typed::members(call)).await?.body {
+async fn change<R: Replicator>(app: &App<R>, request: MembershipRequest) -> Result<(), ApiError> {
+    match app.call_leader(typed::members(request)).await?.body {
         MembershipResponse::Rejected(error) => Err(membership_error(&error)),
         MembershipResponse::Changed
         | MembershipResponse::Invited { .. }

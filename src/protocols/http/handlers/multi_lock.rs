@@ -30,17 +30,24 @@ pub(crate) async fn acquire<R: Replicator>(
     let body = request.bytes().await?;
     let params: WithTerms<wire::AcquireManyRequest> = body::parse(&body)?;
     let is_background = params.terms.background == Some(true);
-    let many = command::many(&request.app, params, request.idempotency_key()?).await?;
+    let acquire = command::many(&request.app, params, request.idempotency_key()?).await?;
+
+    // A background request does not wait, so it has no progress to stream.
     if sse::is_requested(request.headers()) && !is_background {
-        return wait::respond(Wait::many(&request.app, many), |grants, now| leases_of(grants, now));
+        let wait = Wait::many(&request.app, acquire);
+        return wait::respond(wait, |grants, now| leases_of(grants, now));
     }
-    let context = AcquireContext::of(&many);
-    let first = CommandInfo::of(&many).locks().next().cloned();
-    let reply = request.app.call_leader(typed::outcome(many)).await?;
-    if let Some(place) = first.and_then(|first| context.in_background(&reply.body, &first)) {
-        return Ok(typed_response(StatusCode::ACCEPTED, JSON, encode(&place)));
+
+    let context = AcquireContext::of(&acquire);
+    let first_lock = CommandInfo::of(&acquire).locks().next().cloned();
+    let response = request.app.call_leader(typed::outcome(acquire)).await?;
+    if let Some(first_lock) = first_lock
+        && let Some(queued) = context.in_background(&response.body, &first_lock)
+    {
+        return Ok(typed_response(StatusCode::ACCEPTED, JSON, encode(&queued)));
     }
-    let (grants, now) = acquire_result::granted_many(&request.app, reply, &context).await?;
+
+    let (grants, now) = acquire_result::granted_many(&request.app, response, &context).await?;
     Ok(json_response(&leases_of(&grants, now)))
 }
 
@@ -58,25 +65,30 @@ pub(crate) async fn hand_over<R: Replicator>(
     mut request: ApiRequest<R>,
 ) -> Result<Response, ApiError> {
     let lease_id = name::lease_id(request.argument())?;
-    let WithTerms::<wire::HandOverRequest> { request: mut params, terms } = request.json().await?;
+    let WithTerms::<wire::HandOverRequest> { request: mut params, terms: options } =
+        request.json().await?;
     let app = &request.app;
-    let mut only_name = wire::Terms::default();
-    only_name.holder.clone_from(&terms.holder);
-    only_name.ttl_scope = terms.ttl_scope;
-    if terms != only_name {
+
+    // Copy the supported options. Any remaining difference is an unsupported one.
+    let mut supported_options = wire::Terms::default();
+    supported_options.holder.clone_from(&options.holder);
+    supported_options.ttl_scope = options.ttl_scope;
+    if options != supported_options {
         return Err(ApiError::bad_request(
             "a hand-over supports only the acquire options `as` and `ttl_scope`",
         ));
     }
+
     let fields = LeaseFields {
         owner: &mut params.owner,
         ttl_ms: &mut params.ttl_ms,
         session_id: params.session_id.as_deref(),
         wait_ms: None,
     };
-    let holder = holder_fields::holder(app, &terms, fields)?;
+    let holder = holder_fields::holder(app, &options, fields)?;
     let lifetime = command::lifetime(params.ttl_ms, params.session_id.as_deref())?;
     let request_id = command::request_id(params.request_id.as_deref(), request.idempotency_key()?)?;
+
     let mut hand_over = HandOver {
         lease_id,
         new_lease_id: app.service.mint_lease_id(),
@@ -90,6 +102,7 @@ pub(crate) async fn hand_over<R: Replicator>(
         hand_over.metadata = holder_fields::with_holder_metadata(hand_over.metadata, &holder)?;
         hand_over.holder = Some(Box::new(ReceivingHolder { ttl: holder.ttl(), id: holder.id }));
     }
+
     let RpcResponse { now, body: grant } = app.propose(typed::acquire(hand_over)).await?;
     Ok(json_response(&translate::named_lease(&grant, now)))
 }

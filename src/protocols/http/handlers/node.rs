@@ -44,14 +44,14 @@ pub(crate) fn live() -> impl IntoResponse + Clone {
 }
 
 pub(crate) fn ready<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
-    let accepted = request.headers().get(ACCEPT).and_then(|it| it.to_str().ok());
-    let is_scraped = accepted.is_some_and(|it| it.contains("application/openmetrics-text"));
+    let accept = request.headers().get(ACCEPT).and_then(|value| value.to_str().ok());
+    let is_scraped = accept.is_some_and(|accept| accept.contains("application/openmetrics-text"));
     match request.app.service.readiness() {
         // Respond to a scrape with an empty metrics document. Prometheus can then track readiness
         // even if its access token is rejected at `/metrics`.
         Ok(()) if is_scraped => Ok(typed_response(StatusCode::OK, METRICS_TEXT, "# EOF\n")),
         Ok(()) => Ok(typed_response(StatusCode::OK, TEXT, "ready\n")),
-        Err(why) => Err(problems::NOT_READY.error(why)),
+        Err(reason) => Err(problems::NOT_READY.error(reason)),
     }
 }
 
@@ -65,31 +65,33 @@ pub(crate) fn cluster<R: Replicator>(request: &ApiRequest<R>) -> Result<Response
     request.query(&[])?;
     let state = request.app.service.node_state();
     let status = &state.status;
-    let silent = status.answering.as_ref().map(|answering| {
+    let unreachable = status.answering.as_ref().map(|reachable| {
         let members = status.members.iter().map(|member| member.id);
-        members.filter(|id| *id != status.node_id && !answering.contains(id)).collect()
+        members.filter(|id| *id != status.node_id && !reachable.contains(id)).collect()
     });
-    Ok(json_response(&ClusterResponse { cluster: translate::cluster(&state), silent }))
+    Ok(json_response(&ClusterResponse { cluster: translate::cluster(&state), silent: unreachable }))
 }
 
 pub(crate) fn level<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
     request.query(&[])?;
     let status = request.app.service.status().level;
-    let hold = |(node_id, behaviour_level_max)| LevelHold { node_id, behaviour_level_max };
+
     let mut level = Level::default();
     level.level = status.in_use;
     level.highest = status.known;
-    level.held_by = status.held_by.into_iter().map(hold).collect();
+    for (node_id, behaviour_level_max) in status.held_by {
+        level.held_by.push(LevelHold { node_id, behaviour_level_max });
+    }
     Ok(json_response(&level))
 }
 
 pub(crate) async fn stoppages<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     request.query(&[])?;
-    let found = request.app.call_leader(typed::alarms()).await?.body;
-    let stoppages = found.into_iter().map(|it| Stoppage {
-        reason: it.label().to_owned(),
-        detail: it.detail().to_owned(),
-        advice: it.advice().to_owned(),
+    let alarms = request.app.call_leader(typed::alarms()).await?.body;
+    let stoppages = alarms.into_iter().map(|alarm| Stoppage {
+        reason: alarm.label().to_owned(),
+        detail: alarm.detail().to_owned(),
+        advice: alarm.advice().to_owned(),
     });
     Ok(json_response(&Stoppages { stoppages: stoppages.collect() }))
 }
@@ -99,6 +101,7 @@ pub(crate) async fn transfer_leader<R: Replicator>(
 ) -> Result<Response, ApiError> {
     let LeaderRequest { node_id } = request.json().await?;
     let transfer = request.app.call_leader(typed::transfer_leader(node_id)).await?.body;
+
     let problem = problems::NOT_TRANSFERRED;
     match transfer {
         TransferResult::To(leader_id) if node_id.is_none_or(|id| id == leader_id) => {

@@ -21,8 +21,8 @@ const WORDS_MAX: usize = 8;
 
 pub(crate) async fn get<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     let parameters = request.query(&["prefix", "find", "state", "skip", "limit"])?;
-    let find = parameters.text("find").unwrap_or_default();
-    if find.len() > NAME_BYTES_MAX || find.split_whitespace().count() > WORDS_MAX {
+    let search = parameters.text("find").unwrap_or_default();
+    if search.len() > NAME_BYTES_MAX || search.split_whitespace().count() > WORDS_MAX {
         let detail =
             format!("`find` must have at most {WORDS_MAX} words and {NAME_BYTES_MAX} bytes");
         return Err(ApiError::bad_request(detail));
@@ -31,38 +31,41 @@ pub(crate) async fn get<R: Replicator>(request: ApiRequest<R>) -> Result<Respons
     let skip = parameters.number("skip", SKIP_MAX)?.unwrap_or(0);
     let limit = parameters.limit()?;
     let prefix = parameters.prefix()?;
+
     let service = &request.app.service;
     let caller = request.app.caller();
-    let (RpcResponse { now, body: found }, age) =
-        service.overview(caller, prefix, find, state, skip, limit).await?;
-    let only = service.visible_prefixes(caller, prefix)?.unwrap_or_default();
-    // Serializing a full page takes milliseconds.
+    let (RpcResponse { now, body: overview }, age) =
+        service.overview(caller, prefix, search, state, skip, limit).await?;
+    let visible_prefixes = service.visible_prefixes(caller, prefix)?.unwrap_or_default();
+
+    // Serializing a full page takes milliseconds, so it runs on the work pool.
     let respond = move || {
-        let mut overview = translate_overview(found, now);
-        overview.only = only;
-        overview.staleness_ms = Some(translate::staleness(age));
-        json_response(&overview)
+        let mut body = translate_overview(overview, now);
+        body.only = visible_prefixes;
+        body.staleness_ms = Some(translate::staleness(age));
+        json_response(&body)
     };
     Ok(service.work.admit_over_quota(caller, None).run_short(respond).await?)
 }
 
-fn translate_overview(found: Overview, now: LeaseTime) -> wire::Overview {
-    let mut overview = wire::Overview::default();
-    overview.held = found.held_count;
-    overview.queues = found.queue_count;
-    overview.waiting = found.waiter_count;
-    overview.longest = found.longest_waiter.map(|(since, lock, waiter)| {
+fn translate_overview(overview: Overview, now: LeaseTime) -> wire::Overview {
+    let mut body = wire::Overview::default();
+    body.held = overview.held_count;
+    body.queues = overview.queue_count;
+    body.waiting = overview.waiter_count;
+    if let Some((since, lock, waiter)) = overview.longest_waiter {
         let waiter = wire::Waiter { waiting_ms: now.ms_since(since), ..translate::waiter(&waiter) };
-        wire::LongestWait::new(lock.to_string(), waiter)
-    });
-    overview.found = found.match_count;
-    for view in &found.locks {
+        body.longest = Some(wire::LongestWait::new(lock.to_string(), waiter));
+    }
+
+    body.found = overview.match_count;
+    for view in &overview.locks {
         let reopens_in_ms = translate::remaining(view.closed_until, now);
         let mut lock = wire::OverviewLock::new(translate::lock(view, now), reopens_in_ms);
-        lock.in_shortest_hold = found.in_min_hold.contains(&view.name);
-        overview.locks.push(lock);
+        lock.in_shortest_hold = overview.in_min_hold.contains(&view.name);
+        body.locks.push(lock);
     }
-    overview
+    body
 }
 
 fn parse_state(text: &str) -> Result<StateFilter, ApiError> {

@@ -27,50 +27,64 @@ pub(crate) fn parse_schedule(
     params: &mut wire::FreezeRequest,
     now_ms: u64,
 ) -> Result<Option<Schedule>, ApiError> {
-    let invalid = |why: &str| Err(ApiError::bad_request(why));
-    let parsed = params.until.as_deref().map(|text| moment_ms("until", text));
-    let until = parsed.transpose().map_err(ApiError::bad_request)?;
-    let has_duration = params.for_ms != TtlMs::Absent;
-    if has_duration && (until.is_some() || params.from.is_some() || params.every.is_some()) {
-        return invalid("`for_ms` cannot be combined with `from`, `until` or `every`");
+    let until_ms = parse_timestamp("until", params.until.as_deref())?;
+    let has_window = until_ms.is_some() || params.from.is_some();
+    if params.for_ms != TtlMs::Absent && (has_window || params.every.is_some()) {
+        return Err(ApiError::bad_request(
+            "`for_ms` cannot be combined with `from`, `until` or `every`",
+        ));
     }
+
     if let Some(every) = &params.every {
-        if until.is_some() || params.from.is_some() {
-            return invalid(
+        if has_window {
+            return Err(ApiError::bad_request(
                 "`every` cannot be combined with `from` or `until`: it defines both the start and \
                  the end",
-            );
+            ));
         }
         let Some(zone) = &params.zone else {
-            return invalid("`zone` is required with `every`: a time zone such as `Europe/Berlin`");
+            return Err(ApiError::bad_request(
+                "`zone` is required with `every`: a time zone such as `Europe/Berlin`",
+            ));
         };
+        // The schedule is stored as text. It is parsed here only to validate it.
         Recurrence::parse(every, zone).map_err(ApiError::bad_request)?;
         return Ok(Some(Schedule::Weekly { every: every.clone(), zone: zone.clone() }));
     }
     if params.zone.is_some() {
-        return invalid(
+        return Err(ApiError::bad_request(
             "`zone` requires `every`; in `from` and `until`, use an offset such as `+01:00`",
-        );
+        ));
     }
-    let Some(until_ms) = until else {
-        return match params.from {
-            Some(_) => invalid("`until` is required: the end time of the freeze"),
-            None => Ok(None),
-        };
+
+    let Some(until_ms) = until_ms else {
+        if params.from.is_some() {
+            return Err(ApiError::bad_request("`until` is required: the end time of the freeze"));
+        }
+        return Ok(None);
     };
-    let from = params.from.as_deref().map(|text| moment_ms("from", text));
-    let from_ms = from.transpose().map_err(ApiError::bad_request)?;
-    let lasts_ms = until_ms.saturating_sub(from_ms.unwrap_or(now_ms).max(now_ms));
-    if !(MAX_HOLD_MS_MIN..=MAX_HOLD_MS_MAX).contains(&lasts_ms) {
-        return invalid(
+
+    // Only the part of the window that is still ahead counts towards the limits.
+    let from_ms = parse_timestamp("from", params.from.as_deref())?;
+    let start_ms = from_ms.unwrap_or(now_ms).max(now_ms);
+    let duration_ms = until_ms.saturating_sub(start_ms);
+    if !(MAX_HOLD_MS_MIN..=MAX_HOLD_MS_MAX).contains(&duration_ms) {
+        return Err(ApiError::bad_request(
             "`until` must be in the future, and between 1 second and 366 days after the start",
-        );
+        ));
     }
+
     if let Some(from_ms) = from_ms {
         return Ok(Some(Schedule::Once(Window { from_ms, until_ms })));
     }
-    params.for_ms = TtlMs::Ms(lasts_ms);
+    params.for_ms = TtlMs::Ms(duration_ms);
     Ok(None)
+}
+
+/// Parses an optional timestamp field into Unix milliseconds.
+fn parse_timestamp(field: &str, text: Option<&str>) -> Result<Option<u64>, ApiError> {
+    let Some(text) = text else { return Ok(None) };
+    moment_ms(field, text).map(Some).map_err(ApiError::bad_request)
 }
 
 /// Stores a scheduled freeze and returns it with its current state.
@@ -107,15 +121,22 @@ pub(crate) fn list<R: Replicator>(
         Some(lock) => covers.covers(lock),
         None => covers.as_str().starts_with(prefix),
     };
-    let is_exempt = |plan: &ScheduledFreeze| {
-        lock.is_some_and(|lock| plan.except.iter().any(|except| except.covers(lock)))
-    };
-    let plans = app.service.plans(app.caller(), is_in_scope, now_ms);
-    let shown = plans
-        .iter()
-        .filter(|(plan, _)| !is_exempt(plan))
-        .map(|(plan, status)| to_wire(plan, *status, now_ms, app.caller()));
-    shown.filter(|plan| !plan.windows.is_empty() || plan.problem.is_some()).collect()
+
+    let mut plans = Vec::new();
+    for (plan, status) in app.service.plans(app.caller(), is_in_scope, now_ms) {
+        let is_lock_exempt =
+            lock.is_some_and(|lock| plan.except.iter().any(|except| except.covers(lock)));
+        if is_lock_exempt {
+            continue;
+        }
+
+        // A schedule without windows is over, unless this node could not evaluate it.
+        let plan = to_wire(&plan, status, now_ms, app.caller());
+        if !plan.windows.is_empty() || plan.problem.is_some() {
+            plans.push(plan);
+        }
+    }
+    plans
 }
 
 fn to_wire(
@@ -124,40 +145,53 @@ fn to_wire(
     now_ms: u64,
     caller: &Caller,
 ) -> wire::Plan {
-    let unreadable = plan.unreadable();
-    let mut windows = if unreadable.is_some() { Vec::new() } else { plan.windows(now_ms) };
-    let (state, missing) = match status {
-        ScheduleStatus::Pending => (PlanState::Waits, None),
-        ScheduleStatus::Active => (PlanState::InForce, None),
-        ScheduleStatus::Lifted => (PlanState::Lifted, None),
-        ScheduleStatus::Missing => {
-            let why = "the freeze should be active but is not; see the leader's log for the cause";
-            (PlanState::Missing, Some(why.to_owned()))
-        }
+    let state = match status {
+        ScheduleStatus::Pending => PlanState::Waits,
+        ScheduleStatus::Active => PlanState::InForce,
+        ScheduleStatus::Lifted => PlanState::Lifted,
+        ScheduleStatus::Missing => PlanState::Missing,
     };
-    let problem = unreadable.map(|why| {
-        format!(
+
+    let mut windows = Vec::new();
+    let mut problem = None;
+    if let Some(error) = plan.unreadable() {
+        problem = Some(format!(
             "this node cannot evaluate the schedule, so as leader it would keep the freeze \
-             active: {why}"
-        )
-    });
-    let soon = now_ms.saturating_add(WINDOW_HORIZON_MS);
-    let next = windows.iter().take_while(|window| window.from_ms < soon).count();
-    windows.truncate(next.max(1));
-    let windows = windows.iter().map(|window| PlannedWindow {
-        from: rfc3339(window.from_ms),
-        until: rfc3339(window.until_ms),
-    });
+             active: {error}"
+        ));
+    } else {
+        windows = upcoming_windows(plan, now_ms);
+        if matches!(status, ScheduleStatus::Missing) {
+            let text = "the freeze should be active but is not; see the leader's log for the cause";
+            problem = Some(text.to_owned());
+        }
+    }
+
     let except = plan.except.iter().map(ToString::to_string).collect();
     let names = (plan.id.clone(), plan.covers.to_string(), plan.owner.to_string());
-    let mut shown =
-        wire::Plan::new(names, translate::metadata(&plan.metadata), except, windows.collect())
-            .standing(state, problem.or(missing));
-    shown.own = plan.is_made_by(caller.credential_name());
+    let mut wire_plan =
+        wire::Plan::new(names, translate::metadata(&plan.metadata), except, windows)
+            .standing(state, problem);
+    wire_plan.own = plan.is_made_by(caller.credential_name());
     match &plan.when {
-        Schedule::Once(_) => shown,
-        Schedule::Weekly { every, zone } => shown.weekly(every.clone(), zone.clone()),
+        Schedule::Once(_) => wire_plan,
+        Schedule::Weekly { every, zone } => wire_plan.weekly(every.clone(), zone.clone()),
     }
+}
+
+/// Returns the windows that start within [`WINDOW_HORIZON_MS`], or else the next window.
+fn upcoming_windows(plan: &ScheduledFreeze, now_ms: u64) -> Vec<PlannedWindow> {
+    let windows = plan.windows(now_ms);
+    let horizon_ms = now_ms.saturating_add(WINDOW_HORIZON_MS);
+    let count = windows.iter().take_while(|window| window.from_ms < horizon_ms).count();
+    windows
+        .iter()
+        .take(count.max(1))
+        .map(|window| PlannedWindow {
+            from: rfc3339(window.from_ms),
+            until: rfc3339(window.until_ms),
+        })
+        .collect()
 }
 
 impl From<ScheduleError> for ApiError {
@@ -166,8 +200,8 @@ impl From<ScheduleError> for ApiError {
             ScheduleError::TooMany { limit } => {
                 Self::full(problems::FREEZES_FULL, "scheduled freezes", limit)
             }
-            ScheduleError::Unreadable(why) => {
-                Self::bad_request(format!("the leader rejected the scheduled freeze: {why}"))
+            ScheduleError::Unreadable(reason) => {
+                Self::bad_request(format!("the leader rejected the scheduled freeze: {reason}"))
             }
             ScheduleError::TooLarge => Self::bad_request(
                 "the scheduled freeze is too large; its names, reason and metadata must total at \

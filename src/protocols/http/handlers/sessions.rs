@@ -20,8 +20,8 @@ use crate::net::http::{encode, json_response};
 
 pub(crate) async fn open<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
     let params: wire::SessionRequest = request.json().await?;
-    let key = request.idempotency_key()?;
-    let request_id = command::request_id(params.request_id.as_deref(), key)?;
+    let idempotency_key = request.idempotency_key()?;
+    let request_id = command::request_id(params.request_id.as_deref(), idempotency_key)?;
     let open = OpenSession {
         session_id: request.app.service.mint_session_id(),
         owner: command::parse_owner(&request.app, &params.owner)?,
@@ -29,6 +29,7 @@ pub(crate) async fn open<R: Replicator>(mut request: ApiRequest<R>) -> Result<Re
         request_id,
         metadata: command::metadata_of(&request.app, request_id, params.metadata)?,
     };
+
     let RpcResponse { now, body: info } = request.app.propose(typed::open_session(open)).await?;
     Ok(json_response(&translate::session(&info, now)))
 }
@@ -55,11 +56,12 @@ pub(crate) async fn close<R: Replicator>(mut request: ApiRequest<R>) -> Result<R
 pub(crate) async fn inspect<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     let session_id = name::session_id(request.argument())?;
     let parameters = request.query(&["consistency"])?;
-    let (reply, staleness_ms) =
+    let (response, staleness_ms) =
         request.app.read(typed::session(session_id), parameters.stale()?).await?;
-    match &reply.body {
+
+    match &response.body {
         SessionView::Open(info) => {
-            let body = translate::session(info, reply.now);
+            let body = translate::session(info, response.now);
             Ok(json_response(&wire::Aged { body, staleness_ms }))
         }
         SessionView::Ended { end_reason } => Err(ApiError::session_gone(*end_reason)),

@@ -83,19 +83,20 @@ pub(crate) fn is_stream<B>(response: &HttpResponse<B>) -> bool {
 }
 
 /// Builds a streaming response. `next` produces one frame at a time from the state, until it
-/// returns `None`. `permits` holds a slot in the node's and the caller's stream limits until the
+/// returns `None`. `permit` holds a slot in the node's and the caller's stream limits until the
 /// stream is dropped.
-pub(crate) fn respond<S, F, N>(permits: StreamPermit, state: S, mut next: N) -> Response
+pub(crate) fn respond<S, F, N>(permit: StreamPermit, state: S, mut next: N) -> Response
 where
     S: Send + 'static,
     F: Future<Output = Option<(Bytes, S)>> + Send + 'static,
     N: FnMut(S) -> F + Send + 'static,
 {
     let frames = stream::unfold(state, move |state| {
-        let _stream_guard = &permits;
+        let _stream_guard = &permit;
         let frame = next(state);
         async move { frame.await.map(|(frame, state)| (Ok::<_, Infallible>(frame), state)) }
     });
+
     let mut response = typed_response(StatusCode::OK, EVENT_STREAM, Body::from_stream(frames));
     response.extensions_mut().insert(StreamMarker);
     let headers = response.headers_mut();

@@ -26,12 +26,12 @@ pub(crate) fn list<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, A
     request.query(&[])?;
     let mut response = CredentialList::default();
     let service = &request.app.service;
-    for (credential, left_ms) in service.credentials() {
+    for (credential, expires_in_ms) in service.credentials() {
         let conditions = credential.jwt_conditions();
         let jwt = conditions.cloned().map(wire_conditions);
-        let mut entry = CredentialInfo::new(info(&credential, left_ms), jwt);
-        entry.open =
-            conditions.and_then(|own| service.warn_if_open(&credential.name, own)).is_some();
+        let mut entry = CredentialInfo::new(info(&credential, expires_in_ms), jwt);
+        entry.open = conditions
+            .is_some_and(|conditions| service.warn_if_open(&credential.name, conditions).is_some());
         response.tokens.push(entry);
     }
     Ok(json_response(&response))
@@ -42,17 +42,17 @@ pub(super) fn wire_conditions(conditions: JwtConditions) -> wire::JwtConditions 
 }
 
 /// Validates the conditions for the JWTs of a workload.
-pub(super) fn parse_conditions(given: wire::JwtConditions) -> Result<JwtConditions, String> {
-    let wire::JwtConditions { issuer, audience, claims, .. } = given;
+pub(super) fn parse_conditions(conditions: wire::JwtConditions) -> Result<JwtConditions, String> {
+    let wire::JwtConditions { issuer, audience, claims, .. } = conditions;
     if !credential::is_name(&issuer) {
-        return Err(
-            "`issuer` must be the name of an issuer, as `oarlock issuers list` shows it, and \
-                    not its URL"
-                .to_owned(),
-        );
+        let error = "`issuer` must be the name of an issuer, as `oarlock issuers list` shows it, \
+                     and not its URL";
+        return Err(error.to_owned());
     }
+
     let conditions = JwtConditions { issuer, audience, claims };
-    conditions.validate().map(|()| conditions)
+    conditions.validate()?;
+    Ok(conditions)
 }
 
 fn kind_of(
@@ -89,10 +89,11 @@ pub(crate) async fn create<R: Replicator>(
     let CredentialRequest { settings: params, jwt, .. } = request.json().await?;
     let kind = kind_of(params.certificate == Some(true), jwt).map_err(ApiError::bad_request)?;
     let (rights, mut warnings) = if params.rights.is_empty() {
-        Default::default()
+        (Vec::new(), Vec::new())
     } else {
         parse_rights(&params.rights).map_err(ApiError::bad_request)?
     };
+
     if !rights.is_empty() && request.app.service.is_name_used_elsewhere(&params.name, &rights) {
         warnings.push(format!(
             "another token is also named `{}`, and has permissions on entirely different locks. \
@@ -104,6 +105,7 @@ pub(crate) async fn create<R: Replicator>(
     if let CredentialKind::Jwt(conditions) = &kind {
         warnings.extend(conditions.warnings());
     }
+
     let quotas = Quotas {
         requests_per_second: params.requests_per_second,
         waiting: params.waiting,
@@ -113,6 +115,7 @@ pub(crate) async fn create<R: Replicator>(
         ..Quotas::default()
     };
     check_quota(Resource::Requests, quotas.requests_per_second).map_err(ApiError::bad_request)?;
+
     let params = NewCredential { name: params.name, kind, rights, ttl_ms: params.ttl_ms, quotas };
     create_credential(&request.app, params, false, warnings).await
 }
@@ -123,19 +126,20 @@ pub(super) fn parse_rights(texts: &[String]) -> Result<(Vec<Permission>, Vec<Str
     if texts.is_empty() || texts.len() > RIGHTS_MAX {
         return Err(format!("`rights` must list 1 to {RIGHTS_MAX} permissions"));
     }
-    let mut rights = Vec::new();
+
+    let mut permissions = Vec::new();
     let mut warnings = Vec::new();
     for text in texts {
-        let right = Permission::for_new(text).map_err(|error| error.0)?;
-        if right.prefix.is_empty() && text.ends_with(':') {
+        let permission = Permission::for_new(text).map_err(|error| error.0)?;
+        if permission.prefix.is_empty() && text.ends_with(':') {
             warnings.push(format!(
                 "`{text}` has an empty prefix, so it applies to ALL lock names. If a variable was \
-                 not set, revoke the token; to grant all names on purpose, write `{right}`"
+                 not set, revoke the token; to grant all names on purpose, write `{permission}`"
             ));
         }
-        rights.push(right);
+        permissions.push(permission);
     }
-    Ok((rights, warnings))
+    Ok((permissions, warnings))
 }
 
 /// Rejects a quota with which the identity could not work at all, or that cannot be enforced.
@@ -178,16 +182,16 @@ pub(crate) async fn init<R: Replicator>(mut request: ApiRequest<R>) -> Result<Re
              `oarlock tokens init` as one of them, without a proxy",
         ));
     }
+
     let FirstTokenRequest { name } = request.json().await?;
-    let rights = Permission::all();
-    let quotas = Quotas::default();
-    create_credential(
-        &request.app,
-        NewCredential { name, kind: CredentialKind::Token, rights, ttl_ms: None, quotas },
-        true,
-        Vec::new(),
-    )
-    .await
+    let params = NewCredential {
+        name,
+        kind: CredentialKind::Token,
+        rights: Permission::all(),
+        ttl_ms: None,
+        quotas: Quotas::default(),
+    };
+    create_credential(&request.app, params, true, Vec::new()).await
 }
 
 /// Whether the client process runs as a user that can read the node's files anyway. This also
@@ -202,7 +206,7 @@ async fn is_of_own_user<R: Replicator>(app: &App<R>, peer: Option<Peer>) -> bool
 async fn create_credential<R: Replicator>(
     app: &App<R>,
     params: NewCredential,
-    first: bool,
+    is_first: bool,
     mut warnings: Vec<String>,
 ) -> Result<Response, ApiError> {
     check_name(&params.name)?;
@@ -212,25 +216,32 @@ async fn create_credential<R: Replicator>(
              never expires"
         )));
     }
+
     let name = params.name.clone();
     let expires_in_ms = params.ttl_ms;
-    let (token_id, key) = app.service.create_credential(&app.request, params, first).await??;
+    let (token_id, secret) =
+        app.service.create_credential(&app.request, params, is_first).await??;
     tracing::info!(audit = true, id = token_id, name, by = app.caller().name(), "token created");
-    let access_token = key.map(|key| key.to_text());
-    let created = app.service.credential(&token_id);
-    // Only now is this node sure to know the issuer, which may be as new as the credential.
-    let conditions = created.as_deref().and_then(Credential::jwt_conditions);
-    warnings.extend(conditions.and_then(|conditions| app.service.warn_if_open(&name, conditions)));
-    for resource in created.iter().flat_map(|it| app.service.missing_quotas(it)) {
-        warnings.push(format!(
-            "another token of `{name}` has a quota on `{}`, but this one has none; set it for all of \
-             them with `oarlock tokens edit {name}`",
-            resource.label()
-        ));
+
+    let mut rights = Vec::new();
+    if let Some(created) = app.service.credential(&token_id) {
+        // Only now is this node sure to know the issuer, which may be as new as the credential.
+        if let Some(conditions) = created.jwt_conditions() {
+            warnings.extend(app.service.warn_if_open(&name, conditions));
+        }
+        for resource in app.service.missing_quotas(&created) {
+            warnings.push(format!(
+                "another token of `{name}` has a quota on `{}`, but this one has none; set it for \
+                 all of them with `oarlock tokens edit {name}`",
+                resource.label()
+            ));
+        }
+        rights = info(&created, None).rights;
     }
-    let rights = created.map(|it| info(&it, None).rights);
+
+    let access_token = secret.map(|secret| secret.to_text());
     let token = AccessToken { token_id, name, access_token, expires_in_ms };
-    Ok(json_response(&IssuedToken::new(token, rights.unwrap_or_default(), warnings)))
+    Ok(json_response(&IssuedToken::new(token, rights, warnings)))
 }
 
 pub(crate) async fn revoke<R: Replicator>(
@@ -238,6 +249,7 @@ pub(crate) async fn revoke<R: Replicator>(
 ) -> Result<Response, ApiError> {
     let token_id = request.argument().to_owned();
     request.expect_empty().await?;
+
     if !request.app.service.revoke_credential(&request.app.request, &token_id).await?? {
         return Err(problems::ACCESS_TOKEN_UNKNOWN.error(format!(
             "no access token has the ID {token_id:?}; `GET /v1/tokens` lists them"
@@ -264,7 +276,7 @@ impl From<CredentialError> for ApiError {
                  older release, or pins the feature level; upgrade all nodes and remove \
                  `behaviour_level_max`",
             ),
-            CredentialError::Invalid(why) => Self::bad_request(why),
+            CredentialError::Invalid(reason) => Self::bad_request(reason),
             CredentialError::IssuerInUse(ids) => problems::ISSUER_IN_USE.error(format!(
                 "credentials still use this issuer; revoke them first: {}",
                 ids.join(", ")

@@ -2,7 +2,6 @@
 
 use axum::response::Response;
 use oarlock_client::wire;
-use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{Token, Value};
 use oarlock_core::limits;
 use oarlock_core::query::recent_grants::HistoryScope;
@@ -23,10 +22,10 @@ const NOTE: &str = "the cluster retains the latest 65,536 ended grants across al
 pub(crate) async fn value<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     let lock = request.lock()?;
     let parameters = request.query(&["consistency"])?;
-    let read = typed::lock(lock, 0);
-    let (reply, staleness_ms) = request.app.read(read, parameters.stale()?).await?;
-    let view = &reply.body;
-    match translate::lock(view, reply.now).value {
+    let query = typed::lock(lock, 0);
+    let (response, staleness_ms) = request.app.read(query, parameters.stale()?).await?;
+    let view = &response.body;
+    match translate::lock(view, response.now).value {
         Some(body) => Ok(json_response(&wire::Aged { body, staleness_ms })),
         None => Err(problems::NO_VALUE.error(format!("the lock `{}` has no value", view.name))),
     }
@@ -39,6 +38,7 @@ pub(crate) async fn set_value<R: Replicator>(
     let params: wire::ValueRequest = request.json().await?;
     let lease_id = name::lease_id(&params.lease_id)?;
     let value = params.value.as_deref().map(Value::new).transpose()?;
+
     let written = request.app.propose(typed::set_value(lock.clone(), lease_id, value)).await?.body;
     let lock = lock.as_str();
     Ok(match written {
@@ -67,17 +67,23 @@ pub(crate) async fn history<R: Replicator>(request: ApiRequest<R>) -> Result<Res
         .text("as")
         .map(|name| holder_fields::holder_id(request.app.caller(), name))
         .transpose()?;
-    let is_wanted = |grant: &&PastGrant| {
-        holder.as_ref().is_none_or(|id| holder_fields::belongs_to(&grant.metadata, id))
-    };
     let limit = parameters.limit()?;
     let before = parameters.number("before", limits::TOKEN_MAX)?.map(Token);
-    let read = typed::history(lock.clone(), before, limit);
-    let (reply, staleness_ms) = request.app.read(read, parameters.stale()?).await?;
-    let page = &reply.body;
+
+    let query = typed::history(lock.clone(), before, limit);
+    let (response, staleness_ms) = request.app.read(query, parameters.stale()?).await?;
+    let page = &response.body;
+
+    // The holder filter applies after paging, so a page can be short although more pages follow.
+    let mut grants = Vec::new();
+    for grant in &page.grants {
+        if holder.as_ref().is_none_or(|holder| holder_fields::belongs_to(&grant.metadata, holder)) {
+            grants.push(translate::past_grant(grant));
+        }
+    }
     let body = wire::History {
         lock: lock.to_string(),
-        grants: page.grants.iter().filter(is_wanted).map(translate::past_grant).collect(),
+        grants,
         next: page.next.map(|token| token.0),
         note: NOTE.to_owned(),
     };
@@ -93,15 +99,16 @@ pub(crate) async fn find_grants<R: Replicator>(
     if parameters.text("prefix").is_some() || parameters.text("lock").is_some() {
         return recent(&request.app, &parameters).await;
     }
+
     let Some(token) = parameters.number("token", limits::TOKEN_MAX)? else {
         return Err(ApiError::bad_request(
             "specify a grant or locks: `/v1/history?token=`, `/v1/history?prefix=` or \
              `/v1/history/{name}`",
         ));
     };
-    let (reply, staleness_ms) =
+    let (response, staleness_ms) =
         request.app.read(typed::grant(Token(token)), parameters.stale()?).await?;
-    let Some(grant) = &reply.body else {
+    let Some(grant) = &response.body else {
         return Err(problems::TOKEN_UNKNOWN.error(format!(
             "the history has no grant with fencing token {token}; only recent grants are retained"
         )));
@@ -124,30 +131,43 @@ async fn recent<R: Replicator>(
             return Err(ApiError::bad_request("send exactly one of `token`, `prefix` and `lock`"));
         }
     };
+    // Unlike elsewhere, a request without `consistency` accepts a stale read.
     if !parameters.stale()? && parameters.text("consistency").is_some() {
         return Err(ApiError::bad_request(
             "this list is always a stale read; for a linearizable read, use `/v1/history/NAME`",
         ));
     }
     let after = parameters.number("after", u64::MAX)?.unwrap_or(0);
-    let only = match &scope {
+
+    let visible_prefixes = match &scope {
         HistoryScope::Prefix(prefix) => {
             app.service.visible_prefixes(app.caller(), prefix)?.unwrap_or_default()
         }
         HistoryScope::Lock(_) => Vec::new(),
     };
-    let (found, age) = app.service.recent_grants(app.caller(), scope, after).await?;
-    let (freezes, grants): (Vec<_>, Vec<_>) =
-        found.grants.iter().partition(|grant| grant.name.frozen().is_some());
-    let (exceptions, freezes): (Vec<_>, Vec<_>) =
-        freezes.into_iter().partition(|it| it.is_exception());
-    let to_wire = |grants: Vec<&PastGrant>| grants.into_iter().map(translate::past_grant).collect();
+    let (page, age) = app.service.recent_grants(app.caller(), scope, after).await?;
+
+    // The history stores freezes and their exceptions as grants of special lock names.
     let mut body = wire::RecentGrants::default();
-    (body.grants, body.freezes) = (to_wire(grants), to_wire(freezes));
-    for open in exceptions.into_iter().rev().map(translate::past_grant) {
-        body.except.entry(open.token.to_string()).or_default().push(open.lock);
+    let mut exceptions = Vec::new();
+    for grant in &page.grants {
+        let wire_grant = translate::past_grant(grant);
+        if grant.name.frozen().is_none() {
+            body.grants.push(wire_grant);
+        } else if grant.is_exception() {
+            exceptions.push(wire_grant);
+        } else {
+            body.freezes.push(wire_grant);
+        }
     }
-    body.complete_from = found.complete_from_wall_ms.map(rfc3339);
-    (body.more, body.next, body.only) = (found.has_more, found.next, only);
+    // An exception has the fencing token of its freeze.
+    for exception in exceptions.into_iter().rev() {
+        body.except.entry(exception.token.to_string()).or_default().push(exception.lock);
+    }
+
+    body.complete_from = page.complete_from_wall_ms.map(rfc3339);
+    body.more = page.has_more;
+    body.next = page.next;
+    body.only = visible_prefixes;
     Ok(json_response(&wire::Aged { body, staleness_ms: Some(translate::staleness(age)) }))
 }

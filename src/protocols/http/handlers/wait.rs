@@ -85,20 +85,20 @@ impl<R: Replicator> Wait<R, Box<Grant>> {
         let task_app = app.clone();
         Self::new(app, trackers, DedupKey::of(&acquire), async move {
             let context = AcquireContext::of(&acquire);
-            let reply = task_app.call_leader(typed::outcome(acquire)).await?;
-            acquire_result::granted(&task_app, reply, &context).await
+            let response = task_app.call_leader(typed::outcome(acquire)).await?;
+            acquire_result::granted(&task_app, response, &context).await
         })
     }
 }
 
 impl<R: Replicator> Wait<R, Vec<Grant>> {
-    pub(crate) fn many(app: &App<R>, many: Command) -> Self {
-        let trackers = trackers_for(&many);
+    pub(crate) fn many(app: &App<R>, acquire: Command) -> Self {
+        let trackers = trackers_for(&acquire);
         let task_app = app.clone();
-        Self::new(app, trackers, DedupKey::of(&many), async move {
-            let context = AcquireContext::of(&many);
-            let reply = task_app.call_leader(typed::outcome(many)).await?;
-            acquire_result::granted_many(&task_app, reply, &context).await
+        Self::new(app, trackers, DedupKey::of(&acquire), async move {
+            let context = AcquireContext::of(&acquire);
+            let response = task_app.call_leader(typed::outcome(acquire)).await?;
+            acquire_result::granted_many(&task_app, response, &context).await
         })
     }
 }
@@ -106,11 +106,16 @@ impl<R: Replicator> Wait<R, Vec<Grant>> {
 /// Creates a tracker for each lock that the command may wait for.
 fn trackers_for(command: &Command) -> Vec<PositionTracker> {
     let CommandInfo { lock, queueing, claims, .. } = CommandInfo::of(command);
-    let one = lock.cloned().zip(queueing.map(|it| it.lease_id));
-    let many = claims.iter().map(|claim| (claim.name.clone(), claim.lease_id));
-    let tracker =
-        |(name, lease_id)| PositionTracker { name, lease_id, snapshots: None, last_sent: None };
-    one.into_iter().chain(many).map(tracker).collect()
+    let mut trackers = Vec::new();
+    if let Some(lock) = lock
+        && let Some(queueing) = queueing
+    {
+        trackers.push(PositionTracker::new(lock.clone(), queueing.lease_id));
+    }
+    for claim in claims {
+        trackers.push(PositionTracker::new(claim.name.clone(), claim.lease_id));
+    }
+    trackers
 }
 
 impl<R: Replicator, T> Wait<R, T> {
@@ -125,7 +130,8 @@ impl<R: Replicator, T> Wait<R, T> {
     }
 
     /// Waits until the acquire completes, its position changes or a keep-alive is due.
-    pub(crate) async fn step(&mut self, ping_every: Duration) -> WaitStep<T> {
+    pub(crate) async fn step(&mut self, ping_interval: Duration) -> WaitStep<T> {
+        // An acquire that completes quickly never subscribes to queue positions.
         if !self.has_started {
             self.has_started = true;
             tokio::select! {
@@ -135,25 +141,30 @@ impl<R: Replicator, T> Wait<R, T> {
             }
             self.subscribe_to_positions();
         }
-        let ping = tokio::time::sleep(ping_every);
+
+        // The timer is outside the loop, so that snapshots without a change do not postpone it.
+        let ping = tokio::time::sleep(ping_interval);
         tokio::pin!(ping);
         loop {
             tokio::select! {
                 biased;
                 result = &mut self.result => return self.finish(result),
-                (at, snapshot) = next_snapshot(&mut self.trackers) => {
-                    let is_queued = |it: &PositionTracker| snapshot.position(it.lease_id).is_some();
-                    if !self.trackers.get(at).is_some_and(is_queued) {
-                        self.adopt_original_lease_ids();
-                    }
-                    let tracker = self.trackers.get_mut(at);
-                    if let Some(event) = tracker.and_then(|it| it.event(&self.app, &snapshot)) {
+                (index, snapshot) = next_snapshot(&mut self.trackers) => {
+                    if let Some(event) = self.on_snapshot(index, &snapshot) {
                         return WaitStep::Queued(Box::new(event));
                     }
                 }
                 () = &mut ping => return WaitStep::Ping,
             }
         }
+    }
+
+    /// Passes a queue snapshot to the tracker at `index`, and returns the event to send, if any.
+    fn on_snapshot(&mut self, index: usize, snapshot: &QueueSnapshot) -> Option<QueuedEvent> {
+        if snapshot.position(self.trackers[index].lease_id).is_none() {
+            self.adopt_original_lease_ids();
+        }
+        self.trackers[index].event(&self.app, snapshot)
     }
 
     fn finish(&self, result: AcquireResult<T>) -> WaitStep<T> {
@@ -167,8 +178,8 @@ impl<R: Replicator, T> Wait<R, T> {
     /// This runs again whenever a lease id is missing from a queue, because a follower may receive
     /// the retry before it has applied the original request.
     fn adopt_original_lease_ids(&mut self) {
-        let first = self.dedup_key.as_ref().map(|key| self.app.service.queued_leases(key));
-        for (name, lease_id) in first.into_iter().flatten() {
+        let Some(dedup_key) = &self.dedup_key else { return };
+        for (name, lease_id) in self.app.service.queued_leases(dedup_key) {
             if let Some(tracker) = self.trackers.iter_mut().find(|tracker| tracker.name == name) {
                 tracker.lease_id = lease_id;
             }
@@ -186,22 +197,29 @@ impl<R: Replicator, T> Wait<R, T> {
 }
 
 impl PositionTracker {
+    fn new(name: LockName, lease_id: LeaseId) -> Self {
+        Self { name, lease_id, snapshots: None, last_sent: None }
+    }
+
     /// Returns a `queued` event if the position or the freezes have changed since the last event.
     fn event<R: Replicator>(
         &mut self,
         app: &App<R>,
         snapshot: &QueueSnapshot,
     ) -> Option<QueuedEvent> {
+        // The request is missing if it is not queued yet on this node, or has left the queue.
         let position = snapshot.position(self.lease_id)?;
         let current = Some((position, snapshot.frozen_by.clone()));
         if self.last_sent == current {
             return None;
         }
         self.last_sent = current;
+
         let contention = contention::of_view(&snapshot.view);
-        let why = app.explain_locally(&contention, position.saturating_sub(1), snapshot.view.now);
-        let estimate_ms = why.estimate_ms;
-        let place = Place { lock: self.name.to_string(), position, estimate_ms, why };
+        let waiters_ahead = position.saturating_sub(1);
+        let explanation = app.explain_locally(&contention, waiters_ahead, snapshot.view.now);
+        let estimate_ms = explanation.estimate_ms;
+        let place = Place { lock: self.name.to_string(), position, estimate_ms, why: explanation };
         let lease_id = self.lease_id.to_string();
         let freezes = app.freezes_covering(&self.name, snapshot.view.now);
         Some(QueuedEvent { place, lease_id, freezes })
@@ -210,19 +228,18 @@ impl PositionTracker {
 
 /// Waits for the next snapshot of any of the queues, and returns it with the index of its tracker.
 async fn next_snapshot(trackers: &mut [PositionTracker]) -> (usize, Arc<QueueSnapshot>) {
-    let changes = trackers
-        .iter_mut()
-        .enumerate()
-        .filter_map(|(at, tracker)| {
-            let snapshots = tracker.snapshots.as_mut()?;
-            Some(Box::pin(async move {
-                match snapshots.changed().await {
-                    Ok(()) => (at, Arc::clone(&snapshots.borrow_and_update())),
-                    Err(_closed) => std::future::pending().await,
-                }
-            }))
-        })
-        .collect::<Vec<_>>();
+    let mut changes = Vec::new();
+    for (index, tracker) in trackers.iter_mut().enumerate() {
+        let Some(snapshots) = &mut tracker.snapshots else { continue };
+        changes.push(Box::pin(async move {
+            match snapshots.changed().await {
+                Ok(()) => (index, Arc::clone(&snapshots.borrow_and_update())),
+                Err(_closed) => std::future::pending().await,
+            }
+        }));
+    }
+
+    // `select_all` panics on an empty list.
     if changes.is_empty() {
         return std::future::pending().await;
     }
@@ -235,8 +252,9 @@ pub(crate) fn respond<R: Replicator, T: Send + 'static, B: Serialize + 'static>(
     granted: fn(&T, LeaseTime) -> B,
 ) -> Result<Response, ApiError> {
     let service = &wait.app.service;
-    let permits = service.stream_permit(wait.app.caller())?;
-    Ok(sse::respond(permits, Some(wait), move |wait| async move {
+    let permit = service.stream_permit(wait.app.caller())?;
+    Ok(sse::respond(permit, Some(wait), move |wait| async move {
+        // The state is `None` after the result has been sent, which closes the stream.
         let mut wait = wait?;
         Some(match wait.step(sse::PING_INTERVAL).await {
             WaitStep::Queued(event) => (sse::event("queued", None, &event), Some(wait)),

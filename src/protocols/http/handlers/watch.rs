@@ -19,6 +19,7 @@ use futures_util::FutureExt;
 use oarlock_client::stream::{End, Gap, Only, WatchEvent};
 use oarlock_client::wire::{BACKGROUND_KEY, HOLDER_KEY};
 use oarlock_core::event::{Event, EventKind, Notice, NoticeKind};
+use oarlock_core::outcome::Grant;
 use oarlock_service::gateway::reads::matches_any_prefix;
 use oarlock_service::gateway::recent_events::{
     Cursor, FoundEvents, Interest, InterestKind, UnreadEvents, watched_lock,
@@ -61,7 +62,7 @@ struct TimedEvent<'a> {
 }
 
 impl<'a> TimedEvent<'a> {
-    fn new(shown: &'a WatchEvent, event: &Event) -> Self {
+    fn new(wire_event: &'a WatchEvent, event: &Event) -> Self {
         let (metadata, ends_in_ms) = match &event.kind {
             EventKind::Granted { grant, .. } => (Some(&grant.metadata), None),
             EventKind::Queued { metadata, .. } | EventKind::Ended { metadata, .. } => {
@@ -73,10 +74,14 @@ impl<'a> TimedEvent<'a> {
             },
             _ => (None, None),
         };
-        let text = |key| translate::metadata_value(metadata?, key);
-        let holder = text(HOLDER_KEY);
-        let background = text(BACKGROUND_KEY).is_some();
-        Self { event: shown, at: rfc3339(event.wall_ms), holder, background, ends_in_ms }
+
+        let mut holder = None;
+        let mut background = false;
+        if let Some(metadata) = metadata {
+            holder = translate::metadata_value(metadata, HOLDER_KEY);
+            background = translate::metadata_value(metadata, BACKGROUND_KEY).is_some();
+        }
+        Self { event: wire_event, at: rfc3339(event.wall_ms), holder, background, ends_in_ms }
     }
 }
 
@@ -87,45 +92,58 @@ struct Watch<R: Replicator> {
     /// The watched prefixes. An event is sent if it matches any of them.
     prefixes: Vec<String>,
     cursor: Cursor,
-    ready: VecDeque<Bytes>,
+    /// Encoded frames that have not been sent yet.
+    frames: VecDeque<Bytes>,
     /// Fires when the next keep-alive comment is due.
     ping: Pin<Box<Sleep>>,
     /// Fires after [`CATCH_UP_TIMEOUT`]. Until then, a requested revision in the future may only
     /// mean that this node lags.
     catch_up_timer: Pin<Box<Sleep>>,
-    ended: StreamEnd,
+    stream_end: StreamEnd,
     is_finished: bool,
 }
 
 pub(crate) fn open<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
+    let app = &request.app;
     let parameters = request.query(&["prefix", "from_revision"])?;
     let prefix = parameters.prefix()?.to_owned();
-    let part = request.app.service.visible_prefixes(request.app.caller(), &prefix)?;
-    let next = request.app.service.recent().next_revision();
-    let from = match last_event_id(request.headers())? {
-        Some(last) => last.saturating_add(1),
-        None => parameters.number("from_revision", u64::MAX)?.unwrap_or(next),
+    let visible_prefixes = app.service.visible_prefixes(app.caller(), &prefix)?;
+    let next_revision = app.service.recent().next_revision();
+    let from_revision = match last_event_id(request.headers())? {
+        Some(last_revision) => last_revision.saturating_add(1),
+        None => parameters.number("from_revision", u64::MAX)?.unwrap_or(next_revision),
     };
-    let only = part.as_ref().map(|only| sse::event("only", None, &Only { only: only.clone() }));
-    let prefixes = part.unwrap_or(vec![prefix]);
-    let cursor = open_cursor(&request.app, &prefixes, from);
+
+    // A caller that may inspect only part of the prefix is first told which part it gets.
+    let mut frames = VecDeque::new();
+    if let Some(visible_prefixes) = &visible_prefixes {
+        frames.push_back(sse::event("only", None, &Only { only: visible_prefixes.clone() }));
+    }
+    frames.push_back(sse::progress_comment(from_revision));
+
+    let prefixes = visible_prefixes.unwrap_or(vec![prefix]);
+    let cursor = open_cursor(app, &prefixes, from_revision);
     let oldest = cursor.oldest_revision();
-    if from < oldest {
+    if from_revision < oldest {
         let error = problems::REVISION_GONE.error(format!(
             "the oldest revision on this node is {oldest}; read the current state of the locks, \
              then watch from that revision"
         ));
         return Err(error.with(|problem| problem.oldest_revision = Some(oldest)));
     }
-    let permits = request.app.service.stream_permit(request.app.caller())?;
-    let ended = sse::stream_end(&request.app);
-    let ready = only.into_iter().chain([sse::progress_comment(from)]).collect();
-    let ping = Box::pin(sleep(sse::PING_INTERVAL));
-    let app = request.app.clone();
-    let catch_up_timer = Box::pin(sleep(CATCH_UP_TIMEOUT));
-    let watch =
-        Watch { app, prefixes, cursor, ready, ping, catch_up_timer, ended, is_finished: false };
-    let mut response = sse::respond(permits, watch, Watch::next);
+
+    let permit = app.service.stream_permit(app.caller())?;
+    let watch = Watch {
+        app: app.clone(),
+        prefixes,
+        cursor,
+        frames,
+        ping: Box::pin(sleep(sse::PING_INTERVAL)),
+        catch_up_timer: Box::pin(sleep(CATCH_UP_TIMEOUT)),
+        stream_end: sse::stream_end(app),
+        is_finished: false,
+    };
+    let mut response = sse::respond(permit, watch, Watch::next);
     response.extensions_mut().insert(SlowReaderAllowed);
     Ok(response)
 }
@@ -146,29 +164,31 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
 impl<R: Replicator> Watch<R> {
     async fn next(mut self) -> Option<(Bytes, Self)> {
         loop {
-            if let Some(frame) = self.ready.pop_front() {
+            if let Some(frame) = self.frames.pop_front() {
                 return Some((frame, self));
             }
             if self.is_finished {
                 return None;
             }
+
             // Also checked here, because a watcher that lags always finds events and never reaches
             // `wait`.
-            if let Some(why) = self.ended.as_mut().now_or_never() {
-                self.end(why);
+            if let Some(reason) = self.stream_end.as_mut().now_or_never() {
+                self.end(reason);
                 continue;
             }
             // The same applies to the keep-alive.
             if self.ping.as_mut().now_or_never().is_some() {
                 self.ping = Box::pin(sleep(sse::PING_INTERVAL));
-                self.ready.push_back(sse::progress_comment(self.cursor.position()));
+                self.frames.push_back(sse::progress_comment(self.cursor.position()));
                 continue;
             }
+
             match self.cursor.read() {
                 FoundEvents::Events(unread) => self.enqueue(&unread),
                 FoundEvents::Gap { oldest } => {
                     let gap = Gap { oldest_revision: oldest };
-                    self.ready.push_back(sse::event("gap", None, &gap));
+                    self.frames.push_back(sse::event("gap", None, &gap));
                 }
                 FoundEvents::Nothing if self.is_from_another_cluster() => self.restart_at_oldest(),
                 FoundEvents::Nothing => self.wait().await,
@@ -178,10 +198,10 @@ impl<R: Replicator> Watch<R> {
 
     fn enqueue(&mut self, unread: &UnreadEvents) {
         for event in unread.events() {
-            if let Some(shown) = watch_event(event, &self.prefixes) {
-                let id = shown.revision.to_string();
-                let timed = TimedEvent::new(&shown, event);
-                self.ready.push_back(sse::event(&shown.kind, Some(&id), &timed));
+            if let Some(wire_event) = watch_event(event, &self.prefixes) {
+                let id = wire_event.revision.to_string();
+                let timed = TimedEvent::new(&wire_event, event);
+                self.frames.push_back(sse::event(&wire_event.kind, Some(&id), &timed));
             }
         }
     }
@@ -196,19 +216,19 @@ impl<R: Replicator> Watch<R> {
     fn restart_at_oldest(&mut self) {
         let oldest_revision = self.cursor.oldest_revision();
         self.cursor = open_cursor(&self.app, &self.prefixes, oldest_revision);
-        self.ready.push_back(sse::event("gap", None, &Gap { oldest_revision }));
+        self.frames.push_back(sse::event("gap", None, &Gap { oldest_revision }));
     }
 
-    fn end(&mut self, why: &str) {
+    fn end(&mut self, reason: &str) {
         self.is_finished = true;
-        self.ready.push_back(sse::event("end", None, &End { why: why.to_owned() }));
+        self.frames.push_back(sse::event("end", None, &End { why: reason.to_owned() }));
     }
 
     async fn wait(&mut self) {
         tokio::select! {
             biased;
             () = self.cursor.changed() => {}
-            why = &mut self.ended => self.end(why),
+            reason = &mut self.stream_end => self.end(reason),
             () = &mut self.ping => {}
             () = &mut self.catch_up_timer, if !self.catch_up_timer.is_elapsed() => {}
         }
@@ -218,8 +238,12 @@ impl<R: Replicator> Watch<R> {
 /// Converts an event to its wire form. Returns `None` if it does not refer to a watched lock. For a
 /// freeze, `lock` is the frozen name or prefix.
 fn watch_event(event: &Event, prefixes: &[String]) -> Option<WatchEvent> {
-    let name = watched_lock(&event.kind).filter(|name| matches_any_prefix(name, prefixes))?;
-    let frozen = name.frozen();
+    let name = watched_lock(&event.kind)?;
+    if !matches_any_prefix(name, prefixes) {
+        return None;
+    }
+
+    let is_freeze = name.frozen().is_some();
     let of_kind = |kind: &str| WatchEvent {
         kind: kind.to_owned(),
         lock: name.shown().to_owned(),
@@ -227,27 +251,14 @@ fn watch_event(event: &Event, prefixes: &[String]) -> Option<WatchEvent> {
         ..WatchEvent::default()
     };
     Some(match &event.kind {
-        EventKind::Granted { grant, .. } if frozen.is_some() => WatchEvent {
+        EventKind::Granted { grant, .. } if is_freeze => WatchEvent {
             token: Some(grant.token.0),
             owner: Some(translate::who(&grant.owner, &grant.metadata)),
             reason: translate::metadata_value(&grant.metadata, "reason"),
             ..of_kind("frozen")
         },
-        EventKind::Granted { grant, was_queued: queued, .. } => {
-            let overridden = translate::metadata_value(&grant.metadata, OVERRIDE);
-            let is_background =
-                *queued && translate::metadata_value(&grant.metadata, BACKGROUND_KEY).is_some();
-            let how =
-                overridden.as_ref().map(|_| "override").or(is_background.then_some("background"));
-            WatchEvent {
-                token: Some(grant.token.0),
-                owner: Some(translate::who(&grant.owner, &grant.metadata)),
-                mode: Some(translate::mode(grant.mode).0),
-                queued: Some(*queued),
-                how: how.map(str::to_owned),
-                reason: overridden,
-                ..of_kind("granted")
-            }
+        EventKind::Granted { grant, was_queued, .. } => {
+            granted_event(grant, *was_queued, of_kind("granted"))
         }
         EventKind::Queued { owner, metadata, queue_length, .. } => WatchEvent {
             owner: Some(translate::who(owner, metadata)),
@@ -255,22 +266,23 @@ fn watch_event(event: &Event, prefixes: &[String]) -> Option<WatchEvent> {
             ..of_kind("queued")
         },
         EventKind::Ended { ended, owner, metadata, held_ms, reason } => {
-            let how = labels::lease_end(ended.end_reason);
+            // A lease without a fencing token never held the lock.
+            let end_label = labels::lease_end(ended.end_reason);
             let kind = match ended.token {
-                Some(_) if frozen.is_some() => "thawed",
-                Some(_) => how,
+                Some(_) if is_freeze => "thawed",
+                Some(_) => end_label,
                 None => "left-queue",
             };
             WatchEvent {
                 token: ended.token.map(|token| token.0),
                 owner: Some(translate::who(owner, metadata)),
-                how: (kind != how).then(|| how.to_owned()),
+                how: (kind != end_label).then(|| end_label.to_owned()),
                 held_ms: ended.token.map(|_| *held_ms),
                 reason: reason.as_ref().map(ToString::to_string),
                 ..of_kind(kind)
             }
         }
-        EventKind::LeaseChanged { notice: Some(notice), .. } => noticed(notice, of_kind),
+        EventKind::LeaseChanged { notice: Some(notice), .. } => notice_event(notice, of_kind),
         EventKind::Reopened { .. } => of_kind("reopened"),
         EventKind::ValueChanged { token, .. } => {
             WatchEvent { token: token.map(|token| token.0), ..of_kind("value-changed") }
@@ -282,8 +294,30 @@ fn watch_event(event: &Event, prefixes: &[String]) -> Option<WatchEvent> {
     })
 }
 
+/// Adds the details of a lock's grant to `base`, which has the fields common to all events.
+fn granted_event(grant: &Grant, was_queued: bool, base: WatchEvent) -> WatchEvent {
+    let override_reason = translate::metadata_value(&grant.metadata, OVERRIDE);
+    let label = if override_reason.is_some() {
+        Some("override")
+    } else if was_queued && translate::metadata_value(&grant.metadata, BACKGROUND_KEY).is_some() {
+        Some("background")
+    } else {
+        None
+    };
+
+    WatchEvent {
+        token: Some(grant.token.0),
+        owner: Some(translate::who(&grant.owner, &grant.metadata)),
+        mode: Some(translate::mode(grant.mode).0),
+        queued: Some(was_queued),
+        how: label.map(str::to_owned),
+        reason: override_reason,
+        ..base
+    }
+}
+
 /// The event for a change of a lease whose grant continues.
-fn noticed(notice: &Notice, of_kind: impl Fn(&str) -> WatchEvent) -> WatchEvent {
+fn notice_event(notice: &Notice, of_kind: impl Fn(&str) -> WatchEvent) -> WatchEvent {
     let (kind, reason) = match notice.kind {
         NoticeKind::Edited { .. } => {
             ("changed", translate::metadata_value(&notice.metadata, "reason"))
