@@ -9,7 +9,7 @@ use oarlock_client::wire::Freeze;
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::LockName;
 use oarlock_core::named::HolderId;
-use oarlock_core::outcome::{Contention, EndReason, Holder, LeaseEnd, Rejection};
+use oarlock_core::outcome::{Contention, EndReason, LeaseEnd, Rejection};
 use oarlock_core::time::LeaseTime;
 use oarlock_service::replicator::Replicator;
 
@@ -71,7 +71,7 @@ impl<R: Replicator> App<R> {
     /// Returns the freezes that cover a lock, according to this node's state.
     pub(crate) fn freezes_covering(&self, lock: &LockName, now: LeaseTime) -> Vec<Freeze> {
         let (freezes, _) = self.service.coordination_of(self.caller(), lock);
-        freezes.iter().map(|it| translate::freeze(it, now)).collect()
+        freezes.iter().map(|freeze| translate::freeze(freeze, now)).collect()
     }
 
     /// Builds the explanation and adds either the freezes or, if there are none, an estimated wait.
@@ -83,27 +83,33 @@ impl<R: Replicator> App<R> {
         loss: Option<PastGrant>,
     ) -> Why {
         let context = self.contention_context(contention, now, loss);
-        let why = Why { ahead, ..contention::why_with(contention, now, &context) };
+        let explanation = Why { ahead, ..contention::why_with(contention, now, &context) };
         let freezes = self.freezes_covering(&contention.name, now);
         if !freezes.is_empty() {
-            return add_freezes(why, &freezes);
+            return add_freezes(explanation, &freezes);
         }
-        let position = why.ahead.saturating_add(1);
-        let first = contention.holders.first();
-        let busy = contention.holder_count > 0 || contention.queue_length > 0;
+
+        // There are no hold times to add up if nobody holds the lock or waits for it.
+        if contention.holder_count == 0 && contention.queue_length == 0 {
+            return explanation;
+        }
+
+        let position = ahead.saturating_add(1);
+        let first_holder = contention.holders.first();
         let typical_ms =
             |holder| self.service.hold_times.estimate_ms(&contention.name, holder, position, now);
-        let estimate = if context.is_reserved {
+        let estimate_ms = if context.is_reserved {
             // Typical hold times do not predict the length of a reservation. Use its deadline.
-            let left_ms = translate::remaining(first.and_then(|holder| holder.deadline), now);
-            left_ms.map(|ms| ms.saturating_add(typical_ms(None).unwrap_or(0)))
+            let deadline = first_holder.and_then(|holder| holder.deadline);
+            let reserved_ms = translate::remaining(deadline, now);
+            reserved_ms.map(|ms| ms.saturating_add(typical_ms(None).unwrap_or(0)))
         } else {
-            typical_ms(first)
+            typical_ms(first_holder)
         };
+
         // No request is granted before the lock-delay is over.
-        let closed_ms = why.reopens_in_ms.unwrap_or(0);
-        let estimate_ms = if busy { estimate.map(|ms| ms.max(closed_ms)) } else { None };
-        Why { estimate_ms, ..why }
+        let delay_ms = explanation.reopens_in_ms.unwrap_or(0);
+        Why { estimate_ms: estimate_ms.map(|ms| ms.max(delay_ms)), ..explanation }
     }
 
     /// Converts a rejection to an error. For a lease that an operator force-released, the error
@@ -124,14 +130,17 @@ impl<R: Replicator> App<R> {
         now: LeaseTime,
     ) -> ApiError {
         let grants = self.service.grants_before(holder, &contention.name).await;
-        let last = grants.iter().find(|grant| holder_fields::belongs_to(&grant.metadata, holder));
-        let error = ApiError::not_held(contention, last, now)
+        let last_grant =
+            grants.iter().find(|grant| holder_fields::belongs_to(&grant.metadata, holder));
+        let error = ApiError::not_held(contention, last_grant, now)
             .with_explanation(self.explain(contention, now).await);
-        let is_namesake = |it: &Holder| {
-            holder_fields::has_name_of(&it.metadata, holder)
-                && !holder_fields::belongs_to(&it.metadata, holder)
-        };
-        if contention.holders.iter().any(is_namesake) {
+
+        // Otherwise the error would seem to contradict itself, by showing this name as the holder.
+        let is_held_by_namesake = contention.holders.iter().any(|current| {
+            holder_fields::has_name_of(&current.metadata, holder)
+                && !holder_fields::belongs_to(&current.metadata, holder)
+        });
+        if is_held_by_namesake {
             return error.with_reason(
                 "the current holder has the same name but a different identity; use the access \
                  token that acquired the lock",
@@ -162,9 +171,16 @@ impl<R: Replicator> App<R> {
 /// Adds the freezes of a lock to an explanation. They are reported even while the lock is held,
 /// because they block all other clients. There is no wait estimate, because the owner of a freeze
 /// can lift it at any time.
-fn add_freezes(why: Why, freezes: &[Freeze]) -> Why {
+fn add_freezes(mut explanation: Why, freezes: &[Freeze]) -> Why {
     let frozen = format!("frozen: {}", contention::frozen(freezes));
-    let text = if why.cause == Cause::Free { frozen } else { format!("{frozen}; {}", why.text) };
-    let cause = if why.cause == Cause::Held { Cause::Held } else { Cause::LockDelay };
-    Why { cause, text, ..why }
+    explanation.text = match explanation.cause {
+        Cause::Free => frozen,
+        Cause::Held | Cause::Queue | Cause::LockDelay => format!("{frozen}; {}", explanation.text),
+    };
+
+    // `Cause` has no variant for a freeze.
+    if explanation.cause != Cause::Held {
+        explanation.cause = Cause::LockDelay;
+    }
+    explanation
 }

@@ -32,7 +32,7 @@ pub(crate) fn expect_nothing(bytes: &[u8]) -> Result<(), ApiError> {
 
 fn decode(bytes: &[u8]) -> Result<&str, ApiError> {
     text::decode(bytes)
-        .map_err(|why| ApiError::bad_request(format!("cannot read the request body: {why}")))
+        .map_err(|error| ApiError::bad_request(format!("cannot read the request body: {error}")))
 }
 
 /// Parses a body that must be a JSON object.
@@ -63,15 +63,17 @@ fn invalid_body(json: &str, error: &serde_json::Error) -> ApiError {
     if !error.is_data() {
         return ApiError::bad_request(format!("the request body is not valid JSON: {text}"));
     }
-    let why = text
-        .rsplit_once(" at line ")
-        .map_or(text.as_str(), |(why, _)| why)
+
+    // Drop the position, and replace the names of Rust types.
+    let (message, _position) = text.rsplit_once(" at line ").unwrap_or((&text, ""));
+    let message = message
         .replace("expected u64", "expected a whole number")
         .replace("expected u32", "expected a whole number below 2^32");
+
     // serde's "invalid type" and "invalid value" errors omit the field name. The others include it.
     let field = match numbers::field_at(json, error.line(), error.column()) {
-        Some(field) if why.starts_with("invalid ") => format!("`{field}`: "),
+        Some(field) if message.starts_with("invalid ") => format!("`{field}`: "),
         _ => String::new(),
     };
-    ApiError::bad_request(format!("invalid request body: {field}{why}"))
+    ApiError::bad_request(format!("invalid request body: {field}{message}"))
 }

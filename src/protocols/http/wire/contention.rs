@@ -3,7 +3,7 @@
 
 use oarlock_client::stream::{Cause, Why};
 use oarlock_client::wire::{self, Freeze};
-use oarlock_core::history::PastGrant;
+use oarlock_core::history::{PastEnd, PastGrant};
 use oarlock_core::ids::Reason;
 use oarlock_core::outcome::{Contention, EndReason, HOLDERS_SHOWN_MAX};
 use oarlock_core::query::LockView;
@@ -55,11 +55,14 @@ pub(crate) fn why_with(
     now: LeaseTime,
     context: &ContentionContext,
 ) -> Why {
-    let cause = match (contention.closed_until, contention.holder_count, contention.queue_length) {
-        (Some(_), _, _) => Cause::LockDelay,
-        (None, 0, 0) => Cause::Free,
-        (None, 0, _) => Cause::Queue,
-        (None, _, _) => Cause::Held,
+    let cause = if contention.closed_until.is_some() {
+        Cause::LockDelay
+    } else if contention.holder_count > 0 {
+        Cause::Held
+    } else if contention.queue_length > 0 {
+        Cause::Queue
+    } else {
+        Cause::Free
     };
     let text = match cause {
         Cause::Free => "free, no waiters".to_owned(),
@@ -67,10 +70,11 @@ pub(crate) fn why_with(
             escape_line(&describe_obstacles(contention, now, context))
         }
     };
+
     Why {
         cause,
         text,
-        holders: contention.holders.iter().map(|it| translate::holder(it, now)).collect(),
+        holders: contention.holders.iter().map(|holder| translate::holder(holder, now)).collect(),
         ahead: contention.queue_length,
         reopens_in_ms: remaining(contention.closed_until, now),
         estimate_ms: None,
@@ -79,17 +83,20 @@ pub(crate) fn why_with(
 
 /// Describes who froze a lock, since when and why, as a sentence fragment.
 pub(crate) fn frozen(freezes: &[Freeze]) -> String {
-    let one = |freeze: &Freeze| {
-        let end = freeze
-            .ends_in_ms
-            .map_or_else(|| "until lifted".to_owned(), |ms| format!("for {} more", span_ms(ms)));
-        let reason = freeze.reason.as_ref().map(|reason| format!(": \"{}\"", truncated(reason)));
-        let since = freeze.since.get(..16).unwrap_or(&freeze.since).replace('T', " ");
-        let reason = reason.unwrap_or_default();
-        let who = wire::who(&freeze.owner, &freeze.metadata);
-        format!("`{}` by {who} since {since} UTC, {end}{reason}", freeze.name)
+    let descriptions: Vec<String> = freezes.iter().map(describe_freeze).collect();
+    escape_line(&descriptions.join("; "))
+}
+
+fn describe_freeze(freeze: &Freeze) -> String {
+    let owner = wire::who(&freeze.owner, &freeze.metadata);
+    // Shorten the RFC 3339 timestamp to minutes: `2026-12-24 18:00`.
+    let since = freeze.since.get(..16).unwrap_or(&freeze.since).replace('T', " ");
+    let end = match freeze.ends_in_ms {
+        Some(ms) => format!("for {} more", span_ms(ms)),
+        None => "until lifted".to_owned(),
     };
-    escape_line(&freezes.iter().map(one).collect::<Vec<_>>().join("; "))
+    let reason = reason_suffix(freeze.reason.as_deref());
+    format!("`{}` by {owner} since {since} UTC, {end}{reason}", freeze.name)
 }
 
 /// Whether the operator gave a reason, i.e. it is not the placeholder [`UNSPECIFIED`].
@@ -103,66 +110,99 @@ fn describe_obstacles(
     now: LeaseTime,
     context: &ContentionContext,
 ) -> String {
-    let closed_ms = remaining(contention.closed_until, now);
-    let closed = closed_ms.map(|ms| describe_delay(context, ms));
-    // A lock in lock-delay is rarely held, so holders are mentioned only if there are any.
-    let is_held = contention.holder_count > 0;
-    let held = (is_held || closed.is_none())
-        .then(|| describe_holders(contention, now, context.is_reserved));
-    let waiting = match contention.queue_length {
-        0 if closed.is_some() => None,
-        0 => Some("no waiters".to_owned()),
-        1 => Some("1 waiter".to_owned()),
-        more => Some(format!("{more} waiters")),
-    };
-    let parts: Vec<String> = closed.into_iter().chain(held).chain(waiting).collect();
+    let mut parts = Vec::new();
+    let delay_ms = remaining(contention.closed_until, now);
+    if let Some(delay_ms) = delay_ms {
+        parts.push(describe_delay(context, delay_ms));
+    }
+
+    // During a lock-delay, holders and waiters are mentioned only if there are any.
+    let is_delayed = delay_ms.is_some();
+    if contention.holder_count > 0 || !is_delayed {
+        parts.push(describe_holders(contention, now, context.is_reserved));
+    }
+    match contention.queue_length {
+        0 if is_delayed => {}
+        0 => parts.push("no waiters".to_owned()),
+        1 => parts.push("1 waiter".to_owned()),
+        count => parts.push(format!("{count} waiters")),
+    }
     parts.join(", ")
 }
 
 /// Describes the lock-delay or minimum hold time that keeps a lock unavailable for `ms` more.
 fn describe_delay(context: &ContentionContext, ms: u64) -> String {
-    let left = span_ms(ms);
-    let loss = context.loss.as_ref().and_then(|it| Some((it, it.end.as_ref()?)));
-    let cause = match loss {
-        None if context.has_minimum => return format!("in its minimum hold time for {left} more"),
-        None if context.has_delay => return format!("in lock-delay for {left} more"),
-        None => return format!("in a lock-delay or minimum hold time for {left} more"),
-        Some((_, end)) if end.end_reason == EndReason::Forced => {
-            let reason = end.reason.as_ref().filter(|reason| is_specified(reason));
-            reason.map_or_else(|| "force-released".to_owned(), |it| format!("force-released: {it}"))
-        }
-        Some((grant, _)) => {
-            let who = translate::who(&grant.owner, &grant.metadata);
-            let is_max_hold = grant.reached_max_hold();
-            let how = if is_max_hold { "reached its maximum hold time" } else { "expired" };
-            format!("its last holder, {who}, {how}")
-        }
+    let remaining = span_ms(ms);
+    if let Some(grant) = &context.loss
+        && let Some(end) = &grant.end
+    {
+        return format!("in lock-delay for {remaining} more ({})", describe_loss(grant, end));
+    }
+
+    // Below feature level 7, the lock does not record a lock-delay, so the cause may be unknown.
+    let state = if context.has_minimum {
+        "its minimum hold time"
+    } else if context.has_delay {
+        "lock-delay"
+    } else {
+        "a lock-delay or minimum hold time"
     };
-    format!("in lock-delay for {left} more ({cause})")
+    format!("in {state} for {remaining} more")
 }
 
+/// Describes how the last holder lost a lock that is now in lock-delay.
+fn describe_loss(grant: &PastGrant, end: &PastEnd) -> String {
+    if end.end_reason == EndReason::Forced {
+        return match &end.reason {
+            Some(reason) if is_specified(reason) => format!("force-released: {reason}"),
+            Some(_) | None => "force-released".to_owned(),
+        };
+    }
+
+    let owner = translate::who(&grant.owner, &grant.metadata);
+    let cause = if grant.reached_max_hold() { "reached its maximum hold time" } else { "expired" };
+    format!("its last holder, {owner}, {cause}")
+}
+
+/// Describes the first holder of a lock, and counts the others.
 fn describe_holders(contention: &Contention, now: LeaseTime, is_reserved: bool) -> String {
-    let Some(first) = contention.holders.first() else { return "no holder".to_owned() };
-    let unless = if is_reserved { "" } else { " unless renewed" };
-    let left = remaining(first.deadline, now)
-        .map_or_else(|| "without expiry".to_owned(), |ms| format!("{} left{unless}", span_ms(ms)));
-    let others = match contention.holder_count.saturating_sub(1) {
-        0 => String::new(),
-        more => format!(" and {more} more"),
-    };
-    let renewed = if first.renewed_at > first.granted_at {
-        format!("renewed {} ago, ", span_ms(now.ms_since(first.renewed_at)))
+    let Some(holder) = contention.holders.first() else { return "no holder".to_owned() };
+    let owner = translate::who(&holder.owner, &holder.metadata);
+
+    let renewal = if holder.renewed_at > holder.granted_at {
+        format!("renewed {} ago, ", span_ms(now.ms_since(holder.renewed_at)))
     } else {
         String::new()
     };
-    let text = |key| translate::metadata_value(&first.metadata, key).map(|text| truncated(&text));
-    let reason = text("reason").map(|reason| format!(": \"{reason}\"")).unwrap_or_default();
-    let who = translate::who(&first.owner, &first.metadata);
+    let expiry = match remaining(holder.deadline, now) {
+        Some(ms) if is_reserved => format!("{} left", span_ms(ms)),
+        Some(ms) => format!("{} left unless renewed", span_ms(ms)),
+        None => "without expiry".to_owned(),
+    };
+    let others = match contention.holder_count.saturating_sub(1) {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+
+    let reason = reason_suffix(translate::metadata_value(&holder.metadata, "reason").as_deref());
+    let link = translate::metadata_value(&holder.metadata, "job")
+        .or_else(|| translate::metadata_value(&holder.metadata, "url"));
     // Omit the job link if the owner already contains it.
-    let link = text("job").or_else(|| text("url")).filter(|job| !who.contains(job.as_str()));
-    let job = link.map(|job| format!(" {job}")).unwrap_or_default();
-    let token = first.token.0;
-    format!("held by {who} (token {token}, {renewed}{left}){others}{reason}{job}")
+    let job = match link.as_deref().map(truncated) {
+        Some(link) if !owner.contains(&link) => format!(" {link}"),
+        Some(_) | None => String::new(),
+    };
+
+    let token = holder.token.0;
+    format!("held by {owner} (token {token}, {renewal}{expiry}){others}{reason}{job}")
+}
+
+/// Quotes a client's reason, if there is one, for the end of a description.
+fn reason_suffix(reason: Option<&str>) -> String {
+    match reason {
+        Some(reason) => format!(": \"{}\"", truncated(reason)),
+        None => String::new(),
+    }
 }
 
 fn truncated(text: &str) -> String {

@@ -33,8 +33,8 @@ pub(crate) struct ApiError(Box<ErrorParts>);
 #[derive(Debug)]
 struct ErrorParts {
     problem: ProblemBody,
-    retry_after: bool,
-    closes: bool,
+    sends_retry_after: bool,
+    closes_connection: bool,
 }
 
 /// The `application/problem+json` body of an HTTP API error: the common fields, and the extensions
@@ -71,8 +71,8 @@ impl ProblemKind {
         }
         ApiError(Box::new(ErrorParts {
             problem: body,
-            retry_after: self.is_temporary(),
-            closes: false,
+            sends_retry_after: self.is_temporary(),
+            closes_connection: false,
         }))
     }
 }
@@ -86,9 +86,9 @@ impl ApiError {
         problems::NOT_FOUND.error("no such path; `GET /` lists all paths")
     }
 
-    /// Creates the error for an exhausted limit. `what` is the limited resource, in the plural.
-    pub(crate) fn full(kind: ProblemKind, what: &str, limit: u64) -> Self {
-        let detail = format!("the limit of {limit} {what} has been reached; retry later");
+    /// Creates the error for an exhausted limit. `resource` is a plural noun.
+    pub(crate) fn full(kind: ProblemKind, resource: &str, limit: u64) -> Self {
+        let detail = format!("the limit of {limit} {resource} has been reached; retry later");
         kind.error(detail).with(|problem| problem.limit = Some(limit))
     }
 
@@ -114,12 +114,12 @@ impl ApiError {
     }
 
     /// Replaces the `why` explanation with a more detailed one, also where `detail` quotes it.
-    pub(crate) fn with_explanation(self, why: Why) -> Self {
+    pub(crate) fn with_explanation(self, explanation: Why) -> Self {
         self.with(|problem| {
-            if let Some(before) = &problem.why {
-                problem.detail = problem.detail.replacen(&before.text, &why.text, 1);
+            if let Some(previous) = &problem.why {
+                problem.detail = problem.detail.replacen(&previous.text, &explanation.text, 1);
             }
-            problem.why = Some(Box::new(why));
+            problem.why = Some(Box::new(explanation));
         })
     }
 
@@ -180,7 +180,7 @@ impl ApiError {
 
     /// Closes the connection after this response, without reading the remaining input.
     pub(crate) fn and_close(mut self) -> Self {
-        self.0.closes = true;
+        self.0.closes_connection = true;
         self
     }
 
@@ -225,20 +225,23 @@ impl From<ServiceError> for ApiError {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let ErrorParts { problem, retry_after, closes } = *self.0;
+        let ErrorParts { problem, sends_retry_after, closes_connection } = *self.0;
         let status = StatusCode::from_u16(problem.problem.status)
             .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let mut response = typed_response(status, "application/problem+json", encode(&problem));
+
         let headers = response.headers_mut();
-        if retry_after {
+        if sends_retry_after {
             headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
         }
         if status == StatusCode::UNAUTHORIZED {
             headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
-        if closes {
+        if closes_connection {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
+
+        // `add_feature_level` completes the document, because the service is not available here.
         if problem.needs_feature_level() {
             response.extensions_mut().insert(problem);
         }

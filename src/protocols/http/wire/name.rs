@@ -20,7 +20,7 @@ pub(crate) fn checked(name: &str) -> Result<LockName, ApiError> {
 /// Rejects a name that users could confuse with another one, e.g. because of an invisible
 /// character. This applies to new acquires and freezes only, so existing locks stay usable.
 pub(crate) fn check_new(name: &str) -> Result<(), ApiError> {
-    name_validation::check(name).map_err(|why| bad_name(&ValidationError(why)))
+    name_validation::check(name).map_err(|reason| bad_name(&ValidationError(reason)))
 }
 
 fn bad_name(invalid: &ValidationError) -> ApiError {
@@ -35,8 +35,8 @@ pub(crate) fn session_id(text: &str) -> Result<SessionId, ApiError> {
     text.parse().map_err(|_| not_an_id("session"))
 }
 
-fn not_an_id(of: &str) -> ApiError {
-    ApiError::bad_request(format!("a {of} ID must be 32 lowercase hexadecimal digits"))
+fn not_an_id(kind: &str) -> ApiError {
+    ApiError::bad_request(format!("a {kind} ID must be 32 lowercase hexadecimal digits"))
 }
 
 /// Parses a request id, which must be a UUID. All common spellings yield the same id, including the

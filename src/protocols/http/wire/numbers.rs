@@ -13,22 +13,35 @@ pub(crate) fn to_integer(literal: &str) -> Option<String> {
     let unsigned = literal.strip_prefix('-').unwrap_or(literal);
     let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
     let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, "0"));
-    let power = exponent.strip_prefix(['+', '-']).unwrap_or(exponent);
-    let is_number = [integer, fraction, power].into_iter().all(is_digits);
-    if !is_number || (integer.len() > 1 && integer.starts_with('0')) {
+    let exponent_digits = exponent.strip_prefix(['+', '-']).unwrap_or(exponent);
+
+    // JSON requires digits in each part, and forbids a leading zero.
+    let has_digits = [integer, fraction, exponent_digits].into_iter().all(is_digits);
+    let has_leading_zero = integer.len() > 1 && integer.starts_with('0');
+    if !has_digits || has_leading_zero {
         return None;
     }
-    let padded = format!("{integer}{fraction}");
-    let digits = padded.trim_end_matches('0');
+
+    // Zero is an integer with any exponent, even one that overflows below.
+    let all_digits = format!("{integer}{fraction}");
+    let digits = all_digits.trim_end_matches('0');
     if digits.is_empty() {
         return Some("0".to_owned());
     }
-    let point = i64::try_from(integer.len()).ok()?.checked_add(exponent.parse::<i64>().ok()?)?;
-    let zeros = usize::try_from(point).ok()?.checked_sub(digits.len())?;
+
+    // The exponent moves the decimal point. If the point ends up before the last nonzero digit, the
+    // number has a fractional part. Otherwise zeros fill the gap up to the point.
+    let exponent = exponent.parse::<i64>().ok()?;
+    let point_position = i64::try_from(integer.len()).ok()?.checked_add(exponent)?;
+    let zero_count = usize::try_from(point_position).ok()?.checked_sub(digits.len())?;
+
+    // Check the length first, so that a large exponent cannot cause a large allocation.
     let digits = digits.trim_start_matches('0');
+    if digits.len().checked_add(zero_count)? > DIGITS_MAX {
+        return None;
+    }
     let sign = if literal.starts_with('-') { "-" } else { "" };
-    let fits = digits.len().checked_add(zeros)? <= DIGITS_MAX;
-    fits.then(|| format!("{sign}{digits}{}", "0".repeat(zeros)))
+    Some(format!("{sign}{digits}{}", "0".repeat(zero_count)))
 }
 
 fn is_digits(text: &str) -> bool {
@@ -38,29 +51,40 @@ fn is_digits(text: &str) -> bool {
 /// Rewrites all integers in a JSON document in plain form. Returns `None` if nothing had to change.
 pub(crate) fn normalize_integers(json: &str) -> Option<String> {
     let mut rewritten = String::new();
-    let mut copied = 0;
+    let mut copied_until = 0;
     for token in Tokens::of(json) {
-        if let Token::Number(at, literal) = token
+        if let Token::Number(offset, literal) = token
             && literal.contains(['.', 'e', 'E'])
             && let Some(digits) = to_integer(literal)
         {
-            rewritten.push_str(json.get(copied..at)?);
+            rewritten.push_str(json.get(copied_until..offset)?);
             rewritten.push_str(&digits);
-            copied = at + literal.len();
+            copied_until = offset + literal.len();
         }
     }
-    (copied > 0).then(|| rewritten + json.get(copied..).unwrap_or_default())
+    if copied_until == 0 {
+        return None;
+    }
+
+    rewritten.push_str(json.get(copied_until..).unwrap_or_default());
+    Some(rewritten)
 }
 
 /// Returns the name of the field whose value is at this line and column, both counted from 1.
 pub(crate) fn field_at(json: &str, line: usize, column: usize) -> Option<&str> {
-    let before = json.split_inclusive('\n').take(line.saturating_sub(1)).map(str::len);
-    let end = before.sum::<usize>().saturating_add(column);
-    let keys = Tokens::of(json).filter_map(|token| match token {
-        Token::Key(at, name) => Some((at, name)),
-        Token::Number(..) => None,
-    });
-    keys.take_while(|(at, name)| at + name.len() < end).last().map(|(_, name)| name)
+    let earlier_lines = json.split_inclusive('\n').take(line.saturating_sub(1));
+    let value_offset = earlier_lines.map(str::len).sum::<usize>().saturating_add(column);
+
+    // The field is the last key that ends before the value.
+    let mut field = None;
+    for token in Tokens::of(json) {
+        let Token::Key(offset, name) = token else { continue };
+        if offset + name.len() >= value_offset {
+            break;
+        }
+        field = Some(name);
+    }
+    field
 }
 
 /// An object key or a number literal in a JSON document, with its byte offset.
@@ -74,19 +98,19 @@ enum Token<'a> {
 /// Scans a JSON document for keys and numbers. It does not validate the syntax; serde does that.
 struct Tokens<'a> {
     json: &'a str,
-    at: usize,
+    offset: usize,
 }
 
 impl<'a> Tokens<'a> {
     fn of(json: &'a str) -> Self {
-        Self { json, at: 0 }
+        Self { json, offset: 0 }
     }
 
     /// Consumes and returns the input from `begin` up to the first byte for which `ends` is true.
     fn take(&mut self, begin: usize, mut ends: impl FnMut(u8) -> bool) -> &'a str {
         let rest = self.json.get(begin..).unwrap_or_default();
         let length = rest.bytes().position(&mut ends).unwrap_or(rest.len());
-        self.at = begin + length;
+        self.offset = begin + length;
         rest.get(..length).unwrap_or_default()
     }
 }
@@ -96,21 +120,26 @@ impl<'a> Iterator for Tokens<'a> {
 
     fn next(&mut self) -> Option<Token<'a>> {
         loop {
-            self.take(self.at, |byte| matches!(byte, b'"' | b'-' | b'0'..=b'9'));
-            let begin = self.at;
+            // Skip to the next string or number. There is none at the end of the document.
+            self.take(self.offset, |byte| matches!(byte, b'"' | b'-' | b'0'..=b'9'));
+            let begin = self.offset;
             if *self.json.as_bytes().get(begin)? != b'"' {
-                let is_other =
+                let ends_number =
                     |byte| !matches!(byte, b'0'..=b'9' | b'+' | b'-' | b'.' | b'e' | b'E');
-                return Some(Token::Number(begin, self.take(begin, is_other)));
+                return Some(Token::Number(begin, self.take(begin, ends_number)));
             }
+
+            // Consume the whole string, so that digits in it are not taken for numbers.
             let mut is_escaped = false;
             let text = self.take(begin + 1, |byte| {
                 let ends = byte == b'"' && !is_escaped;
                 is_escaped = byte == b'\\' && !is_escaped;
                 ends
             });
-            self.at += 1;
-            let rest = self.json.get(self.at..).unwrap_or_default();
+            self.offset += 1;
+
+            // A string is a key only if a colon follows its closing quote.
+            let rest = self.json.get(self.offset..).unwrap_or_default();
             if rest.trim_start().starts_with(':') {
                 return Some(Token::Key(begin + 1, text));
             }

@@ -24,14 +24,16 @@ impl Parameters {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
             let key = decode(key)?;
             let value = decode(value)?;
+
             if !allowed.contains(&key.as_str()) {
-                let known = if allowed.is_empty() { "none".to_owned() } else { allowed.join(", ") };
+                let supported =
+                    if allowed.is_empty() { "none".to_owned() } else { allowed.join(", ") };
                 return Err(ApiError::bad_request(format!(
-                    "unknown query parameter `{}`; supported parameters: {known}",
+                    "unknown query parameter `{}`; supported parameters: {supported}",
                     key.escape_debug()
                 )));
             }
-            if pairs.iter().any(|(known, _)| *known == key) {
+            if pairs.iter().any(|(name, _)| *name == key) {
                 return Err(ApiError::bad_request(format!(
                     "duplicate query parameter `{key}`; send it once"
                 )));
@@ -42,16 +44,19 @@ impl Parameters {
     }
 
     pub(crate) fn text(&self, key: &str) -> Option<&str> {
-        self.0.iter().find(|(known, _)| known == key).map(|(_, value)| value.as_str())
+        self.0.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str())
     }
 
     /// Parses an integer parameter of at most `max`.
     pub(crate) fn number(&self, key: &str, max: u64) -> Result<Option<u64>, ApiError> {
         let Some(text) = self.text(key) else { return Ok(None) };
         let number = text.parse().ok().or_else(|| numbers::to_integer(text)?.parse::<u64>().ok());
-        number.filter(|number| *number <= max).map(Some).ok_or_else(|| {
-            ApiError::bad_request(format!("`{key}` must be an integer from 0 to {max}"))
-        })
+        match number {
+            Some(number) if number <= max => Ok(Some(number)),
+            Some(_) | None => {
+                Err(ApiError::bad_request(format!("`{key}` must be an integer from 0 to {max}")))
+            }
+        }
     }
 
     /// Returns the page size from `limit`, or the default.

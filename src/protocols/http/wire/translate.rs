@@ -40,9 +40,9 @@ pub(crate) fn named_lease(grant: &Grant, now: LeaseTime) -> WithHolder<wire::Lea
 }
 
 pub(crate) fn metadata(metadata: &Metadata) -> wire::Metadata {
-    let mut shown = wire::Metadata::from(metadata.clone());
-    shown.remove(IDENTITY_KEY);
-    shown
+    let mut entries = wire::Metadata::from(metadata.clone());
+    entries.remove(IDENTITY_KEY);
+    entries
 }
 
 /// The run of a tick as clients see it.
@@ -52,13 +52,13 @@ pub(crate) fn tick(run: &TickRun) -> wire::Tick {
     tick.token = run.token.0;
     tick.started = rfc3339(run.started_wall_ms);
     tick.running = run.end_reason.is_none();
-    tick.how = run.end_reason.map(|how| labels::lease_end(how).to_owned());
+    tick.how = run.end_reason.map(|end_reason| labels::lease_end(end_reason).to_owned());
     tick
 }
 
 /// Formats a holder or waiter for display: its owner, and its holder name if it has one.
-pub(crate) fn who(owner: &Owner, texts: &Metadata) -> String {
-    wire::who(owner.as_str(), &metadata(texts)).into_owned()
+pub(crate) fn who(owner: &Owner, lease_metadata: &Metadata) -> String {
+    wire::who(owner.as_str(), &metadata(lease_metadata)).into_owned()
 }
 
 /// Returns the wire mode and, in the `permits` mode, the number of permits and their limit.
@@ -133,25 +133,29 @@ pub(crate) fn waiter(waiter: &WaiterView) -> wire::Waiter {
 pub(crate) fn lock(view: &LockView, now: LeaseTime) -> wire::Lock {
     // `waiting_ms` was measured at the last log entry. A cluster without deadlines appends no
     // entries, so add the time since then.
-    let until_now = |it: &WaiterView| wire::Waiter {
-        waiting_ms: it.waiting_ms.saturating_add(now.ms_since(view.now)),
-        ..waiter(it)
-    };
+    let mut waiters: Vec<_> = view.waiters.iter().map(waiter).collect();
+    for waiter in &mut waiters {
+        waiter.waiting_ms = waiter.waiting_ms.saturating_add(now.ms_since(view.now));
+    }
+
+    // A value is current while the grant that wrote it still holds the lock.
+    let value = view.value.as_deref().map(|info| {
+        let is_current = view.holders.iter().any(|holder| holder.token == info.token);
+        value(view.name.as_str(), info, is_current)
+    });
+
     wire::Lock {
         lock: view.name.to_string(),
         held: view.holder_count > 0,
-        holders: view.holders.iter().map(|it| holder(it, now)).collect(),
+        holders: view.holders.iter().map(|entry| holder(entry, now)).collect(),
         holder_count: view.holder_count,
-        waiters: view.waiters.iter().map(until_now).collect(),
+        waiters,
         queue_length: view.queue_length,
         last_token: view.last_token.map(|token| token.0),
         token_ceiling: view.token_ceiling.0,
         revision: view.revision.map(|revision| revision.0),
         why: None,
-        value: view.value.as_deref().map(|info| {
-            let writer = |holder: &Holder| holder.token == info.token;
-            value(view.name.as_str(), info, view.holders.iter().any(writer))
-        }),
+        value,
         staleness_ms: None,
     }
 }
@@ -197,7 +201,7 @@ pub(crate) fn cluster(state: &NodeState) -> wire::Cluster {
     }
 }
 
-pub(crate) fn value(lock: &str, info: &ValueInfo, current: bool) -> wire::Value {
+pub(crate) fn value(lock: &str, info: &ValueInfo, is_current: bool) -> wire::Value {
     wire::Value {
         lock: lock.to_owned(),
         value: info.value.as_str().to_owned(),
@@ -205,7 +209,7 @@ pub(crate) fn value(lock: &str, info: &ValueInfo, current: bool) -> wire::Value 
         owner: info.owner.to_string(),
         written: rfc3339(info.written_wall_ms),
         revision: info.revision.0,
-        current,
+        current: is_current,
     }
 }
 
@@ -230,5 +234,5 @@ pub(crate) fn past_grant(grant: &PastGrant) -> wire::PastGrant {
 }
 
 pub(crate) fn remaining(deadline: Option<LeaseTime>, now: LeaseTime) -> Option<u64> {
-    deadline.map(|at| at.ms_since(now))
+    deadline.map(|deadline| deadline.ms_since(now))
 }

@@ -3,7 +3,7 @@
 
 use oarlock_client::wire;
 use oarlock_core::command::Mode;
-use oarlock_core::history::PastGrant;
+use oarlock_core::history::{PastEnd, PastGrant};
 use oarlock_core::ids::LockName;
 use oarlock_core::limits;
 use oarlock_core::outcome::{
@@ -25,7 +25,7 @@ use crate::http::wire::{contention, translate};
 
 impl ApiError {
     pub(in crate::http) fn from_rejection(rejection: &Rejection, now: LeaseTime) -> Self {
-        let full = |kind, what, limit: &u64| Self::full(kind, what, *limit);
+        let full = |kind, resource, limit: &u64| Self::full(kind, resource, *limit);
         match rejection {
             Rejection::LockHeld(contention) => Self::lock_held(contention, now),
             Rejection::QueueFull { limit } => full(QUEUE_FULL, "waiters for this lock", limit),
@@ -96,7 +96,7 @@ impl ApiError {
     }
 
     pub(in crate::http) fn lease_gone(ended: &LeaseEnd) -> Self {
-        let (how, why) = labels::lease_end_with_sentence(ended.end_reason);
+        let (end_label, sentence) = labels::lease_end_with_sentence(ended.end_reason);
         let name = &ended.name;
         let error = if ended.is_removed_waiter() {
             // Not `lease-gone`, after which released clients join the queue again.
@@ -106,19 +106,20 @@ impl ApiError {
         } else {
             let kind =
                 if ended.end_reason == EndReason::Superseded { SUPERSEDED } else { LEASE_GONE };
-            kind.error(format!("the lease on `{name}` ended: {why}"))
+            kind.error(format!("the lease on `{name}` ended: {sentence}"))
         };
+
         error.with(|problem| {
             problem.lock = Some(ended.name.to_string());
-            problem.how = Some(how.to_owned());
+            problem.how = Some(end_label.to_owned());
             problem.token = ended.token.map(|token| token.0);
         })
     }
 
-    pub(in crate::http) fn session_gone(how: EndReason) -> Self {
-        let how = labels::lease_end(how);
-        let detail = format!("the session and its leases ended ({how}); open a new session");
-        SESSION_GONE.error(detail).with(|problem| problem.how = Some(how.to_owned()))
+    pub(in crate::http) fn session_gone(end_reason: EndReason) -> Self {
+        let end_label = labels::lease_end(end_reason);
+        let detail = format!("the session and its leases ended ({end_label}); open a new session");
+        SESSION_GONE.error(detail).with(|problem| problem.how = Some(end_label.to_owned()))
     }
 
     pub(in crate::http) fn lease_unknown() -> Self {
@@ -148,34 +149,32 @@ impl ApiError {
         )
     }
 
-    /// The error for a named holder that does not hold a lock. `last` is the holder's last grant of
-    /// the lock, if the history still has it.
+    /// The error for a named holder that does not hold a lock. `last_grant` is the holder's last
+    /// grant of the lock, if the history still has it.
     pub(in crate::http) fn not_held(
         contention: &Contention,
-        last: Option<&PastGrant>,
+        last_grant: Option<&PastGrant>,
         now: LeaseTime,
     ) -> Self {
-        let ended = last.and_then(|grant| Some((grant, grant.end.as_ref()?)));
-        let before = ended.map(|(grant, end)| {
-            let token = grant.token.0;
-            let how = if end.end_reason == EndReason::Expired {
-                contention::expiry(grant)
-            } else {
-                labels::lease_end_with_sentence(end.end_reason).1
-            };
-            let given = end.reason.as_ref().filter(|reason| contention::is_specified(reason));
-            let reason = given.map(|reason| format!(": \"{reason}\"")).unwrap_or_default();
-            format!(" anymore (the grant with fencing token {token} ended: {how}{reason})")
-        });
+        let mut loss = String::new();
+        let mut token = None;
+        let mut end_label = None;
+        if let Some(grant) = last_grant
+            && let Some(end) = &grant.end
+        {
+            loss = format!(" anymore ({})", describe_end(grant, end));
+            token = Some(grant.token.0);
+            end_label = Some(labels::lease_end(end.end_reason).to_owned());
+        }
+
         let detail = format!(
-            "this named holder does not hold `{}`{}; now: {}",
+            "this named holder does not hold `{}`{loss}; now: {}",
             contention.name,
-            before.unwrap_or_default(),
             contention::why(contention, now).text,
         );
         NOT_HELD.error(detail).with_contention(contention, now).with(|problem| {
-            problem.token = ended.map(|(grant, _)| grant.token.0);
-            problem.how = ended.map(|(_, end)| labels::lease_end(end.end_reason).to_owned());
+            problem.token = token;
+            problem.how = end_label;
         })
     }
 
@@ -183,12 +182,13 @@ impl ApiError {
         let wire::Tick { owner, started, .. } = translate::tick(run);
         let state = match run.end_reason {
             None => "is still running".to_owned(),
-            Some(how) if run.has_failed() => format!(
+            Some(end_reason) if run.has_failed() => format!(
                 "did not release the lock ({}); to rerun the job, acquire the lock without `once`",
-                labels::lease_end(how)
+                labels::lease_end(end_reason)
             ),
             Some(_) => "has finished".to_owned(),
         };
+
         let kind = if run.has_failed() { TICK_FAILED } else { TICK_DONE };
         let detail = format!("{owner} started this tick of `{name}` at {started} and {state}");
         kind.error(detail).with(|problem| problem.lock = Some(name.to_string())).with_tick(run)
@@ -253,12 +253,15 @@ impl ApiError {
         contention: Option<&Contention>,
         now: LeaseTime,
     ) -> Self {
-        let who = contention.map(|contention| contention::why(contention, now).text);
+        let obstacles = match contention {
+            Some(contention) => format!(": {}", contention::why(contention, now).text),
+            None => String::new(),
+        };
         let detail = format!(
-            "timed out waiting for the lock `{}`{}; to wait again, use a new request ID",
+            "timed out waiting for the lock `{}`{obstacles}; to wait again, use a new request ID",
             ended.name,
-            who.map(|who| format!(": {who}")).unwrap_or_default(),
         );
+
         let error = WAIT_TIMEOUT.error(detail).with(|problem| {
             problem.how = Some(labels::lease_end(EndReason::WaitTimeout).to_owned());
             problem.lock = Some(ended.name.to_string());
@@ -270,11 +273,15 @@ impl ApiError {
     }
 
     fn frozen(frozen: &FrozenLock, now: LeaseTime) -> Self {
-        let freezes: Vec<_> = frozen.freezes.iter().map(|it| translate::freeze(it, now)).collect();
-        let holder = frozen.lock.holders.first();
-        let held = holder
-            .map(|it| format!("; still held by {}", translate::who(&it.owner, &it.metadata)))
-            .unwrap_or_default();
+        let freezes: Vec<_> =
+            frozen.freezes.iter().map(|freeze| translate::freeze(freeze, now)).collect();
+        let held = match frozen.lock.holders.first() {
+            Some(holder) => {
+                format!("; still held by {}", translate::who(&holder.owner, &holder.metadata))
+            }
+            None => String::new(),
+        };
+
         let detail = format!(
             "the lock `{}` is frozen: {}{held}; send `wait_ms` to wait until the freeze ends, or \
              a reason in `override` if you have the `force` permission",
@@ -303,32 +310,47 @@ impl ApiError {
 
     /// Adds the lock's name, holders, queue length and explanation to the problem document.
     fn with_contention(self, contention: &Contention, now: LeaseTime) -> Self {
-        let why = contention::why(contention, now);
+        let explanation = contention::why(contention, now);
         self.with(|problem| {
             problem.lock = Some(contention.name.to_string());
-            problem.holders = Some(why.holders.clone());
+            problem.holders = Some(explanation.holders.clone());
             problem.holder_count = Some(contention.holder_count);
             problem.queue_length = Some(contention.queue_length);
-            problem.why = Some(Box::new(why));
+            problem.why = Some(Box::new(explanation));
         })
     }
 
     fn deadlock(cycle: &[CycleStep]) -> Self {
-        let step = |step: &CycleStep| {
-            format!("{} waits for `{}` behind {}", step.owner, step.waits_for, step.held_by)
-        };
-        let steps: Vec<String> = cycle.iter().map(step).collect();
+        let mut descriptions = Vec::new();
+        let mut steps = Vec::new();
+        for CycleStep { owner, waits_for, held_by } in cycle {
+            descriptions.push(format!("{owner} waits for `{waits_for}` behind {held_by}"));
+            steps.push(wire::CycleStep {
+                owner: owner.to_string(),
+                waits_for: waits_for.to_string(),
+                held_by: held_by.to_string(),
+            });
+        }
+
         let detail = format!(
             "waiting would deadlock: {}; release the locks of this session and retry, or acquire \
              all locks in one request",
-            steps.join(", ")
+            descriptions.join(", ")
         );
-        let step = |step: &CycleStep| wire::CycleStep {
-            owner: step.owner.to_string(),
-            waits_for: step.waits_for.to_string(),
-            held_by: step.held_by.to_string(),
-        };
-        let error = DEADLOCK.error(detail);
-        error.with(|problem| problem.cycle = Some(cycle.iter().map(step).collect()))
+        DEADLOCK.error(detail).with(|problem| problem.cycle = Some(steps))
     }
+}
+
+/// Describes how a grant ended, including the operator's reason for a force release.
+fn describe_end(grant: &PastGrant, end: &PastEnd) -> String {
+    let cause = if end.end_reason == EndReason::Expired {
+        contention::expiry(grant)
+    } else {
+        labels::lease_end_with_sentence(end.end_reason).1
+    };
+    let reason = match &end.reason {
+        Some(reason) if contention::is_specified(reason) => format!(": \"{reason}\""),
+        Some(_) | None => String::new(),
+    };
+    format!("the grant with fencing token {} ended: {cause}{reason}", grant.token.0)
 }
