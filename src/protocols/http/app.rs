@@ -35,7 +35,7 @@ pub struct App<R: Replicator> {
     /// for administration and metrics.
     pub(super) is_for_clients: bool,
     /// The host names under which browsers may reach this node.
-    pub(super) names: TrustedHosts,
+    pub(super) trusted_hosts: TrustedHosts,
     /// Checks whether a local connection, given by its remote and local address, belongs to root or
     /// to the user that the node runs as. A field so that tests can replace it.
     pub(super) is_own_user: fn(SocketAddr, SocketAddr) -> bool,
@@ -56,7 +56,7 @@ impl<R: Replicator> App<R> {
             request: RequestContext::default(),
             client: Client::default(),
             is_for_clients: false,
-            names: TrustedHosts::default(),
+            trusted_hosts: TrustedHosts::default(),
             is_own_user: is_own_socket,
             tracer: RequestTracer::default(),
             is_multiplexed: false,
@@ -72,8 +72,8 @@ impl<R: Replicator> App<R> {
 
     /// Sets further host names under which browsers may reach this node.
     #[must_use]
-    pub fn named(self, names: TrustedHosts) -> Self {
-        Self { names, ..self }
+    pub fn named(self, trusted_hosts: TrustedHosts) -> Self {
+        Self { trusted_hosts, ..self }
     }
 
     pub(super) fn caller(&self) -> &Caller {
@@ -126,7 +126,7 @@ impl<R: Replicator> Clone for App<R> {
             request: self.request.clone(),
             client: self.client.clone(),
             is_for_clients: self.is_for_clients,
-            names: self.names.clone(),
+            trusted_hosts: self.trusted_hosts.clone(),
             is_own_user: self.is_own_user,
             tracer: self.tracer.clone(),
             is_multiplexed: self.is_multiplexed,

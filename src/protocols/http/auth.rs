@@ -43,25 +43,30 @@ pub(super) async fn authorize<R: Replicator>(
     method: &Method,
     credentials: Result<PresentedCredential<'_>, ServiceError>,
 ) -> Result<Option<Caller>, ApiError> {
-    let verbs = route.verbs(method);
+    let actions = route.actions(method);
     let operation = Operation(method, route.pattern);
-    let caller = if verbs.is_empty() {
+    let caller = if actions.is_empty() {
         Caller::default()
     } else {
         authenticate(app, credentials, &operation).await?
     };
+
+    // A connection that is over the limit still serves urgent requests, such as renewals.
     if let Err(error) = app.client.slot().admit(&caller)
         && !route.is_urgent(method, &caller)
     {
         return Err(ApiError::from(error).and_close());
     }
-    if verbs == route_actions::ANY {
+
+    // Renewals and releases are skipped here, because their handlers apply the rate quota.
+    if actions == route_actions::ANY {
         // A team must be able to look up the quota that it has used up.
         caller.count_upkeep(|| false)?;
     } else if !route.is_upkeep(method) {
         caller.count_request()?;
     }
-    app.service.permit_one_of(&caller, verbs, format_args!("{operation}"))?;
+
+    app.service.permit_one_of(&caller, actions, format_args!("{operation}"))?;
     Ok(caller.account().is_some().then_some(caller))
 }
 
@@ -86,8 +91,8 @@ pub(super) fn reject_cross_site<R: Replicator>(
     request: &HttpRequest,
 ) -> Result<(), ApiError> {
     let is_open = || !app.service.requires_credentials();
-    match csrf::rejection_reason(request, &app.names, is_open) {
-        Some(why) => Err(problems::FORBIDDEN.error(why)),
+    match csrf::rejection_reason(request, &app.trusted_hosts, is_open) {
+        Some(reason) => Err(problems::FORBIDDEN.error(reason)),
         None => Ok(()),
     }
 }
@@ -110,27 +115,38 @@ const RELAY_HEADERS: [&str; 8] = [
 /// relay a remote party's request.
 pub(super) fn is_local(peer: Option<&Peer>, headers: &HeaderMap) -> bool {
     let Some(peer) = peer else { return false };
-    let is_relayed = RELAY_HEADERS.into_iter().any(|name| headers.contains_key(name));
-    let from = peer.address.ip().to_canonical();
+
     // A host that connects to one of its own addresses uses that address as the source.
-    let own = peer.local_address.map(|address| address.ip().to_canonical());
-    let mut names = headers.get_all(HOST).iter();
-    let by_its_address =
-        names.all(|host| host.to_str().is_ok_and(|host| is_own_address(host, own)));
-    (from.is_loopback() || own == Some(from)) && by_its_address && !is_relayed
+    let source_ip = peer.address.ip().to_canonical();
+    let local_ip = peer.local_address.map(|address| address.ip().to_canonical());
+    let is_from_this_host = source_ip.is_loopback() || local_ip == Some(source_ip);
+
+    let is_addressed_to_this_host = headers
+        .get_all(HOST)
+        .iter()
+        .all(|host| host.to_str().is_ok_and(|host| is_own_address(host, local_ip)));
+    let is_relayed = RELAY_HEADERS.into_iter().any(|name| headers.contains_key(name));
+    is_from_this_host && is_addressed_to_this_host && !is_relayed
 }
 
 /// Whether a `Host` value, with or without a port, is `localhost`, a loopback address or the
 /// address that the client connected to. Other host names are not accepted, because anyone can make
 /// a name resolve to this host.
-fn is_own_address(host: &str, own: Option<IpAddr>) -> bool {
+fn is_own_address(host: &str, local_ip: Option<IpAddr>) -> bool {
+    // The last colon may also be inside an IPv6 address without a port, such as `[::1]`.
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         Some(_) | None => host,
     };
-    let address = name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
-    name.eq_ignore_ascii_case("localhost")
-        || address.is_ok_and(|it| it.to_canonical().is_loopback() || own == Some(it.to_canonical()))
+    if name.eq_ignore_ascii_case("localhost") {
+        return true;
+    }
+
+    let Ok(ip) = name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>() else {
+        return false;
+    };
+    let ip = ip.to_canonical();
+    ip.is_loopback() || local_ip == Some(ip)
 }
 
 #[cfg(test)]

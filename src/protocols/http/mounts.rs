@@ -3,7 +3,6 @@
 //! Their requests bypass the router, so this module applies the same cross-site check,
 //! authentication, metrics and tracing that `routes` applies to the native API.
 
-use oarlock_service::auth::route_actions;
 use std::sync::Arc;
 
 use axum::http::Version;
@@ -13,6 +12,7 @@ use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::access::PresentedCredential;
 use oarlock_service::access::caller::Caller;
 use oarlock_service::auth::permission::Action;
+use oarlock_service::auth::route_actions;
 use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::error::ServiceError;
 
@@ -31,13 +31,16 @@ pub(super) fn find<'a>(
     protocols: &'a MountedProtocols,
     path: &str,
 ) -> Option<(&'a dyn HttpProtocol, &'static str)> {
-    let is_under = |prefix: &&&'static str| {
-        path.strip_prefix(**prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-    };
-    protocols.iter().find_map(|protocol| {
-        let prefix = protocol.prefixes().iter().find(is_under)?;
-        Some((&**protocol, *prefix))
-    })
+    for protocol in protocols.iter() {
+        for &prefix in protocol.prefixes() {
+            if let Some(rest) = path.strip_prefix(prefix)
+                && (rest.is_empty() || rest.starts_with('/'))
+            {
+                return Some((&**protocol, prefix));
+            }
+        }
+    }
+    None
 }
 
 /// Passes a request to a mounted protocol, and records its metrics and trace. An authentication
@@ -52,6 +55,7 @@ pub(super) async fn serve<R: Replicator>(
     if request.version() != Version::HTTP_2 {
         app.client.set_has_one_address();
     }
+
     let stopwatch = Stopwatch::start();
     let span = app.tracer.request(request.method(), Some(prefix), request.headers());
     let handling = async {
@@ -65,6 +69,7 @@ pub(super) async fn serve<R: Replicator>(
         protocol.handle(caller.map(|caller| app.client.request(caller)), request).await
     };
     let response = span.around(handling).await;
+
     let status = response.status().as_u16();
     span.answered(status);
     app.service.observer().answered(prefix, status, stopwatch.time());
@@ -86,11 +91,15 @@ async fn authorize<R: Replicator>(
     };
     let operation = Operation(&request.method, prefix);
     let caller = auth::authenticate(app, credentials, &operation).await?;
-    let admitted = app.client.slot().admit(&caller);
+
+    // A renewal or release is served even on a connection that is over the limit, and its protocol
+    // applies the rate quota itself.
+    let admission = app.client.slot().admit(&caller);
     if !is_upkeep {
-        admitted?;
+        admission?;
         caller.count_request()?;
     }
+
     // Reject a caller without any permission on locks before the body is read. An expired JWT
     // needs `acquire`, because it can only continue under a lock.
     let actions = if caller.can_only_continue() {

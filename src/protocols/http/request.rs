@@ -58,7 +58,7 @@ impl<R: Replicator> ApiRequest<R> {
         self.parts.extensions.get()
     }
 
-    /// Parses the query string. Parameters that are not in `known` are rejected.
+    /// Parses the query string. Parameters that are not in `allowed` are rejected.
     pub(super) fn query(&self, allowed: &[&str]) -> Result<Parameters, ApiError> {
         Parameters::read(self.parts.uri.query(), allowed)
     }

@@ -34,7 +34,7 @@ pub(super) struct Route {
     pub(super) pattern: &'static str,
     /// The parts of the pattern before and after the placeholder.
     affixes: (&'static str, &'static str),
-    verbs: &'static [Action],
+    actions: &'static [Action],
     overrides: MethodOverrides,
     /// The methods that renew or release something.
     upkeep_methods: &'static [&'static str],
@@ -46,18 +46,18 @@ pub(super) struct Route {
 }
 
 impl Route {
-    /// Creates a route for callers that have at least one of `verbs`. An empty list makes the route
-    /// public. Such a route must reveal nothing about locks, or its handler must authenticate the
-    /// caller in another way.
-    pub(super) const fn new(pattern: &'static str, verbs: &'static [Action]) -> Self {
+    /// Creates a route for callers that have at least one of `actions`. An empty list makes the
+    /// route public. Such a route must reveal nothing about locks, or its handler must authenticate
+    /// the caller in another way.
+    pub(super) const fn new(pattern: &'static str, actions: &'static [Action]) -> Self {
         Self {
             pattern,
             affixes: split(pattern),
-            verbs,
+            actions,
             overrides: &[],
             upkeep_methods: &[],
             has_empty_name: true,
-            is_administration: matches!(verbs, [Action::Admin]),
+            is_administration: matches!(actions, [Action::Admin]),
         }
     }
 
@@ -94,9 +94,11 @@ impl Route {
     }
 
     /// Returns the actions of which the caller needs at least one for this method.
-    pub(super) fn verbs(&self, method: &Method) -> &'static [Action] {
-        let found = self.overrides.iter().find(|(name, _)| method.as_str() == *name);
-        found.map_or(self.verbs, |(_, verbs)| verbs)
+    pub(super) fn actions(&self, method: &Method) -> &'static [Action] {
+        match self.overrides.iter().find(|(name, _)| method.as_str() == *name) {
+            Some((_, actions)) => actions,
+            None => self.actions,
+        }
     }
 
     pub(super) fn is_upkeep(&self, method: &Method) -> bool {
@@ -106,14 +108,14 @@ impl Route {
     /// Whether a request is served even on a connection that is over the limit: a probe, a renewal,
     /// a release, a query of the caller's usage, or an operator's request other than an acquire.
     pub(super) fn is_urgent(&self, method: &Method, caller: &Caller) -> bool {
-        let verbs = self.verbs(method);
-        let is_admin = caller.rights().iter().any(|right| right.verb == Action::Admin);
+        let actions = self.actions(method);
+        let is_admin = caller.rights().iter().any(|permission| permission.verb == Action::Admin);
         PROBES.contains(&self.pattern)
             || self.is_upkeep(method)
             || self.is_administration
-            || verbs == route_actions::FORCE
-            || verbs == route_actions::ANY
-            || is_admin && verbs != route_actions::HOLD
+            || actions == route_actions::FORCE
+            || actions == route_actions::ANY
+            || (is_admin && actions != route_actions::HOLD)
     }
 
     /// Extracts the lock name or id from a path, still percent-encoded. Returns `None` if the path

@@ -58,7 +58,7 @@ pub(super) fn routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries)> {
 /// Locks, leases, named holders and sessions.
 #[rustfmt::skip]
 fn lock_routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries)> {
-    let fast_op = |kind| move |request: ApiRequest<R>| dispatch_routed(kind, request);
+    let fast_op = |operation| move |request: ApiRequest<R>| dispatch_routed(operation, request);
     vec![
         (
             LOCK,
@@ -400,9 +400,11 @@ impl<R: Replicator> Api<R> {
         if let Some((protocol, prefix)) = mounts::find(&self.protocols, request.uri().path()) {
             return mounts::serve(&self.app, protocol, prefix, request).await;
         }
+
         request.extensions_mut().insert(self.app.clone());
         let mut router = self.router.clone();
         let Ok(mut response) = Box::pin(async move { router.call(request).await }).await;
+
         // For an unsupported method, axum adds `Allow` after all middleware has run. Its 405
         // response can therefore only be converted to a problem document here.
         let allow = response.headers_mut().remove(ALLOW);
@@ -433,28 +435,30 @@ async fn admit<R: Replicator>(
     next: Next,
 ) -> Response {
     let stopwatch = Stopwatch::start();
+    // `Api::handle` adds this extension to every request.
     let Some(app) = request.extensions_mut().remove::<App<R>>() else {
         return unexpected().into_response();
     };
     let service = Arc::clone(&app.service);
     let template = (route != UNKNOWN).then_some(route.pattern);
     let span = app.tracer.request(request.method(), template, request.headers());
+
     let handling = async {
         if let Err(error) = check_origin_and_listener(&app, &route, &request) {
             return error.into_response();
         }
         let peer = request.extensions().get::<Peer>();
         let credentials = credentials::credentials_of(request.headers(), peer);
-        match auth::authorize(&app, &route, request.method(), credentials).await {
-            Ok(caller) => {
-                let app = caller.map(|caller| app.with_caller(caller)).unwrap_or(app);
-                request.extensions_mut().insert::<AuthorizedContext<R>>((app, route));
-                next.run(request).await
-            }
-            Err(error) => error.into_response(),
-        }
+        let app = match auth::authorize(&app, &route, request.method(), credentials).await {
+            Ok(Some(caller)) => app.with_caller(caller),
+            Ok(None) => app,
+            Err(error) => return error.into_response(),
+        };
+        request.extensions_mut().insert::<AuthorizedContext<R>>((app, route));
+        next.run(request).await
     };
     let mut response = span.around(handling).await;
+
     add_feature_level(&service, &mut response);
     add_leader_header(&service, response.headers_mut());
     let status = response.status().as_u16();

@@ -200,7 +200,7 @@ impl<R: Replicator> App<R> {
             return true;
         }
         let local = self.service.read_stale(self.caller(), typed::lease(waiter.lease_id)).await;
-        local.is_ok_and(|(reply, _)| matches!(reply.body, LeaseView::Waiting { .. }))
+        local.is_ok_and(|(response, _)| matches!(response.body, LeaseView::Waiting { .. }))
     }
 
     /// Proposes a command. A rejection by the state machine is returned as an error.
@@ -219,13 +219,13 @@ impl<R: Replicator> App<R> {
     /// read also returns the age of that state.
     pub(super) async fn read<T>(
         &self,
-        read: TypedQuery<T>,
+        query: TypedQuery<T>,
         is_stale: bool,
     ) -> Result<(RpcResponse<T>, Option<wire::Staleness>), ApiError> {
         if is_stale {
-            let (reply, age) = self.service.read_stale(self.caller(), read).await?;
-            return Ok((reply, Some(translate::staleness(age))));
+            let (response, age) = self.service.read_stale(self.caller(), query).await?;
+            return Ok((response, Some(translate::staleness(age))));
         }
-        Ok((self.call_leader(read).await?, None))
+        Ok((self.call_leader(query).await?, None))
     }
 }

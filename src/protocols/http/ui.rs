@@ -68,16 +68,19 @@ pub(super) fn index<R: Replicator>(request: &ApiRequest<R>, endpoints: fn() -> S
 }
 
 pub(super) fn asset<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
-    let found = FILES.iter().find(|(name, ..)| *name == request.argument());
-    found.map(|(_, content_type, text)| file(content_type, text)).ok_or_else(ApiError::not_found)
+    match FILES.iter().find(|(name, ..)| *name == request.argument()) {
+        Some((_, content_type, text)) => Ok(file(content_type, text)),
+        None => Err(ApiError::not_found()),
+    }
 }
 
 /// Whether `Accept` lists `text/html` explicitly. `*/*`, which `curl` sends, does not qualify.
 fn wants_html(headers: &HeaderMap) -> bool {
     let accepted = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
-    accepted.flat_map(|value| value.split(',')).any(|range| {
-        range.split(';').next().is_some_and(|it| it.trim().eq_ignore_ascii_case("text/html"))
-    })
+    accepted
+        .flat_map(|value| value.split(','))
+        .filter_map(|range| range.split(';').next())
+        .any(|media_type| media_type.trim().eq_ignore_ascii_case("text/html"))
 }
 
 fn file(content_type: &'static str, text: &'static str) -> Response {

@@ -179,7 +179,7 @@ async fn every_route_enforces_authentication_and_permissions() {
     );
     let mut rejected = 0;
     for (route, method) in all_operations().await {
-        let verbs = route.verbs(&method);
+        let verbs = route.actions(&method);
         let (path, body) = example(route, &method);
         let status = async |token: Option<&str>| {
             node.open(&method, &path, body, token).await.status().as_u16()
@@ -259,7 +259,7 @@ async fn client_listener_rejects_administration_for_every_caller() {
         for token in [None, Some(admin.as_str())] {
             let status = clients.open(&method, &path, body, token).await.status().as_u16();
             let what = format!("{method} {path}: {status}");
-            let verbs = route.verbs(&method);
+            let verbs = route.actions(&method);
             let is_administration = verbs == [Action::Admin]
                 || verbs == [Action::Backup]
                 || matches!(route.pattern, "/metrics" | "/v1/tokens/init");
