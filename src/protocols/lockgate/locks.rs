@@ -75,6 +75,7 @@ impl<R: Replicator> LockgateLocks<'_, R> {
         if let Some(jwt) = self.request.caller.jwt() {
             acquire.metadata = jwt.origin.metadata();
         }
+
         let should_wait = || LockgateError::Message(SHOULD_WAIT.to_owned());
         match self.propose(typed::acquire(acquire)).await {
             Ok(Ok(grant)) => Ok((grant.lease_id, grant.token)),
@@ -125,6 +126,7 @@ impl<R: Replicator> LockgateLocks<'_, R> {
 
     async fn count_upkeep(&self, uuid: &str) -> Result<(), ServiceError> {
         let caller = &self.request.caller;
+        // An invalid UUID refers to no lease, so the request counts like any other.
         let Ok(uuid) = uuid::Uuid::parse_str(uuid) else { return caller.count_request() };
         self.service.count_upkeep(caller, UpkeepTarget::Lease(LeaseId(uuid.as_u128()))).await
     }
@@ -143,12 +145,14 @@ impl<R: Replicator> LockgateLocks<'_, R> {
     ) -> Result<CommandResult<T>, ServiceError> {
         let Ok(uuid) = uuid::Uuid::parse_str(uuid) else { return Ok(Err(Rejection::LeaseUnknown)) };
         let lease_id = LeaseId(uuid.as_u128());
+
         let (mut lease, _age) =
             self.service.read_stale(&self.request.caller, typed::lease(lease_id)).await?;
         if lease.body == LeaseView::Unknown {
             // This node may not have applied the grant yet, so query the leader.
             lease = self.service.send(self.request, typed::lease(lease_id)).await?;
         }
+
         if matches!(&lease.body, LeaseView::Held(grant) if grant.name != *name) {
             return Ok(Err(Rejection::LeaseUnknown));
         }
@@ -161,6 +165,7 @@ impl<R: Replicator> LockgateLocks<'_, R> {
         let (Rejection::LeaseGone(_) | Rejection::LeaseUnknown) = rejection else {
             return LockgateError::Message(rejection_message(rejection));
         };
+
         let lock = self.service.send(self.request, typed::lock(name.clone(), 0)).await;
         let is_held = lock.is_ok_and(|lock| lock.body.holder_count > 0);
         LockgateError::Message(if is_held { LOST_TO_OTHER_HOLDER } else { LOST }.to_owned())

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use futures_util::future::BoxFuture;
@@ -62,25 +63,21 @@ impl<R: Replicator> Lockgate<R> {
         Self { service, prefixes: &["/werf"] }
     }
 
-    async fn respond(&self, request: AuthResult, http: HttpRequest) -> Response {
+    async fn respond(&self, auth: AuthResult, http: HttpRequest) -> Response {
         let path = http.uri().path();
         let Some(route) = parse_route(path) else { return not_found(path) };
+
         // Deny lock operations before reading the body. The other endpoints need no credentials.
-        let request = match request {
-            // Clients give up on any other message, so a transient failure is reported as contention.
-            Err(
-                ServiceError::Unverified
-                | ServiceError::JwtUndecided(_)
-                | ServiceError::Overloaded(_),
-            ) if matches!(route, LockgateRoute::Lock(LockAction::Acquire, _)) => {
-                let err = SHOULD_WAIT.to_owned();
-                return json(&AcquireResponse { lock_handle: LockHandle::default(), err });
-            }
-            Err(denial) if matches!(route, LockgateRoute::Lock(..)) => {
-                return error_response(denial.into());
-            }
-            request => request.unwrap_or_default(),
+        let request = match auth {
+            Ok(request) => request,
+            Err(error) => match route {
+                LockgateRoute::Lock(action, _) => return auth_failure(action, error),
+                LockgateRoute::NewClient | LockgateRoute::Health | LockgateRoute::Welcome => {
+                    RequestContext::default()
+                }
+            },
         };
+
         let (parts, body) = http.into_parts();
         let body = match http::read(body, BodyLimits::SMALL).await {
             Ok(body) => body,
@@ -88,79 +85,72 @@ impl<R: Replicator> Lockgate<R> {
                 return typed_response(body_error.status(), TEXT, format!("{body_error}\n"));
             }
         };
-        let fields = JsonObject::read(&body);
-        // werf's additional endpoints require a JSON body only for POST.
-        let optional = |fields: Result<JsonObject, ParseError>| match fields {
-            Err(_) if parts.method != Method::POST => Ok(JsonObject::default()),
-            fields => fields,
-        };
-        let response = match route {
-            LockgateRoute::Lock(kind, prefix) => {
-                let address = parts.extensions.get::<Peer>().map(|peer| peer.address);
-                self.lock(kind, &prefix, &request, address, fields).await
+
+        match self.dispatch(route, &request, &parts, &body).await {
+            Ok(response) => response,
+            Err(ParseError(reason)) => {
+                let text = format!("unable to unmarshal request json: {reason}\n");
+                typed_response(StatusCode::BAD_REQUEST, TEXT, text)
             }
-            LockgateRoute::NewClient => optional(fields).map(|_| {
-                let bits = self.service.mint_lease_id().0;
-                let id = uuid::Builder::from_random_bytes(bits.to_be_bytes()).into_uuid();
-                json(&NewClientResponse { err: String::new(), client_id: id.to_string() })
-            }),
-            LockgateRoute::Health => optional(fields).and_then(|mut fields| {
-                let echo = fields.text("echo")?;
+        }
+    }
+
+    /// Parses the body and runs the operation of the route.
+    async fn dispatch(
+        &self,
+        route: LockgateRoute,
+        request: &RequestContext,
+        parts: &Parts,
+        body: &[u8],
+    ) -> Result<Response, ParseError> {
+        match route {
+            LockgateRoute::Lock(LockAction::Acquire, prefix) => {
+                let address = parts.extensions.get::<Peer>().map(|peer| peer.address);
+                self.acquire(&prefix, request, address, JsonObject::read(body)?).await
+            }
+            LockgateRoute::Lock(action, prefix) => {
+                let handle = LockHandle::of(JsonObject::read(body)?)?;
+                Ok(self.renew_or_release(action, &prefix, request, &handle).await)
+            }
+            LockgateRoute::NewClient => {
+                optional_body(&parts.method, body)?;
+                let random_bits = self.service.mint_lease_id().0;
+                let id = uuid::Builder::from_random_bytes(random_bits.to_be_bytes()).into_uuid();
+                Ok(json(&NewClientResponse { err: String::new(), client_id: id.to_string() }))
+            }
+            LockgateRoute::Health => {
+                let echo = optional_body(&parts.method, body)?.text("echo")?;
                 Ok(json(&HealthResponse { err: String::new(), echo, status: "OK" }))
-            }),
+            }
             LockgateRoute::Welcome => {
                 let page =
                     "oarlock serves werf here: werf --synchronization http://HOST:PORT/werf\n";
                 Ok(typed_response(StatusCode::OK, TEXT, page))
             }
-        };
-        response.unwrap_or_else(|ParseError(why)| {
-            let text = format!("unable to unmarshal request json: {why}\n");
-            typed_response(StatusCode::BAD_REQUEST, TEXT, text)
-        })
+        }
     }
 
-    async fn lock(
+    async fn acquire(
         &self,
-        kind: LockAction,
         prefix: &str,
         request: &RequestContext,
         address: Option<SocketAddr>,
-        fields: Result<JsonObject, ParseError>,
+        mut fields: JsonObject,
     ) -> Result<Response, ParseError> {
-        let mut fields = fields?;
-        // A client sends a release only once, possibly just before it exits. Only an acquire is
-        // therefore cancelled when the client disconnects.
-        let request =
-            if kind == LockAction::Acquire { request.clone() } else { request.detached() };
-        let locks = LockgateLocks { service: &self.service, request: &request };
-        let to_lock_name = |name: &str| -> Result<LockName, LockgateError> {
-            names::from_key(prefix, name.as_bytes())
-                .map_err(|invalid| LockgateError::Message(invalid.0))
-        };
-        if kind != LockAction::Acquire {
-            let handle = LockHandle::of(fields)?;
-            let result = match to_lock_name(&handle.lock_name) {
-                Ok(name) if kind == LockAction::Renew => locks.renew(&handle.uuid, &name).await,
-                Ok(name) => locks.release(&handle.uuid, &name).await,
-                Err(error) => Err(error),
-            };
-            return Ok(result
-                .map_or_else(error_response, |()| json(&StatusResponse { err: String::new() })));
-        }
         let lock_name = fields.text("lockName")?;
         let mut options = fields.object("opts")?;
         let is_shared = options.boolean("shared")?;
-        let acquirer = options.text("acquirerId")?;
-        let owner = match acquirer.as_str() {
+        let owner = match options.text("acquirerId")?.as_str() {
             "" => default_owner(&request.caller, "lockgate client", address),
             acquirer => owner(acquirer, address),
         };
-        let granted = match to_lock_name(&lock_name) {
+
+        let locks = LockgateLocks { service: &self.service, request };
+        let result = match prefixed_name(prefix, &lock_name) {
             Ok(name) => locks.acquire(name, owner, is_shared).await,
             Err(error) => Err(error),
         };
-        Ok(match granted {
+        Ok(match result {
             Ok((lease_id, token)) => {
                 let uuid = uuid::Uuid::from_u128(lease_id.0).to_string();
                 let lock_handle = LockHandle { uuid, lock_name };
@@ -168,11 +158,32 @@ impl<R: Replicator> Lockgate<R> {
                 http::add_fencing_token(response.headers_mut(), token);
                 response
             }
-            Err(LockgateError::Message(err)) => {
-                json(&AcquireResponse { lock_handle: LockHandle::default(), err })
-            }
-            Err(denied) => error_response(denied),
+            Err(LockgateError::Message(message)) => failed_acquire(message),
+            Err(denial) => error_response(denial),
         })
+    }
+
+    async fn renew_or_release(
+        &self,
+        action: LockAction,
+        prefix: &str,
+        request: &RequestContext,
+        handle: &LockHandle,
+    ) -> Response {
+        // A client sends a release only once, possibly just before it exits. Only an acquire is
+        // therefore cancelled when the client disconnects.
+        let request = request.detached();
+        let locks = LockgateLocks { service: &self.service, request: &request };
+
+        let result = match prefixed_name(prefix, &handle.lock_name) {
+            Ok(name) if action == LockAction::Renew => locks.renew(&handle.uuid, &name).await,
+            Ok(name) => locks.release(&handle.uuid, &name).await,
+            Err(error) => Err(error),
+        };
+        match result {
+            Ok(()) => json(&StatusResponse { err: String::new() }),
+            Err(error) => error_response(error),
+        }
     }
 }
 
@@ -186,30 +197,60 @@ impl<R: Replicator> HttpProtocol for Lockgate<R> {
         matches!(route, Some(LockgateRoute::Lock(LockAction::Renew | LockAction::Release, _)))
     }
 
-    fn handle(&self, request: AuthResult, http: HttpRequest) -> BoxFuture<'_, Response> {
-        Box::pin(self.respond(request, http))
+    fn handle(&self, auth: AuthResult, http: HttpRequest) -> BoxFuture<'_, Response> {
+        Box::pin(self.respond(auth, http))
     }
 }
 
 fn parse_route(path: &str) -> Option<LockgateRoute> {
     // Skip empty segments: a base URL that ends in a slash produces a double slash.
     let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
-    let (root, namespace, call) = match segments.as_slice() {
-        ["lockgate", namespace, call] => ("lockgate", namespace, *call),
-        ["werf", client_id, "locker", call] => ("werf", client_id, *call),
+    let (root, namespace, operation) = match segments.as_slice() {
+        ["lockgate", namespace, operation] => ("lockgate", namespace, *operation),
+        ["werf", client_id, "locker", operation] => ("werf", client_id, *operation),
         ["werf"] => return Some(LockgateRoute::Welcome),
         ["werf", "health"] => return Some(LockgateRoute::Health),
         ["werf", "new-client-id"] => return Some(LockgateRoute::NewClient),
         _ => return None,
     };
-    let kind = match call {
+    let action = match operation {
         "acquire" => LockAction::Acquire,
         "renew-lease" => LockAction::Renew,
         "release" => LockAction::Release,
         _ => return None,
     };
+
     let namespace = percent_decode_str(namespace).decode_utf8_lossy();
-    Some(LockgateRoute::Lock(kind, format!("{root}/{}/", names::segment(&namespace))))
+    Some(LockgateRoute::Lock(action, format!("{root}/{}/", names::segment(&namespace))))
+}
+
+/// Parses the body of one of werf's additional endpoints, which require JSON only for POST.
+fn optional_body(method: &Method, body: &[u8]) -> Result<JsonObject, ParseError> {
+    match JsonObject::read(body) {
+        Err(_) if method != Method::POST => Ok(JsonObject::default()),
+        result => result,
+    }
+}
+
+fn prefixed_name(prefix: &str, name: &str) -> Result<LockName, LockgateError> {
+    names::from_key(prefix, name.as_bytes()).map_err(|invalid| LockgateError::Message(invalid.0))
+}
+
+/// Builds the response to a lock operation whose caller could not be authenticated or admitted.
+fn auth_failure(action: LockAction, error: ServiceError) -> Response {
+    // Clients give up on any other message, so a transient failure is reported as contention.
+    let is_transient = matches!(
+        error,
+        ServiceError::Unverified | ServiceError::JwtUndecided(_) | ServiceError::Overloaded(_)
+    );
+    if is_transient && action == LockAction::Acquire {
+        return failed_acquire(SHOULD_WAIT.to_owned());
+    }
+    error_response(error.into())
+}
+
+fn failed_acquire(message: String) -> Response {
+    json(&AcquireResponse { lock_handle: LockHandle::default(), err: message })
 }
 
 fn not_found(path: &str) -> Response {

@@ -26,20 +26,23 @@ impl JsonObject {
         }
     }
 
-    fn of(value: Value, what: &str) -> Result<Self, ParseError> {
+    fn of(value: Value, name: &str) -> Result<Self, ParseError> {
         match value {
             Value::Object(fields) => Ok(Self(fields)),
             Value::Null => Ok(Self::default()),
-            _ => Err(ParseError(format!("{what} has to be an object"))),
+            _ => Err(ParseError(format!("{name} has to be an object"))),
         }
     }
 
+    /// Removes and returns a field, preferring an exact match of its name. A missing field is null.
     fn take(&mut self, name: &str) -> Value {
-        let taken = self.0.remove(name).or_else(|| {
-            let key = self.0.keys().find(|key| key.eq_ignore_ascii_case(name))?.clone();
-            self.0.remove(&key)
-        });
-        taken.unwrap_or_default()
+        if let Some(value) = self.0.remove(name) {
+            return value;
+        }
+        let Some(key) = self.0.keys().find(|key| key.eq_ignore_ascii_case(name)).cloned() else {
+            return Value::Null;
+        };
+        self.0.remove(&key).unwrap_or_default()
     }
 
     pub(super) fn object(&mut self, name: &str) -> Result<Self, ParseError> {
