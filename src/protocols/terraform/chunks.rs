@@ -32,17 +32,18 @@ pub(super) fn split_state(
     if compressed.len() <= PAYLOAD_BYTES_MAX {
         return Ok(ChunkedState { payload: Payload::new(compressed)?, chunks: Vec::new() });
     }
+
     let slices = compressed.chunks(PAYLOAD_BYTES_MAX);
-    let manifest = [MANIFEST_PREFIX, format!("{id} {}", slices.len()).as_bytes()].concat();
+    let chunk_count = slices.len();
+    let manifest = [MANIFEST_PREFIX, format!("{id} {chunk_count}").as_bytes()].concat();
     let payload = Payload::new(&manifest)?;
-    let names = names(state, &payload);
-    let to_chunk = |(name, chunk): (LockName, &[u8])| Ok((name, Payload::new(chunk)?));
-    let chunks: Vec<_> = names
-        .into_iter()
-        .zip(slices.clone())
-        .map(to_chunk)
-        .collect::<Result<_, ValidationError>>()?;
-    if chunks.len() < slices.len() {
+
+    let mut chunks = Vec::new();
+    for (name, slice) in names(state, &payload).into_iter().zip(slices) {
+        chunks.push((name, Payload::new(slice)?));
+    }
+    // `names` omits a chunk whose name would exceed the limit for lock names.
+    if chunks.len() < chunk_count {
         return Err(ValidationError(
             "the state name is too long for a state of this size; use a shorter name".to_owned(),
         ));
@@ -53,14 +54,18 @@ pub(super) fn split_state(
 /// Returns the names of the chunks that a manifest refers to, or nothing if `payload` is not a
 /// manifest.
 pub(super) fn names(state: &LockName, payload: &Payload) -> Vec<LockName> {
-    let text = payload
-        .as_bytes()
-        .strip_prefix(MANIFEST_PREFIX)
-        .and_then(|text| std::str::from_utf8(text).ok());
-    let Some((id, count)) = text.and_then(|text| text.split_once(' ')) else { return Vec::new() };
-    let count = count.parse::<usize>().unwrap_or_default().min(CHUNKS_MAX);
+    let Some((id, count)) = parse_manifest(payload) else { return Vec::new() };
+
     // This cannot collide with a client's name, in which `%` is never followed by a non-hex
     // character within a segment.
-    let name = |part| LockName::new(&format!("{}%part-{id}-{part}", state.as_str())).ok();
-    (0..count).filter_map(name).collect()
+    (0..count)
+        .filter_map(|index| LockName::new(&format!("{}%part-{id}-{index}", state.as_str())).ok())
+        .collect()
+}
+
+/// Returns the id and the chunk count of a manifest, or `None` for any other payload.
+fn parse_manifest(payload: &Payload) -> Option<(&str, usize)> {
+    let fields = payload.as_bytes().strip_prefix(MANIFEST_PREFIX)?;
+    let (id, count) = std::str::from_utf8(fields).ok()?.split_once(' ')?;
+    Some((id, count.parse::<usize>().ok()?.min(CHUNKS_MAX)))
 }

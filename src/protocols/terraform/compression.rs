@@ -35,17 +35,18 @@ pub(super) async fn compress(
     let mut compressor = None;
     let mut compressed = Vec::new();
     let step = move || {
-        // Positive window bits select the zlib format.
-        let new = || Box::new(CompressorOxide::new(create_comp_flags_from_zip_params(LEVEL, 1, 0)));
+        let compressor = compressor.get_or_insert_with(new_compressor);
         let input = &state[..state.len().min(STEP_BYTES)];
         let flush = if input.len() == state.len() { TDEFLFlush::Finish } else { TDEFLFlush::None };
+
+        // Returning false aborts the compression, as soon as the result is too large.
         let append = |output: &[u8]| {
             compressed.extend_from_slice(output);
             compressed.len() <= COMPRESSED_BYTES_MAX
         };
-        let (status, read) =
-            compress_to_output(compressor.get_or_insert_with(new), input, flush, append);
-        state.advance(read);
+        let (status, consumed_bytes) = compress_to_output(compressor, input, flush, append);
+        state.advance(consumed_bytes);
+
         match status {
             TDEFLStatus::Okay => ControlFlow::Continue(()),
             TDEFLStatus::Done => ControlFlow::Break(Some(take(&mut compressed))),
@@ -53,6 +54,11 @@ pub(super) async fn compress(
         }
     };
     work.run_in_steps(step).await
+}
+
+fn new_compressor() -> Box<CompressorOxide> {
+    // Positive window bits select the zlib format.
+    Box::new(CompressorOxide::new(create_comp_flags_from_zip_params(LEVEL, 1, 0)))
 }
 
 /// Decompresses a stored state. Returns `None` if the data is not a valid state.
@@ -68,6 +74,8 @@ pub(super) async fn decompress(
         let result = inflate(&mut inflater, &compressed, &mut state[start..], MZFlush::None);
         compressed.advance(result.bytes_consumed);
         state.truncate(start + result.bytes_written);
+
+        // Truncated input stops making progress without reaching the end of the stream.
         let has_progressed = result.bytes_consumed + result.bytes_written > 0;
         match result.status {
             _ if state.len() > STATE_BYTES_MAX => ControlFlow::Break(None),

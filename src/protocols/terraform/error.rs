@@ -19,14 +19,14 @@ use crate::net::http::{BodyError, JSON, TEXT, typed_response};
 pub(super) struct TerraformError(pub(super) Box<Response>);
 
 impl TerraformError {
-    pub(super) fn new(status: StatusCode, why: &str) -> Self {
-        Self(Box::new(typed_response(status, TEXT, format!("{why}\n"))))
+    pub(super) fn new(status: StatusCode, message: &str) -> Self {
+        Self(Box::new(typed_response(status, TEXT, format!("{message}\n"))))
     }
 
     /// Rejects a lock request with a reason that the user will see. The reason is formatted as lock
     /// info, because clients display the body of no other error.
-    pub(super) fn with_visible_reason(why: &str) -> Self {
-        Self(Box::new(typed_response(StatusCode::CONFLICT, JSON, error_info(why))))
+    pub(super) fn with_visible_reason(message: &str) -> Self {
+        Self(Box::new(typed_response(StatusCode::CONFLICT, JSON, error_info(message))))
     }
 
     /// Whether the request may have been applied despite this error.
@@ -68,6 +68,7 @@ impl From<ServiceError> for TerraformError {
             ServiceError::Forbidden(_) => StatusCode::FORBIDDEN,
             ServiceError::OverQuota { .. } => StatusCode::TOO_MANY_REQUESTS,
         };
+
         let mut failure = Self::new(status, &error.to_string());
         let headers = failure.0.headers_mut();
         if status == StatusCode::UNAUTHORIZED {
@@ -82,8 +83,8 @@ impl From<ServiceError> for TerraformError {
 impl From<Rejection> for TerraformError {
     fn from(rejection: Rejection) -> Self {
         if let Rejection::Unexpected { .. } = rejection {
-            let why = "this state is being changed by other clients; retry";
-            return Self::new(StatusCode::SERVICE_UNAVAILABLE, why);
+            let message = "this state is being changed by other clients; retry";
+            return Self::new(StatusCode::SERVICE_UNAVAILABLE, message);
         }
         if rejection == Rejection::HolderUnknown {
             return Self::with_visible_reason(
@@ -92,7 +93,7 @@ impl From<Rejection> for TerraformError {
                  identity",
             );
         }
-        let why = format!("the cluster has reached a limit: {}", labels::rejection(&rejection));
-        Self::new(StatusCode::INSUFFICIENT_STORAGE, &why)
+        let message = format!("the cluster has reached a limit: {}", labels::rejection(&rejection));
+        Self::new(StatusCode::INSUFFICIENT_STORAGE, &message)
     }
 }

@@ -42,7 +42,10 @@ impl LockInfo {
     /// Returns true if a different credential acquired the lock. A lock from before authentication
     /// was enabled belongs to every caller.
     pub(super) fn has_other_credential(&self, credential: Option<&str>) -> bool {
-        self.credential.as_deref().zip(credential).is_some_and(|(holder, caller)| holder != caller)
+        match (self.credential.as_deref(), credential) {
+            (Some(holder), Some(caller)) => holder != caller,
+            _ => false,
+        }
     }
 }
 
@@ -74,6 +77,8 @@ fn escape_strings(json: &[u8]) -> Option<Vec<u8>> {
     let mut rest = json;
     while let Some(start) = rest.iter().position(|byte| *byte == b'"') {
         escaped.extend_from_slice(&rest[..start]);
+
+        // Parse only this string. That fails if it is not valid Unicode.
         let mut strings = serde_json::Deserializer::from_slice(&rest[start..]).into_iter();
         let text: String = strings.next()?.ok()?;
         serde_json::to_writer(&mut escaped, &escape_line(&text)).ok()?;
@@ -87,7 +92,7 @@ fn escape_strings(json: &[u8]) -> Option<Vec<u8>> {
 fn without_credential(payload: &[u8]) -> Vec<u8> {
     let field = CREDENTIAL_FIELD.as_bytes();
     match payload.windows(field.len()).rposition(|window| window == field) {
-        Some(at) => [&payload[..at], b"}"].concat(),
+        Some(offset) => [&payload[..offset], b"}"].concat(),
         None => payload.to_vec(),
     }
 }
@@ -99,9 +104,9 @@ pub(super) fn foreign_holder_info(contention: &Contention) -> Vec<u8> {
     let closed =
         "in a lock-delay or minimum hold time, or reserved for a waiter; see `oarlock inspect`";
     match contention.holders.first() {
-        Some(it) => {
-            let who = wire::who(it.owner.as_str(), &it.metadata.clone().into());
-            encode_info(&format!("token-{}", it.token.0), &who, held, it.since_wall_ms)
+        Some(holder) => {
+            let who = wire::who(holder.owner.as_str(), &holder.metadata.clone().into());
+            encode_info(&format!("token-{}", holder.token.0), &who, held, holder.since_wall_ms)
         }
         None => encode_info("none", "-", closed, 0),
     }
@@ -109,8 +114,8 @@ pub(super) fn foreign_holder_info(contention: &Contention) -> Vec<u8> {
 
 /// Builds lock info that carries an error message. The message is also used as the id, because
 /// Terraform prints no other field.
-pub(super) fn error_info(why: &str) -> Vec<u8> {
-    encode_info(why, "-", why, 0)
+pub(super) fn error_info(message: &str) -> Vec<u8> {
+    encode_info(message, "-", message, 0)
 }
 
 fn encode_info(id: &str, who: &str, info: &str, since_ms: u64) -> Vec<u8> {

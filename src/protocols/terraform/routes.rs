@@ -61,30 +61,36 @@ impl<R: Replicator> Terraform<R> {
 
     async fn respond(
         &self,
-        request: AuthResult,
+        auth: AuthResult,
         http: HttpRequest,
     ) -> Result<Response, TerraformError> {
         let (parts, body) = http.into_parts();
         let (prefix, name) = split_path(parts.uri.path());
         if name.is_empty() {
-            let why = format!("the address must end in {prefix}/NAME");
-            return Err(TerraformError::new(StatusCode::NOT_FOUND, &why));
+            let message = format!("the address must end in {prefix}/NAME");
+            return Err(TerraformError::new(StatusCode::NOT_FOUND, &message));
         }
-        let kind = kind(prefix, parts.method.as_str()).ok_or_else(|| method_not_allowed(prefix))?;
+        let Some(action) = action_of(prefix, parts.method.as_str()) else {
+            return Err(method_not_allowed(prefix));
+        };
         let lock = lock_name("terraform/", name)?;
         let state = lock_name("terraform-state/", name)?;
+
         // Only a lock request is cancelled when its client disconnects. A late unlock or state
         // write is safe to complete, because it specifies the lock that it applies to.
-        let request = if kind == StateAction::Lock { request? } else { request?.detached() };
+        let request = if action == StateAction::Lock { auth? } else { auth?.detached() };
         let backend = Backend { service: &self.0, request: &request, lock, state };
-        match kind {
+
+        match action {
             StateAction::Lock => {
                 let holder = holder_name(&parts.uri)?.map(|name| request.caller.holder(name));
-                backend.lock(&http::read(body, BodyLimits::SMALL).await?, holder.as_ref()).await?;
+                let lock_info = http::read(body, BodyLimits::SMALL).await?;
+                backend.lock(&lock_info, holder.as_ref()).await?;
             }
             StateAction::Unlock => unlock(&backend, body).await?,
             StateAction::Read => return read(&backend).await,
             StateAction::Write => {
+                // An expired JWT whose lock is free gets the error for a lost lock.
                 let admitted = match lock_id(&parts.uri) {
                     Some(id) => backend.admit_upkeep(&id).await?.ok_or(&KeyView::Free)?,
                     None => request.clone(),
@@ -107,16 +113,16 @@ impl<R: Replicator> HttpProtocol for Terraform<R> {
     /// Terraform writes its state after it has changed the infrastructure, so the write of a lock's
     /// holder is as urgent as the unlock.
     fn is_upkeep(&self, http: &HttpRequest) -> bool {
-        match kind(split_path(http.uri().path()).0, http.method().as_str()) {
+        match action_of(split_path(http.uri().path()).0, http.method().as_str()) {
             Some(StateAction::Unlock) => true,
             Some(StateAction::Write) => lock_id(http.uri()).is_some(),
             Some(StateAction::Lock | StateAction::Read | StateAction::Delete) | None => false,
         }
     }
 
-    fn handle(&self, request: AuthResult, http: HttpRequest) -> BoxFuture<'_, Response> {
+    fn handle(&self, auth: AuthResult, http: HttpRequest) -> BoxFuture<'_, Response> {
         Box::pin(async {
-            let response = self.respond(request, http).await;
+            let response = self.respond(auth, http).await;
             response.unwrap_or_else(|TerraformError(response)| *response)
         })
     }
@@ -124,11 +130,16 @@ impl<R: Replicator> HttpProtocol for Terraform<R> {
 
 /// Splits a path into its prefix and the name of the state.
 fn split_path(path: &str) -> (&'static str, &str) {
-    let strip = |prefix| Some((prefix, path.strip_prefix(prefix)?.trim_matches('/')));
-    strip(LOCKS).or_else(|| strip(UNLOCKS)).or_else(|| strip(STATES)).unwrap_or((STATES, ""))
+    // `STATES` comes last, because the other prefixes start with it.
+    for prefix in [LOCKS, UNLOCKS, STATES] {
+        if let Some(name) = path.strip_prefix(prefix) {
+            return (prefix, name.trim_matches('/'));
+        }
+    }
+    (STATES, "")
 }
 
-fn kind(prefix: &str, method: &str) -> Option<StateAction> {
+fn action_of(prefix: &str, method: &str) -> Option<StateAction> {
     Some(match (prefix, method) {
         (STATES | LOCKS, "LOCK") | (LOCKS, "POST" | "PUT") => StateAction::Lock,
         (_, "UNLOCK") | (LOCKS, "DELETE") | (UNLOCKS, "POST" | "PUT") => StateAction::Unlock,
@@ -145,8 +156,8 @@ fn method_not_allowed(prefix: &str) -> TerraformError {
         UNLOCKS => "POST, PUT, UNLOCK",
         _ => "GET, HEAD, POST, PUT, DELETE, LOCK, UNLOCK",
     };
-    let why = format!("method not allowed; this path supports {allowed}");
-    let mut failure = TerraformError::new(StatusCode::METHOD_NOT_ALLOWED, &why);
+    let message = format!("method not allowed; this path supports {allowed}");
+    let mut failure = TerraformError::new(StatusCode::METHOD_NOT_ALLOWED, &message);
     failure.0.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
     failure
 }
@@ -162,13 +173,16 @@ async fn unlock<R: Replicator>(backend: &Backend<'_, R>, body: Body) -> Result<(
         backend.request.caller.count_request()?;
         return backend.unlock(None).await;
     }
+
     let id = LockInfo::read(&body)?.id;
+    // An expired JWT is not admitted if the lock is free, but then there is nothing to release.
     let Some(admitted) = backend.admit_upkeep(&id).await? else { return Ok(()) };
     backend.with_request(&admitted).unlock(Some(&id)).await
 }
 
 async fn read<R: Replicator>(backend: &Backend<'_, R>) -> Result<Response, TerraformError> {
     let work = backend.service.work.admit(&backend.request.caller, None)?;
+
     // Before Terraform saves its first state, it checks again that none exists. An expired JWT may
     // learn that, but never gets a state, which can contain secrets.
     let admitted = backend.admit_read().await?;
@@ -176,9 +190,10 @@ async fn read<R: Replicator>(backend: &Backend<'_, R>) -> Result<Response, Terra
         return Ok(StatusCode::NO_CONTENT.into_response());
     };
     backend.request.caller.require_current()?;
+
     let state = compression::decompress(&work, compressed.into()).await?.ok_or_else(|| {
-        let why = "this key was written through another protocol and is not a Terraform state";
-        TerraformError::new(StatusCode::INTERNAL_SERVER_ERROR, why)
+        let message = "this key was written through another protocol and is not a Terraform state";
+        TerraformError::new(StatusCode::INTERNAL_SERVER_ERROR, message)
     })?;
     Ok(typed_response(StatusCode::OK, JSON, state))
 }
@@ -191,26 +206,32 @@ async fn write<R: Replicator>(
 ) -> Result<(), TerraformError> {
     let state = http::read(body, STATE_LIMITS).await?;
     let id = lock_id(uri);
-    backend.check_write(id.as_deref(), writer).await.inspect_err(|_| {
-        // The write was admitted as upkeep. Without this, a retry loop would not appear in the usage.
-        if let (Some(_), Some(account)) = (&id, backend.request.caller.account()) {
+    let caller = &backend.request.caller;
+    if let Err(error) = backend.check_write(id.as_deref(), writer).await {
+        // A write with a lock id was admitted as upkeep. Without this, a retry loop would not
+        // appear in the usage.
+        if id.is_some()
+            && let Some(account) = caller.account()
+        {
             account.spend(Resource::Requests, 1, None);
         }
-    })?;
-    let pool = &backend.service.work;
-    let caller = &backend.request.caller;
+        return Err(error);
+    }
+
     // The lock's holder has already changed the infrastructure, and must be able to record that.
+    let pool = &backend.service.work;
     let work = match id {
         Some(_) => pool.admit_over_quota(caller, None),
         None => pool.admit(caller, None)?,
     };
     let compressed = compression::compress(&work, state).await?.ok_or_else(|| {
-        let why = format!(
+        let message = format!(
             "the compressed state exceeds {COMPRESSED_BYTES_MAX} bytes; store it elsewhere, and \
              use this address only as lock_address"
         );
-        TerraformError::new(StatusCode::PAYLOAD_TOO_LARGE, &why)
+        TerraformError::new(StatusCode::PAYLOAD_TOO_LARGE, &message)
     })?;
+
     backend.write(id.as_deref(), &compressed, writer).await
 }
 
@@ -226,8 +247,8 @@ fn holder_name(uri: &Uri) -> Result<Option<HolderName>, TerraformError> {
         return Ok(None);
     };
     let name = HolderName::new(&percent_decode_str(&encoded).decode_utf8_lossy());
-    name.map(Some).map_err(|why| {
-        TerraformError::with_visible_reason(&format!("`?as=` in the address: {why}"))
+    name.map(Some).map_err(|error| {
+        TerraformError::with_visible_reason(&format!("`?as=` in the address: {error}"))
     })
 }
 

@@ -51,14 +51,16 @@ impl<R: Replicator> Backend<'_, R> {
         let credential = request.caller.id();
         let payload = Payload::new(&with_credential(body, credential.as_deref()))?;
         let info = LockInfo::read(payload.as_bytes())?;
-        let who = with_subject(owner(&info.who, None), &request.caller);
-        let put = || service.put_payload(who.clone(), payload.clone());
+        let owner = with_subject(owner(&info.who, None), &request.caller);
+
         let result = service.change_as(request, holder, [lock.clone()], |keys, changes| {
             match view(keys, lock) {
                 KeyView::Free => {
-                    changes.insert(lock.clone(), put());
+                    changes
+                        .insert(lock.clone(), service.put_payload(owner.clone(), payload.clone()));
                 }
-                KeyView::Held { payload, .. } if self.owned_info(payload, &info.id).is_some() => {}
+                // A retry finds its own lock info.
+                KeyView::Held { payload, .. } if self.is_own_lock(payload, &info.id) => {}
                 held => return Err(held.into()),
             }
             Ok(())
@@ -72,7 +74,7 @@ impl<R: Replicator> Backend<'_, R> {
         &self,
         id: &str,
     ) -> Result<Option<RequestContext>, TerraformError> {
-        let is_own = |payload: &Payload| self.owned_info(payload, id).is_some();
+        let is_own = |payload: &Payload| self.is_own_lock(payload, id);
         let target = UpkeepTarget::Key(&self.lock, &is_own);
         self.service.count_upkeep(&self.request.caller, target).await?;
         self.continue_apply(is_own).await
@@ -107,11 +109,10 @@ impl<R: Replicator> Backend<'_, R> {
         }
     }
 
-    /// Returns the stored lock info if it has this id and does not belong to another credential.
-    fn owned_info(&self, payload: &Payload, id: &str) -> Option<LockInfo> {
-        let info = LockInfo::read(payload.as_bytes()).ok()?;
-        (info.id == id && !info.has_other_credential(self.request.caller.id().as_deref()))
-            .then_some(info)
+    /// Whether the stored lock info has this id and does not belong to another credential.
+    fn is_own_lock(&self, payload: &Payload, id: &str) -> bool {
+        let Ok(info) = LockInfo::read(payload.as_bytes()) else { return false };
+        info.id == id && !info.has_other_credential(self.request.caller.id().as_deref())
     }
 
     /// Releases the lock with this id, or any Terraform client's lock if `id` is `None`.
@@ -121,20 +122,22 @@ impl<R: Replicator> Backend<'_, R> {
     /// requires `force` even if the id matches.
     pub(super) async fn unlock(&self, id: Option<&str>) -> Result<(), TerraformError> {
         let Self { service, request, lock, .. } = self;
-        let may_force =
+        let require_force =
             || service.permit(&request.caller, Action::Force, Scope::Name(lock.as_str()));
         if id.is_none() {
-            may_force()?;
+            require_force()?;
         }
+
         let matches_id = |payload: &Payload| {
             id.is_none_or(|id| LockInfo::read(payload.as_bytes()).is_ok_and(|info| info.id == id))
         };
         let result = service.change(request, [lock.clone()], |keys, changes| {
             match view(keys, lock) {
+                // An unlock is idempotent, so that a retry succeeds.
                 KeyView::Free => {}
                 KeyView::Held { payload, .. } if matches_id(payload) => {
-                    if id.is_some_and(|id| self.owned_info(payload, id).is_none()) {
-                        may_force()?;
+                    if id.is_some_and(|id| !self.is_own_lock(payload, id)) {
+                        require_force()?;
                     }
                     changes.insert(lock.clone(), Mutation::Release);
                 }
@@ -148,28 +151,29 @@ impl<R: Replicator> Backend<'_, R> {
     /// Reads the compressed state, reassembling its chunks. Returns `None` if no state is stored.
     pub(super) async fn read(&self) -> Result<Option<Vec<u8>>, TerraformError> {
         for _ in 0..READ_ATTEMPTS_MAX {
-            let found = self.payloads(std::slice::from_ref(&self.state)).await?;
-            let Some(payload) = found.first() else { return Ok(None) };
+            let stored = self.payloads(std::slice::from_ref(&self.state)).await?;
+            let Some(payload) = stored.first() else { return Ok(None) };
             let names = chunks::names(&self.state, payload);
             if names.is_empty() {
+                // The payload is not a manifest, but the state itself.
                 return Ok(Some(payload.as_bytes().to_vec()));
             }
+
             let mut compressed = Vec::new();
-            let mut count = 0;
+            let mut chunks_read = 0;
             for batch in names.chunks(CHUNKS_PER_READ) {
-                let found = self.payloads(batch).await?;
-                count += found.len();
-                for chunk in found {
+                for chunk in self.payloads(batch).await? {
+                    chunks_read += 1;
                     compressed.extend_from_slice(chunk.as_bytes());
                 }
             }
-            if count == names.len() {
+            if chunks_read == names.len() {
                 return Ok(Some(compressed));
             }
             // Chunks are missing because another client replaced the state meanwhile. Retry.
         }
-        let why = "this state is being written by other clients; retry";
-        Err(TerraformError::new(StatusCode::SERVICE_UNAVAILABLE, why))
+        let message = "this state is being written by other clients; retry";
+        Err(TerraformError::new(StatusCode::SERVICE_UNAVAILABLE, message))
     }
 
     /// Reads the payloads of these locks, in order. Locks without a payload are skipped.
@@ -193,6 +197,7 @@ impl<R: Replicator> Backend<'_, R> {
         let ttl = PayloadTtl::new(CHUNK_TTL_MS).map(NewTtl::Ms)?;
         let lease_id = self.service.mint_lease_id();
         let put = Put { lease_id, owner: writer.clone(), payload: chunk.clone(), ttl };
+
         // Include the Terraform lock and use its holder as the owner, so that a freeze does not
         // block the upload: current holders may continue during a freeze.
         let names = [self.lock.clone(), name.clone()];
@@ -218,13 +223,12 @@ impl<R: Replicator> Backend<'_, R> {
     ) -> Result<Owner, TerraformError> {
         let writer = match (view(keys, &self.lock), id) {
             (KeyView::Free, None) => anonymous.clone(),
-            (KeyView::Held { payload, owner, .. }, Some(id))
-                if self.owned_info(payload, id).is_some() =>
-            {
+            (KeyView::Held { payload, owner, .. }, Some(id)) if self.is_own_lock(payload, id) => {
                 owner.clone()
             }
             (held, _) => return Err(held.into()),
         };
+
         match view(keys, &self.state) {
             held @ KeyView::Other(_) => Err(held.into()),
             KeyView::Free | KeyView::Held { .. } => Ok(writer),
@@ -255,6 +259,8 @@ impl<R: Replicator> Backend<'_, R> {
         let Self { service, request, lock, state } = self;
         let ChunkedState { payload, chunks } =
             chunks::split_state(state, compressed, service.mint_lease_id())?;
+
+        // One transaction replaces the state, makes its chunks permanent, and deletes the old ones.
         let commit = |keys: &KeySnapshot, changes: &mut BTreeMap<LockName, Mutation>| {
             let writer = self.writer(keys, id, anonymous)?;
             changes.extend(release_chunks(keys, state));
@@ -263,6 +269,7 @@ impl<R: Replicator> Backend<'_, R> {
             changes.insert(state.clone(), service.put_payload(writer, payload.clone()));
             Ok(())
         };
+
         let mut uploaded = Vec::new();
         let upload = async {
             for (name, chunk) in &chunks {
@@ -272,6 +279,8 @@ impl<R: Replicator> Backend<'_, R> {
             service.change(request, [lock.clone(), state.clone()], commit).await
         };
         let result: Result<(), TerraformError> = upload.await;
+
+        // After an unknown outcome, the chunks may belong to the stored state.
         if !uploaded.is_empty() && result.as_ref().is_err_and(|error| !error.may_be_applied()) {
             self.discard(uploaded, payload).await;
         }
@@ -281,10 +290,19 @@ impl<R: Replicator> Backend<'_, R> {
     /// Deletes the chunks of a rejected state, unless `manifest` is the stored state after all. If
     /// this fails, the chunks expire.
     async fn discard(&self, chunks: Vec<LockName>, manifest: Payload) {
-        let step = |name, precondition, mutation| TxnOp { name, precondition, mutation };
-        let release = |name| step(name, Precondition::Anything, Mutation::Release);
-        let mut ops: Vec<TxnOp> = chunks.into_iter().map(release).collect();
-        ops.push(step(self.state.clone(), Precondition::IsNot(manifest), Mutation::Nothing));
+        let mut ops = Vec::new();
+        for name in chunks {
+            ops.push(TxnOp {
+                name,
+                precondition: Precondition::Anything,
+                mutation: Mutation::Release,
+            });
+        }
+        ops.push(TxnOp {
+            name: self.state.clone(),
+            precondition: Precondition::IsNot(manifest),
+            mutation: Mutation::Nothing,
+        });
         self.service.propose_all(self.request, [Txn::new(ops)].into()).await;
     }
 
