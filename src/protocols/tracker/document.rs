@@ -117,7 +117,11 @@ pub(super) fn page_of(
     page: usize,
     size: Option<usize>,
 ) -> (&[LockDocument], usize) {
-    let size = size.filter(|size| *size > 0).unwrap_or(all.len()).clamp(1, PAGE_SIZE_MAX);
+    let requested_size = match size {
+        None | Some(0) => all.len(),
+        Some(size) => size,
+    };
+    let size = requested_size.clamp(1, PAGE_SIZE_MAX);
     (all.chunks(size).nth(page.saturating_sub(1)).unwrap_or_default(), size)
 }
 

@@ -49,13 +49,13 @@ impl TrackerError {
         Self::new(Code::UNKNOWN, format!("no event found in tracker for id {id}"))
     }
 
-    pub(super) fn already_locked(by: LockDocument) -> Self {
-        let LockDocument { id, service, who, environment, resource, event_id, .. } = &by;
+    pub(super) fn already_locked(existing: LockDocument) -> Self {
+        let LockDocument { id, service, who, environment, resource, event_id, .. } = &existing;
         let message = format!(
             "service {service} is already locked for {resource} in {environment} by {who} (lock_id: {id}, \
              event_id: {event_id})"
         );
-        Self { existing: Some(Box::new(by)), ..Self::new(Code::UNKNOWN, message) }
+        Self { existing: Some(Box::new(existing)), ..Self::new(Code::UNKNOWN, message) }
     }
 }
 
@@ -98,7 +98,7 @@ impl From<Rejection> for TrackerError {
                 "this lock is being changed by other clients; retry",
             );
         }
-        let why = format!("the cluster has reached a limit: {}", labels::rejection(&rejection));
-        Self::new(Code::RESOURCE_EXHAUSTED, why)
+        let message = format!("the cluster has reached a limit: {}", labels::rejection(&rejection));
+        Self::new(Code::RESOURCE_EXHAUSTED, message)
     }
 }

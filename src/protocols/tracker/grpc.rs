@@ -2,6 +2,7 @@
 //! and the status in the trailers.
 
 use std::convert::Infallible;
+use std::time::{Duration, UNIX_EPOCH};
 
 use axum::body::Body;
 use axum::http::HeaderMap;
@@ -31,6 +32,7 @@ pub(super) fn take_message(buffer: &mut BytesMut) -> Result<Option<BytesMut>, Tr
             "compressed messages are not supported",
         ));
     }
+
     let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
     let end = length.saturating_add(PREFIX_BYTES);
     if buffer.len() < end {
@@ -45,67 +47,85 @@ pub(super) async fn call<R: Replicator>(
     method: &str,
     body: &[u8],
 ) -> Result<Message, TrackerError> {
-    let malformed = || {
-        TrackerError::new(
-            Code::INVALID_ARGUMENT,
-            "the request is not a valid message for this method",
-        )
-    };
     let message = take_message(&mut BytesMut::from(body))?.ok_or_else(malformed)?;
-    let fields = fields(&message).ok_or_else(malformed)?;
-    let text = |number: u64| -> Result<String, TrackerError> {
-        let field = fields.iter().rev().find(|(found, _)| *found == number);
-        let bytes = field.map_or(&[][..], |(_, value)| value.bytes());
-        String::from_utf8(bytes.to_vec()).map_err(|_| malformed())
-    };
-    let lock_request = || -> Result<LockRequest, TrackerError> {
-        let service = text(2)?;
-        let who = text(3)?;
-        let environment = text(4)?;
-        Ok(LockRequest { service, who, environment, resource: text(5)?, event_id: text(6)? })
-    };
-    let lock_response = |document: &LockDocument| Message::default().message(1, &lock(document));
-    Ok(match method {
-        "CreateLock" => lock_response(&locks.create(lock_request()?).await?),
-        "GetLock" => lock_response(&locks.get(&text(1)?).await?),
-        "UpdateLock" => lock_response(&locks.update(&text(1)?, &lock_request()?).await?),
+    let request = RequestFields(fields(&message).ok_or_else(malformed)?);
+
+    match method {
+        "CreateLock" => Ok(lock_response(&locks.create(request.lock_request()?).await?)),
+        "GetLock" => Ok(lock_response(&locks.get(&request.text(1)?).await?)),
+        "UpdateLock" => {
+            let id = request.text(1)?;
+            Ok(lock_response(&locks.update(&id, &request.lock_request()?).await?))
+        }
         "UnLock" => {
-            let id = text(1)?;
+            let id = request.text(1)?;
             locks.unlock(&id).await?;
-            Message::default().text(1, "lock deleted").text(2, &id).number(10, 1)
+            Ok(Message::default().text(1, "lock deleted").text(2, &id).number(10, 1))
         }
         "ListLocks" => {
-            let wrapped = |number: u64| {
-                let field = fields.iter().find(|(found, _)| *found == number)?;
-                wrapped_number(field.1.bytes())
-            };
+            let page_size = request.wrapped_number(1);
+            let page_number = request.wrapped_number(2).unwrap_or(1);
             let documents = locks.list().await?;
-            let (page, _) = page_of(&documents, wrapped(2).unwrap_or(1), wrapped(1));
+            let (page, _) = page_of(&documents, page_number, page_size);
             let total = documents.len() as u64;
-            Message::default().each(1, page.iter().map(lock)).number(2, total)
+            Ok(Message::default().each(1, page.iter().map(lock)).number(2, total))
         }
-        _ => {
-            return Err(TrackerError::new(Code::UNIMPLEMENTED, format!("unknown method {method}")));
-        }
-    })
+        _ => Err(TrackerError::new(Code::UNIMPLEMENTED, format!("unknown method {method}"))),
+    }
 }
 
-fn wrapped_number(wrapper: &[u8]) -> Option<usize> {
-    let (1, Value::Number(number)) = *fields(wrapper)?.first()? else { return None };
-    usize::try_from(number).ok()
+/// The decoded fields of a request message, with their field numbers.
+struct RequestFields<'a>(Vec<(u64, Value<'a>)>);
+
+impl RequestFields<'_> {
+    /// Returns a string field. As in proto3, a missing field is empty, and the last duplicate wins.
+    fn text(&self, field: u64) -> Result<String, TrackerError> {
+        let Some((_, value)) = self.0.iter().rfind(|(number, _)| *number == field) else {
+            return Ok(String::new());
+        };
+        String::from_utf8(value.bytes().to_vec()).map_err(|_| malformed())
+    }
+
+    /// Returns the number in a wrapper message such as `UInt32Value`, if there is a valid one.
+    fn wrapped_number(&self, field: u64) -> Option<usize> {
+        let (_, wrapper) = self.0.iter().find(|(number, _)| *number == field)?;
+        let (1, Value::Number(number)) = *fields(wrapper.bytes())?.first()? else { return None };
+        usize::try_from(number).ok()
+    }
+
+    fn lock_request(&self) -> Result<LockRequest, TrackerError> {
+        Ok(LockRequest {
+            service: self.text(2)?,
+            who: self.text(3)?,
+            environment: self.text(4)?,
+            resource: self.text(5)?,
+            event_id: self.text(6)?,
+        })
+    }
+}
+
+fn malformed() -> TrackerError {
+    TrackerError::new(Code::INVALID_ARGUMENT, "the request is not a valid message for this method")
+}
+
+fn lock_response(document: &LockDocument) -> Message {
+    Message::default().message(1, &lock(document))
 }
 
 fn lock(document: &LockDocument) -> Message {
-    let created_at = humantime::parse_rfc3339(&document.created_at).ok();
-    let since =
-        created_at.and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok()).unwrap_or_default();
-    let created =
-        Message::default().number(1, since.as_secs()).number(2, since.subsec_nanos().into());
+    let since_epoch = match humantime::parse_rfc3339(&document.created_at) {
+        Ok(time) => time.duration_since(UNIX_EPOCH).unwrap_or_default(),
+        Err(_) => Duration::ZERO,
+    };
+    let created_at = Message::default()
+        .number(1, since_epoch.as_secs())
+        .number(2, since_epoch.subsec_nanos().into());
+
     Message::default()
         .text(1, &document.id)
         .text(2, &document.service)
         .text(3, &document.who)
-        .message(4, &created)
+        .message(4, &created_at)
         .text(5, &document.environment)
         .text(6, &document.resource)
         .text(7, &document.event_id)

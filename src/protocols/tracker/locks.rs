@@ -37,21 +37,22 @@ impl<R: Replicator> TrackerLocks<'_, R> {
         let document = fields.document(self.service.mint_lease_id().0, self.wall_ms);
         let name = document.lock()?;
         let payload = Payload::new(&document.write())?;
-        let changed = service.change(request, [name.clone()], |keys, changes| {
+
+        let result = service.change(request, [name.clone()], |keys, changes| {
             if let Some(holder) = holder(keys, &name) {
                 return Err(TrackerError::already_locked(holder));
             }
             changes.insert(name.clone(), self.put(&document, payload.clone()));
             Ok(())
         });
-        changed.await?;
+        result.await?;
         Ok(document)
     }
 
     pub(super) async fn get(&self, id: &str) -> Result<LockDocument, TrackerError> {
         let request = &self.continue_with(id).await?;
-        let found = TrackerLocks { request, ..*self }.find(id).await?;
-        found.map(|(_, document)| document).ok_or_else(|| TrackerError::unknown_id(id))
+        let lock = TrackerLocks { request, ..*self }.find(id).await?;
+        lock.map(|(_, document)| document).ok_or_else(|| TrackerError::unknown_id(id))
     }
 
     /// Releases the lock with this id. The caller need not be the client that created it.
@@ -61,19 +62,23 @@ impl<R: Replicator> TrackerLocks<'_, R> {
         let service = self.service;
         let request = &self.continue_with(id).await?.detached();
         let locks = TrackerLocks { service, request, wall_ms: self.wall_ms };
+
+        // The rate quota treats the unlock as upkeep only if this node's state has the lock.
         let local = locks.scan_for_id(id, ReadFreshness::Any).await?;
         request.caller.count_upkeep(|| local.is_some())?;
         let Some((name, _)) = locks.confirm(id, local).await? else {
             return Err(TrackerError::unknown_id(id));
         };
-        let changed = service.change(request, [name.clone()], |keys, changes| {
-            holder(keys, &name)
-                .filter(|it| it.id == id)
-                .ok_or_else(|| TrackerError::unknown_id(id))?;
+
+        let result = service.change(request, [name.clone()], |keys, changes| {
+            // The lock may have been released, and acquired again, since it was found.
+            if holder_with_id(keys, &name, id).is_none() {
+                return Err(TrackerError::unknown_id(id));
+            }
             changes.insert(name.clone(), Mutation::Release);
             Ok(())
         });
-        changed.await
+        result.await
     }
 
     /// Applies the non-empty fields and returns the previous document, as Tracker does. If the lock
@@ -86,17 +91,21 @@ impl<R: Replicator> TrackerLocks<'_, R> {
         let Self { service, request, .. } = self;
         let unknown =
             || TrackerError::new(Code::UNKNOWN, format!("no lock found in tracker for id {id}"));
-        let Some((name, found)) = self.find(id).await? else { return Err(unknown()) };
-        let new_name = found.updated(fields).lock()?;
-        let changed = service.change(request, [name.clone(), new_name.clone()], |keys, changes| {
-            let before = holder(keys, &name).filter(|it| it.id == id).ok_or_else(unknown)?;
+        let Some((name, document)) = self.find(id).await? else { return Err(unknown()) };
+        let new_name = document.updated(fields).lock()?;
+
+        let result = service.change(request, [name.clone(), new_name.clone()], |keys, changes| {
+            // The lock may have changed since it was found, so use its current document.
+            let before = holder_with_id(keys, &name, id).ok_or_else(unknown)?;
             let after = before.updated(fields);
             let payload = Payload::new(&after.write())?;
+
             if name == new_name {
                 let write = Mutation::Write { payload: Some(payload), ttl: NewTtl::Keep };
                 changes.insert(name.clone(), write);
                 return Ok(before);
             }
+
             if let Some(holder) = holder(keys, &new_name) {
                 return Err(TrackerError::already_locked(holder));
             }
@@ -104,7 +113,7 @@ impl<R: Replicator> TrackerLocks<'_, R> {
             changes.insert(new_name.clone(), self.put(&after, payload));
             Ok(before)
         });
-        changed.await
+        result.await
     }
 
     /// Returns all locks, ordered by name.
@@ -149,8 +158,8 @@ impl<R: Replicator> TrackerLocks<'_, R> {
         if let Some((name, _)) = local {
             let names = BTreeSet::from([name.clone()]);
             let keys = self.service.read_keys(self.request, names).await?;
-            if let Some(found) = holder(&keys, &name).filter(|holder| holder.id == id) {
-                return Ok(Some((name, found)));
+            if let Some(document) = holder_with_id(&keys, &name, id) {
+                return Ok(Some((name, document)));
             }
         }
         self.scan_for_id(id, ReadFreshness::Current).await
@@ -159,11 +168,11 @@ impl<R: Replicator> TrackerLocks<'_, R> {
     async fn scan_for_id(
         &self,
         id: &str,
-        age: ReadFreshness,
+        freshness: ReadFreshness,
     ) -> Result<Option<(LockName, LockDocument)>, TrackerError> {
         let mut after = None;
         loop {
-            let page = self.page(after, age).await?;
+            let page = self.page(after, freshness).await?;
             for (name, view) in page.keys {
                 if mentions(&view, id)
                     && let Some(document) = document(&view).filter(|document| document.id == id)
@@ -181,20 +190,22 @@ impl<R: Replicator> TrackerLocks<'_, R> {
     async fn page(
         &self,
         after: Option<String>,
-        age: ReadFreshness,
+        freshness: ReadFreshness,
     ) -> Result<KeyPage, TrackerError> {
-        let read = typed::key_page(PREFIX.to_owned(), after, SCAN_PAGE_SIZE);
-        Ok(match age {
-            ReadFreshness::Any => self.service.read_stale(&self.request.caller, read).await?.0.body,
+        let query = typed::key_page(PREFIX.to_owned(), after, SCAN_PAGE_SIZE);
+        Ok(match freshness {
+            ReadFreshness::Any => {
+                self.service.read_stale(&self.request.caller, query).await?.0.body
+            }
             ReadFreshness::Leader | ReadFreshness::Current => {
-                self.service.send(self.request, read).await?.body
+                self.service.send(self.request, query).await?.body
             }
         })
     }
 
     fn put(&self, document: &LockDocument, payload: Payload) -> Mutation {
-        let who = with_subject(owner(&document.who, None), &self.request.caller);
-        self.service.put_payload(who, payload)
+        let owner = with_subject(owner(&document.who, None), &self.request.caller);
+        self.service.put_payload(owner, payload)
     }
 }
 
@@ -225,6 +236,11 @@ fn holder(keys: &KeySnapshot, name: &LockName) -> Option<LockDocument> {
             Some(foreign(name, who.unwrap_or("a waiting or lost client")))
         }
     }
+}
+
+/// Returns the document of the lock's current holder, if it has this id.
+fn holder_with_id(keys: &KeySnapshot, name: &LockName, id: &str) -> Option<LockDocument> {
+    holder(keys, name).filter(|document| document.id == id)
 }
 
 fn foreign(name: &LockName, who: &str) -> LockDocument {

@@ -1,5 +1,11 @@
 //! A minimal Protocol Buffers codec with only the wire types that the lock service needs.
 
+/// The wire types, which determine how the value of a field is encoded.
+const WIRE_VARINT: u64 = 0;
+const WIRE_FIXED_64: u64 = 1;
+const WIRE_BYTES: u64 = 2;
+const WIRE_FIXED_32: u64 = 5;
+
 /// The decoded value of one protobuf field in a gRPC request to the Tracker-compatible lock API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Value<'a> {
@@ -20,15 +26,16 @@ impl<'a> Value<'a> {
 pub(super) fn fields(mut bytes: &[u8]) -> Option<Vec<(u64, Value<'_>)>> {
     let mut fields = Vec::new();
     while !bytes.is_empty() {
-        let key = number(&mut bytes)?;
+        // A key has the field number, followed by the wire type in its lowest three bits.
+        let key = varint(&mut bytes)?;
         let value = match key & 7 {
-            0 => Value::Number(number(&mut bytes)?),
-            2 => {
-                let length = usize::try_from(number(&mut bytes)?).ok()?;
+            WIRE_VARINT => Value::Number(varint(&mut bytes)?),
+            WIRE_BYTES => {
+                let length = usize::try_from(varint(&mut bytes)?).ok()?;
                 Value::Bytes(take(&mut bytes, length)?)
             }
-            1 => take(&mut bytes, 8).map(|_| Value::Fixed)?,
-            5 => take(&mut bytes, 4).map(|_| Value::Fixed)?,
+            WIRE_FIXED_64 => take(&mut bytes, 8).map(|_| Value::Fixed)?,
+            WIRE_FIXED_32 => take(&mut bytes, 4).map(|_| Value::Fixed)?,
             _ => return None,
         };
         fields.push((key >> 3, value));
@@ -43,7 +50,7 @@ fn take<'a>(bytes: &mut &'a [u8], length: usize) -> Option<&'a [u8]> {
 }
 
 /// Decodes a varint: seven bits per byte, least significant group first.
-fn number(bytes: &mut &[u8]) -> Option<u64> {
+fn varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for shift in (0..64).step_by(7) {
         let byte = *take(bytes, 1)?.first()?;
@@ -63,8 +70,8 @@ pub(super) struct Message(pub(super) Vec<u8>);
 impl Message {
     pub(super) fn number(mut self, field: u64, number: u64) -> Self {
         if number != 0 {
-            self.push(field << 3);
-            self.push(number);
+            self.push_varint(field << 3 | WIRE_VARINT);
+            self.push_varint(number);
         }
         self
     }
@@ -79,8 +86,8 @@ impl Message {
     }
 
     pub(super) fn bytes(mut self, field: u64, bytes: &[u8]) -> Self {
-        self.push(field << 3 | 2);
-        self.push(bytes.len() as u64);
+        self.push_varint(field << 3 | WIRE_BYTES);
+        self.push_varint(bytes.len() as u64);
         self.0.extend_from_slice(bytes);
         self
     }
@@ -90,7 +97,7 @@ impl Message {
         messages.into_iter().fold(self, |whole, message| whole.message(field, &message))
     }
 
-    fn push(&mut self, mut number: u64) {
+    fn push_varint(&mut self, mut number: u64) {
         while number >= 0x80 {
             self.0.push(number.to_le_bytes()[0] | 0x80);
             number >>= 7;

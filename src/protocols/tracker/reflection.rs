@@ -116,44 +116,59 @@ impl ProtoFile {
 
     /// Encodes the file as a `FileDescriptorProto`.
     fn descriptor(&self) -> Message {
-        let field = |(name, number, kind, of): &Field| {
-            // Label 3 is "repeated" and 1 is "optional". Only `locks` is repeated.
-            let label = if *name == "locks" { 3 } else { 1 };
-            let field = Message::default().text(1, name).number(3, *number).number(4, label);
-            field.number(5, *kind).text(6, of)
-        };
-        let message = |(name, fields): &(&str, &[Field])| {
-            Message::default().text(1, name).each(2, fields.iter().map(field))
-        };
-        let full = |name: &str| format!(".{}.{name}", self.package);
-        let method = |(name, request, response): &(&str, &str, &str)| {
-            Message::default().text(1, name).text(2, &full(request)).text(3, &full(response))
-        };
         let mut file = Message::default().text(1, self.name).text(2, self.package);
         for import in self.imports {
             file = file.text(3, import);
         }
-        file = file.each(4, self.messages.iter().map(message));
+        for (name, fields) in self.messages {
+            let fields = fields.iter().map(field_descriptor);
+            file = file.message(4, &Message::default().text(1, name).each(2, fields));
+        }
         if !self.methods.is_empty() {
-            let methods = self.methods.iter().map(method);
-            file = file.message(6, &Message::default().text(1, "LockService").each(2, methods));
+            file = file.message(6, &self.service_descriptor());
         }
         file.text(12, "proto3")
     }
+
+    /// Encodes the methods as a `ServiceDescriptorProto`.
+    fn service_descriptor(&self) -> Message {
+        let mut service = Message::default().text(1, "LockService");
+        for (name, request_type, response_type) in self.methods {
+            let method = Message::default()
+                .text(1, name)
+                .text(2, &format!(".{}.{request_type}", self.package))
+                .text(3, &format!(".{}.{response_type}", self.package));
+            service = service.message(2, &method);
+        }
+        service
+    }
+}
+
+/// Encodes a field as a `FieldDescriptorProto`.
+fn field_descriptor((name, number, field_type, type_name): &Field) -> Message {
+    // Label 3 is "repeated" and 1 is "optional". Only `locks` is repeated.
+    let label = if *name == "locks" { 3 } else { 1 };
+    Message::default()
+        .text(1, name)
+        .number(3, *number)
+        .number(4, label)
+        .number(5, *field_type)
+        .text(6, type_name)
 }
 
 /// Builds the response to one `ServerReflectionRequest`. The request's field number selects the
 /// query: 3 is file by name, 4 is file by symbol, and 7 lists the services.
-fn reply(request: &[u8]) -> Message {
-    let query = fields(request).unwrap_or_default();
+fn respond(request: &[u8]) -> Message {
+    // Every response echoes its request. Field 4 then has a file, 6 the services, or 7 an error.
     let response = Message::default().bytes(2, request);
-    let query = query.iter().find(|(number, _)| (3..=7).contains(number));
+
+    let request_fields = fields(request).unwrap_or_default();
+    let query = request_fields.iter().find(|(number, _)| (3..=7).contains(number));
     let Some((number, value)) = query else {
-        return response.message(
-            7,
-            &error_response(Code::INVALID_ARGUMENT, "the reflection request is empty"),
-        );
+        let error = error_response(Code::INVALID_ARGUMENT, "the reflection request is empty");
+        return response.message(7, &error);
     };
+
     let name = String::from_utf8_lossy(value.bytes());
     let file = match number {
         3 => FILES.iter().find(|file| file.name == name),
@@ -167,6 +182,7 @@ fn reply(request: &[u8]) -> Message {
         // The remaining queries are about extensions, and there are none.
         _ => None,
     };
+
     match file {
         Some(file) => response.message(4, &Message::default().message(1, &file.descriptor())),
         None => {
@@ -175,8 +191,8 @@ fn reply(request: &[u8]) -> Message {
     }
 }
 
-fn error_response(code: Code, why: &str) -> Message {
-    Message::default().number(1, code.0.into()).text(2, why)
+fn error_response(code: Code, message: &str) -> Message {
+    Message::default().number(1, code.0.into()).text(2, message)
 }
 
 /// Splits the streaming body of a gRPC reflection request into messages. Clients such as `grpcurl`
@@ -190,22 +206,27 @@ struct RequestStream {
 pub(super) fn serve(body: Body) -> Response {
     let requests = RequestStream { body, buffer: BytesMut::new() };
     streaming_response(stream::unfold(Some(requests), |requests| async {
+        // The state is `None` after the trailers have been sent, which closes the stream.
         let mut requests = requests?;
         let (frame, rest) = match requests.next().await {
-            Ok(Some(request)) => (framed(&reply(&request)), Some(requests)),
-            ended => (Frame::trailers(trailers(ended.err().as_ref())), None),
+            Ok(Some(request)) => (framed(&respond(&request)), Some(requests)),
+            Ok(None) => (Frame::trailers(trailers(None)), None),
+            Err(error) => (Frame::trailers(trailers(Some(&error))), None),
         };
         Some((Ok::<Frame<Bytes>, Infallible>(frame), rest))
     }))
 }
 
 impl RequestStream {
+    /// Returns the next request, or `None` if the client has closed or broken the stream.
     async fn next(&mut self) -> Result<Option<BytesMut>, TrackerError> {
         loop {
             if let Some(request) = take_message(&mut self.buffer)? {
                 return Ok(Some(request));
             }
+
             let Some(Ok(frame)) = self.body.frame().await else { return Ok(None) };
+            // A frame without data has trailers, which are ignored.
             let Ok(data) = frame.into_data() else { continue };
             if self.buffer.len() + data.len() > REQUEST_BYTES_MAX {
                 return Err(TrackerError::new(

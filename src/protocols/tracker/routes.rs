@@ -94,35 +94,34 @@ impl<R: Replicator> Tracker<R> {
         Self { service, wall_ms }
     }
 
-    async fn respond(
-        &self,
-        request: AuthResult,
-        http: HttpRequest,
-    ) -> Result<Response, TrackerError> {
+    async fn respond(&self, auth: AuthResult, http: HttpRequest) -> Result<Response, TrackerError> {
         let (parts, body) = http.into_parts();
         let route = parse_route(&parts.method, parts.uri.path())?;
-        let request = request?;
+        let request = auth?;
+
+        // Unlock is a GET, so a link on another site could make a browser send it.
         if matches!(route, TrackerRoute::Unlock(_)) && !csrf::allows_side_effects(&parts.headers) {
-            let why =
+            let message =
                 "cross-site request denied: it may have come from a link or page on another site";
-            return Err(TrackerError::new(Code::PERMISSION_DENIED, why));
+            return Err(TrackerError::new(Code::PERMISSION_DENIED, message));
         }
+
         let locks =
             TrackerLocks { service: &self.service, request: &request, wall_ms: (self.wall_ms)() };
-        let fields = async {
-            let body = http::read(body, BodyLimits::SMALL).await?;
-            LockRequest::read(&body).map_err(|why| TrackerError::new(Code::INVALID_ARGUMENT, why))
-        };
         Ok(match route {
-            TrackerRoute::Create => lock(&locks.create(fields.await?).await?),
-            TrackerRoute::Update(id) => lock(&locks.update(&id, &fields.await?).await?),
+            TrackerRoute::Create => lock(&locks.create(read_lock_request(body).await?).await?),
+            TrackerRoute::Update(id) => {
+                lock(&locks.update(&id, &read_lock_request(body).await?).await?)
+            }
             TrackerRoute::Get(id) => lock(&locks.get(&id).await?),
             TrackerRoute::Unlock(id) => {
                 locks.unlock(&id).await?;
-                let message = "lock deleted";
-                let count = "1";
-                let success = true;
-                json_response(&UnlockResponse { message, id: &id, count, success })
+                json_response(&UnlockResponse {
+                    message: "lock deleted",
+                    id: &id,
+                    count: "1",
+                    success: true,
+                })
             }
             TrackerRoute::List => {
                 let (page, per_page) = parse_pagination(parts.uri.query().unwrap_or_default())?;
@@ -134,11 +133,11 @@ impl<R: Replicator> Tracker<R> {
     /// Handles a gRPC request to the lock service.
     async fn call(
         &self,
-        request: AuthResult,
+        auth: AuthResult,
         method: &str,
         body: Body,
     ) -> Result<Message, TrackerError> {
-        let request = request?;
+        let request = auth?;
         let locks =
             TrackerLocks { service: &self.service, request: &request, wall_ms: (self.wall_ms)() };
         grpc::call(&locks, method, &http::read(body, BodyLimits::SMALL).await?).await
@@ -160,25 +159,30 @@ impl<R: Replicator> HttpProtocol for Tracker<R> {
             || matches!(parse_route(http.method(), path), Ok(TrackerRoute::Unlock(_)))
     }
 
-    fn handle(&self, request: AuthResult, http: HttpRequest) -> BoxFuture<'_, Response> {
+    fn handle(&self, auth: AuthResult, http: HttpRequest) -> BoxFuture<'_, Response> {
         Box::pin(async {
             let path = http.uri().path();
             if let Some(method) = path.strip_prefix(GRPC_LOCK_SERVICE) {
                 let method = method.trim_start_matches('/').to_owned();
-                return grpc::unary_response(self.call(request, &method, http.into_body()).await);
+                return grpc::unary_response(self.call(auth, &method, http.into_body()).await);
             }
+            // The remaining prefixes, apart from that of the REST API, are for reflection.
             if !path.starts_with(PREFIX) {
                 return reflection::serve(http.into_body());
             }
-            let mut response = self
-                .respond(request, http)
-                .await
-                .unwrap_or_else(|failure| error_response(&failure));
+
+            let mut response =
+                self.respond(auth, http).await.unwrap_or_else(|failure| error_response(&failure));
             // Nothing may be cached: unlock is a GET, and lists go stale.
             response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
             response
         })
     }
+}
+
+async fn read_lock_request(body: Body) -> Result<LockRequest, TrackerError> {
+    let body = http::read(body, BodyLimits::SMALL).await?;
+    LockRequest::read(&body).map_err(|error| TrackerError::new(Code::INVALID_ARGUMENT, error))
 }
 
 fn parse_route(method: &Method, path: &str) -> Result<TrackerRoute, TrackerError> {
@@ -193,6 +197,7 @@ fn parse_route(method: &Method, path: &str) -> Result<TrackerRoute, TrackerError
         ["unlock", id] => (TrackerRoute::Unlock(decoded(id)), Method::GET),
         _ => return Err(TrackerError::new(Code::NOT_FOUND, "Not Found")),
     };
+
     if *method == allowed_method {
         Ok(route)
     } else {
@@ -236,6 +241,7 @@ fn error_response(failure: &TrackerError) -> Response {
         ErrorResponse { code: failure.code.0, message, details: [], error: message, existing_lock };
     let mut response = json_response(&body);
     *response.status_mut() = failure.code.1;
+
     let headers = response.headers_mut();
     match failure.code {
         Code::UNAUTHENTICATED => {
