@@ -6,7 +6,8 @@
 //! second therefore probes its endpoints in parallel, and fails early with specific advice.
 //!
 //! The diagnosis must never fail a healthy command. It reports a TLS problem only if the client's
-//! own settings fail to connect, and aborts a command only if every endpoint has such a problem.
+//! own settings fail to connect, and aborts a command only if every running node has such a
+//! problem.
 
 use std::path::Path;
 use std::time::Duration;
@@ -351,8 +352,7 @@ async fn diagnose_no_response(globals: &GlobalArgs, error: CliError) -> CliError
     };
 
     // An unknown outcome means that a request was sent, and the exit code has to keep saying so.
-    // The exception is a plaintext request to endpoints that all require TLS: none could read it.
-    if error.exit_code == UNKNOWN && globals.uses_tls() {
+    if error.exit_code == UNKNOWN {
         let message = format!("{}\n  {mismatch}", error.message);
         return error.with_message(message);
     }
