@@ -267,9 +267,16 @@ where
     match timeout(time_limit, attempts).await {
         Ok(response) => Ok(response?),
         // The leader may still apply this attempt, even if it has rejected all earlier ones.
-        Err(_) if is_in_flight => Err(CliError::unknown(
-            "timed out, and the change may have been applied; check with `oarlock members list`",
-        )),
+        Err(_) if is_in_flight => {
+            let mut message = "timed out, and the change may have been applied; check with \
+                               `oarlock members list`"
+                .to_owned();
+            if !last_rejection.is_empty() {
+                message =
+                    format!("{message}\n  The previous attempt was rejected: {last_rejection}");
+            }
+            Err(CliError::unknown(message))
+        }
         Err(_) => Err(CliError::rejected(format!("timed out waiting: {last_rejection}"))),
     }
 }
