@@ -99,7 +99,8 @@ impl ClientError {
     /// An old node rejects an unknown field with `bad-request`, and a new node in a cluster with
     /// old members responds with `not-upgraded`. The result is false if the node reports feature
     /// level 7 or higher, which supports every request of this library. Such a cluster could grant
-    /// the older form of an invalid request, with another meaning.
+    /// the older form of an invalid request, with another meaning. The result is also false for an
+    /// error that the application has built itself.
     pub fn may_be_unsupported(&self) -> bool {
         matches!(self, Self::Refused(problem) if problem.title.ends_with(MAY_BE_TOO_OLD))
     }
