@@ -6,6 +6,7 @@
 //! serve every request that completes quickly.
 
 use crate::rpc::messages::RpcRequest;
+use crate::rpc::request_info::RequestInfo;
 
 /// How far the shutdown of a node has progressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,10 +25,10 @@ impl ShutdownPhase {
     }
 
     /// Whether this request fails with `ServiceError::ShuttingDown`.
-    pub(crate) fn rejects(self, call: &RpcRequest) -> bool {
+    pub(crate) fn rejects(self, request: &RpcRequest) -> bool {
         match self {
             Self::Serving => false,
-            Self::LameDuck => call.wait().is_some(),
+            Self::LameDuck => RequestInfo::of(request).wait().is_some(),
             Self::Draining => true,
         }
     }

@@ -49,6 +49,7 @@ use crate::auth::route_actions;
 use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::RpcRequest;
+use crate::rpc::request_info::{RequestInfo, RequiredPermission};
 use crate::schedule::cache::{ScheduleCache, Schedules};
 use crate::schedule::scheduled_freeze::ScheduledFreeze;
 use crate::workload::cluster_clock::ClusterClock;
@@ -271,24 +272,32 @@ impl<R: Replicator> Access<R> {
     }
 
     /// Rejects a request for which the caller lacks a permission.
-    pub(super) fn authorize(&self, caller: &Caller, call: &RpcRequest) -> Result<(), ServiceError> {
-        if required_permissions::needs_no_credential(call) {
-            return Ok(());
+    pub(super) fn authorize(
+        &self,
+        caller: &Caller,
+        request: &RpcRequest,
+    ) -> Result<(), ServiceError> {
+        let info = RequestInfo::of(request);
+        match info.permission {
+            RequiredPermission::Nothing => return Ok(()),
+            RequiredPermission::FirstCredential => return self.permit_first_credential(),
+            _ => {}
         }
-        if required_permissions::is_first_credential(call) {
-            return self.permit_first_credential();
+
+        if let Some(credential) = self.valid_credential(caller)? {
+            return required_permissions::check(&credential, &info);
         }
-        match self.valid_credential(caller)? {
-            Some(credential) => required_permissions::check(&credential, call),
-            // The first token enables authentication. If any client could create it, that client
-            // could lock out all others.
-            None if matches!(call, RpcRequest::Tokens(_)) => Err(ServiceError::Forbidden(
+
+        // Authentication is disabled, and the first token enables it. If any client could create
+        // that token, it could lock out all others.
+        if matches!(info.permission, RequiredPermission::ManageCredentials) {
+            return Err(ServiceError::Forbidden(
                 "the cluster has no access token yet; create the first one with `oarlock tokens \
                  init` on a node's host"
                     .into(),
-            )),
-            None => Ok(()),
+            ));
         }
+        Ok(())
     }
 
     /// Allows the initial credential only while the cluster has no administrator. The protocol
@@ -307,20 +316,27 @@ impl<R: Replicator> Access<R> {
     /// authenticated.
     pub(super) fn authorize_id(
         &self,
-        id: Option<&str>,
-        call: &RpcRequest,
+        credential_id: Option<&str>,
+        request: &RpcRequest,
     ) -> Result<(), ServiceError> {
-        let id = if self.credentials.is_required() { id } else { None };
-        let caller = match id {
-            // The break-glass hash is in the configuration of the gateway node, which has verified
-            // it.
-            Some(break_glass::ID) if !required_permissions::is_first_credential(call) => {
-                return required_permissions::check(&break_glass::credential([0; 32]), call);
+        if !self.credentials.is_required() {
+            return self.authorize(&Caller::default(), request);
+        }
+
+        // The break-glass hash is in the configuration of the gateway node, which has verified it.
+        // Like any caller, it may create the first credential only if there is no administrator.
+        if credential_id == Some(break_glass::ID) {
+            let info = RequestInfo::of(request);
+            if !matches!(info.permission, RequiredPermission::FirstCredential) {
+                return required_permissions::check(&break_glass::credential([0; 32]), &info);
             }
-            Some(id) => Caller::new(self.identity(id)),
-            None => Caller::default(),
-        };
-        self.authorize(&caller, call)
+        }
+        self.authorize(&self.caller_with_id(credential_id), request)
+    }
+
+    /// Returns the caller that has this credential. It is anonymous if the id is unknown.
+    fn caller_with_id(&self, credential_id: Option<&str>) -> Caller {
+        Caller::new(credential_id.and_then(|id| self.identity(id)))
     }
 
     /// Waits until the caller's credential expires or is revoked.

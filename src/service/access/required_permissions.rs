@@ -1,7 +1,7 @@
 //! Defines the permissions that each request requires, and redacts responses.
 //!
-//! The service checks every request here, so a protocol cannot forget to. The matches are
-//! exhaustive: a new request type does not compile until it has a permission.
+//! The service checks every request here, so a protocol cannot forget to. `rpc::request_info` and
+//! `rpc::command_info` state which permission each request and command needs.
 
 use oarlock_core::command::{Command, Operation};
 use oarlock_core::ids::{LockName, Owner};
@@ -12,62 +12,27 @@ use crate::auth::permission::{Action, Scope};
 use crate::auth::route_actions;
 use crate::rpc::command_info::CommandInfo;
 use crate::rpc::error::ServiceError;
-use crate::rpc::messages::{
-    CredentialRequest, MembershipRequest, Query, ResponseBody, RpcRequest, RpcResponse,
-    ScheduleRequest,
-};
+use crate::rpc::messages::{Query, ResponseBody, RpcResponse};
+use crate::rpc::request_info::{RequestInfo, RequiredPermission};
 
 /// The lock name prefix of all Redis keys.
 const REDIS: &str = "redis/";
 
-/// Whether a request needs no credential. A join request is authenticated by its join token. State
-/// hashes and usage counts reveal nothing about locks, and the gateway has already authorized the
-/// client command that caused a count. Clocks and keys are needed to authenticate a client.
-pub(crate) fn needs_no_credential(call: &RpcRequest) -> bool {
-    matches!(
-        call,
-        RpcRequest::Members(MembershipRequest::Join(_))
-            | RpcRequest::StateHashes
-            | RpcRequest::ClientQuery(_)
-            | RpcRequest::MeterReadings(_)
-            | RpcRequest::WallClock
-            | RpcRequest::FetchKeys(_)
-    )
-}
-
-/// Whether a request creates the first administrator, for which no credential can exist yet.
-pub(crate) fn is_first_credential(call: &RpcRequest) -> bool {
-    matches!(call, RpcRequest::Tokens(CredentialRequest::Create { first: true, .. }))
-}
-
 /// Rejects a request for which the credential lacks a permission. A multi-lock request needs the
 /// permission on every lock.
-pub(crate) fn check(credential: &Credential, call: &RpcRequest) -> Result<(), ServiceError> {
-    match call {
-        RpcRequest::Propose(command) | RpcRequest::LatchedTxn { command, .. } => {
-            check_command(credential, command)
-        }
-        RpcRequest::ProposeAll(commands) => {
-            commands.iter().try_for_each(|command| check_command(credential, command))
-        }
-        RpcRequest::Read(query) => check_query(credential, query),
-        RpcRequest::Members(MembershipRequest::Join(_))
-        | RpcRequest::StateHashes
-        | RpcRequest::MeterReadings(_)
-        | RpcRequest::WallClock
-        | RpcRequest::FetchKeys(_)
-        | RpcRequest::ClientQuery(_) => Ok(()),
-        RpcRequest::Alarms => require(credential, route_actions::LIST, Scope::Any),
-        RpcRequest::Position => require(credential, route_actions::BACK_UP, Scope::Any),
-        RpcRequest::Schedules(
-            ScheduleRequest::Create { covers, .. } | ScheduleRequest::CreateNamed { covers, .. },
-        ) => require(credential, route_actions::HOLD, scope_of(&covers.of_freeze())),
-        // The request has only an id. The leader checks the scope after it has loaded the schedule.
-        RpcRequest::Schedules(ScheduleRequest::Remove { .. }) => {
-            require(credential, route_actions::UNPLAN, Scope::Any)
-        }
-        RpcRequest::TransferLeader(_) | RpcRequest::Members(_) | RpcRequest::Tokens(_) => {
+pub(crate) fn check(credential: &Credential, info: &RequestInfo<'_>) -> Result<(), ServiceError> {
+    match info.permission {
+        RequiredPermission::Nothing => Ok(()),
+        RequiredPermission::FirstCredential | RequiredPermission::ManageCredentials => {
             require(credential, route_actions::ADMINISTER, Scope::Any)
+        }
+        RequiredPermission::AnyLock(actions) => require(credential, actions, Scope::Any),
+        RequiredPermission::Freeze(covers) => {
+            require(credential, route_actions::HOLD, scope_of(&covers.of_freeze()))
+        }
+        RequiredPermission::Query(query) => check_query(credential, query),
+        RequiredPermission::Commands => {
+            info.commands.iter().try_for_each(|command| check_command(credential, command))
         }
     }
 }

@@ -8,7 +8,7 @@
 //! of other teams, so requests that changed nothing have a fixed budget, beyond which the audit log
 //! only counts them.
 //!
-//! The matches are exhaustive, so a new request type does not compile until it is classified here.
+//! [`RequestInfo`] defines the name of each request, and whether it is always reported.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -32,6 +32,7 @@ use crate::rpc::messages::{
     CredentialRequest, CredentialResponse, MembershipRequest, MembershipResponse, ResponseBody,
     RpcRequest, RpcResponse, ScheduleRequest, ScheduleResponse,
 };
+use crate::rpc::request_info::RequestInfo;
 use crate::schedule::{key_of, read};
 use crate::telemetry::observer::{AuditBudget, AuditedCall, CallEnd, CallListener};
 use crate::usage::report::readings;
@@ -44,7 +45,7 @@ const INVALID_JWT: &str = "an invalid JWT";
 const REJECTION_LINES_PER_S: u32 = 10;
 
 /// The action and lock names by which the audit log describes a client request.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Subject {
     action: Cow<'static, str>,
     locks: Vec<LockName>,
@@ -328,67 +329,54 @@ fn changed_nothing(end: CallEnd<'_>) -> bool {
     }
 }
 
-fn subject(call: &RpcRequest) -> Subject {
-    let audited = |action| Subject { action, is_audited: true, ..Subject::default() };
-    match call {
-        RpcRequest::Propose(command) | RpcRequest::LatchedTxn { command, .. } => {
-            let descriptor = CommandInfo::of(command);
-            Subject {
-                action: descriptor.action.into(),
-                locks: descriptor.locks().cloned().collect(),
-                is_audited: descriptor.is_audited,
+fn subject(request: &RpcRequest) -> Subject {
+    let info = RequestInfo::of(request);
+    let action = match object_of(request) {
+        Some(object) => format!("{} {object}", info.action()).into(),
+        None => info.action().into(),
+    };
+    Subject { action, locks: locks_of(request), is_audited: info.is_audited() }
+}
+
+/// Returns the member, credential or issuer that follows the action of an administrative request.
+fn object_of(request: &RpcRequest) -> Option<String> {
+    match request {
+        RpcRequest::Members(
+            MembershipRequest::Promote(node_id) | MembershipRequest::Remove { node_id, .. },
+        ) => Some(node_id.to_string()),
+        RpcRequest::Members(MembershipRequest::Replace { old, new }) => {
+            Some(format!("{old} by {new}"))
+        }
+        RpcRequest::Tokens(change) => match change {
+            CredentialRequest::Create { id, .. } => Some(id.clone()),
+            // A client may have sent the secret token instead of its id.
+            CredentialRequest::Revoke { id } => is_id(id).then(|| id.clone()),
+            CredentialRequest::CreateForWorkload(workload) => {
+                Some(format!("{WORKLOAD}{}", workload.name))
             }
+            CredentialRequest::PutIssuer(issuer) if !issuer.dry_run => Some(issuer.name.clone()),
+            CredentialRequest::RemoveIssuer(name) => Some(name.clone()),
+            CredentialRequest::PutIssuer(_) | CredentialRequest::ChangeIdentities(_) => None,
+        },
+        _ => None,
+    }
+}
+
+/// Returns the locks that a request refers to. Those of a batch are sorted, and listed once.
+fn locks_of(request: &RpcRequest) -> Vec<LockName> {
+    match request {
+        RpcRequest::Propose(command) | RpcRequest::LatchedTxn { command, .. } => {
+            CommandInfo::of(command).locks().cloned().collect()
         }
         RpcRequest::ProposeAll(commands) => {
-            let all = || commands.iter().map(CommandInfo::of);
-            let locks: BTreeSet<&LockName> = all().flat_map(|it| it.locks()).collect();
-            Subject {
-                action: all().next().map_or("nothing", |first| first.action).into(),
-                locks: locks.into_iter().cloned().collect(),
-                is_audited: all().any(|it| it.is_audited),
-            }
+            let locks: BTreeSet<&LockName> =
+                commands.iter().flat_map(|command| CommandInfo::of(command).locks()).collect();
+            locks.into_iter().cloned().collect()
         }
-        RpcRequest::Read(query) => {
-            let locks = query.lock().into_iter().cloned().collect();
-            Subject { action: "read".into(), locks, is_audited: false }
-        }
-        RpcRequest::ClientQuery(_) => {
-            Subject { action: "ask-of-clients".into(), ..Subject::default() }
-        }
-        RpcRequest::Alarms
-        | RpcRequest::MeterReadings(_)
-        | RpcRequest::WallClock
-        | RpcRequest::FetchKeys(_) => Subject { action: "read".into(), ..Subject::default() },
-        RpcRequest::StateHashes => Subject { action: "compare".into(), ..Subject::default() },
-        // Every backup starts with this request, and exposes the whole state.
-        RpcRequest::Position => audited("backup".into()),
-        RpcRequest::TransferLeader(_) => audited("transfer-leader".into()),
-        RpcRequest::Members(call) => audited(match call {
-            MembershipRequest::Invite { .. } => "invite-member".into(),
-            MembershipRequest::Join(_) => "join".into(),
-            MembershipRequest::Promote(id) => format!("promote-member {id}").into(),
-            MembershipRequest::Remove { node_id, .. } => format!("remove-member {node_id}").into(),
-            MembershipRequest::Replace { old, new } => {
-                format!("replace-member {old} by {new}").into()
-            }
-        }),
+        RpcRequest::Read(query) => query.lock().into_iter().cloned().collect(),
         RpcRequest::Schedules(
             ScheduleRequest::Create { covers, .. } | ScheduleRequest::CreateNamed { covers, .. },
-        ) => Subject { locks: vec![covers.of_freeze()], ..audited("plan-freeze".into()) },
-        RpcRequest::Schedules(ScheduleRequest::Remove { .. }) => audited("remove-plan".into()),
-        RpcRequest::Tokens(call) => audited(match call {
-            CredentialRequest::Create { id, .. } => format!("create-token {id}").into(),
-            CredentialRequest::Revoke { id } if is_id(id) => format!("revoke-token {id}").into(),
-            // A client may have sent the secret token instead of its id.
-            CredentialRequest::Revoke { .. } => "revoke-token".into(),
-            CredentialRequest::ChangeIdentities(it) if it.dry_run => "check-identities".into(),
-            CredentialRequest::ChangeIdentities(_) => "change-identities".into(),
-            CredentialRequest::CreateForWorkload(it) => {
-                format!("create-token {WORKLOAD}{}", it.name).into()
-            }
-            CredentialRequest::PutIssuer(it) if it.dry_run => "check-issuer".into(),
-            CredentialRequest::PutIssuer(it) => format!("put-issuer {}", it.name).into(),
-            CredentialRequest::RemoveIssuer(name) => format!("remove-issuer {name}").into(),
-        }),
+        ) => vec![covers.of_freeze()],
+        _ => Vec::new(),
     }
 }

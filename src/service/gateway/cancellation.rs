@@ -10,14 +10,15 @@
 //! All other requests continue after a cancellation. This includes a release, unless it could end
 //! the grant of a later holder.
 
-use oarlock_core::command::{Command, Mutation, Operation, Precondition, Txn};
+use oarlock_core::command::{Command, Operation};
 use oarlock_core::ids::{LeaseId, LockName};
 use oarlock_core::outcome::{Outcome, TxnOpResult};
 
 use crate::request::{Cancellation, RequestContext};
-use crate::rpc::command_info::CommandInfo;
+use crate::rpc::command_info::{CommandInfo, acquires_lock};
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
+use crate::rpc::request_info::RequestInfo;
 use crate::telemetry::observer::Observer;
 
 /// Handles a client's disconnect during one request, so that no lock stays granted to a client that
@@ -35,7 +36,7 @@ impl<'a> Cancellable<'a> {
         observer: &'a dyn Observer,
     ) -> Option<Self> {
         let cancellation = context.cancellation()?;
-        stops_at_cancel(call).then_some(Self { cancellation, observer })
+        RequestInfo::of(call).stops_at_cancel().then_some(Self { cancellation, observer })
     }
 
     /// Rule 1: whether the request must not be sent.
@@ -121,52 +122,6 @@ pub(crate) fn acquiring_commands<'a>(
 
 fn lock_names(command: &Command) -> impl Iterator<Item = &str> {
     CommandInfo::of(command).locks().map(LockName::as_str)
-}
-
-/// Whether a request must not be sent after a cancellation.
-pub(super) fn stops_at_cancel(call: &RpcRequest) -> bool {
-    match call {
-        // By now, a later job may have acquired a lock under the same holder name. A release of
-        // abandoned leases spares that lock.
-        RpcRequest::Propose(Command { operation: Operation::ReleaseHolder(release), .. }) => {
-            !release.only_abandoned
-        }
-        RpcRequest::Propose(command) | RpcRequest::LatchedTxn { command, .. } => {
-            acquires_lock(command)
-        }
-        RpcRequest::ProposeAll(commands) => commands.iter().any(acquires_lock),
-        RpcRequest::Read(_)
-        | RpcRequest::Position
-        | RpcRequest::Alarms
-        | RpcRequest::MeterReadings(_)
-        | RpcRequest::WallClock
-        | RpcRequest::FetchKeys(_)
-        | RpcRequest::StateHashes
-        | RpcRequest::ClientQuery(_)
-        | RpcRequest::TransferLeader(_)
-        | RpcRequest::Members(_)
-        | RpcRequest::Tokens(_)
-        | RpcRequest::Schedules(_) => false,
-    }
-}
-
-pub(crate) fn acquires_lock(command: &Command) -> bool {
-    match &command.operation {
-        Operation::Acquire(_) | Operation::HandOver(_) => true,
-        Operation::Transact(txn) => txn.holder.is_some() || !only_releases(txn),
-        _ => false,
-    }
-}
-
-/// Whether a transaction only releases locks, each on the condition that its holder is unchanged.
-fn only_releases(txn: &Txn) -> bool {
-    txn.ops.iter().all(|op| match op.mutation {
-        Mutation::Nothing => true,
-        Mutation::Release => {
-            matches!(op.precondition, Precondition::Is(_) | Precondition::Seen { .. })
-        }
-        Mutation::Put(_) | Mutation::Write { .. } => false,
-    })
 }
 
 /// Whether a request with this response may have acquired a lock.

@@ -29,17 +29,15 @@ use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::cancellation::{Cancellable, acquires_lock, stops_at_cancel};
+use super::cancellation::Cancellable;
 use crate::Service;
 use crate::accounts::Resource;
 use crate::replicator::{ForwardError, Leadership, Replicator};
 use crate::request::RequestContext;
-use crate::rpc::command_info::{CommandInfo, RetryPolicy};
+use crate::rpc::command_info::{RetryPolicy, acquires_lock};
 use crate::rpc::error::ServiceError;
-use crate::rpc::messages::{
-    CredentialRequest, MembershipRequest, NodeId, REQUEST_DEADLINE, ResponseBody, RpcRequest,
-    RpcResponse, ScheduleRequest,
-};
+use crate::rpc::messages::{NodeId, REQUEST_DEADLINE, ResponseBody, RpcRequest, RpcResponse};
+use crate::rpc::request_info::RequestInfo;
 use crate::rpc::typed::TypedRequest;
 use crate::telemetry::span_attributes;
 use crate::telemetry::traces::{self, SpanAttribute, TraceStep};
@@ -64,43 +62,6 @@ fn may_be_granted_later(command: &Command, outcome: &Outcome) -> bool {
             | Rejection::TransactInvalid
     );
     acquires_lock(command) && !is_final
-}
-
-/// Returns the retry policy for a request whose response was lost.
-fn retry_policy(call: &RpcRequest) -> RetryPolicy {
-    match call {
-        RpcRequest::Propose(command) | RpcRequest::LatchedTxn { command, .. } => {
-            CommandInfo::of(command).retry
-        }
-        RpcRequest::ProposeAll(commands)
-            if commands.iter().all(|it| CommandInfo::of(it).retry == RetryPolicy::Idempotent) =>
-        {
-            RetryPolicy::Idempotent
-        }
-        // A retry would make the next leader step down as well, consume another node id, or
-        // conflict with the credential that the first attempt created. A batch may be partially
-        // applied.
-        RpcRequest::TransferLeader(_)
-        | RpcRequest::ProposeAll(_)
-        | RpcRequest::Members(MembershipRequest::Invite { .. })
-        | RpcRequest::Tokens(
-            CredentialRequest::Create { .. } | CredentialRequest::CreateForWorkload(_),
-        )
-        | RpcRequest::Schedules(
-            ScheduleRequest::Create { .. } | ScheduleRequest::CreateNamed { .. },
-        ) => RetryPolicy::Never,
-        RpcRequest::Read(_)
-        | RpcRequest::Position
-        | RpcRequest::Alarms
-        | RpcRequest::MeterReadings(_)
-        | RpcRequest::WallClock
-        | RpcRequest::FetchKeys(_)
-        | RpcRequest::Members(_)
-        | RpcRequest::Tokens(_)
-        | RpcRequest::StateHashes
-        | RpcRequest::ClientQuery(_)
-        | RpcRequest::Schedules(ScheduleRequest::Remove { .. }) => RetryPolicy::Idempotent,
-    }
 }
 
 /// The state of a client request while the gateway node forwards it to the leader and retries it,
@@ -161,7 +122,7 @@ impl PendingRequest<'_> {
     /// if the request must not be retried.
     fn prepare_retry(&mut self, term: u64, sent_to: Option<NodeId>) -> bool {
         self.ambiguous = Some(AmbiguousAttempt { term, sent_to });
-        match retry_policy(&self.call) {
+        match RequestInfo::of(&self.call).retry_policy() {
             RetryPolicy::Idempotent => true,
             RetryPolicy::Resume(lease_id) => {
                 let attach = RpcRequest::Propose(Operation::Attach { lease_id }.into());
@@ -251,7 +212,7 @@ impl PendingRequest<'_> {
     }
 
     fn changes_state(&self) -> bool {
-        !matches!(self.call, RpcRequest::Read(_) | RpcRequest::Position | RpcRequest::Alarms)
+        RequestInfo::of(&self.call).changes_state()
     }
 }
 
@@ -263,7 +224,7 @@ impl Drop for PendingRequest<'_> {
         let may_be_done = !self.has_ended && (self.is_in_flight || self.ambiguous.is_some());
         if let Some(cancellable) = &self.cancellable
             && may_be_done
-            && self.original().wait().is_none()
+            && RequestInfo::of(self.original()).wait().is_none()
         {
             cancellable.count(self.original(), None);
         }
@@ -288,7 +249,7 @@ impl<R: Replicator> Service<R> {
         request: &RequestContext,
         call: RpcRequest,
     ) -> impl Future<Output = Result<RpcResponse, ServiceError>> {
-        let deadline = request.deadline() + call.extra_time();
+        let deadline = request.deadline() + RequestInfo::of(&call).extra_time();
         self.audited(request, call, deadline)
     }
 
@@ -335,9 +296,9 @@ impl<R: Replicator> Service<R> {
             return Err(ServiceError::ShuttingDown);
         }
         let is_named = span_attributes::of_call(&call, traces::record);
-        let waits = call.wait().is_some();
-        let is_too_late =
-            request.is_overdue() && (matches!(call, RpcRequest::Read(_)) || stops_at_cancel(&call));
+        let waits = RequestInfo::of(&call).wait().is_some();
+        let is_too_late = request.is_overdue()
+            && (matches!(call, RpcRequest::Read(_)) || RequestInfo::of(&call).stops_at_cancel());
         let mut pending = PendingRequest {
             cancellable: Cancellable::new(request, &call, self.observer()),
             call,
@@ -522,12 +483,12 @@ impl<R: Replicator> Service<R> {
             span_attributes::of_forward_result(&result, |fact| span.record(fact));
             result
         };
-        if retry_policy(&pending.call) == RetryPolicy::Never {
+        if RequestInfo::of(&pending.call).retry_policy() == RetryPolicy::Never {
             return attempt.await.map_err(remote_error);
         }
         // A hung leader may keep the connection open, so the attempt is abandoned when a new leader
         // appears.
-        let waits = pending.original().wait().is_some();
+        let waits = RequestInfo::of(pending.original()).wait().is_some();
         let mut shutdown = self.shutdown.subscribe();
         tokio::select! {
             biased;

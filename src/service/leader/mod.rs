@@ -64,6 +64,7 @@ use crate::rpc::alarm::Alarm;
 use crate::rpc::command_info::CommandInfo;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{NodeId, Query, ResponseBody, RpcRequest, RpcResponse};
+use crate::rpc::request_info::{Effect, RequestInfo};
 use crate::shutdown::ShutdownPhase;
 use crate::telemetry::observer::ClientQueryFn;
 use crate::telemetry::observer::Observer;
@@ -159,23 +160,12 @@ impl<R: Replicator> LeaderService<R> {
     pub(super) async fn serve_as(
         &self,
         credential_id: Option<&str>,
-        call: &RpcRequest,
+        request: &RpcRequest,
     ) -> Result<RpcResponse, ServiceError> {
-        self.access.authorize_id(credential_id, call)?;
-        if self.shutdown.borrow().rejects(call) {
-            return Err(ServiceError::ShuttingDown);
-        }
-        if let Some(response) = self.about_this_node(call) {
-            return Ok(response);
-        }
-        let leadership = *self.leadership.borrow();
-        if !leadership.serving_here {
-            return Err(ServiceError::NotLeader(leadership.leader_id));
-        }
-        if let Some(level) = call.required_feature_level() {
-            self.admit_feature(credential_id, call, level)?;
-        }
-        match call {
+        self.check_request(credential_id, request)?;
+
+        // All futures but that of a single command are boxed, so that they do not enlarge it.
+        match request {
             RpcRequest::Propose(command)
                 if matches!(command.operation, Operation::ForceRelease { .. }) =>
             {
@@ -191,48 +181,66 @@ impl<R: Replicator> LeaderService<R> {
             RpcRequest::LatchedTxn { latch_id, command } => {
                 Box::pin(self.execute_latched(credential_id, *latch_id, command)).await
             }
-            // The other branches are boxed so that they do not enlarge the future of every command.
             RpcRequest::Read(query) => Box::pin(self.read(query)).await,
-            RpcRequest::Position
-            | RpcRequest::StateHashes
-            | RpcRequest::ClientQuery(_)
-            | RpcRequest::MeterReadings(_)
-            | RpcRequest::WallClock => Box::pin(self.position()).await,
+            RpcRequest::Position => Box::pin(self.position()).await,
+            RpcRequest::TransferLeader(target) => Box::pin(self.transfer_leader(*target)).await,
+            RpcRequest::Members(change) => Box::pin(self.members(change.clone())).await,
+            RpcRequest::Tokens(change) => Box::pin(self.tokens(change.clone())).await,
+            RpcRequest::Schedules(change) => {
+                Box::pin(self.handle_schedule_request(credential_id, change)).await
+            }
             RpcRequest::FetchKeys(issuer) => {
-                let body = ResponseBody::KeyFetch(Box::pin(self.demand_keys(issuer)).await);
-                Ok(RpcResponse { now: self.replicator.lease_now(), body })
+                let fetch = Box::pin(self.demand_keys(issuer)).await;
+                Ok(self.response(ResponseBody::KeyFetch(fetch)))
             }
-            RpcRequest::Alarms => {
-                let body = ResponseBody::Alarms(self.alarms());
-                Ok(RpcResponse { now: self.replicator.lease_now(), body })
+            RpcRequest::Alarms => Ok(self.response(ResponseBody::Alarms(self.alarms()))),
+            RpcRequest::StateHashes => {
+                Ok(self.response(ResponseBody::StateHashes(self.replicator.state_sums())))
             }
-            RpcRequest::TransferLeader(to) => Box::pin(self.transfer_leader(*to)).await,
-            RpcRequest::Members(call) => Box::pin(self.members(call.clone())).await,
-            RpcRequest::Tokens(call) => Box::pin(self.tokens(call.clone())).await,
-            RpcRequest::Schedules(call) => {
-                Box::pin(self.handle_schedule_request(credential_id, call)).await
+            RpcRequest::ClientQuery(query) => {
+                Ok(self.response(ResponseBody::ClientQuery(self.query_local_clients(query))))
+            }
+            RpcRequest::MeterReadings(identity) => {
+                let readings = readings(&self.access, identity.as_deref());
+                Ok(self.response(ResponseBody::MeterReadings(readings)))
+            }
+            RpcRequest::WallClock => {
+                let body = ResponseBody::WallClock(self.replicator.wall_ms());
+                Ok(RpcResponse { now: RECORDS_POD_UIDS, body })
             }
         }
     }
 
-    /// Serves a request about this node, which need not be the leader. Returns `None` for any other
-    /// request.
-    fn about_this_node(&self, call: &RpcRequest) -> Option<RpcResponse> {
-        let body = match call {
-            RpcRequest::StateHashes => ResponseBody::StateHashes(self.replicator.state_sums()),
-            RpcRequest::ClientQuery(query) => {
-                ResponseBody::ClientQuery(self.query_local_clients(query))
-            }
-            RpcRequest::MeterReadings(only) => {
-                ResponseBody::MeterReadings(readings(&self.access, only.as_deref()))
-            }
-            RpcRequest::WallClock => {
-                let body = ResponseBody::WallClock(self.replicator.wall_ms());
-                return Some(RpcResponse { now: RECORDS_POD_UIDS, body });
-            }
-            _ => return None,
-        };
-        Some(RpcResponse { now: self.replicator.lease_now(), body })
+    /// Fails if the caller may not send this request, or if this node cannot serve it now.
+    fn check_request(
+        &self,
+        credential_id: Option<&str>,
+        request: &RpcRequest,
+    ) -> Result<(), ServiceError> {
+        self.access.authorize_id(credential_id, request)?;
+        if self.shutdown.borrow().rejects(request) {
+            return Err(ServiceError::ShuttingDown);
+        }
+
+        // Followers also respond to requests about themselves.
+        let info = RequestInfo::of(request);
+        if info.effect == Effect::ReadsNode {
+            return Ok(());
+        }
+        let leadership = *self.leadership.borrow();
+        if !leadership.serving_here {
+            return Err(ServiceError::NotLeader(leadership.leader_id));
+        }
+
+        if let Some(level) = request.required_feature_level() {
+            self.admit_feature(credential_id, request, level)?;
+        }
+        Ok(())
+    }
+
+    /// Returns a response with the current lease time.
+    fn response(&self, body: ResponseBody) -> RpcResponse {
+        RpcResponse { now: self.replicator.lease_now(), body }
     }
 
     /// Rejects a request that needs a higher feature level, or that could end locks of its named

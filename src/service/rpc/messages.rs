@@ -8,10 +8,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use oarlock_core::command::{
-    Command, ForceTarget, LEVEL_OF_ACCOUNTS, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_OPTIONS,
-    LEVEL_OF_WAITER_REMOVAL, Operation,
-};
+use oarlock_core::command::Command;
 use oarlock_core::history::{HistoryPage, PastGrant};
 use oarlock_core::ids::{LeaseId, LockName, SessionId, Token, WaiterId};
 use oarlock_core::named::{HolderId, HolderView};
@@ -25,8 +22,8 @@ use crate::auth::access_token::Hash;
 use crate::auth::identity::IdentityEdit;
 use crate::auth::jwt_conditions::JwtConditions;
 use crate::rpc::alarm::Alarm;
-use crate::rpc::command_info::CommandInfo;
 use crate::rpc::error::ServiceError;
+use crate::rpc::request_info::RequestInfo;
 
 /// Default time limit of a request, excluding any wait in a lock's queue. Long enough to cover a
 /// leader election.
@@ -36,9 +33,6 @@ pub const REQUEST_DEADLINE: Duration = Duration::from_secs(10);
 const WRITE_TIME_PER_IDENTITY: Duration = Duration::from_millis(25);
 /// The write time of the 2,000 identities that a cluster can store.
 const WRITE_TIME_MAX: Duration = Duration::from_secs(50);
-
-/// The feature level from which nodes can decode issuers and the credentials of workloads.
-const LEVEL_OF_WORKLOADS: u16 = 7;
 
 /// Identifies a node. It is set in the node's configuration and never reused.
 pub type NodeId = u64;
@@ -79,102 +73,6 @@ pub enum RpcRequest {
     FetchKeys(String),
 }
 
-impl RpcRequest {
-    /// The lowest feature level at which a node can decode this request. A request is sent only to
-    /// nodes that advertise at least this level.
-    pub fn level(&self) -> u16 {
-        match self {
-            Self::Propose(command) => command.level(),
-            Self::LatchedTxn { command, .. } if binds_to_holder(command) => command.level(),
-            Self::Read(Query::LockWithWaiterIds { .. }) => LEVEL_OF_WAITER_REMOVAL,
-            Self::MeterReadings(_) | Self::Tokens(CredentialRequest::ChangeIdentities(_)) => {
-                LEVEL_OF_ACCOUNTS
-            }
-            Self::WallClock
-            | Self::FetchKeys(_)
-            | Self::Tokens(
-                CredentialRequest::CreateForWorkload(_)
-                | CredentialRequest::PutIssuer(_)
-                | CredentialRequest::RemoveIssuer(_),
-            ) => LEVEL_OF_WORKLOADS,
-            // The credential inherits its permissions from its identity.
-            Self::Tokens(CredentialRequest::Create { rights, .. }) if rights.is_empty() => {
-                LEVEL_OF_ACCOUNTS
-            }
-            Self::ClientQuery(_)
-            | Self::Alarms
-            | Self::Read(Query::Holder(_) | Query::FreezesOf(_))
-            | Self::Schedules(ScheduleRequest::CreateNamed { .. }) => 6,
-            Self::StateHashes
-            | Self::LatchedTxn { .. }
-            | Self::Schedules(_)
-            | Self::Read(Query::Freezes { .. }) => 5,
-            Self::Read(Query::KeyPage { .. }) => 4,
-            Self::ProposeAll(commands) => commands.iter().map(Command::level).fold(3, u16::max),
-            Self::Read(Query::Keys(_)) => 3,
-            Self::Tokens(CredentialRequest::Create { rights, .. })
-                if rights.iter().any(|right| right == "backup") =>
-            {
-                5
-            }
-            Self::Read(_)
-            | Self::Position
-            | Self::TransferLeader(_)
-            | Self::Members(_)
-            | Self::Tokens(_) => 1,
-        }
-    }
-
-    /// The feature level that the whole cluster must have reached for this request. Below it, the
-    /// client gets `ServiceError::NotUpgraded`. `None` if the request needs no such check.
-    pub fn required_feature_level(&self) -> Option<u16> {
-        match self {
-            Self::Propose(command) | Self::LatchedTxn { command, .. } => {
-                needs_level_check(command).then(|| command.level())
-            }
-            Self::Read(Query::Holder(_) | Query::FreezesOf(_))
-            | Self::Schedules(ScheduleRequest::CreateNamed { .. }) => Some(LEVEL_OF_NAMED_HOLDERS),
-            Self::Read(Query::Freezes { .. }) | Self::Schedules(_) => Some(LEVEL_OF_OPTIONS),
-            Self::Tokens(_) => Some(self.level()).filter(|level| *level >= LEVEL_OF_ACCOUNTS),
-            _ => None,
-        }
-    }
-
-    /// The maximum time that the request waits in a lock's queue, or `None` if it never waits.
-    pub(crate) fn wait(&self) -> Option<Duration> {
-        let Self::Propose(command) = self else { return None };
-        CommandInfo::of(command).queueing.map(|queueing| queueing.at_most)
-    }
-
-    /// The time that the request gets in addition to its deadline, for a wait or for many writes.
-    pub(crate) fn extra_time(&self) -> Duration {
-        match self {
-            Self::Tokens(CredentialRequest::ChangeIdentities(change)) if !change.dry_run => {
-                identities_write_time(change.edits.len() + change.remove.len(), change.prune)
-            }
-            _ => self.wait().unwrap_or_default(),
-        }
-    }
-}
-
-fn binds_to_holder(command: &Command) -> bool {
-    matches!(&command.operation, Operation::Transact(txn) if txn.holder.is_some())
-}
-
-/// Whether a command uses a feature for which a client of an older cluster gets `NotUpgraded`.
-fn needs_level_check(command: &Command) -> bool {
-    match &command.operation {
-        Operation::Acquire(acquire) => acquire.extras.is_some(),
-        Operation::HandOver(hand_over) => hand_over.holder.is_some(),
-        Operation::Transact(txn) => txn.holder.is_some(),
-        Operation::RenewHolder(_)
-        | Operation::ReleaseHolder(_)
-        | Operation::ForceRelease { target: ForceTarget::Waiter(_), .. }
-        | Operation::Edit(_) => true,
-        _ => false,
-    }
-}
-
 /// The time by which a change of `count` identities extends a deadline. With `prune`, the change
 /// may remove all stored identities, however few it lists.
 pub fn identities_write_time(count: usize, prune: bool) -> Duration {
@@ -185,8 +83,8 @@ pub fn identities_write_time(count: usize, prune: bool) -> Duration {
 }
 
 /// The default time limit of a request from its arrival, including its wait in a queue.
-pub fn deadline_of(call: &RpcRequest) -> Duration {
-    REQUEST_DEADLINE + call.extra_time()
+pub fn deadline_of(request: &RpcRequest) -> Duration {
+    REQUEST_DEADLINE + RequestInfo::of(request).extra_time()
 }
 
 /// The response to an [`RpcRequest`], with the lease clock at the time it was created.

@@ -1,0 +1,387 @@
+//! Static properties of each RPC: feature level, permission, retry policy, audit name and so on.
+//!
+//! The gateway, the leader, the transport and the audit log all need these properties. One
+//! exhaustive match defines them, so a new request does not compile until it is classified here.
+//! A request that proposes commands also depends on their [`CommandInfo`]. The methods of
+//! [`RequestInfo`] combine the two.
+
+use std::slice;
+use std::time::Duration;
+
+use oarlock_core::command::{
+    Command, LEVEL_OF_ACCOUNTS, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_OPTIONS, LEVEL_OF_WAITER_REMOVAL,
+    Operation,
+};
+use oarlock_core::ids::LockName;
+
+use crate::auth::permission::Action;
+use crate::auth::route_actions;
+use crate::rpc::command_info::{CommandInfo, RetryPolicy, acquires_lock, checked_level};
+use crate::rpc::messages::{
+    CredentialRequest, MembershipRequest, Query, RpcRequest, ScheduleRequest, identities_write_time,
+};
+
+/// The feature levels from which nodes can decode a request. Peers of other releases rely on them.
+const FIRST_LEVEL: u16 = 1;
+const LEVEL_OF_BATCHES: u16 = 3;
+const LEVEL_OF_KEYS: u16 = 3;
+const LEVEL_OF_KEY_PAGES: u16 = 4;
+const LEVEL_OF_BACKUP_PERMISSION: u16 = 5;
+const LEVEL_OF_LATCHES: u16 = 5;
+const LEVEL_OF_STATE_HASHES: u16 = 5;
+const LEVEL_OF_ALARMS: u16 = 6;
+const LEVEL_OF_CLIENT_QUERIES: u16 = 6;
+const LEVEL_OF_WORKLOADS: u16 = 7;
+
+/// The properties of one request. Borrows from the request and does not allocate.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RequestInfo<'a> {
+    /// The commands that the request proposes for its caller.
+    pub(crate) commands: &'a [Command],
+    pub(crate) permission: RequiredPermission<'a>,
+    pub(crate) effect: Effect,
+    /// The request's name in the audit log, unless it has commands.
+    action: &'static str,
+    /// Whether every such request is audited, apart from its commands.
+    is_audited: bool,
+    /// The feature level at which a node can decode the request, apart from its commands.
+    own_level: u16,
+    /// Whether the whole cluster must have reached `own_level`, and not only the receiver.
+    needs_cluster_level: bool,
+    /// The time that the request gets for many writes, in addition to its deadline.
+    write_time: Duration,
+}
+
+/// What the caller of a request must be permitted to do.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum RequiredPermission<'a> {
+    /// The request needs no credential.
+    Nothing,
+    /// The request creates the first administrator, for which no credential can exist yet.
+    FirstCredential,
+    /// The caller must be an administrator, even while authentication is disabled.
+    ManageCredentials,
+    /// One of these actions, on any lock.
+    AnyLock(&'static [Action]),
+    /// The permission to freeze this name or prefix.
+    Freeze(&'a LockName),
+    /// The permission that this query needs.
+    Query(&'a Query),
+    /// The permission that each command needs.
+    Commands,
+}
+
+/// What a request does. It determines which node serves the request, and what a lost response means.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Effect {
+    /// Reads a fact about the node that receives it, which need not be the leader.
+    ReadsNode,
+    /// Reads the state of the leader.
+    ReadsLeader,
+    /// A write whose duplicate has no further effect.
+    IdempotentWrite,
+    /// A write that must not be sent twice.
+    Write,
+    /// Proposes one command, which may wait in a lock's queue.
+    Propose,
+    /// Proposes one transaction under the leader's latches.
+    ProposeLatched,
+    /// Proposes several commands, none of which waits.
+    ProposeBatch,
+}
+
+impl<'a> RequestInfo<'a> {
+    #[inline]
+    pub(crate) fn of(request: &'a RpcRequest) -> Self {
+        use RequiredPermission::{AnyLock, Nothing};
+
+        match request {
+            RpcRequest::Propose(command) => {
+                Self::proposal(slice::from_ref(command), Effect::Propose, FIRST_LEVEL)
+            }
+            RpcRequest::LatchedTxn { command, .. } => {
+                Self::proposal(slice::from_ref(command), Effect::ProposeLatched, LEVEL_OF_LATCHES)
+            }
+            RpcRequest::ProposeAll(commands) => {
+                Self::proposal(commands, Effect::ProposeBatch, LEVEL_OF_BATCHES)
+            }
+            RpcRequest::Read(query) => Self::query(query),
+            RpcRequest::Alarms => {
+                Self::new("read", AnyLock(route_actions::LIST), Effect::ReadsLeader)
+                    .since(LEVEL_OF_ALARMS)
+            }
+            // Every backup starts with this request, and exposes the whole state.
+            RpcRequest::Position => {
+                Self::new("backup", AnyLock(route_actions::BACK_UP), Effect::ReadsLeader).audited()
+            }
+            // A duplicate would make the next leader step down as well.
+            RpcRequest::TransferLeader(_) => {
+                Self::new("transfer-leader", AnyLock(route_actions::ADMINISTER), Effect::Write)
+                    .audited()
+            }
+            RpcRequest::Members(change) => Self::membership(change),
+            RpcRequest::Tokens(change) => Self::credentials(change),
+            RpcRequest::Schedules(change) => Self::schedules(change),
+
+            // State hashes and counts reveal nothing about locks, and the gateway has already
+            // authorized the client's command that caused a count.
+            RpcRequest::StateHashes => {
+                Self::new("compare", Nothing, Effect::ReadsNode).since(LEVEL_OF_STATE_HASHES)
+            }
+            RpcRequest::ClientQuery(_) => Self::new("ask-of-clients", Nothing, Effect::ReadsNode)
+                .since(LEVEL_OF_CLIENT_QUERIES),
+            RpcRequest::MeterReadings(_) => {
+                Self::new("read", Nothing, Effect::ReadsNode).since(LEVEL_OF_ACCOUNTS)
+            }
+
+            // Clocks and keys are needed to authenticate a client. The leader stores the keys that
+            // it has fetched.
+            RpcRequest::WallClock => {
+                Self::new("read", Nothing, Effect::ReadsNode).since(LEVEL_OF_WORKLOADS)
+            }
+            RpcRequest::FetchKeys(_) => {
+                Self::new("read", Nothing, Effect::IdempotentWrite).since(LEVEL_OF_WORKLOADS)
+            }
+        }
+    }
+
+    fn new(action: &'static str, permission: RequiredPermission<'a>, effect: Effect) -> Self {
+        Self {
+            commands: &[],
+            permission,
+            effect,
+            action,
+            is_audited: false,
+            own_level: FIRST_LEVEL,
+            needs_cluster_level: false,
+            write_time: Duration::ZERO,
+        }
+    }
+
+    fn audited(self) -> Self {
+        Self { is_audited: true, ..self }
+    }
+
+    /// Sets the feature level that the receiver must support.
+    fn since(self, own_level: u16) -> Self {
+        Self { own_level, ..self }
+    }
+
+    /// Sets the feature level that the whole cluster must have reached.
+    fn since_cluster_level(self, own_level: u16) -> Self {
+        Self { own_level, needs_cluster_level: true, ..self }
+    }
+
+    fn proposal(commands: &'a [Command], effect: Effect, own_level: u16) -> Self {
+        Self { commands, own_level, ..Self::new("nothing", RequiredPermission::Commands, effect) }
+    }
+
+    fn query(query: &'a Query) -> Self {
+        let info = Self::new("read", RequiredPermission::Query(query), Effect::ReadsLeader);
+        match query {
+            Query::Lock { .. }
+            | Query::Locks { .. }
+            | Query::Lease(_)
+            | Query::Session(_)
+            | Query::Fence { .. }
+            | Query::History { .. }
+            | Query::Token(_) => info,
+            Query::Keys(_) => info.since(LEVEL_OF_KEYS),
+            Query::KeyPage { .. } => info.since(LEVEL_OF_KEY_PAGES),
+            Query::Freezes { .. } => info.since_cluster_level(LEVEL_OF_OPTIONS),
+            Query::Holder(_) | Query::FreezesOf(_) => {
+                info.since_cluster_level(LEVEL_OF_NAMED_HOLDERS)
+            }
+            Query::LockWithWaiterIds { .. } => info.since(LEVEL_OF_WAITER_REMOVAL),
+        }
+    }
+
+    fn membership(change: &MembershipRequest) -> Self {
+        let admin = RequiredPermission::AnyLock(route_actions::ADMINISTER);
+        let (action, permission, effect) = match change {
+            // A duplicate would consume another node id.
+            MembershipRequest::Invite { .. } => ("invite-member", admin, Effect::Write),
+            // The join token authenticates the request.
+            MembershipRequest::Join(_) => {
+                ("join", RequiredPermission::Nothing, Effect::IdempotentWrite)
+            }
+            MembershipRequest::Promote(_) => ("promote-member", admin, Effect::IdempotentWrite),
+            MembershipRequest::Remove { .. } => ("remove-member", admin, Effect::IdempotentWrite),
+            MembershipRequest::Replace { .. } => ("replace-member", admin, Effect::IdempotentWrite),
+        };
+        Self::new(action, permission, effect).audited()
+    }
+
+    fn credentials(change: &CredentialRequest) -> Self {
+        match change {
+            // A duplicate of a creation would conflict with the credential that it has created.
+            CredentialRequest::Create { rights, first, .. } => {
+                let mut info = Self::credential_change("create-token", Effect::Write);
+                if *first {
+                    info.permission = RequiredPermission::FirstCredential;
+                }
+                if rights.is_empty() {
+                    // The credential inherits its permissions from its identity.
+                    info.since_cluster_level(LEVEL_OF_ACCOUNTS)
+                } else if rights.iter().any(|right| right == "backup") {
+                    info.since(LEVEL_OF_BACKUP_PERMISSION)
+                } else {
+                    info
+                }
+            }
+            CredentialRequest::CreateForWorkload(_) => {
+                Self::credential_change("create-token", Effect::Write)
+                    .since_cluster_level(LEVEL_OF_WORKLOADS)
+            }
+            CredentialRequest::Revoke { .. } => {
+                Self::credential_change("revoke-token", Effect::IdempotentWrite)
+            }
+            CredentialRequest::ChangeIdentities(identities) if identities.dry_run => {
+                Self::credential_change("check-identities", Effect::IdempotentWrite)
+                    .since_cluster_level(LEVEL_OF_ACCOUNTS)
+            }
+            CredentialRequest::ChangeIdentities(identities) => {
+                let count = identities.edits.len() + identities.remove.len();
+                let write_time = identities_write_time(count, identities.prune);
+                let info = Self::credential_change("change-identities", Effect::IdempotentWrite);
+                Self { write_time, ..info.since_cluster_level(LEVEL_OF_ACCOUNTS) }
+            }
+            CredentialRequest::PutIssuer(issuer) => {
+                let action = if issuer.dry_run { "check-issuer" } else { "put-issuer" };
+                Self::credential_change(action, Effect::IdempotentWrite)
+                    .since_cluster_level(LEVEL_OF_WORKLOADS)
+            }
+            CredentialRequest::RemoveIssuer(_) => {
+                Self::credential_change("remove-issuer", Effect::IdempotentWrite)
+                    .since_cluster_level(LEVEL_OF_WORKLOADS)
+            }
+        }
+    }
+
+    fn credential_change(action: &'static str, effect: Effect) -> Self {
+        Self::new(action, RequiredPermission::ManageCredentials, effect).audited()
+    }
+
+    fn schedules(change: &'a ScheduleRequest) -> Self {
+        use RequiredPermission::{AnyLock, Freeze};
+
+        let info = match change {
+            ScheduleRequest::Create { covers, .. } => {
+                Self::new("plan-freeze", Freeze(covers), Effect::Write)
+                    .since_cluster_level(LEVEL_OF_OPTIONS)
+            }
+            ScheduleRequest::CreateNamed { covers, .. } => {
+                Self::new("plan-freeze", Freeze(covers), Effect::Write)
+                    .since_cluster_level(LEVEL_OF_NAMED_HOLDERS)
+            }
+            // The request has only an id. The leader checks the scope after it has loaded the
+            // schedule.
+            ScheduleRequest::Remove { .. } => {
+                Self::new("remove-plan", AnyLock(route_actions::UNPLAN), Effect::IdempotentWrite)
+                    .since_cluster_level(LEVEL_OF_OPTIONS)
+            }
+        };
+        info.audited()
+    }
+
+    /// Returns the request's name in the audit log. A batch is named after its first command.
+    pub(crate) fn action(&self) -> &'static str {
+        match self.commands.first() {
+            Some(command) => CommandInfo::of(command).action,
+            None => self.action,
+        }
+    }
+
+    /// Whether the request is audited even if it is not denied.
+    pub(crate) fn is_audited(&self) -> bool {
+        self.is_audited || self.commands.iter().any(|command| CommandInfo::of(command).is_audited)
+    }
+
+    /// Whether the request may change the replicated state, so that a lost response leaves its
+    /// outcome unknown.
+    pub(crate) fn changes_state(&self) -> bool {
+        !matches!(self.effect, Effect::ReadsNode | Effect::ReadsLeader)
+    }
+
+    /// Returns how the gateway proceeds after a lost response.
+    pub(crate) fn retry_policy(&self) -> RetryPolicy {
+        let mut policies = self.commands.iter().map(|command| CommandInfo::of(command).retry);
+        match self.effect {
+            Effect::ReadsNode | Effect::ReadsLeader | Effect::IdempotentWrite => {
+                RetryPolicy::Idempotent
+            }
+            Effect::Propose | Effect::ProposeLatched => policies.next().unwrap_or_default(),
+            // A batch may be partially applied, so it can only be sent again as a whole.
+            Effect::ProposeBatch if policies.all(|policy| policy == RetryPolicy::Idempotent) => {
+                RetryPolicy::Idempotent
+            }
+            Effect::ProposeBatch | Effect::Write => RetryPolicy::Never,
+        }
+    }
+
+    /// Returns the maximum time that the request waits in a lock's queue, or `None` if it never
+    /// waits.
+    pub(crate) fn wait(&self) -> Option<Duration> {
+        match self.commands {
+            [command] if self.effect == Effect::Propose => {
+                CommandInfo::of(command).queueing.map(|queueing| queueing.at_most)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the time that the request gets in addition to its deadline, for a wait or for many
+    /// writes.
+    pub(crate) fn extra_time(&self) -> Duration {
+        self.wait().unwrap_or(self.write_time)
+    }
+
+    /// Whether the request must not be sent after its client has disconnected.
+    pub(crate) fn stops_at_cancel(&self) -> bool {
+        self.commands.iter().any(|command| match &command.operation {
+            // By now, a later job may have acquired a lock under the same holder name. A release of
+            // abandoned leases spares that lock.
+            Operation::ReleaseHolder(release) => !release.only_abandoned,
+            _ => acquires_lock(command),
+        })
+    }
+
+    /// Returns the feature level that the whole cluster must have reached for the request itself,
+    /// apart from its commands.
+    pub(crate) fn own_cluster_level(&self) -> Option<u16> {
+        self.needs_cluster_level.then_some(self.own_level)
+    }
+}
+
+impl RpcRequest {
+    /// The lowest feature level at which a node can decode this request. A request is sent only to
+    /// nodes that advertise at least this level.
+    pub fn level(&self) -> u16 {
+        let info = RequestInfo::of(self);
+        info.commands.iter().map(Command::level).fold(info.own_level, u16::max)
+    }
+
+    /// The feature level that the whole cluster must have reached for this request. Below it, the
+    /// client gets `ServiceError::NotUpgraded`. `None` if the request needs no such check.
+    pub fn required_feature_level(&self) -> Option<u16> {
+        let info = RequestInfo::of(self);
+        info.commands.iter().filter_map(checked_level).chain(info.own_cluster_level()).max()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_about_one_node_is_not_a_write() {
+        for request in [
+            RpcRequest::StateHashes,
+            RpcRequest::ClientQuery(Vec::new()),
+            RpcRequest::MeterReadings(None),
+            RpcRequest::WallClock,
+        ] {
+            assert!(!RequestInfo::of(&request).changes_state(), "{request:?}");
+        }
+    }
+}
