@@ -23,7 +23,7 @@
 //!
 //!  leader: LeaderService
 //!  4 access    serve_as              leader              authorizes again, with the latest records
-//!  5 quota     execute_within_quota  leader/quota        adds the account to charge
+//!  5 admit     admit_and_execute     leader/admission    checks the holder, level and quotas
 //!  6 queue     execute               leader/execute      waits while the lease is queued
 //!  7 propose   propose               leader/execute      appends the command to the Raft log
 //! ```

@@ -60,8 +60,8 @@ impl CommandBatch {
             let is_other_caller =
                 pending.first().is_some_and(|first| !first.request.caller.is_same(&request.caller));
             let is_idempotent = CommandInfo::of(command).retry == RetryPolicy::Idempotent;
-            // The leader runs additional checks on commands for named holders, which it does not
-            // run on a batch.
+            // In a batch, a leader of an earlier release does not check that the caller may end the
+            // other locks of a named holder.
             let uses_named_holders = call.required_feature_level() >= Some(LEVEL_OF_NAMED_HOLDERS);
             // The service decides about each request of an expired JWT separately.
             let can_only_continue = request.caller.can_only_continue();

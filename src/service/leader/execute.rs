@@ -9,7 +9,8 @@ use oarlock_core::query::LeaseView;
 use oarlock_core::time::{LeaseTime, ms};
 
 use crate::leader::LeaderService;
-use crate::leader::quota::{Admitted, Receipt};
+use crate::leader::admission::{Admission, Grouping};
+use crate::leader::quota::Receipt;
 use crate::leader::waiters::{Waiter, Wake};
 use crate::replicator::{ProposeError, Replicator};
 use crate::rpc::command_info::CommandInfo;
@@ -29,6 +30,14 @@ enum WaitEnd {
     OwnTimeout(Box<LeaseEnd>),
     LeaderLost,
     Draining,
+}
+
+/// The state of a batch's command after its admission.
+enum BatchSlot {
+    /// The command is proposed, and its outcome is still to come.
+    Proposed(Receipt),
+    /// The command was not admitted, and this is its result.
+    Finished(Result<Outcome, ServiceError>),
 }
 
 impl WaitEnd {
@@ -134,36 +143,42 @@ impl<R: Replicator> LeaderService<R> {
         credential_id: Option<&str>,
         commands: &[Command],
     ) -> Result<RpcResponse, ServiceError> {
+        // A command that is not admitted fails alone, and the others are still proposed.
         let payer = self.payer(credential_id);
         let mut admitted = Vec::with_capacity(commands.len());
-        // For each command, its receipt if it is proposed, and otherwise its result.
-        let mut checked = Vec::with_capacity(commands.len());
+        let mut slots = Vec::with_capacity(commands.len());
         for command in commands {
-            let result = match (self.check_freeze_reserve(credential_id, command), &payer) {
-                (Some(rejection), _) => Err(Ok(rejection)),
-                (None, Some(payer)) => self.admit(payer, command, true).map_err(Err),
-                (None, None) => {
-                    Ok(Admitted { command: command.clone(), receipt: Receipt::default() })
+            let slot = match self.admit(credential_id, payer.as_ref(), command, Grouping::Batched) {
+                Ok(Admission::Admitted { command, receipt }) => {
+                    admitted.push(command.into_owned());
+                    BatchSlot::Proposed(receipt)
                 }
+                Ok(Admission::Rejected(rejection)) => BatchSlot::Finished(Ok(rejection)),
+                Err(error) => BatchSlot::Finished(Err(error)),
             };
-            checked.push(result.map(|Admitted { command, receipt }| {
-                admitted.push(command);
-                receipt
-            }));
+            slots.push(slot);
         }
+
         let _latch_guard = self.wait_for_latches(commands).await;
         let mut proposed = self.propose_in_order(admitted).await.into_iter();
-        let results: Vec<_> = commands
-            .iter()
-            .zip(checked)
-            .filter_map(|(command, checked)| match (checked, &payer) {
-                (Err(result), _) => Some(result),
-                (Ok(_), None) => proposed.next(),
-                (Ok(receipt), Some(payer)) => {
-                    proposed.next().map(|result| payer.settle(command, receipt, result?))
-                }
-            })
-            .collect();
+
+        // Merge the two kinds of result into the order of the request.
+        let mut results = Vec::with_capacity(commands.len());
+        for (command, slot) in commands.iter().zip(slots) {
+            let result = match slot {
+                BatchSlot::Finished(result) => result,
+                BatchSlot::Proposed(receipt) => match (proposed.next(), &payer) {
+                    (Some(Ok(outcome)), Some(payer)) => {
+                        self.settle(payer, command, receipt, outcome)
+                    }
+                    (Some(result), _) => result,
+                    // The replicator returns one result for each command.
+                    (None, _) => Err(ServiceError::unknown("the command produced no outcome")),
+                },
+            };
+            results.push(result);
+        }
+
         // Nothing was applied, so the gateway can retry the whole batch at the next leader.
         if results.iter().all(|result| matches!(result, Err(ServiceError::NotLeader(_)))) {
             return Err(ServiceError::NotLeader(self.leadership.borrow().leader_id));

@@ -9,6 +9,7 @@ use oarlock_core::ids::{LockName, Token};
 use oarlock_core::outcome::Outcome;
 
 use crate::leader::LeaderService;
+use crate::leader::admission::{Admission, Grouping};
 use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcResponse};
@@ -24,8 +25,16 @@ impl<R: Replicator> LeaderService<R> {
     /// Executes a force release on the leader.
     pub(super) async fn force_release(
         &self,
+        credential_id: Option<&str>,
         command: &Command,
     ) -> Result<RpcResponse, ServiceError> {
+        // A force release creates nothing, so it has no payer.
+        if let Admission::Rejected(rejection) =
+            self.admit(credential_id, None, command, Grouping::Single)?
+        {
+            return Ok(self.reject(rejection));
+        }
+
         let Operation::ForceRelease { name, target, reason, lock_delay } = &command.operation
         else {
             return self.execute(command).await;

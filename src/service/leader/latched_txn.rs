@@ -10,6 +10,7 @@ use oarlock_core::outcome::{Outcome, Rejection, TxnOpResult};
 use crate::leader::LeaderService;
 use crate::leader::latches::{LatchGuard, PARK_TIMEOUT, SLOW_PARK_TIMEOUT};
 use crate::replicator::Replicator;
+use crate::rpc::command_info::checked_level;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcResponse};
 
@@ -25,8 +26,11 @@ impl<R: Replicator> LeaderService<R> {
         command: &Command,
     ) -> Result<RpcResponse, ServiceError> {
         let Operation::Transact(transact) = &command.operation else {
-            return self.execute_within_quota(credential_id, command).await;
+            return self.admit_and_execute(credential_id, command).await;
         };
+        // A transaction that the cluster does not support must fail now, and not after a conflict.
+        self.check_level(checked_level(command))?;
+
         let names: BTreeSet<&LockName> = transact.ops.iter().map(|step| &step.name).collect();
         // The new state may have led the gateway to further keys, such as those of a lock's new
         // readers. It keeps its turn: if it queued again, there would be new readers every time.
@@ -46,7 +50,7 @@ impl<R: Replicator> LeaderService<R> {
                 let now = self.replicator.lease_now();
                 return Ok(RpcResponse { now, body: ResponseBody::Outcome(done) });
             }
-            let reply = self.execute_within_quota(credential_id, command).await?;
+            let reply = self.admit_and_execute(credential_id, command).await?;
             let has_changed = matches!(
                 reply.body,
                 ResponseBody::Outcome(Outcome::Rejected(Rejection::Unexpected { .. }))

@@ -9,8 +9,9 @@
 //!  expire    runs the background tasks while this node is the leader
 //! ```
 //!
-//! A command passes through `quota` and `freeze_reserve` to `execute`, which proposes it. If its
-//! lease is queued, the request registers in `waiters` until `wake_waiters` delivers the grant.
+//! A command passes through `admission`, which uses `quota` and `freeze_reserve`, to `execute`, which
+//! proposes it. If its lease is queued, the request registers in `waiters` until `wake_waiters`
+//! delivers the grant.
 //! `force_release` and `latched_txn` handle the commands that need more than a single proposal.
 //! `members`, `tokens`, `identities`, `issuers` and `freeze_scheduler` serve administrative
 //! requests, and store their state through `system_records`.
@@ -20,6 +21,7 @@
 //! ends. Everything that the next leader needs is in the replicated state, so waiters, latches and
 //! timers can be lost at any time without affecting safety.
 
+mod admission;
 mod chunked_writes;
 mod execute;
 mod expiry;
@@ -61,7 +63,6 @@ use crate::leader::waiters::Waiters;
 use crate::read::queries::query_local;
 use crate::replicator::{Leadership, Replicator};
 use crate::rpc::alarm::Alarm;
-use crate::rpc::command_info::CommandInfo;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{NodeId, Query, ResponseBody, RpcRequest, RpcResponse};
 use crate::rpc::request_info::{Effect, RequestInfo};
@@ -169,11 +170,11 @@ impl<R: Replicator> LeaderService<R> {
             RpcRequest::Propose(command)
                 if matches!(command.operation, Operation::ForceRelease { .. }) =>
             {
-                Box::pin(self.force_release(command)).await
+                Box::pin(self.force_release(credential_id, command)).await
             }
             RpcRequest::Propose(command) => {
                 let _latch_guard = self.wait_for_latches(std::slice::from_ref(command)).await;
-                self.execute_within_quota(credential_id, command).await
+                self.admit_and_execute(credential_id, command).await
             }
             RpcRequest::ProposeAll(commands) => {
                 Box::pin(self.execute_all(credential_id, commands)).await
@@ -232,33 +233,17 @@ impl<R: Replicator> LeaderService<R> {
             return Err(ServiceError::NotLeader(leadership.leader_id));
         }
 
-        if let Some(level) = request.required_feature_level() {
-            self.admit_feature(credential_id, request, level)?;
+        // Below the level of freezes there are none, so an empty list is the correct response.
+        if matches!(request, RpcRequest::Read(Query::Freezes { .. })) {
+            return Ok(());
         }
-        Ok(())
+        // The level of each command is checked when the command is admitted.
+        self.check_level(info.own_cluster_level())
     }
 
     /// Returns a response with the current lease time.
     fn response(&self, body: ResponseBody) -> RpcResponse {
         RpcResponse { now: self.replicator.lease_now(), body }
-    }
-
-    /// Rejects a request that needs a higher feature level, or that could end locks of its named
-    /// holder on which the caller has no permission.
-    fn admit_feature(
-        &self,
-        credential_id: Option<&str>,
-        call: &RpcRequest,
-        level: u16,
-    ) -> Result<(), ServiceError> {
-        // Below the level of freezes there are none, so an empty list is the correct response.
-        let lists_freezes = matches!(call, RpcRequest::Read(Query::Freezes { .. }));
-        if !lists_freezes && !self.replicator.writes_level(level) {
-            return Err(ServiceError::NotUpgraded);
-        }
-        let RpcRequest::Propose(command) = call else { return Ok(()) };
-        let holder = CommandInfo::of(command).affected_holder;
-        holder.map_or(Ok(()), |holder| self.access.permit_all_of(credential_id, holder))
     }
 
     /// Serves a linearizable read. A quorum confirms the leadership after the query has arrived, so

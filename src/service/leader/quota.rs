@@ -18,23 +18,17 @@ use crate::access::caller::Identity;
 use crate::accounts::account::digest;
 use crate::accounts::{Charge, Resource};
 use crate::leader::LeaderService;
+use crate::leader::admission::Grouping;
 use crate::leader::latched_txn::unbound_txn;
 use crate::replicator::Replicator;
 use crate::rpc::command_info::CommandInfo;
 use crate::rpc::error::ServiceError;
-use crate::rpc::messages::{ResponseBody, RpcResponse};
 use crate::usage::limits;
 
 /// The identity that pays for a command, and its account in the state machine.
 pub(super) struct Payer {
     identity: Arc<Identity>,
     account: Account,
-}
-
-/// A command that has passed the leader's checks, and is ready to be proposed.
-pub(super) struct Admitted {
-    pub(super) command: Command,
-    pub(super) receipt: Receipt,
 }
 
 /// What the leader counts for a command until it is applied.
@@ -47,42 +41,15 @@ pub(super) struct Receipt {
 }
 
 impl<R: Replicator> LeaderService<R> {
-    /// Step 5, quota: executes a command unless it would exceed the caller's quotas.
-    pub(super) async fn execute_within_quota(
-        &self,
-        credential_id: Option<&str>,
-        command: &Command,
-    ) -> Result<RpcResponse, ServiceError> {
-        if let Some(rejection) = self.check_freeze_reserve(credential_id, command) {
-            self.observer.outcome(&rejection);
-            return Ok(RpcResponse {
-                now: self.replicator.lease_now(),
-                body: ResponseBody::Outcome(rejection),
-            });
-        }
-        let Some(payer) = self.payer(credential_id) else {
-            return self.execute(command).await;
-        };
-        // Boxed so that it does not enlarge the future of every command.
-        Box::pin(async {
-            let admitted = self.admit(&payer, command, false)?;
-            let mut reply = self.execute(&admitted.command).await?;
-            if let ResponseBody::Outcome(outcome) = reply.body {
-                reply.body =
-                    ResponseBody::Outcome(payer.settle(command, admitted.receipt, outcome)?);
-            }
-            Ok(reply)
-        })
-        .await
-    }
-
     /// Returns the error that a command would get now, according to the local state.
     pub(crate) fn quota_error(
         &self,
         credential_id: &str,
         command: &Command,
     ) -> Option<ServiceError> {
-        self.admit(&self.payer(Some(credential_id))?, command, false).err()
+        // A caller that is not charged has no quota to exceed.
+        let payer = self.payer(Some(credential_id))?;
+        self.charge(&payer, command, Grouping::Single).err()
     }
 
     /// Returns who pays for the commands of a credential, or `None` if they are not charged.
@@ -110,16 +77,16 @@ impl<R: Replicator> LeaderService<R> {
         Some(Payer { identity, account })
     }
 
-    /// Checks a command against the local state, and charges it to the payer.
+    /// Checks a command against the local state, and returns a copy that is charged to the payer.
     ///
     /// For a transaction in a batch, the quota on locks is left to the state machine, because the
     /// transactions before it may release locks.
-    pub(super) fn admit(
+    pub(super) fn charge(
         &self,
         payer: &Payer,
         command: &Command,
-        is_in_batch: bool,
-    ) -> Result<Admitted, ServiceError> {
+        grouping: Grouping,
+    ) -> Result<(Command, Receipt), ServiceError> {
         let is_value = matches!(command.operation, Operation::SetValue { .. });
         let charged = if is_value && !self.replicator.writes_level(LEVEL_OF_WHOLE_QUOTAS) {
             command.clone()
@@ -127,12 +94,12 @@ impl<R: Replicator> LeaderService<R> {
             command.clone().charged_to(payer.account)
         };
         let Some(account) = &charged.account else {
-            return Ok(Admitted { command: charged, receipt: Receipt::default() });
+            return Ok((charged, Receipt::default()));
         };
 
         let operation = &charged.operation;
         let has_quota = payer.account.leases_max.or(payer.account.sessions_max).is_some();
-        let is_deferred = is_in_batch && unbound_txn(command).is_some();
+        let is_deferred = grouping == Grouping::Batched && unbound_txn(command).is_some();
         if has_quota
             && !is_deferred
             && let Some(limit) =
@@ -146,7 +113,7 @@ impl<R: Replicator> LeaderService<R> {
         } else {
             Receipt::default()
         };
-        Ok(Admitted { command: charged, receipt })
+        Ok((charged, receipt))
     }
 
     /// Checks what a command would add against the identity's shares, and against the quotas that the
@@ -208,33 +175,34 @@ impl<R: Replicator> LeaderService<R> {
         };
         Ok(Receipt { _in_flight: [payload, freeze], has_new_request_id })
     }
-}
 
-impl Payer {
     /// Finishes the accounting of an applied command. Converts the state machine's over-quota
     /// rejection into the error that the client receives.
     pub(super) fn settle(
         &self,
+        payer: &Payer,
         command: &Command,
         receipt: Receipt,
         outcome: Outcome,
     ) -> Result<Outcome, ServiceError> {
-        self.identity.account.spend(Resource::Writes, 1, None);
+        payer.identity.account.spend(Resource::Writes, 1, None);
         // A request that waited and gave up is remembered too.
         let is_remembered = match &outcome {
             Outcome::Rejected(Rejection::OverQuota { limit }) => {
-                return Err(self.over_quota(command, *limit));
+                return Err(payer.over_quota(command, *limit));
             }
             Outcome::Rejected(rejection) => matches!(rejection, Rejection::LeaseGone(_)),
             _ => true,
         };
         if receipt.has_new_request_id && is_remembered {
-            self.identity.account.spend(Resource::RequestIds, 1, None);
+            payer.identity.account.spend(Resource::RequestIds, 1, None);
         }
         drop(receipt);
         Ok(outcome)
     }
+}
 
+impl Payer {
     /// The state machine reports only the value of the limit that was exceeded, which identifies the
     /// quota.
     fn over_quota(&self, command: &Command, limit: u64) -> ServiceError {

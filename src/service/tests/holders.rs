@@ -5,6 +5,7 @@ use oarlock_core::ids::HolderName;
 use oarlock_core::named::{AsHolder, HolderId, LeaseKind, NewHolderTtl, ReleaseHolder};
 
 use super::cancellation::{cancel_during_election, is_held};
+use super::permissions::{enable_auth, new_credential};
 use super::queued_failures::ScriptedLeader;
 use super::*;
 use crate::request::Cancellation;
@@ -130,4 +131,35 @@ async fn holder_requests_are_rejected_below_their_feature_level() {
         assert_eq!(result, Err(ServiceError::NotUpgraded));
     }
     assert!(ServiceError::NotUpgraded.to_string().contains("upgrade all nodes"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn narrow_credential_cannot_end_other_locks_of_its_holder_in_batch() {
+    let (node, service) = leader();
+    let (admin, broad, _) = enable_auth(&service, &["acquire"]).await;
+    let narrow = new_credential(&["acquire:other/"], None);
+    let created = service.create_credential(&RequestContext::new(admin), narrow, false).await;
+    let (narrow, _) = created.expect("a response").expect("a credential");
+    service.call_of_peer(Some(broad.clone()), acquire_as(101, KEPT)).await.expect("a grant");
+
+    let RpcRequest::Propose(release_holder) = release_all() else { unreachable!() };
+    let batch = RpcRequest::ProposeAll(vec![release_holder, release(7)]);
+    let response = service.call_of_peer(Some(narrow), batch.clone()).await.expect("a response");
+    let ResponseBody::Outcomes(results) = response.body else { panic!("{response:?}") };
+    assert!(matches!(results[..], [Err(ServiceError::Forbidden(_)), Ok(_)]), "{results:?}");
+    assert_eq!(lease_count(&node), 1);
+
+    service.call_of_peer(Some(broad), batch).await.expect("a response");
+    assert_eq!(lease_count(&node), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn batched_command_is_rejected_below_its_feature_level() {
+    let (replicator, service) = ScriptedLeader::new(Vec::new());
+    replicator.level.store(LEVEL_OF_OPTIONS, Ordering::Relaxed);
+    let RpcRequest::Propose(acquire) = acquire_as(101, KEPT) else { unreachable!() };
+    let batch = RpcRequest::ProposeAll(vec![acquire, release(7)]);
+    let response = service.call(batch, REQUEST_DEADLINE).await.expect("a response");
+    let ResponseBody::Outcomes(results) = response.body else { panic!("{response:?}") };
+    assert!(matches!(results[..], [Err(ServiceError::NotUpgraded), Ok(_)]), "{results:?}");
 }

@@ -1,0 +1,121 @@
+//! The checks that every command of a client passes before the leader proposes it.
+//!
+//! A command arrives alone, in a batch, or as a transaction under latches. If each of these paths
+//! had its own checks, a client could avoid one by choosing the path. All of them therefore call
+//! [`LeaderService::admit`], which has three steps:
+//!
+//! 1. Authorization. The request was authorized for the locks that it names. This step covers the
+//!    locks that only the state knows: the others of its named holder.
+//! 2. The feature level. The cluster must support what the command uses.
+//! 3. Charging. The command gets the account of its caller, and must fit into the quotas.
+
+use std::borrow::Cow;
+
+use oarlock_core::command::Command;
+use oarlock_core::outcome::Outcome;
+
+use crate::leader::LeaderService;
+use crate::leader::quota::{Payer, Receipt};
+use crate::replicator::Replicator;
+use crate::rpc::command_info::{CommandInfo, checked_level};
+use crate::rpc::error::ServiceError;
+use crate::rpc::messages::{ResponseBody, RpcResponse};
+
+/// The leader's decision about a command whose checks have not failed with an error.
+pub(super) enum Admission<'a> {
+    /// The command is ready to be proposed. It is a copy only if it is charged to a payer, who
+    /// settles the receipt after the command is applied.
+    Admitted { command: Cow<'a, Command>, receipt: Receipt },
+    /// The leader rejects the command as the state machine would, but without a log entry.
+    Rejected(Outcome),
+}
+
+/// Whether a command is proposed on its own, or together with others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Grouping {
+    Single,
+    Batched,
+}
+
+impl<R: Replicator> LeaderService<R> {
+    /// Authorizes a command, checks its feature level, and charges it to `payer`.
+    pub(super) fn admit<'a>(
+        &self,
+        credential_id: Option<&str>,
+        payer: Option<&Payer>,
+        command: &'a Command,
+        grouping: Grouping,
+    ) -> Result<Admission<'a>, ServiceError> {
+        if let Some(holder) = CommandInfo::of(command).affected_holder {
+            self.access.permit_all_of(credential_id, holder)?;
+        }
+
+        self.check_level(checked_level(command))?;
+
+        // The reserve of freezes also applies to callers that are not charged.
+        if let Some(rejection) = self.check_freeze_reserve(credential_id, command) {
+            return Ok(Admission::Rejected(rejection));
+        }
+        let (command, receipt) = match payer {
+            Some(payer) => {
+                let (charged, receipt) = self.charge(payer, command, grouping)?;
+                (Cow::Owned(charged), receipt)
+            }
+            None => (Cow::Borrowed(command), Receipt::default()),
+        };
+        Ok(Admission::Admitted { command, receipt })
+    }
+
+    /// Fails if a request needs a feature level that the cluster has not reached.
+    pub(super) fn check_level(&self, required_level: Option<u16>) -> Result<(), ServiceError> {
+        match required_level {
+            Some(level) if !self.replicator.writes_level(level) => Err(ServiceError::NotUpgraded),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Step 5, admit: executes a single command if it passes the leader's checks.
+    pub(super) async fn admit_and_execute(
+        &self,
+        credential_id: Option<&str>,
+        command: &Command,
+    ) -> Result<RpcResponse, ServiceError> {
+        // Boxed, so that the charged copy does not enlarge the future of every command.
+        if let Some(payer) = self.payer(credential_id) {
+            return Box::pin(self.execute_charged(credential_id, payer, command)).await;
+        }
+
+        if let Admission::Rejected(rejection) =
+            self.admit(credential_id, None, command, Grouping::Single)?
+        {
+            return Ok(self.reject(rejection));
+        }
+        self.execute(command).await
+    }
+
+    async fn execute_charged(
+        &self,
+        credential_id: Option<&str>,
+        payer: Payer,
+        command: &Command,
+    ) -> Result<RpcResponse, ServiceError> {
+        let (charged, receipt) =
+            match self.admit(credential_id, Some(&payer), command, Grouping::Single)? {
+                Admission::Admitted { command, receipt } => (command, receipt),
+                Admission::Rejected(rejection) => return Ok(self.reject(rejection)),
+            };
+
+        let mut response = self.execute(&charged).await?;
+
+        if let ResponseBody::Outcome(outcome) = response.body {
+            response.body = ResponseBody::Outcome(self.settle(&payer, command, receipt, outcome)?);
+        }
+        Ok(response)
+    }
+
+    /// Counts a rejection by the leader, and returns it as a response.
+    pub(super) fn reject(&self, rejection: Outcome) -> RpcResponse {
+        self.observer.outcome(&rejection);
+        self.response(ResponseBody::Outcome(rejection))
+    }
+}
