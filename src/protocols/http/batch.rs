@@ -11,25 +11,19 @@
 //! ```
 //!
 //! Only idempotent commands are batched, because a command is retried after an error even if the
-//! batch may have been applied.
+//! batch may have been applied. [`oarlock_service::rpc::batch`] splits the response.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use oarlock_core::command::{Command, LEVEL_OF_NAMED_HOLDERS};
-use oarlock_core::outcome::Outcome;
-use oarlock_core::time::LeaseTime;
 use oarlock_service::Service;
 use oarlock_service::replicator::Replicator;
 use oarlock_service::request::RequestContext;
+use oarlock_service::rpc::batch::{BATCH_COMMANDS_MAX, single_response, split_response};
 use oarlock_service::rpc::command_info::{CommandInfo, RetryPolicy};
 use oarlock_service::rpc::error::ServiceError;
-use oarlock_service::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
-use oarlock_service::rpc::typed;
+use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
 use tokio::sync::oneshot;
-
-/// Maximum number of commands in one RPC. Each rejection may list ten holders with their metadata,
-/// and all outcomes must fit into one frame of the peer protocol.
-const BATCH_SIZE_MAX: usize = 64;
 
 type BatchResult = Result<RpcResponse, ServiceError>;
 
@@ -81,10 +75,10 @@ impl CommandBatch {
         )
     }
 
-    /// Removes and returns the oldest commands, at most [`BATCH_SIZE_MAX`].
+    /// Removes and returns the oldest commands, at most [`BATCH_COMMANDS_MAX`].
     pub(super) fn take(&self) -> Vec<BatchedCommand> {
         let mut pending = self.pending();
-        let count = pending.len().min(BATCH_SIZE_MAX);
+        let count = pending.len().min(BATCH_COMMANDS_MAX);
         let rest = pending.split_off(count);
         std::mem::replace(&mut *pending, rest)
     }
@@ -99,26 +93,19 @@ pub(super) async fn propose_batch<R: Replicator>(
     service: &Service<R>,
     pending: Vec<BatchedCommand>,
 ) {
-    let Some(request) = pending.first().map(|it| it.request.clone()) else { return };
+    // All commands are from the same caller, so the first context stands for the batch.
+    let Some(first) = pending.first() else { return };
+    let context = first.request.clone();
     let (commands, senders): (Vec<_>, Vec<_>) =
-        pending.into_iter().map(|it| (it.command, it.sender)).unzip();
-    let (now, results) = match service.send(&request, typed::outcomes(commands)).await {
-        Ok(RpcResponse { now, body }) => (now, body),
-        Err(error) => (LeaseTime::default(), vec![Err(error); senders.len()]),
-    };
+        pending.into_iter().map(|batched| (batched.command, batched.sender)).unzip();
+
+    let response = service.call_as(&context, RpcRequest::ProposeAll(commands)).await;
+    let RpcResponse { now, body: results } = split_response(response, senders.len());
+
+    // A handler sends its command again after any error, which includes a denial of the batch. It
+    // reports a queued request to its client, because nothing may wait on this connection.
     for (sender, result) in senders.into_iter().zip(results) {
         // The receiver is gone if the connection has been closed.
-        let _ = sender.send(result.and_then(|outcome| unless_expired(outcome, now)));
+        let _ = sender.send(single_response(now, result));
     }
-}
-
-/// Wraps an outcome in a response. A grant that has already expired must not be reported as a
-/// success, so it becomes an error with an unknown outcome.
-fn unless_expired(outcome: Outcome, now: LeaseTime) -> BatchResult {
-    if let Outcome::Granted(grant) = &outcome
-        && grant.deadline.is_some_and(|at| at <= now)
-    {
-        return Err(ServiceError::unknown("the grant has expired"));
-    }
-    Ok(RpcResponse { now, body: ResponseBody::Outcome(outcome) })
 }

@@ -8,17 +8,19 @@
 //!
 //! An RPC costs both nodes more than a command in it, so batching makes forwarding cheaper under
 //! load. No timer is involved: a command that finds no others is sent immediately.
+//! [`oarlock_service::rpc::batch`] splits the response.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::join_all;
 use oarlock_core::command::{Command, Operation};
-use oarlock_core::outcome::Outcome;
-use oarlock_core::time::LeaseTime;
 use oarlock_service::replicator::ForwardError;
+use oarlock_service::rpc::batch::{
+    BATCH_COMMANDS_MAX, needs_own_rpc, single_response, split_response,
+};
 use oarlock_service::rpc::error::ServiceError;
-use oarlock_service::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
+use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
 use oarlock_storage::mutex::lock;
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
@@ -26,18 +28,21 @@ use tokio::task::yield_now;
 use crate::transport::channel::PeerChannel;
 use crate::transport::wire::Request;
 
-/// Maximum number of commands per RPC. Each rejection may list ten holders with their metadata, and
-/// the whole response must fit into a frame.
-const BATCH_COMMANDS_MAX: usize = 64;
-
 type ForwardResult = Result<RpcResponse, ForwardError>;
 
-/// A command in a batch, with its client's credential and the channel for its outcome. An `Err` on
-/// the channel returns the command to the caller, which must forward it separately.
+/// What a batch has done with one command.
+enum Forwarded {
+    /// The command was sent, or the attempt to send it has failed.
+    InBatch(ForwardResult),
+    /// The caller must forward the command separately.
+    Returned(Command),
+}
+
+/// A command in a batch, with its client's credential and the channel for its outcome.
 struct ForwardItem {
-    by: Option<String>,
+    credential_id: Option<String>,
     command: Command,
-    response: oneshot::Sender<Result<ForwardResult, Command>>,
+    sender: oneshot::Sender<Forwarded>,
 }
 
 /// The commands that are waiting to be forwarded to one peer.
@@ -65,91 +70,107 @@ impl ForwardBatch {
     pub(super) async fn forward(
         &self,
         channel: &Arc<PeerChannel>,
-        by: Option<String>,
+        credential_id: Option<String>,
         command: Command,
     ) -> Result<ForwardResult, Command> {
-        let (response, receiver) = oneshot::channel();
-        lock(&self.0).push(ForwardItem { by, command, response });
+        let (sender, receiver) = oneshot::channel();
+        lock(&self.0).push(ForwardItem { credential_id, command, sender });
         yield_now().await;
+
         // The first caller that resumes sends all commands. If it was dropped, the next one does.
         let mut items = std::mem::take(&mut *lock(&self.0));
         if items.len() == 1
-            && let Some(alone) = items.pop()
+            && let Some(only_item) = items.pop()
         {
-            let _ = alone.response.send(Err(alone.command));
+            // A batch of one saves no RPC.
+            let _ = only_item.sender.send(Forwarded::Returned(only_item.command));
         }
         while !items.is_empty() {
+            // The batch runs in its own task, so that it outlives the client of this caller.
             let rest = items.split_off(items.len().min(BATCH_COMMANDS_MAX));
-            tokio::spawn(send(Arc::clone(channel), std::mem::replace(&mut items, rest)));
+            let batch = std::mem::replace(&mut items, rest);
+            tokio::spawn(send(Arc::clone(channel), batch));
         }
-        let Ok(result) = receiver.await else {
-            return Ok(Err(ForwardError::Broken("this node is stopping".to_owned())));
-        };
-        result
+
+        match receiver.await {
+            Ok(Forwarded::InBatch(result)) => Ok(result),
+            Ok(Forwarded::Returned(command)) => Err(command),
+            Err(_) => Ok(Err(ForwardError::Broken("this node is stopping".to_owned()))),
+        }
     }
 }
 
+/// Sends commands in one RPC per credential, because the leader authorizes an RPC as a whole.
 async fn send(channel: Arc<PeerChannel>, items: Vec<ForwardItem>) {
     // Connect first, since that may take a while. If it fails, the RPCs report the error.
     let _ = channel.connection().await;
-    let mut by_client: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    // Drop the acquires of clients that disconnected meanwhile. Their other commands are still
-    // sent.
-    let is_wanted = |item: &ForwardItem| !(item.response.is_closed() && is_acquire(&item.command));
-    for ForwardItem { by, command, response } in items.into_iter().filter(is_wanted) {
-        by_client.entry(by).or_default().push((command, response));
+
+    let mut by_credential: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
+    for ForwardItem { credential_id, command, sender } in items {
+        // Drop the acquires of clients that disconnected meanwhile. Their other commands are still
+        // sent.
+        if sender.is_closed() && is_acquire(&command) {
+            continue;
+        }
+        let (commands, senders) = by_credential.entry(credential_id).or_default();
+        commands.push(command);
+        senders.push(sender);
     }
-    join_all(by_client.into_iter().map(|(by, items)| {
-        let (commands, mut senders): (Vec<_>, Vec<_>) = items.into_iter().unzip();
-        let channel = &channel;
-        // Releases and renewals complete even if their clients disconnect.
-        let may_cancel = commands.iter().all(is_acquire);
-        async move {
-            let request = Request::call(by, RpcRequest::ProposeAll(commands));
-            let response = tokio::select! {
-                biased;
-                response = channel.call(&request) => response,
-                // All clients have disconnected, so cancel the RPC.
-                _ = join_all(senders.iter_mut().map(oneshot::Sender::closed)), if may_cancel => return,
-            };
-            let results = outcomes(response, senders.len());
-            let (Request::Call(call) | Request::CallAs(_, call)) = request else { return };
-            let RpcRequest::ProposeAll(commands) = call else { return };
-            for ((command, response), result) in commands.into_iter().zip(senders).zip(results) {
-                let _ = response.send(result.ok_or(command));
+
+    let rpcs = by_credential.into_iter().map(|(credential_id, (commands, senders))| {
+        send_rpc(&channel, credential_id, commands, senders)
+    });
+    join_all(rpcs).await;
+}
+
+/// Sends the commands of one credential, and delivers the result of each to its sender.
+async fn send_rpc(
+    channel: &Arc<PeerChannel>,
+    credential_id: Option<String>,
+    commands: Vec<Command>,
+    mut senders: Vec<oneshot::Sender<Forwarded>>,
+) {
+    // Releases and renewals complete even if their clients disconnect.
+    let may_cancel = commands.iter().all(is_acquire);
+    let request = Request::call(credential_id, RpcRequest::ProposeAll(commands));
+    let response = tokio::select! {
+        biased;
+        response = channel.call(&request) => response,
+        // All clients have disconnected, so cancel the RPC.
+        _ = join_all(senders.iter_mut().map(oneshot::Sender::closed)), if may_cancel => return,
+    };
+
+    let response = match response {
+        Ok(response) => Ok(response),
+        Err(ForwardError::Remote(error)) => Err(error),
+        // A failure of the transport applies to all commands alike.
+        Err(error) => {
+            for sender in senders {
+                let _ = sender.send(Forwarded::InBatch(Err(error.clone())));
             }
+            return;
         }
-    }))
-    .await;
-}
+    };
+    let RpcResponse { now, body: results } = split_response(response, senders.len());
 
-/// Splits a response into the result of each command. `None` means that the command must be
-/// forwarded separately.
-fn outcomes(response: ForwardResult, count: usize) -> Vec<Option<ForwardResult>> {
-    match response {
-        Ok(RpcResponse { now, body: ResponseBody::Outcomes(results) }) => {
-            results.into_iter().map(|result| outcome(now, result)).collect()
-        }
-        // The denial may apply to only some of the commands.
-        Err(ForwardError::Remote(error)) if error.is_denial() => vec![None; count],
-        Err(error) => vec![Some(Err(error)); count],
-        Ok(_) => {
-            let why = "unexpected response from the leader".to_owned();
-            vec![Some(Err(ForwardError::Broken(why))); count]
-        }
+    // Take the commands back out of the request that was built above, which saves a copy.
+    let (Request::Call(request) | Request::CallAs(_, request)) = request else { return };
+    let RpcRequest::ProposeAll(commands) = request else { return };
+    for ((command, sender), result) in commands.into_iter().zip(senders).zip(results) {
+        let forwarded = if needs_own_rpc(&result) {
+            Forwarded::Returned(command)
+        } else {
+            Forwarded::InBatch(single_response(now, result).map_err(as_forward_error))
+        };
+        let _ = sender.send(forwarded);
     }
 }
 
-/// Converts the outcome of one command. A retried request may already be in a wait queue, and then
-/// needs its own RPC to wait on.
-fn outcome(now: LeaseTime, result: Result<Outcome, ServiceError>) -> Option<ForwardResult> {
-    match result {
-        Ok(Outcome::Queued(_) | Outcome::QueuedMany(_)) => None,
-        // Report an ambiguous result, so that the service looks up the state of the lease.
-        Ok(Outcome::Granted(grant)) if grant.deadline.is_some_and(|at| at <= now) => {
-            Some(Err(ForwardError::Broken("the grant has expired".to_owned())))
-        }
-        Ok(outcome) => Some(Ok(RpcResponse { now, body: ResponseBody::Outcome(outcome) })),
-        Err(error) => Some(Err(ForwardError::Remote(error))),
+/// Converts the error of one command. An unknown outcome counts as a lost response, after which the
+/// service retries the command or looks up its lease.
+fn as_forward_error(error: ServiceError) -> ForwardError {
+    match error {
+        ServiceError::Unknown(reason) => ForwardError::Broken(reason),
+        error => ForwardError::Remote(error),
     }
 }

@@ -38,6 +38,7 @@ use smallvec::{SmallVec, smallvec};
 use crate::Service;
 use crate::replicator::Replicator;
 use crate::request::RequestContext;
+use crate::rpc::batch;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{RpcRequest, RpcResponse};
 use crate::rpc::typed::{self, LatchedTxnResult};
@@ -145,27 +146,39 @@ impl<R: Replicator> Service<R> {
     /// Proposes transactions in order, and returns one result for each.
     pub async fn propose_all(
         &self,
-        request: &RequestContext,
-        mut transacts: OneOrMany<Txn>,
+        context: &RequestContext,
+        txns: OneOrMany<Txn>,
     ) -> OneOrMany<Result<Outcome, ServiceError>> {
-        let count = transacts.len();
-        if count > 1 {
-            // A batch is denied as a whole. Keep a copy to retry one by one, in case the caller is
-            // permitted only some of the transactions.
-            let each = if self.requires_credentials() { transacts.clone() } else { smallvec![] };
-            let commands = transacts.into_iter().map(Command::from).collect();
-            match self.send(request, typed::outcomes(commands)).await {
-                Ok(results) => return results.body.into(),
-                Err(error) if error.is_denial() && !each.is_empty() => transacts = each,
-                Err(error) => return smallvec![Err(error); count],
+        // A transaction on its own may be resumed after a lost response, which a batch cannot.
+        let count = txns.len();
+        if count <= 1 {
+            let mut results = OneOrMany::new();
+            for txn in txns {
+                results.push(self.propose_txn(context, txn).await);
+            }
+            return results;
+        }
+
+        // Only a denial makes a transaction need its own RPC, so an open cluster keeps no copies.
+        let copies = if self.requires_credentials() { txns.clone() } else { smallvec![] };
+        let request = RpcRequest::ProposeAll(txns.into_iter().map(Command::from).collect());
+        let mut results = batch::split_response(self.call_as(context, request).await, count).body;
+
+        for (txn, result) in copies.into_iter().zip(&mut results) {
+            if batch::needs_own_rpc(result) {
+                *result = self.propose_txn(context, txn).await;
             }
         }
-        let mut results = OneOrMany::new();
-        for transact in transacts {
-            let result = self.send(request, typed::outcome(transact.into())).await;
-            results.push(result.map(|reply| as_transacted(reply.body)));
-        }
-        results
+        results.into()
+    }
+
+    async fn propose_txn(
+        &self,
+        context: &RequestContext,
+        txn: Txn,
+    ) -> Result<Outcome, ServiceError> {
+        let response = self.send(context, typed::outcome(txn.into())).await?;
+        Ok(as_transacted(response.body))
     }
 
     /// Proposes a read-modify-write transaction under the leader's latches.

@@ -13,6 +13,7 @@ use crate::leader::admission::{Admission, Grouping};
 use crate::leader::quota::Receipt;
 use crate::leader::waiters::{Waiter, Wake};
 use crate::replicator::{ProposeError, Replicator};
+use crate::rpc::batch::is_expired;
 use crate::rpc::command_info::CommandInfo;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcResponse};
@@ -306,13 +307,13 @@ impl<R: Replicator> LeaderService<R> {
         let gone = |ended| Outcome::Rejected(Rejection::LeaseGone(ended));
         let now = self.replicator.lease_now();
         let outcome = match outcome {
-            Outcome::Granted(grant) if !is_alive(&grant, now) => {
+            Outcome::Granted(grant) if is_expired(&grant, now) => {
                 match Box::pin(self.refresh_grant(*grant)).await? {
                     GrantStatus::Held(grant) => Outcome::Granted(Box::new(grant)),
                     GrantStatus::Ended(ended) => gone(ended),
                 }
             }
-            Outcome::GrantedMany(grants) if !grants.iter().all(|grant| is_alive(grant, now)) => {
+            Outcome::GrantedMany(grants) if grants.iter().any(|grant| is_expired(grant, now)) => {
                 match Box::pin(self.refresh_grants(grants)).await? {
                     GrantStatus::Held(grants) => Outcome::GrantedMany(grants),
                     GrantStatus::Ended(ended) => gone(ended),
@@ -346,11 +347,11 @@ impl<R: Replicator> LeaderService<R> {
         let mut guard = None;
         loop {
             let now = self.replicator.lease_now();
-            if is_alive(&grant, now) {
+            if !is_expired(&grant, now) {
                 return Ok(GrantStatus::Held(grant));
             }
             match self.replicator.with_machine(|machine| machine.lease(grant.lease_id)) {
-                LeaseView::Held(fresh) if is_alive(&fresh, now) => {
+                LeaseView::Held(fresh) if !is_expired(&fresh, now) => {
                     return Ok(GrantStatus::Held(fresh));
                 }
                 LeaseView::Ended(ended) => return Ok(GrantStatus::Ended(ended)),
@@ -389,10 +390,6 @@ enum GrantStatus<T> {
 }
 
 const LEADER_LOST: &str = "the leader became unavailable while the request was waiting";
-
-fn is_alive(grant: &Grant, now: LeaseTime) -> bool {
-    grant.deadline.is_none_or(|at| at > now)
-}
 
 /// Converts a failed proposal into an unknown outcome, for a request that is already queued or
 /// granted.

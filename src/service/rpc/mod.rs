@@ -18,10 +18,12 @@
 //!
 //! - [`messages`], [`error`], [`alarm`]: the types on the wire.
 //! - [`typed`]: builders that pair a request with the type of its response.
+//! - [`batch`]: splits the response to a batch of commands.
 //! - [`command_info`]: the permission, retry policy and audit name of each command.
 //! - `request_info`: the same for each request, with its feature level.
 
 pub mod alarm;
+pub mod batch;
 pub mod command_info;
 pub mod error;
 pub mod messages;

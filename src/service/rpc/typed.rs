@@ -23,6 +23,9 @@ use crate::rpc::messages::{
     ResponseBody, RpcRequest, RpcResponse, ScheduleRequest, ScheduleResponse, TransferResult,
 };
 
+/// The reason why the outcome is unknown after a response of the wrong kind.
+pub(super) const UNEXPECTED_RESPONSE: &str = "the leader's response does not match the request";
+
 /// A request to the lock service, paired with a decoder for its response, so that the protocol
 /// handler receives a `T` instead of matching on every kind of response.
 pub struct TypedRequest<T> {
@@ -62,7 +65,7 @@ impl<T> ResponseDecoder<T> {
     ) -> Result<RpcResponse<T>, ServiceError> {
         match (self.0)(body) {
             Some(body) => Ok(RpcResponse { now, body }),
-            None => Err(ServiceError::unknown("the leader's response does not match the request")),
+            None => Err(ServiceError::unknown(UNEXPECTED_RESPONSE)),
         }
     }
 }
@@ -187,14 +190,6 @@ pub fn outcome(command: Command) -> TypedRequest<Outcome> {
     TypedRequest {
         call: RpcRequest::Propose(command),
         decoder: decoder!(ResponseBody::Outcome(it) => it),
-    }
-}
-
-/// Proposes a batch of commands in order, and returns one result per command.
-pub fn outcomes(commands: Vec<Command>) -> TypedRequest<Vec<Result<Outcome, ServiceError>>> {
-    TypedRequest {
-        call: RpcRequest::ProposeAll(commands),
-        decoder: decoder!(ResponseBody::Outcomes(it) => it),
     }
 }
 
