@@ -66,9 +66,10 @@ pub fn single_response(now: LeaseTime, result: BatchedResult) -> Result<RpcRespo
 
 /// Whether an outcome reports a new grant whose deadline has passed. It must not reach the client,
 /// which would work under a lock that it may have lost.
-pub(crate) fn has_expired_grant(outcome: &Outcome, now: LeaseTime) -> bool {
+fn has_expired_grant(outcome: &Outcome, now: LeaseTime) -> bool {
     match outcome {
         Outcome::Granted(grant) => is_expired(grant, now),
+        Outcome::GrantedMany(grants) => grants.iter().any(|grant| is_expired(grant, now)),
         _ => false,
     }
 }

@@ -5,6 +5,7 @@ use oarlock_core::command::{Command, Operation};
 
 use super::*;
 use crate::gateway::cancellation::acquiring_commands;
+use crate::rpc::batch::split_response;
 
 #[tokio::test(start_paused = true)]
 async fn idempotent_batch_is_retried_after_lost_response() {
@@ -55,4 +56,20 @@ fn only_possible_grants_in_batch_count_as_undelivered() {
         Ok(RpcResponse { now: LeaseTime::default(), body: ResponseBody::Outcomes(results) });
     assert_eq!(acquiring_commands(&call, Some(&result)), [&commands[0]]);
     assert_eq!(acquiring_commands(&call, None), [&commands[0], &commands[1]]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn expired_grant_in_batch_has_unknown_outcome() {
+    let (_node, service) = leader();
+    let grant = granted(&service, acquire(101, 0, None)).await;
+    let deadline = grant.deadline.expect("the lease has a TTL");
+
+    for outcome in [Outcome::Granted(Box::new(grant.clone())), Outcome::GrantedMany(vec![grant])] {
+        let body = ResponseBody::Outcomes(vec![Ok(outcome.clone())]);
+        let in_time = RpcResponse { now: LeaseTime::default(), body: body.clone() };
+        assert_eq!(split_response(Ok(in_time), 1).body, [Ok(outcome)]);
+
+        let results = split_response(Ok(RpcResponse { now: deadline, body }), 1).body;
+        assert!(matches!(results[..], [Err(ServiceError::Unknown(_))]), "{results:?}");
+    }
 }
