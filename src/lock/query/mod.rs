@@ -19,6 +19,7 @@
 //! [`utilization`] reports the usage of the cluster-wide limits.
 
 pub mod account_usage;
+pub mod exceeded_resource;
 pub mod history_search;
 pub mod listing;
 pub mod overview;

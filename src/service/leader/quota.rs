@@ -12,6 +12,7 @@ use oarlock_core::command::{
 };
 use oarlock_core::ids::AccountId;
 use oarlock_core::outcome::{Outcome, Rejection};
+use oarlock_core::query::exceeded_resource::QuotaResource;
 use oarlock_core::query::utilization::LimitUsage;
 
 use crate::access::caller::Identity;
@@ -105,7 +106,7 @@ impl<R: Replicator> LeaderService<R> {
             && let Some(limit) =
                 self.replicator.with_machine(|machine| machine.exceeded_quota(operation, account))
         {
-            return Err(payer.over_quota(command, limit));
+            return Err(self.over_quota(payer, command, limit));
         }
 
         let receipt = if self.replicator.writes_level(LEVEL_OF_ACCOUNTS) {
@@ -189,7 +190,7 @@ impl<R: Replicator> LeaderService<R> {
         // A request that waited and gave up is remembered too.
         let is_remembered = match &outcome {
             Outcome::Rejected(Rejection::OverQuota { limit }) => {
-                return Err(payer.over_quota(command, *limit));
+                return Err(self.over_quota(payer, command, *limit));
             }
             Outcome::Rejected(rejection) => matches!(rejection, Rejection::LeaseGone(_)),
             _ => true,
@@ -200,21 +201,20 @@ impl<R: Replicator> LeaderService<R> {
         drop(receipt);
         Ok(outcome)
     }
-}
 
-impl Payer {
-    /// The state machine reports only the value of the limit that was exceeded, which identifies the
-    /// quota.
-    fn over_quota(&self, command: &Command, limit: u64) -> ServiceError {
-        let is_limit = |quota: Option<u32>| quota.map(u64::from) == Some(limit);
-        let resource = match &command.operation {
-            Operation::OpenSession(_) | Operation::HandOver(_) => Resource::Sessions,
-            Operation::SetValue { .. } => Resource::Values,
-            _ if is_limit(self.account.leases_max) => Resource::Locks,
-            Operation::Acquire(acquire) if acquire.job_start().is_some() => Resource::Values,
-            _ => Resource::Sessions,
+    /// Returns the error for a command that exceeds `limit`, one of the state machine's quotas.
+    fn over_quota(&self, payer: &Payer, command: &Command, limit: u64) -> ServiceError {
+        let exceeded = self.replicator.with_machine(|machine| {
+            machine.exceeded_resource(&command.operation, &payer.account, limit)
+        });
+        let resource = match exceeded {
+            QuotaResource::Sessions => Resource::Sessions,
+            QuotaResource::Locks => Resource::Locks,
+            QuotaResource::Values => Resource::Values,
         };
-        let quota = self.identity.quota(resource);
-        self.identity.over_quota(resource, quota.unwrap_or_default())
+
+        // `limit` may be reduced by what the token's own account uses, so report the whole quota.
+        let quota = payer.identity.quota(resource);
+        payer.identity.over_quota(resource, quota.unwrap_or_default())
     }
 }

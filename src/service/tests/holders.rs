@@ -10,14 +10,15 @@ use super::queued_failures::ScriptedLeader;
 use super::*;
 use crate::request::Cancellation;
 
-const KEPT: LeaseKind = LeaseKind::Kept { ttl: NewHolderTtl::Never, is_background: false };
+pub(super) const KEPT: LeaseKind =
+    LeaseKind::Kept { ttl: NewHolderTtl::Never, is_background: false };
 
 fn holder() -> HolderId {
     Caller::default().holder(HolderName::new("run 17").expect("a name"))
 }
 
 /// Builds an acquire for the holder, without a request id.
-fn acquire_as(lease_id: u128, kind: LeaseKind) -> RpcRequest {
+pub(super) fn acquire_as(lease_id: u128, kind: LeaseKind) -> RpcRequest {
     let claim = Claim {
         lease_id: LeaseId(lease_id),
         name: name(),

@@ -8,6 +8,7 @@ use oarlock_core::command::{
 };
 use oarlock_core::ids::{Payload, SessionId};
 
+use super::holders::{KEPT, acquire_as};
 use super::queued_failures::{Failure, ScriptedLeader};
 use super::*;
 use crate::access::PresentedCredential;
@@ -290,4 +291,23 @@ async fn payload_quota_counts_net_growth_and_commands_in_flight() {
     assert!(is_over(&by(RpcRequest::Propose(set("a", 4, 101))).await));
     assert!(by(RpcRequest::Propose(set("a", 5, 40))).await.is_ok());
     assert!(by(RpcRequest::Propose(set("b", 6, 60))).await.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejection_names_exceeded_resource_if_two_quotas_are_equal() {
+    let (_node, service) = leader();
+    let one = credential(&service, bounded(Some(2), Some(2))).await;
+    let by = async |call| service.call_of_peer(Some(one.clone()), call).await;
+    let over_quota = |resource: Resource| {
+        Err(ServiceError::OverQuota { what: resource.unit().to_owned(), limit: 2 })
+    };
+
+    // A new named holder counts as a session.
+    assert!(by(open(71)).await.is_ok() && by(open(72)).await.is_ok());
+    assert_eq!(by(acquire_as(101, KEPT)).await, over_quota(Resource::Sessions));
+
+    let close = Command::from(Operation::CloseSession { session_id: SessionId(71) });
+    assert!(by(RpcRequest::Propose(close)).await.is_ok());
+    assert!(by(take(1, None)).await.is_ok() && by(take(2, None)).await.is_ok());
+    assert_eq!(by(acquire_as(102, KEPT)).await, over_quota(Resource::Locks));
 }
