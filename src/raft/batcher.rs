@@ -305,14 +305,17 @@ impl Batcher {
         (self.level)()
     }
 
-    /// Returns whether a command of this feature level would be accepted now.
+    /// Returns whether the cluster supports commands of this feature level. On a follower, and on a
+    /// leader that is stepping down, that is the level of the applied entries.
     ///
     /// This does not raise the level of the log. Until an entry of the higher level is written, a
     /// member may still restart with an older release.
     pub(crate) fn writes_level(&self, level: u16) -> bool {
         let common_level = (self.level)();
         let pending = lock(&self.pending);
-        pending.open && pending.level.max(common_level) >= level
+
+        // A raise that no entry has recorded yet is valid only during its leadership.
+        common_level >= level || (pending.open && pending.level >= level)
     }
 
     /// Returns whether the command can wait for others without delaying a grant or shortening a

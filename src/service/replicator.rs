@@ -193,7 +193,7 @@ pub trait Replicator: Send + Sync + 'static {
     }
 
     /// Whether the log accepts commands of this feature level. It does not while a member is unable
-    /// to decode them.
+    /// to decode them. A node that is not the leader goes by the entries that it has applied.
     fn writes_level(&self, _level: u16) -> bool {
         true
     }

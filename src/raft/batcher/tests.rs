@@ -327,6 +327,18 @@ async fn querying_feature_level_does_not_raise_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn feature_level_is_known_without_leadership() {
+    let mut fixture = Fixture::new();
+    fixture.level.store(LEVEL - 1, Ordering::Relaxed);
+    assert!(fixture.batcher.writes_level(LEVEL - 1), "a follower checks quotas in a dry run");
+    assert!(!fixture.batcher.writes_level(LEVEL));
+
+    fixture.lead(1).await;
+    fixture.batcher.end();
+    assert!(fixture.batcher.writes_level(LEVEL - 1), "stepping down does not lower the level");
+}
+
+#[tokio::test(start_paused = true)]
 async fn detach_all_is_proposed_until_no_waiter_is_attached() {
     let mut fixture = Fixture::new();
     let mut begun = fixture.batcher.begin(leader(1), LeaseTime(1_000_000), LEVEL);
