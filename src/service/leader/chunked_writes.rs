@@ -13,7 +13,7 @@ use oarlock_core::query::utilization::LimitUsage;
 use crate::access::caller::Identity;
 use crate::accounts::{Charge, Resource};
 use crate::leader::LeaderService;
-use crate::leader::latched_txn::unbound_txn;
+use crate::leader::latched_txn::txn_of;
 use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 
@@ -35,7 +35,7 @@ impl<R: Replicator> LeaderService<R> {
         shared: LimitUsage,
     ) -> Option<Result<Charge, ServiceError>> {
         const BYTES: Resource = Resource::PayloadBytes;
-        let transact = unbound_txn(command)?;
+        let transact = txn_of(command)?;
         let chunks = || transact.ops.iter().filter(|step| is_chunk(step));
         let quota = chunks().next().and_then(|_| identity.quota(BYTES))?;
         let (charge, in_flight) = identity.account.hold(BYTES, amount);

@@ -74,15 +74,15 @@ impl<R: Replicator> LeaderService<R> {
     /// Queues plain transactions behind any read-modify-write transactions on the same locks.
     /// Returns `None` if none of the locks is latched.
     pub(super) async fn wait_for_latches(&self, commands: &[Command]) -> Option<LatchGuard> {
-        let ops = commands.iter().filter_map(unbound_txn).flat_map(|txn| &txn.ops);
+        let ops = commands.iter().filter_map(txn_of).flat_map(|txn| &txn.ops);
         self.latches.acquire_contended(ops.map(|op| &op.name)).await
     }
 }
 
-/// Returns the transaction of a command, unless it binds its grants to a named holder.
-pub(super) fn unbound_txn(command: &Command) -> Option<&Txn> {
+/// Returns the transaction of a command, if the command is one.
+pub(super) fn txn_of(command: &Command) -> Option<&Txn> {
     match &command.operation {
-        Operation::Transact(txn) if txn.holder.is_none() => Some(txn),
+        Operation::Transact(txn) => Some(txn),
         _ => None,
     }
 }

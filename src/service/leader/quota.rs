@@ -20,7 +20,7 @@ use crate::accounts::account::digest;
 use crate::accounts::{Charge, Resource};
 use crate::leader::LeaderService;
 use crate::leader::admission::Grouping;
-use crate::leader::latched_txn::unbound_txn;
+use crate::leader::latched_txn::txn_of;
 use crate::replicator::Replicator;
 use crate::rpc::command_info::CommandInfo;
 use crate::rpc::error::ServiceError;
@@ -100,7 +100,7 @@ impl<R: Replicator> LeaderService<R> {
 
         let operation = &charged.operation;
         let has_quota = payer.account.leases_max.or(payer.account.sessions_max).is_some();
-        let is_deferred = grouping == Grouping::Batched && unbound_txn(command).is_some();
+        let is_deferred = grouping == Grouping::Batched && txn_of(command).is_some();
         if has_quota
             && !is_deferred
             && let Some(limit) =

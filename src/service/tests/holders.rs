@@ -1,6 +1,8 @@
 //! Requests of named holders under lost responses, disconnects and leader changes.
 
-use oarlock_core::command::{Acquire, AcquireExtras, Claim, Claims, LEVEL_OF_OPTIONS};
+use oarlock_core::command::{
+    Acquire, AcquireExtras, Claim, Claims, LEVEL_OF_OPTIONS, Mutation, Precondition, Txn, TxnOp,
+};
 use oarlock_core::ids::HolderName;
 use oarlock_core::named::{AsHolder, HolderId, LeaseKind, NewHolderTtl, ReleaseHolder};
 
@@ -163,4 +165,22 @@ async fn batched_command_is_rejected_below_its_feature_level() {
     let response = service.call(batch, REQUEST_DEADLINE).await.expect("a response");
     let ResponseBody::Outcomes(results) = response.body else { panic!("{response:?}") };
     assert!(matches!(results[..], [Err(ServiceError::NotUpgraded), Ok(_)]), "{results:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn transaction_of_holder_waits_for_parked_latches() {
+    let (_node, service) = leader();
+    let txn = |precondition| {
+        Txn::new(vec![TxnOp { name: name(), precondition, mutation: Mutation::Release }])
+    };
+    let latched =
+        RpcRequest::LatchedTxn { latch_id: None, command: txn(Precondition::Held).into() };
+    let response = service.call(latched, REQUEST_DEADLINE).await.expect("a response");
+    assert!(matches!(response.body, ResponseBody::Conflict { .. }), "{response:?}");
+
+    let bound = Txn { holder: Some(Box::new(holder())), ..txn(Precondition::Anything) };
+    let proposal = start(&service, RpcRequest::Propose(bound.into()));
+    settle().await;
+    assert!(!proposal.is_finished(), "the latch is parked for the first client");
+    proposal.await.expect("no panic").expect("an outcome after the latch has timed out");
 }
