@@ -1,10 +1,10 @@
-//! Estimates the encoded size of commands, and classifies the commands that a full disk rejects.
+//! Estimates the encoded size of commands.
 //!
 //! An entry is written, sent and applied as a unit, so its size must be bounded. An entry that does
 //! not fit into a transport frame would stop replication permanently.
 
 use oarlock_core::command::{Command, TxnOp};
-use oarlock_core::ids::{Metadata, RequestId};
+use oarlock_core::ids::Metadata;
 use oarlock_service::rpc::command_info::CommandInfo;
 
 /// Maximum encoded size of the commands in one entry. A single larger command gets its own entry.
@@ -25,13 +25,6 @@ pub(crate) fn command_bytes(command: &Command) -> usize {
     let steps: usize = it.steps.iter().map(step_bytes).sum();
     let texts = names + owner + it.metadata.map_or(0, metadata) + steps + it.other_bytes;
     FIXED_BYTES + (it.claims.len() + it.steps.len()) * CLAIM_BYTES + texts
-}
-
-/// Returns whether the command grows the state, so that a node with a full disk must reject it.
-pub(crate) fn needs_disk_space(command: &Command, is_known: impl Fn(RequestId) -> bool) -> bool {
-    let CommandInfo { grows_state, request_id, .. } = CommandInfo::of(command);
-    // A retry of a known request creates nothing, and must not be reported as not applied.
-    grows_state && !request_id.is_some_and(is_known)
 }
 
 /// Returns the size of a step's owner and payloads, without its lock name.

@@ -49,6 +49,7 @@ use oarlock_service::replicator::{
     Replicator,
 };
 use oarlock_service::rpc::alarm::Alarm;
+use oarlock_service::rpc::command_info::CommandInfo;
 use oarlock_service::rpc::messages::{
     MembershipError, NodeId, RpcRequest, RpcResponse, TransferResult,
 };
@@ -70,7 +71,6 @@ use self::staleness::StalenessTracker;
 pub(crate) use self::transfer::acknowledged_within;
 use crate::batcher::Batcher;
 use crate::clock::{self, LeaseClock};
-use crate::entry_size::needs_disk_space;
 use crate::transport::feature_levels::LEVEL_OF_INCUMBENTS;
 use crate::transport::{Beacon, Peers};
 
@@ -320,7 +320,7 @@ impl RaftReplicator {
     fn check_may_grow(&self, command: &Command) -> Result<(), ProposeError> {
         let is_known = |id| self.with_machine(|machine| machine.is_duplicate_request(id));
         if let Some(alarm) = self.growth_alarms().next()
-            && needs_disk_space(command, is_known)
+            && CommandInfo::of(command).needs_disk_space(is_known)
         {
             return Err(ProposeError::NotDone(alarm.detail()));
         }

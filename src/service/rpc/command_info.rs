@@ -324,6 +324,12 @@ impl<'a> CommandInfo<'a> {
         }
     }
 
+    /// Whether the command grows the state, so that a node with a full disk must reject it.
+    pub fn needs_disk_space(&self, is_known: impl Fn(RequestId) -> bool) -> bool {
+        // A retry of a known request creates nothing, and must not be reported as not applied.
+        self.grows_state && !self.request_id.is_some_and(is_known)
+    }
+
     /// Returns all locks that the command refers to.
     pub fn locks(&self) -> impl Iterator<Item = &'a LockName> + use<'a> {
         let claimed = self.claims.iter().map(|claim| &claim.name);
