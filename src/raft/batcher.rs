@@ -102,6 +102,22 @@ struct QueuedCommand {
     reply: Option<ReplySender>,
 }
 
+impl QueuedCommand {
+    fn detach_all(at: LeaseTime, reply: Option<ReplySender>) -> Self {
+        let command = Command::from(Operation::DetachAll);
+        let bytes = command_bytes(&command);
+        Self { at, command, bytes, is_deferrable: false, reply }
+    }
+}
+
+/// What the batcher's task does next.
+enum NextEntry {
+    /// Propose these commands under this leadership.
+    Due(CommittedLeaderId, Vec<QueuedCommand>),
+    /// Wait for a notification, or until this delay has passed.
+    Wait(Option<Duration>),
+}
+
 /// The mutable state of the batcher. The clock and the queue share one mutex, so that timestamps
 /// never decrease along the queue.
 #[derive(Default)]
@@ -109,7 +125,7 @@ struct PendingCommands {
     clock: LeaseClock,
     leader: Option<CommittedLeaderId>,
     /// Whether client commands are accepted. False until the leadership's `DetachAll` is applied.
-    open: bool,
+    is_open: bool,
     items: VecDeque<QueuedCommand>,
     /// Estimated encoded size of `items`.
     bytes: usize,
@@ -123,21 +139,30 @@ impl PendingCommands {
     /// Returns the delay until the queued commands are proposed. `None` means that the batcher has
     /// to wait for more commands or for an entry in flight to complete.
     fn next_entry_after(&self) -> Option<Duration> {
-        let many = self.items.len() >= PIPELINED_ENTRY_COMMANDS_MIN;
-        match self.in_flight {
-            0 if self.items.is_empty() => None,
-            0 if many || !self.items.iter().all(|item| item.is_deferrable) => Some(Duration::ZERO),
-            0 => Some(self.last_proposed_at.map_or(Duration::ZERO, |at| {
-                DEFERRAL_INTERVAL.saturating_sub(clock::now().saturating_duration_since(at))
-            })),
-            ENTRIES_IN_FLIGHT_MAX.. => None,
-            _ => many.then_some(Duration::ZERO),
+        if self.items.is_empty() || self.in_flight >= ENTRIES_IN_FLIGHT_MAX {
+            return None;
         }
+        if self.items.len() >= PIPELINED_ENTRY_COMMANDS_MIN {
+            return Some(Duration::ZERO);
+        }
+
+        // These few commands are not worth a pipelined entry.
+        if self.in_flight > 0 {
+            return None;
+        }
+
+        if !self.items.iter().all(|item| item.is_deferrable) {
+            return Some(Duration::ZERO);
+        }
+        let Some(last_proposed_at) = self.last_proposed_at else { return Some(Duration::ZERO) };
+        let elapsed = clock::now().saturating_duration_since(last_proposed_at);
+        Some(DEFERRAL_INTERVAL.saturating_sub(elapsed))
     }
 
     /// Raises the log's feature level to the level that all members support, if that is higher.
     /// Returns the resulting level.
     fn raise_level(&mut self, common_level: u16) -> u16 {
+        // Level 0 means that the log is new, so there is no upgrade to report.
         let from = self.level;
         if common_level > from && from > 0 {
             tracing::info!(
@@ -157,14 +182,20 @@ impl PendingCommands {
 
     /// Removes as many commands from the front of the queue as fit into one entry.
     fn take_entry(&mut self) -> Vec<QueuedCommand> {
+        let mut count = 0;
         let mut bytes = 0;
-        let fits = |item: &&QueuedCommand| {
+        for item in self.items.iter().take(COMMANDS_PER_ENTRY_MAX) {
+            // The first command is always taken. If it is too large, it gets its own entry.
+            if count > 0 && bytes + item.bytes > ENTRY_BYTES_MAX {
+                break;
+            }
+            count += 1;
             bytes += item.bytes;
-            bytes <= ENTRY_BYTES_MAX
-        };
-        let count = self.items.iter().take(COMMANDS_PER_ENTRY_MAX).take_while(fits).count().max(1);
-        let taken: Vec<QueuedCommand> = self.items.drain(..count.min(self.items.len())).collect();
-        self.bytes -= taken.iter().map(|item| item.bytes).sum::<usize>();
+        }
+
+        let taken = self.items.drain(..count).collect();
+        self.bytes -= bytes;
+
         // Keep capacity for the next entry, but release the memory of a burst.
         self.items.shrink_to(COMMANDS_PER_ENTRY_MAX);
         taken
@@ -176,9 +207,9 @@ pub(crate) struct Batcher {
     pending: Mutex<PendingCommands>,
     wake: Notify,
     lease_end: Box<dyn Fn() -> Instant + Send + Sync>,
-    level: Box<dyn Fn() -> u16 + Send + Sync>,
+    common_level: Box<dyn Fn() -> u16 + Send + Sync>,
     wall_ms: fn() -> u64,
-    ahead: WaitersAhead,
+    waiters_ahead: WaitersAhead,
     observe: Box<dyn Fn(Duration, usize) + Send + Sync>,
 }
 
@@ -186,20 +217,20 @@ impl Batcher {
     /// Creates a batcher that rejects all commands until a leadership begins.
     ///
     /// - `lease_end` returns the end of the leader lease.
-    /// - `level` returns the feature level that all members support.
+    /// - `common_level` returns the feature level that all members support.
     /// - `wall_ms` returns the wall-clock time that entries carry for display.
     /// - `observe` receives the commit latency and the number of commands of each entry.
     pub(crate) fn new(
         clock: LeaseClock,
         lease_end: Box<dyn Fn() -> Instant + Send + Sync>,
-        level: Box<dyn Fn() -> u16 + Send + Sync>,
+        common_level: Box<dyn Fn() -> u16 + Send + Sync>,
         wall_ms: fn() -> u64,
-        ahead: WaitersAhead,
+        waiters_ahead: WaitersAhead,
         observe: Box<dyn Fn(Duration, usize) + Send + Sync>,
     ) -> Arc<Self> {
         let pending = Mutex::new(PendingCommands { clock, ..PendingCommands::default() });
         let wake = Notify::new();
-        Arc::new(Self { pending, wake, lease_end, level, wall_ms, ahead, observe })
+        Arc::new(Self { pending, wake, lease_end, common_level, wall_ms, waiters_ahead, observe })
     }
 
     /// Begins a leadership: starts the lease clock at `base` and proposes `DetachAll`, which marks
@@ -214,41 +245,44 @@ impl Batcher {
         base: LeaseTime,
         level: u16,
     ) -> oneshot::Receiver<Result<Outcome, ProposeError>> {
-        let (reply, reply_rx) = oneshot::channel();
-        let until = (self.lease_end)();
+        let (reply, receiver) = oneshot::channel();
+        let lease_end = (self.lease_end)();
+
         let mut pending = lock(&self.pending);
         debug_assert!(pending.items.is_empty(), "proposals of the previous term are still pending");
         pending.leader = Some(leader);
         pending.level = level;
-        pending.clock.start(base, clock::now(), until);
-        let command = Command::from(Operation::DetachAll);
-        let reply = Some(reply);
-        let bytes = command_bytes(&command);
-        pending.push(QueuedCommand { at: base, command, bytes, is_deferrable: false, reply });
+        pending.clock.start(base, clock::now(), lease_end);
+        pending.push(QueuedCommand::detach_all(base, Some(reply)));
         drop(pending);
+
         self.wake.notify_one();
-        reply_rx
+        receiver
     }
 
     /// Starts to accept client commands, if `leader` is still the current leadership.
     pub(crate) fn open(&self, leader: CommittedLeaderId) {
         let mut pending = lock(&self.pending);
-        pending.open = pending.leader == Some(leader);
+        pending.is_open = pending.leader == Some(leader);
     }
 
     /// Proposes another `DetachAll`, because the previous one detached only some of the waiters.
     /// `reply` receives the outcome of the last one.
     fn continue_detaching(&self, leader: CommittedLeaderId, reply: Option<ReplySender>) {
-        let until = (self.lease_end)();
+        let lease_end = (self.lease_end)();
         let mut pending = lock(&self.pending);
-        let now = pending.clock.read(clock::now(), until);
-        let Some(at) = (if pending.leader == Some(leader) { now } else { None }) else {
-            drop(pending);
-            return send_reply(reply, Err(ProposeError::NotLeader(None)));
+
+        // The leadership may have ended while the previous entry was in flight.
+        let at = match pending.clock.read(clock::now(), lease_end) {
+            Some(at) if pending.leader == Some(leader) => at,
+            Some(_) | None => {
+                drop(pending);
+                send_reply(reply, Err(ProposeError::NotLeader(None)));
+                return;
+            }
         };
-        let command = Command::from(Operation::DetachAll);
-        let bytes = command_bytes(&command);
-        pending.push(QueuedCommand { at, command, bytes, is_deferrable: false, reply });
+
+        pending.push(QueuedCommand::detach_all(at, reply));
         drop(pending);
         self.wake.notify_one();
     }
@@ -257,11 +291,12 @@ impl Batcher {
     pub(crate) fn end(&self) {
         let mut pending = lock(&self.pending);
         pending.leader = None;
-        pending.open = false;
+        pending.is_open = false;
         pending.clock.stop();
         pending.bytes = 0;
         let dropped = std::mem::take(&mut pending.items);
         drop(pending);
+
         for item in dropped {
             send_reply(item.reply, Err(ProposeError::NotLeader(None)));
         }
@@ -276,6 +311,7 @@ impl Batcher {
         if clock::now() <= (self.lease_end)() {
             return;
         }
+
         let mut pending = lock(&self.pending);
         let waiting = std::mem::take(&mut pending.items);
         let (rejected, kept): (VecDeque<_>, VecDeque<_>) =
@@ -283,6 +319,7 @@ impl Batcher {
         pending.bytes = kept.iter().map(|item| item.bytes).sum();
         pending.items = kept;
         drop(pending);
+
         for item in rejected {
             send_reply(item.reply, Err(ProposeError::NotLeader(None)));
         }
@@ -290,8 +327,8 @@ impl Batcher {
 
     /// Returns the current lease time, or `None` if this node is not the leader.
     pub(crate) fn lease_now(&self) -> Option<LeaseTime> {
-        let until = (self.lease_end)();
-        lock(&self.pending).clock.read(clock::now(), until)
+        let lease_end = (self.lease_end)();
+        lock(&self.pending).clock.read(clock::now(), lease_end)
     }
 
     /// Returns whether the queue is at, or within one entry of, its capacity.
@@ -302,7 +339,7 @@ impl Batcher {
 
     /// Returns the highest feature level that all members currently support.
     pub(crate) fn common_level(&self) -> u16 {
-        (self.level)()
+        (self.common_level)()
     }
 
     /// Returns whether the cluster supports commands of this feature level. On a follower, and on a
@@ -311,11 +348,11 @@ impl Batcher {
     /// This does not raise the level of the log. Until an entry of the higher level is written, a
     /// member may still restart with an older release.
     pub(crate) fn writes_level(&self, level: u16) -> bool {
-        let common_level = (self.level)();
+        let common_level = (self.common_level)();
         let pending = lock(&self.pending);
 
         // A raise that no entry has recorded yet is valid only during its leadership.
-        common_level >= level || (pending.open && pending.level >= level)
+        common_level >= level || (pending.is_open && pending.level >= level)
     }
 
     /// Returns whether the command can wait for others without delaying a grant or shortening a
@@ -326,7 +363,9 @@ impl Batcher {
             Operation::Renew { .. } | Operation::RenewSession { .. } => return true,
             _ => return false,
         };
-        match (self.ahead)(acquire) {
+
+        match (self.waiters_ahead)(acquire) {
+            // The lock is available, so a delay would delay the grant.
             None => false,
             // With several waiters ahead, the request is queued or rejected even if an entry in
             // flight grants the lock to the next waiter.
@@ -354,43 +393,51 @@ impl Batcher {
     where
         C: IntoIterator<Item = (Command, Option<ReplySender>)> + AsRef<[C::Item]>,
     {
-        let all = || commands.as_ref().iter().map(|(command, _)| command);
-        let needed = all().map(Command::level).max().unwrap_or(feature_levels::FIRST);
-        let common_level =
-            if needed > feature_levels::FIRST { (self.level)() } else { feature_levels::FIRST };
-        let until = (self.lease_end)();
+        // Examine the commands before the mutex is locked, which `is_deferrable` needs too.
         let count = commands.as_ref().len();
-        let bytes: usize = all().map(command_bytes).sum();
-        // Two commands are exempt from the capacity limit. The number of `Detach` commands is
-        // bounded by the waiting requests, and dropping one would leave a dead waiter in a queue.
-        // There is only one `Advance` at a time, and it is needed to free space.
-        let is_bounded = all().any(|command| {
-            !matches!(command.operation, Operation::Detach { .. } | Operation::Advance)
-        });
-        let is_deferrable = all().all(|command| self.is_deferrable(command));
+        let mut needed_level = feature_levels::FIRST;
+        let mut total_bytes = 0;
+        let mut is_limited = false;
+        for (command, _) in commands.as_ref() {
+            needed_level = needed_level.max(command.level());
+            total_bytes += command_bytes(command);
+            is_limited |= !capacity::is_exempt(command);
+        }
+        let is_newer = needed_level > feature_levels::FIRST;
+        let common_level = if is_newer { (self.common_level)() } else { feature_levels::FIRST };
+        let lease_end = (self.lease_end)();
+        let is_deferrable =
+            commands.as_ref().iter().all(|(command, _)| self.is_deferrable(command));
+
+        // The clock runs only during a leadership, and the batcher opens a little later.
         let mut pending = lock(&self.pending);
-        let at = match pending.clock.read(clock::now(), until) {
-            Some(at) if pending.open => at,
+        let at = match pending.clock.read(clock::now(), lease_end) {
+            Some(at) if pending.is_open => at,
             Some(_) | None => return Err(ProposeError::NotLeader(None)),
         };
+
         // Raise the log's level now, not when the entry is written. A member may restart with an
         // older release in between, and must not receive an entry that it cannot decode.
-        if needed > feature_levels::FIRST && needed > pending.raise_level(common_level) {
+        if is_newer && needed_level > pending.raise_level(common_level) {
             return Err(ProposeError::NotDone(feature_levels::LEVEL_NOT_RAISED));
         }
-        if is_bounded
-            && capacity::is_exceeded(pending.items.len(), pending.bytes.saturating_add(bytes))
+        if is_limited
+            && capacity::is_exceeded(pending.items.len(), pending.bytes.saturating_add(total_bytes))
         {
             return Err(ProposeError::NotDone(Alarm::LogBehind.detail()));
         }
+
         for (command, reply) in commands {
-            let bytes = if count == 1 { bytes } else { command_bytes(&command) };
+            // A single command, which is the common case, is not measured twice.
+            let bytes = if count == 1 { total_bytes } else { command_bytes(&command) };
             pending.push(QueuedCommand { at, command, bytes, is_deferrable, reply });
         }
-        let after = pending.next_entry_after();
-        let is_first = pending.items.len() == count;
+        let delay = pending.next_entry_after();
+        let was_empty = pending.items.len() == count;
         drop(pending);
-        if after.is_some_and(|after| after.is_zero() || is_first) {
+
+        // Wake the task if an entry is due, or if it has yet to start the timer of a deferral.
+        if delay.is_some_and(|delay| delay.is_zero() || was_empty) {
             self.wake.notify_one();
         }
         Ok(())
@@ -401,21 +448,24 @@ impl Batcher {
         let mut yields = GATHER_YIELDS;
         loop {
             let (leader, items) = match self.take() {
-                Ok(taken) => taken,
-                Err(within) => {
-                    self.wait_for_commands(within, yields).await;
+                NextEntry::Due(leader, items) => (leader, items),
+                NextEntry::Wait(delay) => {
+                    self.wait_for_commands(delay, yields).await;
                     continue;
                 }
             };
             yields = if items.len() == 1 { 0 } else { GATHER_YIELDS };
+
             let (commands, replies): (Vec<_>, Vec<_>) =
                 items.into_iter().map(|item| ((item.at, item.command), item.reply)).unzip();
-            let common_level = (self.level)();
+            let common_level = (self.common_level)();
             let level = lock(&self.pending).raise_level(common_level);
             let wall_ms = (self.wall_ms)();
             let entry = Entry { level, wall_ms, commands };
-            let inflight =
-                InflightEntry { batcher: Arc::clone(&self), leader, replies, since: clock::now() };
+
+            // The loop does not wait for the commit, so that several entries can be in flight.
+            let batcher = Arc::clone(&self);
+            let inflight = InflightEntry { batcher, leader, replies, proposed_at: clock::now() };
             let callback = Callback::new(move |result| inflight.complete(result));
             if !log.write(leader, entry, callback).await {
                 // Dropping the callback has notified the callers of this entry. Fail the queued
@@ -426,33 +476,34 @@ impl Batcher {
         }
     }
 
-    /// Waits for a notification, for at most `within`, and then yields so that more commands
+    /// Waits for a notification, for at most `delay`, and then yields so that more commands
     /// arrive.
-    async fn wait_for_commands(&self, within: Option<Duration>, yields: usize) {
+    async fn wait_for_commands(&self, delay: Option<Duration>, yields: usize) {
         let notified = self.wake.notified();
-        match within {
+        match delay {
             None => notified.await,
-            Some(within) => {
-                let _ = tokio::time::timeout(within, notified).await;
+            Some(delay) => {
+                let _ = tokio::time::timeout(delay, notified).await;
             }
         }
+
         for _ in 0..yields {
             tokio::task::yield_now().await;
         }
     }
 
-    /// Removes the commands of the next entry from the queue. If no entry is due, the error is the
-    /// time to wait, or `None` to wait for a notification.
-    fn take(&self) -> Result<(CommittedLeaderId, Vec<QueuedCommand>), Option<Duration>> {
+    /// Removes the commands of the next entry from the queue, if that entry is due.
+    fn take(&self) -> NextEntry {
         let mut pending = lock(&self.pending);
-        let leader = pending.leader.ok_or(None)?;
-        match pending.next_entry_after() {
-            Some(Duration::ZERO) => {}
-            later => return Err(later),
+        let Some(leader) = pending.leader else { return NextEntry::Wait(None) };
+        let delay = pending.next_entry_after();
+        if delay != Some(Duration::ZERO) {
+            return NextEntry::Wait(delay);
         }
+
         pending.in_flight += 1;
         pending.last_proposed_at = Some(clock::now());
-        Ok((leader, pending.take_entry()))
+        NextEntry::Due(leader, pending.take_entry())
     }
 }
 
@@ -462,34 +513,31 @@ struct InflightEntry {
     batcher: Arc<Batcher>,
     leader: CommittedLeaderId,
     replies: Vec<Option<ReplySender>>,
-    since: Instant,
+    proposed_at: Instant,
 }
 
 impl InflightEntry {
     fn complete(mut self, result: ClientWriteResult<TypeConfig>) {
         let replies = std::mem::take(&mut self.replies);
-        match result {
-            Ok(response) => {
-                let Outcomes(outcomes) = response.data;
-                (self.batcher.observe)(clock::now() - self.since, outcomes.len());
-                assert_eq!(
-                    outcomes.len(),
-                    replies.len(),
-                    "every command must have exactly one outcome"
-                );
-                for (outcome, reply) in outcomes.into_iter().zip(replies) {
-                    if outcome == Outcome::DetachedSome {
-                        self.batcher.continue_detaching(self.leader, reply);
-                    } else {
-                        send_reply(reply, Ok(outcome));
-                    }
-                }
-            }
+        let Outcomes(outcomes) = match result {
+            Ok(response) => response.data,
             Err(error) => {
                 let error = propose_error(&error);
                 for reply in replies {
                     send_reply(reply, Err(error.clone()));
                 }
+                return;
+            }
+        };
+
+        (self.batcher.observe)(clock::now() - self.proposed_at, outcomes.len());
+        assert_eq!(outcomes.len(), replies.len(), "every command must have exactly one outcome");
+
+        for (outcome, reply) in outcomes.into_iter().zip(replies) {
+            if outcome == Outcome::DetachedSome {
+                self.batcher.continue_detaching(self.leader, reply);
+            } else {
+                send_reply(reply, Ok(outcome));
             }
         }
     }
@@ -499,9 +547,11 @@ impl Drop for InflightEntry {
     fn drop(&mut self) {
         let mut pending = lock(&self.batcher.pending);
         pending.in_flight -= 1;
-        let is_awaited = !pending.items.is_empty();
+        let has_queued_commands = !pending.items.is_empty();
         drop(pending);
-        if is_awaited {
+
+        // The queued commands may have waited for this entry to complete.
+        if has_queued_commands {
             self.batcher.wake.notify_one();
         }
     }

@@ -12,27 +12,29 @@ use oarlock_service::rpc::command_info::CommandInfo;
 /// burst into more entries.
 pub(crate) const ENTRY_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Overhead for ids, times and lengths: per command, per lock or step, and per metadata string.
+/// Overhead for ids, times and lengths: per command, per lock or operation, and per metadata string.
 const FIXED_BYTES: usize = 128;
 const CLAIM_BYTES: usize = 64;
 const TEXT_LENGTH_BYTES: usize = 3;
 
 /// Returns a tight upper bound of the encoded size of a command and its timestamp.
 pub(crate) fn command_bytes(command: &Command) -> usize {
-    let it = CommandInfo::of(command);
-    let names: usize = it.locks().map(|name| name.as_str().len()).sum();
-    let owner = it.owner.map_or(0, |owner| owner.as_str().len());
-    let steps: usize = it.steps.iter().map(step_bytes).sum();
-    let texts = names + owner + it.metadata.map_or(0, metadata) + steps + it.other_bytes;
-    FIXED_BYTES + (it.claims.len() + it.steps.len()) * CLAIM_BYTES + texts
+    let info = CommandInfo::of(command);
+    let overhead = FIXED_BYTES + (info.claims.len() + info.steps.len()) * CLAIM_BYTES;
+
+    let names: usize = info.locks().map(|name| name.as_str().len()).sum();
+    let owner = info.owner.map_or(0, |owner| owner.as_str().len());
+    let metadata = info.metadata.map_or(0, metadata_bytes);
+    let ops: usize = info.steps.iter().map(op_bytes).sum();
+    overhead + names + owner + metadata + ops + info.other_bytes
 }
 
-/// Returns the size of a step's owner and payloads, without its lock name.
-fn step_bytes(step: &TxnOp) -> usize {
-    step.put().map_or(0, |put| put.owner.as_str().len()) + step.payload_bytes()
+/// Returns the size of an operation's owner and payloads, without its lock name.
+fn op_bytes(op: &TxnOp) -> usize {
+    op.put().map_or(0, |put| put.owner.as_str().len()) + op.payload_bytes()
 }
 
-fn metadata(metadata: &Metadata) -> usize {
+fn metadata_bytes(metadata: &Metadata) -> usize {
     metadata.entries().map(|(key, value)| key.len() + value.len() + 2 * TEXT_LENGTH_BYTES).sum()
 }
 
@@ -76,7 +78,7 @@ mod tests {
         Metadata::try_from(map).expect("metadata")
     }
 
-    fn term() -> LeaseLifetime {
+    fn session_lifetime() -> LeaseLifetime {
         LeaseLifetime::Session(SessionId(u128::MAX))
     }
 
@@ -121,7 +123,7 @@ mod tests {
             Command::from(Acquire {
                 claims: Claims::One(Claim { lease_id, name: name.clone(), mode, lock_delay }),
                 owner: owner.clone(),
-                lifetime: term(),
+                lifetime: session_lifetime(),
                 wait,
                 grace,
                 request_id,
@@ -131,7 +133,7 @@ mod tests {
             Command::from(Acquire {
                 claims: Claims::List(vec![claim; LOCKS_PER_ACQUIRE_MAX]),
                 owner: owner.clone(),
-                lifetime: term(),
+                lifetime: session_lifetime(),
                 wait,
                 grace,
                 request_id,
@@ -149,7 +151,7 @@ mod tests {
                 lease_id,
                 new_lease_id: lease_id,
                 owner,
-                lifetime: term(),
+                lifetime: session_lifetime(),
                 request_id,
                 metadata,
                 holder: None,
