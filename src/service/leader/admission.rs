@@ -113,7 +113,7 @@ impl<R: Replicator> LeaderService<R> {
         Ok(response)
     }
 
-    /// Counts a rejection by the leader, and returns it as a response.
+    /// Counts a rejection that is not the outcome of a proposal, and returns it as a response.
     pub(super) fn reject(&self, rejection: Outcome) -> RpcResponse {
         self.observer.outcome(&rejection);
         self.response(ResponseBody::Outcome(rejection))

@@ -17,10 +17,10 @@ use crate::leader::latched_txn::txn_of;
 use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 
-fn is_chunk(step: &TxnOp) -> bool {
-    let name = step.name.as_str();
+fn is_chunk(op: &TxnOp) -> bool {
+    let name = op.name.as_str();
     name.starts_with("redis/parts/")
-        || name.starts_with("terraform-state/") && name.contains("%part-")
+        || (name.starts_with("terraform-state/") && name.contains("%part-"))
 }
 
 impl<R: Replicator> LeaderService<R> {
@@ -33,36 +33,52 @@ impl<R: Replicator> LeaderService<R> {
         used: u64,
         amount: u64,
         shared: LimitUsage,
-    ) -> Option<Result<Charge, ServiceError>> {
+    ) -> Result<Option<Charge>, ServiceError> {
         const BYTES: Resource = Resource::PayloadBytes;
-        let transact = txn_of(command)?;
-        let chunks = || transact.ops.iter().filter(|step| is_chunk(step));
-        let quota = chunks().next().and_then(|_| identity.quota(BYTES))?;
+
+        let Some(txn) = txn_of(command) else { return Ok(None) };
+        let chunks = txn.ops.iter().filter(|op| is_chunk(op));
+        if chunks.clone().next().is_none() {
+            return Ok(None);
+        }
+        let Some(quota) = identity.quota(BYTES) else { return Ok(None) };
+
         let (charge, in_flight) = identity.account.hold(BYTES, amount);
         let total = used + in_flight + amount;
-        let is_upload = chunks().any(|step| step.put().is_some_and(|it| it.ttl != NewTtl::Never));
+
+        // Only the chunks of an upload are put with a TTL.
+        let is_upload = chunks.clone().filter_map(TxnOp::put).any(|put| put.ttl != NewTtl::Never);
         let is_allowed = if is_upload {
             total <= 2 * u64::from(quota)
         } else {
-            let deleted = self.stored_bytes(chunks().filter(|it| it.mutation == Mutation::Release));
-            let kept = self.stored_bytes(chunks().filter(|it| it.mutation != Mutation::Release));
+            // A commit that does not enlarge the value is allowed even above the quota.
+            let deleted =
+                self.stored_bytes(chunks.clone().filter(|op| op.mutation == Mutation::Release));
+            let kept = self.stored_bytes(chunks.filter(|op| op.mutation != Mutation::Release));
             kept + amount <= deleted || total.saturating_sub(deleted) <= u64::from(quota)
         };
-        Some(match amount {
-            _ if !is_allowed => Err(identity.over_quota(BYTES, quota)),
-            0 => Ok(charge),
-            _ => identity.check_share(BYTES, used + in_flight, amount, shared).map(|()| charge),
-        })
+        if !is_allowed {
+            return Err(identity.over_quota(BYTES, quota));
+        }
+
+        if amount > 0 {
+            identity.check_share(BYTES, used + in_flight, amount, shared)?;
+        }
+        Ok(Some(charge))
     }
 
-    fn stored_bytes<'a>(&self, steps: impl Iterator<Item = &'a TxnOp> + Clone) -> u64 {
-        let names = steps.map(|step| &step.name);
+    /// Returns the total size of the payloads with which the locks of these operations are held.
+    fn stored_bytes<'a>(&self, ops: impl Iterator<Item = &'a TxnOp> + Clone) -> u64 {
+        let names = ops.map(|op| &op.name);
         let now = self.replicator.lease_now();
         let views = self.replicator.with_machine(|machine| machine.keys(names, now));
-        let bytes = |view: &KeyView| match view {
-            KeyView::Held { payload, .. } => payload.as_bytes().len() as u64,
-            KeyView::Free | KeyView::Other(_) => 0,
-        };
-        views.iter().map(bytes).sum()
+
+        let mut bytes = 0;
+        for view in &views {
+            if let KeyView::Held { payload, .. } = view {
+                bytes += payload.as_bytes().len() as u64;
+            }
+        }
+        bytes
     }
 }

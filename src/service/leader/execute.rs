@@ -62,76 +62,84 @@ impl<R: Replicator> LeaderService<R> {
     /// before the proposal's outcome.
     pub(super) async fn execute(&self, command: &Command) -> Result<RpcResponse, ServiceError> {
         let CommandInfo { lock, queueing, persistent_holder, .. } = CommandInfo::of(command);
-        let own_wait = persistent_holder.and(queueing).map(|queueing| ms(queueing.at_most));
-        let own_deadline = own_wait.map(|wait_ms| self.replicator.lease_now().plus_ms(wait_ms));
+        // A persistent lease may wait for longer than this request does: see `own_timeout`.
+        let own_deadline = match queueing {
+            Some(queueing) if persistent_holder.is_some() => {
+                Some(self.replicator.lease_now().plus_ms(ms(queueing.at_most)))
+            }
+            _ => None,
+        };
         let term = self.leadership.borrow().term;
         let mut registered = match queueing {
             Some(queueing) => Some(self.register_waiter(queueing.lease_id)?),
             None => None,
         };
+
+        // The first round proposes the command. Later ones attach to the lease that it has queued.
         let mut attach = None;
         let mut estimate_ms = None;
-        let mut is_queued = false;
         loop {
-            let proposed = self.propose(attach.as_ref().unwrap_or(command)).await;
-            // Once the request is queued, an error must not claim that it was not applied (P9).
-            let outcome =
-                if is_queued { proposed.map_err(|error| as_unknown(&error))? } else { proposed? };
+            let outcome = match self.propose(attach.as_ref().unwrap_or(command)).await {
+                Ok(outcome) => outcome,
+                // Once the request is queued, an error must not claim that it was not applied (P9).
+                Err(error) if attach.is_some() => return Err(as_unknown(&error)),
+                Err(error) => return Err(error.into()),
+            };
             let queued = match outcome {
                 Outcome::Queued(queued) => queued,
                 // All leases of an acquire are granted atomically, so waiting for the first is
                 // sufficient.
                 Outcome::QueuedMany(mut queued) if !queued.is_empty() => queued.swap_remove(0),
                 outcome => {
-                    registered.into_iter().for_each(Waiter::settle);
-                    return self.reply(outcome).await;
+                    settle_if_registered(registered);
+                    return self.respond(outcome).await;
                 }
             };
-            is_queued = true;
+
             let lease_id = queued.lease_id;
+            attach = Some(Command::from(Operation::Attach { lease_id }));
             if let Some(name) = lock {
                 estimate_ms = estimate_ms.or_else(|| self.estimate_local_ms(name, queued.position));
             }
+
             let mut waiter = match registered.take() {
                 Some(waiter) if waiter.lease_id == lease_id => waiter,
                 // A retry waits under the lease id of the original request. That lease may have had
                 // events before this waiter was registered, or been detached when the original
                 // connection closed. Attaching again handles both cases.
                 other => {
-                    other.into_iter().for_each(Waiter::settle);
+                    settle_if_registered(other);
                     registered = Some(self.register_queued_waiter(lease_id)?);
-                    attach = Some(Command::from(Operation::Attach { lease_id }));
                     continue;
                 }
             };
+
             match self.wait(&mut waiter, lock, queued.position, term, own_deadline).await {
                 WaitEnd::Woken(Wake::Granted(grant)) => {
                     waiter.settle();
                     if let Some(estimate_ms) = estimate_ms {
                         self.observer.estimated(estimate_ms, grant.waited_ms);
                     }
-                    return self.reply(Outcome::Granted(grant)).await;
+                    return self.respond(Outcome::Granted(grant)).await;
                 }
                 WaitEnd::Woken(Wake::Ended(ended)) => {
                     waiter.settle();
-                    let gone = Outcome::Rejected(Rejection::LeaseGone(ended));
-                    self.observer.outcome(&gone);
-                    return self.reply(gone).await;
+                    return Ok(self.reject(lease_gone(ended)));
                 }
                 WaitEnd::OwnTimeout(ended) => {
                     // Detaches the lease unless another request waits for it here.
                     drop(waiter);
-                    return self.reply(Outcome::Rejected(Rejection::LeaseGone(*ended))).await;
+                    return Ok(self.response(ResponseBody::Outcome(lease_gone(*ended))));
                 }
                 WaitEnd::Woken(Wake::AttachFirst) => {
                     waiter.register_again();
                     registered = Some(waiter);
-                    attach = Some(Command::from(Operation::Attach { lease_id }));
                 }
                 WaitEnd::LeaderLost => {
                     waiter.settle();
                     return Err(ServiceError::unknown(LEADER_LOST));
                 }
+                // Dropping the waiter detaches the lease, and the client resumes at another node.
                 WaitEnd::Draining => return Err(ServiceError::Leaving),
             }
         }
@@ -180,20 +188,24 @@ impl<R: Replicator> LeaderService<R> {
             results.push(result);
         }
 
-        // Nothing was applied, so the gateway can retry the whole batch at the next leader.
+        // If nothing was applied, the gateway can retry the whole batch at the next leader.
         if results.iter().all(|result| matches!(result, Err(ServiceError::NotLeader(_)))) {
             return Err(ServiceError::NotLeader(self.leadership.borrow().leader_id));
         }
-        Ok(RpcResponse { now: self.replicator.lease_now(), body: ResponseBody::Outcomes(results) })
+        Ok(self.response(ResponseBody::Outcomes(results)))
     }
 
+    /// Appends commands to the Raft log in order, and returns one result for each.
     pub(super) async fn propose_in_order(
         &self,
         commands: Vec<Command>,
     ) -> Vec<Result<Outcome, ServiceError>> {
         let _span = span_attributes::step(TraceStep::Propose, &self.leadership);
         let results = self.replicator.propose_all(commands).await;
-        results.iter().flatten().for_each(|outcome| self.observer.outcome(outcome));
+
+        for outcome in results.iter().flatten() {
+            self.observer.outcome(outcome);
+        }
         results.into_iter().map(|result| result.map_err(ServiceError::from)).collect()
     }
 
@@ -201,10 +213,12 @@ impl<R: Replicator> LeaderService<R> {
     /// applied.
     async fn propose(&self, command: &Command) -> Result<Outcome, ProposeError> {
         let span = span_attributes::step(TraceStep::Propose, &self.leadership);
-        let is_named = span_attributes::of_command(command, |fact| span.record(fact));
-        let outcome = self.replicator.propose(command.clone()).await;
-        span_attributes::of_proposal(&outcome, is_named, |fact| span.record(fact));
-        let outcome = outcome?;
+        let has_lock_name =
+            span_attributes::of_command(command, |attribute| span.record(attribute));
+        let result = self.replicator.propose(command.clone()).await;
+        span_attributes::of_proposal(&result, has_lock_name, |attribute| span.record(attribute));
+
+        let outcome = result?;
         self.observer.outcome(&outcome);
         Ok(outcome)
     }
@@ -231,12 +245,15 @@ impl<R: Replicator> LeaderService<R> {
 
     /// Estimates the wait of a lease at this queue position from the local state.
     fn estimate_local_ms(&self, name: &LockName, position: u64) -> Option<u64> {
+        // Without recent hold times there is no estimate, so the state need not be read.
         self.hold_times.median_ms(name)?;
+
         let view = self.replicator.with_machine(|machine| machine.lock(name, 1, 0));
         let now = self.replicator.lease_now();
         self.hold_times.estimate_ms(name, view.holders.first(), position, now)
     }
 
+    /// Waits until the waiter is woken, or this node can no longer serve it in `term`.
     async fn wait(
         &self,
         waiter: &mut Waiter<'_, R>,
@@ -250,6 +267,7 @@ impl<R: Replicator> LeaderService<R> {
         if let Some(name) = lock {
             span.record(SpanAttribute::Lock(name));
         }
+
         let mut leadership = self.replicator.leadership();
         let mut shutdown = self.shutdown.clone();
         let lease_id = waiter.lease_id;
@@ -263,12 +281,13 @@ impl<R: Replicator> LeaderService<R> {
         let end = tokio::select! {
             biased;
             wake = waiter.woken() => wake.map_or(WaitEnd::LeaderLost, WaitEnd::Woken),
-            _ = leadership.wait_for(|now| !now.serving_here || now.term != term) => {
+            _ = leadership.wait_for(|current| !current.serving_here || current.term != term) => {
                 WaitEnd::LeaderLost
             }
             _ = shutdown.wait_for(|phase| phase.is_stopping()) => WaitEnd::Draining,
             ended = own_timeout => WaitEnd::OwnTimeout(ended),
         };
+
         span.record(SpanAttribute::Outcome(end.label()));
         end
     }
@@ -279,14 +298,17 @@ impl<R: Replicator> LeaderService<R> {
     /// patient of them. The state machine reports only that timeout, so the leader times out the
     /// others.
     async fn own_timeout(&self, lease_id: LeaseId, deadline: LeaseTime) -> Box<LeaseEnd> {
-        let left = Duration::from_millis(deadline.ms_since(self.replicator.lease_now()));
-        tokio::time::sleep(left).await;
+        let remaining = Duration::from_millis(deadline.ms_since(self.replicator.lease_now()));
+        tokio::time::sleep(remaining).await;
+
+        // If the lease is about to time out itself, its event ends the wait. Another client may
+        // still extend it, so keep checking.
         loop {
-            let (view, until) = self
+            let (view, waits_until) = self
                 .replicator
                 .with_machine(|machine| (machine.lease(lease_id), machine.waits_until(lease_id)));
             if let LeaseView::Waiting { name, .. } = view
-                && until > Some(deadline.plus_ms(ms(OWN_TIMEOUT_SLACK)))
+                && waits_until > Some(deadline.plus_ms(ms(OWN_TIMEOUT_SLACK)))
             {
                 let end_reason = EndReason::WaitTimeout;
                 return Box::new(LeaseEnd {
@@ -303,25 +325,25 @@ impl<R: Replicator> LeaderService<R> {
 
     /// Builds the response for an outcome. A grant that has expired in the meantime is reported as
     /// `LeaseGone`.
-    async fn reply(&self, outcome: Outcome) -> Result<RpcResponse, ServiceError> {
-        let gone = |ended| Outcome::Rejected(Rejection::LeaseGone(ended));
+    async fn respond(&self, outcome: Outcome) -> Result<RpcResponse, ServiceError> {
+        // The refreshes are boxed, because few responses need them.
         let now = self.replicator.lease_now();
-        let outcome = match outcome {
+        let refreshed = match outcome {
             Outcome::Granted(grant) if is_expired(&grant, now) => {
                 match Box::pin(self.refresh_grant(*grant)).await? {
                     GrantStatus::Held(grant) => Outcome::Granted(Box::new(grant)),
-                    GrantStatus::Ended(ended) => gone(ended),
+                    GrantStatus::Ended(ended) => lease_gone(ended),
                 }
             }
             Outcome::GrantedMany(grants) if grants.iter().any(|grant| is_expired(grant, now)) => {
                 match Box::pin(self.refresh_grants(grants)).await? {
                     GrantStatus::Held(grants) => Outcome::GrantedMany(grants),
-                    GrantStatus::Ended(ended) => gone(ended),
+                    GrantStatus::Ended(ended) => lease_gone(ended),
                 }
             }
             outcome => return Ok(RpcResponse { now, body: ResponseBody::Outcome(outcome) }),
         };
-        Ok(RpcResponse { now: self.replicator.lease_now(), body: ResponseBody::Outcome(outcome) })
+        Ok(self.response(ResponseBody::Outcome(refreshed)))
     }
 
     /// Applies [`Self::refresh_grant`] to all grants of a request. If any has ended, the request
@@ -332,7 +354,7 @@ impl<R: Replicator> LeaderService<R> {
     ) -> Result<GrantStatus<Vec<Grant>>, ServiceError> {
         for grant in &mut grants {
             match self.refresh_grant(grant.clone()).await? {
-                GrantStatus::Held(fresh) => *grant = fresh,
+                GrantStatus::Held(current) => *grant = current,
                 GrantStatus::Ended(ended) => return Ok(GrantStatus::Ended(ended)),
             }
         }
@@ -344,21 +366,23 @@ impl<R: Replicator> LeaderService<R> {
     /// The client may have renewed the lease in the meantime. Otherwise the expiry must be
     /// committed before the caller is told, because other clients see the lock as held until then.
     async fn refresh_grant(&self, grant: Grant) -> Result<GrantStatus<Grant>, ServiceError> {
-        let mut guard = None;
+        let mut advance_guard = None;
         loop {
             let now = self.replicator.lease_now();
+            // Among the grants of one request, only some may have passed their deadline.
             if !is_expired(&grant, now) {
                 return Ok(GrantStatus::Held(grant));
             }
+
             match self.replicator.with_machine(|machine| machine.lease(grant.lease_id)) {
-                LeaseView::Held(fresh) if !is_expired(&fresh, now) => {
-                    return Ok(GrantStatus::Held(fresh));
+                LeaseView::Held(current) if !is_expired(&current, now) => {
+                    return Ok(GrantStatus::Held(current));
                 }
                 LeaseView::Ended(ended) => return Ok(GrantStatus::Ended(ended)),
                 // One `Advance` expires many leases, so callers propose it one at a time and
                 // recheck first.
-                LeaseView::Held(_) if guard.is_none() => {
-                    guard = Some(self.advance_mutex.lock().await);
+                LeaseView::Held(_) if advance_guard.is_none() => {
+                    advance_guard = Some(self.advance_mutex.lock().await);
                 }
                 LeaseView::Held(_) => {
                     let advance = Command::from(Operation::Advance);
@@ -391,11 +415,22 @@ enum GrantStatus<T> {
 
 const LEADER_LOST: &str = "the leader became unavailable while the request was waiting";
 
+fn lease_gone(ended: LeaseEnd) -> Outcome {
+    Outcome::Rejected(Rejection::LeaseGone(ended))
+}
+
+/// Unregisters a waiter without detaching its lease, which is not in a queue.
+fn settle_if_registered<R: Replicator>(waiter: Option<Waiter<'_, R>>) {
+    if let Some(waiter) = waiter {
+        waiter.settle();
+    }
+}
+
 /// Converts a failed proposal into an unknown outcome, for a request that is already queued or
 /// granted.
 fn as_unknown(error: &ProposeError) -> ServiceError {
     ServiceError::unknown(match error {
-        ProposeError::NotDone(why) | ProposeError::Unknown(why) => why,
+        ProposeError::NotDone(reason) | ProposeError::Unknown(reason) => reason,
         ProposeError::NotLeader(_) => LEADER_LOST,
     })
 }

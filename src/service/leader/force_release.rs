@@ -35,44 +35,53 @@ impl<R: Replicator> LeaderService<R> {
             return Ok(self.reject(rejection));
         }
 
-        let Operation::ForceRelease { name, target, reason, lock_delay } = &command.operation
-        else {
+        let Operation::ForceRelease { name, target, lock_delay, .. } = &command.operation else {
             return self.execute(command).await;
         };
-        if let ForceTarget::Waiter(_) = target {
-            return self.execute(command).await;
+        match target {
+            ForceTarget::Waiter(_) => self.execute(command).await,
+            ForceTarget::Token(token) => {
+                // Below this feature level, a release by token cannot end a lock-delay. Emulate it
+                // with a read and a command, which is not atomic.
+                let is_older = !self.replicator.writes_level(LEVEL_OF_NAMED_OPENING);
+                if is_older && lock_delay.is_some() && self.is_left_closed(name, *token) {
+                    return self.execute(&with_target(command, ForceTarget::All)).await;
+                }
+                self.execute(command).await
+            }
+            ForceTarget::All => self.force_release_all(name, command).await,
         }
-        let force = |target| {
-            Command::from(Operation::ForceRelease {
-                name: name.clone(),
-                target,
-                reason: reason.clone(),
-                lock_delay: *lock_delay,
-            })
+    }
+
+    /// Ends all grants that a lock has now, with as many commands as that takes.
+    async fn force_release_all(
+        &self,
+        name: &LockName,
+        command: &Command,
+    ) -> Result<RpcResponse, ServiceError> {
+        let latest_token = self.tokens_of(name).pop();
+        let mut response = self.execute(command).await?;
+        // A rejected command has ended nothing, and leaves nothing to continue.
+        let ResponseBody::Outcome(Outcome::ForceReleased(ended)) = &mut response.body else {
+            return Ok(response);
         };
-        if let ForceTarget::Token(token) = target {
-            // Below this feature level, a release by token cannot end a lock-delay. Emulate it with
-            // a read and a command, which is not atomic.
-            let is_older = !self.replicator.writes_level(LEVEL_OF_NAMED_OPENING);
-            let opens = is_older && lock_delay.is_some() && self.is_left_closed(name, *token);
-            return self.execute(&force(if opens { ForceTarget::All } else { *target })).await;
-        }
-        let newest = self.tokens_of(name).pop();
-        let mut reply = self.execute(command).await?;
-        let ResponseBody::Outcome(Outcome::ForceReleased(ended)) = &mut reply.body else {
-            return Ok(reply);
-        };
+
         let reported_max = RESPONSE_BYTES_MAX / (name.as_str().len() + ENDED_BYTES);
         loop {
-            let left = self.tokens_of(name).into_iter().filter(|token| Some(*token) <= newest);
-            let commands: Vec<Command> = left
+            // A higher token was granted after the request arrived.
+            let commands: Vec<Command> = self
+                .tokens_of(name)
+                .into_iter()
+                .filter(|token| latest_token.is_some_and(|latest| *token <= latest))
                 .take(RELEASE_BATCH_SIZE)
-                .map(|token| force(ForceTarget::Token(token)))
+                .map(|token| with_target(command, ForceTarget::Token(token)))
                 .collect();
             if commands.is_empty() {
-                return Ok(reply);
+                return Ok(response);
             }
+
             for result in self.propose_in_order(commands).await {
+                // The first command was applied, so no error may claim that nothing was.
                 let outcome = result.map_err(|error| ServiceError::unknown(&error.to_string()))?;
                 if let Outcome::ForceReleased(others) = outcome {
                     let capacity = reported_max.saturating_sub(ended.len());
@@ -93,4 +102,13 @@ impl<R: Replicator> LeaderService<R> {
     fn tokens_of(&self, name: &LockName) -> Vec<Token> {
         self.replicator.with_machine(|machine| machine.tokens_of(name))
     }
+}
+
+/// Returns a copy of a force release that has another target.
+fn with_target(force_release: &Command, new_target: ForceTarget) -> Command {
+    let mut command = force_release.clone();
+    if let Operation::ForceRelease { target, .. } = &mut command.operation {
+        *target = new_target;
+    }
+    command
 }

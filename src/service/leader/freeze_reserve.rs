@@ -15,35 +15,44 @@ impl<R: Replicator> LeaderService<R> {
     /// Returns a rejection if the command would create a freeze beyond the caller's limit.
     pub(super) fn check_freeze_reserve(
         &self,
-        id: Option<&str>,
+        credential_id: Option<&str>,
         command: &Command,
     ) -> Option<Outcome> {
-        let LimitUsage { limit, is_full, .. } = self.limit_of_new_freeze(id, command)?;
-        is_full.then_some(Outcome::Rejected(Rejection::FreezesFull { limit }))
+        match self.limit_of_new_freeze(credential_id, command) {
+            Some(LimitUsage { limit, is_full: true, .. }) => {
+                Some(Outcome::Rejected(Rejection::FreezesFull { limit }))
+            }
+            Some(_) | None => None,
+        }
     }
 
     /// If the command would create a freeze, returns the cluster-wide limit for its caller.
     pub(super) fn limit_of_new_freeze(
         &self,
-        id: Option<&str>,
+        credential_id: Option<&str>,
         command: &Command,
     ) -> Option<LimitUsage> {
         let Operation::Acquire(acquire) = &command.operation else { return None };
         if !acquire.is_freeze() {
             return None;
         }
-        let mut claims = acquire.claims().iter();
-        let freeze = claims.find(|claim| claim.name.frozen().is_some())?;
+        let freeze = acquire.claims().iter().find(|claim| claim.name.frozen().is_some())?;
+
         // Neither a retry nor a named holder's edit of its own freeze creates a new one.
-        let is_retry = self.replicator.with_machine(|machine| machine.knows(acquire));
-        let holder =
-            self.replicator.with_machine(|machine| machine.named_holder(&acquire.holder()?.id));
-        let mut held = holder.iter().flat_map(|holder| &holder.leases);
-        if is_retry || held.any(|lease| lease.grant.name == freeze.name) {
+        if self.replicator.with_machine(|machine| machine.knows(acquire)) {
             return None;
         }
-        let force =
-            self.access.check_permission_by_id(id, route_actions::FORCE, scope_of(&freeze.name));
-        Some(limits::freezes(self.replicator.as_ref(), force.is_ok()))
+        if let Some(holder) = acquire.holder()
+            && let Some(view) =
+                self.replicator.with_machine(|machine| machine.named_holder(&holder.id))
+            && view.leases.iter().any(|lease| lease.grant.name == freeze.name)
+        {
+            return None;
+        }
+
+        let scope = scope_of(&freeze.name);
+        let has_force =
+            self.access.check_permission_by_id(credential_id, route_actions::FORCE, scope).is_ok();
+        Some(limits::freezes(self.replicator.as_ref(), has_force))
     }
 }

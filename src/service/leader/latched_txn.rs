@@ -25,47 +25,55 @@ impl<R: Replicator> LeaderService<R> {
         latch_id: Option<u64>,
         command: &Command,
     ) -> Result<RpcResponse, ServiceError> {
-        let Operation::Transact(transact) = &command.operation else {
+        // Gateways send only transactions in this way. Anything else has no locks to latch.
+        let Some(txn) = txn_of(command) else {
             return self.admit_and_execute(credential_id, command).await;
         };
         // A transaction that the cluster does not support must fail now, and not after a conflict.
         self.check_level(checked_level(command))?;
 
-        let names: BTreeSet<&LockName> = transact.ops.iter().map(|step| &step.name).collect();
         // The new state may have led the gateway to further keys, such as those of a lock's new
         // readers. It keeps its turn: if it queued again, there would be new readers every time.
+        let names: BTreeSet<&LockName> = txn.ops.iter().map(|op| &op.name).collect();
         let parked = latch_id.and_then(|id| self.latches.resume(id));
         let has_timed_out = latch_id.is_some() && parked.is_none();
         let mut guard = match parked {
             Some(guard) => guard,
             None => self.latches.acquire(names.clone()).await,
         };
-        let only_reads = only_reads(transact);
-        if only_reads {
+
+        // Without a log entry, only a quorum can confirm that the local state is the latest.
+        let is_read_only = is_read_only(txn);
+        if is_read_only {
             self.replicator.read_barrier().await?;
         }
-        if self.replicator.with_machine(|machine| machine.meets(transact)) {
-            if only_reads {
-                let done = Outcome::Transacted(vec![TxnOpResult::Unchanged; transact.ops.len()]);
-                let now = self.replicator.lease_now();
-                return Ok(RpcResponse { now, body: ResponseBody::Outcome(done) });
+
+        if self.replicator.with_machine(|machine| machine.meets(txn)) {
+            if is_read_only {
+                let outcome = Outcome::Transacted(vec![TxnOpResult::Unchanged; txn.ops.len()]);
+                return Ok(self.response(ResponseBody::Outcome(outcome)));
             }
-            let reply = self.admit_and_execute(credential_id, command).await?;
-            let has_changed = matches!(
-                reply.body,
+
+            // An expiry, or a command that takes no latch, can still change a lock first.
+            let response = self.admit_and_execute(credential_id, command).await?;
+            let has_conflicted = matches!(
+                response.body,
                 ResponseBody::Outcome(Outcome::Rejected(Rejection::Unexpected { .. }))
             );
-            if !has_changed {
-                return Ok(reply);
+            if !has_conflicted {
+                return Ok(response);
             }
         }
+
+        // The transaction has conflicted. Latch all its locks, so that the retry finds them as they
+        // are reported now.
         if !guard.covers(&names) {
             // Waiting for latches while holding others could deadlock.
             drop(guard);
             guard = self.latches.acquire(names).await;
         }
         let now = self.replicator.lease_now();
-        let views = self.replicator.with_machine(|machine| machine.keys_of(transact, now));
+        let views = self.replicator.with_machine(|machine| machine.keys_of(txn, now));
         let timeout = if has_timed_out { SLOW_PARK_TIMEOUT } else { PARK_TIMEOUT };
         let id = self.latches.park(guard, timeout);
         Ok(RpcResponse { now, body: ResponseBody::Conflict { id, views } })
@@ -87,7 +95,6 @@ pub(super) fn txn_of(command: &Command) -> Option<&Txn> {
     }
 }
 
-fn only_reads(transact: &Txn) -> bool {
-    transact.messages.is_empty()
-        && transact.ops.iter().all(|step| step.mutation == Mutation::Nothing)
+fn is_read_only(txn: &Txn) -> bool {
+    txn.messages.is_empty() && txn.ops.iter().all(|op| op.mutation == Mutation::Nothing)
 }

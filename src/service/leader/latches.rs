@@ -57,7 +57,7 @@ struct Latch {
 }
 
 impl LatchManager {
-    fn state(&self) -> MutexGuard<'_, LatchTable> {
+    fn table(&self) -> MutexGuard<'_, LatchTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -69,7 +69,7 @@ impl LatchManager {
             // Created before the await, so that its `Drop` cleans up the queue if the request is
             // cancelled.
             let mut latch = Latch { name: name.clone(), guard: None, latches: self.clone() };
-            let queue = Arc::clone(self.state().queues.entry(name.clone()).or_default());
+            let queue = Arc::clone(self.table().queues.entry(name.clone()).or_default());
             latch.guard = Some(queue.lock_owned().await);
             held.push(latch);
         }
@@ -83,24 +83,31 @@ impl LatchManager {
         names: impl Iterator<Item = &'a LockName>,
     ) -> Option<LatchGuard> {
         let contended: BTreeSet<&LockName> = {
-            let state = self.state();
-            if state.queues.is_empty() {
+            let table = self.table();
+            if table.queues.is_empty() {
                 return None;
             }
-            names.filter(|name| state.queues.contains_key(*name)).collect()
+            names.filter(|name| table.queues.contains_key(*name)).collect()
         };
-        if contended.is_empty() { None } else { Some(Box::pin(self.acquire(contended)).await) }
+        if contended.is_empty() {
+            return None;
+        }
+
+        // Boxed, so that it does not enlarge the future of every command.
+        Some(Box::pin(self.acquire(contended)).await)
     }
 
     /// Keeps latches for a gateway that recomputes its transaction. Returns the id for `resume`.
-    pub(super) fn park(&self, guards: LatchGuard, timeout: Duration) -> u64 {
+    pub(super) fn park(&self, guard: LatchGuard, timeout: Duration) -> u64 {
         let id = {
-            let mut state = self.state();
-            state.last_id += 1;
-            let id = state.last_id;
-            state.parked.insert(id, guards);
+            let mut table = self.table();
+            table.last_id += 1;
+            let id = table.last_id;
+            table.parked.insert(id, guard);
             id
         };
+
+        // The gateway may never come back, and other writers wait for these latches.
         let latches = self.clone();
         tokio::spawn(async move {
             sleep(timeout).await;
@@ -111,11 +118,12 @@ impl LatchManager {
 
     /// Takes the parked latches with this id, or returns `None` if they have timed out.
     pub(super) fn resume(&self, id: u64) -> Option<LatchGuard> {
-        self.state().parked.remove(&id)
+        self.table().parked.remove(&id)
     }
 }
 
 impl LatchGuard {
+    /// Whether the guard holds the latches on all of these locks.
     pub(super) fn covers(&self, names: &BTreeSet<&LockName>) -> bool {
         names.iter().all(|name| self.0.binary_search_by(|latch| latch.name.cmp(name)).is_ok())
     }
@@ -123,11 +131,13 @@ impl LatchGuard {
 
 impl Drop for Latch {
     fn drop(&mut self) {
+        // The guard holds a reference to the queue too, so it is dropped before they are counted.
         drop(self.guard.take());
-        let mut state = self.latches.state();
+
+        let mut table = self.latches.table();
         // Each waiter holds a reference, so a count of 1 means that the queue is unused.
-        if state.queues.get(&self.name).is_some_and(|queue| Arc::strong_count(queue) == 1) {
-            state.queues.remove(&self.name);
+        if table.queues.get(&self.name).is_some_and(|queue| Arc::strong_count(queue) == 1) {
+            table.queues.remove(&self.name);
         }
     }
 }
@@ -156,14 +166,16 @@ mod tests {
         assert!(second.as_mut().poll(&mut context).is_pending());
         assert!(third.as_mut().poll(&mut context).is_pending());
         let id = latches.park(first, PARK_TIMEOUT);
-        assert!(second.as_mut().poll(&mut context).is_pending(), "a kept turn goes on");
-        drop(latches.resume(id).expect("the turn"));
+        assert!(second.as_mut().poll(&mut context).is_pending(), "parked latches stay held");
+        drop(latches.resume(id).expect("the latches are parked"));
         assert!(third.as_mut().poll(&mut context).is_pending(), "the second is before the third");
-        let Poll::Ready(second) = second.as_mut().poll(&mut context) else { panic!("its turn") };
+        let Poll::Ready(second) = second.as_mut().poll(&mut context) else {
+            panic!("the second request is next")
+        };
         let id = latches.park(second, PARK_TIMEOUT);
         // Parked latches time out unless they are resumed.
         drop(third.await);
         assert!(latches.resume(id).is_none());
-        assert!(latches.acquire_contended(locks.iter()).await.is_none(), "no line is left");
+        assert!(latches.acquire_contended(locks.iter()).await.is_none(), "no queue is left");
     }
 }

@@ -150,10 +150,12 @@ impl<R: Replicator> LeaderService<R> {
 
     /// Returns the alarms that block grants while this node is the leader.
     pub(super) fn alarms(&self) -> Vec<Alarm> {
-        let mut all = self.replicator.alarms();
-        all.extend(self.calls_waiting().is_full.then_some(Alarm::WaitingCallsFull));
-        all.extend(Alarm::of_state(&self.replicator.with_machine(Machine::fills)));
-        all
+        let mut alarms = self.replicator.alarms();
+        if self.calls_waiting().is_full {
+            alarms.push(Alarm::WaitingCallsFull);
+        }
+        alarms.extend(Alarm::of_state(&self.replicator.with_machine(Machine::fills)));
+        alarms
     }
 
     /// Step 4, access: authorizes a request and executes it on the leader. The gateway has
@@ -261,15 +263,12 @@ impl<R: Replicator> LeaderService<R> {
     async fn position(&self) -> Result<RpcResponse, ServiceError> {
         self.replicator.read_barrier().await?;
         let applied_index = self.replicator.status().applied_index;
-        Ok(RpcResponse {
-            now: self.replicator.lease_now(),
-            body: ResponseBody::Position(applied_index),
-        })
+        Ok(self.response(ResponseBody::Position(applied_index)))
     }
 
     /// Transfers leadership from this node to another voter.
-    async fn transfer_leader(&self, to: Option<NodeId>) -> Result<RpcResponse, ServiceError> {
-        let transfer = self.replicator.transfer_leader(to).await?;
-        Ok(RpcResponse { now: self.replicator.lease_now(), body: ResponseBody::Transfer(transfer) })
+    async fn transfer_leader(&self, target: Option<NodeId>) -> Result<RpcResponse, ServiceError> {
+        let transfer = self.replicator.transfer_leader(target).await?;
+        Ok(self.response(ResponseBody::Transfer(transfer)))
     }
 }

@@ -12,8 +12,9 @@ use oarlock_core::command::{
 };
 use oarlock_core::ids::AccountId;
 use oarlock_core::outcome::{Outcome, Rejection};
+use oarlock_core::query::account_usage::AccountUsage;
 use oarlock_core::query::exceeded_resource::QuotaResource;
-use oarlock_core::query::utilization::LimitUsage;
+use oarlock_core::query::utilization::{LimitUsage, Utilization};
 
 use crate::access::caller::Identity;
 use crate::accounts::account::digest;
@@ -55,25 +56,32 @@ impl<R: Replicator> LeaderService<R> {
 
     /// Returns who pays for the commands of a credential, or `None` if they are not charged.
     pub(super) fn payer(&self, credential_id: Option<&str>) -> Option<Payer> {
+        // Anonymous callers and the break-glass token have no stored identity.
         let identity = self.access.identity(credential_id?)?;
-        let locks = identity.quota(Resource::Locks);
-        let sessions = identity.quota(Resource::Sessions);
+        let leases_max = identity.quota(Resource::Locks);
+        let sessions_max = identity.quota(Resource::Sessions);
+        let has_quota = leases_max.is_some() || sessions_max.is_some();
+
         // Below level 7, only tokens with a quota are charged, each to an account of its own.
-        let token_account = locks.or(sessions).map(|_| digest(&identity.credential.id));
         if !self.replicator.writes_level(LEVEL_OF_ACCOUNTS) {
-            let account = Account { id: token_account?, leases_max: locks, sessions_max: sessions };
-            let is_supported = self.replicator.writes_level(LEVEL_OF_QUOTAS);
-            return is_supported.then_some(Payer { identity, account });
+            if !has_quota || !self.replicator.writes_level(LEVEL_OF_QUOTAS) {
+                return None;
+            }
+            let account = Account { id: digest(&identity.credential.id), leases_max, sessions_max };
+            return Some(Payer { identity, account });
         }
+
         // Whatever is still charged to the token's own account counts towards its quota.
-        let earlier = token_account
-            .map(|id| self.replicator.with_machine(|it| it.account_usage(id)))
-            .unwrap_or_default();
-        let less = |quota: u32, used| quota.saturating_sub(u32::try_from(used).unwrap_or(quota));
+        let token_usage = if has_quota {
+            let token_account = digest(&identity.credential.id);
+            self.replicator.with_machine(|machine| machine.account_usage(token_account))
+        } else {
+            AccountUsage::default()
+        };
         let account = Account {
             id: identity.account.id(),
-            leases_max: locks.map(|quota| less(quota, earlier.locks)),
-            sessions_max: sessions.map(|quota| less(quota, earlier.sessions)),
+            leases_max: leases_max.map(|quota| remaining(quota, token_usage.locks)),
+            sessions_max: sessions_max.map(|quota| remaining(quota, token_usage.sessions)),
         };
         Some(Payer { identity, account })
     }
@@ -88,32 +96,32 @@ impl<R: Replicator> LeaderService<R> {
         command: &Command,
         grouping: Grouping,
     ) -> Result<(Command, Receipt), ServiceError> {
+        // Until values are charged, members cannot decode their commands with an account.
         let is_value = matches!(command.operation, Operation::SetValue { .. });
-        let charged = if is_value && !self.replicator.writes_level(LEVEL_OF_WHOLE_QUOTAS) {
-            command.clone()
-        } else {
-            command.clone().charged_to(payer.account)
-        };
-        let Some(account) = &charged.account else {
-            return Ok((charged, Receipt::default()));
-        };
-
-        let operation = &charged.operation;
-        let has_quota = payer.account.leases_max.or(payer.account.sessions_max).is_some();
-        let is_deferred = grouping == Grouping::Batched && txn_of(command).is_some();
-        if has_quota
-            && !is_deferred
-            && let Some(limit) =
-                self.replicator.with_machine(|machine| machine.exceeded_quota(operation, account))
-        {
-            return Err(self.over_quota(payer, command, limit));
+        if is_value && !self.replicator.writes_level(LEVEL_OF_WHOLE_QUOTAS) {
+            return Ok((command.clone(), Receipt::default()));
         }
 
-        let receipt = if self.replicator.writes_level(LEVEL_OF_ACCOUNTS) {
-            self.check_demand(&payer.identity, command, account.id)?
-        } else {
-            Receipt::default()
-        };
+        // A command that creates nothing, such as a release, gets no account and needs no check.
+        let charged = command.clone().charged_to(payer.account);
+        let Some(account) = &charged.account else { return Ok((charged, Receipt::default())) };
+
+        let has_quota = payer.account.leases_max.is_some() || payer.account.sessions_max.is_some();
+        let is_batched_txn = grouping == Grouping::Batched && txn_of(command).is_some();
+        if has_quota && !is_batched_txn {
+            let exceeded_quota = self
+                .replicator
+                .with_machine(|machine| machine.exceeded_quota(&charged.operation, account));
+            if let Some(limit) = exceeded_quota {
+                return Err(self.over_quota(payer, command, limit));
+            }
+        }
+
+        // Shares need an account for every identity.
+        if !self.replicator.writes_level(LEVEL_OF_ACCOUNTS) {
+            return Ok((charged, Receipt::default()));
+        }
+        let receipt = self.check_demand(&payer.identity, command, account.id)?;
         Ok((charged, receipt))
     }
 
@@ -125,53 +133,42 @@ impl<R: Replicator> LeaderService<R> {
         command: &Command,
         account: AccountId,
     ) -> Result<Receipt, ServiceError> {
-        let (demand, used, state) = self.replicator.with_machine(|machine| {
+        let (demand, usage, cluster) = self.replicator.with_machine(|machine| {
             let demand = machine.demand(&command.operation, account);
             (demand, machine.account_usage(account), machine.fills())
         });
         // A retry creates nothing, and its client needs the result of the original request.
         let Some(demand) = demand else { return Ok(Receipt::default()) };
-        for (resource, used, amount, shared) in [
-            (Resource::Locks, used.locks, demand.locks, state.leases),
-            (Resource::Sessions, used.sessions, demand.sessions, state.sessions),
-            (Resource::Values, used.values, demand.values, state.values),
-        ] {
-            if amount > 0 {
-                identity.check_share(resource, used, amount, shared)?;
-            }
-        }
+
+        check_stored_shares(identity, &usage, &demand, &cluster)?;
+
         // Waiting requests and live request ids are not counted by account. Each belongs to a lease
         // or a session, so the number of those is an upper bound.
-        let live = used.locks + used.sessions;
+        let live_count = usage.locks + usage.sessions;
         if CommandInfo::of(command).queueing.is_some() {
-            identity.check_share(Resource::Waiting, live, 1, self.calls_waiting())?;
+            identity.check_share(Resource::Waiting, live_count, 1, self.calls_waiting())?;
         }
         let has_new_request_id = command.operation.request_id().is_some();
         if has_new_request_id {
-            let used = live + identity.account.used(Resource::RequestIds);
-            identity.check_share(Resource::RequestIds, used, 1, state.request_ids)?;
+            let used = live_count + identity.account.used(Resource::RequestIds);
+            identity.check_share(Resource::RequestIds, used, 1, cluster.request_ids)?;
         }
-        let reserve = |resource, amount, mut shared: LimitUsage| {
-            if amount == 0 {
-                return Ok(Charge::default());
-            }
-            let (charge, in_flight) = identity.account.hold(resource, amount);
-            let used = limits::amount_in(resource, &used).unwrap_or_default() + in_flight;
-            shared.used += in_flight;
-            identity.check(resource, used, amount, shared).map(|()| charge)
-        };
+
+        // Payload bytes and freezes stay reserved until the command is applied.
         let bytes = demand.payload_bytes;
-        let payload = self
-            .reserve_chunked_write(
-                identity,
-                command,
-                used.payload_bytes,
-                bytes,
-                state.payload_bytes,
-            )
-            .unwrap_or_else(|| reserve(Resource::PayloadBytes, bytes, state.payload_bytes))?;
+        let shared = cluster.payload_bytes;
+        let payload = match self.reserve_chunked_write(
+            identity,
+            command,
+            usage.payload_bytes,
+            bytes,
+            shared,
+        )? {
+            Some(charge) => charge,
+            None => reserve(identity, &usage, Resource::PayloadBytes, bytes, shared)?,
+        };
         let freeze = match self.limit_of_new_freeze(Some(&identity.credential.id), command) {
-            Some(shared) => reserve(Resource::Freezes, 1, shared)?,
+            Some(shared) => reserve(identity, &usage, Resource::Freezes, 1, shared)?,
             None => Charge::default(),
         };
         Ok(Receipt { _in_flight: [payload, freeze], has_new_request_id })
@@ -187,17 +184,20 @@ impl<R: Replicator> LeaderService<R> {
         outcome: Outcome,
     ) -> Result<Outcome, ServiceError> {
         payer.identity.account.spend(Resource::Writes, 1, None);
-        // A request that waited and gave up is remembered too.
-        let is_remembered = match &outcome {
-            Outcome::Rejected(Rejection::OverQuota { limit }) => {
-                return Err(self.over_quota(payer, command, *limit));
-            }
+        if let Outcome::Rejected(Rejection::OverQuota { limit }) = outcome {
+            return Err(self.over_quota(payer, command, limit));
+        }
+
+        // A rejected request leaves no entry in the deduplication table, unless it waited first.
+        let is_recorded = match &outcome {
             Outcome::Rejected(rejection) => matches!(rejection, Rejection::LeaseGone(_)),
             _ => true,
         };
-        if receipt.has_new_request_id && is_remembered {
+        if receipt.has_new_request_id && is_recorded {
             payer.identity.account.spend(Resource::RequestIds, 1, None);
         }
+
+        // The state now includes what was reserved.
         drop(receipt);
         Ok(outcome)
     }
@@ -217,4 +217,50 @@ impl<R: Replicator> LeaderService<R> {
         let quota = payer.identity.quota(resource);
         payer.identity.over_quota(resource, quota.unwrap_or_default())
     }
+}
+
+/// Returns what is left of a quota after `used`.
+fn remaining(quota: u32, used: u64) -> u32 {
+    quota.saturating_sub(u32::try_from(used).unwrap_or(quota))
+}
+
+/// Checks the identity's shares of the resources whose quotas the state machine enforces.
+fn check_stored_shares(
+    identity: &Identity,
+    usage: &AccountUsage,
+    demand: &AccountUsage,
+    cluster: &Utilization,
+) -> Result<(), ServiceError> {
+    for (resource, used, amount, shared) in [
+        (Resource::Locks, usage.locks, demand.locks, cluster.leases),
+        (Resource::Sessions, usage.sessions, demand.sessions, cluster.sessions),
+        (Resource::Values, usage.values, demand.values, cluster.values),
+    ] {
+        // An identity that is above its share may still send commands that add nothing.
+        if amount > 0 {
+            identity.check_share(resource, used, amount, shared)?;
+        }
+    }
+    Ok(())
+}
+
+/// Reserves `amount` of a resource if it fits into the identity's quota and share, together with the
+/// identity's other commands in flight.
+fn reserve(
+    identity: &Identity,
+    usage: &AccountUsage,
+    resource: Resource,
+    amount: u64,
+    mut shared: LimitUsage,
+) -> Result<Charge, ServiceError> {
+    if amount == 0 {
+        return Ok(Charge::default());
+    }
+
+    // Reserve before the check, so that a concurrent command sees this one.
+    let (charge, in_flight) = identity.account.hold(resource, amount);
+    let used = limits::amount_in(resource, usage).unwrap_or_default() + in_flight;
+    shared.used += in_flight;
+    identity.check(resource, used, amount, shared)?;
+    Ok(charge)
 }
