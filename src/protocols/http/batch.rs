@@ -29,7 +29,7 @@ type BatchResult = Result<RpcResponse, ServiceError>;
 
 /// A command in a batch, with the channel on which its handler waits for the outcome.
 pub(super) struct BatchedCommand {
-    request: RequestContext,
+    context: RequestContext,
     command: Command,
     sender: oneshot::Sender<BatchResult>,
 }
@@ -44,35 +44,41 @@ impl CommandBatch {
     /// be batched and must be sent individually.
     pub(super) async fn propose(
         &self,
-        request: &RequestContext,
-        call: &RpcRequest,
+        context: &RequestContext,
+        request: &RpcRequest,
     ) -> Option<BatchResult> {
-        let RpcRequest::Propose(command) = call else { return None };
+        let RpcRequest::Propose(command) = request else { return None };
+        if CommandInfo::of(command).retry != RetryPolicy::Idempotent {
+            return None;
+        }
+        // In a batch, a leader of an earlier release does not check that the caller may end the
+        // other locks of a named holder.
+        if request.required_feature_level().is_some_and(|level| level >= LEVEL_OF_NAMED_HOLDERS) {
+            return None;
+        }
+        // The service decides about each request of an expired JWT separately.
+        if context.caller.can_only_continue() {
+            return None;
+        }
+
         let (sender, receiver) = oneshot::channel();
         {
+            // A batch is authorized as one request, so it cannot mix callers.
             let mut pending = self.pending();
-            let is_other_caller =
-                pending.first().is_some_and(|first| !first.request.caller.is_same(&request.caller));
-            let is_idempotent = CommandInfo::of(command).retry == RetryPolicy::Idempotent;
-            // In a batch, a leader of an earlier release does not check that the caller may end the
-            // other locks of a named holder.
-            let uses_named_holders = call.required_feature_level() >= Some(LEVEL_OF_NAMED_HOLDERS);
-            // The service decides about each request of an expired JWT separately.
-            let can_only_continue = request.caller.can_only_continue();
-            if is_other_caller || can_only_continue || !is_idempotent || uses_named_holders {
+            if pending.first().is_some_and(|first| !first.context.caller.is_same(&context.caller)) {
                 return None;
             }
             pending.push(BatchedCommand {
-                request: request.clone(),
+                context: context.clone(),
                 command: command.clone(),
                 sender,
             });
         }
-        Some(
-            receiver
-                .await
-                .unwrap_or_else(|_| Err(ServiceError::unknown("the connection is closing"))),
-        )
+
+        match receiver.await {
+            Ok(result) => Some(result),
+            Err(_) => Some(Err(ServiceError::unknown("the connection is closing"))),
+        }
     }
 
     /// Removes and returns the oldest commands, at most [`BATCH_COMMANDS_MAX`].
@@ -95,7 +101,7 @@ pub(super) async fn propose_batch<R: Replicator>(
 ) {
     // All commands are from the same caller, so the first context stands for the batch.
     let Some(first) = pending.first() else { return };
-    let context = first.request.clone();
+    let context = first.context.clone();
     let (commands, senders): (Vec<_>, Vec<_>) =
         pending.into_iter().map(|batched| (batched.command, batched.sender)).unzip();
 

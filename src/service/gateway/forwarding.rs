@@ -49,6 +49,8 @@ const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
 const DEADLINE_EXCEEDED: &str = "no response within the deadline";
+const EARLIER_ATTEMPT_IN_FLIGHT: &str =
+    "an earlier attempt is still in flight and may acquire the lock";
 
 /// Whether a delayed copy of a rejected command could still acquire the lock. The state machine
 /// retains ended leases and used ids, but does not record a rejection because a lock was held.
@@ -67,7 +69,7 @@ fn may_be_granted_later(command: &Command, outcome: &Outcome) -> bool {
 /// The state of a client request while the gateway node forwards it to the leader and retries it,
 /// including whether an earlier attempt may have been applied.
 struct PendingRequest<'a> {
-    call: RpcRequest,
+    request: RpcRequest,
     cancellable: Option<Cancellable<'a>>,
     has_ended: bool,
     /// The id of the caller's credential, which the leader checks again.
@@ -76,8 +78,8 @@ struct PendingRequest<'a> {
     is_in_flight: bool,
     /// The latest earlier attempt that may have been applied, or may still be.
     ambiguous: Option<AmbiguousAttempt>,
-    /// The original acquire, while `call` is the attach that resumes it.
-    lost: Option<RpcRequest>,
+    /// The original acquire, while `request` is the attach that resumes it.
+    resumed: Option<RpcRequest>,
 }
 
 /// An attempt whose response was lost, so that it may or may not have been applied.
@@ -100,33 +102,34 @@ impl AmbiguousAttempt {
 impl PendingRequest<'_> {
     /// Returns the request as the client sent it.
     fn original(&self) -> &RpcRequest {
-        self.lost.as_ref().unwrap_or(&self.call)
+        self.resumed.as_ref().unwrap_or(&self.request)
     }
 
     /// Whether the next attempt must not be sent. The attach that resumes an acquire is always
     /// sent, because a lease that was granted has to be found and released.
     fn is_cancelled(&self) -> bool {
-        self.lost.is_none() && self.cancellable.as_ref().is_some_and(Cancellable::is_cancelled)
+        self.resumed.is_none() && self.cancellable.as_ref().is_some_and(Cancellable::is_cancelled)
     }
 
     /// Marks the request as finished. Returns the leases that no client can find and that must be
     /// released.
     fn end(&mut self, result: &Result<RpcResponse, ServiceError>) -> Vec<LeaseId> {
         self.has_ended = true;
-        self.cancellable
-            .as_ref()
-            .map_or_else(Vec::new, |it| it.on_response(self.original(), result))
+        match &self.cancellable {
+            Some(cancellable) => cancellable.on_response(self.original(), result),
+            None => Vec::new(),
+        }
     }
 
     /// Prepares the next attempt after the response to an attempt in `term` was lost. Returns false
     /// if the request must not be retried.
     fn prepare_retry(&mut self, term: u64, sent_to: Option<NodeId>) -> bool {
         self.ambiguous = Some(AmbiguousAttempt { term, sent_to });
-        match RequestInfo::of(&self.call).retry_policy() {
+        match RequestInfo::of(&self.request).retry_policy() {
             RetryPolicy::Idempotent => true,
             RetryPolicy::Resume(lease_id) => {
                 let attach = RpcRequest::Propose(Operation::Attach { lease_id }.into());
-                self.lost = Some(std::mem::replace(&mut self.call, attach));
+                self.resumed = Some(std::mem::replace(&mut self.request, attach));
                 true
             }
             RetryPolicy::Never => false,
@@ -139,21 +142,30 @@ impl PendingRequest<'_> {
     /// acquire. The acquire was then never applied, and must be sent again.
     fn on_response(
         &mut self,
-        reply: RpcResponse,
+        response: RpcResponse,
         term: u64,
         sent_to: Option<NodeId>,
     ) -> Option<Result<RpcResponse, ServiceError>> {
-        let Some(ambiguous) = self.ambiguous else { return Some(Ok(reply)) };
-        let no_lease = ResponseBody::Outcome(Outcome::Rejected(Rejection::LeaseUnknown));
-        let Some(lost) = self.lost.take_if(|_| reply.body == no_lease) else {
-            return Some(self.after_ambiguous_attempt(reply, ambiguous.may_still_reach(sent_to)));
+        // Without an earlier attempt in doubt, the response is final.
+        let Some(ambiguous) = self.ambiguous else { return Some(Ok(response)) };
+        let may_still_arrive = ambiguous.may_still_reach(sent_to);
+
+        let is_lease_unknown = matches!(
+            response.body,
+            ResponseBody::Outcome(Outcome::Rejected(Rejection::LeaseUnknown))
+        );
+        let Some(acquire) = self.resumed.take_if(|_| is_lease_unknown) else {
+            return Some(self.after_ambiguous_attempt(response, may_still_arrive));
         };
-        if ambiguous.term >= term || ambiguous.may_still_reach(sent_to) {
+
+        // The leader does not have the lease of the resumed acquire. That proves nothing in the
+        // same term, or at the same node, where the first attempt can still be applied.
+        if ambiguous.term >= term || may_still_arrive {
             return Some(Err(ServiceError::unknown(
                 "the leader became unavailable before it responded",
             )));
         }
-        self.call = lost;
+        self.request = acquire;
         self.ambiguous = None;
         None
     }
@@ -164,25 +176,23 @@ impl PendingRequest<'_> {
     /// rejected acquire is then not final, and is returned as `ServiceError::Unknown`.
     fn after_ambiguous_attempt(
         &self,
-        mut reply: RpcResponse,
+        mut response: RpcResponse,
         may_still_arrive: bool,
     ) -> Result<RpcResponse, ServiceError> {
-        let is_ambiguous =
-            |command, outcome: &Outcome| may_still_arrive && may_be_granted_later(command, outcome);
-        let ambiguous_error = || {
-            ServiceError::unknown("an earlier attempt is still in flight and may acquire the lock")
-        };
-        match (&self.call, &mut reply.body) {
+        match (&self.request, &mut response.body) {
             (RpcRequest::Propose(command), ResponseBody::Outcome(outcome))
-                if is_ambiguous(command, outcome) =>
+                if may_still_arrive && may_be_granted_later(command, outcome) =>
             {
-                return Err(ambiguous_error());
+                return Err(ServiceError::unknown(EARLIER_ATTEMPT_IN_FLIGHT));
             }
+            // Each command of a batch is judged separately.
             (RpcRequest::ProposeAll(commands), ResponseBody::Outcomes(results)) => {
                 for (command, result) in commands.iter().zip(results) {
                     match result {
-                        Ok(outcome) if is_ambiguous(command, outcome) => {
-                            *result = Err(ambiguous_error());
+                        Ok(outcome)
+                            if may_still_arrive && may_be_granted_later(command, outcome) =>
+                        {
+                            *result = Err(ServiceError::unknown(EARLIER_ATTEMPT_IN_FLIGHT));
                         }
                         Ok(_) => {}
                         Err(error) => *result = Err(self.final_error(error.clone())),
@@ -191,7 +201,7 @@ impl PendingRequest<'_> {
             }
             _ => {}
         }
-        Ok(reply)
+        Ok(response)
     }
 
     /// Returns the error to report for the last attempt. "Not applied" becomes "unknown" if an
@@ -204,15 +214,19 @@ impl PendingRequest<'_> {
     }
 
     /// Returns the error to report when the gateway stops waiting for a response.
-    fn timeout_error(&self, why: &str) -> ServiceError {
-        if self.changes_state() && (self.is_in_flight || self.ambiguous.is_some()) {
-            return ServiceError::unknown(why);
+    fn timeout_error(&self, reason: &str) -> ServiceError {
+        if self.changes_state() && self.may_have_reached_leader() {
+            return ServiceError::unknown(reason);
         }
         ServiceError::NoLeader
     }
 
+    fn may_have_reached_leader(&self) -> bool {
+        self.is_in_flight || self.ambiguous.is_some()
+    }
+
     fn changes_state(&self) -> bool {
-        RequestInfo::of(&self.call).changes_state()
+        RequestInfo::of(&self.request).changes_state()
     }
 }
 
@@ -221,9 +235,9 @@ impl Drop for PendingRequest<'_> {
     /// undelivered. Requests that wait are not counted, because they detach from the queue
     /// themselves.
     fn drop(&mut self) {
-        let may_be_done = !self.has_ended && (self.is_in_flight || self.ambiguous.is_some());
+        let may_be_applied = !self.has_ended && self.may_have_reached_leader();
         if let Some(cancellable) = &self.cancellable
-            && may_be_done
+            && may_be_applied
             && RequestInfo::of(self.original()).wait().is_none()
         {
             cancellable.count(self.original(), None);
@@ -231,51 +245,76 @@ impl Drop for PendingRequest<'_> {
     }
 }
 
+/// The backoff between the attempts of one request. See [`BACKOFF_MIN`].
+struct Backoff {
+    /// The leader and term of the last failed attempt.
+    leader: NodeId,
+    term: u64,
+    /// When attempts began to fail there.
+    failing_since: Instant,
+}
+
+impl Backoff {
+    /// Records a failed attempt, and returns the time to wait before the next one.
+    fn after_failure(backoff: &mut Option<Self>, leader: NodeId, term: u64) -> Duration {
+        let now = Instant::now();
+        let failing_since = match backoff {
+            Some(last) if last.leader == leader && last.term == term => last.failing_since,
+            _ => now,
+        };
+        *backoff = Some(Self { leader, term, failing_since });
+        ((now - failing_since) / 4).clamp(BACKOFF_MIN, BACKOFF_MAX)
+    }
+}
+
 impl<R: Replicator> Service<R> {
     /// Sends a typed request to the leader and decodes the response.
     pub async fn send<T>(
         &self,
-        request: &RequestContext,
+        context: &RequestContext,
         typed: impl Into<TypedRequest<T>>,
     ) -> Result<RpcResponse<T>, ServiceError> {
-        let TypedRequest { call, decoder } = typed.into();
-        decoder.of(self.call_as(request, call).await?)
+        let TypedRequest { call: request, decoder } = typed.into();
+        decoder.of(self.call_as(context, request).await?)
     }
 
     /// Sends a request to the leader on behalf of the context's caller. A protocol may drop the
     /// future when its client disconnects.
     pub fn call_as(
         &self,
-        request: &RequestContext,
-        call: RpcRequest,
+        context: &RequestContext,
+        request: RpcRequest,
     ) -> impl Future<Output = Result<RpcResponse, ServiceError>> {
-        let deadline = request.deadline() + RequestInfo::of(&call).extra_time();
-        self.audited(request, call, deadline)
+        let deadline = context.deadline() + RequestInfo::of(&request).extra_time();
+        self.audited(context, request, deadline)
     }
 
     /// Sends an anonymous request, which fails if authentication is enabled. `deadline` includes
     /// any wait in a queue.
     pub async fn call(
         &self,
-        call: RpcRequest,
+        request: RpcRequest,
         deadline: Duration,
     ) -> Result<RpcResponse, ServiceError> {
-        self.audited(&RequestContext::default(), call, deadline).await
+        self.audited(&RequestContext::default(), request, deadline).await
     }
 
     /// Step 1, audit: executes a request and reports it to the audit log.
     async fn audited(
         &self,
-        request: &RequestContext,
-        call: RpcRequest,
+        context: &RequestContext,
+        request: RpcRequest,
         deadline: Duration,
     ) -> Result<RpcResponse, ServiceError> {
-        let audit = self.audit(&request.caller, &call);
-        let result = if request.caller.can_only_continue() {
-            Box::pin(self.call_with_expired_jwt(request, call, deadline)).await
+        let audit = self.audit(&context.caller, &request);
+
+        // An expired JWT is rare, so its path is boxed to keep this future small.
+        let result = if context.caller.can_only_continue() {
+            Box::pin(self.call_with_expired_jwt(context, request, deadline)).await
         } else {
-            self.call_with_deadline(request, call, deadline).await
+            self.call_with_deadline(context, request, deadline).await
         };
+
         if let Some(audit) = audit {
             audit.end(&result);
         }
@@ -286,76 +325,90 @@ impl<R: Replicator> Service<R> {
     /// also ends when its credential is revoked or this node loses contact with the quorum.
     pub(super) async fn call_with_deadline(
         &self,
-        request: &RequestContext,
-        call: RpcRequest,
+        context: &RequestContext,
+        request: RpcRequest,
         deadline: Duration,
     ) -> Result<RpcResponse, ServiceError> {
-        let caller = &request.caller;
-        self.access.authorize(caller, &call)?;
-        if self.shutdown.borrow().rejects(&call) {
+        let caller = &context.caller;
+        self.access.authorize(caller, &request)?;
+        if self.shutdown.borrow().rejects(&request) {
             return Err(ServiceError::ShuttingDown);
         }
-        let is_named = span_attributes::of_call(&call, traces::record);
-        let waits = RequestInfo::of(&call).wait().is_some();
-        let is_too_late = request.is_overdue()
-            && (matches!(call, RpcRequest::Read(_)) || RequestInfo::of(&call).stops_at_cancel());
+
+        let has_lock_name = span_attributes::of_call(&request, traces::record);
+        let may_wait = RequestInfo::of(&request).wait().is_some();
+        // After one call of a series has timed out, the client no longer waits for reads and
+        // acquires. Releases are still worth sending.
+        let is_too_late = context.is_overdue()
+            && (matches!(request, RpcRequest::Read(_))
+                || RequestInfo::of(&request).stops_at_cancel());
         let mut pending = PendingRequest {
-            cancellable: Cancellable::new(request, &call, self.observer()),
-            call,
+            cancellable: Cancellable::new(context, &request, self.observer()),
+            request,
             has_ended: false,
             credential_id: caller.id(),
             is_in_flight: false,
             ambiguous: None,
-            lost: None,
+            resumed: None,
         };
         if is_too_late || pending.is_cancelled() {
             return Err(ServiceError::NoLeader);
         }
-        let in_time = if waits {
+
+        // The outer error is the reason why the gateway has stopped waiting for the leader.
+        let completed = if may_wait {
             let _waiting_guard = caller.admit(Resource::Waiting, self.leader.calls_waiting())?;
             tokio::select! {
                 biased;
-                result = timeout(deadline, self.retry_at_leader(&mut pending)) => result.map_err(|_| DEADLINE_EXCEEDED),
+                result = timeout(deadline, self.retry_at_leader(&mut pending)) => {
+                    result.map_err(|_| DEADLINE_EXCEEDED)
+                }
                 () = self.access.revoked(caller) => return Err(ServiceError::Revoked),
                 // Let the client move to a node that can still reach the quorum.
-                why = self.contact_lost() => Err(why),
+                reason = self.contact_lost() => Err(reason),
             }
         } else {
             timeout(deadline, self.retry_at_leader(&mut pending))
                 .await
                 .map_err(|_| DEADLINE_EXCEEDED)
         };
-        let result = in_time.unwrap_or_else(|why| {
-            request.mark_overdue();
-            Err(pending.timeout_error(why))
+        let result = completed.unwrap_or_else(|reason| {
+            context.mark_overdue();
+            Err(pending.timeout_error(reason))
         });
-        let leases = pending.end(&result);
-        if !leases.is_empty() {
-            return self.release_undelivered(request, leases, &pending).await;
+
+        let undelivered = pending.end(&result);
+        if !undelivered.is_empty() {
+            return self.release_undelivered(context, undelivered, &pending).await;
         }
-        let mut reply = result?;
-        span_attributes::of_reply(&reply, is_named, traces::record);
-        caller.redact(&mut reply);
-        Ok(reply)
+
+        let mut response = result?;
+        span_attributes::of_reply(&response, has_lock_name, traces::record);
+        caller.redact(&mut response);
+        Ok(response)
     }
 
     /// Releases the leases granted to a cancelled request, since no client has their ids.
     fn release_undelivered<'a>(
         &'a self,
-        request: &'a RequestContext,
+        context: &'a RequestContext,
         leases: Vec<LeaseId>,
         pending: &'a PendingRequest<'_>,
     ) -> BoxFuture<'a, Result<RpcResponse, ServiceError>> {
         Box::pin(async move {
-            let request = RequestContext::new(request.caller.clone());
+            // The original context is cancelled, and may have used up its deadline.
+            let context = RequestContext::new(context.caller.clone());
             for lease_id in leases {
                 let release = RpcRequest::Propose(Operation::Release { lease_id }.into());
-                let released = self.call_as(&request, release).await;
-                if let (Err(error), Some(cancellable)) = (released, &pending.cancellable) {
+                if let Err(error) = self.call_as(&context, release).await
+                    && let Some(cancellable) = &pending.cancellable
+                {
                     cancellable.count(pending.original(), None);
                     return Err(ServiceError::unknown(&error.to_string()));
                 }
             }
+
+            // Nothing is held any more, so the request counts as not applied.
             Err(ServiceError::NoLeader)
         })
     }
@@ -367,12 +420,11 @@ impl<R: Replicator> Service<R> {
         pending: &mut PendingRequest<'_>,
     ) -> Result<RpcResponse, ServiceError> {
         let mut leadership = self.replicator.leadership();
-        // The leader and term of the last failed attempt, and when attempts began to fail there.
-        let mut failing: Option<((NodeId, u64), Instant)> = None;
+        let mut backoff = None;
         let mut give_up_at = None;
         loop {
-            let known = self.leader_in(&leadership.borrow_and_update());
-            let leader = match known {
+            let known_leader = self.leader_in(&leadership.borrow_and_update());
+            let leader = match known_leader {
                 Some(leader) => Some(leader),
                 None if pending.ambiguous.is_some() => {
                     Box::pin(self.find_leader(pending.original(), &mut leadership)).await
@@ -380,17 +432,18 @@ impl<R: Replicator> Service<R> {
                 // No leader has received the request, so there is no queue position worth keeping
                 // for a long wait.
                 None => {
-                    let until =
+                    let limit =
                         *give_up_at.get_or_insert_with(|| Instant::now() + REQUEST_DEADLINE);
-                    let found =
-                        timeout_at(until, self.find_leader(pending.original(), &mut leadership));
-                    Box::pin(found).await.map_err(|_| ServiceError::NoLeader)?
+                    let search =
+                        timeout_at(limit, self.find_leader(pending.original(), &mut leadership));
+                    Box::pin(search).await.map_err(|_| ServiceError::NoLeader)?
                 }
             };
             let Some(leader) = leader else {
                 return Err(pending.final_error(ServiceError::ShuttingDown));
             };
-            if known.is_none() || failing.is_some() {
+
+            if known_leader.is_none() || backoff.is_some() {
                 // The client may have disconnected during the wait. Yield so that the protocol's
                 // task can cancel the request first.
                 yield_now().await;
@@ -398,73 +451,75 @@ impl<R: Replicator> Service<R> {
             if pending.is_cancelled() {
                 return Err(pending.final_error(ServiceError::NoLeader));
             }
+
             // The leader may have changed during the yield. If an attempt at the former leader
             // carried the new term, the new leader could not prove that it was never applied.
             let current = *leadership.borrow();
             if self.leader_in(&current) != Some(leader) {
                 continue;
             }
+
             let term = current.term;
-            let sent_to = Some(leader).filter(|leader| *leader != self.node_id);
+            let sent_to = if leader == self.node_id { None } else { Some(leader) };
             pending.is_in_flight = true;
             let result = if leader == self.node_id {
                 let credential_id = pending.credential_id.as_deref();
-                self.leader.serve_as(credential_id, &pending.call).await
+                self.leader.serve_as(credential_id, &pending.request).await
             } else {
                 Box::pin(self.forward(leader, pending, &mut leadership)).await
             };
+
             match result {
-                Ok(reply) => {
-                    if let Some(result) = pending.on_response(reply, term, sent_to) {
+                Ok(response) => {
+                    if let Some(result) = pending.on_response(response, term, sent_to) {
                         return result;
                     }
                 }
                 // The attempt was not applied, so any request can be retried.
                 Err(ServiceError::NotLeader(_) | ServiceError::NoLeader) => {}
-                Err(ServiceError::Unknown(why)) => {
+                Err(ServiceError::Unknown(reason)) => {
                     if !pending.prepare_retry(term, sent_to) {
-                        return Err(ServiceError::Unknown(why));
+                        return Err(ServiceError::Unknown(reason));
                     }
                 }
                 // Another attempt would fail in the same way.
                 Err(error) => return Err(pending.final_error(error)),
             }
             pending.is_in_flight = false;
+
             if self.shutdown.borrow().rejects(pending.original()) {
                 return Err(pending.final_error(ServiceError::ShuttingDown));
             }
-            let now = Instant::now();
-            failing.take_if(|(at, _)| *at != (leader, term));
-            let (_, since) = *failing.get_or_insert(((leader, term), now));
-            let backoff = ((now - since) / 4).clamp(BACKOFF_MIN, BACKOFF_MAX);
             // A new leader ends the backoff early.
-            let _ = timeout(backoff, leadership.changed()).await;
+            let delay = Backoff::after_failure(&mut backoff, leader, term);
+            let _ = timeout(delay, leadership.changed()).await;
         }
     }
 
-    /// Waits until a leader is known. `None` if this node shuts down and rejects `call` first.
+    /// Waits until a leader is known. `None` if this node shuts down and rejects `request` first.
     async fn find_leader(
         &self,
-        call: &RpcRequest,
+        request: &RpcRequest,
         leadership: &mut watch::Receiver<Leadership>,
     ) -> Option<NodeId> {
         let mut shutdown = self.shutdown.subscribe();
         tokio::select! {
             biased;
-            known = leadership.wait_for(|now| self.leader_in(now).is_some()) => {
-                known.ok().and_then(|now| self.leader_in(&now))
+            known = leadership.wait_for(|current| self.leader_in(current).is_some()) => {
+                // An error means that replication has stopped.
+                known.ok().and_then(|current| self.leader_in(&current))
             }
-            _ = shutdown.wait_for(|phase| phase.rejects(call)) => None,
+            _ = shutdown.wait_for(|phase| phase.rejects(request)) => None,
         }
     }
 
     /// Returns the node to send requests to. The local node counts only once it is serving, which
     /// is slightly later than its election.
-    fn leader_in(&self, now: &Leadership) -> Option<NodeId> {
-        if now.serving_here {
+    fn leader_in(&self, leadership: &Leadership) -> Option<NodeId> {
+        if leadership.serving_here {
             return Some(self.node_id);
         }
-        now.leader_id.filter(|&id| id != self.node_id)
+        leadership.leader_id.filter(|&id| id != self.node_id)
     }
 
     /// Forwards one attempt to a peer. `NoLeader` means that the attempt was not applied.
@@ -478,25 +533,28 @@ impl<R: Replicator> Service<R> {
             let span = span_attributes::step(TraceStep::Forward, &self.leadership);
             span.record(SpanAttribute::Leader(leader));
             let credential_id = pending.credential_id.clone();
-            let call = pending.call.clone();
-            let result = self.replicator.forward(leader, credential_id, call).await;
-            span_attributes::of_forward_result(&result, |fact| span.record(fact));
+            let request = pending.request.clone();
+            let result = self.replicator.forward(leader, credential_id, request).await;
+            span_attributes::of_forward_result(&result, |attribute| span.record(attribute));
             result
         };
-        if RequestInfo::of(&pending.call).retry_policy() == RetryPolicy::Never {
+
+        // A request that cannot be retried has only this chance of a definite result.
+        if RequestInfo::of(&pending.request).retry_policy() == RetryPolicy::Never {
             return attempt.await.map_err(remote_error);
         }
+
         // A hung leader may keep the connection open, so the attempt is abandoned when a new leader
         // appears.
-        let waits = RequestInfo::of(pending.original()).wait().is_some();
+        let may_wait = RequestInfo::of(pending.original()).wait().is_some();
         let mut shutdown = self.shutdown.subscribe();
         tokio::select! {
             biased;
             result = attempt => result.map_err(remote_error),
-            _ = leadership.wait_for(|now| self.leader_in(now).is_some_and(|id| id != leader)) => {
+            _ = leadership.wait_for(|current| self.leader_in(current).is_some_and(|id| id != leader)) => {
                 Err(ServiceError::unknown("the leader changed before it responded"))
             }
-            _ = shutdown.wait_for(|phase| phase.is_stopping() && waits) => {
+            _ = shutdown.wait_for(|phase| phase.is_stopping() && may_wait) => {
                 Err(ServiceError::Leaving)
             }
         }
@@ -511,7 +569,8 @@ fn remote_error(error: ForwardError) -> ServiceError {
         ForwardError::NotSent(_) | ForwardError::Remote(ServiceError::ShuttingDown) => {
             ServiceError::NoLeader
         }
-        ForwardError::Broken(why) => ServiceError::Unknown(why),
+        ForwardError::Broken(reason) => ServiceError::Unknown(reason),
+        // The request may be queued at a leader that shuts down. It resumes at the next one.
         ForwardError::Remote(error @ ServiceError::Leaving) => {
             ServiceError::Unknown(error.to_string())
         }

@@ -96,8 +96,11 @@ impl WriteSet {
 
     /// Whether the writes change nothing but the TTLs of existing keys.
     pub fn only_sets_ttls(&self) -> bool {
-        let sets_ttl = |change| matches!(change, &Mutation::Write { payload: None, .. });
-        self.messages.is_empty() && self.by_name.values().all(sets_ttl)
+        self.messages.is_empty()
+            && self
+                .by_name
+                .values()
+                .all(|mutation| matches!(mutation, Mutation::Write { payload: None, .. }))
     }
 }
 
@@ -184,15 +187,15 @@ impl<R: Replicator> Service<R> {
     /// Proposes a read-modify-write transaction under the leader's latches.
     async fn transact_latched(
         &self,
-        request: &RequestContext,
+        context: &RequestContext,
         latch_id: Option<u64>,
         command: Command,
     ) -> Result<RpcResponse<LatchedTxnResult>, ServiceError> {
-        let call = RpcRequest::LatchedTxn { latch_id, command: command.clone() };
-        match self.send(request, typed::latched_txn(call)).await {
+        let request = RpcRequest::LatchedTxn { latch_id, command: command.clone() };
+        match self.send(context, typed::latched_txn(request)).await {
             // A leader of an older release has no latches, so fall back to a plain proposal.
             Err(ServiceError::Overloaded(_)) => {
-                self.send(request, typed::latched_txn(RpcRequest::Propose(command))).await
+                self.send(context, typed::latched_txn(RpcRequest::Propose(command))).await
             }
             result => result,
         }
@@ -201,11 +204,11 @@ impl<R: Replicator> Service<R> {
     /// Reads keys linearizably.
     pub async fn read_keys(
         &self,
-        request: &RequestContext,
+        context: &RequestContext,
         names: BTreeSet<LockName>,
     ) -> Result<KeySnapshot, ServiceError> {
-        let reply = self.send(request, typed::keys(names.iter().cloned().collect())).await?;
-        Ok(as_keys(names, reply, ReadFreshness::Current))
+        let response = self.send(context, typed::keys(names.iter().cloned().collect())).await?;
+        Ok(as_snapshot(names, response, ReadFreshness::Current))
     }
 
     /// Runs a read-modify-write closure on these keys, and reruns it until its writes commit
@@ -213,54 +216,66 @@ impl<R: Replicator> Service<R> {
     /// An error of the closure is returned immediately.
     pub async fn compute<T, F: Future<Output = Result<TxnDecision<T>, ServiceError>>>(
         &self,
-        request: &RequestContext,
+        context: &RequestContext,
         mut names: BTreeSet<LockName>,
         mut run: impl FnMut(Arc<KeySnapshot>) -> F + Send,
     ) -> Result<Result<Committed<T>, Rejection>, ServiceError> {
         if names.len() > KEYS_READ_MAX {
             return Ok(Err(Rejection::TransactInvalid));
         }
-        let read = typed::keys(names.iter().cloned().collect());
-        let (reply, _age) = self.read_stale(&request.caller, read).await?;
-        let mut keys = Arc::new(as_keys(names.clone(), reply, ReadFreshness::Any));
+
+        // The first run uses the local state, which saves a round trip unless it is stale.
+        let query = typed::keys(names.iter().cloned().collect());
+        let (response, _age) = self.read_stale(&context.caller, query).await?;
+        let mut keys = Arc::new(as_snapshot(names.clone(), response, ReadFreshness::Any));
         let mut progress = Progress::default();
         loop {
             let is_current = keys.age == ReadFreshness::Current;
             let decision = run(Arc::clone(&keys)).await.map_err(|error| progress.failed(error))?;
-            let needs_parts = |changes: &WriteSet| {
-                keys.views.len() - changes.unused.len() > STEPS_PER_TRANSACT_MAX_AT_LEVEL_5
-            };
-            let proposed = match decision {
-                TxnDecision::Reads(more) => {
-                    names.extend(more);
+
+            // `None` means that the closure must run again after a linearizable read.
+            let attempt = match decision {
+                TxnDecision::Reads(further_names) => {
+                    names.extend(further_names);
                     None
                 }
-                TxnDecision::Renews(_, changes) if !is_current && needs_parts(&changes) => None,
-                TxnDecision::Renews(value, changes) if needs_parts(&changes) => {
-                    let commit = Box::pin(self.renew(request, &keys, changes, &mut progress)).await;
-                    Some((value, commit))
+                TxnDecision::Renews(value, writes) if needs_parts(&keys, &writes) => {
+                    // The parts do not check all keys, so the read itself must be linearizable.
+                    if is_current {
+                        let renewal = Box::pin(self.renew(context, &keys, writes, &mut progress));
+                        Some((value, renewal.await))
+                    } else {
+                        None
+                    }
                 }
-                TxnDecision::Done(value, changes) | TxnDecision::Renews(value, changes) => {
-                    for name in &changes.unused {
+                TxnDecision::Done(value, writes) | TxnDecision::Renews(value, writes) => {
+                    for name in &writes.unused {
                         names.remove(name);
                         Arc::make_mut(&mut keys).views.remove(name);
                     }
                     if keys.views.len() > STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 {
                         return Ok(Err(Rejection::TransactInvalid));
                     }
-                    if changes.is_empty() && progress.latch_id.is_none() {
-                        is_current.then_some((value, Ok(Commit::Applied { first_token: None })))
+
+                    // Even without writes, a transaction is needed to release parked latches.
+                    if !writes.is_empty() || progress.latch_id.is_some() {
+                        Some((value, self.commit(context, &keys, writes, &mut progress).await))
+                    } else if is_current {
+                        return Ok(Ok(Committed { value, first_token: None }));
                     } else {
-                        Some((value, self.commit(request, &keys, changes, &mut progress).await))
+                        // No precondition would reveal that the result rests on a stale read.
+                        None
                     }
                 }
             };
-            if let Some((value, commit)) = proposed {
+
+            if let Some((value, commit)) = attempt {
                 match commit.map_err(|error| progress.failed(error))? {
                     Commit::Applied { first_token } => {
                         return Ok(Ok(Committed { value, first_token }));
                     }
                     Commit::Rejected(rejection) => return Ok(Err(rejection)),
+                    // The leader has sent the current state, so no read is needed.
                     Commit::Conflict(Some(latched)) => {
                         keys = Arc::new(latched);
                         continue;
@@ -268,36 +283,41 @@ impl<R: Replicator> Service<R> {
                     Commit::Conflict(None) => {}
                 }
             }
+
+            // The closure may have added keys.
             if names.len() > KEYS_READ_MAX {
                 return Ok(Err(Rejection::TransactInvalid));
             }
-            let read = self.read_keys(request, names.clone()).await;
-            keys = Arc::new(read.map_err(|error| progress.failed(error))?);
+            let snapshot = self.read_keys(context, names.clone()).await;
+            keys = Arc::new(snapshot.map_err(|error| progress.failed(error))?);
         }
     }
 
     /// Proposes writes in one transaction, on the precondition that all keys are unchanged.
     async fn commit(
         &self,
-        request: &RequestContext,
+        context: &RequestContext,
         keys: &KeySnapshot,
-        changes: WriteSet,
+        writes: WriteSet,
         progress: &mut Progress,
     ) -> Result<Commit, ServiceError> {
-        let command = as_command(keys, changes);
-        let reply = self.transact_latched(request, progress.latch_id.take(), command).await?;
-        let latched = match reply.body {
+        let command = as_command(keys, writes);
+        let response = self.transact_latched(context, progress.latch_id.take(), command).await?;
+
+        let latched = match response.body {
             LatchedTxnResult::Conflict { id, views } => {
                 progress.latch_id = Some(id);
                 let views = keys.views.keys().cloned().zip(views).collect();
-                Some(KeySnapshot { views, now: reply.now, age: ReadFreshness::Leader })
+                Some(KeySnapshot { views, now: response.now, age: ReadFreshness::Leader })
             }
             LatchedTxnResult::Applied(outcome) => match as_transacted(outcome) {
+                // The transaction was proposed without latches, and a precondition has failed.
                 Outcome::Rejected(Rejection::Unexpected { .. }) => None,
                 Outcome::Rejected(rejection) => return Ok(Commit::Rejected(rejection)),
                 outcome => return Ok(Commit::Applied { first_token: first_token(&outcome) }),
             },
         };
+
         progress.conflicts += 1;
         if progress.conflicts == COMPUTE_ATTEMPTS_MAX {
             return Err(ServiceError::Overloaded(CHANGED_EACH_TIME.to_owned()));
@@ -312,17 +332,18 @@ impl<R: Replicator> Service<R> {
     /// TTLs that are no longer [valid](RenewalStatus).
     async fn renew(
         &self,
-        request: &RequestContext,
+        context: &RequestContext,
         keys: &KeySnapshot,
-        changes: WriteSet,
+        writes: WriteSet,
         progress: &mut Progress,
     ) -> Result<Commit, ServiceError> {
-        debug_assert!(changes.only_sets_ttls(), "other writes must be atomic");
-        let renewal = |name: &LockName, change: &Mutation| {
-            (keys.views.get(name).and_then(token_of), change.clone())
-        };
-        let mut pending: Vec<(LockName, Mutation)> = changes.by_name.into_iter().collect();
-        pending.retain(|(name, change)| progress.renewed.get(name) != Some(&renewal(name, change)));
+        debug_assert!(writes.only_sets_ttls(), "other writes must be atomic");
+
+        // Skip the TTLs that an earlier run of the closure has committed for the same grants.
+        let mut pending: Vec<(LockName, Mutation)> = writes.by_name.into_iter().collect();
+        pending.retain(|(name, mutation)| {
+            progress.renewed.get(name) != Some(&renewal_of(keys, name, mutation))
+        });
 
         let mut needs_rerun = false;
         for chunk in pending.chunks(STEPS_PER_TRANSACT_MAX_AT_LEVEL_5) {
@@ -331,21 +352,24 @@ impl<R: Replicator> Service<R> {
             while !part.is_empty() {
                 expected.views.retain(|name, _| part.contains_key(name));
                 let writes = WriteSet { by_name: part.clone(), ..WriteSet::default() };
-                match self.commit(request, &expected, writes, progress).await? {
+                match self.commit(context, &expected, writes, progress).await? {
                     Commit::Applied { .. } => break,
                     Commit::Conflict(Some(latched)) => expected = latched,
                     failure @ (Commit::Conflict(None) | Commit::Rejected(_)) => return Ok(failure),
                 }
+
                 let elapsed_ms = expected.now.ms_since(keys.now);
-                part.retain(|name, change| {
+                part.retain(|name, mutation| {
                     let read = keys.views.get(name);
-                    let status = renewal_status(read, expected.views.get(name), elapsed_ms, change);
+                    let status =
+                        renewal_status(read, expected.views.get(name), elapsed_ms, mutation);
                     needs_rerun |= status == RenewalStatus::Outdated;
                     status == RenewalStatus::Valid
                 });
             }
-            for (name, change) in &part {
-                progress.renewed.insert(name.clone(), renewal(name, change));
+
+            for (name, mutation) in &part {
+                progress.renewed.insert(name.clone(), renewal_of(keys, name, mutation));
             }
         }
 
@@ -356,7 +380,7 @@ impl<R: Replicator> Service<R> {
             // A conflict has left nothing to commit. An empty transaction releases its latches. If
             // that fails, they time out.
             let release = Command::from(Txn::default());
-            let _ = self.transact_latched(request, progress.latch_id.take(), release).await;
+            let _ = self.transact_latched(context, progress.latch_id.take(), release).await;
         }
         Ok(Commit::Applied { first_token: None })
     }
@@ -365,29 +389,32 @@ impl<R: Replicator> Service<R> {
     /// written.
     pub async fn change<T: Send, E: Send + From<ServiceError> + From<Rejection>>(
         &self,
-        request: &RequestContext,
+        context: &RequestContext,
         names: impl IntoIterator<Item = LockName>,
         run: impl Fn(&KeySnapshot, &mut BTreeMap<LockName, Mutation>) -> Result<T, E> + Send,
     ) -> Result<T, E> {
-        self.change_as(request, None, names, run).await
+        self.change_as(context, None, names, run).await
     }
 
     /// Runs [`Self::change`], and binds the new grants to a named holder, if there is one.
     pub async fn change_as<T: Send, E: Send + From<ServiceError> + From<Rejection>>(
         &self,
-        request: &RequestContext,
+        context: &RequestContext,
         holder: Option<&HolderId>,
         names: impl IntoIterator<Item = LockName>,
         run: impl Fn(&KeySnapshot, &mut BTreeMap<LockName, Mutation>) -> Result<T, E> + Send,
     ) -> Result<T, E> {
         let run = move |keys: Arc<KeySnapshot>| {
-            let mut changes = WriteSet { bound_to: holder.cloned(), ..WriteSet::default() };
-            let result = run(&keys, &mut changes.by_name);
-            let changes = if result.is_ok() { changes } else { WriteSet::default() };
-            ready(Ok(TxnDecision::Done(result, changes)))
+            let mut writes = WriteSet { bound_to: holder.cloned(), ..WriteSet::default() };
+            let result = run(&keys, &mut writes.by_name);
+            // The error may rest on a stale read, so `compute` confirms it like any other result.
+            if result.is_err() {
+                writes = WriteSet::default();
+            }
+            ready(Ok(TxnDecision::Done(result, writes)))
         };
         let names = names.into_iter().collect();
-        self.compute(request, names, run).await??.value
+        self.compute(context, names, run).await??.value
     }
 
     /// Returns a mutation that holds a key with this payload and no expiry.
@@ -405,6 +432,20 @@ impl Progress {
         }
         ServiceError::Unknown(format!("only some of the keys may have been renewed ({error})"))
     }
+}
+
+/// Whether the keys that a closure has used are too many for one transaction.
+fn needs_parts(keys: &KeySnapshot, writes: &WriteSet) -> bool {
+    keys.views.len() - writes.unused.len() > STEPS_PER_TRANSACT_MAX_AT_LEVEL_5
+}
+
+/// Returns the entry of [`Progress::renewed`] for this TTL.
+fn renewal_of(
+    keys: &KeySnapshot,
+    name: &LockName,
+    mutation: &Mutation,
+) -> (Option<Token>, Mutation) {
+    (keys.views.get(name).and_then(token_of), mutation.clone())
 }
 
 /// What a conflict means for a TTL that a closure has chosen.
@@ -425,8 +466,9 @@ fn renewal_status(
     read: Option<&KeyView>,
     now: Option<&KeyView>,
     elapsed_ms: u64,
-    change: &Mutation,
+    mutation: &Mutation,
 ) -> RenewalStatus {
+    // A key that was not held has no grant to compare with.
     let Some(KeyView::Held { token: read_token, version: read_version, remaining_ms, .. }) = read
     else {
         return RenewalStatus::Outdated;
@@ -435,7 +477,7 @@ fn renewal_status(
 
     match now {
         Some(KeyView::Held { token, version, remaining_ms, .. }) if token == read_token => {
-            let is_extension = match (change, remaining_ms) {
+            let is_extension = match (mutation, remaining_ms) {
                 (Mutation::Write { ttl: NewTtl::Ms(ttl), .. }, Some(left_ms)) => {
                     ttl.ms() >= *left_ms
                 }
@@ -466,58 +508,59 @@ pub fn token_of(view: &KeyView) -> Option<Token> {
 /// Maps the outcome of a resumed transaction, which comes from an attach, to the outcome that the
 /// transaction itself had.
 fn as_transacted(outcome: Outcome) -> Outcome {
-    let granted = |token| Outcome::Transacted(vec![TxnOpResult::Granted(token)]);
-    match outcome {
+    let token = match outcome {
         // The lease exists, so the put was applied.
-        Outcome::Granted(grant) => granted(grant.token),
+        Outcome::Granted(grant) => grant.token,
         // The put was applied, and another client has since force-released or overwritten the
         // grant.
-        Outcome::Rejected(Rejection::LeaseGone(LeaseEnd { token: Some(token), .. })) => {
-            granted(token)
-        }
-        outcome => outcome,
-    }
+        Outcome::Rejected(Rejection::LeaseGone(LeaseEnd { token: Some(token), .. })) => token,
+        outcome => return outcome,
+    };
+    Outcome::Transacted(vec![TxnOpResult::Granted(token)])
 }
 
+/// Returns the lowest fencing token that a transaction has granted.
 fn first_token(outcome: &Outcome) -> Option<Token> {
     let Outcome::Transacted(results) = outcome else { return None };
-    let granted = |result: &TxnOpResult| match result {
+    let tokens = results.iter().filter_map(|result| match result {
         TxnOpResult::Granted(token) => Some(*token),
         _ => None,
-    };
-    results.iter().filter_map(granted).min()
+    });
+    tokens.min()
 }
 
 /// Builds a transaction with the writes, on the precondition that all keys that were read are
 /// unchanged.
-fn as_command(keys: &KeySnapshot, mut changes: WriteSet) -> Command {
-    let step = |(name, view): (&LockName, &KeyView)| TxnOp {
-        name: name.clone(),
-        precondition: match view {
+fn as_command(keys: &KeySnapshot, mut writes: WriteSet) -> Command {
+    let mut ops = Vec::with_capacity(keys.views.len());
+    for (name, view) in &keys.views {
+        let precondition = match view {
             KeyView::Free => Precondition::Free,
             KeyView::Held { token, version, .. } => {
                 Precondition::Seen { token: *token, version: *version }
             }
             KeyView::Other(_) => Precondition::Other,
-        },
-        mutation: changes.by_name.remove(name).unwrap_or(Mutation::Nothing),
-    };
-    let mut ops: Vec<TxnOp> = keys.views.iter().map(step).collect();
+        };
+        let mutation = writes.by_name.remove(name).unwrap_or(Mutation::Nothing);
+        ops.push(TxnOp { name: name.clone(), precondition, mutation });
+    }
+
     // A key that was not read can be released in any state, but must be held to be written.
-    ops.extend(changes.by_name.into_iter().map(|(name, mutation)| {
+    for (name, mutation) in writes.by_name {
         let precondition =
             if mutation == Mutation::Release { Precondition::Anything } else { Precondition::Held };
-        TxnOp { name, precondition, mutation }
-    }));
-    Txn { ops, messages: changes.messages, holder: changes.bound_to.map(Box::new) }.into()
+        ops.push(TxnOp { name, precondition, mutation });
+    }
+
+    Txn { ops, messages: writes.messages, holder: writes.bound_to.map(Box::new) }.into()
 }
 
-fn as_keys(
+fn as_snapshot(
     names: BTreeSet<LockName>,
-    reply: RpcResponse<Vec<KeyView>>,
+    response: RpcResponse<Vec<KeyView>>,
     age: ReadFreshness,
 ) -> KeySnapshot {
-    KeySnapshot { views: names.into_iter().zip(reply.body).collect(), now: reply.now, age }
+    KeySnapshot { views: names.into_iter().zip(response.body).collect(), now: response.now, age }
 }
 
 #[cfg(test)]
