@@ -159,6 +159,7 @@ impl<R: Replicator> Service<R> {
         let access = Arc::new(Access::new(Arc::clone(&replicator), options.auth_required));
         let hold_times = Arc::<HoldTimes>::default();
         let shutdown = watch::Sender::new(ShutdownPhase::Serving);
+
         let leader = LeaderService::new(
             Arc::clone(&replicator),
             Arc::clone(&observer),
@@ -168,6 +169,8 @@ impl<R: Replicator> Service<R> {
             shutdown.subscribe(),
             options.waiting_calls_max,
         );
+
+        // The futures of forwarded requests are `'static`, so they reach the service through `this`.
         Arc::new_cyclic(|this| Self {
             leader,
             node_id: replicator.status().node_id,

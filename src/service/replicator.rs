@@ -134,9 +134,9 @@ pub enum ProposeError {
 impl From<ProposeError> for ServiceError {
     fn from(error: ProposeError) -> Self {
         match error {
-            ProposeError::NotDone(why) => Self::Overloaded(why.to_owned()),
+            ProposeError::NotDone(reason) => Self::Overloaded(reason.to_owned()),
             ProposeError::NotLeader(leader) => Self::NotLeader(leader),
-            ProposeError::Unknown(why) => Self::Unknown(why.to_owned()),
+            ProposeError::Unknown(reason) => Self::Unknown(reason.to_owned()),
         }
     }
 }
@@ -165,7 +165,7 @@ pub trait ReplicationCallbacks: Send + Sync + 'static {
     fn call(
         &self,
         credential_id: Option<String>,
-        call: RpcRequest,
+        request: RpcRequest,
     ) -> BoxFuture<Result<RpcResponse, ServiceError>>;
 }
 
@@ -255,7 +255,7 @@ pub trait Replicator: Send + Sync + 'static {
         &self,
         to: NodeId,
         credential_id: Option<String>,
-        call: RpcRequest,
+        request: RpcRequest,
     ) -> impl Future<Output = Result<RpcResponse, ForwardError>> + Send;
 
     /// Returns this node's view of the cluster.

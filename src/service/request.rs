@@ -68,7 +68,7 @@ impl RequestContext {
     }
 
     pub(crate) fn is_overdue(&self) -> bool {
-        self.is_overdue.as_ref().is_some_and(|it| it.load(Ordering::Relaxed))
+        self.is_overdue.as_ref().is_some_and(|is_overdue| is_overdue.load(Ordering::Relaxed))
     }
 }
 

@@ -36,7 +36,6 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use oarlock_core::ids::LockName;
 use oarlock_core::named::HolderId;
-use oarlock_core::time::LeaseTime;
 
 use crate::access::break_glass::BreakGlass;
 use crate::access::caller::{Caller, Identity};
@@ -115,6 +114,8 @@ impl<R: Replicator> Access<R> {
                     .into(),
             ));
         };
+
+        // The caller may have authenticated long ago, so look its credential up again.
         let current = match identity.credential.id.as_str() {
             break_glass::ID => self.break_glass.identity(),
             id => self.credentials.current().identities.get(id).cloned(),
@@ -122,9 +123,11 @@ impl<R: Replicator> Access<R> {
         let Some(current) = current else {
             return Err(ServiceError::Unauthenticated(UNKNOWN_TOKEN.into()));
         };
-        if !Arc::ptr_eq(&current, identity) && !current.credential.continues(&identity.credential) {
+        let was_rewritten = !Arc::ptr_eq(&current, identity);
+        if was_rewritten && !current.credential.continues(&identity.credential) {
             return Err(ServiceError::Unauthenticated(CHANGED.into()));
         }
+
         if identity.credential.is_expired(self.replicator.lease_now()) {
             return Err(ServiceError::Unauthenticated(EXPIRED.into()));
         }
@@ -145,6 +148,7 @@ impl<R: Replicator> Access<R> {
             }
             Ok(verified)
         })?;
+
         let now_ms = self.cluster_clock.estimate_ms(self.replicator.as_ref());
         if now_ms >= verified.continues_until_ms() {
             return Err(verified.restriction_at(now_ms).unwrap_or(JwtRestriction::Expired).into());
@@ -165,6 +169,7 @@ impl<R: Replicator> Access<R> {
         if ![route_actions::HOLD, route_actions::ASK].contains(&actions) {
             caller.require_current()?;
         }
+
         match self.valid_credential(caller)? {
             Some(credential) => required_permissions::require(&credential, actions, scope),
             None => Ok(()),
@@ -182,10 +187,11 @@ impl<R: Replicator> Access<R> {
         actions: &[Action],
         scope: Scope<'_>,
     ) -> Result<(), ServiceError> {
+        // The break-glass token has every permission, and only the gateway node may know it.
         if id == Some(break_glass::ID) {
             return Ok(());
         }
-        self.check_permission(&Caller::new(id.and_then(|id| self.identity(id))), actions, scope)
+        self.check_permission(&self.caller_with_id(id), actions, scope)
     }
 
     /// Returns the prefixes under `prefix` on which the caller may perform one of `actions`, or
@@ -196,24 +202,29 @@ impl<R: Replicator> Access<R> {
         actions: &[Action],
         prefix: &str,
     ) -> Option<Vec<String>> {
-        let credential = self.valid_credential(caller).ok().flatten()?;
+        // Only a valid credential has prefixes. This is no permission check: a request with an
+        // invalid one is rejected when it is authorized.
+        let Ok(Some(credential)) = self.valid_credential(caller) else { return None };
         required_permissions::permitted_prefixes(&credential, actions, prefix)
     }
 
     /// Whether a freeze on `covers` affects any lock that the caller may acquire or inspect.
     pub(super) fn can_see_freeze(&self, caller: &Caller, covers: &LockName) -> bool {
-        let is_visible = |it: &Credential| required_permissions::freeze_is_visible(it, covers);
-        self.valid_credential(caller)
-            .is_ok_and(|credential| credential.as_deref().is_none_or(is_visible))
+        match self.valid_credential(caller) {
+            Ok(Some(credential)) => required_permissions::freeze_is_visible(&credential, covers),
+            // Authentication is disabled.
+            Ok(None) => true,
+            Err(_) => false,
+        }
     }
 
     /// Whether a scheduled freeze affects any lock that the credential may acquire, inspect or
     /// force-release.
-    pub(super) fn can_see_schedule(&self, id: Option<&str>, plan: &ScheduledFreeze) -> bool {
-        let frozen = plan.covers.of_freeze();
-        let caller = Caller::new(id.and_then(|id| self.identity(id)));
+    pub(super) fn can_see_schedule(&self, id: Option<&str>, schedule: &ScheduledFreeze) -> bool {
+        let frozen = schedule.covers.of_freeze();
+        let caller = self.caller_with_id(id);
         self.check_permission_by_id(id, route_actions::FORCE, scope_of(&frozen)).is_ok()
-            || self.can_see_freeze(&caller, &plan.covers)
+            || self.can_see_freeze(&caller, &schedule.covers)
     }
 
     /// Authorizes the removal of a scheduled freeze. Its creator may remove it; any other identity
@@ -223,12 +234,12 @@ impl<R: Replicator> Access<R> {
     pub(super) fn permit_removal(
         &self,
         id: Option<&str>,
-        plan: &ScheduledFreeze,
+        schedule: &ScheduledFreeze,
     ) -> Result<Option<String>, ServiceError> {
-        let frozen = plan.covers.of_freeze();
+        let frozen = schedule.covers.of_freeze();
         let name = self.name_of(id);
         // Compare names, not ids: a rotated token has a new id and the same name.
-        let is_own = name.is_some() && plan.maker == name;
+        let is_own = name.is_some() && schedule.maker == name;
         let actions = if is_own { route_actions::UNPLAN } else { route_actions::FORCE };
         self.check_permission_by_id(id, actions, scope_of(&frozen))?;
         Ok(if is_own { None } else { name })
@@ -244,18 +255,19 @@ impl<R: Replicator> Access<R> {
         id: Option<&str>,
         holder: &HolderId,
     ) -> Result<(), ServiceError> {
-        let may_hold =
-            |scope: Scope<'_>| self.check_permission_by_id(id, route_actions::HOLD, scope).is_ok();
-        if may_hold(Scope::Prefix("")) {
+        // A credential for all locks needs no look at the state.
+        if self.may_hold(id, Scope::Prefix("")) {
             return Ok(());
         }
+        // A holder that does not exist has no locks to end.
         let Some(view) = self.replicator.with_machine(|machine| machine.named_holder(holder))
         else {
             return Ok(());
         };
+
         let held = view.leases.iter().map(|lease| &lease.grant.name);
-        let mut locks = held.chain(view.waiting.iter().map(|place| &place.name));
-        if locks.all(|name| may_hold(scope_of(name))) {
+        let awaited = view.waiting.iter().map(|waiter| &waiter.name);
+        if held.chain(awaited).all(|name| self.may_hold(id, scope_of(name))) {
             return Ok(());
         }
         Err(ServiceError::Forbidden(format!(
@@ -264,6 +276,10 @@ impl<R: Replicator> Access<R> {
              individually",
             holder.name
         )))
+    }
+
+    fn may_hold(&self, id: Option<&str>, scope: Scope<'_>) -> bool {
+        self.check_permission_by_id(id, route_actions::HOLD, scope).is_ok()
     }
 
     /// Returns the identity name of the credential with this id.
@@ -343,11 +359,7 @@ impl<R: Replicator> Access<R> {
     pub(super) async fn revoked(&self, caller: &Caller) {
         let mut changes = self.credentials.subscribe();
         while self.valid_credential(caller).is_ok() {
-            let expires_at =
-                caller.identity.as_ref().and_then(|identity| identity.credential.expires_at);
-            let jwt_check = caller.jwt.is_some().then_some(JWT_CHECK_INTERVAL);
-            let delay = expires_at.map(|at| self.until(at)).or(jwt_check);
-            let expiry = delay.map(tokio::time::sleep);
+            let expiry = self.next_expiry_check(caller).map(tokio::time::sleep);
             tokio::select! {
                 biased;
                 // Cannot fail: the sender lives as long as the service.
@@ -358,9 +370,17 @@ impl<R: Replicator> Access<R> {
         }
     }
 
-    fn until(&self, at: LeaseTime) -> Duration {
-        let left_ms = at.ms_since(self.replicator.lease_now()).saturating_add(1);
-        Duration::from_millis(left_ms).min(EXPIRY_CHECK_MAX)
+    /// Returns the time until the caller's credential must be checked again, or `None` if it cannot
+    /// expire.
+    fn next_expiry_check(&self, caller: &Caller) -> Option<Duration> {
+        if let Some(identity) = &caller.identity
+            && let Some(expires_at) = identity.credential.expires_at
+        {
+            // Round up, so that the check does not come just before the expiry.
+            let remaining_ms = expires_at.ms_since(self.replicator.lease_now()).saturating_add(1);
+            return Some(Duration::from_millis(remaining_ms).min(EXPIRY_CHECK_MAX));
+        }
+        caller.jwt.is_some().then_some(JWT_CHECK_INTERVAL)
     }
 }
 

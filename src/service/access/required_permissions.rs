@@ -44,26 +44,40 @@ fn check_command(credential: &Credential, command: &Command) -> Result<(), Servi
             "permission denied: this operation is internal to the cluster".to_owned(),
         ));
     };
-    let mut locks = info.locks().peekable();
-    if locks.peek().is_none() {
-        // Published messages go to Redis clients, so they need a permission under the Redis prefix.
-        let sends =
-            matches!(&command.operation, Operation::Transact(txn) if !txn.messages.is_empty());
-        if sends
-            && permitted_prefixes(credential, &[action], REDIS).is_some_and(|part| part.is_empty())
-        {
-            return require(credential, &[action], Scope::Prefix(REDIS));
-        }
-        // A command without a lock name carries either a lease or session id, which is a secret of
-        // its owner, or a holder name, whose locks the leader checks. A permission on any name is
-        // therefore sufficient.
-        return require(credential, &[action], Scope::Any);
+
+    if info.locks().next().is_none() {
+        return check_command_without_lock(credential, command, action);
     }
-    let forces = info.overrides.or(info.takes_over).map(|_| Action::Force);
-    locks.try_for_each(|name| {
-        let mut actions = [action].into_iter().chain(forces);
-        actions.try_for_each(|action| require(credential, &[action], scope_of(name)))
-    })
+
+    let needs_force = info.overrides.is_some() || info.takes_over.is_some();
+    for name in info.locks() {
+        require(credential, &[action], scope_of(name))?;
+        if needs_force {
+            require(credential, &[Action::Force], scope_of(name))?;
+        }
+    }
+    Ok(())
+}
+
+fn check_command_without_lock(
+    credential: &Credential,
+    command: &Command,
+    action: Action,
+) -> Result<(), ServiceError> {
+    // Published messages go to Redis clients, so they need a permission under the Redis prefix.
+    let publishes =
+        matches!(&command.operation, Operation::Transact(txn) if !txn.messages.is_empty());
+    if publishes
+        && permitted_prefixes(credential, &[action], REDIS)
+            .is_some_and(|prefixes| prefixes.is_empty())
+    {
+        return require(credential, &[action], Scope::Prefix(REDIS));
+    }
+
+    // A command without a lock name carries either a lease or session id, which is a secret of its
+    // owner, or a holder name, whose locks the leader checks. A permission on any name is therefore
+    // sufficient.
+    require(credential, &[action], Scope::Any)
 }
 
 /// Returns the scope for a lock: its name, or for a freeze, the name or prefix that it covers.
@@ -76,28 +90,28 @@ pub(crate) fn scope_of(name: &LockName) -> Scope<'_> {
 }
 
 fn check_query(credential: &Credential, query: &Query) -> Result<(), ServiceError> {
-    let inspect = |scope| require(credential, route_actions::LIST, scope);
-    let either =
-        |name: &LockName| require(credential, route_actions::ASK, Scope::Name(name.as_str()));
+    use route_actions::{ASK, FORCE, HOLD, LIST};
+
     match query {
-        Query::Lock { name, waiters_max: 0 } | Query::Fence { name, .. } => either(name),
-        Query::Keys(names) => names.iter().try_for_each(either),
-        Query::KeyPage { prefix, .. } => {
-            require(credential, route_actions::ASK, Scope::Prefix(prefix))
+        // A client that may acquire a lock may also read it, but not its waiters.
+        Query::Lock { name, waiters_max: 0 } | Query::Fence { name, .. } => {
+            require(credential, ASK, Scope::Name(name.as_str()))
         }
+        Query::Keys(names) => {
+            names.iter().try_for_each(|name| require(credential, ASK, Scope::Name(name.as_str())))
+        }
+        Query::KeyPage { prefix, .. } => require(credential, ASK, Scope::Prefix(prefix)),
         Query::Lock { name, .. }
         | Query::LockWithWaiterIds { name, .. }
-        | Query::History { name, .. } => inspect(Scope::Name(name.as_str())),
-        Query::Locks { prefix, .. } => inspect(Scope::Prefix(prefix)),
-        Query::Freezes { .. } => require(credential, route_actions::ASK, Scope::Any),
+        | Query::History { name, .. } => require(credential, LIST, Scope::Name(name.as_str())),
+        Query::Locks { prefix, .. } => require(credential, LIST, Scope::Prefix(prefix)),
+        Query::Freezes { .. } => require(credential, ASK, Scope::Any),
         // The lock is known only from the response, where `redact` removes it if necessary.
-        Query::Token(_) => inspect(Scope::Any),
+        Query::Token(_) => require(credential, LIST, Scope::Any),
         Query::Lease(_) | Query::Session(_) | Query::Holder(_) => {
-            require(credential, route_actions::HOLD, Scope::Any)
+            require(credential, HOLD, Scope::Any)
         }
-        Query::FreezesOf(covers) => {
-            require(credential, route_actions::FORCE, scope_of(&covers.of_freeze()))
-        }
+        Query::FreezesOf(covers) => require(credential, FORCE, scope_of(&covers.of_freeze())),
     }
 }
 
@@ -110,9 +124,10 @@ pub(crate) fn require(
     if actions.iter().any(|action| credential.may(*action, scope)) {
         return Ok(());
     }
+
     let action = actions.first().copied().unwrap_or(Action::Admin);
     let name = &credential.name;
-    let about = match scope {
+    let on_scope = match scope {
         Scope::Name(lock) => format!(" on `{lock}`"),
         Scope::Prefix("") => {
             " on all locks; specify a prefix on which it has this permission".to_owned()
@@ -120,7 +135,7 @@ pub(crate) fn require(
         Scope::Prefix(prefix) => format!(" on all locks under `{prefix}`"),
         Scope::Any => String::new(),
     };
-    Err(ServiceError::Forbidden(format!("permission denied: `{name}` needs `{action}`{about}")))
+    Err(ServiceError::Forbidden(format!("permission denied: `{name}` needs `{action}`{on_scope}")))
 }
 
 /// Returns the sorted prefixes under `prefix` on which the credential permits one of `actions`, or
@@ -133,21 +148,27 @@ pub(crate) fn permitted_prefixes(
     if actions.iter().any(|action| credential.may(*action, Scope::Prefix(prefix))) {
         return None;
     }
-    let rights = credential.rights.iter().filter(|right| actions.contains(&right.verb));
-    let below = rights.filter(|right| right.prefix.starts_with(prefix));
-    let mut parts: Vec<String> = below.map(|right| right.prefix.clone()).collect();
-    parts.sort();
+
+    let mut prefixes = Vec::new();
+    for permission in &credential.rights {
+        if actions.contains(&permission.verb) && permission.prefix.starts_with(prefix) {
+            prefixes.push(permission.prefix.clone());
+        }
+    }
+
     // Sorting puts a prefix before the longer prefixes that it covers.
-    parts.dedup_by(|longer, shorter| longer.starts_with(shorter.as_str()));
-    Some(parts)
+    prefixes.sort();
+    prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter.as_str()));
+    Some(prefixes)
 }
 
 /// Removes from a response the locks that the caller may not see.
-pub(crate) fn redact(credential: &Credential, reply: &mut RpcResponse) {
-    let may = |action, name: &LockName| credential.may(action, Scope::Name(name.as_str()));
-    match &mut reply.body {
+pub(crate) fn redact(credential: &Credential, response: &mut RpcResponse) {
+    match &mut response.body {
         ResponseBody::Grant(grant) => {
-            if grant.as_ref().is_some_and(|grant| !may(Action::Inspect, &grant.name)) {
+            if grant.as_ref().is_some_and(|grant| {
+                !credential.may(Action::Inspect, Scope::Name(grant.name.as_str()))
+            }) {
                 *grant = None;
             }
         }
@@ -166,9 +187,10 @@ pub(crate) fn redact(credential: &Credential, reply: &mut RpcResponse) {
         | ResponseBody::Outcome(Outcome::HolderRenewed(holder)) => {
             // Credentials that share a name can differ in their permissions, and a lease id is
             // enough to release the lock.
-            let may_hold = |name: &LockName| credential.may(Action::Acquire, scope_of(name));
-            holder.leases.retain(|lease| may_hold(&lease.grant.name));
-            holder.waiting.retain(|place| may_hold(&place.name));
+            holder
+                .leases
+                .retain(|lease| credential.may(Action::Acquire, scope_of(&lease.grant.name)));
+            holder.waiting.retain(|waiter| credential.may(Action::Acquire, scope_of(&waiter.name)));
         }
         ResponseBody::Outcome(_)
         | ResponseBody::Holder(None)
@@ -201,9 +223,14 @@ pub(crate) fn redact(credential: &Credential, reply: &mut RpcResponse) {
 pub(crate) fn redact_rejection(credential: &Credential, rejection: &mut Rejection) {
     match rejection {
         Rejection::Deadlock(cycle) => {
-            let may = |action, name: &LockName| credential.may(action, Scope::Name(name.as_str()));
-            let sees = |name: &LockName| may(Action::Inspect, name) || may(Action::Acquire, name);
-            cycle.iter_mut().filter(|step| !sees(&step.waits_for)).for_each(hide);
+            for step in cycle.iter_mut() {
+                let scope = Scope::Name(step.waits_for.as_str());
+                if !credential.may(Action::Inspect, scope)
+                    && !credential.may(Action::Acquire, scope)
+                {
+                    hide(step);
+                }
+            }
         }
         Rejection::Frozen(frozen) => redact_freezes(credential, &mut frozen.freezes),
         _ => {}
@@ -222,10 +249,13 @@ pub(crate) fn redact_freezes(credential: &Credential, freezes: &mut Vec<Freeze>)
 pub(crate) fn freeze_is_visible(credential: &Credential, covers: &LockName) -> bool {
     let covers = if covers.as_str() == "/" { "" } else { covers.as_str() };
     let is_prefix = covers.is_empty() || covers.ends_with('/');
-    credential.rights.iter().any(|right| {
-        matches!(right.verb, Action::Acquire | Action::Inspect | Action::Admin)
-            && (is_prefix && right.prefix.starts_with(covers)
-                || covers.starts_with(right.prefix.as_str()))
+
+    credential.rights.iter().any(|permission| {
+        let shows_locks =
+            matches!(permission.verb, Action::Acquire | Action::Inspect | Action::Admin);
+        let freeze_contains_permission = is_prefix && permission.prefix.starts_with(covers);
+        let permission_contains_freeze = covers.starts_with(permission.prefix.as_str());
+        shows_locks && (freeze_contains_permission || permission_contains_freeze)
     })
 }
 

@@ -28,15 +28,15 @@ pub enum Alarm {
 
 impl Alarm {
     /// Returns the alarms caused by exhausted limits of the replicated state.
-    pub(crate) fn of_state(fills: &Utilization) -> impl Iterator<Item = Self> + use<> {
-        let all = [
-            (fills.leases.is_full, Self::LeasesFull),
-            (fills.sessions.is_full, Self::SessionsFull),
-            (fills.request_ids.is_full, Self::AnswersFull),
-            (fills.payload_bytes.is_full, Self::PayloadsFull),
-            (fills.lacks_tokens, Self::TokensExhausted),
+    pub(crate) fn of_state(utilization: &Utilization) -> impl Iterator<Item = Self> + use<> {
+        let conditions = [
+            (utilization.leases.is_full, Self::LeasesFull),
+            (utilization.sessions.is_full, Self::SessionsFull),
+            (utilization.request_ids.is_full, Self::AnswersFull),
+            (utilization.payload_bytes.is_full, Self::PayloadsFull),
+            (utilization.lacks_tokens, Self::TokensExhausted),
         ];
-        all.into_iter().filter_map(|(applies, alarm)| applies.then_some(alarm))
+        conditions.into_iter().filter_map(|(applies, alarm)| applies.then_some(alarm))
     }
 
     /// Returns the alarm's label in metrics and JSON.

@@ -156,15 +156,15 @@ impl<'a> CommandInfo<'a> {
     }
 
     fn acquire(acquire: &'a Acquire) -> Self {
-        let first = acquire.claims().first().map(|claim| claim.lease_id);
+        let lease_id = acquire.claims().first().map(|claim| claim.lease_id);
         let info = Self {
             rejected_action: Some("acquire"),
             grows_state: true,
-            queueing: queueing(first, acquire.wait.ms()),
+            queueing: queueing(lease_id, acquire.wait.ms()),
             request_id: acquire.request_id,
             owner: Some(&acquire.owner),
             metadata: Some(&acquire.metadata),
-            ..Self::new("acquire", ACQUIRE, resume(first, acquire.request_id))
+            ..Self::new("acquire", ACQUIRE, retry_of_acquire(lease_id, acquire.request_id))
         };
         if let Some(claim) = acquire.plain_claim() {
             return Self { lock: Some(&claim.name), ..info };
@@ -298,9 +298,10 @@ impl<'a> CommandInfo<'a> {
     }
 
     fn transact(txn: &'a Txn) -> Self {
-        let writes = |step: &TxnOp| {
-            matches!(step.mutation, Mutation::Put(_) | Mutation::Write { payload: Some(_), .. })
-        };
+        let writes_payload = txn.ops.iter().any(|op| {
+            matches!(op.mutation, Mutation::Put(_) | Mutation::Write { payload: Some(_), .. })
+        });
+
         // Only a put on a free lock always creates a grant, whose lease then proves that the
         // transaction was applied.
         let retry = match txn.ops.as_slice() {
@@ -311,9 +312,10 @@ impl<'a> CommandInfo<'a> {
             }
             _ => RetryPolicy::Never,
         };
+
         let info = Self {
             rejected_action: Some("transact"),
-            grows_state: txn.ops.iter().any(writes),
+            grows_state: writes_payload,
             steps: &txn.ops,
             other_bytes: txn.messages.iter().map(Message::bytes).sum(),
             ..Self::new("transact", ACQUIRE, retry)
@@ -333,7 +335,7 @@ impl<'a> CommandInfo<'a> {
     /// Returns all locks that the command refers to.
     pub fn locks(&self) -> impl Iterator<Item = &'a LockName> + use<'a> {
         let claimed = self.claims.iter().map(|claim| &claim.name);
-        let changed = self.steps.iter().map(|step| &step.name);
+        let changed = self.steps.iter().map(|op| &op.name);
         self.lock.into_iter().chain(claimed).chain(changed)
     }
 }
@@ -383,14 +385,19 @@ fn retry_of_force(target: ForceTarget) -> RetryPolicy {
 }
 
 /// Without a request id, a retried acquire would count as a second request.
-fn resume(lease_id: Option<LeaseId>, request_id: Option<RequestId>) -> RetryPolicy {
+fn retry_of_acquire(lease_id: Option<LeaseId>, request_id: Option<RequestId>) -> RetryPolicy {
     match (lease_id, request_id) {
         (Some(lease_id), None) => RetryPolicy::Resume(lease_id),
         (None, _) | (_, Some(_)) => RetryPolicy::Idempotent,
     }
 }
 
+/// Returns how a command waits. It does not without a wait, or without a lock to wait for.
 fn queueing(lease_id: Option<LeaseId>, wait_ms: u64) -> Option<WaitSpec> {
-    let at_most = Duration::from_millis(wait_ms);
-    if wait_ms > 0 { Some(WaitSpec { lease_id: lease_id?, at_most }) } else { None }
+    match lease_id {
+        Some(lease_id) if wait_ms > 0 => {
+            Some(WaitSpec { lease_id, at_most: Duration::from_millis(wait_ms) })
+        }
+        _ => None,
+    }
 }

@@ -45,8 +45,8 @@ pub enum ServiceError {
 
 impl ServiceError {
     /// Creates an unknown-outcome error with the given cause.
-    pub fn unknown(why: &str) -> Self {
-        Self::Unknown(why.to_owned())
+    pub fn unknown(reason: &str) -> Self {
+        Self::Unknown(reason.to_owned())
     }
 
     /// Whether the request was definitely not applied.
@@ -81,11 +81,11 @@ impl fmt::Display for ServiceError {
             ),
             Self::Overloaded(what) => write!(f, "this node has reached a limit: {what}"),
             Self::ShuttingDown => f.write_str("this node is shutting down; try another node"),
-            Self::Unknown(why) => write!(f, "the outcome is unknown: {why}"),
+            Self::Unknown(reason) => write!(f, "the outcome is unknown: {reason}"),
             Self::NotLeader(_) => f.write_str("this node is not the leader"),
-            Self::Unauthenticated(why) | Self::Forbidden(why) | Self::JwtUndecided(why) => {
-                f.write_str(why)
-            }
+            Self::Unauthenticated(reason)
+            | Self::Forbidden(reason)
+            | Self::JwtUndecided(reason) => f.write_str(reason),
             Self::Revoked => f.write_str(
                 "the credential expired or was revoked while the request was waiting; the request \
                  leaves the queue within its grace_ms",

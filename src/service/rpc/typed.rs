@@ -97,7 +97,7 @@ macro_rules! proposal {
 pub fn lock(name: LockName, waiters_max: u32) -> TypedQuery<LockView> {
     TypedQuery {
         query: Query::Lock { name, waiters_max },
-        decoder: decoder!(ResponseBody::Lock(it) => it),
+        decoder: decoder!(ResponseBody::Lock(view) => view),
     }
 }
 
@@ -123,52 +123,55 @@ pub fn lock_with_waiter_ids(
 /// Lists one page of the locks under a prefix.
 pub fn locks(prefix: String, after: Option<String>, limit: u32) -> TypedQuery<LockPage> {
     let query = Query::Locks { prefix, after, limit };
-    TypedQuery { query, decoder: decoder!(ResponseBody::Locks(it) => it) }
+    TypedQuery { query, decoder: decoder!(ResponseBody::Locks(page) => page) }
 }
 
 pub fn lease(id: LeaseId) -> TypedQuery<LeaseView> {
-    TypedQuery { query: Query::Lease(id), decoder: decoder!(ResponseBody::Lease(it) => it) }
+    TypedQuery { query: Query::Lease(id), decoder: decoder!(ResponseBody::Lease(view) => view) }
 }
 
 pub fn session(id: SessionId) -> TypedQuery<SessionView> {
-    TypedQuery { query: Query::Session(id), decoder: decoder!(ResponseBody::Session(it) => it) }
+    TypedQuery { query: Query::Session(id), decoder: decoder!(ResponseBody::Session(view) => view) }
 }
 
 /// Checks a fencing token: returns the current holder of the lock if it has this token.
 pub fn fence(name: LockName, token: Token) -> TypedQuery<Option<Holder>> {
     TypedQuery {
         query: Query::Fence { name, token },
-        decoder: decoder!(ResponseBody::Fence(it) => it),
+        decoder: decoder!(ResponseBody::Fence(holder) => holder),
     }
 }
 
 /// Lists the grants of a lock, latest first.
 pub fn history(name: LockName, before: Option<Token>, limit: u32) -> TypedQuery<HistoryPage> {
     let query = Query::History { name, before, limit };
-    TypedQuery { query, decoder: decoder!(ResponseBody::History(it) => it) }
+    TypedQuery { query, decoder: decoder!(ResponseBody::History(page) => page) }
 }
 
 /// Looks up the grant with this fencing token.
 pub fn grant(token: Token) -> TypedQuery<Option<PastGrant>> {
-    TypedQuery { query: Query::Token(token), decoder: decoder!(ResponseBody::Grant(it) => it) }
+    TypedQuery {
+        query: Query::Token(token),
+        decoder: decoder!(ResponseBody::Grant(grant) => grant),
+    }
 }
 
 /// Reads locks as keys with payloads, one view per name.
 pub fn keys(names: Vec<LockName>) -> TypedQuery<Vec<KeyView>> {
-    TypedQuery { query: Query::Keys(names), decoder: decoder!(ResponseBody::Keys(it) => it) }
+    TypedQuery { query: Query::Keys(names), decoder: decoder!(ResponseBody::Keys(views) => views) }
 }
 
 /// Lists one page of the keys under a prefix.
 pub fn key_page(prefix: String, after: Option<String>, limit: u32) -> TypedQuery<KeyPage> {
     let query = Query::KeyPage { prefix, after, limit };
-    TypedQuery { query, decoder: decoder!(ResponseBody::KeyPage(it) => it) }
+    TypedQuery { query, decoder: decoder!(ResponseBody::KeyPage(page) => page) }
 }
 
 /// Lists the freezes that cover `lock`, or without a lock, the freezes under `prefix`.
 pub fn freezes(lock: Option<LockName>, prefix: String) -> TypedQuery<Vec<Freeze>> {
     TypedQuery {
         query: Query::Freezes { lock, prefix },
-        decoder: decoder!(ResponseBody::Freezes(it) => it),
+        decoder: decoder!(ResponseBody::Freezes(freezes) => freezes),
     }
 }
 
@@ -176,20 +179,20 @@ pub fn freezes(lock: Option<LockName>, prefix: String) -> TypedQuery<Vec<Freeze>
 pub fn freezes_of(covers: LockName) -> TypedQuery<Vec<Freeze>> {
     TypedQuery {
         query: Query::FreezesOf(covers),
-        decoder: decoder!(ResponseBody::FreezesOf(it) => it),
+        decoder: decoder!(ResponseBody::FreezesOf(freezes) => freezes),
     }
 }
 
 /// Reads a named holder, if it exists.
 pub fn holder(id: HolderId) -> TypedQuery<Option<Box<HolderView>>> {
-    TypedQuery { query: Query::Holder(id), decoder: decoder!(ResponseBody::Holder(it) => it) }
+    TypedQuery { query: Query::Holder(id), decoder: decoder!(ResponseBody::Holder(view) => view) }
 }
 
 /// Proposes any command and returns its raw outcome.
 pub fn outcome(command: Command) -> TypedRequest<Outcome> {
     TypedRequest {
         call: RpcRequest::Propose(command),
-        decoder: decoder!(ResponseBody::Outcome(it) => it),
+        decoder: decoder!(ResponseBody::Outcome(outcome) => outcome),
     }
 }
 
@@ -270,34 +273,40 @@ pub(crate) enum LatchedTxnResult {
 }
 
 /// Wraps a request that carries a read-modify-write transaction.
-pub(crate) fn latched_txn(call: RpcRequest) -> TypedRequest<LatchedTxnResult> {
+pub(crate) fn latched_txn(request: RpcRequest) -> TypedRequest<LatchedTxnResult> {
     let decoder = decoder!(
         ResponseBody::Outcome(outcome) => LatchedTxnResult::Applied(outcome),
         ResponseBody::Conflict { id, views } => LatchedTxnResult::Conflict { id, views },
     );
-    TypedRequest { call, decoder }
+    TypedRequest { call: request, decoder }
 }
 
 /// Requests a log index that covers every acknowledged write.
 pub(crate) fn position() -> TypedRequest<u64> {
-    TypedRequest { call: RpcRequest::Position, decoder: decoder!(ResponseBody::Position(it) => it) }
+    TypedRequest {
+        call: RpcRequest::Position,
+        decoder: decoder!(ResponseBody::Position(index) => index),
+    }
 }
 
 pub fn alarms() -> TypedRequest<Vec<Alarm>> {
-    TypedRequest { call: RpcRequest::Alarms, decoder: decoder!(ResponseBody::Alarms(it) => it) }
+    TypedRequest {
+        call: RpcRequest::Alarms,
+        decoder: decoder!(ResponseBody::Alarms(alarms) => alarms),
+    }
 }
 
 pub fn transfer_leader(to: Option<NodeId>) -> TypedRequest<TransferResult> {
     TypedRequest {
         call: RpcRequest::TransferLeader(to),
-        decoder: decoder!(ResponseBody::Transfer(it) => it),
+        decoder: decoder!(ResponseBody::Transfer(result) => result),
     }
 }
 
 pub fn members(change: MembershipRequest) -> TypedRequest<MembershipResponse> {
     TypedRequest {
         call: RpcRequest::Members(change),
-        decoder: decoder!(ResponseBody::Members(it) => it),
+        decoder: decoder!(ResponseBody::Members(response) => response),
     }
 }
 
@@ -349,7 +358,7 @@ pub(crate) fn identities(
 pub(crate) fn plans(change: ScheduleRequest) -> TypedRequest<ScheduleResponse> {
     TypedRequest {
         call: RpcRequest::Schedules(change),
-        decoder: decoder!(ResponseBody::Schedules(it) => it),
+        decoder: decoder!(ResponseBody::Schedules(response) => response),
     }
 }
 
