@@ -12,7 +12,8 @@ use oarlock_service::rpc::command_info::CommandInfo;
 /// burst into more entries.
 pub(crate) const ENTRY_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Overhead for ids, times and lengths: per command, per lock or operation, and per metadata string.
+/// Overhead for ids, times and lengths: per command, per lock or operation, and per metadata
+/// string.
 const FIXED_BYTES: usize = 128;
 const CLAIM_BYTES: usize = 64;
 const TEXT_LENGTH_BYTES: usize = 3;

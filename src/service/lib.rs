@@ -79,7 +79,8 @@ pub mod workload;
 #[cfg(test)]
 mod tests;
 
-pub use rpc::messages::{REQUEST_DEADLINE, deadline_of};
+pub use rpc::messages::REQUEST_DEADLINE;
+pub use rpc::request_info::deadline_of;
 
 /// Generates the random 128-bit lease and session ids.
 ///
@@ -170,7 +171,8 @@ impl<R: Replicator> Service<R> {
             options.waiting_calls_max,
         );
 
-        // The futures of forwarded requests are `'static`, so they reach the service through `this`.
+        // The futures of forwarded requests are `'static`, so they reach the service through
+        // `this`.
         Arc::new_cyclic(|this| Self {
             leader,
             node_id: replicator.status().node_id,

@@ -10,7 +10,8 @@ use oarlock_core::outcome::Outcome;
 use crate::Service;
 use crate::replicator::{BoxFuture, ReplicationCallbacks, Replicator};
 use crate::rpc::error::ServiceError;
-use crate::rpc::messages::{RpcRequest, RpcResponse, deadline_of};
+use crate::rpc::messages::{RpcRequest, RpcResponse};
+use crate::rpc::request_info::deadline_of;
 
 /// Extra time that a forwarded request gets beyond its deadline at the gateway.
 const FORWARDED_SLACK: Duration = Duration::from_secs(5);

@@ -547,11 +547,13 @@ impl<R: Replicator> Service<R> {
         // A hung leader may keep the connection open, so the attempt is abandoned when a new leader
         // appears.
         let may_wait = RequestInfo::of(pending.original()).wait().is_some();
+        let has_other_leader =
+            |current: &Leadership| self.leader_in(current).is_some_and(|id| id != leader);
         let mut shutdown = self.shutdown.subscribe();
         tokio::select! {
             biased;
             result = attempt => result.map_err(remote_error),
-            _ = leadership.wait_for(|current| self.leader_in(current).is_some_and(|id| id != leader)) => {
+            _ = leadership.wait_for(has_other_leader) => {
                 Err(ServiceError::unknown("the leader changed before it responded"))
             }
             _ = shutdown.wait_for(|phase| phase.is_stopping() && may_wait) => {

@@ -15,7 +15,7 @@ use oarlock_core::command::Command;
 use oarlock_core::outcome::Outcome;
 
 use crate::leader::LeaderService;
-use crate::leader::quota::{Payer, Receipt};
+use crate::leader::quota::{Grouping, Payer, Receipt};
 use crate::replicator::Replicator;
 use crate::rpc::command_info::{CommandInfo, checked_level};
 use crate::rpc::error::ServiceError;
@@ -28,13 +28,6 @@ pub(super) enum Admission<'a> {
     Admitted { command: Cow<'a, Command>, receipt: Receipt },
     /// The leader rejects the command as the state machine would, but without a log entry.
     Rejected(Outcome),
-}
-
-/// Whether a command is proposed on its own, or together with others.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Grouping {
-    Single,
-    Batched,
 }
 
 impl<R: Replicator> LeaderService<R> {

@@ -9,8 +9,8 @@ use oarlock_core::query::LeaseView;
 use oarlock_core::time::{LeaseTime, ms};
 
 use crate::leader::LeaderService;
-use crate::leader::admission::{Admission, Grouping};
-use crate::leader::quota::Receipt;
+use crate::leader::admission::Admission;
+use crate::leader::quota::{Grouping, Receipt};
 use crate::leader::waiters::{Waiter, Wake};
 use crate::replicator::{ProposeError, Replicator};
 use crate::rpc::batch::is_expired;
@@ -63,10 +63,8 @@ impl<R: Replicator> LeaderService<R> {
     pub(super) async fn execute(&self, command: &Command) -> Result<RpcResponse, ServiceError> {
         let CommandInfo { lock, queueing, persistent_holder, .. } = CommandInfo::of(command);
         // A persistent lease may wait for longer than this request does: see `own_timeout`.
-        let own_deadline = match queueing {
-            Some(queueing) if persistent_holder.is_some() => {
-                Some(self.replicator.lease_now().plus_ms(ms(queueing.at_most)))
-            }
+        let own_deadline = match (queueing, persistent_holder) {
+            (Some(wait), Some(_)) => Some(self.replicator.lease_now().plus_ms(ms(wait.at_most))),
             _ => None,
         };
         let term = self.leadership.borrow().term;

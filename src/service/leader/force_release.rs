@@ -9,7 +9,8 @@ use oarlock_core::ids::{LockName, Token};
 use oarlock_core::outcome::Outcome;
 
 use crate::leader::LeaderService;
-use crate::leader::admission::{Admission, Grouping};
+use crate::leader::admission::Admission;
+use crate::leader::quota::Grouping;
 use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcResponse};

@@ -9,12 +9,12 @@
 //!  expire    runs the background tasks while this node is the leader
 //! ```
 //!
-//! A command passes through `admission`, which uses `quota` and `freeze_reserve`, to `execute`, which
-//! proposes it. If its lease is queued, the request registers in `waiters` until `wake_waiters`
-//! delivers the grant.
-//! `force_release` and `latched_txn` handle the commands that need more than a single proposal.
-//! `members`, `tokens`, `identities`, `issuers` and `freeze_scheduler` serve administrative
-//! requests, and store their state through `system_records`.
+//! A command passes through `admission`, which uses `quota` and `freeze_reserve`, to `execute`,
+//! which proposes it. If its lease is queued, the request registers in `waiters` until
+//! `wake_waiters` delivers the grant. `force_release` and `latched_txn` handle the commands that
+//! need more than a single proposal. `members`, `tokens`, `identities`, `issuers` and
+//! `freeze_scheduler` serve administrative requests, and store their state through
+//! `system_records`.
 //!
 //! The background tasks are `expiry`, `record_gc`, `freeze_scheduler`, `key_refresh` and the
 //! completion of member removals. They start with each term of leadership and are dropped when it

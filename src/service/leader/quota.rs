@@ -20,7 +20,6 @@ use crate::access::caller::Identity;
 use crate::accounts::account::digest;
 use crate::accounts::{Charge, Resource};
 use crate::leader::LeaderService;
-use crate::leader::admission::Grouping;
 use crate::leader::latched_txn::txn_of;
 use crate::replicator::Replicator;
 use crate::rpc::command_info::CommandInfo;
@@ -31,6 +30,13 @@ use crate::usage::limits;
 pub(super) struct Payer {
     identity: Arc<Identity>,
     account: Account,
+}
+
+/// Whether a command is proposed on its own, or together with others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Grouping {
+    Single,
+    Batched,
 }
 
 /// What the leader counts for a command until it is applied.
@@ -244,8 +250,8 @@ fn check_stored_shares(
     Ok(())
 }
 
-/// Reserves `amount` of a resource if it fits into the identity's quota and share, together with the
-/// identity's other commands in flight.
+/// Reserves `amount` of a resource if it fits into the identity's quota and share, together with
+/// the identity's other commands in flight.
 fn reserve(
     identity: &Identity,
     usage: &AccountUsage,

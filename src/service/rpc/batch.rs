@@ -29,8 +29,8 @@ pub type BatchedResult = Result<Outcome, ServiceError>;
 /// Splits the response to a batch of `count` commands. If the batch has failed as a whole, each
 /// command gets the error.
 ///
-/// The outcome of a retry can be a grant whose deadline has passed. The leader looks such a lease up
-/// only for a single command, so in a batch its outcome is unknown, and the sender retries it.
+/// The outcome of a retry can be a grant whose deadline has passed. The leader looks such a lease
+/// up only for a single command, so in a batch its outcome is unknown, and the sender retries it.
 pub fn split_response(
     response: Result<RpcResponse, ServiceError>,
     count: usize,

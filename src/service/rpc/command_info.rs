@@ -340,8 +340,8 @@ impl<'a> CommandInfo<'a> {
     }
 }
 
-/// Returns the feature level below which a command fails with `ServiceError::NotUpgraded`, or `None`
-/// if the command uses no feature that is checked in this way.
+/// Returns the feature level below which a command fails with `ServiceError::NotUpgraded`, or
+/// `None` if the command uses no feature that is checked in this way.
 pub(crate) fn checked_level(command: &Command) -> Option<u16> {
     let is_checked = match &command.operation {
         Operation::Acquire(acquire) => acquire.extras.is_some(),

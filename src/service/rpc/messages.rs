@@ -23,7 +23,6 @@ use crate::auth::identity::IdentityEdit;
 use crate::auth::jwt_conditions::JwtConditions;
 use crate::rpc::alarm::Alarm;
 use crate::rpc::error::ServiceError;
-use crate::rpc::request_info::RequestInfo;
 
 /// Default time limit of a request, excluding any wait in a lock's queue. Long enough to cover a
 /// leader election.
@@ -80,11 +79,6 @@ pub fn identities_write_time(count: usize, prune: bool) -> Duration {
         Ok(count) if !prune => (WRITE_TIME_PER_IDENTITY * count).min(WRITE_TIME_MAX),
         _ => WRITE_TIME_MAX,
     }
-}
-
-/// The default time limit of a request from its arrival, including its wait in a queue.
-pub fn deadline_of(request: &RpcRequest) -> Duration {
-    REQUEST_DEADLINE + RequestInfo::of(request).extra_time()
 }
 
 /// The response to an [`RpcRequest`], with the lease clock at the time it was created.
@@ -542,24 +536,4 @@ pub enum CredentialError {
     Invalid(String),
     /// The credentials with these ids, and possibly more, still use the issuer.
     IssuerInUse(Vec<String>),
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn deadline_of_identity_change_grows_with_its_writes() {
-        let deadline_s = |count: usize, prune: bool, dry_run: bool| {
-            let remove = vec![String::new(); count];
-            let change =
-                IdentitiesRequest { remove, prune, dry_run, ..IdentitiesRequest::default() };
-            deadline_of(&RpcRequest::Tokens(CredentialRequest::ChangeIdentities(change))).as_secs()
-        };
-        assert_eq!(deadline_s(1, false, false), 10);
-        assert_eq!(deadline_s(400, false, false), 20);
-        assert_eq!(deadline_s(9_000, false, false), 60);
-        assert_eq!(deadline_s(1, true, false), 60);
-        assert_eq!(deadline_s(400, true, true), 10);
-    }
 }

@@ -18,7 +18,8 @@ use crate::auth::permission::Action;
 use crate::auth::route_actions;
 use crate::rpc::command_info::{CommandInfo, RetryPolicy, acquires_lock, checked_level};
 use crate::rpc::messages::{
-    CredentialRequest, MembershipRequest, Query, RpcRequest, ScheduleRequest, identities_write_time,
+    CredentialRequest, MembershipRequest, Query, REQUEST_DEADLINE, RpcRequest, ScheduleRequest,
+    identities_write_time,
 };
 
 /// The feature levels from which nodes can decode a request. Peers of other releases rely on them.
@@ -71,7 +72,8 @@ pub(crate) enum RequiredPermission<'a> {
     Commands,
 }
 
-/// What a request does. It determines which node serves the request, and what a lost response means.
+/// What a request does. It determines which node serves the request, and what a lost response
+/// means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effect {
     /// Reads a fact about the node that receives it, which need not be the leader.
@@ -369,9 +371,15 @@ impl RpcRequest {
     }
 }
 
+/// The default time limit of a request from its arrival, including its wait in a queue.
+pub fn deadline_of(request: &RpcRequest) -> Duration {
+    REQUEST_DEADLINE + RequestInfo::of(request).extra_time()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rpc::messages::IdentitiesRequest;
 
     #[test]
     fn request_about_one_node_is_not_a_write() {
@@ -383,5 +391,20 @@ mod tests {
         ] {
             assert!(!RequestInfo::of(&request).changes_state(), "{request:?}");
         }
+    }
+
+    #[test]
+    fn deadline_of_identity_change_grows_with_its_writes() {
+        let deadline_s = |count: usize, prune: bool, dry_run: bool| {
+            let remove = vec![String::new(); count];
+            let change =
+                IdentitiesRequest { remove, prune, dry_run, ..IdentitiesRequest::default() };
+            deadline_of(&RpcRequest::Tokens(CredentialRequest::ChangeIdentities(change))).as_secs()
+        };
+        assert_eq!(deadline_s(1, false, false), 10);
+        assert_eq!(deadline_s(400, false, false), 20);
+        assert_eq!(deadline_s(9_000, false, false), 60);
+        assert_eq!(deadline_s(1, true, false), 60);
+        assert_eq!(deadline_s(400, true, true), 10);
     }
 }
