@@ -9,13 +9,11 @@ use core::fmt;
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-use crate::format::encoding::{CHARGEABLE, CommandEncoding, HolderAction, is_extended};
+use crate::format::acquire::{read_list_acquire, read_plain_acquire};
+use crate::format::encoding::{CHARGEABLE, CommandEncoding, HolderAction};
 use crate::format::fields::{ANY_LENGTH, read};
-use crate::types::acquire_options::AcquireOptions;
 use crate::types::command::named::{ReleaseHolder, RenewHolder};
-use crate::types::command::{
-    Acquire, AcquireExtras, Claim, Claims, Command, EncodingChoice, HandOver, Operation, Txn,
-};
+use crate::types::command::{Command, HandOver, Operation, Txn};
 use crate::types::ids::RequestId;
 
 impl<'de> Deserialize<'de> for Command {
@@ -113,72 +111,6 @@ fn read_charged<'de, R: SeqAccess<'de>>(reader: &mut R) -> Result<Command, R::Er
     // `Charged` is not chargeable itself, so this recursion has only one level.
     let Command { operation, .. } = read_command(reader, encoding)?;
     Ok(Command { operation, account })
-}
-
-#[inline]
-fn read_plain_acquire<'de, R: SeqAccess<'de>>(reader: &mut R) -> Result<Acquire, R::Error> {
-    let lease_id = read(reader)?;
-    let name = read(reader)?;
-    let owner = read(reader)?;
-    let mode = read(reader)?;
-    Ok(Acquire {
-        owner,
-        lifetime: read(reader)?,
-        wait: read(reader)?,
-        grace: read(reader)?,
-        request_id: read(reader)?,
-        metadata: read(reader)?,
-        claims: Claims::One(Claim { lease_id, name, mode, lock_delay: read(reader)? }),
-        extras: None,
-    })
-}
-
-/// Reads an acquire in one of the encodings that start with a list of claims.
-fn read_list_acquire<'de, R: SeqAccess<'de>>(
-    reader: &mut R,
-    encoding: CommandEncoding,
-) -> Result<Acquire, R::Error> {
-    let acquire = Acquire {
-        claims: Claims::List(read(reader)?),
-        owner: read(reader)?,
-        lifetime: read(reader)?,
-        wait: read(reader)?,
-        grace: read(reader)?,
-        request_id: read(reader)?,
-        metadata: read(reader)?,
-        extras: None,
-    };
-    if encoding == CommandEncoding::AcquireMany {
-        return Ok(acquire);
-    }
-
-    let mut extras = AcquireExtras { options: read_options(reader)?, ..AcquireExtras::default() };
-    if encoding == CommandEncoding::AcquireExtended {
-        (extras.holder, extras.take_over, extras.any_count) = read(reader)?;
-        // All three may be absent. The fields alone would then select an older encoding.
-        if !is_extended(&extras) {
-            extras.encoding = EncodingChoice::Extended;
-        }
-    }
-    if encoding == CommandEncoding::AcquireOnce {
-        extras.job_start = Some(read(reader)?);
-    }
-    Ok(acquire.with_extras(extras))
-}
-
-/// Reads the options of an acquire or of a lease.
-pub(super) fn read_options<'de, R: SeqAccess<'de>>(
-    reader: &mut R,
-) -> Result<AcquireOptions, R::Error> {
-    Ok(AcquireOptions {
-        max_hold: read(reader)?,
-        min_hold: read(reader)?,
-        build: read(reader)?,
-        priority: read(reader)?,
-        is_any: read(reader)?,
-        bypass: read(reader)?,
-        except: read(reader)?,
-    })
 }
 
 fn read_hand_over<'de, R: SeqAccess<'de>>(

@@ -4,11 +4,11 @@
 use serde::ser::{Error, SerializeTuple};
 use serde::{Serialize, Serializer};
 
-use crate::format::encoding::{CHARGEABLE, CommandEncoding, HolderAction, is_extended};
+use crate::format::acquire::write_acquire;
+use crate::format::encoding::{CHARGEABLE, CommandEncoding, HolderAction};
 use crate::format::fields::ANY_LENGTH;
-use crate::types::acquire_options::AcquireOptions;
 use crate::types::command::named::{ReleaseHolder, RenewHolder};
-use crate::types::command::{Acquire, AcquireExtras, Claim, Command, HandOver, Operation, Txn};
+use crate::types::command::{Command, HandOver, Operation, Txn};
 
 /// Fails for a command without an encoding. Its [level](Command::level) keeps such a command out of
 /// the log and away from peers.
@@ -66,48 +66,6 @@ fn write_operation<W: SerializeTuple>(writer: &mut W, command: &Command) -> Resu
         Operation::ReleaseHolder(release) => write_release_holder(writer, release),
         Operation::Edit(edit) => writer.serialize_element(edit),
     }
-}
-
-#[inline]
-fn write_acquire<W: SerializeTuple>(writer: &mut W, acquire: &Acquire) -> Result<(), W::Error> {
-    let Acquire { claims, owner, lifetime, wait, grace, request_id, metadata, extras } = acquire;
-
-    // The encoding for one lock has the fields of its claim among those of the request.
-    if let Some(Claim { lease_id, name, mode, lock_delay }) = acquire.plain_claim() {
-        writer.serialize_element(lease_id)?;
-        writer.serialize_element(name)?;
-        writer.serialize_element(owner)?;
-        writer.serialize_element(mode)?;
-        writer.serialize_element(lifetime)?;
-        writer.serialize_element(wait)?;
-        writer.serialize_element(grace)?;
-        writer.serialize_element(request_id)?;
-        writer.serialize_element(metadata)?;
-        return writer.serialize_element(lock_delay);
-    }
-
-    writer.serialize_element(claims.as_slice())?;
-    writer.serialize_element(&(owner, lifetime, wait, grace, request_id, metadata))?;
-    let Some(extras) = extras else { return Ok(()) };
-
-    let AcquireExtras { options, holder, take_over, any_count, job_start, encoding: _ } = &**extras;
-    write_options(writer, options)?;
-    if is_extended(extras) {
-        writer.serialize_element(&(holder, take_over, any_count))?;
-    }
-    if let Some(job_start) = job_start {
-        writer.serialize_element(job_start)?;
-    }
-    Ok(())
-}
-
-/// Writes the options of an acquire or of a lease.
-pub(super) fn write_options<W: SerializeTuple>(
-    writer: &mut W,
-    options: &AcquireOptions,
-) -> Result<(), W::Error> {
-    let AcquireOptions { max_hold, min_hold, build, priority, is_any, bypass, except } = options;
-    writer.serialize_element(&(max_hold, min_hold, build, priority, is_any, bypass, except))
 }
 
 fn write_hand_over<W: SerializeTuple>(

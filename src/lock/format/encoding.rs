@@ -1,8 +1,9 @@
-//! The encodings of commands, and the choice among them.
+//! The encodings of commands.
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::command::{Acquire, AcquireExtras, Command, EncodingChoice, Operation};
+/// The feature level of the encodings that every release supports.
+pub(super) const FIRST_LEVEL: u16 = 1;
 
 /// The number at the start of a stored command, which determines the fields that follow.
 ///
@@ -74,70 +75,4 @@ pub(super) enum HolderAction {
     Renew,
     Release,
     ReleaseAbandoned,
-}
-
-impl CommandEncoding {
-    /// Returns the oldest encoding that can hold the operation of a command, or `None` if there is
-    /// none. The result is never `Charged`, which only precedes another encoding.
-    #[inline]
-    pub(super) fn of(command: &Command) -> Option<Self> {
-        if command.account.is_some() && !command.operation.is_chargeable() {
-            return None;
-        }
-
-        Some(match &command.operation {
-            Operation::Acquire(acquire) => Self::of_acquire(acquire)?,
-            Operation::HandOver(hand_over) if hand_over.holder.is_some() => Self::HandOverTo,
-            Operation::HandOver(_) => Self::HandOver,
-            Operation::Transact(txn) if txn.holder.is_some() => Self::TransactAs,
-            Operation::Transact(_) => Self::Transact,
-            Operation::RenewHolder(renew) if renew.request_id.is_some() => Self::HolderRequest,
-            Operation::RenewHolder(_) => Self::RenewHolder,
-            Operation::ReleaseHolder(release) => match release.request_id {
-                Some(_) => Self::HolderRequest,
-                None if release.only_abandoned => return None,
-                None => Self::ReleaseHolder,
-            },
-            Operation::Advance => Self::Advance,
-            Operation::Attach { .. } => Self::Attach,
-            Operation::Detach { .. } => Self::Detach,
-            Operation::DetachAll => Self::DetachAll,
-            Operation::Renew { .. } => Self::Renew,
-            Operation::Release { .. } => Self::Release,
-            Operation::ForceRelease { .. } => Self::ForceRelease,
-            Operation::OpenSession(_) => Self::OpenSession,
-            Operation::RenewSession { .. } => Self::RenewSession,
-            Operation::CloseSession { .. } => Self::CloseSession,
-            Operation::SetValue { .. } => Self::SetValue,
-            Operation::DeleteValue { .. } => Self::DeleteValue,
-            Operation::PutRecord { .. } => Self::PutRecord,
-            Operation::Edit(_) => Self::Edit,
-        })
-    }
-
-    #[inline]
-    fn of_acquire(acquire: &Acquire) -> Option<Self> {
-        if acquire.plain_claim().is_some() {
-            return Some(Self::Acquire);
-        }
-        let Some(extras) = &acquire.extras else { return Some(Self::AcquireMany) };
-
-        match (is_extended(extras), extras.job_start) {
-            (false, None) => Some(Self::AcquireWithOptions),
-            (true, None) => Some(Self::AcquireExtended),
-            (false, Some(_)) => Some(Self::AcquireOnce),
-            // These two encodings extend the same one in different ways.
-            (true, Some(_)) => None,
-        }
-    }
-}
-
-/// Whether an acquire with these extras needs [`CommandEncoding::AcquireExtended`], or was decoded
-/// from it.
-pub(super) fn is_extended(extras: &AcquireExtras) -> bool {
-    let AcquireExtras { holder, take_over, any_count, encoding, options: _, job_start: _ } = extras;
-    holder.is_some()
-        || take_over.is_some()
-        || any_count.is_some()
-        || *encoding == EncodingChoice::Extended
 }

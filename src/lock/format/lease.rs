@@ -15,8 +15,7 @@ use serde::de::{self, SeqAccess, Visitor};
 use serde::ser::{self, SerializeTuple};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::format::decode::read_options;
-use crate::format::encode::write_options;
+use crate::format::acquire::{read_options, write_options};
 use crate::format::fields::{ANY_LENGTH, read};
 use crate::state::lease::{LeaseExtras, Membership};
 

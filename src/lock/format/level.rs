@@ -1,16 +1,13 @@
 //! The feature level that a command needs: that of its encoding, or a higher one if a field has a
 //! value that the first releases with this encoding cannot decode.
 
-use crate::format::encoding::CommandEncoding;
-use crate::types::command::named::{LeaseKind, NewHolderTtl};
-use crate::types::command::{Acquire, Command, ForceTarget, Operation};
+use crate::format::acquire::{level_of_acquire_values, level_of_holder_ttl};
+use crate::format::encoding::{CommandEncoding, FIRST_LEVEL};
+use crate::types::command::{Command, ForceTarget, Operation};
 use crate::types::feature_level::{
-    LEVEL_OF_HOLDER_RULES, LEVEL_OF_LONG_MINIMUMS, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_OPTIONS,
-    LEVEL_OF_QUOTAS, LEVEL_OF_TRANSACTIONS, LEVEL_OF_WAITER_REMOVAL, LEVEL_OF_WHOLE_QUOTAS,
+    LEVEL_OF_HOLDER_RULES, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_OPTIONS, LEVEL_OF_QUOTAS,
+    LEVEL_OF_TRANSACTIONS, LEVEL_OF_WAITER_REMOVAL, LEVEL_OF_WHOLE_QUOTAS,
 };
-use crate::types::limits::{MIN_HOLD_MS_MAX_BELOW_LEVEL_6, WAIT_MS_MAX};
-
-const FIRST_LEVEL: u16 = 1;
 
 /// The level of a command that no encoding can hold. No cluster reaches it.
 const UNREACHABLE_LEVEL: u16 = u16::MAX;
@@ -75,35 +72,5 @@ fn level_of_values(operation: &Operation) -> u16 {
         Operation::RenewHolder(renew) => level_of_holder_ttl(renew.ttl),
         Operation::ForceRelease { target: ForceTarget::Waiter(_), .. } => LEVEL_OF_WAITER_REMOVAL,
         _ => FIRST_LEVEL,
-    }
-}
-
-fn level_of_acquire_values(acquire: &Acquire) -> u16 {
-    let mut level = FIRST_LEVEL;
-    if acquire.wait.ms() > WAIT_MS_MAX {
-        level = level.max(LEVEL_OF_HOLDER_RULES);
-    }
-    let Some(extras) = &acquire.extras else { return level };
-
-    let min_hold = extras.options.min_hold;
-    if min_hold.is_some_and(|min_hold| min_hold.ms() > MIN_HOLD_MS_MAX_BELOW_LEVEL_6) {
-        level = level.max(LEVEL_OF_LONG_MINIMUMS);
-    }
-    if let Some(holder) = &extras.holder {
-        level = level.max(match holder.kind {
-            LeaseKind::Kept { ttl, .. } => level_of_holder_ttl(ttl),
-            LeaseKind::Inside => LEVEL_OF_NAMED_HOLDERS,
-            LeaseKind::Inherited { .. } => LEVEL_OF_HOLDER_RULES,
-        });
-    }
-    level
-}
-
-fn level_of_holder_ttl(ttl: NewHolderTtl) -> u16 {
-    match ttl {
-        NewHolderTtl::Keep | NewHolderTtl::Never | NewHolderTtl::Ms(_) => LEVEL_OF_NAMED_HOLDERS,
-        NewHolderTtl::Default | NewHolderTtl::AtLeast(_) | NewHolderTtl::Exempt => {
-            LEVEL_OF_HOLDER_RULES
-        }
     }
 }

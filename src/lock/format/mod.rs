@@ -22,7 +22,8 @@
 //!
 //! | module | subject |
 //! |---|---|
-//! | `encoding` | lists the encodings, and chooses the oldest one that can hold a command |
+//! | `encoding`, `choice` | the encodings, and the oldest one that can hold a command |
+//! | `acquire` | the encodings, the feature level and the fingerprint of an acquire |
 //! | `encode`, `decode` | the fields of each encoding, in their stored order |
 //! | `level` | the feature level that a command needs, [`Command::level`] |
 //! | `fingerprint` | the hash that tells a retry from another request with the same id |
@@ -59,6 +60,8 @@
 //! [`AcquireOptions`]: crate::acquire_options::AcquireOptions
 //! [`LeaseExtras`]: crate::state::lease::LeaseExtras
 
+mod acquire;
+mod choice;
 mod decode;
 mod encode;
 mod encoding;
