@@ -10,7 +10,7 @@ or script near a limit. `side.py` does not depend on whether a rejection closes 
 
 from collections.abc import Callable
 
-from comparison import MISSING, Difference
+from comparison import Difference
 
 
 def over_quota_names_right_resource(difference: Difference) -> bool:
@@ -19,15 +19,6 @@ def over_quota_names_right_resource(difference: Difference) -> bool:
     return is_resource and difference.expected == "locks" and difference.actual in ("sessions", "values")
 
 
-def problem_has_feature_level(difference: Difference) -> bool:
-    """Problem responses state the feature level, so that a client can recognize an older cluster.
-
-    The release uses the name `level` in another response, so it would not count as an added field.
-    """
-    return difference.path[-2:] == ("problem", "level") and difference.expected == MISSING
-
-
 CORRECTIONS: list[Callable[[Difference], bool]] = [
     over_quota_names_right_resource,
-    problem_has_feature_level,
 ]

@@ -60,6 +60,11 @@ def _normalize_body(request: Request, body: Fields) -> Fields:
         identities = [identity | {"usage": _replicated_usage(identity["usage"])} for identity in body["identities"]]
         return body | {"identities": identities, "limits": _replicated_usage(body["limits"])}
 
+    if "released" in body and "why" in body:
+        # The next waiter claims its grant, and thereby extends it, while the node builds this response.
+        holders = [holder | {"remaining_ms": None} for holder in body["why"]["holders"]]
+        return body | {"why": body["why"] | {"holders": holders}}
+
     # The order in which leases end also decides which of their locks gets which revision.
     if path == "/v1/overview" or (path == "/v1/locks" and "locks" in body):
         return body | {"locks": [lock | {"revision": None} for lock in body["locks"]]}
