@@ -208,6 +208,7 @@ mod collections;
 mod format;
 mod invariants;
 pub mod machine;
+mod must_exist;
 pub mod query;
 mod rules;
 pub mod snapshot;

@@ -22,7 +22,7 @@
 ///   removal of a waiter by force, accounts for all identities, and a larger deduplication table.
 ///
 /// Each added or changed rule has its own `LEVEL_OF_` constant, even if it shares the number with
-/// others, so that a comparison in the code identifies the rule.
+/// others. The state machine compares them only in `Rules`, which gives each rule a name.
 pub const LEVEL: u16 = 7;
 
 /// From this level on, a force release of all holders with an explicit lock-delay replaces the time
@@ -156,9 +156,9 @@ pub(crate) const LEVEL_OF_BOUNDED_QUEUES: u16 = 7;
 /// The first level at which a force release may target a waiter, and inspections report waiter ids.
 pub const LEVEL_OF_WAITER_REMOVAL: u16 = 7;
 
-/// From this level on, a stored build number is charged to the account of its lease, and the cluster
-/// has capacity for more freezes. The leader charges the commands of every identity, with or without
-/// a quota, and stores the settings of identities.
+/// From this level on, a stored build number is charged to the account of its lease, and the
+/// cluster has capacity for more freezes. The leader charges the commands of every identity, with
+/// or without a quota, and stores the settings of identities.
 pub const LEVEL_OF_ACCOUNTS: u16 = 7;
 
 /// From this level on, the deduplication table holds eight million request ids. Below it, two

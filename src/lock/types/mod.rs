@@ -24,6 +24,7 @@ pub mod command;
 pub mod event;
 pub mod feature_level;
 pub mod ids;
+pub(crate) mod level_rules;
 pub mod limits;
 pub mod outcome;
 pub mod time;
