@@ -28,7 +28,8 @@
 //! - `types/`: commands, outcomes, events, ids and limits.
 //! - `state/`: the tables and indexes of the replicated state.
 //! - `format/`: the stored form of commands and leases. No other module names their encodings.
-//! - `machine.rs`: the state machine and its `apply` loop; `invariants.rs` checks it.
+//! - `machine.rs`: the state machine and its `apply` loop; `invariants.rs` checks it. Its fields
+//!   are private, and only the operations in `machine/` change them.
 //! - `rules/`: the behaviour of each command.
 //! - `query/` and `snapshot/`: read-only queries, and conversion to and from rows.
 //!

@@ -9,13 +9,33 @@
 //! and grants beyond the budget are left to [`Operation::Advance`], which the leader proposes
 //! whenever [`Machine::next_due`] has passed.
 //!
-//! This file defines the state and dispatches commands. The rules themselves are further
-//! `impl Machine` blocks in `rules/`.
+//! # Rules and operations
+//!
+//! One change of the state touches several structures. Closing a lock, for example, sets a field,
+//! adds a deadline, counts the lock, charges an account and marks a row as dirty. A forgotten step
+//! may show only after a restart. The fields of [`Machine`] are therefore private to this module:
+//!
+//! - The *rules* in `rules/` decide what happens. They read the state through the accessors in
+//!   `machine/access.rs`, and cannot write a field.
+//! - The *operations* in the other files of `machine/` carry out one change each, and keep all
+//!   counters, indexes, accounts and dirty rows consistent with it.
+//!
+//! This file defines the state, advances its clock and dispatches commands to the rules.
+
+mod access;
+mod accounts;
+mod leases;
+mod lifetimes;
+mod lock_data;
+mod locks;
+mod records;
+mod rows;
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::fmt;
 
+use crate::must_exist::MustExist;
 use crate::state::deadlines::{DeadlineKind, Deadlines};
 use crate::state::dedup::DedupTable;
 use crate::state::dirty_rows::DirtyRows;
@@ -31,10 +51,9 @@ use crate::state::tombstone::RequestEffect;
 use crate::types::command::named::HolderId;
 use crate::types::command::{Command, Entry, Operation};
 use crate::types::event::{Event, EventKind};
-use crate::types::feature_level::{
-    LEVEL, LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_MORE_REQUEST_IDS, LEVEL_OF_SKIPPED_WAITERS,
-};
+use crate::types::feature_level::LEVEL;
 use crate::types::ids::{AccountId, LockName, RequestId, Revision, Subject, Token};
+use crate::types::level_rules::Rules;
 use crate::types::limits::{CHUNKS_EVICTED_MAX_AT_LEVEL_5, Limits};
 use crate::types::outcome::{CommandResult, EndReason, Outcome};
 use crate::types::time::LeaseTime;
@@ -45,33 +64,33 @@ pub use crate::state::thaw_queue::PendingThaw;
 /// their indexes. Every node holds one and applies the Raft log to it.
 #[derive(Debug, Clone, Default)]
 pub struct Machine {
-    pub(crate) limits: Limits,
-    pub(crate) clock: LeaseTime,
+    limits: Limits,
+    clock: LeaseTime,
     /// The highest feature level of any applied entry.
-    pub(crate) level: u16,
-    pub(crate) token_last: Token,
-    pub(crate) revision: Revision,
-    pub(crate) table: Tables,
-    pub(crate) sessions: Sessions,
-    pub(crate) deadlines: Deadlines,
-    pub(crate) dedup: DedupTable,
-    pub(crate) history: EndedGrants,
-    pub(crate) records: SystemRecords,
-    pub(crate) accounts: Accounts,
-    pub(crate) value_count: usize,
+    level: u16,
+    token_last: Token,
+    revision: Revision,
+    table: Tables,
+    sessions: Sessions,
+    deadlines: Deadlines,
+    dedup: DedupTable,
+    history: EndedGrants,
+    records: SystemRecords,
+    accounts: Accounts,
+    value_count: usize,
     /// The number of locks that a lock-delay or a minimum hold keeps closed.
-    pub(crate) closed_count: usize,
+    closed_count: usize,
     /// The number of locks that store their latest build number.
-    pub(crate) build_count: usize,
+    build_count: usize,
     /// The number of locks that store a tick.
-    pub(crate) tick_count: usize,
-    pub(crate) thaws: ThawQueue,
+    tick_count: usize,
+    thaws: ThawQueue,
     /// Pairs of named holder and lock whose leases the current command has changed.
     /// `reconcile_holders` drains the set, so it is empty between commands.
-    pub(crate) pending_holders: BTreeSet<(HolderId, LockName)>,
+    pending_holders: BTreeSet<(HolderId, LockName)>,
     /// The subset of `pending_holders` in which a held lease has ended.
-    pub(crate) vacated: BTreeSet<(HolderId, LockName)>,
-    pub(crate) dirty: DirtyRows,
+    vacated: BTreeSet<(HolderId, LockName)>,
+    dirty: DirtyRows,
 }
 
 /// The outcomes and events produced by applying one log entry.
@@ -108,10 +127,10 @@ impl core::error::Error for UnknownLevelError {}
 
 /// State shared by the commands of one log entry while it is being applied.
 pub(crate) struct ApplyContext {
-    /// The feature level of the entry, which selects the rules for its commands.
-    pub(crate) level: u16,
+    /// The rules of the entry's feature level.
+    pub(crate) rules: Rules,
     pub(crate) wall_ms: u64,
-    pub(crate) events: Vec<Event>,
+    events: Vec<Event>,
     /// Reset before each command.
     pub(crate) grant_budget: GrantBudget,
     /// The first lease of the current charged command, and its account. The lease itself is charged
@@ -126,52 +145,55 @@ pub(crate) struct ApplyContext {
 /// budget are deferred to the next `Advance`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct GrantBudget {
-    left: usize,
+    remaining: usize,
     /// Admits the next request even if it exceeds the budget. This guarantees that every `Advance`
     /// makes progress.
     allows_oversized: bool,
     /// Set once a waiter has been deferred.
-    pub(crate) is_exhausted: bool,
+    is_exhausted: bool,
 }
 
 impl ApplyContext {
-    pub(crate) fn new(level: u16, wall_ms: u64) -> Self {
+    pub(crate) fn new(rules: Rules, wall_ms: u64) -> Self {
         let grant_budget = GrantBudget::UNBOUNDED;
-        Self { level, wall_ms, events: Vec::new(), grant_budget, new_lease: None }
+        Self { rules, wall_ms, events: Vec::new(), grant_budget, new_lease: None }
     }
 }
 
 impl GrantBudget {
-    /// The budget below `LEVEL_OF_BOUNDED_STEPS`.
-    pub(crate) const UNBOUNDED: Self =
-        Self { left: usize::MAX, allows_oversized: true, is_exhausted: false };
+    /// The budget at the levels that do not [bound the work](Rules::bounds_work) of a command.
+    const UNBOUNDED: Self =
+        Self { remaining: usize::MAX, allows_oversized: true, is_exhausted: false };
 
-    pub(crate) fn of(command: &Command, limits: &Limits) -> Self {
-        let allows_oversized = matches!(command.operation, Operation::Advance);
-        let left = if allows_oversized {
-            limits.grants_per_advance_max
-        } else {
-            limits.grants_per_command_max
-        };
-        Self { left, allows_oversized, is_exhausted: false }
+    fn of(command: &Command, limits: &Limits) -> Self {
+        let is_advance = matches!(command.operation, Operation::Advance);
+        let remaining =
+            if is_advance { limits.grants_per_advance_max } else { limits.grants_per_command_max };
+        Self { remaining, allows_oversized: is_advance, is_exhausted: false }
+    }
+
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.is_exhausted
     }
 
     /// Charges other work of the command against the budget, as the equivalent of `waiters` grants.
     pub(crate) fn reduce(&mut self, waiters: usize) {
-        self.left = self.left.saturating_sub(waiters);
+        self.remaining = self.remaining.saturating_sub(waiters);
     }
 
     /// Charges a request for `locks` locks against the budget. Returns `false` if the budget is too
     /// small. The charge applies even if the request turns out not to be grantable, because
     /// checking that costs about as much as granting.
     pub(crate) fn take(&mut self, locks: usize) -> bool {
-        let fits = core::mem::take(&mut self.allows_oversized) || locks <= self.left;
-        if fits {
-            self.left = self.left.saturating_sub(locks);
-        } else {
+        // Only the first request may be oversized.
+        let allows_oversized = core::mem::take(&mut self.allows_oversized);
+        if locks > self.remaining && !allows_oversized {
             self.is_exhausted = true;
+            return false;
         }
-        fits
+
+        self.reduce(locks);
+        true
     }
 }
 
@@ -198,17 +220,20 @@ impl Machine {
         if entry.level > self.level {
             self.raise_level(entry.level);
         }
-        let level = entry.level;
-        let mut ctx = ApplyContext::new(level, entry.wall_ms);
+
+        let rules = Rules::at(entry.level);
+        let mut ctx = ApplyContext::new(rules, entry.wall_ms);
+        // Most commands emit exactly one event.
         ctx.events.reserve_exact(entry.commands.len());
         let mut outcomes = Vec::with_capacity(entry.commands.len());
+
         for (at, command) in &entry.commands {
-            if level >= LEVEL_OF_BOUNDED_STEPS {
+            if rules.bounds_work() {
                 ctx.grant_budget = GrantBudget::of(command, &self.limits);
             }
             self.advance(*at, command, &mut ctx);
             outcomes.push(self.run(command, &mut ctx));
-            if !self.pending_holders.is_empty() {
+            if self.has_changed_holders() {
                 self.reconcile_holders(&mut ctx);
             }
         }
@@ -217,16 +242,24 @@ impl Machine {
 
     /// Migrates the state when the log reaches a higher feature level.
     fn raise_level(&mut self, level: u16) {
-        if self.level < LEVEL_OF_SKIPPED_WAITERS
-            && level >= LEVEL_OF_SKIPPED_WAITERS
-            && self.table.locks.freezes > 0
-        {
-            // The new level lets waiters skip blocked ones, so every queue needs a rescan.
-            self.thaw("/");
-        }
+        let old_rules = self.rules();
         self.level = level;
+
+        // Waiters behind a blocked one have just become eligible, so every queue needs a rescan.
+        let starts_skipping =
+            self.rules().skips_blocked_waiters() && !old_rules.skips_blocked_waiters();
+        if starts_skipping && self.has_freezes() {
+            self.thaw_all();
+        }
+
         // Builds that were waiting below level 6 did not count towards the limit.
         self.evict_surplus_builds();
+    }
+
+    /// The highest level of any entry applied; 0 before the first.
+    #[must_use]
+    pub fn level(&self) -> u16 {
+        self.level
     }
 
     /// The lease clock.
@@ -238,9 +271,9 @@ impl Machine {
     /// deadline, or the time at which grants were first deferred. The result is in the past if a
     /// backlog remains. Tombstones are not considered; see [`Self::next_eviction_at`].
     pub fn next_due(&self) -> Option<LeaseTime> {
-        let ends = self.deadlines.earliest();
-        let deferred = self.deadlines.deferred.first().map(|(since, _)| *since);
-        earlier(earlier(ends, deferred), self.thaws.since())
+        let next_deadline = self.deadlines.earliest();
+        let deferred_since = self.deadlines.deferred.first().map(|(since, _)| *since);
+        earlier(earlier(next_deadline, deferred_since), self.thaws.since())
     }
 
     /// Returns the earliest lease time at which an `Advance` can evict tombstones.
@@ -272,12 +305,13 @@ impl Machine {
         self.revision
     }
 
+    /// Runs a command at the current lease time.
     fn run(&mut self, command: &Command, ctx: &mut ApplyContext) -> Outcome {
-        let command_result = match &command.account {
+        let result = match &command.account {
             Some(account) => self.run_charged(&command.operation, account, ctx),
             None => self.run_operation(&command.operation, ctx),
         };
-        command_result.unwrap_or_else(Outcome::Rejected)
+        result.unwrap_or_else(Outcome::Rejected)
     }
 
     /// Dispatches an operation to its rule.
@@ -306,8 +340,7 @@ impl Machine {
             Operation::DeleteValue { name } => self.delete_value(name, ctx),
             Operation::HandOver(hand_over) => self.hand_over(hand_over, ctx),
             Operation::PutRecord { key, value, precondition } => {
-                let limit = self.limits.records_max;
-                self.records.put(key, value.as_ref(), *precondition, limit, &mut self.dirty)
+                self.put_record(key, value.as_ref(), *precondition)
             }
             Operation::Transact(txn) => self.transact(txn, ctx),
             Operation::RenewHolder(renew) => self.renew_holder_once(renew),
@@ -316,77 +349,108 @@ impl Machine {
         }
     }
 
-    /// Advances the lease clock and expires everything that has passed its deadline, in (deadline,
-    /// id) order.
+    /// Advances the lease clock to the timestamp of a command, and does the work that has become
+    /// due: expiries, deferred grants and the eviction of tombstones.
     ///
-    /// The number of expiries is bounded, with a much lower bound before a client's command than
-    /// before an `Advance`. A lease beyond the bound stays held and can still be renewed. A session
-    /// expires atomically, so it is postponed if the remaining budget is too small for its leases.
-    /// An `Advance` always expires the first item, whatever its cost, and then resumes deferred
-    /// grants.
-    fn advance(&mut self, at: LeaseTime, before: &Command, ctx: &mut ApplyContext) {
+    /// A client waits for its command, so little of that work is done before one. Most of it is
+    /// left to `Advance`.
+    fn advance(&mut self, at: LeaseTime, command: &Command, ctx: &mut ApplyContext) {
         self.clock = self.clock.max(at);
-        let (budget, mut single) = match before.operation {
-            Operation::Advance => (self.limits.expiries_per_advance_max, true),
-            _ => (self.limits.expiries_per_command_max, false),
-        };
-        let mut spent = 0_usize;
-        while self.deadlines.earliest().is_some_and(|deadline| deadline <= self.clock)
-            && let Some((deadline, due)) = self.deadlines.first(&self.table.leases)
-        {
-            let cost = match &due {
-                DeadlineKind::Lease(lease_id) => self.waiting_group(*lease_id).map_or(1, Vec::len),
-                DeadlineKind::Lock(_) | DeadlineKind::Build(_) | DeadlineKind::Tick(_) => 1,
-                DeadlineKind::Session(session_id) => self.session_lease_count(*session_id).max(1),
-                DeadlineKind::Holder(id) => self.table.named.get(id).map_or(1, NamedHolder::len),
-            };
-            if !single && spent.saturating_add(cost) > budget {
-                break;
-            }
-            single = false;
-            spent = spent.saturating_add(cost);
-            // Remove the deadline first, so that the loop cannot visit it again.
-            self.deadlines.remove_first(&self.table.leases, deadline, &due);
-            match due {
-                DeadlineKind::Session(session_id) => {
-                    self.end_session(session_id, EndReason::SessionExpired, ctx);
-                }
-                DeadlineKind::Lease(lease_id) => {
-                    let end_reason =
-                        self.table.leases.get(&lease_id).map(|lease| due_reason(lease));
-                    if let Some(end_reason) = end_reason {
-                        self.end_and_grant_waiters(lease_id, end_reason, ctx);
-                    }
-                }
-                DeadlineKind::Lock(name) => self.reopen(&name, ctx),
-                DeadlineKind::Build(name) => self.evict_build(&name),
-                DeadlineKind::Tick(name) => self.expire_tick(&name),
-                DeadlineKind::Holder(id) => self.expire_holder(&id, ctx),
-            }
-            spent = spent.saturating_add(self.reconcile_holders(ctx));
-        }
-        let advances = matches!(before.operation, Operation::Advance);
-        if advances {
+
+        let is_advance = matches!(command.operation, Operation::Advance);
+        let is_within_budget = self.expire_due(is_advance, ctx);
+
+        if is_advance {
             self.grant_deferred(ctx);
             self.continue_thaws(ctx);
             self.reconcile_holders(ctx);
         }
-        let chunks = self.limits.chunks_evicted_per_advance_max;
-        let has_time = advances && spent <= budget;
-        let chunks = match (ctx.level >= LEVEL_OF_BOUNDED_STEPS, has_time) {
-            (false, _) => chunks,
-            (true, true) => chunks.min(CHUNKS_EVICTED_MAX_AT_LEVEL_5),
+
+        let chunks_max = self.limits.chunks_evicted_per_advance_max;
+        let chunks = if !ctx.rules.bounds_work() {
+            chunks_max
+        } else if is_advance && is_within_budget {
+            chunks_max.min(CHUNKS_EVICTED_MAX_AT_LEVEL_5)
+        } else {
             // A full table would reject new request ids, so evict one chunk right away.
-            (true, false) => usize::from(self.is_dedup_full()),
+            usize::from(self.is_dedup_full())
         };
         self.dedup.forget(self.clock, chunks, &self.limits, &mut self.dirty);
     }
 
-    /// Returns what an earlier request with this id has left in the state (P7).
+    /// Expires what has passed its deadline, in (deadline, id) order, as far as the budget allows.
+    /// Returns whether the work stayed within the budget.
+    ///
+    /// A lease beyond the budget stays held and can still be renewed. A session expires atomically,
+    /// so it is postponed if the remaining budget is too small for its leases.
+    #[inline]
+    fn expire_due(&mut self, is_advance: bool, ctx: &mut ApplyContext) -> bool {
+        let budget = if is_advance {
+            self.limits.expiries_per_advance_max
+        } else {
+            self.limits.expiries_per_command_max
+        };
+        // An `Advance` expires the first item whatever its cost. Otherwise a session that is larger
+        // than the budget would never expire.
+        let mut allows_oversized = is_advance;
+        let mut spent = 0_usize;
+
+        while self.deadlines.earliest().is_some_and(|deadline| deadline <= self.clock)
+            && let Some((deadline, due)) = self.deadlines.first(&self.table.leases).must_exist()
+        {
+            let spent_after = spent.saturating_add(self.expiry_cost(&due));
+            if spent_after > budget && !allows_oversized {
+                break;
+            }
+            allows_oversized = false;
+
+            // Remove the deadline first, so that the loop cannot visit it again.
+            self.deadlines.remove_first(&self.table.leases, deadline, &due);
+            self.expire(due, ctx);
+            spent = spent_after.saturating_add(self.reconcile_holders(ctx));
+        }
+        spent <= budget
+    }
+
+    /// Returns the work of an expiry, in leases that it ends.
+    fn expiry_cost(&self, due: &DeadlineKind) -> usize {
+        match due {
+            DeadlineKind::Lease(lease_id) => self.waiting_group(*lease_id).map_or(1, Vec::len),
+            DeadlineKind::Session(session_id) => self.session_lease_count(*session_id).max(1),
+            DeadlineKind::Holder(id) => {
+                self.table.named.get(id).must_exist().map_or(1, NamedHolder::len)
+            }
+            DeadlineKind::Lock(_) | DeadlineKind::Build(_) | DeadlineKind::Tick(_) => 1,
+        }
+    }
+
+    /// Dispatches a deadline that has passed to its rule.
+    fn expire(&mut self, due: DeadlineKind, ctx: &mut ApplyContext) {
+        match due {
+            DeadlineKind::Lease(lease_id) => {
+                let Some(lease) = self.live_lease(lease_id) else { return };
+                self.end_request(lease_id, expiry_reason(lease), None, ctx);
+            }
+            DeadlineKind::Session(session_id) => {
+                self.end_session(session_id, EndReason::SessionExpired, ctx);
+            }
+            DeadlineKind::Holder(id) => self.expire_holder(&id, ctx),
+            DeadlineKind::Lock(name) => self.reopen(&name, ctx),
+            DeadlineKind::Build(name) => self.evict_build(&name),
+            DeadlineKind::Tick(name) => self.expire_tick(&name),
+        }
+    }
+
+    /// Returns what an earlier request with this id has left in the state (P7). A request without
+    /// an id leaves nothing that could be found.
     pub(crate) fn by_request(&self, request_id: Option<RequestId>) -> Option<RequestEffect> {
         let request_id = request_id?;
-        let lease = self.table.lease_of_request(request_id).map(Subject::Lease);
-        lease.map(RequestEffect::Created).or_else(|| self.dedup.by_request(request_id))
+
+        // The request ids of live leases are indexed next to the leases.
+        match self.table.lease_of_request(request_id) {
+            Some(lease_id) => Some(RequestEffect::Created(Subject::Lease(lease_id))),
+            None => self.dedup.by_request(request_id),
+        }
     }
 
     /// Returns the number of known request ids. Those of live leases and sessions count, because
@@ -397,10 +461,7 @@ impl Machine {
 
     /// Returns the capacity of the deduplication table at the current feature level.
     pub(crate) fn request_ids_max(&self) -> usize {
-        if self.level >= LEVEL_OF_MORE_REQUEST_IDS {
-            return self.limits.request_ids_max;
-        }
-        self.limits.request_ids_max.min(self.limits.request_ids_max_below_level_7)
+        self.rules().request_ids_max(&self.limits)
     }
 
     /// Whether the deduplication table has no capacity for another request id.
@@ -431,17 +492,18 @@ impl Machine {
 
 /// Returns the end reason for a lease that has reached its deadline. A lease can have two
 /// deadlines, and the earlier one determines the reason.
-fn due_reason(lease: &Lease) -> EndReason {
+fn expiry_reason(lease: &Lease) -> EndReason {
     match &lease.state {
-        LeaseState::Waiting(waiting) => match waiting.grace_until {
-            Some(grace_until) if grace_until < waiting.wait_until => EndReason::Abandoned,
-            Some(_) | None => EndReason::WaitTimeout,
-        },
+        LeaseState::Waiting(waiting) => {
+            let grace_ends_first = waiting.grace_until.is_some_and(|end| end < waiting.wait_until);
+            if grace_ends_first { EndReason::Abandoned } else { EndReason::WaitTimeout }
+        }
+        // No client works under a placeholder, so its end is not the loss of a holder.
         LeaseState::Held(_) if lease.is_placeholder() => EndReason::Released,
-        LeaseState::Held(held) => match (held.claim_until.as_deref(), held.expires_at) {
-            (Some(_), None) => EndReason::Abandoned,
-            (Some(claim), Some(expires)) if *claim <= expires => EndReason::Abandoned,
-            (Some(_) | None, Some(_)) | (None, None) => EndReason::Expired,
-        },
+        LeaseState::Held(held) => {
+            let Some(claim_until) = held.claim_until.as_deref() else { return EndReason::Expired };
+            let ttl_ends_first = held.expires_at.is_some_and(|end| end < *claim_until);
+            if ttl_ends_first { EndReason::Expired } else { EndReason::Abandoned }
+        }
     }
 }

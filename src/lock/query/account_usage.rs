@@ -11,11 +11,11 @@ pub use crate::state::quota_usage::AccountUsage;
 impl Machine {
     /// Returns the current usage of an account.
     pub fn account_usage(&self, id: AccountId) -> AccountUsage {
-        self.accounts.usage_of(id)
+        self.accounts().usage_of(id)
     }
 
     /// Returns the ids of all accounts that use anything. An id may occur twice.
     pub fn account_ids(&self) -> impl Iterator<Item = AccountId> {
-        self.accounts.usage.keys().copied().chain(self.accounts.builds.owners())
+        self.accounts().usage.keys().copied().chain(self.accounts().builds.owners())
     }
 }

@@ -71,9 +71,9 @@ impl TokenSearch {
 impl Machine {
     /// Describes a held lease as a history entry without an end.
     pub(crate) fn present_grant(&self, lease_id: LeaseId) -> Option<PastGrant> {
-        let lease = self.table.leases.get(&lease_id)?;
+        let lease = self.leases().get(&lease_id)?;
         let LeaseState::Held(held) = &lease.state else { return None };
-        Some(PastGrant::new(lease, held, self.clock, None, self.level))
+        Some(PastGrant::new(lease, held, self.now(), None, self.rules()))
     }
 
     /// Scans the next `at_most` ended grants. Returns the page, latest grant first, once the whole
@@ -90,11 +90,11 @@ impl Machine {
 
         // The first call starts with the current holders, which are not in the history yet.
         if search.end.is_none()
-            && let Some(lock) = self.table.locks.get(&search.name)
+            && let Some(lock) = self.locks().get(&search.name)
         {
             let holders = lock.holders.iter().rev().filter(|(token, _)| search.includes(*token));
             for (_, slot_id) in holders.take(collect_max) {
-                if let Some(lease_id) = self.table.leases.id_at(slot_id) {
+                if let Some(lease_id) = self.leases().id_at(slot_id) {
                     grants.extend(self.present_grant(lease_id));
                 }
             }
@@ -102,9 +102,9 @@ impl Machine {
 
         // Scan the archive last, because grants move into it during the search.
         let part =
-            self.history.part(search.end, at_most, |filter| filter.may_have_name(&search.name));
+            self.history().part(search.end, at_most, |filter| filter.may_have_name(&search.name));
         let is_last_part = part.next.is_none();
-        let archived = if is_last_part { self.history.archive.of(&search.name) } else { &[] };
+        let archived = if is_last_part { self.history().archive.of(&search.name) } else { &[] };
         let mut ended: Vec<&PastGrant> = part
             .grants()
             .chain(archived.iter().filter(|grant| !grant.is_exception()))
@@ -134,7 +134,7 @@ impl Machine {
     /// Returns the lock's last ended grant if it expired or was force-released, and may thus have
     /// caused a lock-delay. Scans at most `searched_max` ended grants of all locks.
     pub fn last_loss(&self, name: &LockName, searched_max: usize) -> Option<&PastGrant> {
-        let part = self.history.part(None, searched_max, |_| true);
+        let part = self.history().part(None, searched_max, |_| true);
         let mut grants = part.grants().take(searched_max).filter(|grant| grant.name == *name);
         let last = grants.next()?;
         if was_lost(last) {
@@ -160,7 +160,7 @@ impl Machine {
     ) -> ControlFlow<Option<PastGrant>> {
         // No such token has been granted yet.
         let token = search.token;
-        if token > self.token_last {
+        if token > self.token_ceiling() {
             return ControlFlow::Break(None);
         }
 
@@ -168,8 +168,8 @@ impl Machine {
             SearchPhase::Newest => None,
             SearchPhase::Ended(end) => end,
             SearchPhase::Locks(from) => {
-                let (mut locks, next_slot) = self.table.locks.part(from, at_most.saturating_mul(4));
-                if let Some(lease_id) = locks.find_map(|lock| self.table.holder(lock, token)) {
+                let (mut locks, next_slot) = self.locks().part(from, at_most.saturating_mul(4));
+                if let Some(lease_id) = locks.find_map(|lock| self.table().holder(lock, token)) {
                     return ControlFlow::Break(self.present_grant(lease_id));
                 }
                 search.phase = match next_slot {
@@ -181,7 +181,7 @@ impl Machine {
         };
 
         // The two other phases scan a part of the ring.
-        let part = self.history.part(end, at_most, |filter| filter.may_have_token(token));
+        let part = self.history().part(end, at_most, |filter| filter.may_have_token(token));
         if let Some(grant) = part.grants().find(|grant| grant.token == token) {
             return ControlFlow::Break(Some(grant.clone()));
         }
@@ -195,7 +195,7 @@ impl Machine {
         }
 
         // Only the archive is left. The exceptions of a freeze have the token of that freeze.
-        let mut archived = self.history.archive.all().flat_map(|(_, grants)| grants);
+        let mut archived = self.history().archive.all().flat_map(|(_, grants)| grants);
         let grant = archived.find(|grant| grant.token == token && !grant.is_exception());
         ControlFlow::Break(grant.cloned())
     }

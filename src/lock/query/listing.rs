@@ -133,7 +133,7 @@ impl Machine {
             // A cursor before the prefix is ignored. Freezes sort before all locks.
             Some(_) | None => Bound::Included(prefix.max(FIRST_NAME)),
         };
-        let range = self.table.locks.range((start, Bound::Unbounded));
+        let range = self.locks().range((start, Bound::Unbounded));
         let mut locks = range.take_while(|(name, _)| name.as_str().starts_with(prefix));
 
         let mut last = None;

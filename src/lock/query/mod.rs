@@ -199,7 +199,7 @@ pub enum SessionView {
 impl Machine {
     /// The record under that key.
     pub fn cluster_record(&self, key: &RecordKey) -> Option<&Record> {
-        self.records.kept.get(key)
+        self.records().kept.get(key)
     }
 
     /// All records whose key begins with `prefix`, in key order.
@@ -208,7 +208,7 @@ impl Machine {
         prefix: &'a str,
     ) -> impl Iterator<Item = (&'a RecordKey, &'a Record)> {
         let range = (Bound::Included(prefix), Bound::Unbounded);
-        let records = self.records.kept.range::<str, _>(range);
+        let records = self.records().kept.range::<str, _>(range);
         records.take_while(move |(key, _)| key.as_str().starts_with(prefix))
     }
 
@@ -219,23 +219,17 @@ impl Machine {
         &self,
         seen: Revision,
     ) -> Option<impl Iterator<Item = &RecordKey>> {
-        self.records.changed_since(seen)
+        self.records().changed_since(seen)
     }
 
     /// Returns the revision of the latest record write.
     pub fn record_revision(&self) -> Revision {
-        self.records.revision
-    }
-
-    /// The highest level of any entry applied; 0 before the first.
-    #[must_use]
-    pub fn level(&self) -> u16 {
-        self.level
+        self.records().revision
     }
 
     /// One lock. A free lock has no holders, no waiters and no revision.
     pub fn lock(&self, name: &LockName, holders_max: usize, waiters_max: usize) -> LockView {
-        let lock = self.table.locks.get(name);
+        let lock = self.locks().get(name);
         let value = lock.and_then(|lock| lock.extras().value.clone());
         LockView { value, ..self.lock_view(name, lock, holders_max, waiters_max) }
     }
@@ -243,9 +237,9 @@ impl Machine {
     /// Whether the first holder of the lock needs no renewals, and keeps the lock until a release
     /// or its maximum hold time.
     pub fn is_reserved(&self, name: &LockName) -> bool {
-        let Some(lock) = self.table.locks.get(name) else { return false };
-        let Some((_, first_holder)) = self.table.holders(lock).next() else { return false };
-        let Some(lease) = self.table.leases.get(&first_holder) else { return false };
+        let Some(lock) = self.locks().get(name) else { return false };
+        let Some((_, first_holder)) = self.table().holders(lock).next() else { return false };
+        let Some(lease) = self.leases().get(&first_holder) else { return false };
         let lease = self.visible_lease(lease);
         let LeaseState::Held(held) = &lease.state else { return false };
 
@@ -261,7 +255,7 @@ impl Machine {
 
     /// The value that a lock carries.
     pub fn value(&self, name: &LockName) -> Option<&ValueInfo> {
-        self.table.locks.get(name)?.extras().value.as_deref()
+        self.locks().get(name)?.extras().value.as_deref()
     }
 
     /// Returns the key views of these locks. If one of them is held, the client may be its holder,
@@ -278,7 +272,7 @@ impl Machine {
 
     /// Returns the key views that a transaction would see.
     pub fn keys_of(&self, transact: &Txn, now: LeaseTime) -> Vec<KeyView> {
-        let bypassed = self.bypassed_by(transact, self.level);
+        let bypassed = self.bypassed_by(transact, self.rules());
         let names = transact.ops.iter().map(|op| &op.name);
         names.map(|name| self.key_view(name, &self.key_at(name, &bypassed), now)).collect()
     }
@@ -303,8 +297,8 @@ impl Machine {
             return LeaseView::Held(*grant);
         }
 
-        let Some(lease) = self.table.leases.get(&lease_id) else {
-            return match self.dedup.lease_end(lease_id) {
+        let Some(lease) = self.leases().get(&lease_id) else {
+            return match self.dedup().lease_end(lease_id) {
                 Some(ended) => LeaseView::Ended(ended),
                 None => LeaseView::Unknown,
             };
@@ -316,33 +310,33 @@ impl Machine {
             owner: lease.owner.clone(),
             mode: lease.mode,
             position: self.position_of(lease),
-            waiting_ms: self.clock.ms_since(lease.acquired_at),
+            waiting_ms: self.now().ms_since(lease.acquired_at),
         }
     }
 
     /// The tokens of the grants of a lock, in their order.
     pub fn tokens_of(&self, name: &LockName) -> Vec<Token> {
-        let Some(lock) = self.table.locks.get(name) else { return Vec::new() };
+        let Some(lock) = self.locks().get(name) else { return Vec::new() };
         lock.holders.iter().map(|(token, _)| token).collect()
     }
 
     /// Returns the waiters of a lock in queue order. For internal use: a protocol must never reveal
     /// the lease id of another client.
     pub fn queue(&self, name: &LockName) -> Vec<LeaseId> {
-        let Some(lock) = self.table.locks.get(name) else { return Vec::new() };
+        let Some(lock) = self.locks().get(name) else { return Vec::new() };
         self.line(lock).collect()
     }
 
     /// Returns the ids of the first `max` waiters of a lock, in the order of [`LockView::waiters`].
     pub fn waiter_ids(&self, name: &LockName, max: usize) -> Vec<WaiterId> {
-        let Some(lock) = self.table.locks.get(name) else { return Vec::new() };
+        let Some(lock) = self.locks().get(name) else { return Vec::new() };
         self.line(lock).take(max).map(WaiterId::of).collect()
     }
 
     /// Returns the next eligible waiter, the queue length, and the highest waiting build. Waiters
     /// that a freeze blocks count only towards the length. Returns `None` if no waiter is eligible.
     pub fn wanted(&self, name: &LockName) -> Option<(WaiterView, u64, Option<u64>)> {
-        let lock = self.table.locks.get(name)?;
+        let lock = self.locks().get(name)?;
         let NextWaiter::Waiter(next) = self.next_waiter(lock, None) else { return None };
 
         let mut highest_build = None;
@@ -355,7 +349,7 @@ impl Machine {
             }
         }
 
-        let position = self.position_of(self.table.leases.get(&next)?);
+        let position = self.position_of(self.leases().get(&next)?);
         Some((self.waiter(next, position)?, count(lock.queue.len()), highest_build))
     }
 
@@ -376,7 +370,7 @@ impl Machine {
     pub fn metadata_of_request(&self, request_id: RequestId) -> Option<Metadata> {
         match self.by_request(Some(request_id))? {
             RequestEffect::Created(Subject::Lease(lease_id)) => {
-                Some(self.table.leases.get(&lease_id)?.lease.metadata.clone())
+                Some(self.leases().get(&lease_id)?.lease.metadata.clone())
             }
             RequestEffect::Created(Subject::Session(session_id)) => {
                 Some(self.session_info(session_id)?.metadata)
@@ -397,7 +391,7 @@ impl Machine {
     /// for multiple locks.
     pub fn waiting_of_request(&self, request_id: RequestId) -> Vec<(LockName, LeaseId)> {
         // If nobody waits, the search for the request id can be skipped.
-        if self.table.waiting_count == 0 {
+        if self.table().waiting_count == 0 {
             return Vec::new();
         }
         let Some(RequestEffect::Created(Subject::Lease(first))) = self.by_request(Some(request_id))
@@ -412,7 +406,7 @@ impl Machine {
         // A request id also finds a lease that has been granted or has ended.
         let mut waiters = Vec::new();
         for lease_id in lease_ids {
-            if let Some(lease) = self.table.leases.get(lease_id)
+            if let Some(lease) = self.leases().get(lease_id)
                 && matches!(lease.state, LeaseState::Waiting(_))
             {
                 waiters.push((lease.name.clone(), *lease_id));
@@ -426,7 +420,7 @@ impl Machine {
         if let Some(info) = self.session_info(session_id) {
             return SessionView::Open(info);
         }
-        match self.dedup.session_end(session_id) {
+        match self.dedup().session_end(session_id) {
             Some(end_reason) => SessionView::Ended { end_reason },
             None => SessionView::Unknown,
         }
@@ -435,9 +429,9 @@ impl Machine {
     /// Validates a fencing token. Returns the holder if the lock is currently held under the token,
     /// and otherwise the lock's state. The grant may end immediately afterwards (P10).
     pub fn fence(&self, name: &LockName, token: Token) -> Result<Holder, Box<LockView>> {
-        let lock = self.table.locks.get(name);
+        let lock = self.locks().get(name);
         if let Some(lock) = lock
-            && let Some(lease_id) = self.table.holder(lock, token)
+            && let Some(lease_id) = self.table().holder(lock, token)
             && let Some(holder) = self.holder(lease_id)
         {
             return Ok(holder);
@@ -447,13 +441,13 @@ impl Machine {
 
     /// Numbers of live objects.
     pub fn totals(&self) -> Totals {
-        let waiting = self.table.waiting_count;
+        let waiting = self.table().waiting_count;
         Totals {
-            locks: count(self.table.locks.len().saturating_sub(self.table.locks.freezes)),
-            leases_held: count(self.table.leases.len().saturating_sub(waiting)),
+            locks: count(self.locks().len().saturating_sub(self.locks().freezes)),
+            leases_held: count(self.leases().len().saturating_sub(waiting)),
             leases_waiting: count(waiting),
             sessions: count(self.session_count()),
-            request_ids: count(self.dedup.answers.len),
+            request_ids: count(self.dedup().answers.len),
         }
     }
 
@@ -480,9 +474,9 @@ impl Machine {
             waiters,
             queue_length: count(lock.queue.len()),
             last_token: lock.last_token(),
-            token_ceiling: self.token_last,
+            token_ceiling: self.token_ceiling(),
             revision,
-            now: self.clock,
+            now: self.now(),
             closed_until: lock.extras().closed_until,
             value: None,
         }
@@ -490,15 +484,15 @@ impl Machine {
 
     /// At most `max` holders in token order.
     pub(crate) fn holders(&self, lock: &Lock, max: usize) -> Vec<Holder> {
-        let holders = self.table.holders(lock).take(max);
+        let holders = self.table().holders(lock).take(max);
         holders.filter_map(|(_, lease_id)| self.holder(lease_id)).collect()
     }
 
     /// A held lease, as other clients see it; `None` if the lease waits or has ended.
     pub(crate) fn holder(&self, lease_id: LeaseId) -> Option<Holder> {
-        let lease = self.visible_lease(self.table.leases.get(&lease_id)?);
+        let lease = self.visible_lease(self.leases().get(&lease_id)?);
         let LeaseState::Held(held) = &lease.state else { return None };
-        let session = lease.session_id().and_then(|session_id| self.sessions.get(session_id));
+        let session = lease.session_id().and_then(|session_id| self.sessions().get(session_id));
 
         // A renewal of the session or the named holder does not update each of its leases.
         let mut renewed_at = held.renewed_at;
@@ -530,19 +524,19 @@ impl Machine {
 
     /// A waiting lease, as other clients see it; `None` if the lease is held or has ended.
     pub(crate) fn waiter(&self, lease_id: LeaseId, position: u64) -> Option<WaiterView> {
-        let lease = self.table.leases.get(&lease_id)?;
+        let lease = self.leases().get(&lease_id)?;
         if lease.token().is_some() {
             return None;
         }
 
         // Only the first lease of a multi-lock request records whether its client is connected.
         let is_attached =
-            lease.is_background() || self.table.attached.contains(&self.representative(lease_id));
+            lease.is_background() || self.table().attached.contains(&self.representative(lease_id));
         Some(WaiterView {
             owner: lease.owner.clone(),
             mode: lease.mode,
             position,
-            waiting_ms: self.clock.ms_since(lease.acquired_at),
+            waiting_ms: self.now().ms_since(lease.acquired_at),
             is_attached,
             metadata: lease.metadata.clone(),
         })
@@ -551,13 +545,13 @@ impl Machine {
     /// The queue position of a waiter, starting at 1; 0 for a held lease.
     pub(crate) fn position_of(&self, lease: &Lease) -> u64 {
         let LeaseState::Waiting(waiting) = &lease.state else { return 0 };
-        let Some(lock) = self.table.locks.get(&lease.name) else { return 0 };
+        let Some(lock) = self.locks().get(&lease.name) else { return 0 };
         self.position(lock, waiting.ticket)
     }
 
     /// A held lease, as its holder sees it; `None` if the lease waits or has ended.
     pub(crate) fn grant(&self, lease_id: LeaseId) -> Option<Box<Grant>> {
-        self.grant_of_lease(lease_id, self.table.leases.get(&lease_id)?)
+        self.grant_of_lease(lease_id, self.leases().get(&lease_id)?)
     }
 
     /// The grant of a lease that holds its lock.
@@ -574,7 +568,7 @@ impl Machine {
                 };
                 (ttl_ms, self.kept_until(lease))
             }
-            LeaseLifetime::Session(session_id) => match self.sessions.get(session_id) {
+            LeaseLifetime::Session(session_id) => match self.sessions().get(session_id) {
                 Some(session) => (Some(session.ttl.ms()), Some(session.deadline)),
                 None => (None, None),
             },

@@ -16,7 +16,6 @@ use crate::rules::freezes::FIRST_NAME;
 use crate::state::lease::Lease;
 use crate::state::lock_table::Lock;
 use crate::types::command::named::HOLDER_KEY;
-use crate::types::feature_level::LEVEL_OF_STORED_DELAYS;
 use crate::types::ids::{LeaseId, LockName};
 use crate::types::limits::{PAGE_BYTES_MAX, count};
 use crate::types::outcome::HOLDERS_SHOWN_MAX;
@@ -141,7 +140,7 @@ impl Machine {
                 None => Bound::Included(prefix.as_str().max(FIRST_NAME)),
             };
 
-            let locks = self.table.locks.range((start, Bound::Unbounded));
+            let locks = self.locks().range((start, Bound::Unbounded));
             for (name, lock) in locks.take_while(|(name, _)| name.as_str().starts_with(&prefix)) {
                 effort = effort.saturating_add(self.survey(search, name, lock));
                 if effort >= at_most {
@@ -174,7 +173,7 @@ impl Machine {
             lock.queue.iter().filter_map(|(_, lease_id)| self.waiting_since(lease_id)).min();
         if let Some((since, lease_id)) = oldest
             && overview.longest_waiter.as_ref().is_none_or(|(longest, ..)| since < *longest)
-            && let Some(lease) = self.table.leases.get(&lease_id)
+            && let Some(lease) = self.leases().get(&lease_id)
             && let Some(waiter) = self.waiter(lease_id, self.position_of(lease))
         {
             overview.longest_waiter = Some((since, name.clone(), waiter));
@@ -190,7 +189,7 @@ impl Machine {
             None => true,
             Some(StateFilter::Held) => is_held,
             Some(StateFilter::Waiting) => !lock.queue.is_empty(),
-            Some(StateFilter::Frozen) => self.table.is_frozen(name, None),
+            Some(StateFilter::Frozen) => self.table().is_frozen(name, None),
             Some(StateFilter::Delayed) => lock.extras().closed_until.is_some(),
         };
         if is_in_state && (search.words.is_empty() || self.has_words(name, lock, &search.words)) {
@@ -202,14 +201,14 @@ impl Machine {
     }
 
     fn waiting_since(&self, lease_id: LeaseId) -> Option<(LeaseTime, LeaseId)> {
-        Some((self.table.leases.get(&lease_id)?.acquired_at, lease_id))
+        Some((self.leases().get(&lease_id)?.acquired_at, lease_id))
     }
 
     /// Whether each word occurs in the lock's name or in a searched string of one of its clients.
     fn has_words(&self, name: &LockName, lock: &Lock, words: &[String]) -> bool {
-        let holders = self.table.holders(lock).map(|(_, lease_id)| lease_id);
+        let holders = self.table().holders(lock).map(|(_, lease_id)| lease_id);
         let clients = holders.chain(lock.queue.iter().map(|(_, lease_id)| lease_id));
-        let leases = clients.filter_map(|lease_id| self.table.leases.get(&lease_id));
+        let leases = clients.filter_map(|lease_id| self.leases().get(&lease_id));
         let texts = leases.flat_map(|lease| searched_texts(self.visible_lease(lease)));
 
         let mut missing: Vec<&str> = words.iter().map(String::as_str).collect();
@@ -231,13 +230,13 @@ impl Machine {
             && let Some(name) = search.page.pop()
         {
             // The lock may have been removed since an earlier call selected it.
-            let lock = self.table.locks.get(&name);
+            let lock = self.locks().get(&name);
             let view = self.lock_view(&name, lock, HOLDERS_SHOWN_MAX, HOLDERS_SHOWN_MAX);
             let clients = view.holders.len().saturating_add(view.waiters.len()).max(1);
             effort = effort.saturating_add(clients.saturating_mul(COST_PER_TEXT));
             search.page_bytes = search.page_bytes.saturating_add(view.text_bytes());
             search.overview.locks.push(view);
-            if self.level >= LEVEL_OF_STORED_DELAYS && self.is_in_min_hold(&name, self.clock) {
+            if self.rules().stores_lock_delays() && self.is_in_min_hold(&name, self.now()) {
                 search.overview.in_min_hold.insert(name);
             }
             if effort >= at_most {

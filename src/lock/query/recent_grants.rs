@@ -135,7 +135,7 @@ impl Machine {
         }
 
         let mut effort = 0_usize;
-        for (number, filter, chunk) in self.history.back_from(search.end) {
+        for (number, filter, chunk) in self.history().back_from(search.end) {
             if effort >= at_most.max(1) {
                 return ControlFlow::Continue(());
             }
@@ -180,7 +180,7 @@ impl Machine {
     /// Adds the latest archived grants that fit. They are older than the ring, and the history of
     /// their period is incomplete.
     fn search_archive(&self, search: &mut RecentSearch) {
-        let locks = self.history.archive.all().filter(|(name, _)| search.scope.concerns(name));
+        let locks = self.history().archive.all().filter(|(name, _)| search.scope.concerns(name));
         let mut grants: Vec<&PastGrant> = locks.flat_map(|(_, grants)| grants).collect();
         grants.sort_by_cached_key(|grant| {
             Reverse((grant.end.as_ref().map(|end| end.wall_ms), grant.token))
@@ -209,9 +209,9 @@ impl Machine {
         };
 
         let mut effort = 0_usize;
-        let locks = self.table.locks.range((start, Bound::Unbounded));
+        let locks = self.locks().range((start, Bound::Unbounded));
         for (name, lock) in locks.take_while(|(name, _)| scope.concerns(name)) {
-            for (_, lease_id) in self.table.holders(lock).take(HOLDERS_SHOWN_MAX) {
+            for (_, lease_id) in self.table().holders(lock).take(HOLDERS_SHOWN_MAX) {
                 if let Some(grant) = self.present_grant(lease_id) {
                     search.add(&grant);
                 }

@@ -51,9 +51,9 @@ pub struct Utilization {
 impl Machine {
     /// Returns the current usage of the cluster-wide limits.
     pub fn fills(&self) -> Utilization {
-        let limits = &self.limits;
-        let leases = self.table.leases.len().saturating_add(self.closed_count);
-        let payload_bytes = self.table.payload_bytes;
+        let limits = self.limits();
+        let leases = self.leases().len().saturating_add(self.closed_count());
+        let payload_bytes = self.table().payload_bytes;
         Utilization {
             leases: LimitUsage {
                 is_full: self.check_lease_capacity(1).is_err(),
@@ -72,9 +72,9 @@ impl Machine {
                     > limits.total_payload_bytes_max,
                 ..LimitUsage::of(payload_bytes, limits.total_payload_bytes_max)
             },
-            values: LimitUsage::of(self.value_count, limits.values_max),
-            builds: LimitUsage::of(self.build_count, limits.builds_max),
-            records: LimitUsage::of(self.records.kept.len(), limits.records_max),
+            values: LimitUsage::of(self.value_count(), limits.values_max),
+            builds: LimitUsage::of(self.build_count(), limits.builds_max),
+            records: LimitUsage::of(self.records().kept.len(), limits.records_max),
             lacks_tokens: self.tokens_left() == 0,
         }
     }

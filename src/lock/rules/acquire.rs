@@ -4,8 +4,8 @@
 
 use alloc::boxed::Box;
 
-use crate::collections::slab::SlotId;
 use crate::machine::{ApplyContext, Machine};
+use crate::must_exist::MustExist;
 use crate::rules::admission::Decision;
 use crate::rules::lock_request::LockRequest;
 use crate::state::lease::{
@@ -13,16 +13,14 @@ use crate::state::lease::{
 };
 use crate::state::lock_table::LockLookup;
 use crate::state::named_holder_table::HolderLink;
-use crate::state::queue::{Rank, TICKET_OF_OVERRIDES, may_inherit};
+use crate::state::queue::{Queue, Rank, TICKET_OF_OVERRIDES, may_inherit};
 use crate::state::tables::LeaseEntry;
 use crate::state::tombstone::{RequestEffect, Tombstone, TombstoneKind};
 use crate::types::acquire_options::{AcquireOptions, FreezeBypass, Priority};
 use crate::types::command::{Acquire, Claim, Claims, LeaseLifetime};
 use crate::types::event::EventKind;
-use crate::types::feature_level::{
-    LEVEL_OF_BUILD_ORDER, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_OPTIONS, LEVEL_OF_SKIPPED_WAITERS,
-};
-use crate::types::ids::{LeaseId, LockName, RequestId, Revision, Subject, Token};
+use crate::types::ids::{LeaseId, RequestId, Subject, Token};
+use crate::types::level_rules::Rules;
 use crate::types::limits::count;
 use crate::types::outcome::{
     CommandResult, EndReason, Grant, LeaseEnd, Outcome, QueuePosition, Rejection,
@@ -33,11 +31,11 @@ use crate::types::outcome::{
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct GrantFlags {
     /// The client is connected and can receive the response.
-    pub(crate) attached: bool,
+    pub(crate) is_attached: bool,
     /// The client waited in the queue.
-    pub(crate) queued: bool,
+    pub(crate) was_queued: bool,
     /// The request was for multiple locks.
-    pub(crate) in_group: bool,
+    pub(crate) is_in_group: bool,
 }
 
 impl Machine {
@@ -65,10 +63,12 @@ impl Machine {
         request: &LockRequest<'_>,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let (first, others) = match request.claims() {
-            [first, others @ ..] if request.is_valid() => (first, others),
-            _ => return Err(Rejection::ClaimsInvalid),
-        };
+        let [first, others @ ..] = request.claims() else { return Err(Rejection::ClaimsInvalid) };
+        if !request.is_valid() {
+            return Err(Rejection::ClaimsInvalid);
+        }
+
+        // The first lease id identifies the request. If that is new, all others must be new too.
         if let Some(outcome) =
             self.resolve_duplicate(request.request_id, first.lease_id, request.fingerprint, ctx)?
         {
@@ -77,29 +77,31 @@ impl Machine {
         if others.iter().any(|claim| self.is_known(Subject::Lease(claim.lease_id))) {
             return Err(Rejection::RequestIdReused);
         }
+
         // The name lookup dominates the cost of an acquire. To do it only once, insert a single
         // lock up front and remove it again if the request is rejected.
-        let lookup = others.is_empty().then(|| self.table.locks.find_or_insert(&first.name));
-        match self.decide(request, lookup.as_ref().map(|lookup| lookup.lock)) {
-            Ok(Decision::Grant) => Ok(self.grant_immediately(request, lookup, ctx)),
+        let only_lock =
+            if others.is_empty() { Some(self.find_or_insert_lock(&first.name)) } else { None };
+
+        match self.decide(request, only_lock.as_ref().map(|lookup| lookup.lock)) {
+            Ok(Decision::Grant) => Ok(self.grant_immediately(request, only_lock, ctx)),
             Ok(Decision::GrantOnly(claims)) => {
                 let narrowed = Acquire { claims: Claims::List(claims), ..Acquire::clone(request) };
-                Ok(self.grant_immediately(&request.modified(&narrowed), lookup, ctx))
+                Ok(self.grant_immediately(&request.modified(&narrowed), only_lock, ctx))
             }
-            Ok(Decision::Queue) => Ok(self.enqueue(request, lookup, ctx)),
-            Ok(Decision::TakeOver { is_open }) => self.take_over(request, lookup, is_open, ctx),
-            Ok(Decision::Share(held)) => {
-                let lookup = lookup.unwrap_or_else(|| self.table.locks.find_or_insert(&first.name));
-                self.share_grant(request, first, &lookup, held, ctx)
+            Ok(Decision::Queue) => Ok(self.enqueue(request, only_lock, ctx)),
+            Ok(Decision::TakeOver { is_open }) => self.take_over(request, only_lock, is_open, ctx),
+            Ok(Decision::Share(holder_id)) => {
+                let lookup = self.lookup_for(first, only_lock);
+                self.share_grant(request, first, &lookup, holder_id, ctx)
             }
             Err(rejection) => {
-                if lookup.is_some_and(|lookup| lookup.is_new) {
-                    self.table.locks.remove(&first.name);
+                if let Some(lookup) = &only_lock {
+                    self.discard_if_new(lookup);
                 }
-                // A request with a wait relies on its rejection being final for delayed copies.
-                if request.may_wait()
-                    && self.check_no_recent_tick(request).err().as_ref() == Some(&rejection)
-                {
+                // A recent tick rejects even a request that waits. Its client relies on the result
+                // being final, so a delayed copy of the request must find it recorded.
+                if request.may_wait() && self.is_rejected_for_recent_tick(request, &rejection) {
                     self.record_without_lease(request, first, EndReason::WaitTimeout);
                 }
                 Err(rejection)
@@ -107,57 +109,88 @@ impl Machine {
         }
     }
 
-    /// Grants all locks of a request. `known` is its only lock, if the caller has already looked it
-    /// up.
+    /// Returns the lock of a claim: `only_lock` if the caller has already looked it up, and
+    /// otherwise the result of a lookup by name, which inserts a missing lock.
+    #[inline]
+    fn lookup_for(&mut self, claim: &Claim, only_lock: Option<LockLookup>) -> LockLookup {
+        only_lock.unwrap_or_else(|| self.find_or_insert_lock(&claim.name))
+    }
+
+    /// Grants all locks of a request. `only_lock` is its only lock, if the caller has already
+    /// looked it up.
     pub(crate) fn grant_immediately(
         &mut self,
         request: &LockRequest<'_>,
-        mut known: Option<LockLookup>,
+        mut only_lock: Option<LockLookup>,
         ctx: &mut ApplyContext,
     ) -> Outcome {
-        let grant = |claim: &Claim| {
-            let lookup =
-                known.take().unwrap_or_else(|| self.table.locks.find_or_insert(&claim.name));
-            if self.joined_by(request, claim).is_some() {
-                return self.join_immediately(request, claim, &lookup, ctx);
-            }
-            self.replace_builds(&claim.name, request.options(), ctx);
-            self.set_limit(lookup.lock, claim);
-            let token = self.next_token()?;
-            let held = self.new_grant_state(token, request.lifetime, request.options(), ctx);
-            let extras = LeaseExtras::of(request, claim);
-            self.insert_claim(request, claim, &lookup, extras, LeaseState::Held(held));
-            let grant = self.emit_immediate_grant(claim.lease_id, request.single().is_none(), ctx);
-            // The superseded builds may have been blocking other waiters.
-            if request.options().is_some_and(|options| options.build.is_some()) {
-                self.grant_waiters_at(lookup.lock, &claim.name, ctx);
-            }
-            grant
-        };
-        request.granted(request.claims().iter().filter_map(grant))
+        let grants = request.claims().iter().filter_map(|claim| {
+            let lookup = self.lookup_for(claim, only_lock.take());
+            self.grant_claim(request, claim, &lookup, ctx)
+        });
+        request.granted(grants)
     }
 
-    /// Adds a request to the queues of all its locks. `known` is its only lock, if the caller has
-    /// already looked it up.
+    /// Grants one lock of an admitted request. Returns `None` if no token is left for it.
+    #[inline]
+    fn grant_claim(
+        &mut self,
+        request: &LockRequest<'_>,
+        claim: &Claim,
+        lookup: &LockLookup,
+        ctx: &mut ApplyContext,
+    ) -> Option<Box<Grant>> {
+        // A named holder that already has the lock keeps its grant and its token.
+        if self.joined_by(request, claim).is_some() {
+            return self.join_immediately(request, claim, lookup, ctx);
+        }
+
+        self.supersede_older_builds(&claim.name, request.options(), ctx);
+        self.adopt_permit_limit(lookup.lock, claim);
+
+        let Some(token) = self.next_token() else {
+            // Admission has counted the tokens. Only a freeze among the earlier claims can have
+            // used up more, by unblocking waiters.
+            debug_assert!(request.is_freeze(), "an admitted request has no fencing token");
+            return None;
+        };
+        let held = self.new_grant_state(token, request.lifetime, request.options(), ctx);
+        let extras = LeaseExtras::of(request, claim);
+        self.insert_claim(request, claim, lookup, extras, LeaseState::Held(held));
+        let is_in_group = request.single().is_none();
+        let grant = self.emit_immediate_grant(claim.lease_id, is_in_group, ctx);
+
+        // The superseded builds may have been blocking other waiters.
+        if request.build().is_some() {
+            self.grant_waiters_at(lookup.lock, &claim.name, ctx);
+        }
+        grant
+    }
+
+    /// Adds a request to the queues of all its locks. `only_lock` is its only lock, if the caller
+    /// has already looked it up.
     pub(crate) fn enqueue(
         &mut self,
         request: &LockRequest<'_>,
-        mut known: Option<LockLookup>,
+        mut only_lock: Option<LockLookup>,
         ctx: &mut ApplyContext,
     ) -> Outcome {
-        let rank = (ctx.level >= LEVEL_OF_OPTIONS).then(|| self.rank(request));
+        let rank = if ctx.rules.ranks_waiters() { Some(self.rank(request)) } else { None };
+
         let mut has_new_limit = false;
-        let mut join = |claim: &Claim| {
-            let lookup =
-                known.take().unwrap_or_else(|| self.table.locks.find_or_insert(&claim.name));
-            has_new_limit |=
-                self.anchor_for(request, claim).is_none() && self.set_limit(lookup.lock, claim);
+        let mut queue_claim = |claim: &Claim| {
+            let lookup = self.lookup_for(claim, only_lock.take());
+            // A claim that will join its holder's grant takes no permits of its own.
+            if self.anchor_for(request, claim).is_none() {
+                has_new_limit |= self.adopt_permit_limit(lookup.lock, claim);
+            }
             self.join_queue(request, claim, &lookup, rank, ctx)
         };
         let outcome = match request.single() {
-            Some(claim) => Outcome::Queued(join(claim)),
-            None => Outcome::QueuedMany(request.claims().iter().map(join).collect()),
+            Some(claim) => Outcome::Queued(queue_claim(claim)),
+            None => Outcome::QueuedMany(request.claims().iter().map(queue_claim).collect()),
         };
+
         // A higher priority or an override can put the request at the front, and a raised permit
         // limit adds capacity. Either can make a waiter grantable.
         if request.options().is_some() || has_new_limit {
@@ -178,25 +211,30 @@ impl Machine {
         rank: Option<Rank>,
         ctx: &mut ApplyContext,
     ) -> QueuePosition {
-        let replaced = self.replace_builds(&claim.name, request.options(), ctx);
+        let freed_tickets = self.supersede_older_builds(&claim.name, request.options(), ctx);
+
         let queue = &self.lock_of(claim, Some(lookup.lock)).queue;
-        let front = request.take_over().and_then(|_| queue.front_ticket());
-        let first = if ctx.level >= LEVEL_OF_NAMED_HOLDERS { TICKET_OF_OVERRIDES } else { 0 };
-        let last = front.unwrap_or_else(|| queue.next_ticket(rank).max(first));
-        let inherited = replaced.into_iter().filter(|ticket| may_inherit(last, *ticket));
-        let ticket = inherited.fold(last, u64::min);
-        let wait_until = request.wait_until(self.clock);
+        let own_ticket = new_ticket(queue, request, rank, ctx.rules);
+        let inheritable = freed_tickets.into_iter().filter(|freed| may_inherit(own_ticket, *freed));
+        let ticket = inheritable.fold(own_ticket, u64::min);
+
+        let wait_until = request.wait_until(self.now());
         let state = LeaseState::Waiting(WaitState { ticket, wait_until, grace_until: None });
         self.insert_claim(request, claim, lookup, LeaseExtras::of(request, claim), state);
+
+        // A request without options has the lowest rank, so it is the last in the queue.
         let lock = self.lock_of(claim, Some(lookup.lock));
         let queue_length = count(lock.queue.len());
         let position =
             if request.options().is_some() { self.position(lock, ticket) } else { queue_length };
-        let name = claim.name.clone();
-        let metadata = request.metadata.clone();
-        let kind = EventKind::Queued { name, owner: request.owner.clone(), metadata, queue_length };
-        let revision = self.emit(kind, ctx);
-        self.touch(lookup.lock, &claim.name, revision);
+
+        let event = EventKind::Queued {
+            name: claim.name.clone(),
+            owner: request.owner.clone(),
+            metadata: request.metadata.clone(),
+            queue_length,
+        };
+        self.emit_for_lock(lookup.lock, &claim.name, event, ctx);
         QueuePosition { lease_id: claim.lease_id, position }
     }
 
@@ -207,16 +245,15 @@ impl Machine {
             return Rank::Overrides;
         }
         let Some(options) = request.options() else { return Rank::Of(Priority::default()) };
-        let is_covered = |claim: &Claim, by: LeaseId| self.table.is_covered_by(by, &claim.name);
+
         match options.bypass.as_deref() {
             Some(FreezeBypass::All(_)) => Rank::Overrides,
-            // From level 6 on, such a request skips the blocked waiters instead, and has no
-            // advantage after the freeze ends.
-            Some(FreezeBypass::Under(by))
-                if self.level < LEVEL_OF_SKIPPED_WAITERS
-                    && request.claims().iter().all(|claim| is_covered(claim, *by)) =>
-            {
-                Rank::UnderFreeze
+            // Where a request cannot skip the blocked waiters, it has to be queued ahead of them.
+            // Where it can, it gets no advantage that would outlast the freeze.
+            Some(FreezeBypass::Under(freeze_id)) if !self.rules().skips_blocked_waiters() => {
+                let mut names = request.claims().iter().map(|claim| &claim.name);
+                let covers_all = names.all(|name| self.table().is_covered_by(*freeze_id, name));
+                if covers_all { Rank::UnderFreeze } else { Rank::Of(options.priority) }
             }
             Some(FreezeBypass::Under(_)) | None => Rank::Of(options.priority),
         }
@@ -235,8 +272,9 @@ impl Machine {
             // A duplicate with a different lease id does not attach the waiter. The leader proposes
             // a separate attach with the original lease id, so that attach and detach refer to the
             // same lease in the log.
-            Some(RequestEffect::Created(Subject::Lease(first))) => {
-                self.resume(first, first == lease_id, ctx).map(Some)
+            Some(RequestEffect::Created(Subject::Lease(original_id))) => {
+                let attaches = original_id == lease_id;
+                self.resume(original_id, attaches, ctx).map(Some)
             }
             // The fingerprints of two different kinds of request have collided.
             Some(_) => Err(Rejection::RequestIdReused),
@@ -245,40 +283,54 @@ impl Machine {
     }
 
     /// Returns the effect of an earlier request with the same request id, or with the same id as
-    /// `new`. Returns `None` for a new request, and `RequestIdReused` if the id belongs to a request
-    /// with different content.
+    /// `subject`, which the request would create. Returns `None` for a new request, and
+    /// `RequestIdReused` if the id belongs to a request with different content.
     pub(crate) fn find_original(
         &self,
         request_id: Option<RequestId>,
-        new: Subject,
+        subject: Subject,
         fingerprint: u64,
     ) -> Result<Option<RequestEffect>, Rejection> {
-        let made = match self.by_request(request_id) {
-            Some(made) => made,
-            None if self.dedup.is_reserved(new) => return Err(Rejection::RequestIdReused),
-            None => RequestEffect::Created(new),
+        // Without a known request id, a retry is still recognized by its lease or session id.
+        let effect = match self.by_request(request_id) {
+            Some(effect) => effect,
+            None if self.dedup().is_reserved(subject) => return Err(Rejection::RequestIdReused),
+            None => RequestEffect::Created(subject),
         };
-        let origin = match (made, new) {
+
+        // The request id and fingerprint of the original are in its lease or session while that is
+        // live, and in its tombstone afterwards.
+        let mut original = match (effect, subject) {
             (RequestEffect::Created(Subject::Lease(lease_id)), Subject::Lease(_)) => {
-                self.table.leases.get(&lease_id).map(|it| (it.request_id(), it.fingerprint))
+                self.leases().get(&lease_id).map(|lease| (lease.request_id(), lease.fingerprint))
             }
             (RequestEffect::Created(Subject::Session(session_id)), Subject::Session(_)) => {
-                self.sessions.get(session_id).map(|it| (it.request_id, it.fingerprint))
+                let session = self.sessions().get(session_id);
+                session.map(|session| (session.request_id, session.fingerprint))
             }
             (RequestEffect::HolderResult(_), Subject::Lease(_)) => None,
+            // The request id belongs to another kind of request.
             _ => return Err(Rejection::RequestIdReused),
         };
-        let ended = || self.dedup.tombstone_of(made).map(|it| (it.request_id(), it.fingerprint()));
-        let Some((first_id, first)) = origin.or_else(ended) else { return Ok(None) };
-        let is_same = first == fingerprint && (request_id.is_none() || request_id == first_id);
-        if is_same { Ok(Some(made)) } else { Err(Rejection::RequestIdReused) }
+        if original.is_none()
+            && let Some(tombstone) = self.dedup().tombstone_of(effect)
+        {
+            original = Some((tombstone.request_id(), tombstone.fingerprint()));
+        }
+        let Some((original_id, original_fingerprint)) = original else { return Ok(None) };
+
+        let has_other_id = request_id.is_some() && request_id != original_id;
+        if has_other_id || fingerprint != original_fingerprint {
+            return Err(Rejection::RequestIdReused);
+        }
+        Ok(Some(effect))
     }
 
     /// Whether a lease or session with this id exists or has a tombstone, or the id is reserved.
     pub(crate) fn is_known(&self, subject: Subject) -> bool {
         self.exists(&subject.into())
-            || self.dedup.tombstone(subject).is_some()
-            || self.dedup.is_reserved(subject)
+            || self.dedup().tombstone(subject).is_some()
+            || self.dedup().is_reserved(subject)
     }
 
     /// Rejects a request that has a request id if the deduplication table is full.
@@ -300,11 +352,18 @@ impl Machine {
         first: &Claim,
         end_reason: EndReason,
     ) {
-        let Claim { lease_id, name, .. } = first.clone();
-        let ended = LeaseEnd { lease_id, name, token: None, end_reason, ended_at: self.clock };
-        let (request_id, fingerprint) = (request.request_id, request.fingerprint);
-        let tombstone = Tombstone { request_id, fingerprint, end: TombstoneKind::Lease(ended) };
-        self.dedup.insert_tombstone(tombstone, &self.limits, &mut self.dirty);
+        let ended = LeaseEnd {
+            lease_id: first.lease_id,
+            name: first.name.clone(),
+            token: None,
+            end_reason,
+            ended_at: self.now(),
+        };
+        self.store_tombstone(Tombstone {
+            request_id: request.request_id,
+            fingerprint: request.fingerprint,
+            end: TombstoneKind::Lease(ended),
+        });
     }
 
     /// Inserts a held lease on behalf of a command other than an acquire, and returns its grant.
@@ -313,28 +372,38 @@ impl Machine {
         &mut self,
         lease_id: LeaseId,
         mut lease: Lease,
-        in_group: bool,
+        is_in_group: bool,
         ctx: &mut ApplyContext,
     ) -> Option<Box<Grant>> {
         // All leases of a lock share one allocation for its name.
-        let lookup = self.table.locks.find_or_insert(&lease.name);
+        let lookup = self.find_or_insert_lock(&lease.name);
         lease.name = lookup.name.clone();
 
         self.insert_lease(lease_id, &lookup, lease);
-        self.emit_immediate_grant(lease_id, in_group, ctx)
+        self.emit_immediate_grant(lease_id, is_in_group, ctx)
     }
 
     /// Emits the event for a grant to a connected client that did not queue, and returns the grant.
     fn emit_immediate_grant(
         &mut self,
         lease_id: LeaseId,
-        in_group: bool,
+        is_in_group: bool,
         ctx: &mut ApplyContext,
     ) -> Option<Box<Grant>> {
-        let grant = self.grant(lease_id)?;
-        let flags = GrantFlags { attached: true, queued: false, in_group };
+        let grant = self.grant(lease_id).must_exist()?;
+        let flags = GrantFlags { is_attached: true, was_queued: false, is_in_group };
         self.emit_grant(grant.clone(), flags, ctx);
         Some(grant)
+    }
+
+    /// Returns the outcome that reports the grant of a lease, which must be held.
+    #[inline]
+    pub(crate) fn report_grant(
+        &self,
+        lease_id: LeaseId,
+        outcome: impl FnOnce(Box<Grant>) -> Outcome,
+    ) -> Outcome {
+        self.grant(lease_id).must_exist().map_or(Outcome::Done, outcome)
     }
 
     /// Returns the state of a grant that starts at the current lease time.
@@ -345,13 +414,13 @@ impl Machine {
         options: Option<&AcquireOptions>,
         ctx: &ApplyContext,
     ) -> GrantState {
-        let latest_end = options.and_then(|options| options.latest_end(self.clock));
+        let latest_end = options.and_then(|options| options.latest_end(self.now()));
         GrantState {
             token,
-            granted_at: self.clock,
+            granted_at: self.now(),
             since_wall_ms: ctx.wall_ms,
-            renewed_at: self.clock,
-            expires_at: earlier(own_deadline(lifetime, self.clock), latest_end),
+            renewed_at: self.now(),
+            expires_at: earlier(own_deadline(lifetime, self.now()), latest_end),
             claim_until: None,
         }
     }
@@ -381,13 +450,16 @@ impl Machine {
         state: LeaseState,
     ) -> Lease {
         // Only the first lease of a request carries its id.
-        let is_first = request.claims().first().is_some_and(|it| it.lease_id == claim.lease_id);
+        let first = request.claims().first();
+        let is_first = first.is_some_and(|first| first.lease_id == claim.lease_id);
         let request_id = if is_first { request.request_id } else { None };
+
         if let Some(holder) = request.holder()
             && let Some(role) = self.role_for(request, &claim.name)
         {
             extras.link = Some(Box::new(HolderLink { holder: holder.id.clone(), role }));
         }
+
         Lease {
             name: lookup.name.clone(),
             owner: request.owner.clone(),
@@ -397,36 +469,24 @@ impl Machine {
             grace: request.grace,
             request_id: request_id.map(Box::new),
             fingerprint: request.fingerprint,
-            acquired_at: self.clock,
+            acquired_at: self.now(),
             lock_delay: claim.lock_delay,
             extras: extras.boxed(),
             state,
         }
     }
 
-    /// Inserts a new lease into all indexes. Its named holder, if any, must already exist.
+    /// Inserts a new lease, which counts as a use of its named holder. That holder must already
+    /// exist.
     pub(crate) fn insert_lease(&mut self, lease_id: LeaseId, lookup: &LockLookup, lease: Lease) {
-        if lookup.is_new {
-            self.dirty.locks.created(lookup.lock, &lookup.name);
-        }
-        if let Some(session_id) = lease.session_id() {
-            self.sessions.join(session_id, lease_id);
-        }
         let is_named = lease.holder().is_some();
-        let inserted = self.table.insert(lease_id, LeaseEntry { lock: lookup.lock, lease });
-        debug_assert!(
-            inserted,
-            "a new lease conflicts with a holder or an occupied queue position"
-        );
-        if let Some(slot_id) = self.table.leases.find(lease_id) {
-            self.deadlines.follow(&self.table.leases, slot_id);
-            self.dirty.leases.created(slot_id, &lease_id);
-        }
+        self.add_lease(lease_id, lookup, lease);
         if is_named {
             self.record_holder_use(lease_id);
         }
     }
 
+    /// Emits the event for a new grant, and applies its consequences for the waiters.
     pub(crate) fn emit_grant(
         &mut self,
         grant: Box<Grant>,
@@ -435,49 +495,25 @@ impl Machine {
     ) {
         let lease_id = grant.lease_id;
         let name = grant.name.clone();
-        let lease = self.table.leases.get(&lease_id);
-        let has_build =
-            lease.and_then(|lease| lease.options()).is_some_and(|options| options.build.is_some());
-        let lock = lease.map(|lease| lease.lock);
-        let GrantFlags { attached, queued, in_group } = flags;
-        let revision = self.emit(
-            EventKind::Granted {
-                grant,
-                is_attached: attached,
-                was_queued: queued,
-                is_in_group: in_group,
-            },
-            ctx,
-        );
-        if let Some(lock) = lock {
-            self.touch(lock, &name, revision);
-        }
-        if has_build && (attached || ctx.level < LEVEL_OF_BUILD_ORDER) {
+        let Some(lease) = self.live_lease(lease_id) else { return };
+        let lock_slot = lease.lock;
+        let has_build = lease.build().is_some();
+
+        let GrantFlags { is_attached, was_queued, is_in_group } = flags;
+        let event = EventKind::Granted { grant, is_attached, was_queued, is_in_group };
+        self.emit_for_lock(lock_slot, &name, event, ctx);
+
+        // A detached client may never deploy its build, so that build must not reject older ones
+        // until the grant is claimed.
+        if has_build && (is_attached || !ctx.rules.stores_builds_on_claim()) {
             self.record_build(lease_id, ctx);
         }
-        if ctx.level >= LEVEL_OF_SKIPPED_WAITERS
+
+        // A new freeze can block a multi-lock request, which unblocks the waiters behind it.
+        if ctx.rules.skips_blocked_waiters()
             && let Some(covered) = name.frozen()
         {
             self.skip_blocked_requests(covered, ctx);
-        }
-    }
-
-    /// Sets the lock's revision to that of its latest event. If the change may leave the lock idle,
-    /// the caller must call `grant_waiters` next, which removes it.
-    pub(crate) fn touch_lock(&mut self, name: &LockName, revision: Revision) {
-        if let Some(lock) = self.table.locks.find(name) {
-            self.touch(lock, name, revision);
-        }
-    }
-
-    /// Like [`Self::touch_lock`], for a lock whose slot is known.
-    pub(crate) fn touch(&mut self, lock: SlotId, name: &LockName, revision: Revision) {
-        if let Some(touched) = self.table.locks.at_mut(lock) {
-            touched.revision = revision;
-            // An idle lock is about to be removed, so its row is not marked dirty.
-            if !touched.is_idle() {
-                self.dirty.locks.changed(lock, name);
-            }
         }
     }
 
@@ -490,52 +526,53 @@ impl Machine {
         attaches: bool,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let Some(lease) = self.table.leases.get_mut(&lease_id) else {
-            return Err(self.lease_gone(lease_id));
-        };
-        let lock = lease.lock;
-        Ok(match &mut lease.state {
+        let lease = self.find_lease(lease_id)?;
+        let lock_slot = lease.lock;
+
+        match &lease.state {
             LeaseState::Waiting(waiting) => {
                 let ticket = waiting.ticket;
-                if attaches && waiting.grace_until.take().is_some() {
-                    self.table.attached.insert(lease_id);
-                    self.lease_changed(lease_id);
+                if attaches && waiting.grace_until.is_some() {
+                    self.attach_waiter(lease_id);
                 }
-                let lock = self.table.locks.at(lock);
+                let lock = self.locks().at(lock_slot).must_exist();
                 let position = lock.map_or(0, |lock| self.position(lock, ticket));
-                Outcome::Queued(QueuePosition { lease_id, position })
+                Ok(Outcome::Queued(QueuePosition { lease_id, position }))
             }
-            LeaseState::Held(held) => {
-                let mut answering = lease_id;
-                if held.claim_until.take().is_some() {
-                    self.lease_changed(lease_id);
-                    self.record_claimed_build(lease_id, ctx);
-                    self.record_holder_use(lease_id);
-                    answering = self.survivor(lease_id);
-                }
-                self.grant(answering).map_or(Outcome::Done, Outcome::Granted)
+            LeaseState::Held(held) if held.claim_until.is_some() => {
+                self.claim_grant(lease_id);
+                self.record_claimed_build(lease_id, ctx);
+                self.record_holder_use(lease_id);
+                Ok(self.report_grant(self.survivor(lease_id), Outcome::Granted))
             }
-        })
+            LeaseState::Held(_) => Ok(self.report_grant(lease_id, Outcome::Granted)),
+        }
+    }
+
+    /// Returns the held or waiting lease that a command refers to, or the rejection of the command.
+    pub(crate) fn find_lease(&self, lease_id: LeaseId) -> Result<&LeaseEntry, Rejection> {
+        self.leases().get(&lease_id).ok_or_else(|| self.lease_gone(lease_id))
     }
 
     /// Returns the rejection for a lease that is neither held nor waiting.
     pub(crate) fn lease_gone(&self, lease_id: LeaseId) -> Rejection {
-        match self.dedup.lease_end(lease_id) {
+        match self.dedup().lease_end(lease_id) {
             Some(ended) => Rejection::LeaseGone(ended),
             None => Rejection::LeaseUnknown,
         }
     }
+}
 
-    /// Updates the deadline index and marks the row dirty after a lease has changed.
-    pub(crate) fn lease_changed(&mut self, lease_id: LeaseId) {
-        if let Some(slot_id) = self.table.leases.find(lease_id) {
-            self.lease_changed_at(slot_id, lease_id);
-        }
+/// Returns the ticket of a new waiter: before all others for a take-over, and otherwise behind the
+/// waiters of its rank.
+fn new_ticket(queue: &Queue, request: &Acquire, rank: Option<Rank>, rules: Rules) -> u64 {
+    // A waiter from before level 6 may have ticket 0. A take-over is then queued like an override.
+    if request.take_over().is_some()
+        && let Some(ticket) = queue.front_ticket()
+    {
+        return ticket;
     }
 
-    /// Like [`Self::lease_changed`], for a lease whose slot is known.
-    pub(crate) fn lease_changed_at(&mut self, slot_id: SlotId, lease_id: LeaseId) {
-        self.deadlines.follow(&self.table.leases, slot_id);
-        self.dirty.leases.changed(slot_id, &lease_id);
-    }
+    let ticket = queue.next_ticket(rank);
+    if rules.reserves_take_over_tickets() { ticket.max(TICKET_OF_OVERRIDES) } else { ticket }
 }

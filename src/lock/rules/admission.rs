@@ -10,13 +10,12 @@ use alloc::vec::Vec;
 
 use crate::collections::slab::SlotId;
 use crate::machine::Machine;
+use crate::must_exist::MustExist;
+use crate::rules::lock_request::with_first_lease_ids;
 use crate::rules::next_waiter::NextWaiter;
 use crate::state::lock_table::Lock;
 use crate::types::acquire_options::AcquireOptions;
 use crate::types::command::{Acquire, Claim, LeaseLifetime};
-use crate::types::feature_level::{
-    LEVEL_OF_BOUNDED_QUEUES, LEVEL_OF_INHERITED_OPTIONS, LEVEL_OF_NEW_LIMITS,
-};
 use crate::types::ids::{LeaseId, LockName, Subject};
 use crate::types::limits::count;
 use crate::types::outcome::{Contention, FrozenLock, HOLDERS_SHOWN_MAX, Rejection};
@@ -46,13 +45,14 @@ impl Decision {
 }
 
 impl Machine {
-    /// Makes the admission decision for a new request. `slot_id` is the slot of its only lock, if
+    /// Makes the admission decision for a new request. `lock_slot` is the slot of its only lock, if
     /// the caller knows it.
     pub(crate) fn decide(
         &self,
         request: &Acquire,
-        slot_id: Option<SlotId>,
+        lock_slot: Option<SlotId>,
     ) -> Result<Decision, Rejection> {
+        // Check what the request needs regardless of who else uses its locks.
         self.check_dedup_capacity(request.request_id)?;
         if let LeaseLifetime::Session(session_id) = request.lifetime {
             self.known_session(session_id)?;
@@ -61,36 +61,47 @@ impl Machine {
             self.check_holder_has_locks(request)?;
             self.check_has_expiry(request)?;
         }
-        let may_share = request.single().is_some() || self.level >= LEVEL_OF_INHERITED_OPTIONS;
-        let held = match (request.lifetime, request.claims()) {
-            (LeaseLifetime::Session(session_id), [claim]) if may_share => {
-                self.held_already(session_id, claim, self.lock_of(claim, slot_id))
-            }
-            _ => None,
-        };
-        let decision = match held {
+
+        // A re-acquire does not compete for the lock: it would wait for its own session.
+        let decision = match self.reacquired_lease(request, lock_slot) {
             Some(lease_id) => Decision::Share(lease_id),
-            None => self.decide_locks(request, slot_id)?,
+            None => self.decide_locks(request, lock_slot)?,
         };
-        let is_narrowed = matches!(decision, Decision::GrantOnly(_));
-        let leases = if is_narrowed { request.needed() } else { request.claims().len() };
+
+        // The number of new leases depends on the decision, so the capacity is checked last.
+        let new_leases = match decision {
+            Decision::GrantOnly(_) => request.needed(),
+            _ => request.claims().len(),
+        };
         if let LeaseLifetime::Session(session_id) = request.lifetime {
-            self.check_session_lease_capacity(session_id, leases)?;
+            self.check_session_lease_capacity(session_id, new_leases)?;
         }
         if let Some(holder) = request.holder() {
-            self.check_holder_capacity(&holder.id, leases)?;
+            self.check_holder_capacity(&holder.id, new_leases)?;
         }
-        self.check_lease_capacity(leases)?;
+        self.check_lease_capacity(new_leases)?;
         Ok(decision)
+    }
+
+    /// If the request is a re-acquire, returns the lease through which its session holds the lock.
+    fn reacquired_lease(&self, request: &Acquire, lock_slot: Option<SlotId>) -> Option<LeaseId> {
+        // Only a session can re-acquire, and only one lock at a time.
+        let LeaseLifetime::Session(session_id) = request.lifetime else { return None };
+        let [claim] = request.claims() else { return None };
+        if request.single().is_none() && !self.rules().reacquires_in_any_form() {
+            return None;
+        }
+
+        self.held_already(session_id, claim, self.lock_of(claim, lock_slot))
     }
 
     /// Decides from the state of the locks whether the request is granted immediately or queued.
     fn decide_locks(
         &self,
         request: &Acquire,
-        slot_id: Option<SlotId>,
+        lock_slot: Option<SlotId>,
     ) -> Result<Decision, Rejection> {
-        let claims = request.claims();
+        // These conditions reject the request even if it is willing to wait.
         if self.tokens_left() < count(request.needed()) {
             return Err(Rejection::TokensExhausted);
         }
@@ -98,47 +109,69 @@ impl Machine {
             self.check_freeze_capacity()?;
         }
         self.check_no_recent_tick(request)?;
-        let joins = |claim: &&Claim| self.joined_by(request, claim).is_some();
-        if let (Some(take_over), [claim]) = (request.take_over(), claims) {
-            return self.decide_take_over(request, take_over, claim, self.lock_of(claim, slot_id));
+
+        // A take-over does not wait for the holders or the queue, so it has its own conditions.
+        if let Some(take_over) = request.take_over()
+            && let [claim] = request.claims()
+        {
+            let lock = self.lock_of(claim, lock_slot);
+            return self.decide_take_over(request, take_over, claim, lock);
         }
-        let decide =
-            |claim: &Claim| self.decide_claim(request, claim, self.lock_of(claim, slot_id));
+
+        // If enough locks of an any-of request are available, the others do not matter.
         if request.is_any() {
-            let is_free = |claim: &&Claim| !joins(claim) && decide(claim) == Ok(Decision::Grant);
-            let free = claims.iter().filter(joins).chain(claims.iter().filter(is_free));
-            // The client identifies the request by its first lease ids, so the chosen locks are
-            // assigned to those.
-            let chosen = claims.iter().take(request.needed()).zip(free);
-            let narrowed: Vec<Claim> = chosen
-                .map(|(first, free)| Claim { lease_id: first.lease_id, ..free.clone() })
-                .collect();
-            if narrowed.len() == request.needed() {
-                return Ok(Decision::GrantOnly(narrowed));
+            let available = self.available_claims(request, lock_slot);
+            if available.len() == request.needed() {
+                return Ok(Decision::GrantOnly(available));
             }
         }
-        let mut waits = false;
-        for claim in claims {
-            waits |= matches!(decide(claim)?, Decision::Queue);
+
+        // The locks are granted atomically, so one that is unavailable makes the whole request
+        // wait. The loop continues after that one, because a later lock may reject the request.
+        let mut must_wait = false;
+        for claim in request.claims() {
+            let decision = self.decide_claim(request, claim, self.lock_of(claim, lock_slot))?;
+            must_wait |= matches!(decision, Decision::Queue);
         }
-        if waits {
-            // The request also joins the queues of the locks that are available now.
-            let checks_all = self.level >= LEVEL_OF_BOUNDED_QUEUES;
-            for claim in claims.iter().filter(|claim| checks_all || joins(claim)) {
-                self.check_queue_capacity(request, claim, self.lock_of(claim, slot_id))?;
+        if !must_wait {
+            return Ok(Decision::Grant);
+        }
+
+        // The request also joins the queues of the locks that are available now.
+        for claim in request.claims() {
+            if self.rules().bounds_all_queues() || self.joined_by(request, claim).is_some() {
+                self.check_queue_capacity(request, claim, self.lock_of(claim, lock_slot))?;
             }
         }
-        // An any-of request does not depend on any single lock.
-        if waits && !request.is_any() {
+
+        // An any-of request does not depend on any single lock, so it closes no cycle.
+        if !request.is_any() {
             self.check_no_deadlock(request)?;
         }
-        Ok(if waits { Decision::Queue } else { Decision::Grant })
+        Ok(Decision::Queue)
     }
 
-    /// Returns the lock of a claim, using its slot if that is known.
-    pub(crate) fn lock_of(&self, claim: &Claim, slot_id: Option<SlotId>) -> &Lock {
-        let slot_id = slot_id.or_else(|| self.table.locks.find(&claim.name));
-        slot_id.and_then(|slot_id| self.table.locks.at(slot_id)).unwrap_or(Lock::free())
+    /// Returns the claims of an any-of request that could be granted now, up to the number that it
+    /// needs. Locks that its named holder already has are preferred.
+    fn available_claims(&self, request: &Acquire, lock_slot: Option<SlotId>) -> Vec<Claim> {
+        let claims = request.claims();
+        let joinable = claims.iter().filter(|claim| self.joined_by(request, claim).is_some());
+        let free = claims.iter().filter(|claim| {
+            let lock = self.lock_of(claim, lock_slot);
+            self.joined_by(request, claim).is_none()
+                && self.decide_claim(request, claim, lock) == Ok(Decision::Grant)
+        });
+        with_first_lease_ids(claims, joinable.chain(free).take(request.needed()))
+    }
+
+    /// Returns the lock of a claim, using its slot if that is known. A lock that is not in the
+    /// table is free.
+    pub(crate) fn lock_of(&self, claim: &Claim, lock_slot: Option<SlotId>) -> &Lock {
+        let lock = match lock_slot {
+            Some(lock_slot) => self.locks().at(lock_slot),
+            None => self.locks().get(&claim.name),
+        };
+        lock.unwrap_or(Lock::free())
     }
 
     /// Decides whether a claim is granted or queued, from the holders of its lock, its queue and
@@ -149,25 +182,31 @@ impl Machine {
         claim: &Claim,
         lock: &Lock,
     ) -> Result<Decision, Rejection> {
+        // A named holder that has the lock would otherwise wait for itself.
         if self.anchor_for(request, claim).is_some() {
             return self.decide_join(request, claim, lock);
         }
-        self.admits(request, claim, lock)?;
-        let is_frozen = self.table.is_frozen(&claim.name, request.options());
-        let compatible = !is_frozen
+        self.check_limit_and_build(request, claim, lock)?;
+
+        let is_frozen = self.table().is_frozen(&claim.name, request.options());
+        let is_available = !is_frozen
             && self.next_waiter(lock, None) == NextWaiter::New
             && lock.extras().closed_until.is_none()
             && lock.other_limit(claim.mode).is_none()
             && lock.is_compatible(claim.mode);
-        let has_capacity = lock.holders.len() < self.limits.holders_max;
-        if compatible && has_capacity {
+        let has_capacity = lock.holders.len() < self.limits().holders_max;
+        if is_available && has_capacity {
             return Ok(Decision::Grant);
         }
+
         if request.may_wait() {
-            return self.check_queue_capacity(request, claim, lock).map(|()| Decision::Queue);
+            self.check_queue_capacity(request, claim, lock)?;
+            return Ok(Decision::Queue);
         }
-        if compatible {
-            return Err(Rejection::HoldersFull { limit: count(self.limits.holders_max) });
+
+        // Tell the client whether a limit or another client is in its way.
+        if is_available {
+            return Err(Rejection::HoldersFull { limit: count(self.limits().holders_max) });
         }
         Err(self.unavailable(request, claim, lock))
     }
@@ -183,30 +222,37 @@ impl Machine {
         if self.joined_by(request, claim).is_some() {
             return Ok(Decision::Grant);
         }
-        // A waiting kept lease has no role that would restrict it to joining.
-        if request.may_wait() && !(request.only_if_held() && request.is_kept()) {
-            return self.check_queue_capacity(request, claim, lock).map(|()| Decision::Queue);
+
+        // A waiting kept lease has no role that would restrict it to joining, so it could be
+        // granted a lock that its holder has lost in the meantime.
+        let is_kept_join = request.only_if_held() && request.is_kept();
+        if !request.may_wait() || is_kept_join {
+            return Err(Rejection::LockHeld(Box::new(self.contention(&claim.name, lock))));
         }
-        Err(Rejection::LockHeld(Box::new(self.contention(&claim.name, lock))))
+
+        self.check_queue_capacity(request, claim, lock)?;
+        Ok(Decision::Queue)
     }
 
     /// Rejects a claim whose build is superseded, or that specifies a different permit limit and
     /// cannot wait.
-    pub(crate) fn admits(
+    pub(crate) fn check_limit_and_build(
         &self,
         request: &Acquire,
         claim: &Claim,
         lock: &Lock,
     ) -> Result<(), Rejection> {
-        let may_change_limit = request.may_wait() && self.level >= LEVEL_OF_NEW_LIMITS;
-        if let Some(limit) = lock.other_limit(claim.mode)
-            && !may_change_limit
-        {
-            return Err(Rejection::PermitLimitDiffers { limit: u64::from(limit) });
+        if let Some(limit) = lock.other_limit(claim.mode) {
+            let may_change_limit = request.may_wait() && self.rules().changes_permit_limits();
+            if !may_change_limit {
+                return Err(Rejection::PermitLimitDiffers { limit: u64::from(limit) });
+            }
         }
-        request
-            .options()
-            .map_or(Ok(()), |options| self.check_no_newer_build(&claim.name, lock, options))
+
+        if let Some(options) = request.options() {
+            self.check_no_newer_build(&claim.name, lock, options)?;
+        }
+        Ok(())
     }
 
     /// Rejects a claim if the queue of its lock is full.
@@ -216,24 +262,28 @@ impl Machine {
         claim: &Claim,
         lock: &Lock,
     ) -> Result<(), Rejection> {
-        if lock.queue.len() >= self.limits.queue_length_max {
-            return Err(Rejection::QueueFull { limit: count(self.limits.queue_length_max) });
+        let limit = self.limits().queue_length_max;
+        if lock.queue.len() >= limit {
+            return Err(Rejection::QueueFull { limit: count(limit) });
         }
-        request
-            .options()
-            .map_or(Ok(()), |options| self.check_build_capacity(&claim.name, lock, options))
+
+        if let Some(options) = request.options() {
+            self.check_build_capacity(&claim.name, lock, options)?;
+        }
+        Ok(())
     }
 
     /// Returns the rejection for a claim that is blocked by a freeze or by other clients.
     pub(crate) fn unavailable(&self, request: &Acquire, claim: &Claim, lock: &Lock) -> Rejection {
-        let others = self.contention(&claim.name, lock);
-        if self.table.is_frozen(&claim.name, request.options()) {
+        let contention = self.contention(&claim.name, lock);
+        if self.table().is_frozen(&claim.name, request.options()) {
             let freezes = self.freezes_over(&claim.name);
-            return Rejection::Frozen(Box::new(FrozenLock { lock: others, freezes }));
+            return Rejection::Frozen(Box::new(FrozenLock { lock: contention, freezes }));
         }
-        Rejection::LockHeld(Box::new(others))
+        Rejection::LockHeld(Box::new(contention))
     }
 
+    /// Describes the holders and waiters of a lock, for a client that did not get it.
     pub(crate) fn contention(&self, name: &LockName, lock: &Lock) -> Contention {
         Contention {
             name: name.clone(),
@@ -262,26 +312,23 @@ impl Machine {
     /// the lock.
     pub fn waiters_ahead(&self, acquire: &Acquire) -> Option<usize> {
         let claim = acquire.plain_claim()?;
-        let slot_id = self.table.locks.find(&claim.name)?;
-        let is_known = self.is_known(Subject::Lease(claim.lease_id))
+        // A lock that is not in the table has no queue.
+        let lock_slot = self.locks().find(&claim.name)?;
+
+        let is_duplicate = self.is_known(Subject::Lease(claim.lease_id))
             || self.by_request(acquire.request_id).is_some();
-        if is_known
-            || matches!(acquire.lifetime, LeaseLifetime::Session(_))
-            || self.decide(acquire, Some(slot_id)) == Ok(Decision::Grant)
-        {
+        if is_duplicate || matches!(acquire.lifetime, LeaseLifetime::Session(_)) {
             return None;
         }
-        self.table.locks.get(&claim.name).map(|lock| lock.queue.len())
+        if self.decide(acquire, Some(lock_slot)) == Ok(Decision::Grant) {
+            return None;
+        }
+        Some(self.locks().at(lock_slot).must_exist()?.queue.len())
     }
 
     /// Returns whether a freeze blocks a request with these options, and the newer build that
     /// supersedes it, if any.
     pub fn kept_out(&self, name: &LockName, options: &AcquireOptions) -> (bool, Option<u64>) {
-        let lock = self.table.locks.get(name);
-        let newer = lock.and_then(|lock| match self.check_no_newer_build(name, lock, options) {
-            Err(Rejection::Superseded { build }) => Some(build),
-            _ => None,
-        });
-        (self.table.is_frozen(name, Some(options)), newer)
+        (self.table().is_frozen(name, Some(options)), self.superseding_build(name, options))
     }
 }

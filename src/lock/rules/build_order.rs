@@ -13,31 +13,51 @@ use alloc::vec::Vec;
 
 use crate::collections::slab::SlotId;
 use crate::machine::{ApplyContext, Machine};
-use crate::state::deadlines::DeadlineKind;
-use crate::state::lock_table::{LatestBuild, Lock, LockBuilds, LockLookup};
-use crate::state::quota_usage::QuotaItem;
-use crate::state::row_key::RowKey;
+use crate::must_exist::MustExist;
+use crate::state::lease::Lease;
+use crate::state::lock_table::{LatestBuild, Lock, LockLookup};
 use crate::types::acquire_options::{AcquireOptions, FreezeBypass};
 use crate::types::command::Acquire;
-use crate::types::feature_level::{
-    LEVEL_OF_ACCOUNTS, LEVEL_OF_BUILD_EVICTION, LEVEL_OF_BUILD_ORDER, LEVEL_OF_CHECKED_JOINS,
-    LEVEL_OF_INHERITED_OPTIONS,
-};
 use crate::types::ids::{LeaseId, LockName, Reason};
 use crate::types::limits::count;
 use crate::types::outcome::{EndReason, Rejection};
 
+impl Acquire {
+    /// Returns the build number of the request, if it has one.
+    pub(crate) fn build(&self) -> Option<u64> {
+        self.options()?.build
+    }
+}
+
+impl Lease {
+    /// Returns the build number of the lease's request, if it had one.
+    pub(crate) fn build(&self) -> Option<u64> {
+        self.options()?.build
+    }
+}
+
 impl Machine {
     /// Returns the latest build that was granted the lock, while the lock still stores it.
     pub fn newest_build(&self, name: &LockName) -> Option<u64> {
-        self.table.locks.get(name).and_then(Lock::newest_build).map(|newest| newest.build)
+        Some(self.locks().get(name)?.newest_build()?.build)
     }
 
     /// Returns the highest build that was granted the lock or is waiting for it, unless that is
     /// build 0. The lock rejects all lower build numbers.
     pub fn highest_build(&self, name: &LockName) -> Option<u64> {
         let oldest = AcquireOptions { build: Some(0), ..AcquireOptions::default() };
-        match self.check_no_newer_build(name, self.table.locks.get(name)?, &oldest) {
+        self.superseding_build(name, &oldest)
+    }
+
+    /// Returns the newer build because of which a request with these options would be rejected.
+    pub(crate) fn superseding_build(
+        &self,
+        name: &LockName,
+        options: &AcquireOptions,
+    ) -> Option<u64> {
+        // A lock that is not in the table knows no builds.
+        let lock = self.locks().get(name)?;
+        match self.check_no_newer_build(name, lock, options) {
             Err(Rejection::Superseded { build }) => Some(build),
             _ => None,
         }
@@ -52,29 +72,49 @@ impl Machine {
         options: &AcquireOptions,
     ) -> Result<(), Rejection> {
         let Some(build) = options.build else { return Ok(()) };
-        let granted = lock.newest_build().map(|newest| newest.build);
-        let waiting = lock.extras().builds.as_deref().into_iter().flat_map(|it| it.waiting.iter());
-        let mut newer = waiting.rev().take_while(|(other, _)| *other > build);
-        let waiting = newer.find(|(_, ticket)| {
-            self.level < LEVEL_OF_BUILD_ORDER
-                || self
-                    .waiter_terms(lock, *ticket)
-                    .is_some_and(|it| self.is_superseded_by(name, options, Some(it)))
-        });
-        let newer_granted = granted.filter(|granted| *granted > build);
-        if let Some(newer) = newer_granted.max(waiting.map(|(newest, _)| *newest))
+
+        let granted = lock.newest_build().map(|latest| latest.build);
+        let waiting = self.newest_superseding_waiter(name, lock, build, options);
+        if let Some(newest) = granted.max(waiting)
+            && newest > build
             && !options.overrides()
         {
-            return Err(Rejection::Superseded { build: newer });
+            return Err(Rejection::Superseded { build: newest });
         }
-        let limit = self.limits.values_max;
-        if self.level < LEVEL_OF_BUILD_EVICTION
-            && granted.is_none()
-            && self.value_count.saturating_add(self.build_count) >= limit
-        {
-            return Err(Rejection::ValuesFull { limit: count(limit) });
+
+        // Without eviction, the first build number of a lock needs the capacity of a value.
+        if granted.is_none() && !self.rules().evicts_builds() {
+            let limit = self.limits().values_max;
+            if self.value_count().saturating_add(self.build_count()) >= limit {
+                return Err(Rejection::ValuesFull { limit: count(limit) });
+            }
         }
         Ok(())
+    }
+
+    /// Returns the highest waiting build that supersedes a request with this build and options.
+    fn newest_superseding_waiter(
+        &self,
+        name: &LockName,
+        lock: &Lock,
+        build: u64,
+        options: &AcquireOptions,
+    ) -> Option<u64> {
+        let builds = lock.extras().builds.as_deref()?;
+        for &(waiting_build, ticket) in builds.waiting.iter().rev() {
+            if waiting_build <= build {
+                break;
+            }
+            if !self.rules().supersedes_only_older_builds() {
+                return Some(waiting_build);
+            }
+            if let Some(newer) = self.waiting_build_options(lock, ticket)
+                && self.is_superseded_by(name, options, Some(newer))
+            {
+                return Some(waiting_build);
+            }
+        }
+        None
     }
 
     /// Rejects a request that would join its holder's grant with an older build than the lock was
@@ -84,16 +124,15 @@ impl Machine {
         request: &Acquire,
         name: &LockName,
     ) -> Result<(), Rejection> {
-        if self.level < LEVEL_OF_CHECKED_JOINS {
+        let Some(build) = request.build() else { return Ok(()) };
+        let overrides = request.options().is_some_and(AcquireOptions::overrides);
+        if overrides || !self.rules().checks_joins() {
             return Ok(());
         }
-        let build = request
-            .options()
-            .filter(|options| !options.overrides())
-            .and_then(|options| options.build);
-        match build.and_then(|build| self.newest_build(name).filter(|newest| *newest > build)) {
-            Some(build) => Err(Rejection::Superseded { build }),
-            None => Ok(()),
+
+        match self.newest_build(name) {
+            Some(newest) if newest > build => Err(Rejection::Superseded { build: newest }),
+            Some(_) | None => Ok(()),
         }
     }
 
@@ -104,25 +143,30 @@ impl Machine {
         lock: &Lock,
         options: &AcquireOptions,
     ) -> Result<(), Rejection> {
-        let (Some(build), Some(builds)) = (options.build, lock.extras().builds.as_deref()) else {
+        let Some(build) = options.build else { return Ok(()) };
+        let Some(builds) = lock.extras().builds.as_deref() else { return Ok(()) };
+        let limit = self.limits().builds_waiting_max;
+        if builds.waiting.len() < limit {
             return Ok(());
+        }
+
+        // The builds that the request supersedes make room for it.
+        let remaining = if self.rules().supersedes_only_older_builds() {
+            let superseded = self.superseded_waiters(name, lock, build, Some(options));
+            builds.waiting.len().saturating_sub(superseded.len())
+        } else {
+            builds.waiting.range((build, 0)..).count()
         };
-        let limit = self.limits.builds_waiting_max;
-        let left = || {
-            if self.level < LEVEL_OF_BUILD_ORDER {
-                return builds.waiting.range((build, 0)..).count();
-            }
-            let replaced = self.replaced(name, lock, builds, build, Some(options)).count();
-            builds.waiting.len().saturating_sub(replaced)
-        };
-        if builds.waiting.len() >= limit && left() >= limit {
+        if remaining >= limit {
             return Err(Rejection::QueueFull { limit: count(limit) });
         }
         Ok(())
     }
 
-    fn waiter_terms(&self, lock: &Lock, ticket: u64) -> Option<&AcquireOptions> {
-        self.table.leases.get(&lock.queue.get(ticket)?)?.lease.options()
+    /// Returns the options of a waiter that is among the lock's waiting builds.
+    fn waiting_build_options(&self, lock: &Lock, ticket: u64) -> Option<&AcquireOptions> {
+        let lease_id = lock.queue.get(ticket).must_exist()?;
+        self.live_lease(lease_id)?.options().must_exist()
     }
 
     /// Whether a request with the options `older` is superseded by a newer build. `newer` is `None`
@@ -136,61 +180,74 @@ impl Machine {
         match older.bypass.as_deref() {
             None => true,
             Some(FreezeBypass::All(_)) => false,
-            Some(FreezeBypass::Under(freeze)) => {
-                newer.is_none_or(|newer| newer.overrides() || newer.bypass == older.bypass)
-                    || !self.table.is_covered_by(*freeze, name)
+            // The older build may be an urgent fix, which must not give way to a build that the
+            // freeze blocks.
+            Some(FreezeBypass::Under(freeze_id)) => {
+                let newer_bypasses_too =
+                    newer.is_none_or(|newer| newer.overrides() || newer.bypass == older.bypass);
+                newer_bypasses_too || !self.table().is_covered_by(*freeze_id, name)
             }
         }
     }
 
-    /// Returns the tickets and leases of the waiting builds that `build` supersedes.
-    fn replaced<'a>(
-        &'a self,
-        name: &'a LockName,
-        lock: &'a Lock,
-        builds: &'a LockBuilds,
+    /// Returns the tickets and leases of the waiting builds that `build` supersedes. `options` is
+    /// `None` if that build already holds the lock.
+    fn superseded_waiters(
+        &self,
+        name: &LockName,
+        lock: &Lock,
         build: u64,
-        options: Option<&'a AcquireOptions>,
-    ) -> impl Iterator<Item = (u64, LeaseId)> + 'a {
-        let is_replaced = move |(other, ticket): &&(u64, u64)| {
-            if self.level < LEVEL_OF_BUILD_ORDER {
-                return *other != build;
+        options: Option<&AcquireOptions>,
+    ) -> Vec<(u64, LeaseId)> {
+        let mut superseded = Vec::new();
+        let Some(builds) = lock.extras().builds.as_deref() else { return superseded };
+
+        for &(waiting_build, ticket) in &builds.waiting {
+            let is_superseded = if self.rules().supersedes_only_older_builds() {
+                waiting_build < build
+                    && self
+                        .waiting_build_options(lock, ticket)
+                        .is_some_and(|older| self.is_superseded_by(name, older, options))
+            } else {
+                waiting_build != build
+            };
+            if is_superseded && let Some(lease_id) = lock.queue.get(ticket).must_exist() {
+                superseded.push((ticket, lease_id));
             }
-            *other < build
-                && self
-                    .waiter_terms(lock, *ticket)
-                    .is_some_and(|it| self.is_superseded_by(name, it, options))
-        };
-        let replaced = builds.waiting.iter().filter(is_replaced);
-        replaced.filter_map(|(_, ticket)| Some((*ticket, lock.queue.get(*ticket)?)))
+        }
+        superseded
     }
 
     /// Ends the waiting builds that a new request supersedes, and returns their tickets.
-    pub(crate) fn replace_builds(
+    pub(crate) fn supersede_older_builds(
         &mut self,
         name: &LockName,
         options: Option<&AcquireOptions>,
         ctx: &mut ApplyContext,
     ) -> Vec<u64> {
         let Some(build) = options.and_then(|options| options.build) else { return Vec::new() };
-        self.end_replaced(name, build, options, ctx)
+        self.end_superseded(name, build, options, ctx)
     }
 
-    fn end_replaced(
+    /// Ends the [`Self::superseded_waiters`], and returns their tickets.
+    fn end_superseded(
         &mut self,
         name: &LockName,
         build: u64,
         options: Option<&AcquireOptions>,
         ctx: &mut ApplyContext,
     ) -> Vec<u64> {
-        let Some(lock) = self.table.locks.get(name) else { return Vec::new() };
-        let Some(builds) = lock.extras().builds.as_deref() else { return Vec::new() };
-        let replaced: Vec<_> = self.replaced(name, lock, builds, build, options).collect();
+        let Some(lock) = self.locks().get(name).must_exist() else { return Vec::new() };
+        if lock.extras().builds.is_none() {
+            return Vec::new();
+        }
+        let superseded = self.superseded_waiters(name, lock, build, options);
+
         let reason = Reason::new(&format!("build {build} took its place")).ok();
-        for (_, lease_id) in &replaced {
+        for (_, lease_id) in &superseded {
             self.end_lease(*lease_id, EndReason::Superseded, reason.as_ref(), ctx);
         }
-        replaced.into_iter().map(|(ticket, _)| ticket).collect()
+        superseded.into_iter().map(|(ticket, _)| ticket).collect()
     }
 
     /// Stores the build number of a grant, if it has one, and supersedes the older builds that are
@@ -200,18 +257,20 @@ impl Machine {
     /// newer build in the meantime. Only an override lowers the stored number. The lock stays held,
     /// so the caller does not need to grant waiters.
     pub(crate) fn record_build(&mut self, lease_id: LeaseId, ctx: &mut ApplyContext) {
-        let Some(lease_entry) = self.table.leases.get(&lease_id) else { return };
-        let Some(build) = lease_entry.options().and_then(|options| options.build) else { return };
-        let lock = lease_entry.lock;
-        let name = lease_entry.name.clone();
-        let overrides = lease_entry.options().is_some_and(AcquireOptions::overrides);
+        let Some(lease) = self.live_lease(lease_id) else { return };
+        let Some(build) = lease.build() else { return };
+        let lock_slot = lease.lock;
+        let name = lease.name.clone();
+
+        let overrides = lease.options().is_some_and(AcquireOptions::overrides);
         let is_older = self.newest_build(&name) > Some(build);
-        if is_older && !overrides && ctx.level >= LEVEL_OF_BUILD_ORDER {
+        if is_older && !overrides && ctx.rules.stores_builds_on_claim() {
             return;
         }
-        self.store_build(lock, &name, build, lease_id, ctx);
-        if ctx.level >= LEVEL_OF_BUILD_ORDER {
-            self.end_replaced(&name, build, None, ctx);
+
+        self.keep_build(lock_slot, &name, build, lease_id, ctx);
+        if ctx.rules.supersedes_only_older_builds() {
+            self.end_superseded(&name, build, None, ctx);
         }
     }
 
@@ -223,78 +282,55 @@ impl Machine {
         lease_id: LeaseId,
         ctx: &mut ApplyContext,
     ) {
-        let newest = self.newest_build(&lookup.name);
-        if ctx.level >= LEVEL_OF_INHERITED_OPTIONS && newest < Some(build) {
-            self.store_build(lookup.lock, &lookup.name, build, lease_id, ctx);
-            self.end_replaced(&lookup.name, build, None, ctx);
+        let is_newer = self.newest_build(&lookup.name) < Some(build);
+        if is_newer && ctx.rules.reacquires_in_any_form() {
+            self.keep_build(lookup.lock, &lookup.name, build, lease_id, ctx);
+            self.end_superseded(&lookup.name, build, None, ctx);
         }
     }
 
     /// Stores the build number of a grant that has just been claimed.
     pub(crate) fn record_claimed_build(&mut self, lease_id: LeaseId, ctx: &mut ApplyContext) {
-        // Below this level, it was stored at the time of the grant.
-        if ctx.level >= LEVEL_OF_BUILD_ORDER {
+        // Otherwise the number was stored at the time of the grant.
+        if ctx.rules.stores_builds_on_claim() {
             self.record_build(lease_id, ctx);
         }
     }
 
-    /// Stores a build number, and charges it to the account of the lease that brought it.
-    fn store_build(
+    /// Keeps a build number for its retention time, at the expense of the lease that brought it.
+    fn keep_build(
         &mut self,
-        lock: SlotId,
+        lock_slot: SlotId,
         name: &LockName,
         build: u64,
         lease_id: LeaseId,
         ctx: &ApplyContext,
     ) {
-        let kept_until = self.clock.plus_ms(self.limits.build_retention_ms);
-        let Some(lock) = self.table.locks.at_mut(lock) else { return };
-        let newest = LatestBuild { build, kept_until };
-        if let Some(before) = lock.change_builds(|builds| builds.newest.replace(newest)) {
-            self.deadlines.remove(before.kept_until, DeadlineKind::Build(name.clone()));
-            self.discharge_build(name, before);
-            self.dirty.changed(RowKey::Build(name.clone()));
-        } else {
-            self.build_count = self.build_count.saturating_add(1);
-            self.dirty.created(RowKey::Build(name.clone()));
-        }
-        self.deadlines.add(kept_until, DeadlineKind::Build(name.clone()));
-        let owner =
-            if ctx.level >= LEVEL_OF_ACCOUNTS { self.account_of(lease_id, ctx) } else { None };
-        self.accounts.builds.insert(owner, kept_until, name);
-        if let Some(owner) = owner {
-            self.charge(QuotaItem::Build(name.clone()), owner);
-        }
+        let kept_until = self.now().plus_ms(self.limits().build_retention_ms);
+        let account =
+            if ctx.rules.charges_builds() { self.account_of(lease_id, ctx) } else { None };
+        self.store_build(lock_slot, name, LatestBuild { build, kept_until }, account);
         self.evict_surplus_builds();
-    }
-
-    fn discharge_build(&mut self, name: &LockName, build: LatestBuild) {
-        let owner = self.discharge(&QuotaItem::Build(name.clone()));
-        self.accounts.builds.remove(owner, build.kept_until, name);
     }
 
     /// Evicts stored build numbers beyond the cluster-wide limit, from the account that has the
     /// most. An older build could then acquire such a lock, which is preferable to rejecting builds
     /// on new locks.
     pub(crate) fn evict_surplus_builds(&mut self) {
-        while self.level >= LEVEL_OF_BUILD_EVICTION
-            && self.build_count > self.limits.builds_max
-            && let Some((kept_until, name)) = self.accounts.builds.next_to_evict().cloned()
+        if !self.rules().evicts_builds() {
+            return;
+        }
+        while self.build_count() > self.limits().builds_max
+            && let Some((_, name)) = self.accounts().builds.next_to_evict().must_exist().cloned()
         {
-            self.deadlines.remove(kept_until, DeadlineKind::Build(name.clone()));
             self.evict_build(&name);
         }
     }
 
-    /// Removes the stored build number of a lock. The caller has removed its deadline.
+    /// Removes the stored build number of a lock, and the lock itself if it has no other state.
     pub(crate) fn evict_build(&mut self, name: &LockName) {
-        let Some(slot_id) = self.table.locks.find(name) else { return };
-        let Some(lock) = self.table.locks.at_mut(slot_id) else { return };
-        if let Some(evicted) = lock.change_builds(|builds| builds.newest.take()) {
-            self.build_count = self.build_count.saturating_sub(1);
-            self.discharge_build(name, evicted);
-            self.dirty.deleted(RowKey::Build(name.clone()));
-        }
-        self.remove_if_idle(slot_id, name);
+        let Some(lock_slot) = self.locks().find(name).must_exist() else { return };
+        self.remove_build(lock_slot, name);
+        self.remove_if_idle(lock_slot, name);
     }
 }

@@ -34,11 +34,11 @@ use alloc::vec::Vec;
 
 use crate::collections::slab::SlotId;
 use crate::machine::Machine;
+use crate::must_exist::MustExist;
 use crate::state::lease::{Lease, LeaseState};
 use crate::state::named_holder_table::NamedHolder;
 use crate::types::command::named::HolderId;
 use crate::types::command::{Acquire, Claim, LeaseLifetime, Mode};
-use crate::types::feature_level::{LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_INDEPENDENT_COMMANDS};
 use crate::types::ids::{LeaseId, LockName, Owner, SessionId};
 use crate::types::limits::DEADLOCK_SEARCH_MAX_AT_LEVEL_5;
 use crate::types::outcome::{CycleStep, Rejection};
@@ -53,31 +53,30 @@ pub(crate) enum WaitForNode<'a> {
 /// The combined lock modes of a claim and of the waiters between it and an earlier queue position.
 #[derive(Clone, Copy, Default)]
 struct QueuedModes {
-    exclusive: bool,
-    shared: bool,
+    has_exclusive: bool,
+    has_shared: bool,
     permits_max: u32,
     /// The permit limit of the lock.
     limit: u32,
 }
 
 impl QueuedModes {
-    fn and(mut self, mode: Mode) -> Self {
+    fn add(&mut self, mode: Mode) {
         match mode {
-            Mode::Exclusive => self.exclusive = true,
-            Mode::Shared => self.shared = true,
+            Mode::Exclusive => self.has_exclusive = true,
+            Mode::Shared => self.has_shared = true,
             Mode::Permits(permits) => self.permits_max = self.permits_max.max(permits.count()),
         }
-        self
     }
 
     /// Whether a lease with this mode has to end before all of these claims can be granted.
     fn is_blocked_by(self, mode: Mode) -> bool {
         match mode {
             Mode::Exclusive => true,
-            Mode::Shared => self.exclusive || self.permits_max > 0,
+            Mode::Shared => self.has_exclusive || self.permits_max > 0,
             Mode::Permits(permits) => {
-                let others = self.limit.saturating_sub(permits.count());
-                self.exclusive || self.shared || self.permits_max > others
+                let other_permits = self.limit.saturating_sub(permits.count());
+                self.has_exclusive || self.has_shared || self.permits_max > other_permits
             }
         }
     }
@@ -86,7 +85,7 @@ impl QueuedModes {
 /// An outgoing edge of the wait-for graph: a claim that is waiting or is about to be queued.
 struct WaitForEdge<'a> {
     owner: &'a Owner,
-    graph_node: WaitForNode<'a>,
+    node: WaitForNode<'a>,
     name: &'a LockName,
     /// The slot of the lock, if the lock exists.
     lock: Option<SlotId>,
@@ -97,9 +96,9 @@ struct WaitForEdge<'a> {
 
 /// A node reached by the search, with the edge that led to it and the index of its predecessor.
 struct Visit<'a> {
-    graph_node: WaitForNode<'a>,
+    node: WaitForNode<'a>,
     step: CycleStep,
-    from: Option<usize>,
+    predecessor: Option<usize>,
 }
 
 /// The state of one bounded search of the wait-for graph. The state machine runs it to reject a
@@ -119,101 +118,124 @@ struct CycleSearch<'a> {
 impl Machine {
     /// Rejects a request if queueing it would close a cycle.
     pub(crate) fn check_no_deadlock(&self, request: &Acquire) -> Result<(), Rejection> {
-        let target = match (request.lifetime, request.holder()) {
-            (LeaseLifetime::Session(session_id), _) => WaitForNode::Session(session_id),
-            (_, Some(holder)) if !request.is_inherited() => WaitForNode::Holder(&holder.id),
-            (LeaseLifetime::Ttl(_) | LeaseLifetime::Forever, _) => return Ok(()),
+        let target = if let LeaseLifetime::Session(session_id) = request.lifetime {
+            WaitForNode::Session(session_id)
+        } else if let Some(holder) = request.holder()
+            && !request.is_inherited()
+        {
+            WaitForNode::Holder(&holder.id)
+        } else {
+            // The other leases of this client are unknown, so it is no node of the graph.
+            return Ok(());
         };
+
         let claims = request.claims();
-        // The search evaluates permits against the current limit, so it does not apply to a request
-        // that changes the limit.
-        let sets_limit =
-            |claim: &Claim| self.lock_of(claim, None).other_limit(claim.mode).is_some();
-        if !self.may_be_waited_for(target, claims) || claims.iter().any(sets_limit) {
+        if !self.may_be_waited_for(target, claims) {
             return Ok(());
         }
-        let rank = request.options().is_some().then(|| self.rank(request));
-        let wait_edges = claims.iter().map(|claim| {
-            let lock = self.table.locks.find(&claim.name);
-            let queue = lock.and_then(|lock| self.table.locks.at(lock)).map(|lock| &lock.queue);
+
+        // The search evaluates permits against the current limit, so it does not apply to a request
+        // that changes the limit.
+        if claims.iter().any(|claim| self.lock_of(claim, None).other_limit(claim.mode).is_some()) {
+            return Ok(());
+        }
+
+        // A request without options has the lowest rank, so all waiters are ahead of it.
+        let rank = if request.options().is_some() { Some(self.rank(request)) } else { None };
+        let edges = claims.iter().map(|claim| {
+            let lock_slot = self.locks().find(&claim.name);
+            let ticket =
+                rank.map(|rank| self.lock_of(claim, lock_slot).queue.next_ticket(Some(rank)));
             WaitForEdge {
                 owner: &request.owner,
-                graph_node: target,
+                node: target,
                 name: &claim.name,
-                lock,
+                lock: lock_slot,
                 mode: claim.mode,
-                ticket: rank.and_then(|rank| Some(queue?.next_ticket(Some(rank)))),
+                ticket,
             }
         });
-        CycleSearch::new(self, target, None).run(wait_edges)
+        CycleSearch::new(self, target, None).run(edges)
     }
 
     /// Rejects a hand-over after which the new holder would wait for itself.
     pub(crate) fn check_no_deadlock_after_hand_over(
         &self,
         lease_id: LeaseId,
-        graph_node: WaitForNode<'_>,
+        node: WaitForNode<'_>,
         owner: &Owner,
     ) -> Result<(), Rejection> {
-        // The waiters of a named holder will join the grant that it receives.
-        let given = self.table.leases.get(&lease_id).map(|lease| lease.lock);
-        let is_session = matches!(graph_node, WaitForNode::Session(_));
-        let wait_edges =
-            self.edges_of(graph_node).filter(|wait_edge| is_session || wait_edge.lock != given);
-        CycleSearch::new(self, graph_node, Some((lease_id, owner))).run(wait_edges)
+        let received_lock = self.live_lease(lease_id).map(|lease| lease.lock);
+        let edges = self.edges_of(node).filter(|edge| match node {
+            WaitForNode::Session(_) => true,
+            // The waiters of a named holder will join the grant that it receives.
+            WaitForNode::Holder(_) => edge.lock != received_lock,
+        });
+        CycleSearch::new(self, node, Some((lease_id, owner))).run(edges)
     }
 
     /// Whether a lease of this node may block another claim, including those in `claims`. If not,
     /// no cycle can lead back to the node.
-    fn may_be_waited_for(&self, graph_node: WaitForNode<'_>, claims: &[Claim]) -> bool {
-        self.leases_of(graph_node).any(|lease_id| {
-            let Some(lease) = self.table.leases.get(&lease_id) else { return false };
-            let waiters = self.table.locks.at(lease.lock).map_or(0, |lock| lock.queue.len());
-            let itself = usize::from(lease.token().is_none());
-            waiters > itself || claims.iter().any(|claim| claim.name == lease.name)
-        })
+    fn may_be_waited_for(&self, node: WaitForNode<'_>, claims: &[Claim]) -> bool {
+        for lease_id in self.leases_of(node) {
+            let Some(lease) = self.live_lease(lease_id) else { continue };
+            let Some(lock) = self.locks().at(lease.lock).must_exist() else { continue };
+
+            let own_queue_entries = usize::from(lease.token().is_none());
+            let has_other_waiters = lock.queue.len() > own_queue_entries;
+            if has_other_waiters || claims.iter().any(|claim| claim.name == lease.name) {
+                return true;
+            }
+        }
+        false
     }
 
-    /// Returns the node whose waits prevent this lease from ending.
+    /// Returns the node whose waits prevent this lease from ending, if there is one.
     fn node_of<'a>(&'a self, lease: &'a Lease) -> Option<WaitForNode<'a>> {
-        let is_independent =
-            self.level >= LEVEL_OF_INDEPENDENT_COMMANDS && self.visible_lease(lease).is_inside();
-        let holder = if is_independent { None } else { lease.holder() };
-        lease.session_id().map(WaitForNode::Session).or_else(|| holder.map(WaitForNode::Holder))
+        if let Some(session_id) = lease.session_id() {
+            return Some(WaitForNode::Session(session_id));
+        }
+
+        // A command ends and releases its lock even while other commands of its holder wait.
+        if self.rules().has_independent_commands() && self.visible_lease(lease).is_inside() {
+            return None;
+        }
+        lease.holder().map(WaitForNode::Holder)
     }
 
-    fn leases_of(&self, graph_node: WaitForNode<'_>) -> impl Iterator<Item = LeaseId> + use<'_> {
-        let (session, holder) = match graph_node {
-            WaitForNode::Session(session_id) => (self.sessions.open.get(&session_id), None),
-            WaitForNode::Holder(id) => (None, self.table.named.get(id)),
+    /// Returns the held and waiting leases of a node. A named holder that the request is about to
+    /// create has none.
+    fn leases_of(&self, node: WaitForNode<'_>) -> impl Iterator<Item = LeaseId> + use<'_> {
+        let (session, holder) = match node {
+            WaitForNode::Session(session_id) => (self.sessions().open.get(&session_id), None),
+            WaitForNode::Holder(id) => (None, self.named_holders().get(id)),
         };
         let of_session = session.into_iter().flat_map(|opened| opened.leases.iter().copied());
         of_session.chain(holder.into_iter().flat_map(NamedHolder::leases))
     }
 
-    fn lease_count(&self, graph_node: WaitForNode<'_>) -> usize {
-        match graph_node {
+    fn lease_count(&self, node: WaitForNode<'_>) -> usize {
+        match node {
             WaitForNode::Session(session_id) => self.session_lease_count(session_id),
-            WaitForNode::Holder(id) => self.table.named.get(id).map_or(0, NamedHolder::len),
+            WaitForNode::Holder(id) => self.named_holders().get(id).map_or(0, NamedHolder::len),
         }
     }
 
     /// Returns the waiting claims of a session in lease id order, or those of a named holder in
     /// lock name order.
-    fn edges_of<'a>(
-        &'a self,
-        graph_node: WaitForNode<'a>,
-    ) -> impl Iterator<Item = WaitForEdge<'a>> {
-        self.leases_of(graph_node).filter_map(move |lease_id| {
-            let lease = self.table.leases.get(&lease_id)?;
+    fn edges_of<'a>(&'a self, node: WaitForNode<'a>) -> impl Iterator<Item = WaitForEdge<'a>> {
+        self.leases_of(node).filter_map(move |lease_id| {
+            let lease = self.live_lease(lease_id)?;
             let LeaseState::Waiting(waiting) = &lease.state else { return None };
-            // An any-of request does not depend on any single lock.
+
+            // An any-of request does not depend on any single lock, and a command with an inherited
+            // name is treated as anonymous.
             if lease.is_any() || lease.is_inherited() {
                 return None;
             }
             Some(WaitForEdge {
                 owner: &lease.owner,
-                graph_node,
+                node,
                 name: &lease.name,
                 lock: Some(lease.lock),
                 mode: lease.mode,
@@ -229,9 +251,11 @@ impl<'a> CycleSearch<'a> {
         target: WaitForNode<'a>,
         heir: Option<(LeaseId, &'a Owner)>,
     ) -> Self {
-        let bound = machine.limits.deadlock_search_max;
-        let is_bounded = machine.level() >= LEVEL_OF_BOUNDED_STEPS;
-        let bound = if is_bounded { bound.min(DEADLOCK_SEARCH_MAX_AT_LEVEL_5) } else { bound };
+        let mut bound = machine.limits().deadlock_search_max;
+        if machine.rules().bounds_work() {
+            bound = bound.min(DEADLOCK_SEARCH_MAX_AT_LEVEL_5);
+        }
+
         Self {
             machine,
             target,
@@ -243,25 +267,28 @@ impl<'a> CycleSearch<'a> {
         }
     }
 
-    fn run<'w>(
-        mut self,
-        wait_edges: impl Iterator<Item = WaitForEdge<'w>>,
-    ) -> Result<(), Rejection> {
-        for wait_edge in wait_edges {
-            self.follow(&wait_edge, None)?;
+    /// Searches breadth-first from the edges of the target. Returns `Deadlock` if they lead back to
+    /// the target.
+    fn run<'w>(mut self, edges: impl Iterator<Item = WaitForEdge<'w>>) -> Result<(), Rejection> {
+        for edge in edges {
+            self.follow(&edge, None)?;
         }
-        let mut next = 0_usize;
-        while let Some(visit) = self.visits.get(next) {
-            let machine = self.machine;
-            let leases = machine.lease_count(visit.graph_node);
-            if self.edges_left == 0 || leases > self.leases_left {
+
+        // `visits` is also the work queue: `follow` appends the nodes that it reaches.
+        let machine = self.machine;
+        let mut index = 0_usize;
+        while let Some(node) = self.visits.get(index).map(|visit| visit.node) {
+            // Detection is best-effort: at its limit, the search lets the request wait.
+            let lease_count = machine.lease_count(node);
+            if self.edges_left == 0 || lease_count > self.leases_left {
                 break;
             }
-            self.leases_left = self.leases_left.saturating_sub(leases);
-            for wait_edge in machine.edges_of(visit.graph_node) {
-                self.follow(&wait_edge, Some(next))?;
+            self.leases_left = self.leases_left.saturating_sub(lease_count);
+
+            for edge in machine.edges_of(node) {
+                self.follow(&edge, Some(index))?;
             }
-            next = next.saturating_add(1);
+            index = index.saturating_add(1);
         }
         Ok(())
     }
@@ -269,30 +296,35 @@ impl<'a> CycleSearch<'a> {
     /// Visits the nodes that a claim waits for. Returns `Deadlock` if the target is among them.
     fn follow(
         &mut self,
-        wait_edge: &WaitForEdge<'_>,
-        from: Option<usize>,
+        edge: &WaitForEdge<'_>,
+        predecessor: Option<usize>,
     ) -> Result<(), Rejection> {
-        for lease_id in self.blocking_leases(wait_edge) {
-            let Some(lease) = self.machine.table.leases.get(&lease_id) else { continue };
-            let heir = self.heir.filter(|(given, _)| *given == lease_id);
-            let holder =
-                if heir.is_some() { Some(self.target) } else { self.machine.node_of(lease) };
-            let Some(graph_node) = holder else { continue };
+        for lease_id in self.blocking_leases(edge) {
+            let Some(lease) = self.machine.live_lease(lease_id) else { continue };
+
+            // A lease that is being handed over counts as the target's already.
+            let (node, owner) = match self.heir {
+                Some((handed_over, owner)) if handed_over == lease_id => (Some(self.target), owner),
+                Some(_) | None => (self.machine.node_of(lease), &lease.owner),
+            };
+            // A lease without a node ends whatever the others wait for.
+            let Some(node) = node else { continue };
             // A session is not blocked by its own queue entry: that claim may be granted and
             // released first.
-            if graph_node == wait_edge.graph_node && lease.token().is_none() {
+            if node == edge.node && lease.token().is_none() {
                 continue;
             }
+
             let step = CycleStep {
-                owner: wait_edge.owner.clone(),
-                waits_for: wait_edge.name.clone(),
-                held_by: heir.map_or(&lease.owner, |(_, owner)| owner).clone(),
+                owner: edge.owner.clone(),
+                waits_for: edge.name.clone(),
+                held_by: owner.clone(),
             };
-            if graph_node == self.target {
-                return Err(Rejection::Deadlock(self.cycle(step, from)));
+            if node == self.target {
+                return Err(Rejection::Deadlock(self.cycle(step, predecessor)));
             }
-            if self.seen.insert(graph_node) {
-                self.visits.push(Visit { graph_node, step, from });
+            if self.seen.insert(node) {
+                self.visits.push(Visit { node, step, predecessor });
             }
         }
         Ok(())
@@ -300,55 +332,69 @@ impl<'a> CycleSearch<'a> {
 
     /// Returns the leases that must end before the claim can be granted: holders in token order,
     /// then waiters in queue order. Returns nothing once the search has reached its limit.
-    fn blocking_leases(&mut self, wait_edge: &WaitForEdge<'_>) -> Vec<LeaseId> {
-        let table = &self.machine.table;
-        let Some(lock) = wait_edge.lock.and_then(|slot_id| table.locks.at(slot_id)) else {
-            return Vec::new();
-        };
-        let earlier = lock
+    fn blocking_leases(&mut self, edge: &WaitForEdge<'_>) -> Vec<LeaseId> {
+        let machine = self.machine;
+        // A lock that is not in the table is free.
+        let Some(lock_slot) = edge.lock else { return Vec::new() };
+        let Some(lock) = machine.locks().at(lock_slot).must_exist() else { return Vec::new() };
+
+        // Take one waiter more than the limit allows, to detect that it is exceeded.
+        let ahead: Vec<LeaseId> = lock
             .queue
             .iter()
-            .take_while(|(ticket, _)| wait_edge.ticket.is_none_or(|t| *ticket < t));
-        let ahead: Vec<LeaseId> =
-            earlier.map(|(_, lease_id)| lease_id).take(self.edges_left.saturating_add(1)).collect();
-        let visited = ahead.len().saturating_add(lock.holders.len());
-        if visited > self.edges_left {
+            .take_while(|(ticket, _)| edge.ticket.is_none_or(|own_ticket| *ticket < own_ticket))
+            .map(|(_, lease_id)| lease_id)
+            .take(self.edges_left.saturating_add(1))
+            .collect();
+        let cost = ahead.len().saturating_add(lock.holders.len());
+        if cost > self.edges_left {
             self.edges_left = 0;
             return Vec::new();
         }
-        self.edges_left = self.edges_left.saturating_sub(visited);
-        if let WaitForNode::Holder(id) = wait_edge.graph_node {
-            let is_own =
-                |it: &LeaseId| table.leases.get(it).is_some_and(|it| it.holder() == Some(id));
-            if self.machine.grant_of(id, wait_edge.name).is_some() || ahead.iter().any(is_own) {
+        self.edges_left = self.edges_left.saturating_sub(cost);
+
+        // A claim of a named holder joins the grant that the holder has or gets first.
+        if let WaitForNode::Holder(id) = edge.node {
+            let mut waiters = ahead.iter().filter_map(|lease_id| machine.live_lease(*lease_id));
+            if machine.grant_of(id, edge.name).is_some()
+                || waiters.any(|waiter| waiter.holder() == Some(id))
+            {
                 return Vec::new();
             }
         }
-        let mut behind =
-            QueuedModes { limit: lock.permit_limit().unwrap_or(0), ..QueuedModes::default() }
-                .and(wait_edge.mode);
-        let mut waiters = Vec::new();
+
+        // Walk towards the front of the queue. The claim cannot overtake a waiter, so whatever
+        // blocks that waiter blocks the claim too.
+        let limit = lock.permit_limit().unwrap_or(0);
+        let mut behind = QueuedModes { limit, ..QueuedModes::default() };
+        behind.add(edge.mode);
+        let mut blocking_waiters = Vec::new();
         for lease_id in ahead.into_iter().rev() {
-            let Some(lease) = table.leases.get(&lease_id) else { continue };
+            let Some(lease) = machine.live_lease(lease_id) else { continue };
             if lease.membership().is_some() || behind.is_blocked_by(lease.mode) {
-                waiters.push(lease_id);
+                blocking_waiters.push(lease_id);
             }
-            behind = behind.and(lease.mode);
+            behind.add(lease.mode);
         }
-        let must_go = |id: &LeaseId| {
-            table.leases.get(id).is_some_and(|lease| behind.is_blocked_by(lease.mode))
-        };
-        let holders = table.holders(lock).map(|(_, lease_id)| lease_id).filter(must_go);
-        holders.chain(waiters.into_iter().rev()).collect()
+
+        let mut blocking = Vec::new();
+        for (_, lease_id) in machine.table().holders(lock) {
+            if machine.live_lease(lease_id).is_some_and(|lease| behind.is_blocked_by(lease.mode)) {
+                blocking.push(lease_id);
+            }
+        }
+        blocking.extend(blocking_waiters.into_iter().rev());
+        blocking
     }
 
     /// Returns the edges of the cycle, from the requesting node to `last`.
-    fn cycle(&self, last: CycleStep, from: Option<usize>) -> Vec<CycleStep> {
+    fn cycle(&self, last: CycleStep, mut predecessor: Option<usize>) -> Vec<CycleStep> {
         let mut steps = alloc::vec![last];
-        let mut at = from;
-        while let Some(visit) = at.and_then(|at| self.visits.get(at)) {
+        while let Some(index) = predecessor
+            && let Some(visit) = self.visits.get(index).must_exist()
+        {
             steps.push(visit.step.clone());
-            at = visit.from;
+            predecessor = visit.predecessor;
         }
         steps.reverse();
         steps

@@ -4,37 +4,29 @@
 //! client can reconnect, for example after a leader change.
 
 use crate::machine::{ApplyContext, Machine};
-use crate::state::lease::LeaseState;
-use crate::types::feature_level::LEVEL_OF_BOUNDED_STEPS;
 use crate::types::ids::LeaseId;
 use crate::types::outcome::Outcome;
 
 impl Machine {
+    /// Detaches the request that a lease belongs to. The request may have been granted or have
+    /// ended since its client disconnected, in which case nothing changes.
     pub(crate) fn detach(&mut self, lease_id: LeaseId) -> Outcome {
-        let lease_id = self.representative(lease_id);
-        if self.table.attached.remove(&lease_id) {
-            self.start_grace(lease_id);
-        }
+        self.detach_waiter(self.representative(lease_id));
         Outcome::Done
     }
 
     /// Detaches waiters up to the per-command limit. Returns `DetachedSome` if more remain.
     pub(crate) fn detach_all(&mut self, ctx: &ApplyContext) -> Outcome {
-        let is_bounded = ctx.level >= LEVEL_OF_BOUNDED_STEPS;
-        let limit = if is_bounded { self.limits.detached_per_command_max } else { usize::MAX };
-        for _ in 0..limit.max(1) {
-            let Some(lease_id) = self.table.attached.pop_first() else { return Outcome::Done };
-            self.start_grace(lease_id);
-        }
-        if self.table.attached.is_empty() { Outcome::Done } else { Outcome::DetachedSome }
-    }
+        let limit = if ctx.rules.bounds_work() {
+            self.limits().detached_per_command_max
+        } else {
+            usize::MAX
+        };
 
-    fn start_grace(&mut self, lease_id: LeaseId) {
-        let Some(lease) = self.table.leases.get_mut(&lease_id) else { return };
-        let grace_until = self.clock.plus_ms(lease.grace.ms());
-        if let LeaseState::Waiting(waiting) = &mut lease.state {
-            waiting.grace_until = Some(grace_until);
+        for _ in 0..limit.max(1) {
+            let Some(&lease_id) = self.table().attached.first() else { break };
+            self.detach_waiter(lease_id);
         }
-        self.lease_changed(lease_id);
+        if self.table().attached.is_empty() { Outcome::Done } else { Outcome::DetachedSome }
     }
 }

@@ -13,17 +13,14 @@ use core::ops::Bound;
 
 use crate::collections::slab::SlotId;
 use crate::machine::{ApplyContext, Machine};
+use crate::must_exist::MustExist;
 use crate::state::lock_table::Lock;
-use crate::state::row_key::RowKey;
 use crate::state::tables::Tables;
 use crate::state::thaw_queue::PendingThaw;
 use crate::types::acquire_options::{AcquireOptions, FreezeBypass};
 use crate::types::command::Acquire;
-use crate::types::feature_level::{
-    LEVEL_OF_ACCOUNTS, LEVEL_OF_COUNTED_THAWS, LEVEL_OF_RESERVED_FREEZES,
-};
 use crate::types::ids::{LeaseId, LockName, Subject, covers};
-use crate::types::limits::{FREEZES_MAX_AT_LEVEL_6, FREEZES_MAX_BELOW_LEVEL_6, count};
+use crate::types::limits::count;
 use crate::types::outcome::{Contention, Freeze, HOLDERS_SHOWN_MAX, Rejection};
 
 /// The lower bound of all lock names. The reserved names of freezes sort before it.
@@ -32,39 +29,45 @@ pub(crate) const FIRST_NAME: &str = " ";
 impl Tables {
     /// Whether a freeze blocks a request with these options from the lock.
     pub(crate) fn is_frozen(&self, name: &LockName, options: Option<&AcquireOptions>) -> bool {
+        // No freeze blocks the creation of another freeze.
         if self.locks.freezes == 0 || name.frozen().is_some() {
             return false;
         }
-        let bypassed = match options.and_then(|options| options.bypass.as_deref()) {
+
+        let bypassed_count = match options.and_then(|options| options.bypass.as_deref()) {
             Some(FreezeBypass::All(_)) => return false,
-            Some(FreezeBypass::Under(by)) => usize::from(self.is_covered_by(*by, name)),
+            Some(FreezeBypass::Under(freeze_id)) => {
+                usize::from(self.is_covered_by(*freeze_id, name))
+            }
             None => 0,
         };
-        self.freeze_index.count(name) > bypassed
+        self.freeze_index.count(name) > bypassed_count
     }
 
     /// Whether a lease is a freeze that covers the lock.
-    pub(crate) fn is_covered_by(&self, freeze: LeaseId, name: &LockName) -> bool {
-        let freeze = self.leases.get(&freeze).filter(|lease| lease.token().is_some());
-        freeze.is_some_and(|freeze| {
-            freeze.name.frozen().is_some_and(|covered| covers(covered, name.as_str()))
-                && !freeze.except().iter().any(|except| except.covers(name))
-        })
+    pub(crate) fn is_covered_by(&self, freeze_id: LeaseId, name: &LockName) -> bool {
+        // The id comes from a client, so it may be that of any lease, or of none.
+        let Some(freeze) = self.leases.get(&freeze_id) else { return false };
+        let Some(covered) = freeze.name.frozen() else { return false };
+
+        freeze.held().is_some()
+            && covers(covered, name.as_str())
+            && !freeze.except().iter().any(|exception| exception.covers(name))
     }
 }
 
 impl Machine {
     /// Returns the freezes whose covered name starts with `prefix`, in name order.
     pub fn freezes(&self, prefix: &str) -> Vec<Freeze> {
-        let names = (Bound::Unbounded, Bound::Excluded(FIRST_NAME));
-        let kept = self
-            .table
-            .locks
-            .range(names)
-            .filter(|(name, _)| name.frozen().is_some_and(|it| it.starts_with(prefix)));
-        kept.flat_map(|(_, lock)| self.table.holders(lock))
-            .filter_map(|(_, lease_id)| self.freeze(lease_id))
-            .collect()
+        let reserved_names = (Bound::Unbounded, Bound::Excluded(FIRST_NAME));
+        let mut freezes = Vec::new();
+        for (name, lock) in self.locks().range(reserved_names) {
+            if name.frozen().is_some_and(|covered| covered.starts_with(prefix)) {
+                let holders = self.table().holders(lock);
+                freezes.extend(holders.filter_map(|(_, lease_id)| self.freeze(lease_id)));
+            }
+        }
+        freezes
     }
 
     /// Whether the request is a duplicate, by request id or lease id.
@@ -76,7 +79,7 @@ impl Machine {
 
     /// Returns the number of active freezes.
     pub fn freeze_count(&self) -> u64 {
-        count(self.table.freeze_index.len)
+        count(self.table().freeze_index.len)
     }
 
     /// The freezes that cover a lock, the widest first, at most [`HOLDERS_SHOWN_MAX`].
@@ -85,37 +88,37 @@ impl Machine {
             return Vec::new();
         }
         let freezes =
-            self.table.freeze_index.over(name).filter_map(|(_, lease_id)| self.freeze(lease_id));
+            self.table().freeze_index.over(name).filter_map(|(_, lease_id)| self.freeze(lease_id));
         freezes.take(HOLDERS_SHOWN_MAX).collect()
     }
 
+    /// Describes an active freeze. Returns `None` if it covers no valid lock name, and thus
+    /// nothing.
     fn freeze(&self, lease_id: LeaseId) -> Option<Freeze> {
-        let lease = self.table.leases.get(&lease_id)?;
+        let lease = self.live_lease(lease_id)?;
+        let covered = lease.name.frozen().must_exist()?;
         Some(Freeze {
-            covers: LockName::new(lease.name.frozen()?).ok()?,
-            holder: self.holder(lease_id)?,
+            covers: LockName::new(covered).ok()?,
+            holder: self.holder(lease_id).must_exist()?,
             except: lease.except().to_vec(),
         })
     }
 
     /// Describes what blocks a lock: its holders or, if it has none, the owners of its freezes.
     pub(crate) fn obstacles(&self, name: &LockName, lock: Option<&Lock>) -> Contention {
-        let mut found = self.contention(name, lock.unwrap_or(Lock::free()));
-        if found.holders.is_empty() {
-            found.holders = self.freezes_over(name).into_iter().map(|it| it.holder).collect();
-            found.holder_count = count(found.holders.len());
+        let mut contention = self.contention(name, lock.unwrap_or(Lock::free()));
+        if contention.holders.is_empty() {
+            let freezes = self.freezes_over(name);
+            contention.holders = freezes.into_iter().map(|freeze| freeze.holder).collect();
+            contention.holder_count = count(contention.holders.len());
         }
-        found
+        contention
     }
 
     /// Rejects a freeze beyond the limit of the cluster.
     pub(crate) fn check_freeze_capacity(&self) -> Result<(), Rejection> {
-        let limit = self.limits.freezes_max.min(match self.level {
-            LEVEL_OF_ACCOUNTS.. => usize::MAX,
-            LEVEL_OF_RESERVED_FREEZES => FREEZES_MAX_AT_LEVEL_6,
-            _ => FREEZES_MAX_BELOW_LEVEL_6,
-        });
-        if self.table.freeze_index.len >= limit {
+        let limit = self.rules().freezes_max(self.limits());
+        if self.table().freeze_index.len >= limit {
             return Err(Rejection::FreezesFull { limit: count(limit) });
         }
         Ok(())
@@ -124,52 +127,59 @@ impl Machine {
     /// Unblocks the locks of a freeze that has ended. If it covered a single lock, returns that
     /// lock for the caller to grant. A prefix is queued for the next `Advance`.
     pub(crate) fn thaw(&mut self, covered: &str) -> Option<(SlotId, LockName)> {
+        // A freeze of an invalid name has blocked nothing.
         let covered = LockName::new(covered).ok()?;
-        if !covered.as_str().ends_with('/') {
-            return self.table.locks.find(&covered).map(|lock| (lock, covered));
+
+        if covered.as_str().ends_with('/') {
+            // A thaw that is in progress starts over, because it has passed locks that were frozen.
+            self.store_thaw(covered, PendingThaw { since: self.now(), after: None });
+            return None;
         }
-        let key = RowKey::Thaw(covered.clone());
-        if self.thaws.insert(covered, PendingThaw { since: self.clock, after: None }) {
-            self.dirty.created(key);
-        } else {
-            self.dirty.changed(key);
-        }
-        None
+
+        // A lock that is not in the table has no waiters.
+        let lock_slot = self.locks().find(&covered)?;
+        Some((lock_slot, covered))
+    }
+
+    /// Lets `Advance` commands rescan the queues of all locks.
+    pub(crate) fn thaw_all(&mut self) {
+        self.thaw("/");
     }
 
     /// Continues the queued thaws: grants the waiters of the affected locks in name order, within
     /// the budget of one `Advance`.
     pub(crate) fn continue_thaws(&mut self, ctx: &mut ApplyContext) {
-        let mut left = self.limits.thawed_per_advance_max.max(1);
-        while left > 0 && !ctx.grant_budget.is_exhausted {
-            let Some((covered, thaw)) = self.thaws.first() else { return };
-            let locks = self.covered_after(&covered, thaw.after.as_ref(), left);
-            let is_last = locks.len() < left;
-            let mut after = thaw.after.clone();
-            let mut is_complete = true;
-            let before = left;
-            for (lock, name) in locks {
+        let mut locks_left = self.limits().thawed_per_advance_max.max(1);
+        while locks_left > 0
+            && !ctx.grant_budget.is_exhausted()
+            && let Some((prefix, mut thaw)) = self.thaws().first()
+        {
+            let batch = self.covered_after(&prefix, thaw.after.as_ref(), locks_left);
+            // More locks may follow a full batch.
+            let mut is_complete = batch.len() < locks_left;
+
+            // Clients can lift any number of freezes that cover no lock, and each one takes time.
+            if batch.is_empty() && ctx.rules.counts_empty_thaws() {
+                locks_left = locks_left.saturating_sub(1);
+            }
+
+            for (lock_slot, name) in batch {
                 // Stop here, because deferring a lock costs as much as granting it.
-                if ctx.grant_budget.is_exhausted {
+                if ctx.grant_budget.is_exhausted() {
                     is_complete = false;
                     break;
                 }
-                left = left.saturating_sub(1);
-                if self.table.is_awaited(lock) {
-                    self.grant_waiters_at(lock, &name, ctx);
+                locks_left = locks_left.saturating_sub(1);
+                if self.table().is_awaited(lock_slot) {
+                    self.grant_waiters_at(lock_slot, &name, ctx);
                 }
-                after = Some(name);
+                thaw.after = Some(name);
             }
-            if left == before && ctx.level >= LEVEL_OF_COUNTED_THAWS {
-                left = left.saturating_sub(1);
-            }
-            let key = RowKey::Thaw(covered.clone());
-            if is_complete && is_last {
-                self.thaws.remove(&covered);
-                self.dirty.deleted(key);
+
+            if is_complete {
+                self.remove_thaw(prefix);
             } else {
-                self.thaws.insert(covered, PendingThaw { after, ..thaw });
-                self.dirty.changed(key);
+                self.store_thaw(prefix, thaw);
             }
         }
     }
@@ -177,23 +187,27 @@ impl Machine {
     /// Returns up to `at_most` locks under a prefix, in name order, starting after `after`.
     fn covered_after(
         &self,
-        covered: &LockName,
+        prefix: &LockName,
         after: Option<&LockName>,
         at_most: usize,
     ) -> Vec<(SlotId, LockName)> {
-        let first = if covered.as_str() == "/" { FIRST_NAME } else { covered.as_str() };
-        let start = after.map_or(Bound::Included(first), |after| Bound::Excluded(after.as_str()));
-        let locks = self.table.locks.range((start, Bound::Unbounded));
-        let names =
-            locks.map(|(name, _)| name).take_while(|name| covered.covers(name)).take(at_most);
-        names.filter_map(|name| Some((self.table.locks.find(name)?, name.clone()))).collect()
+        let start = match after {
+            Some(after) => Bound::Excluded(after.as_str()),
+            // The prefix `/` covers all locks, including those whose names do not start with it.
+            None if prefix.as_str() == "/" => Bound::Included(FIRST_NAME),
+            None => Bound::Included(prefix.as_str()),
+        };
+
+        let names = self.locks().range((start, Bound::Unbounded)).map(|(name, _)| name);
+        let batch = names.take_while(|name| prefix.covers(name)).take(at_most);
+        batch
+            .filter_map(|name| Some((self.locks().find(name).must_exist()?, name.clone())))
+            .collect()
     }
 
     /// Whether a queued thaw has yet to reach this lock.
     pub(crate) fn is_thawing(&self, name: &LockName) -> bool {
-        self.thaws
-            .kept
-            .iter()
-            .any(|(covered, thaw)| covered.covers(name) && thaw.after.as_ref() < Some(name))
+        let mut thaws = self.thaws().kept.iter();
+        thaws.any(|(prefix, thaw)| prefix.covers(name) && thaw.after.as_ref() < Some(name))
     }
 }

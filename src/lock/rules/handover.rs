@@ -10,7 +10,6 @@ use crate::state::lease::{Lease, LeaseExtras};
 use crate::state::named_holder_table::{HolderLink, LeaseStatus};
 use crate::types::command::named::{HolderId, HolderRole, NewHolderTtl};
 use crate::types::command::{HandOver, LeaseLifetime};
-use crate::types::feature_level::LEVEL_OF_INHERITED_OPTIONS;
 use crate::types::ids::LeaseId;
 use crate::types::outcome::{CommandResult, EndReason, Outcome, Rejection};
 
@@ -34,18 +33,17 @@ impl Machine {
             return Ok(outcome);
         }
 
-        let Some(lease) = self.table.leases.get(&hand_over.lease_id) else {
-            return Err(self.lease_gone(hand_over.lease_id));
-        };
+        let lease = self.find_lease(hand_over.lease_id)?;
         self.check_hand_over(hand_over, lease)?;
 
         // Copy what the successor inherits, before the lease ends.
         let claim = lease.claim_for(successor_id);
         let grace = lease.grace;
-        let continues_limits = ctx.level >= LEVEL_OF_INHERITED_OPTIONS;
-        let held_ms = if continues_limits { lease.held_for_ms(self.clock) } else { 0 };
+        let held_ms =
+            if ctx.rules.continues_hold_limits() { lease.held_for_ms(self.now()) } else { 0 };
         let options = lease.options().map(|options| options.inherited(held_ms));
 
+        // No waiter is granted in between, so the lock passes directly to the successor.
         let token = self.next_token().ok_or(Rejection::TokensExhausted)?;
         self.end_lease(hand_over.lease_id, EndReason::HandedOver, None, ctx);
 
@@ -72,7 +70,7 @@ impl Machine {
     /// Rejects a hand-over unless `lease` holds its grant alone and the successor may receive it.
     fn check_hand_over(&self, hand_over: &HandOver, lease: &Lease) -> Result<(), Rejection> {
         let token = lease.token().ok_or(Rejection::LeaseWaiting)?;
-        if self.table.shares.contains_key(&token) {
+        if self.table().shares.contains_key(&token) {
             return Err(Rejection::GrantShared);
         }
         self.check_dedup_capacity(hand_over.request_id)?;
@@ -86,7 +84,7 @@ impl Machine {
             self.check_no_deadlock_after_hand_over(hand_over.lease_id, node, &hand_over.owner)?;
         }
         if let Some(holder) = &hand_over.holder {
-            self.may_inherit(&holder.id, hand_over.lease_id, lease)?;
+            self.check_holder_may_receive(&holder.id, hand_over.lease_id, lease)?;
             let node = WaitForNode::Holder(&holder.id);
             self.check_no_deadlock_after_hand_over(hand_over.lease_id, node, &hand_over.owner)?;
         }
@@ -95,20 +93,25 @@ impl Machine {
 
     /// Rejects a hand-over that would give a named holder a second grant of the lock, a second
     /// mode, or too many leases.
-    fn may_inherit(
+    fn check_holder_may_receive(
         &self,
         id: &HolderId,
         lease_id: LeaseId,
         lease: &Lease,
     ) -> Result<(), Rejection> {
-        let holder = self.table.named.get(id);
-        let mut held = holder.into_iter().flat_map(|it| it.at(&lease.name, LeaseStatus::Holds));
-        if held.any(|other| other != lease_id) {
+        if let Some(holder) = self.named_holders().get(id)
+            && holder.at(&lease.name, LeaseStatus::Holds).any(|other_id| other_id != lease_id)
+        {
             return Err(Rejection::GrantShared);
         }
-        if let Some(mode) = self.mode_of(id, &lease.name).filter(|mode| *mode != lease.mode) {
+        if let Some(mode) = self.mode_of(id, &lease.name)
+            && mode != lease.mode
+        {
             return Err(Rejection::HeldInOtherMode { name: lease.name.clone(), mode });
         }
-        self.check_holder_capacity(id, usize::from(lease.holder() != Some(id)))
+
+        // Within one holder the new lease replaces the old one and needs no extra capacity.
+        let added_leases = usize::from(lease.holder() != Some(id));
+        self.check_holder_capacity(id, added_leases)
     }
 }

@@ -2,8 +2,10 @@
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
 use core::ops::Deref;
 
+use crate::must_exist::MustExist;
 use crate::state::lease::{LeaseExtras, Membership};
 use crate::types::acquire_options::AcquireOptions;
 use crate::types::command::{Acquire, Claim, LeaseLifetime, Mode};
@@ -75,32 +77,44 @@ impl Acquire {
             return false;
         }
 
-        if let Some(count) = self.any_count()
-            && !(self.is_any() && (2..=claims.len()).contains(&count.into()))
-        {
-            return false;
+        // An any-of request that needs one lock has no count.
+        if let Some(any_count) = self.any_count() {
+            let is_in_range = (2..=claims.len()).contains(&usize::from(any_count));
+            if !self.is_any() || !is_in_range {
+                return false;
+            }
         }
+
+        // A take-over applies to exactly one ordinary lock.
         if self.take_over().is_some() && (claims.len() != 1 || self.is_freeze()) {
             return false;
         }
         self.options().is_none_or(|options| self.suits(options)) && self.suits_holder()
     }
 
+    /// Whether the options can apply to the claims.
     fn suits(&self, options: &AcquireOptions) -> bool {
         if self.is_freeze() {
             return self.is_valid_freeze(options);
         }
+        // Only a freeze has exceptions.
+        if !options.except.is_empty() {
+            return false;
+        }
+
+        // Builds are ordered on one exclusive lock, and a pool consists of exclusive locks.
         let are_exclusive = self.claims().iter().all(|claim| claim.mode == Mode::Exclusive);
-        options.except.is_empty()
-            && (!options.is_any || (are_exclusive && options.build.is_none()))
-            && (options.build.is_none() || (are_exclusive && self.claims().len() == 1))
+        if options.build.is_some() {
+            return are_exclusive && self.claims().len() == 1 && !options.is_any;
+        }
+        are_exclusive || !options.is_any
     }
 
     /// A freeze is shared, never waits, has no session and no lock-delay, and accepts only a
     /// maximum hold time and exceptions as options.
     fn is_valid_freeze(&self, options: &AcquireOptions) -> bool {
         let [claim] = self.claims() else { return false };
-        let plain = AcquireOptions {
+        let allowed_options = AcquireOptions {
             max_hold: options.max_hold,
             except: options.except.clone(),
             ..AcquireOptions::default()
@@ -109,9 +123,19 @@ impl Acquire {
             && claim.lock_delay.ms() == 0
             && !self.may_wait()
             && !matches!(self.lifetime, LeaseLifetime::Session(_))
-            && *options == plain
+            && *options == allowed_options
             && options.except.len() <= EXCEPTIONS_MAX
     }
+}
+
+/// Returns the `chosen` claims of an any-of request with the lease ids of its first `claims`, by
+/// which the client identifies the request.
+pub(crate) fn with_first_lease_ids<'a>(
+    claims: &[Claim],
+    chosen: impl Iterator<Item = &'a Claim>,
+) -> Vec<Claim> {
+    let pairs = claims.iter().zip(chosen);
+    pairs.map(|(first, chosen)| Claim { lease_id: first.lease_id, ..chosen.clone() }).collect()
 }
 
 impl LeaseExtras {
@@ -130,7 +154,7 @@ impl Membership {
             return None;
         }
 
-        let first = request.claims().first()?.lease_id;
+        let first = request.claims().first().must_exist()?.lease_id;
         if claim.lease_id != first {
             return Some(Self::Member { first });
         }

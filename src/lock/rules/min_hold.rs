@@ -10,12 +10,8 @@ use alloc::collections::BTreeMap;
 
 use crate::machine::{ApplyContext, Machine};
 use crate::state::lease::{GrantState, Lease, LeaseExtras};
-use crate::state::lock_table::Lock;
 use crate::state::quota_usage::QuotaItem;
-use crate::state::row_key::RowKey;
-use crate::state::tables::LeaseEntry;
 use crate::types::command::{Claim, LeaseLifetime, Mode};
-use crate::types::feature_level::LEVEL_OF_PLACEHOLDERS;
 use crate::types::ids::{AccountId, LeaseId, LockName, Metadata, Subject};
 use crate::types::outcome::EndReason;
 use crate::types::time::{LeaseTime, LockDelay};
@@ -34,35 +30,16 @@ impl Machine {
     /// Whether the lock is closed at `now` only because of a minimum hold time, and not also
     /// because of a stored lock-delay.
     pub fn is_in_min_hold(&self, name: &LockName, now: LeaseTime) -> bool {
-        let extras = self.table.locks.get(name).map(Lock::extras);
-        extras
-            .is_some_and(|extras| extras.minimum_until > Some(now) && extras.delay_until.is_none())
+        let Some(lock) = self.locks().get(name) else { return false };
+        lock.extras().minimum_until > Some(now) && lock.extras().delay_until.is_none()
     }
 
     /// Whether the first holder of a lock is within its minimum hold time.
     pub fn is_held_for_minimum(&self, name: &LockName) -> bool {
-        let first = self.table.locks.get(name).and_then(|lock| self.table.holders(lock).next());
-        let lease = first.and_then(|(_, lease_id)| self.table.leases.get(&lease_id));
-        lease.and_then(|it| it.minimum_end(EndReason::Released, self.level)) > Some(self.clock)
-    }
-
-    /// Records that the minimum hold of an ended lease keeps its lock closed until `until`.
-    pub(crate) fn record_min_hold(&mut self, ended: &LeaseEntry, until: Option<LeaseTime>) {
-        if let Some(lock) = self.table.locks.at_mut(ended.lock)
-            && until > lock.extras().minimum_until
-        {
-            lock.update_extras(|extras| extras.minimum_until = until);
-            self.dirty.changed(RowKey::Minimum(ended.name.clone()));
-        }
-    }
-
-    /// Removes the stored end of the minimum hold.
-    pub(crate) fn clear_min_hold(&mut self, name: &LockName) {
-        if let Some(lock) = self.table.locks.get_mut(name)
-            && lock.update_extras(|extras| extras.minimum_until.take()).is_some()
-        {
-            self.dirty.deleted(RowKey::Minimum(name.clone()));
-        }
+        let Some(lock) = self.locks().get(name) else { return false };
+        let Some((_, lease_id)) = self.table().holders(lock).next() else { return false };
+        let Some(lease) = self.live_lease(lease_id) else { return false };
+        lease.minimum_end(EndReason::Released, self.rules()) > Some(self.now())
     }
 
     /// Whether the rest of this lease's minimum hold goes to a placeholder. Otherwise the lock is
@@ -73,7 +50,8 @@ impl Machine {
         lease: &Lease,
         ctx: &ApplyContext,
     ) -> bool {
-        ctx.level >= LEVEL_OF_PLACEHOLDERS
+        // A placeholder is a new grant, so it needs a token and an unused id.
+        ctx.rules.grants_placeholders()
             && lease.mode != Mode::Exclusive
             && self.tokens_left() > 0
             && !self.is_known(Subject::Lease(lease_id.of_placeholder()))
@@ -89,10 +67,13 @@ impl Machine {
         until: LeaseTime,
         ctx: &mut ApplyContext,
     ) {
+        // `gets_placeholder` has seen a token, but other leases may have ended since.
         let Some(token) = self.next_token() else { return };
         let lease_id = ended_id.of_placeholder();
+
         let reason = BTreeMap::from([("reason".into(), REASON.into())]);
         let metadata = Metadata::try_from(reason).unwrap_or_default();
+        // No client works under a placeholder, so its expiry must not close the lock.
         let claim = Claim { lock_delay: LockDelay::NONE, ..ended.claim_for(lease_id) };
         let held = GrantState {
             expires_at: Some(until),
@@ -100,6 +81,7 @@ impl Machine {
         };
         let extras = LeaseExtras { is_placeholder: true, ..LeaseExtras::default() }.boxed();
         let placeholder = Lease { metadata, extras, ..Lease::granted(&claim, &ended.owner, held) };
+
         self.start_grant(lease_id, placeholder, false, ctx);
         if let Some(account) = account {
             self.charge(QuotaItem::Lease(lease_id), account);

@@ -31,7 +31,12 @@
 //! - A rule that removes a lease or reopens a lock must call `grant_waiters` before the command
 //!   ends. That call also removes a lock that has become idle.
 //! - Old log entries must always produce the same result. A change of behaviour is therefore
-//!   guarded by a constant from [`feature_level`](crate::feature_level), and the old branch stays.
+//!   guarded by a predicate of [`Rules`](crate::types::level_rules::Rules), and the old branch
+//!   stays.
+//! - A rule changes the state only through the operations of [`machine`](crate::machine), which
+//!   maintain the counters, indexes, accounts and dirty rows.
+//! - A lookup that cannot fail is marked with [`must_exist`](crate::must_exist), or is a call of
+//!   `live_lease`. Any other lookup may fail.
 
 pub(crate) mod acquire;
 pub(crate) mod admission;

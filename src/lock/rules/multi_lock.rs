@@ -10,118 +10,120 @@
 //!
 //! An *any-of* request waits in the same way, but needs only one or a given number of its locks.
 
-use alloc::boxed::Box;
 use alloc::vec::Vec;
 
 use crate::collections::slab::SlotId;
 use crate::machine::{ApplyContext, Machine};
-use crate::state::lease::{LeaseState, Membership};
-use crate::types::feature_level::LEVEL_OF_JOINT_CLAIMS;
+use crate::must_exist::MustExist;
+use crate::state::lease::Membership;
+use crate::state::tables::LeaseEntry;
 use crate::types::ids::{LeaseId, LockName};
-use crate::types::outcome::{CommandResult, EndReason, Grant, Outcome, QueuePosition};
+use crate::types::outcome::{CommandResult, EndReason, Outcome};
 
 impl Machine {
     /// Grants an any-of request as many locks as it needs and removes it from the other queues.
-    /// `next` is one of its leases that is next in line.
+    /// `next_id` is one of its leases that is next in line.
     ///
     /// The client identifies the request by its first lease ids, so the granted locks are swapped
     /// to those leases. Returns the other locks, whose waiters the caller must grant.
     pub(crate) fn grant_any(
         &mut self,
-        next: LeaseId,
-        all: &[LeaseId],
-        attached: bool,
+        next_id: LeaseId,
+        group: &[LeaseId],
+        is_attached: bool,
         ctx: &mut ApplyContext,
     ) -> Vec<(SlotId, LockName)> {
-        let needed = self.table.needed_by(next);
-        let chosen: Vec<LeaseId> = if needed == 1 { alloc::vec![next] } else { self.ready_of(all) };
-        let (kept, spare) = all.split_at(needed.min(all.len()));
+        let needed = self.table().needed_by(next_id);
+        let chosen = if needed == 1 { alloc::vec![next_id] } else { self.ready_of(group) };
+        let (granted, spare) = group.split_at(needed.min(group.len()));
+
         // Both lists are in request order, so no swap moves a lease that is chosen later.
-        for (one, other) in kept.iter().zip(chosen).filter(|(one, other)| *one != other) {
-            self.swap_locks(*one, other);
+        for (&lease_id, chosen_id) in granted.iter().zip(chosen) {
+            if lease_id != chosen_id {
+                self.swap_locks(lease_id, chosen_id);
+            }
         }
-        let mut left = Vec::new();
-        for lease_id in spare {
-            let lock = self.table.leases.get(lease_id).map(|lease| lease.lock);
-            let ended = self.end_lease(*lease_id, EndReason::Released, None, ctx);
-            left.extend(lock.zip(ended).map(|(lock, ended)| (lock, ended.name)));
+
+        let mut affected = Vec::new();
+        for &lease_id in spare {
+            let Some(lease) = self.group_member(lease_id) else { continue };
+            let lock_slot = lease.lock;
+            if let Some(ended) =
+                self.end_lease(lease_id, EndReason::Released, None, ctx).must_exist()
+            {
+                affected.push((lock_slot, ended.name));
+            }
         }
-        if let Some(first) = kept.first().and_then(|first| self.table.leases.get_mut(first))
-            && first.is_any()
-            && let Some(extras) = &mut first.lease.extras
-        {
-            // The group shrinks to the granted leases. A single one is no group.
-            extras.membership = if needed > 1 {
+
+        // The group shrinks to the granted leases. A single one is no group.
+        let is_in_group = needed > 1;
+        if let Some(&first_id) = granted.first() {
+            let membership = if is_in_group {
                 let any_count = Some(u8::try_from(needed).unwrap_or(u8::MAX));
-                Some(Box::new(Membership::First { all: kept.to_vec(), any_count }))
+                Some(Membership::First { all: granted.to_vec(), any_count })
             } else {
                 None
             };
+            self.shrink_group(first_id, membership);
         }
-        for lease_id in kept {
-            self.grant_waiter(*lease_id, attached, needed > 1, ctx);
+
+        for &lease_id in granted {
+            self.grant_waiter(lease_id, is_attached, is_in_group, ctx);
         }
-        left
+        affected
     }
 
     /// Returns the leases of a waiting any-of request that could be granted now, up to the number
     /// needed and in request order. Locks that its named holder already holds are preferred.
-    pub(crate) fn ready_of(&self, all: &[LeaseId]) -> Vec<LeaseId> {
-        let needed = all.first().map_or(0, |first| self.table.needed_by(*first));
-        let mut ready: Vec<(bool, usize, LeaseId)> = Vec::new();
-        for (index, lease_id) in all.iter().enumerate() {
-            let Some(lease) = self.table.leases.get(lease_id) else { continue };
-            let joins = self.may_join(lease);
-            if joins || self.next_in_line(lease.lock, None) == Some(*lease_id) {
-                ready.push((!joins, index, *lease_id));
+    pub(crate) fn ready_of(&self, group: &[LeaseId]) -> Vec<LeaseId> {
+        let needed = group.first().map_or(0, |first_id| self.table().needed_by(*first_id));
+
+        let mut ready = Vec::new();
+        for (index, &lease_id) in group.iter().enumerate() {
+            let Some(lease) = self.group_member(lease_id) else { continue };
+            let needs_own_grant = !self.may_join(lease);
+            if !needs_own_grant || self.next_in_line(lease.lock, None) == Some(lease_id) {
+                ready.push((needs_own_grant, index, lease_id));
             }
         }
+
+        // Choose those that join a grant first, and then restore the order of the request.
         ready.sort_unstable();
         ready.truncate(needed);
         ready.sort_unstable_by_key(|(_, index, _)| *index);
         ready.into_iter().map(|(_, _, lease_id)| lease_id).collect()
     }
 
-    /// Swaps the locks and queue positions of two waiting leases of one request.
-    fn swap_locks(&mut self, one: LeaseId, other: LeaseId) {
-        let [Some(mut first), Some(mut second)] = [one, other].map(|lease_id| {
-            let slot_id = self.table.leases.find(lease_id)?;
-            self.deadlines.forget(&self.table.leases, slot_id);
-            self.dirty.leases.deleted(slot_id, &lease_id);
-            self.table.remove(lease_id)
-        }) else {
-            return;
-        };
-        core::mem::swap(&mut first.lock, &mut second.lock);
-        core::mem::swap(&mut first.lease.name, &mut second.lease.name);
-        core::mem::swap(&mut first.lease.lock_delay, &mut second.lease.lock_delay);
-        if let (LeaseState::Waiting(first), LeaseState::Waiting(second)) =
-            (&mut first.lease.state, &mut second.lease.state)
-        {
-            core::mem::swap(&mut first.ticket, &mut second.ticket);
-        }
-        for (lease_id, lease_entry) in [(one, first), (other, second)] {
-            let inserted = self.table.insert(lease_id, lease_entry);
-            debug_assert!(inserted, "the swapped queue positions must be free");
-            if let Some(slot_id) = self.table.leases.find(lease_id) {
-                self.deadlines.follow(&self.table.leases, slot_id);
-                self.dirty.leases.created(slot_id, &lease_id);
-            }
+    /// Returns all leases of the request that this lease belongs to: its group, or only itself.
+    pub(crate) fn leases_of_request<'a>(&'a self, lease_id: &'a LeaseId) -> &'a [LeaseId] {
+        match self.table().group(*lease_id) {
+            Some(group) => group,
+            None => core::slice::from_ref(lease_id),
         }
     }
 
+    /// Returns those leases of a group that [still exist](Self::group_member).
+    pub(crate) fn group_members(
+        &self,
+        group: &[LeaseId],
+    ) -> impl Iterator<Item = &LeaseEntry> + Clone {
+        group.iter().filter_map(|lease_id| self.group_member(*lease_id))
+    }
+
     /// Returns all leases of the waiting multi-lock request that includes this lease. Returns
-    /// `None` if the lease is held or waits on its own.
+    /// `None` if the lease is held, waits on its own or does not exist.
     pub(crate) fn waiting_group(&self, lease_id: LeaseId) -> Option<&Vec<LeaseId>> {
-        let waits = self.table.leases.get(&lease_id)?.token().is_none();
-        if waits { self.table.group(lease_id) } else { None }
+        let is_waiting = self.leases().get(&lease_id)?.token().is_none();
+        if is_waiting { self.table().group(lease_id) } else { None }
     }
 
     /// Returns the lease that represents a waiter: the first lease of its group, or the lease
     /// itself.
     pub(crate) fn representative(&self, lease_id: LeaseId) -> LeaseId {
-        let first = self.waiting_group(lease_id).and_then(|all| all.first());
-        first.copied().unwrap_or(lease_id)
+        match self.waiting_group(lease_id).map(Vec::as_slice) {
+            Some([first_id, ..]) => *first_id,
+            Some([]) | None => lease_id,
+        }
     }
 
     /// Handles a duplicate or an attach by returning the current state of all leases of the
@@ -133,26 +135,32 @@ impl Machine {
         attaches: bool,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let Some(all) = self.table.group(lease_id).cloned() else {
+        let Some(group) = self.table().group(lease_id).cloned() else {
             return self.resume_one(lease_id, attaches, ctx);
         };
-        if ctx.level >= LEVEL_OF_JOINT_CLAIMS
-            && let Some(ended) = all.iter().find(|id| !self.table.leases.contains_key(id))
-        {
-            return Err(self.lease_gone(*ended));
-        }
-        let mut grants: Vec<Grant> = Vec::new();
-        let mut positions: Vec<QueuePosition> = Vec::new();
-        for lease_id in all {
-            match self.resume_one(lease_id, attaches, ctx)? {
-                Outcome::Granted(grant) => grants.push(*grant),
-                Outcome::Queued(queued) => positions.push(queued),
-                other => return Ok(other),
+
+        // The client gets all locks or none. A grant that is claimed before the attach fails would
+        // stay held although its client does not know of it.
+        if ctx.rules.claims_groups_atomically() {
+            for &member_id in &group {
+                self.find_lease(member_id)?;
             }
         }
-        if positions.is_empty() {
-            return Ok(Outcome::GrantedMany(grants));
+
+        let mut grants = Vec::new();
+        let mut positions = Vec::new();
+        for member_id in group {
+            match self.resume_one(member_id, attaches, ctx)? {
+                Outcome::Granted(grant) => grants.push(*grant),
+                Outcome::Queued(position) => positions.push(position),
+                outcome => return Ok(outcome),
+            }
         }
-        Ok(Outcome::QueuedMany(positions))
+
+        if positions.is_empty() {
+            Ok(Outcome::GrantedMany(grants))
+        } else {
+            Ok(Outcome::QueuedMany(positions))
+        }
     }
 }

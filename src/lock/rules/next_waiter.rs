@@ -8,13 +8,12 @@
 //! number of them is skipped in all its queues once too few of its locks are unfrozen.
 
 use alloc::collections::{BTreeMap, BTreeSet};
-use alloc::vec::Vec;
 
 use crate::collections::slab::SlotId;
 use crate::machine::{ApplyContext, Machine};
+use crate::must_exist::MustExist;
 use crate::state::lock_table::Lock;
 use crate::types::acquire_options::AcquireOptions;
-use crate::types::feature_level::LEVEL_OF_SKIPPED_WAITERS;
 use crate::types::ids::{LeaseId, LockName, covers};
 use crate::types::limits::{CLAIMS_PASSED_AT_ONCE_MAX, PASSED_OVER_MAX, count};
 
@@ -33,22 +32,28 @@ impl Machine {
     /// Returns who is next in line. `known_unblocked` is a waiter that the caller has already
     /// checked against freezes.
     pub(crate) fn next_waiter(&self, lock: &Lock, known_unblocked: Option<LeaseId>) -> NextWaiter {
-        let Some(front) = lock.queue.front() else { return NextWaiter::New };
-        if self.table.locks.freezes == 0 {
-            return NextWaiter::Waiter(front);
+        let Some(front_id) = lock.queue.front() else { return NextWaiter::New };
+        if !self.has_freezes() {
+            return NextWaiter::Waiter(front_id);
         }
-        let Some(first) = self.table.leases.get(&front) else { return NextWaiter::New };
-        if self.level < LEVEL_OF_SKIPPED_WAITERS {
-            let is_frozen = self.table.is_frozen(&first.name, first.options());
-            return if is_frozen { NextWaiter::New } else { NextWaiter::Waiter(front) };
+        let Some(front) = self.live_lease(front_id) else { return NextWaiter::New };
+
+        // Without skipping, the waiters that bypass a freeze are ranked first, so the first waiter
+        // decides for all.
+        if !self.rules().skips_blocked_waiters() {
+            let is_blocked = self.table().is_frozen(&front.name, front.options());
+            return if is_blocked { NextWaiter::New } else { NextWaiter::Waiter(front_id) };
         }
+
         // Thousands of waiters may be queued on a frozen lock, so scan only those that can bypass a
         // freeze.
-        if self.table.is_frozen(&first.name, None) {
-            let bypassing =
-                lock.extras().bypassing.iter().filter_map(|ticket| lock.queue.get(*ticket));
+        if self.table().is_frozen(&front.name, None) {
+            let tickets = lock.extras().bypassing.iter();
+            let bypassing = tickets.filter_map(|ticket| lock.queue.get(*ticket).must_exist());
             return self.first_unblocked(bypassing, known_unblocked);
         }
+
+        // A freeze on another lock may still block a multi-lock request in this queue.
         self.first_unblocked(lock.queue.iter().map(|(_, lease_id)| lease_id), known_unblocked)
     }
 
@@ -58,7 +63,7 @@ impl Machine {
         waiters: impl Iterator<Item = LeaseId>,
         known_unblocked: Option<LeaseId>,
     ) -> NextWaiter {
-        let mut left = PASSED_OVER_MAX;
+        let mut checks_left = PASSED_OVER_MAX;
         for lease_id in waiters {
             if known_unblocked == Some(lease_id) {
                 return NextWaiter::Waiter(lease_id);
@@ -66,10 +71,12 @@ impl Machine {
             let Some(checks) = self.checks_until_blocked(lease_id) else {
                 return NextWaiter::Waiter(lease_id);
             };
-            if checks > left {
+
+            // Every command on the lock repeats this scan, so it is bounded.
+            if checks > checks_left {
                 return NextWaiter::Unknown;
             }
-            left = left.saturating_sub(checks);
+            checks_left = checks_left.saturating_sub(checks);
         }
         NextWaiter::New
     }
@@ -82,124 +89,144 @@ impl Machine {
     /// If a freeze blocks the waiter, returns how many locks of its request had to be checked to
     /// find that out. Returns `None` if it is not blocked.
     fn checks_until_blocked(&self, lease_id: LeaseId) -> Option<usize> {
-        let lease = self.table.leases.get(&lease_id)?;
+        let lease = self.live_lease(lease_id)?;
         if lease.options().is_some_and(AcquireOptions::overrides) {
             return None;
         }
-        let is_frozen = |id: &LeaseId| {
-            let lease = self.table.leases.get(id);
-            lease.is_some_and(|it| {
-                self.table.is_frozen(&it.name, it.options()) && self.anchor_of(it).is_none()
-            })
-        };
-        if let Some(all) = self.table.all_of(lease_id) {
-            return all.iter().position(is_frozen).map(|before| before.saturating_add(1));
+
+        // A request for all its locks is blocked by the first frozen one.
+        if let Some(group) = self.table().all_of(lease_id) {
+            let index = group.iter().position(|member_id| self.is_frozen_for(*member_id))?;
+            return Some(index.saturating_add(1));
         }
-        if is_frozen(&lease_id) {
+        if self.is_frozen_for(lease_id) {
             return Some(1);
         }
-        let needed = self.table.needed_by(lease_id);
-        let all = if needed > 1 { self.table.group(lease_id)? } else { return None };
-        (all.iter().filter(|id| !is_frozen(id)).count() < needed).then_some(all.len())
+
+        // A request for a number of its locks is blocked if too few of them remain.
+        let needed = self.table().needed_by(lease_id);
+        if needed > 1
+            && let Some(group) = self.table().group(lease_id)
+            && group.iter().filter(|member_id| !self.is_frozen_for(**member_id)).count() < needed
+        {
+            return Some(group.len());
+        }
+        None
+    }
+
+    /// Whether a freeze blocks one lease of a waiting request from its own lock. It does not if the
+    /// lease can join the grant of its named holder.
+    fn is_frozen_for(&self, lease_id: LeaseId) -> bool {
+        let Some(lease) = self.group_member(lease_id) else { return false };
+        self.table().is_frozen(&lease.name, lease.options()) && self.anchor_of(lease).is_none()
     }
 
     /// Returns the tickets that are served first because the lock is frozen and their waiters can
     /// bypass a freeze.
-    fn ahead<'a>(&self, lock: &'a Lock) -> &'a BTreeSet<u64> {
+    fn served_first<'a>(&self, lock: &'a Lock) -> &'a BTreeSet<u64> {
         static NONE: BTreeSet<u64> = BTreeSet::new();
         let bypassing = &lock.extras().bypassing;
-        if bypassing.is_empty() || self.level < LEVEL_OF_SKIPPED_WAITERS {
+        if bypassing.is_empty() || !self.rules().skips_blocked_waiters() {
             return &NONE;
         }
-        let first = lock.queue.front().and_then(|first| self.table.leases.get(&first));
-        let is_frozen = first.is_some_and(|first| self.table.is_frozen(&first.name, None));
-        if is_frozen { bypassing } else { &NONE }
+
+        // A lock does not store its name, but each of its waiters does.
+        let Some(front_id) = lock.queue.front().must_exist() else { return &NONE };
+        let Some(front) = self.live_lease(front_id) else { return &NONE };
+        if self.table().is_frozen(&front.name, None) { bypassing } else { &NONE }
     }
 
     /// Returns the waiters of a lock in the order in which they would currently be served.
     pub(crate) fn line<'a>(&'a self, lock: &'a Lock) -> impl Iterator<Item = LeaseId> + 'a {
-        let ahead = self.ahead(lock);
-        let first = ahead.iter().filter_map(|ticket| lock.queue.get(*ticket));
-        let others = lock.queue.iter().filter(|(ticket, _)| !ahead.contains(ticket));
+        let served_first = self.served_first(lock);
+        let first = served_first.iter().filter_map(|ticket| lock.queue.get(*ticket).must_exist());
+        let others = lock.queue.iter().filter(|(ticket, _)| !served_first.contains(ticket));
         first.chain(others.map(|(_, lease_id)| lease_id))
     }
 
     /// Returns the 1-based position of a ticket in the order of [`Self::line`].
     pub(crate) fn position(&self, lock: &Lock, ticket: u64) -> u64 {
-        let ahead = self.ahead(lock);
-        if ahead.contains(&ticket) {
-            return count(ahead.range(..ticket).count()).saturating_add(1);
+        let served_first = self.served_first(lock);
+        if served_first.contains(&ticket) {
+            return count(served_first.range(..ticket).count()).saturating_add(1);
         }
-        lock.queue.position(ticket).saturating_add(count(ahead.range(ticket..).count()))
+
+        let overtaking = served_first.range(ticket..).count();
+        lock.queue.position(ticket).saturating_add(count(overtaking))
     }
 
     /// Returns the next eligible waiter, if the lock is open and the waiter is compatible with its
     /// holders. See [`Self::next_waiter`] for `known_unblocked`.
     pub(crate) fn next_in_line(
         &self,
-        lock: SlotId,
+        lock_slot: SlotId,
         known_unblocked: Option<LeaseId>,
     ) -> Option<LeaseId> {
-        let lock = self.table.locks.at(lock)?;
-        if lock.extras().closed_until.is_some() || lock.holders.len() >= self.limits.holders_max {
+        // An earlier step of the command may have removed the lock as idle.
+        let lock = self.locks().at(lock_slot)?;
+        let is_full = lock.holders.len() >= self.limits().holders_max;
+        if lock.extras().closed_until.is_some() || is_full {
             return None;
         }
+
         let NextWaiter::Waiter(lease_id) = self.next_waiter(lock, known_unblocked) else {
             return None;
         };
-        let mode = self.table.leases.get(&lease_id)?.mode;
-        lock.is_compatible(mode).then_some(lease_id)
+        let mode = self.live_lease(lease_id)?.mode;
+        if lock.is_compatible(mode) { Some(lease_id) } else { None }
     }
 
-    /// Whether each of these waiters is next at its lock or can join its named holder's grant. The
-    /// caller has checked that no freeze blocks them.
-    pub(crate) fn are_next(&self, membership: &[LeaseId]) -> bool {
-        membership.iter().all(|id| {
-            self.table.leases.get(id).is_some_and(|lease| {
-                self.may_join(lease) || self.next_in_line(lease.lock, Some(*id)) == Some(*id)
-            })
-        })
+    /// Whether a waiter is next at its lock or can join its named holder's grant. The caller has
+    /// checked that no freeze blocks it.
+    fn is_next(&self, lease_id: LeaseId) -> bool {
+        let Some(lease) = self.group_member(lease_id) else { return false };
+        self.may_join(lease) || self.next_in_line(lease.lock, Some(lease_id)) == Some(lease_id)
     }
 
     /// Returns the next waiter if it can be granted. A multi-lock request must be next at all locks
     /// that it needs.
-    pub(crate) fn grantable(&self, lock: SlotId) -> Option<LeaseId> {
-        let lease_id = self.next_in_line(lock, None)?;
-        self.has_enough(lease_id).then_some(lease_id)
+    pub(crate) fn grantable(&self, lock_slot: SlotId) -> Option<LeaseId> {
+        let lease_id = self.next_in_line(lock_slot, None)?;
+        if self.has_enough(lease_id) { Some(lease_id) } else { None }
     }
 
     /// Given a waiter that is next at its own lock, returns whether its request is next at enough
     /// other locks.
     pub(crate) fn has_enough(&self, lease_id: LeaseId) -> bool {
-        if let Some(all) = self.table.all_of(lease_id) {
-            return self.are_next(all);
+        if let Some(group) = self.table().all_of(lease_id) {
+            return group.iter().all(|member_id| self.is_next(*member_id));
         }
-        let needed = self.table.needed_by(lease_id);
-        needed == 1
-            || self.table.group(lease_id).is_some_and(|all| self.ready_of(all).len() == needed)
+
+        let needed = self.table().needed_by(lease_id);
+        if needed == 1 {
+            return true;
+        }
+        self.table().group(lease_id).is_some_and(|group| self.ready_of(group).len() == needed)
     }
 
     /// Re-evaluates the queues of the multi-lock requests that a new freeze blocks, because the
     /// waiters behind them may now skip them. Single-lock waiters need no such pass: they are not
     /// ahead of any waiter that the freeze lets through.
     pub(crate) fn skip_blocked_requests(&mut self, covered: &str, ctx: &mut ApplyContext) {
-        let mut left = CLAIMS_PASSED_AT_ONCE_MAX;
-        let mut locks: BTreeMap<LockName, SlotId> = BTreeMap::new();
-        for first in &self.table.joint {
-            let all = self.table.group(*first).map_or(&[][..], Vec::as_slice);
-            if all.len() > left {
+        let mut claims_left = CLAIMS_PASSED_AT_ONCE_MAX;
+        let mut affected: BTreeMap<LockName, SlotId> = BTreeMap::new();
+        for &first_id in &self.table().joint {
+            let Some(group) = self.table().group(first_id) else { continue };
+            if group.len() > claims_left {
                 // Too much work for one command. Let `Advance` rescan all locks with waiters.
-                self.thaw("/");
+                self.thaw_all();
                 return;
             }
-            left = left.saturating_sub(all.len());
-            let leases = || all.iter().filter_map(|id| self.table.leases.get(id));
-            if leases().any(|lease| covers(covered, lease.name.as_str())) {
-                locks.extend(leases().map(|lease| (lease.name.clone(), lease.lock)));
+            claims_left = claims_left.saturating_sub(group.len());
+
+            let members = self.group_members(group);
+            if members.clone().any(|member| covers(covered, member.name.as_str())) {
+                affected.extend(members.map(|member| (member.name.clone(), member.lock)));
             }
         }
-        for (name, lock) in locks {
-            self.grant_waiters_at(lock, &name, ctx);
+
+        for (name, lock_slot) in affected {
+            self.grant_waiters_at(lock_slot, &name, ctx);
         }
     }
 }

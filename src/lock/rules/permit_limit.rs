@@ -7,32 +7,30 @@
 
 use crate::collections::slab::SlotId;
 use crate::machine::Machine;
-use crate::state::row_key::RowKey;
+use crate::must_exist::MustExist;
 use crate::types::command::{Claim, Mode};
 use crate::types::ids::LockName;
 
 impl Machine {
     /// Adopts the permit limit of a new claim. Returns whether the limit changed, in which case the
     /// caller must call `grant_waiters`.
-    pub(crate) fn set_limit(&mut self, lock: SlotId, claim: &Claim) -> bool {
+    pub(crate) fn adopt_permit_limit(&mut self, lock_slot: SlotId, claim: &Claim) -> bool {
         let Mode::Permits(permits) = claim.mode else { return false };
-        let Some(lock) = self.table.locks.at_mut(lock) else { return false };
+        let Some(lock) = self.locks().at(lock_slot).must_exist() else { return false };
         if lock.other_limit(claim.mode).is_none() {
             return false;
         }
-        lock.update_extras(|extras| extras.new_limit = Some(permits.limit()));
-        self.dirty.changed(RowKey::PermitLimit(claim.name.clone()));
+
+        self.store_permit_limit(lock_slot, &claim.name, permits.limit());
         true
     }
 
     /// Removes a changed limit once the lock has no more claims with permits.
-    pub(crate) fn clear_permit_limit(&mut self, lock: SlotId, name: &LockName) {
-        if let Some(lock) = self.table.locks.at_mut(lock)
-            && lock.extras().new_limit.is_some()
-            && lock.extras().pool.is_none()
-        {
-            lock.update_extras(|extras| extras.new_limit = None);
-            self.dirty.deleted(RowKey::PermitLimit(name.clone()));
+    pub(crate) fn drop_unused_permit_limit(&mut self, lock_slot: SlotId, name: &LockName) {
+        // An earlier step of the command may have removed the lock as idle.
+        let Some(lock) = self.locks().at(lock_slot) else { return };
+        if lock.extras().new_limit.is_some() && lock.extras().pool.is_none() {
+            self.clear_permit_limit(lock_slot, name);
         }
     }
 }

@@ -7,20 +7,16 @@
 //! Closed locks and values outlive their lease and have cluster-wide limits, which one client could
 //! otherwise exhaust. From level 5 on, they are charged to the account too.
 
-use alloc::format;
-use alloc::string::{String, ToString as _};
 use alloc::vec;
 use alloc::vec::Vec;
 
 use crate::machine::{ApplyContext, Machine};
-use crate::rules::txn::{BypassedFreezes, KeyState};
-use crate::state::quota_usage::{AccountUsage, Accounts, QuotaItem, Usage};
-use crate::state::row_key::RowKey;
-use crate::state::tables::Tables;
+use crate::rules::txn::{BypassedFreezes, KeyState, bytes_of};
+use crate::state::quota_usage::{AccountUsage, QuotaItem, Usage};
 use crate::types::command::named::HolderId;
 use crate::types::command::{Account, Acquire, Mutation, Operation, Txn, TxnOp};
-use crate::types::feature_level::{LEVEL_OF_FAIR_QUOTAS, LEVEL_OF_WHOLE_QUOTAS};
-use crate::types::ids::{AccountId, LeaseId, Payload, Subject};
+use crate::types::ids::{AccountId, LeaseId, LockName, Subject};
+use crate::types::level_rules::Rules;
 use crate::types::limits::{VALUES_PER_QUOTA_LOCK, count};
 use crate::types::outcome::{CommandResult, Rejection};
 use crate::types::txn_effect::TxnEffect;
@@ -36,10 +32,10 @@ impl Operation {
     }
 
     /// Returns the leases or the session to charge if the request is new and accepted.
-    fn counted(&self, level: u16) -> Vec<Subject> {
+    fn created_subjects(&self, rules: Rules) -> Vec<Subject> {
         match self {
             Self::Acquire(acquire) => {
-                let claims = acquire.claims().iter().take(acquire.counted_leases(level));
+                let claims = acquire.claims().iter().take(acquire.counted_leases(rules));
                 claims.map(|claim| Subject::Lease(claim.lease_id)).collect()
             }
             Self::HandOver(hand_over) => vec![Subject::Lease(hand_over.new_lease_id)],
@@ -67,8 +63,8 @@ impl Operation {
 impl Acquire {
     /// Returns how many leases count towards a quota, starting from the first. An any-of request
     /// retains only as many leases as it needs.
-    fn counted_leases(&self, level: u16) -> usize {
-        if self.is_any() && level >= LEVEL_OF_FAIR_QUOTAS {
+    fn counted_leases(&self, rules: Rules) -> usize {
+        if self.is_any() && rules.charges_only_needed_locks() {
             self.needed()
         } else {
             self.claims().len()
@@ -84,7 +80,7 @@ impl Machine {
         account: &Account,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        if let Some(limit) = self.exceeded_at(operation, account, ctx.level) {
+        if let Some(limit) = self.exceeded_under(operation, account, ctx.rules) {
             return Err(Rejection::OverQuota { limit });
         }
 
@@ -92,7 +88,7 @@ impl Machine {
         let new_holder = self.new_holder(operation).map(|id| QuotaItem::Holder(id.clone().into()));
         let mut new_items = operation.stored_items();
         new_items.retain(|item| !self.exists(item));
-        let subjects = operation.counted(ctx.level);
+        let subjects = operation.created_subjects(ctx.rules);
 
         ctx.new_lease = subjects.first().map(|first| (*first, account.id));
         let outcome = self.run_operation(operation, ctx);
@@ -111,20 +107,20 @@ impl Machine {
     /// Returns the quota that the request would exceed now. A duplicate never exceeds a quota: it
     /// creates nothing, and its client needs the result of the original request.
     pub fn exceeded_quota(&self, operation: &Operation, account: &Account) -> Option<u64> {
-        self.exceeded_at(operation, account, self.level)
+        self.exceeded_under(operation, account, self.rules())
     }
 
     /// Returns the most that a request could add to its account, or `None` if it is a duplicate.
     /// Freezes and builds are not included.
     pub fn demand(&self, operation: &Operation, account: AccountId) -> Option<AccountUsage> {
-        if self.is_duplicate(operation, self.level) {
+        if self.is_duplicate(operation, self.rules()) {
             return None;
         }
 
         let mut demand = AccountUsage::default();
         match operation {
             Operation::Acquire(acquire) => {
-                demand.locks = count(acquire.counted_leases(self.level));
+                demand.locks = count(acquire.counted_leases(self.rules()));
                 demand.values = count(self.new_ticks(acquire));
             }
             Operation::OpenSession(_) => demand.sessions = 1,
@@ -142,35 +138,41 @@ impl Machine {
     }
 
     /// Returns the net number of payload bytes that a transaction adds.
-    fn payload_growth(&self, transact: &Txn) -> usize {
-        let size = |payload: Option<&Payload>| payload.map_or(0, |it| it.as_bytes().len());
-        let mut before = 0_usize;
-        let mut after = 0_usize;
-        for step in &transact.ops {
-            let held = match self.key_at(&step.name, &BypassedFreezes::None) {
+    fn payload_growth(&self, txn: &Txn) -> usize {
+        let mut old_bytes = 0_usize;
+        let mut new_bytes = 0_usize;
+        for op in &txn.ops {
+            let old_payload = match self.key_at(&op.name, &BypassedFreezes::None) {
                 KeyState::Held { attached, .. } => Some(&attached.payload),
                 KeyState::Free | KeyState::Other(_) => None,
             };
-            let written = match step.mutation.effect(held) {
+            let new_payload = match op.mutation.effect(old_payload) {
                 TxnEffect::Grant(put) => Some(&put.payload),
-                TxnEffect::Write { payload, .. } => payload.or(held),
-                TxnEffect::Nothing => held,
+                TxnEffect::Write { payload, .. } => payload.or(old_payload),
+                TxnEffect::Nothing => old_payload,
                 TxnEffect::Release => None,
             };
-            before = before.saturating_add(size(held));
-            after = after.saturating_add(size(written));
+            old_bytes = old_bytes.saturating_add(bytes_of(old_payload));
+            new_bytes = new_bytes.saturating_add(bytes_of(new_payload));
         }
-        after.saturating_sub(before)
+        new_bytes.saturating_sub(old_bytes)
     }
 
-    /// Returns the quota that the request would exceed under the rules of `level`.
-    fn exceeded_at(&self, operation: &Operation, account: &Account, level: u16) -> Option<u64> {
-        let usage = self.accounts.usage.get(&account.id).copied().unwrap_or_default();
+    /// Returns the quota that the request would exceed under these rules.
+    fn exceeded_under(
+        &self,
+        operation: &Operation,
+        account: &Account,
+        rules: Rules,
+    ) -> Option<u64> {
+        let usage = self.accounts().usage.get(&account.id).copied().unwrap_or_default();
         let limit = self
             .exceeded_sessions(operation, account, &usage)
-            .or_else(|| self.exceeded_leases(operation, account, &usage, level))
+            .or_else(|| self.exceeded_leases(operation, account, &usage, rules))
             .or_else(|| self.exceeded_values(operation, account, &usage))?;
-        if self.is_duplicate(operation, level) { None } else { Some(limit) }
+
+        // Most requests are within their quotas, so the search for a duplicate comes last.
+        if self.is_duplicate(operation, rules) { None } else { Some(limit) }
     }
 
     /// Returns the quota of sessions if the request would exceed it. A named holder counts as a
@@ -193,22 +195,23 @@ impl Machine {
         operation: &Operation,
         account: &Account,
         usage: &Usage,
-        level: u16,
+        rules: Rules,
     ) -> Option<u64> {
         let limit = u64::from(account.leases_max?);
-        let counts_closed = level >= LEVEL_OF_WHOLE_QUOTAS;
-        let used = usage.leases.saturating_add(if counts_closed { usage.closed } else { 0 });
+        let closed = if rules.charges_closed_locks() { usage.closed } else { 0 };
 
         match operation {
             Operation::Acquire(acquire) => {
-                let used = used.saturating_sub(self.counted_again(account.id, acquire, level));
-                exceeded(limit, used.max(usage.leases), acquire.counted_leases(level))
-            }
-            Operation::Transact(txn) if counts_closed => {
-                exceeded(limit, used, self.new_leases(account.id, txn))
+                let closed = closed.saturating_sub(self.counted_again(account.id, acquire, rules));
+                exceeded(limit, usage.leases.saturating_add(closed), acquire.counted_leases(rules))
             }
             Operation::Transact(txn) => {
-                exceeded(limit, used, self.new_leases_at_level_4(account.id, txn))
+                let added = if rules.offsets_released_leases() {
+                    self.new_leases(account.id, txn)
+                } else {
+                    self.new_leases_at_level_4(account.id, txn)
+                };
+                exceeded(limit, usage.leases.saturating_add(closed), added)
             }
             _ => None,
         }
@@ -230,135 +233,97 @@ impl Machine {
         exceeded(limit, usage.values, added)
     }
 
+    /// Returns the named holder that the operation would create, unless it exists.
     fn new_holder<'a>(&self, operation: &'a Operation) -> Option<&'a HolderId> {
-        operation.created_holder().filter(|id| !self.table.named.contains_key(id))
+        let id = operation.created_holder()?;
+        if self.named_holders().contains_key(id) { None } else { Some(id) }
     }
 
     /// Returns how many leases of the request are already charged. A closed lock that is charged to
     /// the account is not counted a second time when the account requests it again.
-    fn counted_again(&self, account: AccountId, request: &Acquire, level: u16) -> usize {
+    fn counted_again(&self, account: AccountId, request: &Acquire, rules: Rules) -> usize {
         let claims = request.claims();
-        let charged = claims
-            .iter()
-            .filter_map(|claim| self.accounts.charged.get(&QuotaItem::Closed(claim.name.clone())));
-        let closed = charged.filter(|other| **other == account).count();
+        let items = claims.iter().map(|claim| QuotaItem::Closed(claim.name.clone()));
+        let own_closed = items.filter(|item| self.charged_to(item) == Some(account)).count();
+
         // An any-of request may end up with any of its locks, so assume the worst case.
-        closed.saturating_add(request.counted_leases(level)).saturating_sub(claims.len())
+        own_closed.saturating_add(request.counted_leases(rules)).saturating_sub(claims.len())
     }
 
     /// Returns the net number of leases that a transaction adds to the account.
-    fn new_leases(&self, account: AccountId, transact: &Txn) -> usize {
-        let mut begun = 0_usize;
+    fn new_leases(&self, account: AccountId, txn: &Txn) -> usize {
+        let mut created = 0_usize;
         let mut released = 0_usize;
-        for step in &transact.ops {
-            let is_own = match self.key_at(&step.name, &BypassedFreezes::None) {
+        for op in &txn.ops {
+            let is_own = match self.key_at(&op.name, &BypassedFreezes::None) {
                 KeyState::Held { lease_id, .. } => {
-                    self.accounts.charged.get(&QuotaItem::Lease(lease_id)) == Some(&account)
+                    self.charged_to(&QuotaItem::Lease(lease_id)) == Some(account)
                 }
                 KeyState::Free | KeyState::Other(_) => false,
             };
-            match (&step.mutation, is_own) {
-                (Mutation::Put(_), false) => begun = begun.saturating_add(1),
-                (Mutation::Release, true) => released = released.saturating_add(1),
-                (
-                    Mutation::Put(_)
-                    | Mutation::Release
-                    | Mutation::Nothing
-                    | Mutation::Write { .. },
-                    _,
-                ) => {}
+
+            // A put on a lock that the account already holds replaces or keeps that lease.
+            if op.put().is_some() && !is_own {
+                created = created.saturating_add(1);
+            } else if matches!(op.mutation, Mutation::Release) && is_own {
+                released = released.saturating_add(1);
             }
         }
-        begun.saturating_sub(released)
+        created.saturating_sub(released)
     }
 
     /// Returns the number of leases that a transaction creates. Before level 5, leases that the
     /// transaction releases are not subtracted.
-    fn new_leases_at_level_4(&self, account: AccountId, transact: &Txn) -> usize {
+    fn new_leases_at_level_4(&self, account: AccountId, txn: &Txn) -> usize {
         // A put on a lock that the account already holds replaces or keeps that lease.
-        let puts = transact.ops.iter().filter(|step| step.put().is_some());
-        puts.filter(|step| !self.is_held_by(account, step)).count()
+        let puts = txn.ops.iter().filter(|op| op.put().is_some());
+        puts.filter(|op| !self.is_held_by(account, &op.name)).count()
     }
 
-    fn is_duplicate(&self, operation: &Operation, level: u16) -> bool {
-        self.by_request(operation.request_id()).is_some()
-            || operation.counted(level).first().is_some_and(|first| self.is_known(*first))
-            || match operation {
-                Operation::Acquire(acquire) => self.duplicates_kept_leases(acquire),
-                _ => false,
-            }
-    }
-
-    /// Checks invariant 18.
-    pub(crate) fn check_accounts(&self) -> Result<(), String> {
-        if let Some(item) = self.accounts.charged.keys().find(|item| !self.exists(item)) {
-            return Err(format!("{item:?} counts toward a quota but does not exist"));
+    /// Whether the operation repeats an earlier one: by its request id, by the id of its first
+    /// lease or its session, or by the name of its holder.
+    fn is_duplicate(&self, operation: &Operation, rules: Rules) -> bool {
+        if self.by_request(operation.request_id()).is_some() {
+            return true;
         }
-        let charges = self.accounts.charged.iter().map(|(item, id)| (item.clone(), *id));
-        let is_right = self.recount(charges) == self.accounts;
-        if is_right { Ok(()) } else { Err("quota usage is wrong".to_string()) }
-    }
-
-    /// Derives the usage of all accounts from the charged items.
-    pub(crate) fn recount(
-        &self,
-        charges: impl Iterator<Item = (QuotaItem, AccountId)>,
-    ) -> Accounts {
-        let mut accounts = Accounts::default();
-        for (item, account) in charges {
-            let amount = usage_of(&self.table, &item);
-            accounts.charge(item, amount, account);
+        if operation.created_subjects(rules).first().is_some_and(|first| self.is_known(*first)) {
+            return true;
         }
-        for (kept_until, name) in self.deadlines.builds() {
-            let owner = accounts.charged.get(&QuotaItem::Build(name.clone())).copied();
-            accounts.builds.insert(owner, *kept_until, name);
-        }
-        accounts
+        matches!(operation, Operation::Acquire(acquire) if self.duplicates_kept_leases(acquire))
     }
 
     /// Returns the account of a lease, which may be the one that the current command is creating.
     pub(crate) fn account_of(&self, lease_id: LeaseId, ctx: &ApplyContext) -> Option<AccountId> {
-        let new = ctx.new_lease.filter(|(new, _)| *new == Subject::Lease(lease_id));
-        let charged = self.accounts.charged.get(&QuotaItem::Lease(lease_id));
-        charged.copied().or(new.map(|(_, account)| account))
+        if let Some(account) = self.charged_to(&QuotaItem::Lease(lease_id)) {
+            return Some(account);
+        }
+        match ctx.new_lease {
+            Some((subject, account)) if subject == Subject::Lease(lease_id) => Some(account),
+            Some(_) | None => None,
+        }
     }
 
-    fn is_held_by(&self, account: AccountId, step: &TxnOp) -> bool {
-        let lock = self.table.locks.get(&step.name);
-        let holders = lock.into_iter().flat_map(|lock| self.table.holders(lock));
-        let mut leases = holders.map(|(_, lease_id)| QuotaItem::Lease(lease_id));
-        leases.any(|lease| self.accounts.charged.get(&lease) == Some(&account))
+    /// Whether any holder of the lock is charged to the account.
+    fn is_held_by(&self, account: AccountId, name: &LockName) -> bool {
+        let Some(lock) = self.locks().get(name) else { return false };
+        let mut holders = self.table().holders(lock);
+        holders.any(|(_, lease_id)| self.charged_to(&QuotaItem::Lease(lease_id)) == Some(account))
     }
 
     /// Whether the item exists in the current state.
-    pub(crate) fn exists(&self, counted: &QuotaItem) -> bool {
-        match counted {
-            QuotaItem::Lease(lease_id) => self.table.leases.contains_key(lease_id),
-            QuotaItem::Session(session_id) => self.sessions.open.contains_key(session_id),
+    pub(crate) fn exists(&self, item: &QuotaItem) -> bool {
+        match item {
+            QuotaItem::Lease(lease_id) => self.leases().contains_key(lease_id),
+            QuotaItem::Session(session_id) => self.sessions().open.contains_key(session_id),
             QuotaItem::Closed(name) => {
-                let lock = self.table.locks.get(name);
+                let lock = self.locks().get(name);
                 lock.is_some_and(|lock| lock.extras().closed_until.is_some())
             }
-            QuotaItem::Holder(id) => self.table.named.contains_key(id),
+            QuotaItem::Holder(id) => self.named_holders().contains_key(id),
             QuotaItem::Tick(name) => self.last_tick(name).is_some(),
             QuotaItem::Value(name) => self.value(name).is_some(),
             QuotaItem::Build(name) => self.newest_build(name).is_some(),
         }
-    }
-
-    pub(crate) fn charge(&mut self, counted: QuotaItem, account: AccountId) {
-        let row = RowKey::account_of(&counted);
-        let amount = usage_of(&self.table, &counted);
-        if self.accounts.charge(counted, amount, account) {
-            self.dirty.created(row);
-        }
-    }
-
-    /// Removes an item from its account and returns that account. A lease must still exist.
-    pub(crate) fn discharge(&mut self, counted: &QuotaItem) -> Option<AccountId> {
-        let account = self.accounts.discharge(counted, || usage_of(&self.table, counted))?;
-        self.dirty.deleted(RowKey::account_of(counted));
-        Some(account)
     }
 }
 
@@ -366,10 +331,5 @@ impl Machine {
 /// if the account is above a quota that was lowered.
 fn exceeded(limit: u64, used: usize, added: usize) -> Option<u64> {
     let is_over = added > 0 && count(used.saturating_add(added)) > limit;
-    is_over.then_some(limit)
-}
-
-fn usage_of(table: &Tables, item: &QuotaItem) -> Usage {
-    let QuotaItem::Lease(lease_id) = item else { return Usage::of(item, None) };
-    Usage::of(item, table.leases.get(lease_id).map(|entry| &entry.lease))
+    if is_over { Some(limit) } else { None }
 }

@@ -8,12 +8,13 @@
 //! A request for permits always gets a separate grant.
 
 use crate::machine::{ApplyContext, Machine};
+use crate::must_exist::MustExist;
 use crate::rules::lock_request::LockRequest;
 use crate::state::lease::{GrantState, LeaseExtras, LeaseState};
 use crate::state::lock_table::{Lock, LockLookup};
 use crate::types::command::{Claim, Mode};
 use crate::types::ids::{LeaseId, SessionId, Token};
-use crate::types::outcome::{CommandResult, Outcome};
+use crate::types::outcome::{CommandResult, Outcome, Rejection};
 
 impl Machine {
     /// Returns the lease through which the session already holds the claim's lock in the same mode.
@@ -23,57 +24,58 @@ impl Machine {
         claim: &Claim,
         lock: &Lock,
     ) -> Option<LeaseId> {
-        if matches!(claim.mode, Mode::Permits(_)) {
+        // A request for permits always gets a separate grant.
+        if matches!(claim.mode, Mode::Permits(_)) || lock.holders.is_empty() {
             return None;
         }
-        let holds = |lease_id: &LeaseId| {
-            self.table.leases.get(lease_id).is_some_and(|lease| {
-                lease.session_id() == Some(session_id)
-                    && lease.token().is_some()
-                    && lease.name == claim.name
-                    && lease.mode == claim.mode
-            })
-        };
+
         // Scan the shorter list. Both scans find the lowest lease id, which is the one stored in
         // the holder set.
-        let leases = &self.sessions.open.get(&session_id)?.leases;
-        if lock.holders.len() < leases.len() {
-            self.table.holders(lock).map(|(_, lease_id)| lease_id).filter(holds).min()
-        } else if lock.holders.is_empty() {
-            None
+        let session_leases = &self.sessions().open.get(&session_id).must_exist()?.leases;
+        if lock.holders.len() < session_leases.len() {
+            let holders = self.table().holders(lock).map(|(_, lease_id)| lease_id);
+            holders.filter(|lease_id| self.satisfies(*lease_id, session_id, claim)).min()
         } else {
-            leases.iter().copied().find(holds)
+            session_leases.iter().copied().find(|id| self.satisfies(*id, session_id, claim))
         }
     }
 
-    /// Adds a lease to the grant that `first` holds.
+    /// Whether a lease holds the claim's lock in the claim's mode, on behalf of the session.
+    fn satisfies(&self, lease_id: LeaseId, session_id: SessionId, claim: &Claim) -> bool {
+        let Some(lease) = self.live_lease(lease_id) else { return false };
+        lease.session_id() == Some(session_id)
+            && lease.held().is_some()
+            && lease.name == claim.name
+            && lease.mode == claim.mode
+    }
+
+    /// Adds a lease to the grant that the lease `holder_id` holds.
     pub(crate) fn share_grant(
         &mut self,
         request: &LockRequest<'_>,
         claim: &Claim,
         lookup: &LockLookup,
-        first: LeaseId,
+        holder_id: LeaseId,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let held = match self.table.leases.get(&first).map(|lease| &lease.state) {
-            Some(LeaseState::Held(held)) => held.clone(),
-            Some(LeaseState::Waiting(_)) | None => return Err(self.lease_gone(first)),
-        };
+        let holder = self.live_lease(holder_id).ok_or(Rejection::LeaseUnknown)?;
+        let held = holder.held().must_exist().ok_or(Rejection::LeaseWaiting)?;
+
         // The client now works under the grant, even if it never claims the first lease.
         let was_unclaimed = held.claim_until.is_some();
-        let state =
-            LeaseState::Held(GrantState { renewed_at: self.clock, claim_until: None, ..held });
+        let held = GrantState { renewed_at: self.now(), claim_until: None, ..*held };
+
         // Copy the options, so that the hold limits apply whichever lease ends last.
-        let options = self.table.leases.get(&first).and_then(|lease| lease.options());
-        let extras = LeaseExtras::with_options(options.cloned());
-        self.insert_claim(request, claim, lookup, extras, state);
+        let extras = LeaseExtras::with_options(holder.options().cloned());
+        self.insert_claim(request, claim, lookup, extras, LeaseState::Held(held));
+
         if was_unclaimed {
             self.record_claimed_build(claim.lease_id, ctx);
         }
-        if let Some(build) = request.options().and_then(|options| options.build) {
+        if let Some(build) = request.build() {
             self.raise_build(lookup, build, claim.lease_id, ctx);
         }
-        Ok(self.grant(claim.lease_id).map_or(Outcome::Done, Outcome::Granted))
+        Ok(self.report_grant(claim.lease_id, Outcome::Granted))
     }
 
     /// Returns all leases of a grant. `first` is the lease stored in the holder set.
@@ -82,7 +84,7 @@ impl Machine {
         token: Token,
         first: LeaseId,
     ) -> impl Iterator<Item = LeaseId> {
-        let shares = self.table.shares.get(&token).into_iter().flatten().copied();
+        let shares = self.table().shares.get(&token).into_iter().flatten().copied();
         core::iter::once(first).chain(shares)
     }
 }

@@ -4,43 +4,46 @@
 use alloc::vec::Vec;
 
 use crate::machine::{ApplyContext, Machine};
+use crate::must_exist::MustExist;
 use crate::state::history::{PastEnd, PastGrant};
-use crate::state::lease::{LeaseState, earlier};
+use crate::state::lease::{Lease, earlier};
 use crate::state::quota_usage::QuotaItem;
 use crate::state::tables::LeaseEntry;
 use crate::state::tombstone::{Tombstone, TombstoneKind};
 use crate::types::command::{ForceTarget, Mode};
 use crate::types::event::EventKind;
-use crate::types::feature_level::{
-    LEVEL_OF_ARCHIVE, LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_CHECKED_JOINS, LEVEL_OF_DELAY_OVERRIDE,
-    LEVEL_OF_FAIR_QUOTAS, LEVEL_OF_JOINT_CLAIMS, LEVEL_OF_LONG_MINIMUMS, LEVEL_OF_NAMED_OPENING,
-    LEVEL_OF_PAST_EXCEPTIONS, LEVEL_OF_WHOLE_QUOTAS,
-};
 use crate::types::ids::{AccountId, LeaseId, LockName, Reason, WaiterId};
+use crate::types::level_rules::Rules;
 use crate::types::outcome::{CommandResult, EndReason, LeaseEnd, Outcome, Rejection};
 use crate::types::time::{LeaseTime, LockDelay};
+
+impl Lease {
+    /// Whether the lease is held, but its client has not received the grant yet.
+    pub(crate) fn is_unclaimed(&self) -> bool {
+        self.held().is_some_and(|held| held.claim_until.is_some())
+    }
+
+    /// Whether the lease is held, and its client has received the grant.
+    pub(crate) fn is_claimed(&self) -> bool {
+        self.held().is_some_and(|held| held.claim_until.is_none())
+    }
+}
 
 impl Machine {
     /// Extends the deadline of a lease; it is never shortened (P3). A renewal also claims an
     /// unclaimed grant. It proves that the client is alive, so it renews the lease's session or
     /// named holder too.
     pub(crate) fn renew(&mut self, lease_id: LeaseId, ctx: &mut ApplyContext) -> CommandResult {
-        let clock = self.clock;
-        let slot_id = self.table.leases.find(lease_id).ok_or_else(|| self.lease_gone(lease_id))?;
-        let limit = self.table.leases.at(slot_id).and_then(|lease| self.renewal_limit(lease));
-        let Some(lease) = self.table.leases.at_mut(slot_id) else {
-            return Err(self.lease_gone(lease_id));
-        };
-        let own_deadline = earlier(lease.own_deadline(clock), limit);
+        let lease_slot = self.leases().find(lease_id).ok_or_else(|| self.lease_gone(lease_id))?;
+        let lease = self.leases().at(lease_slot).must_exist().ok_or(Rejection::LeaseUnknown)?;
+        let held = lease.held().ok_or(Rejection::LeaseWaiting)?;
+        let was_unclaimed = held.claim_until.is_some();
         let session_id = lease.session_id();
         let is_named = lease.holder().is_some();
-        let LeaseState::Held(held) = &mut lease.state else {
-            return Err(Rejection::LeaseWaiting);
-        };
-        let was_unclaimed = held.claim_until.take().is_some();
-        held.renewed_at = clock;
-        held.expires_at = held.expires_at.max(own_deadline);
-        self.lease_changed_at(slot_id, lease_id);
+
+        let deadline = earlier(lease.own_deadline(self.now()), self.renewal_limit(lease));
+        self.extend_lease(lease_slot, lease_id, deadline);
+
         if was_unclaimed {
             self.record_claimed_build(lease_id, ctx);
         }
@@ -50,43 +53,51 @@ impl Machine {
         if is_named {
             self.record_holder_use(lease_id);
         }
-        Ok(self.grant(lease_id).map_or(Outcome::Done, Outcome::Renewed))
+        Ok(self.report_grant(lease_id, Outcome::Renewed))
     }
 
     /// Releases a held lease or removes a waiter from its queue. This is idempotent without a
     /// request id: a retry finds the tombstone of the lease and returns the original outcome.
     pub(crate) fn release(&mut self, lease_id: LeaseId, ctx: &mut ApplyContext) -> CommandResult {
+        let Some(lease) = self.leases().get(&lease_id) else {
+            // Only a lease that was released makes this a retry. After any other end, the client
+            // has to learn that it had lost the lock.
+            return match self.dedup().lease_end(lease_id) {
+                Some(ended) if ended.end_reason == EndReason::Released => {
+                    Ok(Outcome::Released(ended))
+                }
+                Some(ended) => Err(Rejection::LeaseGone(ended)),
+                None => Err(Rejection::LeaseUnknown),
+            };
+        };
+
         // If a multi-lock request was granted but not yet claimed, the client is cancelling the
         // whole request.
-        let lease = self.table.leases.get(&lease_id);
-        let others = match lease.and_then(|lease| lease.membership()) {
-            Some(_) if ctx.level >= LEVEL_OF_JOINT_CLAIMS => self.unclaimed_with(lease_id),
-            Some(_) | None => Vec::new(),
+        let cancels_request = lease.membership().is_some()
+            && lease.is_unclaimed()
+            && ctx.rules.claims_groups_atomically();
+        let other_grants = if cancels_request { self.unclaimed_with(lease_id) } else { Vec::new() };
+
+        let Some(ended) = self.end_request(lease_id, EndReason::Released, None, ctx) else {
+            return Err(self.lease_gone(lease_id));
         };
-        if let Some(ended) = self.end_and_grant_waiters(lease_id, EndReason::Released, ctx) {
-            for other in others {
-                self.end_and_grant_waiters(other, EndReason::Released, ctx);
-            }
-            return Ok(Outcome::Released(ended));
+        for other_id in other_grants {
+            self.end_request(other_id, EndReason::Released, None, ctx);
         }
-        match self.dedup.lease_end(lease_id) {
-            Some(ended) if ended.end_reason == EndReason::Released => Ok(Outcome::Released(ended)),
-            Some(_) | None => Err(self.lease_gone(lease_id)),
-        }
+        Ok(Outcome::Released(ended))
     }
 
-    /// If this lease is an unclaimed grant, returns the other unclaimed grants of its request.
+    /// Returns the other unclaimed grants of a lease's request.
     fn unclaimed_with(&self, lease_id: LeaseId) -> Vec<LeaseId> {
-        let is_unclaimed = |id: &LeaseId| {
-            let state = self.table.leases.get(id).map(|lease| &lease.state);
-            matches!(state, Some(LeaseState::Held(held)) if held.claim_until.is_some())
-        };
-        if !is_unclaimed(&lease_id) {
-            return Vec::new();
+        let mut unclaimed = Vec::new();
+        for &member_id in self.leases_of_request(&lease_id) {
+            let is_unclaimed =
+                self.group_member(member_id).is_some_and(|lease| lease.is_unclaimed());
+            if is_unclaimed && member_id != lease_id {
+                unclaimed.push(member_id);
+            }
         }
-        let all = self.table.group(lease_id);
-        let others = all.into_iter().flatten().filter(|id| **id != lease_id && is_unclaimed(id));
-        others.copied().collect()
+        unclaimed
     }
 
     /// Revokes one grant or all grants of a lock. The lock is then closed for `lock_delay` or, by
@@ -114,29 +125,43 @@ impl Machine {
             let removed = self.remove_waiter(name, waiter, reason, ctx);
             return Outcome::ForceReleased(Vec::from_iter(removed));
         }
-        let replaces = self.replaces_lock_delay(name, target, ctx);
-        let taken = self.force_targets(name, target, ctx.level);
-        let remained = taken.iter().map(|it| self.in_use_until(*it, ctx.level)).max();
-        let chosen = lock_delay.map(|delay| self.clock.plus_ms(delay.ms()));
-        let closed_until = chosen.or(remained).unwrap_or(self.clock);
-        let charged = |it: &LeaseId| self.accounts.charged.get(&QuotaItem::Lease(*it)).copied();
-        let account = taken.iter().find_map(charged);
-        let end = |lease_id| self.end_lease(lease_id, EndReason::Forced, Some(reason), ctx);
-        let mut ended: Vec<LeaseEnd> = taken.into_iter().filter_map(end).collect();
-        // Leases with the same token are one grant.
-        ended.dedup_by_key(|one| one.token);
-        if replaces && let Some(until) = chosen {
-            self.set_reopen_time(name, until, ctx);
+
+        // Decide how long the lock is closed, and at whose expense, while the leases still exist.
+        let targets = self.force_targets(name, target, ctx.rules);
+        let replaces_delay = lock_delay.is_some() && self.replaces_lock_delay(name, target, ctx);
+        let closed_until = match lock_delay {
+            Some(lock_delay) => self.now().plus_ms(lock_delay.ms()),
+            None => self.last_use_of(&targets, ctx.rules).unwrap_or(self.now()),
+        };
+        let account = if ctx.rules.charges_forced_delays() {
+            targets.iter().find_map(|lease_id| self.charged_to(&QuotaItem::Lease(*lease_id)))
+        } else {
+            None
+        };
+
+        let mut ended = Vec::new();
+        for lease_id in targets {
+            ended.extend(self.end_lease(lease_id, EndReason::Forced, Some(reason), ctx));
         }
+        // Leases with the same token are one grant.
+        ended.dedup_by_key(|end| end.token);
+
+        if replaces_delay {
+            self.set_reopen_time(name, closed_until, ctx);
+        }
+        // Without a revoked holder, no client can still be working.
         if !ended.is_empty() {
-            let closes = self.close(name, closed_until) && ctx.level >= LEVEL_OF_FAIR_QUOTAS;
-            if closes && let Some(account) = account {
-                self.charge(QuotaItem::Closed(name.clone()), account);
-            }
+            self.close_lock(name, closed_until, account);
             self.record_lock_delay(name, closed_until);
             self.grant_waiters(name, ctx);
         }
         Outcome::ForceReleased(ended)
+    }
+
+    /// Returns the latest time until which any of these held leases is [in
+    /// use](Self::in_use_until).
+    pub(crate) fn last_use_of(&self, leases: &[LeaseId], rules: Rules) -> Option<LeaseTime> {
+        leases.iter().map(|lease_id| self.in_use_until(*lease_id, rules)).max()
     }
 
     /// Removes a waiter from the queue of `name`. A multi-lock request leaves all its queues, but
@@ -148,7 +173,8 @@ impl Machine {
         reason: &Reason,
         ctx: &mut ApplyContext,
     ) -> Option<LeaseEnd> {
-        let queue = &self.table.locks.get(name)?.queue;
+        // The waiter may have been granted or have left since the operator saw it.
+        let queue = &self.locks().get(name)?.queue;
         let (_, lease_id) = queue.iter().find(|(_, id)| WaiterId::of(*id) == waiter)?;
         self.end_request(lease_id, EndReason::Forced, Some(reason), ctx)
     }
@@ -161,13 +187,12 @@ impl Machine {
         ctx: &ApplyContext,
     ) -> bool {
         match target {
-            ForceTarget::All => ctx.level >= LEVEL_OF_DELAY_OVERRIDE,
+            ForceTarget::All => ctx.rules.replaces_delay_of_lock(),
             ForceTarget::Token(token) => {
-                let lock = self.table.locks.get(name);
-                let is_left = lock.is_some_and(|lock| {
-                    lock.holders.is_empty() && lock.last_token() == Some(token)
-                });
-                is_left && ctx.level >= LEVEL_OF_NAMED_OPENING
+                // If the lock was granted again, its delay is not the one that the operator means.
+                let Some(lock) = self.locks().get(name) else { return false };
+                let was_last_grant = lock.holders.is_empty() && lock.last_token() == Some(token);
+                was_last_grant && ctx.rules.replaces_delay_by_token()
             }
             ForceTarget::Waiter(_) => false,
         }
@@ -178,24 +203,29 @@ impl Machine {
         &self,
         name: &LockName,
         target: ForceTarget,
-        level: u16,
+        rules: Rules,
     ) -> Vec<LeaseId> {
-        let Some(lock) = self.table.locks.get(name) else { return Vec::new() };
-        let mut leases: Vec<LeaseId> = Vec::new();
+        let mut leases = Vec::new();
+        let Some(lock) = self.locks().get(name) else { return leases };
+
         match target {
             ForceTarget::Token(token) => {
-                let first = self.table.holder(lock, token);
-                leases.extend(first.into_iter().flat_map(|id| self.leases_of_grant(token, id)));
+                if let Some(first_id) = self.table().holder(lock, token) {
+                    leases.extend(self.leases_of_grant(token, first_id));
+                }
             }
             ForceTarget::All => {
-                let is_bounded = level >= LEVEL_OF_BOUNDED_STEPS;
-                let limit =
-                    if is_bounded { self.limits.forced_per_command_max } else { usize::MAX };
-                for (token, id) in self.table.holders(lock) {
+                let limit = if rules.bounds_work() {
+                    self.limits().forced_per_command_max
+                } else {
+                    usize::MAX
+                };
+                // A grant ends with all its leases, so the last one may exceed the limit.
+                for (token, first_id) in self.table().holders(lock) {
                     if leases.len() >= limit.max(1) {
                         break;
                     }
-                    leases.extend(self.leases_of_grant(token, id));
+                    leases.extend(self.leases_of_grant(token, first_id));
                 }
             }
             ForceTarget::Waiter(_) => {}
@@ -204,42 +234,41 @@ impl Machine {
     }
 
     /// Ends a lease, together with the rest of its waiting group, and grants the locks to the next
-    /// waiters.
-    pub(crate) fn end_and_grant_waiters(
-        &mut self,
-        lease_id: LeaseId,
-        end_reason: EndReason,
-        ctx: &mut ApplyContext,
-    ) -> Option<LeaseEnd> {
-        self.end_request(lease_id, end_reason, None, ctx)
-    }
-
-    /// As [`Self::end_and_grant_waiters`], with a reason for the events.
-    fn end_request(
+    /// waiters. `reason` appears in the events. Returns `None` if there is no such lease.
+    pub(crate) fn end_request(
         &mut self,
         lease_id: LeaseId,
         end_reason: EndReason,
         reason: Option<&Reason>,
         ctx: &mut ApplyContext,
     ) -> Option<LeaseEnd> {
-        let lease = self.table.leases.get(&lease_id)?;
-        let lock = lease.lock;
-        let group = lease.membership().and_then(|_| self.waiting_group(lease_id).cloned());
-        let Some(membership) = group else {
-            let ended = self.end_lease(lease_id, end_reason, reason, ctx)?;
-            self.grant_waiters_at(lock, &ended.name, ctx);
+        let lease = self.leases().get(&lease_id)?;
+        let lock_slot = lease.lock;
+        // The test saves two lookups for a lease without a group.
+        let group = if lease.membership().is_some() { self.waiting_group(lease_id) } else { None };
+
+        let Some(group) = group.cloned() else {
+            let ended = self.end_lease(lease_id, end_reason, reason, ctx).must_exist()?;
+            self.grant_waiters_at(lock_slot, &ended.name, ctx);
             return Some(ended);
         };
-        let end = |id: &LeaseId| self.end_lease(*id, end_reason, reason, ctx);
-        let ended: Vec<LeaseEnd> = membership.iter().filter_map(end).collect();
-        for one in &ended {
-            self.grant_waiters(&one.name, ctx);
+
+        // The request leaves all its queues before any is served, so that no part of it is granted.
+        let mut ended = Vec::new();
+        for member_id in group {
+            ended.extend(self.end_lease(member_id, end_reason, reason, ctx));
         }
-        ended.into_iter().find(|one| one.lease_id == lease_id)
+        for end in &ended {
+            self.grant_waiters(&end.name, ctx);
+        }
+        ended.into_iter().find(|end| end.lease_id == lease_id)
     }
 
-    /// Removes a lease from all indexes and stores its tombstone. The caller must call
+    /// Ends one lease, with all consequences except for the waiters: the caller must call
     /// `grant_waiters` for its lock.
+    ///
+    /// Returns `None` if there is no such lease. That can happen in a loop over leases, because the
+    /// end of a grant also ends the requests that wait to join it.
     pub(crate) fn end_lease(
         &mut self,
         lease_id: LeaseId,
@@ -247,53 +276,57 @@ impl Machine {
         reason: Option<&Reason>,
         ctx: &mut ApplyContext,
     ) -> Option<LeaseEnd> {
-        let slot_id = self.table.leases.find(lease_id)?;
-        self.deadlines.forget(&self.table.leases, slot_id);
-        self.dirty.leases.deleted(slot_id, &lease_id);
-        let account = self.discharge(&QuotaItem::Lease(lease_id));
-        let lease = self.table.remove(lease_id)?;
-        if let Some(session_id) = lease.session_id() {
-            self.sessions.leave(session_id, lease_id);
-        }
-        let token = lease.token();
+        let (lease, account) = self.remove_lease(lease_id)?;
         if let Some(link) = lease.link() {
             self.record_holder_lease_end(link, &lease, end_reason);
         }
-        let may_share = lease.session_id().is_some() || lease.holder().is_some();
-        let is_still_held = may_share
-            && token.is_some_and(|token| {
-                let lock = self.table.locks.at(lease.lock);
-                lock.is_some_and(|lock| lock.holders.get(token).is_some())
-            });
+
+        let grant_continues = self.grant_continues(&lease);
         let placeholder_until =
-            self.close_after(lease_id, &lease, end_reason, is_still_held, account, ctx);
+            self.close_after(lease_id, &lease, end_reason, grant_continues, account, ctx);
+
         let ended = LeaseEnd {
             lease_id,
             name: lease.name.clone(),
-            token,
+            token: lease.token(),
             end_reason,
-            ended_at: self.clock,
+            ended_at: self.now(),
         };
-        let tombstone = Tombstone {
+        self.store_tombstone(Tombstone {
             request_id: lease.request_id(),
             fingerprint: lease.fingerprint,
             end: TombstoneKind::Lease(ended.clone()),
-        };
-        self.dedup.insert_tombstone(tombstone, &self.limits, &mut self.dirty);
-        if is_still_held {
+        });
+
+        // Other clients see grants, not leases. For them nothing ends until the last lease does.
+        if grant_continues {
             self.leave_grant(lease_id, &lease, end_reason, ctx);
-        } else {
-            let remark = self.remark_on_release(&lease, end_reason);
-            self.emit_end(&lease, &ended, reason.or(remark.as_ref()), ctx);
-            if token.is_some() {
-                self.end_tick(&lease, end_reason);
-                self.end_stranded_joins(&lease, ctx);
-            }
-            if let Some(until) = placeholder_until {
-                self.grant_placeholder(lease_id, &lease, account, until, ctx);
-            }
+            return Some(ended);
+        }
+
+        let remark = self.remark_on_release(&lease, end_reason);
+        self.emit_end(&lease, &ended, reason.or(remark.as_ref()), ctx);
+        if lease.held().is_some() {
+            self.end_tick(&lease, end_reason);
+            self.end_stranded_joins(&lease, ctx);
+        }
+        if let Some(until) = placeholder_until {
+            self.grant_placeholder(lease_id, &lease, account, until, ctx);
         }
         Some(ended)
+    }
+
+    /// Whether other leases still hold the grant of a lease that has just been removed.
+    fn grant_continues(&self, ended: &LeaseEntry) -> bool {
+        // Only the leases of a session or a named holder share grants.
+        if ended.session_id().is_none() && ended.holder().is_none() {
+            return false;
+        }
+        // A waiter has no grant.
+        let Some(token) = ended.token() else { return false };
+
+        let lock = self.locks().at(ended.lock).must_exist();
+        lock.is_some_and(|lock| lock.holders.get(token).is_some())
     }
 
     /// Closes the lock of a lease that has just ended, for its lock-delay or the rest of its
@@ -310,30 +343,38 @@ impl Machine {
     ) -> Option<LeaseTime> {
         // The holder's remaining leases inherit the minimum hold, which must not block their joins.
         let is_inherited =
-            grant_continues && lease.holder().is_some() && self.level >= LEVEL_OF_CHECKED_JOINS;
-        let minimum_end = lease.minimum_end(end_reason, ctx.level);
-        let (placeholder_until, minimum_until) = match minimum_end {
-            Some(end) if end <= self.clock || is_inherited => (None, None),
-            Some(end) if self.gets_placeholder(lease_id, lease, ctx) => (Some(end), None),
-            end => (None, end),
-        };
-        let delay_end = lease.delay_end(end_reason, self.clock, ctx.level);
-        if let Some(until) = delay_end.max(minimum_until)
+            grant_continues && lease.holder().is_some() && self.rules().checks_joins();
+
+        // Otherwise the rest of the minimum hold goes either to a placeholder or to the whole lock.
+        let mut placeholder_until = None;
+        let mut min_hold_end = None;
+        if let Some(end) = lease.minimum_end(end_reason, ctx.rules)
+            && end > self.now()
+            && !is_inherited
+        {
+            if self.gets_placeholder(lease_id, lease, ctx) {
+                placeholder_until = Some(end);
+            } else {
+                min_hold_end = Some(end);
+            }
+        }
+
+        // A grant that continues closes its lock only if a lost client may still be working.
+        let delay_end = lease.delay_end(end_reason, self.now(), ctx.rules);
+        if let Some(closed_until) = delay_end.max(min_hold_end)
             && (!grant_continues || end_reason.is_holder_loss())
         {
-            let closes = self.close(&lease.name, until);
-            if ctx.level >= LEVEL_OF_LONG_MINIMUMS {
-                self.record_min_hold(lease, minimum_until);
-            }
-            if let Some(delay_end) = delay_end {
-                self.record_lock_delay(&lease.name, delay_end);
-            }
             // The closed lock is charged in place of the lease that was lost or released early.
-            if closes
-                && ctx.level >= LEVEL_OF_WHOLE_QUOTAS
-                && let Some(account) = account
+            let account = if ctx.rules.charges_closed_locks() { account } else { None };
+            self.close_lock(&lease.name, closed_until, account);
+
+            if let Some(end) = min_hold_end
+                && ctx.rules.stores_min_holds()
             {
-                self.charge(QuotaItem::Closed(lease.name.clone()), account);
+                self.store_min_hold(lease.lock, &lease.name, end);
+            }
+            if let Some(end) = delay_end {
+                self.record_lock_delay(&lease.name, end);
             }
         }
         placeholder_until
@@ -342,19 +383,14 @@ impl Machine {
     /// The reason that the history shows if a holder releases a lock during its lock-delay. A plain
     /// release would suggest that all work under the grant has finished.
     fn remark_on_release(&self, lease: &LeaseEntry, end_reason: EndReason) -> Option<Reason> {
-        let is_release = end_reason == EndReason::Released
+        let is_release_by_holder = end_reason == EndReason::Released
             && lease.holder().is_some()
             && lease.held().is_some()
             && lease.mode == Mode::Exclusive;
-        if !is_release || self.lock_delay_until(&lease.name) <= Some(self.clock) {
-            return None;
+        if is_release_by_holder && self.lock_delay_until(&lease.name) > Some(self.now()) {
+            return Reason::new("a command may still be running").ok();
         }
-        Reason::new("a command may still be running").ok()
-    }
-
-    fn record_past(&mut self, grant: PastGrant) {
-        let token_last = (self.level >= LEVEL_OF_ARCHIVE).then_some(self.token_last);
-        self.history.record(grant, token_last, &self.limits, &mut self.dirty);
+        None
     }
 
     /// Emits the event for an ended grant or wait, and adds an ended grant to the history.
@@ -365,35 +401,33 @@ impl Machine {
         reason: Option<&Reason>,
         ctx: &mut ApplyContext,
     ) {
-        let held_ms = match &lease.state {
-            LeaseState::Waiting(_) => 0,
-            LeaseState::Held(held) => {
-                let end = PastEnd {
-                    end_reason: ended.end_reason,
-                    wall_ms: ctx.wall_ms,
-                    reason: reason.cloned(),
-                };
-                let grant = PastGrant::new(lease, held, self.clock, Some(end), ctx.level);
-                if lease.except().is_empty() || ctx.level < LEVEL_OF_PAST_EXCEPTIONS {
-                    self.record_past(grant);
-                } else {
-                    let exceptions: Vec<_> =
-                        lease.except().iter().map(|open| grant.exception(open)).collect();
-                    for past in core::iter::once(grant).chain(exceptions) {
-                        self.record_past(past);
-                    }
+        if let Some(held) = lease.held() {
+            let end = PastEnd {
+                end_reason: ended.end_reason,
+                wall_ms: ctx.wall_ms,
+                reason: reason.cloned(),
+            };
+            let grant = PastGrant::new(lease, held, self.now(), Some(end), ctx.rules);
+
+            if lease.except().is_empty() || !ctx.rules.records_past_exceptions() {
+                self.store_past_grant(grant);
+            } else {
+                // Each exception of a freeze is a separate entry, directly after the freeze.
+                let exceptions: Vec<PastGrant> =
+                    lease.except().iter().map(|name| grant.exception(name)).collect();
+                for entry in core::iter::once(grant).chain(exceptions) {
+                    self.store_past_grant(entry);
                 }
-                self.clock.ms_since(held.granted_at)
             }
-        };
-        let kind = EventKind::Ended {
+        }
+
+        let event = EventKind::Ended {
             ended: ended.clone(),
             owner: lease.owner.clone(),
             metadata: lease.metadata.clone(),
-            held_ms,
+            held_ms: lease.held_for_ms(self.now()),
             reason: reason.cloned(),
         };
-        let revision = self.emit(kind, ctx);
-        self.touch(lease.lock, &ended.name, revision);
+        self.emit_for_lock(lease.lock, &ended.name, event, ctx);
     }
 }

@@ -6,6 +6,7 @@
 use alloc::boxed::Box;
 
 use crate::machine::{ApplyContext, Machine};
+use crate::must_exist::MustExist;
 use crate::rules::admission::Decision;
 use crate::rules::lock_request::LockRequest;
 use crate::state::lock_table::{Lock, LockLookup};
@@ -24,27 +25,32 @@ impl Machine {
         claim: &Claim,
         lock: &Lock,
     ) -> Result<Decision, Rejection> {
-        self.admits(request, claim, lock)?;
-        let taken = self.force_targets(&claim.name, ForceTarget::All, self.level);
-        let last = self.table.holders(lock).next_back().map(|(_, lease_id)| lease_id);
-        // One command revokes a bounded number of grants, which may not be all of them.
-        let ends_all = last.is_none_or(|last| taken.contains(&last));
-        if !ends_all || self.table.is_frozen(&claim.name, request.options()) {
+        self.check_limit_and_build(request, claim, lock)?;
+
+        // One command revokes a bounded number of grants, which may not be all of them. A take-over
+        // does not bypass freezes either.
+        let targets = self.force_targets(&claim.name, ForceTarget::All, self.rules());
+        let last_holder = self.table().holders(lock).next_back();
+        let revokes_all = last_holder.is_none_or(|(_, lease_id)| targets.contains(&lease_id));
+        if !revokes_all || self.table().is_frozen(&claim.name, request.options()) {
             return Err(self.unavailable(request, claim, lock));
         }
-        let relied_on = taken.iter().map(|id| self.in_use_until(*id, self.level)).max();
-        let closed_until = relied_on.max(lock.extras().closed_until);
-        if take_over.reopens_immediately || closed_until <= Some(self.clock) {
+
+        let in_use_until = self.last_use_of(&targets, self.rules());
+        let closed_until = in_use_until.max(lock.extras().closed_until);
+        if take_over.reopens_immediately || closed_until <= Some(self.now()) {
             return Ok(Decision::TakeOver { is_open: true });
         }
+
         // Do not revoke the holders for a request that would time out before the lock reopens. A
         // wait of exactly one hour is exempt, because clients of earlier releases split a long wait
         // into such requests.
-        let outlasts_delay = Some(request.wait_until(self.clock)) > closed_until;
+        let outlasts_delay = Some(request.wait_until(self.now())) > closed_until;
         if !outlasts_delay && request.wait.ms() != WAIT_MS_MAX {
-            let found = Contention { closed_until, ..self.contention(&claim.name, lock) };
-            return Err(Rejection::LockHeld(Box::new(found)));
+            let contention = Contention { closed_until, ..self.contention(&claim.name, lock) };
+            return Err(Rejection::LockHeld(Box::new(contention)));
         }
+
         self.check_queue_capacity(request, claim, lock)?;
         Ok(Decision::TakeOver { is_open: false })
     }
@@ -53,23 +59,26 @@ impl Machine {
     pub(crate) fn take_over(
         &mut self,
         request: &LockRequest<'_>,
-        lookup: Option<LockLookup>,
+        only_lock: Option<LockLookup>,
         is_open: bool,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let (Some(take_over), Some(claim)) = (request.take_over(), request.single()) else {
-            return Err(Rejection::ClaimsInvalid);
-        };
+        let take_over = request.take_over().must_exist().ok_or(Rejection::ClaimsInvalid)?;
+        let claim = request.single().must_exist().ok_or(Rejection::ClaimsInvalid)?;
+
+        // The force release closes the lock, so no waiter gets it before the request is queued.
         if !is_open {
             self.force_release(&claim.name, ForceTarget::All, &take_over.reason, None, ctx);
-            return Ok(self.enqueue(request, lookup, ctx));
+            return Ok(self.enqueue(request, only_lock, ctx));
         }
-        for lease_id in self.force_targets(&claim.name, ForceTarget::All, ctx.level) {
+
+        for lease_id in self.force_targets(&claim.name, ForceTarget::All, ctx.rules) {
             self.end_lease(lease_id, EndReason::Forced, Some(&take_over.reason), ctx);
         }
+
         // Grant before reopening the lock, so that no waiter gets it first.
-        let outcome = self.grant_immediately(request, lookup, ctx);
-        self.set_reopen_time(&claim.name, self.clock, ctx);
+        let outcome = self.grant_immediately(request, only_lock, ctx);
+        self.set_reopen_time(&claim.name, self.now(), ctx);
         self.grant_waiters(&claim.name, ctx);
         Ok(outcome)
     }

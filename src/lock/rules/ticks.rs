@@ -12,10 +12,8 @@
 use alloc::boxed::Box;
 
 use crate::machine::{ApplyContext, Machine};
+use crate::must_exist::MustExist;
 use crate::rules::lock_request::LockRequest;
-use crate::state::deadlines::DeadlineKind;
-use crate::state::quota_usage::QuotaItem;
-use crate::state::row_key::RowKey;
 use crate::state::tables::LeaseEntry;
 use crate::types::command::{Acquire, Claim, JobStart, Mode};
 use crate::types::ids::LockName;
@@ -39,22 +37,26 @@ impl JobStart {
     /// period is one unless it follows the last run so closely that both could be starts of one
     /// tick which lies near the boundary.
     pub fn is_new_tick(self, last_ms: u64) -> bool {
-        let period = self.period.ms();
-        let Some(gap) = self.wall_ms.checked_sub(last_ms) else { return false };
-        let offset = self.wall_ms.checked_rem(period).unwrap_or(0);
-        let tenth = period / 10;
-        let half = period / 2;
-        let gap_min = if gap <= offset {
-            let has_clock_change = period >= CLOCK_CHANGE_PERIOD_MS_MIN;
-            let skipped = if has_clock_change { CLOCK_CHANGE_MS.min(half) } else { 0 };
-            period.saturating_sub(tenth.max(skipped))
-        } else if offset <= tenth {
+        // A start before the last run comes from a scheduler whose clock is behind.
+        let Some(gap_ms) = self.wall_ms.checked_sub(last_ms) else { return false };
+
+        let period_ms = self.period.ms();
+        let offset_ms = self.wall_ms.checked_rem(period_ms).unwrap_or(0);
+        let tolerance_ms = period_ms / 10;
+        let half_period_ms = period_ms / 2;
+
+        let is_in_same_period = gap_ms <= offset_ms;
+        let gap_min_ms = if is_in_same_period {
+            let has_clock_change = period_ms >= CLOCK_CHANGE_PERIOD_MS_MIN;
+            let skipped_ms = if has_clock_change { CLOCK_CHANGE_MS.min(half_period_ms) } else { 0 };
+            period_ms.saturating_sub(tolerance_ms.max(skipped_ms))
+        } else if offset_ms <= tolerance_ms {
             // The start is punctual, so the last run was a late start of the previous tick.
-            tenth
+            tolerance_ms
         } else {
-            half
+            half_period_ms
         };
-        gap >= gap_min
+        gap_ms >= gap_min_ms
     }
 }
 
@@ -82,13 +84,16 @@ impl Machine {
         for claim in claims {
             self.tick_is_new(&claim.name, start)?;
         }
-        if self.tick_count.saturating_add(self.new_ticks(request)) > self.limits.leases_max {
-            return Err(Rejection::LeasesFull { limit: count(self.limits.leases_max) });
+
+        // Ticks outlive their leases, so without a limit they could grow the state without bound.
+        let limit = self.limits().leases_max;
+        if self.tick_count().saturating_add(self.new_ticks(request)) > limit {
+            return Err(Rejection::LeasesFull { limit: count(limit) });
         }
 
         let without_wait = Acquire { wait: Wait::NONE, ..Acquire::clone(request) };
-        let command_result = self.acquire(&request.modified(&without_wait), ctx);
-        match &command_result {
+        let result = self.acquire(&request.modified(&without_wait), ctx);
+        match &result {
             Ok(_) => {
                 for claim in claims {
                     self.start_tick(claim, start);
@@ -101,22 +106,22 @@ impl Machine {
             }
             Err(_) => {}
         }
-        command_result
+        result
     }
 
     /// Returns the run of the lock's last tick, while the lock still stores it.
     pub fn last_tick(&self, name: &LockName) -> Option<&TickRun> {
-        self.table.locks.get(name)?.extras().tick.as_deref()
+        self.locks().get(name)?.extras().tick.as_deref()
     }
 
     /// Rejects a start whose tick another start has taken.
     pub fn tick_is_new(&self, name: &LockName, start: JobStart) -> Result<(), Rejection> {
-        match self.last_tick(name).filter(|run| !start.is_new_tick(run.started_wall_ms)) {
-            Some(run) => {
-                Err(Rejection::TickTaken { name: name.clone(), run: Box::new(run.clone()) })
-            }
-            None => Ok(()),
+        if let Some(run) = self.last_tick(name)
+            && !start.is_new_tick(run.started_wall_ms)
+        {
+            return Err(Rejection::TickTaken { name: name.clone(), run: Box::new(run.clone()) });
         }
+        Ok(())
     }
 
     /// Returns the number of locks on which the request would store a tick for the first time.
@@ -134,77 +139,74 @@ impl Machine {
         let Some(min_hold) = request.options().and_then(|options| options.min_hold) else {
             return Ok(());
         };
+        // Such a client neither waits nor uses a named holder.
         if request.wait.ms() > 1 || request.holder().is_some() {
             return Ok(());
         }
+
         for claim in request.claims() {
             let lock = self.lock_of(claim, None);
-            let run = lock.extras().tick.as_deref();
-            let closed_until = run.map(|run| run.granted_at.plus_ms(min_hold.ms()));
+            let Some(run) = &lock.extras().tick else { continue };
+
+            // A lock that is held or closed gets the ordinary rejection.
             let is_available = lock.holders.is_empty() && lock.extras().closed_until.is_none();
-            if is_available && closed_until > Some(self.clock) {
-                let found = Contention { closed_until, ..self.contention(&claim.name, lock) };
-                return Err(Rejection::LockHeld(Box::new(found)));
+            let min_hold_end = run.granted_at.plus_ms(min_hold.ms());
+            if is_available && min_hold_end > self.now() {
+                let closed_until = Some(min_hold_end);
+                let contention = Contention { closed_until, ..self.contention(&claim.name, lock) };
+                return Err(Rejection::LockHeld(Box::new(contention)));
             }
         }
         Ok(())
     }
 
+    /// Whether a rejection of the request is that of [`Self::check_no_recent_tick`].
+    pub(crate) fn is_rejected_for_recent_tick(
+        &self,
+        request: &Acquire,
+        rejection: &Rejection,
+    ) -> bool {
+        self.check_no_recent_tick(request).is_err_and(|for_tick| for_tick == *rejection)
+    }
+
+    /// Records the grant of a claim as the run of its lock's tick.
     fn start_tick(&mut self, claim: &Claim, start: JobStart) {
-        let Some(lease) = self.table.leases.get(&claim.lease_id) else { return };
-        let Some((token, lock)) = lease.token().zip(self.table.locks.at_mut(lease.lock)) else {
-            return;
-        };
-        let kept_until = self.clock.plus_ms(start.period.ms());
+        // A start never waits, so an accepted one holds its locks.
+        let Some(lease) = self.live_lease(claim.lease_id) else { return };
+        let Some(token) = lease.token().must_exist() else { return };
+
         let run = TickRun {
             owner: lease.owner.clone(),
             token,
             started_wall_ms: start.wall_ms,
-            granted_at: self.clock,
-            kept_until,
+            granted_at: self.now(),
+            kept_until: self.now().plus_ms(start.period.ms()),
             end_reason: None,
         };
-        match lock.update_extras(|extras| extras.tick.replace(Box::new(run))) {
-            Some(before) => {
-                self.deadlines.remove(before.kept_until, DeadlineKind::Tick(claim.name.clone()));
-            }
-            None => self.tick_count = self.tick_count.saturating_add(1),
-        }
-        self.deadlines.add(kept_until, DeadlineKind::Tick(claim.name.clone()));
-        self.dirty.changed(RowKey::Tick(claim.name.clone()));
+        self.store_tick(lease.lock, &claim.name, Box::new(run));
     }
 
     /// Records how a grant ended, if it was the run of the last tick.
     pub(crate) fn end_tick(&mut self, ended: &LeaseEntry, end_reason: EndReason) {
-        if let Some(lock) = self.table.locks.at_mut(ended.lock)
-            && lock.extras().tick.as_ref().is_some_and(|run| Some(run.token) == ended.token())
-        {
-            lock.update_extras(|extras| {
-                extras.tick.iter_mut().for_each(|run| run.end_reason = Some(end_reason))
-            });
-            self.dirty.changed(RowKey::Tick(ended.name.clone()));
+        let Some(lock) = self.locks().at(ended.lock).must_exist() else { return };
+        if lock.extras().tick.as_ref().is_some_and(|run| Some(run.token) == ended.token()) {
+            self.update_tick(ended.lock, &ended.name, |run| run.end_reason = Some(end_reason));
         }
     }
 
     /// Removes the lock's last tick, unless that run still holds the lock: later starts must be
-    /// told that the previous tick is what blocks them. The caller has removed the deadline.
+    /// told that the previous tick is what blocks them.
     pub(crate) fn expire_tick(&mut self, name: &LockName) {
-        let Some(slot_id) = self.table.locks.find(name) else { return };
-        let Some(lock) = self.table.locks.at_mut(slot_id) else { return };
-        let kept_until = self.clock.plus_ms(RUNNING_KEPT_MS);
-        if lock.extras().tick.as_ref().is_some_and(|run| run.end_reason.is_none()) {
-            lock.update_extras(|extras| {
-                extras.tick.iter_mut().for_each(|run| run.kept_until = kept_until);
-            });
-            self.deadlines.add(kept_until, DeadlineKind::Tick(name.clone()));
-            self.dirty.changed(RowKey::Tick(name.clone()));
-            return;
+        let Some(lock_slot) = self.locks().find(name).must_exist() else { return };
+        let Some(lock) = self.locks().at(lock_slot).must_exist() else { return };
+
+        let is_running = lock.extras().tick.as_ref().is_some_and(|run| run.end_reason.is_none());
+        if is_running {
+            let kept_until = self.now().plus_ms(RUNNING_KEPT_MS);
+            self.update_tick(lock_slot, name, |run| run.kept_until = kept_until);
+        } else {
+            self.remove_tick(lock_slot, name);
+            self.remove_if_idle(lock_slot, name);
         }
-        if lock.update_extras(|extras| extras.tick.take()).is_some() {
-            self.tick_count = self.tick_count.saturating_sub(1);
-            self.dirty.deleted(RowKey::Tick(name.clone()));
-            self.discharge(&QuotaItem::Tick(name.clone()));
-        }
-        self.remove_if_idle(slot_id, name);
     }
 }

@@ -6,15 +6,16 @@
 
 use alloc::boxed::Box;
 
+use crate::collections::slab::SlotId;
 use crate::machine::{ApplyContext, Machine};
-use crate::state::quota_usage::QuotaItem;
-use crate::state::row_key::RowKey;
+use crate::must_exist::MustExist;
 use crate::types::event::EventKind;
 use crate::types::ids::{LeaseId, LockName, Value};
 use crate::types::limits::count;
 use crate::types::outcome::{CommandResult, Outcome, Rejection, ValueInfo};
 
 impl Machine {
+    /// Writes or deletes the value of a lock on behalf of its holder.
     pub(crate) fn set_value(
         &mut self,
         name: &LockName,
@@ -22,22 +23,28 @@ impl Machine {
         value: Option<&Value>,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let lease = self.table.leases.get(&lease_id).ok_or_else(|| self.lease_gone(lease_id))?;
+        let lease = self.find_lease(lease_id)?;
         let token = lease.token().ok_or(Rejection::LeaseWaiting)?;
         if lease.name != *name {
             return Err(Rejection::LeaseOfOtherLock);
         }
+        let lock_slot = lease.lock;
+
         let Some(value) = value else {
-            self.clear_value(name, ctx);
+            self.clear_value(lock_slot, name, ctx);
             return Ok(Outcome::ValueSet(None));
         };
-        let carried = self.table.locks.get(name).is_some_and(|lock| lock.extras().value.is_some());
-        if !carried && self.value_count >= self.limits.values_max {
-            return Err(Rejection::ValuesFull { limit: count(self.limits.values_max) });
+
+        // Replacing a value needs no capacity.
+        let limit = self.limits().values_max;
+        if self.value_count() >= limit && self.value(name).is_none() {
+            return Err(Rejection::ValuesFull { limit: count(limit) });
         }
+
+        // The value stores the revision of its event, so the event comes first.
         let owner = lease.owner.clone();
-        let kind = EventKind::ValueChanged { name: name.clone(), token: Some(token) };
-        let revision = self.emit(kind, ctx);
+        let event = EventKind::ValueChanged { name: name.clone(), token: Some(token) };
+        let revision = self.emit_for_lock(lock_slot, name, event, ctx);
         let info = Box::new(ValueInfo {
             value: value.clone(),
             token,
@@ -45,16 +52,7 @@ impl Machine {
             written_wall_ms: ctx.wall_ms,
             revision,
         });
-        if let Some(lock) = self.table.locks.get_mut(name) {
-            lock.update_extras(|extras| extras.value = Some(info.clone()));
-        }
-        if carried {
-            self.dirty.changed(RowKey::Value(name.clone()));
-        } else {
-            self.value_count = self.value_count.saturating_add(1);
-            self.dirty.created(RowKey::Value(name.clone()));
-        }
-        self.touch_lock(name, revision);
+        self.store_value(lock_slot, name, info.clone());
         Ok(Outcome::ValueSet(Some(info)))
     }
 
@@ -65,31 +63,27 @@ impl Machine {
         name: &LockName,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let slot_id = self.table.locks.find(name);
-        let Some((slot_id, lock)) = slot_id.and_then(|it| Some((it, self.table.locks.at(it)?)))
-        else {
+        let Some(lock_slot) = self.locks().find(name) else {
             return Ok(Outcome::ValueDeleted { existed: false });
         };
-        if !lock.holders.is_empty() {
+        if let Some(lock) = self.locks().at(lock_slot).must_exist()
+            && !lock.holders.is_empty()
+        {
             return Err(Rejection::LockHeld(Box::new(self.contention(name, lock))));
         }
-        let existed = self.clear_value(name, ctx);
-        self.remove_if_idle(slot_id, name);
+
+        let existed = self.clear_value(lock_slot, name, ctx);
+        self.remove_if_idle(lock_slot, name);
         Ok(Outcome::ValueDeleted { existed })
     }
 
-    fn clear_value(&mut self, name: &LockName, ctx: &mut ApplyContext) -> bool {
-        let lock = self.table.locks.get_mut(name);
-        let taken = lock.and_then(|lock| lock.update_extras(|extras| extras.value.take()));
-        if taken.is_none() {
-            return false;
+    /// Removes the value of a lock and notifies its watchers. Returns whether there was a value.
+    fn clear_value(&mut self, lock_slot: SlotId, name: &LockName, ctx: &mut ApplyContext) -> bool {
+        let existed = self.remove_value(lock_slot, name);
+        if existed {
+            let event = EventKind::ValueChanged { name: name.clone(), token: None };
+            self.emit_for_lock(lock_slot, name, event, ctx);
         }
-        self.value_count = self.value_count.saturating_sub(1);
-        self.dirty.deleted(RowKey::Value(name.clone()));
-        self.discharge(&QuotaItem::Value(name.clone()));
-        let kind = EventKind::ValueChanged { name: name.clone(), token: None };
-        let revision = self.emit(kind, ctx);
-        self.touch_lock(name, revision);
-        true
+        existed
     }
 }

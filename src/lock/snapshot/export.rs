@@ -8,7 +8,7 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::machine::{Machine, PendingThaw};
-use crate::state::dirty_rows::DirtyRows;
+use crate::must_exist::MustExist;
 use crate::state::history::{ArchiveRow, PastGrant};
 use crate::state::lock_table::{LatestBuild, Lock, LockExtras};
 use crate::state::quota_usage::QuotaItem;
@@ -116,13 +116,12 @@ impl Machine {
     /// Drains all dirty rows, in key order. `None` marks a deletion, possibly of a row that was
     /// never written.
     pub fn take_changes(&mut self) -> Vec<(RowKey, Option<Row>)> {
-        let mut dirty = Vec::new();
-        let meta = self.meta();
-        if self.dirty.meta.replace(meta) != Some(meta) {
-            dirty.push((RowKey::Meta, Some(row(RowValue::Meta(meta)))));
+        let mut changes = Vec::new();
+        if let Some(meta) = self.take_dirty_meta() {
+            changes.push((RowKey::Meta, Some(row(RowValue::Meta(meta)))));
         }
-        dirty.extend(self.take_some_changes(usize::MAX));
-        dirty
+        changes.extend(self.take_some_changes(usize::MAX));
+        changes
     }
 
     /// Drains at most `at_most` dirty rows, and never the [`Meta`] row.
@@ -130,167 +129,154 @@ impl Machine {
     /// Log entries may be applied between calls. A store that writes the results in order, followed
     /// by the result of [`Self::take_changes`], has exactly the state at that last call.
     pub fn take_some_changes(&mut self, at_most: usize) -> Vec<(RowKey, Option<Row>)> {
-        let locks = self.dirty.locks.take(at_most);
-        let left = at_most.saturating_sub(locks.len());
-        let leases = self.dirty.leases.take(left);
-        let others = self.dirty.take(left.saturating_sub(leases.len()));
-        let locks = locks.into_iter().map(|(name, slot_id)| {
-            let lock = slot_id.and_then(|slot_id| self.table.locks.at(slot_id));
+        let dirty = self.take_dirty_keys(at_most);
+
+        // A deleted lock or lease has no slot.
+        let locks = dirty.locks.into_iter().map(|(name, lock_slot)| {
+            let lock = lock_slot.and_then(|lock_slot| self.locks().at(lock_slot).must_exist());
             (RowKey::Lock(name), lock.map(|lock| row(lock_row(lock))))
         });
-        let leases = leases.into_iter().map(|(lease_id, slot_id)| {
-            let lease = slot_id.and_then(|slot_id| self.table.leases.at(slot_id));
+        let leases = dirty.leases.into_iter().map(|(lease_id, lease_slot)| {
+            let lease = lease_slot.and_then(|lease_slot| self.leases().at(lease_slot).must_exist());
             (RowKey::Lease(lease_id), lease.map(|lease| row(lease_row(lease))))
         });
-        let others = others.into_iter().map(|key| (key.clone(), self.row_value(&key).map(row)));
+        let others = dirty.others.into_iter().map(|key| {
+            let value = self.row_value(&key);
+            (key, value.map(row))
+        });
         locks.chain(leases).chain(others).collect()
-    }
-
-    /// Marks every row as dirty, to populate an empty store.
-    pub fn mark_all(&mut self) {
-        let mut dirty = DirtyRows::default();
-        for (name, _) in self.table.locks.iter() {
-            if let Some(slot_id) = self.table.locks.find(name) {
-                dirty.locks.changed(slot_id, name);
-            }
-        }
-        for (lease_id, _) in self.table.leases.iter() {
-            if let Some(slot_id) = self.table.leases.find(lease_id) {
-                dirty.leases.changed(slot_id, &lease_id);
-            }
-        }
-        for key in self.other_keys() {
-            dirty.changed(key);
-        }
-        self.dirty = dirty;
-    }
-
-    /// Returns the number of dirty rows, excluding the [`Meta`] row.
-    pub fn changed_row_count(&self) -> usize {
-        self.dirty.len()
     }
 
     /// Returns all rows of the state, in key order.
     pub fn rows(&self) -> impl Iterator<Item = (RowKey, Row)> {
-        let locks = self.table.locks.iter();
-        let leases = self.table.leases.iter();
-        let others = self.other_keys().filter_map(|key| Some((key.clone(), self.row_value(&key)?)));
-        core::iter::once((RowKey::Meta, RowValue::Meta(self.meta())))
-            .chain(locks.map(|(name, lock)| (RowKey::Lock(name.clone()), lock_row(lock))))
-            .chain(leases.map(|(id, lease)| (RowKey::Lease(id), lease_row(lease))))
-            .chain(others)
-            .map(|(key, value)| (key, row(value)))
+        let meta = (RowKey::Meta, RowValue::Meta(self.meta()));
+        let locks =
+            self.locks().iter().map(|(name, lock)| (RowKey::Lock(name.clone()), lock_row(lock)));
+        let leases = self.leases().iter().map(|(id, lease)| (RowKey::Lease(id), lease_row(lease)));
+        let others = self.other_keys().filter_map(|key| {
+            let value = self.row_value(&key).must_exist()?;
+            Some((key, value))
+        });
+
+        let values = core::iter::once(meta).chain(locks).chain(leases).chain(others);
+        values.map(|(key, value)| (key, row(value)))
     }
 
     /// Returns the keys of all rows other than `Meta`, locks and leases, in order.
-    fn other_keys(&self) -> impl Iterator<Item = RowKey> {
-        let chunks =
-            |kind: LogKind| self.dedup.log(kind).numbered().map(move |(no, _)| kind.row_key(no));
-        let sessions = self.sessions.open.keys().copied().map(RowKey::Session);
-        let accounts = self.accounts.charged.keys().map(RowKey::account_of);
-        let is_of_holder = |key: &RowKey| matches!(key, RowKey::HolderAccount(_));
-        let is_of_tick = |key: &RowKey| matches!(key, RowKey::TickAccount(_));
-        let is_of_build = |key: &RowKey| matches!(key, RowKey::BuildAccount(_));
-        let is_early =
-            move |key: &RowKey| !is_of_holder(key) && !is_of_tick(key) && !is_of_build(key);
-        let has_build =
-            |extras: &LockExtras| extras.builds.as_ref().is_some_and(|it| it.newest.is_some());
+    pub(crate) fn other_keys(&self) -> impl Iterator<Item = RowKey> {
+        let has_record_revision = self.records().revision > Revision(0);
+        let holders = self.named_holders();
+        let delayed_holders = holders.iter().filter(|(_, holder)| holder.delay_until.is_some());
+
+        // The index of deferred locks is ordered by time, and the rows by name.
         let mut deferred: Vec<LockName> =
-            self.deadlines.deferred.iter().map(|(_, name)| name.clone()).collect();
+            self.deadlines().deferred.iter().map(|(_, name)| name.clone()).collect();
         deferred.sort_unstable();
-        let delayed = self.table.named.iter().filter(|(_, holder)| holder.delay_until.is_some());
+
+        // The chain follows the variants of `RowKey`. Each release has appended its own, so the
+        // accounts appear in four places.
+        let sessions = self.sessions().open.keys().copied().map(RowKey::Session);
         sessions
-            .chain(chunks(LogKind::Answers))
-            .chain(chunks(LogKind::Recent))
-            .chain(self.names_with(|extras| extras.value.is_some()).map(RowKey::Value))
-            .chain(self.history.ring.numbered().map(|(number, _)| RowKey::History(number)))
-            .chain((self.records.revision > Revision(0)).then_some(RowKey::RecordRevision))
-            .chain(self.records.kept.keys().cloned().map(RowKey::Record))
-            .chain(accounts.clone().filter(is_early))
+            .chain(self.chunk_keys(LogKind::Answers))
+            .chain(self.chunk_keys(LogKind::Recent))
+            .chain(self.names_with(|lock| lock.extras().value.is_some()).map(RowKey::Value))
+            .chain(self.history().ring.numbered().map(|(number, _)| RowKey::History(number)))
+            .chain(has_record_revision.then_some(RowKey::RecordRevision))
+            .chain(self.records().kept.keys().cloned().map(RowKey::Record))
+            .chain(self.account_keys(|item| {
+                !matches!(item, QuotaItem::Holder(_) | QuotaItem::Tick(_) | QuotaItem::Build(_))
+            }))
             .chain(deferred.into_iter().map(RowKey::PutOff))
-            .chain(self.names_with(has_build).map(RowKey::Build))
-            .chain(self.thaws.kept.keys().cloned().map(RowKey::Thaw))
-            .chain(self.table.named.keys().map(|id| RowKey::Holder(id.clone().into())))
-            .chain(accounts.clone().filter(is_of_holder))
-            .chain(self.names_with(|extras| extras.new_limit.is_some()).map(RowKey::PermitLimit))
-            .chain(self.names_with(|extras| extras.minimum_until.is_some()).map(RowKey::Minimum))
-            .chain(self.history.archive.all().map(|(name, _)| RowKey::Archive(name.clone())))
-            .chain(self.names_with(|extras| extras.delay_until.is_some()).map(RowKey::LockDelay))
-            .chain(self.names_with(|extras| extras.tick.is_some()).map(RowKey::Tick))
-            .chain(accounts.clone().filter(is_of_tick))
-            .chain(delayed.map(|(id, _)| RowKey::HolderDelay(id.clone().into())))
-            .chain(accounts.filter(is_of_build))
+            .chain(self.names_with(|lock| lock.newest_build().is_some()).map(RowKey::Build))
+            .chain(self.thaws().kept.keys().cloned().map(RowKey::Thaw))
+            .chain(holders.keys().map(|id| RowKey::Holder(id.clone().into())))
+            .chain(self.account_keys(|item| matches!(item, QuotaItem::Holder(_))))
+            .chain(
+                self.names_with(|lock| lock.extras().new_limit.is_some()).map(RowKey::PermitLimit),
+            )
+            .chain(
+                self.names_with(|lock| lock.extras().minimum_until.is_some()).map(RowKey::Minimum),
+            )
+            .chain(self.history().archive.all().map(|(name, _)| RowKey::Archive(name.clone())))
+            .chain(
+                self.names_with(|lock| lock.extras().delay_until.is_some()).map(RowKey::LockDelay),
+            )
+            .chain(self.names_with(|lock| lock.extras().tick.is_some()).map(RowKey::Tick))
+            .chain(self.account_keys(|item| matches!(item, QuotaItem::Tick(_))))
+            .chain(delayed_holders.map(|(id, _)| RowKey::HolderDelay(id.clone().into())))
+            .chain(self.account_keys(|item| matches!(item, QuotaItem::Build(_))))
     }
 
-    fn names_with(&self, has: fn(&LockExtras) -> bool) -> impl Iterator<Item = LockName> {
-        let locks = self.table.locks.iter();
-        locks.filter(move |(_, lock)| has(lock.extras())).map(|(name, _)| name.clone())
+    fn chunk_keys(&self, kind: LogKind) -> impl Iterator<Item = RowKey> {
+        self.dedup().log(kind).numbered().map(move |(number, _)| kind.row_key(number))
     }
 
-    fn meta(&self) -> Meta {
-        Meta {
-            level: self.level,
-            clock: self.clock,
-            token_last: self.token_last,
-            revision: self.revision,
-        }
+    fn account_keys(&self, is_selected: fn(&QuotaItem) -> bool) -> impl Iterator<Item = RowKey> {
+        let items = self.accounts().charged.keys();
+        items.filter(move |item| is_selected(item)).map(RowKey::account_of)
     }
 
+    fn names_with(&self, has_row: fn(&Lock) -> bool) -> impl Iterator<Item = LockName> {
+        self.locks().iter().filter(move |(_, lock)| has_row(lock)).map(|(name, _)| name.clone())
+    }
+
+    /// Returns the current content of a row, or `None` if the state has no such row.
     fn row_value(&self, key: &RowKey) -> Option<RowValue> {
-        let chunk = |kind: LogKind, number| {
-            self.dedup.log(kind).chunk(number).cloned().map(RowValue::Chunk)
-        };
-        let account = |counted: QuotaItem| {
-            self.accounts.charged.get(&counted).copied().map(RowValue::Account)
-        };
         match key {
             RowKey::Meta => Some(RowValue::Meta(self.meta())),
-            RowKey::Lock(name) => self.table.locks.get(name).map(lock_row),
-            RowKey::Lease(id) => self.table.leases.get(id).map(|lease| lease_row(lease)),
-            RowKey::Session(id) => self.sessions.get(*id).cloned().map(RowValue::Session),
-            RowKey::Answers(number) => chunk(LogKind::Answers, *number),
-            RowKey::Recent(number) => chunk(LogKind::Recent, *number),
-            RowKey::Value(name) => {
-                self.table.locks.get(name)?.extras().value.clone().map(RowValue::Value)
+            RowKey::Lease(id) => self.leases().get(id).map(|lease| lease_row(lease)),
+            RowKey::Session(id) => self.sessions().get(*id).cloned().map(RowValue::Session),
+            RowKey::Holder(id) => Some(RowValue::Holder(self.named_holders().get(id)?.row)),
+            RowKey::HolderDelay(id) => {
+                self.named_holders().get(id)?.delay_until.map(RowValue::LockDelay)
+            }
+            RowKey::Thaw(prefix) => self.thaws().kept.get(prefix).cloned().map(RowValue::Thaw),
+
+            // A lock and its optional parts.
+            RowKey::Lock(name) => self.locks().get(name).map(lock_row),
+            RowKey::Value(name) => self.extras_of(name)?.value.clone().map(RowValue::Value),
+            RowKey::Build(name) => self.locks().get(name)?.newest_build().map(RowValue::Build),
+            RowKey::Tick(name) => self.extras_of(name)?.tick.clone().map(RowValue::Tick),
+            RowKey::PermitLimit(name) => self.extras_of(name)?.new_limit.map(RowValue::PermitLimit),
+            RowKey::Minimum(name) => self.extras_of(name)?.minimum_until.map(RowValue::Minimum),
+            RowKey::LockDelay(name) => self.extras_of(name)?.delay_until.map(RowValue::LockDelay),
+            RowKey::PutOff(name) => self.extras_of(name)?.deferred_at.map(RowValue::PutOff),
+
+            // Tombstones, the history and system records.
+            RowKey::Answers(number) => {
+                self.dedup().answers.chunk(*number).cloned().map(RowValue::Chunk)
+            }
+            RowKey::Recent(number) => {
+                self.dedup().recent.chunk(*number).cloned().map(RowValue::Chunk)
             }
             RowKey::History(number) => {
-                self.history.ring.chunk(*number).cloned().map(RowValue::History)
+                self.history().ring.chunk(*number).cloned().map(RowValue::History)
             }
-            RowKey::Archive(name) => self.history.archive.row(name).cloned().map(RowValue::Archive),
-            RowKey::RecordRevision => {
-                let given = Some(self.records.revision).filter(|last| *last > Revision(0));
-                given.map(RowValue::RecordRevision)
+            RowKey::Archive(name) => {
+                self.history().archive.row(name).cloned().map(RowValue::Archive)
             }
             RowKey::Record(key) => {
                 Some(RowValue::Record(Box::new(self.cluster_record(key)?.clone())))
             }
-            RowKey::LeaseAccount(lease_id) => account(QuotaItem::Lease(*lease_id)),
-            RowKey::SessionAccount(session_id) => account(QuotaItem::Session(*session_id)),
-            RowKey::ClosedAccount(name) => account(QuotaItem::Closed(name.clone())),
-            RowKey::ValueAccount(name) => account(QuotaItem::Value(name.clone())),
-            RowKey::HolderAccount(id) => account(QuotaItem::Holder(id.clone())),
-            RowKey::Holder(id) => self.table.named.get(id).map(|it| RowValue::Holder(it.row)),
-            RowKey::HolderDelay(id) => {
-                self.table.named.get(id)?.delay_until.map(RowValue::LockDelay)
+            RowKey::RecordRevision => {
+                let revision = self.records().revision;
+                if revision > Revision(0) { Some(RowValue::RecordRevision(revision)) } else { None }
             }
-            RowKey::PermitLimit(name) => {
-                self.table.locks.get(name)?.extras().new_limit.map(RowValue::PermitLimit)
+
+            RowKey::LeaseAccount(_)
+            | RowKey::SessionAccount(_)
+            | RowKey::ClosedAccount(_)
+            | RowKey::ValueAccount(_)
+            | RowKey::HolderAccount(_)
+            | RowKey::TickAccount(_)
+            | RowKey::BuildAccount(_) => {
+                self.charged_to(&key.counted().must_exist()?).map(RowValue::Account)
             }
-            RowKey::Minimum(name) => {
-                self.table.locks.get(name)?.extras().minimum_until.map(RowValue::Minimum)
-            }
-            RowKey::LockDelay(name) => self.lock_delay_until(name).map(RowValue::LockDelay),
-            RowKey::Tick(name) => {
-                self.table.locks.get(name)?.extras().tick.clone().map(RowValue::Tick)
-            }
-            RowKey::TickAccount(name) => account(QuotaItem::Tick(name.clone())),
-            RowKey::BuildAccount(name) => account(QuotaItem::Build(name.clone())),
-            RowKey::PutOff(name) => {
-                self.table.locks.get(name)?.extras().deferred_at.map(RowValue::PutOff)
-            }
-            RowKey::Build(name) => self.table.locks.get(name)?.newest_build().map(RowValue::Build),
-            RowKey::Thaw(covered) => self.thaws.kept.get(covered).cloned().map(RowValue::Thaw),
         }
+    }
+
+    fn extras_of(&self, name: &LockName) -> Option<&LockExtras> {
+        self.locks().get(name).map(Lock::extras)
     }
 }
 

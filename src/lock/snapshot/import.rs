@@ -1,26 +1,25 @@
 //! Rebuilds the state and its indexes from rows, and rejects inconsistent rows.
 
 use alloc::boxed::Box;
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeMap;
 use alloc::format;
-use alloc::string::ToString;
+use alloc::string::String;
 use alloc::vec::Vec;
 
+use crate::collections::slab::SlotId;
 use crate::machine::{Machine, PendingThaw};
+use crate::must_exist::MustExist;
 use crate::snapshot::export::{
     InvalidSnapshotError, Lease, LockRow, Meta, ROW_VERSION, Row, RowKey, RowValue, Session,
     TombstoneChunk,
 };
-use crate::state::deadlines::DeadlineKind;
 use crate::state::dedup::TombstoneLog;
 use crate::state::history::{ArchiveRow, EndedGrants, PastGrant};
-use crate::state::lock_table::{LatestBuild, LockExtras};
+use crate::state::lock_table::LatestBuild;
 use crate::state::named_holder_table::HolderRow;
 use crate::state::quota_usage::QuotaItem;
-use crate::state::session_table::OpenedSession;
 use crate::state::system_records::{Record, SystemRecords};
 use crate::state::tables::LeaseEntry;
-use crate::state::thaw_queue::ThawQueue;
 use crate::state::tombstone::RequestEffect;
 use crate::state::tombstone_index::{LogKind, TombstonePos};
 use crate::types::command::named::HolderId;
@@ -44,11 +43,11 @@ impl Machine {
         rows: impl IntoIterator<Item = (RowKey, Row)>,
         limits: Limits,
     ) -> Result<Self, InvalidSnapshotError> {
-        let mut parts = RowsByKind::default();
+        let mut rows_by_kind = RowsByKind::default();
         for (key, row) in rows {
-            parts.add_row(key, row)?;
+            rows_by_kind.add_row(key, row)?;
         }
-        parts.assemble(limits)
+        rows_by_kind.assemble(limits)
     }
 }
 
@@ -78,29 +77,42 @@ struct RowsByKind {
     ticks: BTreeMap<LockName, Box<TickRun>>,
 }
 
-fn other_kind(key: &RowKey) -> InvalidSnapshotError {
-    InvalidSnapshotError(format!("{key:?} has a row of the wrong kind"))
+fn invalid(description: impl Into<String>) -> InvalidSnapshotError {
+    InvalidSnapshotError(description.into())
+}
+
+fn wrong_kind(key: &RowKey) -> InvalidSnapshotError {
+    invalid(format!("{key:?} has a row of the wrong kind"))
 }
 
 impl RowsByKind {
+    /// Adds a row, unless its version is unknown, its value does not suit its key, or its key is
+    /// taken.
     fn add_row(&mut self, key: RowKey, row: Row) -> Result<(), InvalidSnapshotError> {
         if row.version != ROW_VERSION {
-            return Err(InvalidSnapshotError(format!(
+            return Err(invalid(format!(
                 "a row has version {}, but this binary supports version {ROW_VERSION}",
                 row.version
             )));
         }
-        let twice = match (key, row.value) {
+
+        let is_duplicate = match (key, row.value) {
             (RowKey::Meta, RowValue::Meta(meta)) => self.meta.replace(meta).is_some(),
             (RowKey::Lock(name), RowValue::Lock(row)) => self.locks.insert(name, row).is_some(),
             (RowKey::Lease(id), RowValue::Lease(row)) => self.leases.insert(id, row).is_some(),
             (RowKey::Session(id), RowValue::Session(row)) => {
                 self.sessions.insert(id, row).is_some()
             }
-            (RowKey::Answers(no), RowValue::Chunk(row)) => self.answers.insert(no, row).is_some(),
-            (RowKey::Recent(no), RowValue::Chunk(row)) => self.recent.insert(no, row).is_some(),
+            (RowKey::Answers(number), RowValue::Chunk(row)) => {
+                self.answers.insert(number, row).is_some()
+            }
+            (RowKey::Recent(number), RowValue::Chunk(row)) => {
+                self.recent.insert(number, row).is_some()
+            }
             (RowKey::Value(name), RowValue::Value(row)) => self.values.insert(name, row).is_some(),
-            (RowKey::History(no), RowValue::History(row)) => self.history.insert(no, row).is_some(),
+            (RowKey::History(number), RowValue::History(row)) => {
+                self.history.insert(number, row).is_some()
+            }
             (RowKey::RecordRevision, RowValue::RecordRevision(row)) => {
                 self.record_revision.replace(row).is_some()
             }
@@ -108,8 +120,8 @@ impl RowsByKind {
                 self.records.insert(key, *row).is_some()
             }
             (key, RowValue::Account(row)) => {
-                let counted = key.counted().ok_or_else(|| other_kind(&key))?;
-                self.accounts.insert(counted, row).is_some()
+                let item = key.counted().ok_or_else(|| wrong_kind(&key))?;
+                self.accounts.insert(item, row).is_some()
             }
             (RowKey::PutOff(name), RowValue::PutOff(row)) => {
                 self.deferred.insert(name, row).is_some()
@@ -133,278 +145,227 @@ impl RowsByKind {
                 self.lock_delays.insert(name, row).is_some()
             }
             (RowKey::Tick(name), RowValue::Tick(row)) => self.ticks.insert(name, row).is_some(),
-            (key, _) => return Err(other_kind(&key)),
+            (key, _) => return Err(wrong_kind(&key)),
         };
-        if twice { Err(InvalidSnapshotError("duplicate row key".to_string())) } else { Ok(()) }
+        if is_duplicate { Err(invalid("duplicate row key")) } else { Ok(()) }
     }
 
+    /// Builds the state from the rows, mostly through the operations that commands use.
     fn assemble(self, limits: Limits) -> Result<Machine, InvalidSnapshotError> {
-        let meta = self
-            .meta
-            .ok_or_else(|| InvalidSnapshotError("the lease clock row is missing".to_string()))?;
+        let meta = self.meta.ok_or_else(|| invalid("the lease clock row is missing"))?;
         if meta.level > LEVEL {
-            return Err(InvalidSnapshotError(format!(
+            return Err(invalid(format!(
                 "it was written at feature level {}, but this binary supports levels up to {LEVEL}",
                 meta.level
             )));
         }
-        let mut machine = Machine::with_limits(limits);
-        machine.level = meta.level;
-        machine.clock = meta.clock;
-        machine.token_last = meta.token_last;
-        machine.revision = meta.revision;
-        machine.dirty.meta = Some(meta);
-        for (name, row) in self.locks {
-            if let Some(closed_until) = row.closed_until {
-                machine.deadlines.add(closed_until, DeadlineKind::Lock(name.clone()));
-                machine.closed_count = machine.closed_count.saturating_add(1);
-            }
-            let slot_id = machine.table.locks.find_or_insert(&name).lock;
-            if let Some(lock) = machine.table.locks.at_mut(slot_id) {
-                lock.record_token(row.last_token);
-                lock.revision = row.revision;
-                lock.update_extras(|extras| extras.closed_until = row.closed_until);
-            }
+        let mut machine = Machine::with_meta(meta, limits);
+
+        // Locks come first, because most other rows refer to one.
+        machine.import_locks(self.locks);
+        machine.import_parts(self.values, "a value refers", Machine::store_value)?;
+        machine.import_parts(
+            self.builds,
+            "a build number refers",
+            |machine, slot, name, build| {
+                // The accounts are imported below.
+                machine.store_build(slot, name, build, None);
+            },
+        )?;
+        machine.import_parts(self.permit_limits, "a row refers", Machine::store_permit_limit)?;
+        machine.import_parts(self.minimums, "a row refers", Machine::store_min_hold)?;
+        machine.import_parts(self.lock_delays, "a row refers", Machine::store_lock_delay)?;
+        machine.import_parts(self.ticks, "a row refers", Machine::store_tick)?;
+
+        // These rows refer to no others.
+        for (prefix, thaw) in self.thaws {
+            machine.store_thaw(prefix, thaw);
         }
-        machine.restore_values_and_builds(self.values, self.builds)?;
-        machine
-            .restore_field(self.permit_limits, |extras, limit| extras.new_limit = Some(limit))?;
-        machine.restore_field(self.minimums, |extras, until| extras.minimum_until = Some(until))?;
-        machine
-            .restore_field(self.lock_delays, |extras, until| extras.delay_until = Some(until))?;
-        machine.restore_ticks(self.ticks)?;
-        machine.thaws = ThawQueue::new(self.thaws);
-        machine.history = EndedGrants::from_rows(self.history, self.archive).map_err(|number| {
-            InvalidSnapshotError(format!("the history is corrupt at chunk {number}"))
-        })?;
-        let kept = self.records;
-        let revision = self.record_revision.unwrap_or_default();
-        if let Some((key, _)) = kept.iter().find(|(_, record)| record.revision > revision) {
-            return Err(InvalidSnapshotError(format!(
-                "record {key} has a revision that was never issued"
-            )));
-        }
-        machine.records = SystemRecords::new(kept, revision);
+        let history = EndedGrants::from_rows(self.history, self.archive)
+            .map_err(|number| invalid(format!("the history is corrupt at chunk {number}")))?;
+        machine.load_history(history);
+        machine.import_records(self.records, self.record_revision.unwrap_or_default())?;
+
+        // A lease needs its session or named holder, and an account needs its items.
         for (session_id, session) in self.sessions {
-            machine.restore_session(session_id, session)?;
+            machine.check_new_request(session.request_id)?;
+            machine.add_session(session_id, session);
         }
-        machine.restore_leases(self.holders, self.leases)?;
-        machine.restore_holder_delays(self.holder_delays)?;
+        machine.import_holders_and_leases(self.holders, self.leases)?;
+        machine.import_holder_delays(self.holder_delays)?;
         if let Some(item) = self.accounts.keys().find(|item| !machine.exists(item)) {
-            return Err(InvalidSnapshotError(format!(
-                "{item:?} counts toward a quota but does not exist"
-            )));
+            return Err(invalid(format!("{item:?} counts toward a quota but does not exist")));
         }
-        machine.accounts = machine.recount(self.accounts.into_iter());
-        machine.restore_deferred(self.deferred)?;
-        if let Some((name, _)) = machine.table.locks.iter().find(|(_, lock)| lock.is_idle()) {
-            return Err(InvalidSnapshotError(format!("lock {name} is stored but has no state")));
+        machine.load_accounts(self.accounts.into_iter());
+
+        // The locks are complete after this. Nothing would ever remove an idle one.
+        machine.import_parts(self.deferred, "deferred grants refer", Machine::defer_grants)?;
+        if let Some((name, _)) = machine.locks().iter().find(|(_, lock)| lock.is_idle()) {
+            return Err(invalid(format!("lock {name} is stored but has no state")));
         }
-        machine.restore_log(LogKind::Answers, self.answers)?;
-        machine.restore_log(LogKind::Recent, self.recent)?;
+
+        // Tombstones come last, because they must not have the id of anything that is live.
+        machine.import_tombstones(LogKind::Answers, self.answers)?;
+        machine.import_tombstones(LogKind::Recent, self.recent)?;
+
+        machine.mark_all_clean();
         Ok(machine)
     }
 }
 
 impl Machine {
-    fn restore_values_and_builds(
-        &mut self,
-        values: BTreeMap<LockName, Box<ValueInfo>>,
-        builds: BTreeMap<LockName, LatestBuild>,
-    ) -> Result<(), InvalidSnapshotError> {
-        self.value_count = values.len();
-        self.build_count = builds.len();
-        for (name, value) in values {
-            let Some(lock) = self.table.locks.get_mut(&name) else {
-                return Err(InvalidSnapshotError(format!(
-                    "a value refers to the missing lock {name}"
-                )));
-            };
-            lock.update_extras(|extras| extras.value = Some(value));
+    fn import_locks(&mut self, locks: BTreeMap<LockName, LockRow>) {
+        for (name, row) in locks {
+            let lock_slot = self.load_lock(&name, row.last_token, row.revision);
+            if let Some(until) = row.closed_until {
+                self.set_closed_until(lock_slot, &name, until);
+            }
         }
-        for (name, newest) in builds {
-            let Some(lock) = self.table.locks.get_mut(&name) else {
-                return Err(InvalidSnapshotError(format!(
-                    "a build number refers to the missing lock {name}"
-                )));
-            };
-            lock.change_builds(|builds| builds.newest = Some(newest));
-            self.deadlines.add(newest.kept_until, DeadlineKind::Build(name));
-        }
-        Ok(())
     }
 
-    fn restore_ticks(
-        &mut self,
-        ticks: BTreeMap<LockName, Box<TickRun>>,
-    ) -> Result<(), InvalidSnapshotError> {
-        self.tick_count = ticks.len();
-        for (name, run) in &ticks {
-            self.deadlines.add(run.kept_until, DeadlineKind::Tick(name.clone()));
-        }
-        self.restore_field(ticks, |extras, run| extras.tick = Some(run))
-    }
-
-    /// Sets one field of each lock that has a row for it.
-    fn restore_field<T>(
+    /// Stores one optional part of each lock that has a row for it. `referrer` starts the error
+    /// message for a row whose lock is missing.
+    fn import_parts<T>(
         &mut self,
         rows: BTreeMap<LockName, T>,
-        set: fn(&mut LockExtras, T),
+        referrer: &str,
+        store: fn(&mut Self, SlotId, &LockName, T),
     ) -> Result<(), InvalidSnapshotError> {
         for (name, row) in rows {
-            let Some(lock) = self.table.locks.get_mut(&name) else {
-                return Err(InvalidSnapshotError(format!(
-                    "a row refers to the missing lock {name}"
-                )));
+            let Some(lock_slot) = self.locks().find(&name) else {
+                return Err(invalid(format!("{referrer} to the missing lock {name}")));
             };
-            lock.update_extras(|extras| set(extras, row));
+            store(self, lock_slot, &name, row);
         }
         Ok(())
     }
 
-    fn restore_deferred(
+    fn import_records(
         &mut self,
-        deferred: BTreeMap<LockName, LeaseTime>,
+        records: BTreeMap<RecordKey, Record>,
+        last_revision: Revision,
     ) -> Result<(), InvalidSnapshotError> {
-        for (name, since) in deferred {
-            let Some(lock) = self.table.locks.get_mut(&name) else {
-                return Err(InvalidSnapshotError(format!(
-                    "deferred grants refer to the missing lock {name}"
-                )));
-            };
-            lock.update_extras(|extras| extras.deferred_at = Some(since));
-            self.deadlines.deferred.insert((since, name));
+        // A later write would reuse such a revision, which defeats compare-and-set.
+        if let Some((key, _)) = records.iter().find(|(_, record)| record.revision > last_revision) {
+            return Err(invalid(format!("record {key} has a revision that was never issued")));
         }
+        self.load_records(SystemRecords::new(records, last_revision));
         Ok(())
     }
 
-    fn restore_session(
-        &mut self,
-        session_id: SessionId,
-        session: Session,
-    ) -> Result<(), InvalidSnapshotError> {
-        self.check_new_request(session.request_id)?;
-        self.dedup.begin_session(session.request_id, session_id);
-        self.deadlines.add(session.deadline, DeadlineKind::Session(session_id));
-        let opened = OpenedSession { session, leases: BTreeSet::new() };
-        self.sessions.open.insert(session_id, opened);
-        Ok(())
-    }
-
-    fn restore_leases(
+    fn import_holders_and_leases(
         &mut self,
         holders: BTreeMap<HolderId, HolderRow>,
         leases: BTreeMap<LeaseId, Box<Lease>>,
     ) -> Result<(), InvalidSnapshotError> {
-        for (id, row) in &holders {
-            self.table.named.entry(id.clone()).or_default().row = *row;
+        // A holder indexes its leases, so it has to exist before them.
+        for id in holders.keys() {
+            self.add_holder(id);
         }
         for (lease_id, lease) in leases {
-            if lease.link().is_some_and(|link| !holders.contains_key(&link.holder)) {
-                return Err(InvalidSnapshotError(format!(
-                    "lease {lease_id:?} refers to a missing named holder"
-                )));
-            }
-            self.restore_lease(lease_id, *lease)?;
+            self.import_lease(lease_id, *lease)?;
         }
-        for id in holders.into_keys() {
-            if self.table.named.get(&id).is_none_or(|holder| holder.len() == 0) {
-                return Err(InvalidSnapshotError(format!("named holder {} has no lease", id.name)));
+
+        // The deadline of a holder depends on its leases, so its row is stored after them.
+        for (id, row) in holders {
+            if self.named_holders().get(&id).is_none_or(|holder| holder.len() == 0) {
+                return Err(invalid(format!("named holder {} has no lease", id.name)));
             }
-            self.index_holder(&id);
+            self.store_holder(&id, row);
         }
         Ok(())
     }
 
-    fn restore_holder_delays(
+    fn import_holder_delays(
         &mut self,
         delays: BTreeMap<HolderId, LeaseTime>,
     ) -> Result<(), InvalidSnapshotError> {
         for (id, until) in delays {
-            let Some(holder) = self.table.named.get_mut(&id) else {
-                return Err(InvalidSnapshotError(format!(
-                    "a lock-delay refers to the missing named holder {}",
-                    id.name
+            if !self.store_holder_delay(&id, until) {
+                let name = id.name;
+                return Err(invalid(format!(
+                    "a lock-delay refers to the missing named holder {name}"
                 )));
-            };
-            holder.delay_until = Some(until);
+            }
         }
         Ok(())
     }
 
-    fn restore_lease(
+    fn import_lease(
         &mut self,
         lease_id: LeaseId,
         mut lease: Lease,
     ) -> Result<(), InvalidSnapshotError> {
+        if lease.link().is_some_and(|link| !self.named_holders().contains_key(&link.holder)) {
+            return Err(invalid(format!("lease {lease_id:?} refers to a missing named holder")));
+        }
+
         // All leases of a lock share one allocation for its name.
-        if self.table.locks.find(&lease.name).is_none() {
-            return Err(InvalidSnapshotError(format!(
-                "lease {lease_id:?} refers to the missing lock {}",
-                lease.name
-            )));
+        let lookup = self.find_or_insert_lock(&lease.name);
+        if lookup.is_new {
+            let name = lease.name;
+            return Err(invalid(format!("lease {lease_id:?} refers to the missing lock {name}")));
         }
-        let lookup = self.table.locks.find_or_insert(&lease.name);
         lease.name = lookup.name;
+
         self.check_new_request(lease.request_id())?;
-        if let Some(session_id) = lease.session_id()
-            && !self.sessions.join(session_id, lease_id)
-        {
-            return Err(InvalidSnapshotError(format!(
-                "lease {lease_id:?} refers to a missing session"
-            )));
+        if lease.session_id().is_some_and(|session_id| self.sessions().get(session_id).is_none()) {
+            return Err(invalid(format!("lease {lease_id:?} refers to a missing session")));
         }
-        if lease.token() > Some(self.token_last) {
-            return Err(InvalidSnapshotError(format!(
+        // Such a token would be granted a second time (P2).
+        if lease.token() > Some(self.token_ceiling()) {
+            return Err(invalid(format!(
                 "lease {lease_id:?} has a fencing token above the ceiling"
             )));
         }
-        if !self.table.insert(lease_id, LeaseEntry { lock: lookup.lock, lease }) {
-            return Err(InvalidSnapshotError(format!(
+
+        if !self.load_lease(lease_id, LeaseEntry { lock: lookup.lock, lease }) {
+            return Err(invalid(format!(
                 "lease {lease_id:?} conflicts with the holders or the queue of its lock"
             )));
-        }
-        if let Some(slot_id) = self.table.leases.find(lease_id) {
-            self.deadlines.follow(&self.table.leases, slot_id);
         }
         Ok(())
     }
 
+    /// Rejects a request id that an earlier row has too.
     fn check_new_request(&self, request_id: Option<RequestId>) -> Result<(), InvalidSnapshotError> {
-        match self.by_request(request_id) {
-            Some(_) => Err(InvalidSnapshotError("duplicate request ID".to_string())),
-            None => Ok(()),
+        if self.by_request(request_id).is_some() {
+            return Err(invalid("duplicate request ID"));
         }
+        Ok(())
     }
 
-    fn restore_log(
+    fn import_tombstones(
         &mut self,
         kind: LogKind,
         chunks: BTreeMap<u64, TombstoneChunk>,
     ) -> Result<(), InvalidSnapshotError> {
-        let log = TombstoneLog::from_rows(chunks).map_err(|number| {
-            InvalidSnapshotError(format!("{kind:?} is corrupt at chunk {number}"))
-        })?;
-        let chunks = (log.first..).take(log.kept.len());
-        *self.dedup.log_mut(kind) = log;
-        for chunk in chunks {
-            let Some(tombstones) = self.dedup.log(kind).chunk(chunk).cloned() else { break };
-            for (tombstone, offset) in tombstones.iter().zip(0..=u8::MAX) {
+        let log = TombstoneLog::from_rows(chunks)
+            .map_err(|number| invalid(format!("{kind:?} is corrupt at chunk {number}")))?;
+        let numbers = (log.first..).take(log.kept.len());
+        self.load_tombstones(kind, log);
+
+        // Index one tombstone at a time, so that each is checked against all earlier ones.
+        for number in numbers {
+            let Some(chunk) = self.dedup().log(kind).chunk(number).must_exist().cloned() else {
+                break;
+            };
+            for (tombstone, offset) in chunk.iter().zip(0..=u8::MAX) {
                 if tombstone.request_id().is_some() != (kind == LogKind::Answers) {
-                    return Err(other_kind(&kind.row_key(chunk)));
+                    return Err(wrong_kind(&kind.row_key(number)));
                 }
                 self.check_new_request(tombstone.request_id())?;
-                let is_taken = match tombstone.effect() {
+
+                let is_id_taken = match tombstone.effect() {
                     RequestEffect::Created(subject) => self.is_known(subject),
                     RequestEffect::HolderResult(request_id) => self.is_lease_id(request_id),
                 };
-                if is_taken {
-                    return Err(InvalidSnapshotError(
-                        "a tombstone is duplicated, or its lease or session still exists"
-                            .to_string(),
+                if is_id_taken {
+                    return Err(invalid(
+                        "a tombstone is duplicated, or its lease or session still exists",
                     ));
                 }
-                self.dedup.index_tombstone(TombstonePos::new(kind, chunk, offset));
+                self.index_loaded_tombstone(TombstonePos::new(kind, number, offset));
             }
         }
         Ok(())

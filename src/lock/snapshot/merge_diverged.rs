@@ -4,6 +4,7 @@
 //! exist only in the other. Granting those locks right away would violate mutual exclusion.
 
 use crate::machine::Machine;
+use crate::must_exist::MustExist;
 use crate::state::lease::Lease;
 use crate::types::ids::{LockName, Token};
 use crate::types::limits::TTL_MS_MAX;
@@ -15,39 +16,55 @@ impl Machine {
     /// expiry is closed for the maximum TTL. Tokens continue above those of both states. Returns
     /// the number of locks closed.
     pub fn protect(&mut self, other: &Self) -> u64 {
-        self.token_last = self.token_last.max(other.token_last);
-        let mut closed = 0_u64;
-        let locks = other.table.locks.iter().filter(|(name, _)| name.frozen().is_none());
-        for (name, lock) in locks {
-            let trusted = other.table.holders(lock).filter_map(|(token, _)| {
-                let ms = other.held_ms(name, token)?;
-                (self.held_ms(name, token) < Some(ms)).then_some(ms)
-            });
-            let delayed = lock.extras().closed_until.map(|until| until.ms_since(other.clock));
-            let Some(left_ms) = trusted.chain(delayed).max() else { continue };
-            let until = self.clock.plus_ms(left_ms);
-            if until > self.clock {
-                self.table.locks.find_or_insert(name);
-                closed = closed.saturating_add(u64::from(self.close(name, until)));
+        self.raise_token_ceiling(other.token_ceiling());
+
+        let mut closed_count = 0_u64;
+        for (name, lock) in other.locks().iter() {
+            // No client works under a freeze.
+            if name.frozen().is_some() {
+                continue;
+            }
+
+            // The two states have different clocks, so only durations can be compared.
+            let mut close_for_ms =
+                lock.extras().closed_until.map_or(0, |until| until.ms_since(other.now()));
+            for (token, _) in other.table().holders(lock) {
+                let Some(held_ms) = other.held_ms(name, token).must_exist() else { continue };
+                // A grant that this state has for at least as long protects itself.
+                if self.held_ms(name, token) < Some(held_ms) {
+                    close_for_ms = close_for_ms.max(held_ms);
+                }
+            }
+
+            let until = self.now().plus_ms(close_for_ms);
+            if until > self.now() {
+                self.find_or_insert_lock(name);
+                if self.close_lock(name, until, None) {
+                    closed_count = closed_count.saturating_add(1);
+                }
             }
         }
-        closed
+        closed_count
     }
 
     /// Returns the longest validity of any lease of this grant, or `None` if there is no such
     /// grant.
     fn held_ms(&self, name: &LockName, token: Token) -> Option<u64> {
-        let lease_id = self.table.holder(self.table.locks.get(name)?, token)?;
-        let leases =
-            self.leases_of_grant(token, lease_id).filter_map(|id| self.table.leases.get(&id));
+        let first_id = self.table().holder(self.locks().get(name)?, token)?;
+        let leases = self.leases_of_grant(token, first_id).filter_map(|id| self.live_lease(id));
         leases.map(|lease| self.client_validity_ms(lease)).max()
     }
 
     /// Returns how long the client may assume that it holds the lease, if it has just renewed it.
     fn client_validity_ms(&self, lease: &Lease) -> u64 {
-        let own = lease.own_deadline(self.clock).map(|deadline| deadline.ms_since(self.clock));
-        let session = lease.session_id().and_then(|id| self.sessions.get(id));
-        let shared = session.map(|it| it.ttl.ms()).or(self.holder_ttl(lease).map(HolderTtl::ms));
-        own.or(shared).unwrap_or(TTL_MS_MAX)
+        if let Some(deadline) = lease.own_deadline(self.now()) {
+            return deadline.ms_since(self.now());
+        }
+        if let Some(session_id) = lease.session_id()
+            && let Some(session) = self.sessions().get(session_id).must_exist()
+        {
+            return session.ttl.ms();
+        }
+        self.holder_ttl(lease).map_or(TTL_MS_MAX, HolderTtl::ms)
     }
 }

@@ -3,10 +3,9 @@
 use alloc::vec::Vec;
 
 use crate::machine::{ApplyContext, Machine};
-use crate::state::lease::{Lease, LeaseState};
 use crate::types::command::RecordPrecondition;
 use crate::types::command::named::{HolderId, NewHolderTtl};
-use crate::types::ids::{LeaseId, RecordKey, RecordValue, Revision, SessionId, Token};
+use crate::types::ids::{LeaseId, RecordKey, RecordValue, SessionId, Token};
 use crate::types::limits::TOKENS_AFTER_RESTORE_MIN;
 
 impl Machine {
@@ -14,13 +13,13 @@ impl Machine {
     /// milliseconds since 1970. Grants are compared by token rather than by time, so a clock that
     /// was wrong at an earlier grant does not matter.
     pub fn latest_grant_wall_ms(&self) -> Option<u64> {
-        let held = self.table.leases.iter().filter_map(|(_, lease)| match &lease.state {
-            LeaseState::Held(held) => Some((held.token, held.since_wall_ms)),
-            LeaseState::Waiting(_) => None,
-        });
-        let history = self.history.ring.kept.iter().flatten();
-        let ended = history.map(|grant| (grant.token, grant.granted_wall_ms));
-        held.chain(ended).max().map(|(_, wall_ms)| wall_ms)
+        let held = self.leases().iter().filter_map(|(_, lease)| lease.held());
+        let held = held.map(|grant| (grant.token, grant.since_wall_ms));
+        let ended = self.history().ring.kept.iter().flatten();
+        let ended = ended.map(|grant| (grant.token, grant.granted_wall_ms));
+
+        let (_, wall_ms) = held.chain(ended).max()?;
+        Some(wall_ms)
     }
 
     /// Makes a restored state safe to use, whatever happened after the backup was taken:
@@ -36,43 +35,42 @@ impl Machine {
     /// Returns the new token ceiling. Returns `None` and changes nothing if too few tokens would
     /// remain.
     pub fn restored(&mut self, floor: Token) -> Option<Token> {
-        let Token(ceiling) = self.token_last.max(floor);
-        if self.limits.token_max.saturating_sub(ceiling) < TOKENS_AFTER_RESTORE_MIN {
+        let ceiling = self.token_ceiling().max(floor);
+        if self.limits().token_max.saturating_sub(ceiling.0) < TOKENS_AFTER_RESTORE_MIN {
             return None;
         }
-        let jump = ceiling.saturating_sub(self.token_last.0);
-        self.token_last = Token(ceiling);
-        self.revision = Revision(self.revision.0.saturating_add(jump));
-        self.records.forget(&mut self.dirty);
-        let claimed = |lease: &Lease| match &lease.state {
-            LeaseState::Held(held) => held.claim_until.is_none(),
-            LeaseState::Waiting(_) => false,
-        };
-        let held = self.table.leases.iter().filter(|(_, lease)| claimed(lease));
-        let leases: Vec<LeaseId> = held.map(|(id, _)| id).collect();
-        let sessions: Vec<SessionId> = self.sessions.open.keys().copied().collect();
-        // Their grants are claimed, so a renewal succeeds and emits no event.
-        let mut ctx = ApplyContext::new(self.level, 0);
-        for lease_id in leases {
-            let _ = self.renew(lease_id, &mut ctx);
+
+        self.skip_revisions(ceiling.0.saturating_sub(self.token_ceiling().0));
+        self.raise_token_ceiling(ceiling);
+        self.forget_node_records();
+
+        // Only claimed grants are renewed, so a renewal succeeds and emits no event.
+        let claimed = self.leases().iter().filter(|(_, lease)| lease.is_claimed());
+        let lease_ids: Vec<LeaseId> = claimed.map(|(lease_id, _)| lease_id).collect();
+        let mut ctx = ApplyContext::new(self.rules(), 0);
+        for lease_id in lease_ids {
+            let result = self.renew(lease_id, &mut ctx);
+            debug_assert!(result.is_ok(), "a held lease could not be renewed");
         }
-        for session_id in sessions {
+
+        let session_ids: Vec<SessionId> = self.sessions().open.keys().copied().collect();
+        for session_id in session_ids {
             self.extend_session(session_id);
         }
-        let holders: Vec<HolderId> = self.table.named.keys().cloned().collect();
-        for id in &holders {
+        let holder_ids: Vec<HolderId> = self.named_holders().keys().cloned().collect();
+        for id in &holder_ids {
             self.extend_holder(id, NewHolderTtl::Keep);
         }
-        // No lease began or ended.
-        self.pending_holders.clear();
-        Some(self.token_last)
+
+        // No lease began or ended, so there is nothing to reconcile.
+        while self.pop_changed_holder().is_some() {}
+        Some(ceiling)
     }
 
     /// Writes or deletes a record of a restored state, before its cluster starts.
     pub fn amend_record(&mut self, key: &RecordKey, value: Option<&RecordValue>) {
         // Fails only for a new record in a full table. The restore has just deleted the records of
         // the old members, which leaves room.
-        let limit = self.limits.records_max;
-        let _ = self.records.put(key, value, RecordPrecondition::Anything, limit, &mut self.dirty);
+        let _ = self.put_record(key, value, RecordPrecondition::Anything);
     }
 }

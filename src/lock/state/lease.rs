@@ -10,8 +10,8 @@ use crate::state::queue::TICKET_OF_OVERRIDES;
 use crate::types::acquire_options::AcquireOptions;
 use crate::types::command::named::{HolderId, HolderRole};
 use crate::types::command::{Claim, LeaseLifetime, Mode};
-use crate::types::feature_level::LEVEL_OF_UNCLAIMED_GRANTS;
 use crate::types::ids::{LeaseId, LockName, Metadata, Owner, Payload, RequestId, SessionId, Token};
+use crate::types::level_rules::Rules;
 use crate::types::outcome::EndReason;
 use crate::types::time::{Grace, LeaseTime, LockDelay, PayloadTtl};
 
@@ -322,9 +322,9 @@ impl Lease {
     }
 
     /// Returns the grant, if a client may be working under it.
-    fn used_grant(&self, level: u16) -> Option<&GrantState> {
+    fn used_grant(&self, rules: Rules) -> Option<&GrantState> {
         let LeaseState::Held(held) = &self.state else { return None };
-        (held.claim_until.is_none() || level < LEVEL_OF_UNCLAIMED_GRANTS).then_some(held)
+        (held.claim_until.is_none() || !rules.ignores_unclaimed_grants()).then_some(held)
     }
 
     /// Returns the end of the lock-delay that would result if the lease ended now for this reason.
@@ -332,17 +332,17 @@ impl Lease {
         &self,
         end_reason: EndReason,
         now: LeaseTime,
-        level: u16,
+        rules: Rules,
     ) -> Option<LeaseTime> {
-        let is_lost = end_reason.is_holder_loss() && self.used_grant(level).is_some();
+        let is_lost = end_reason.is_holder_loss() && self.used_grant(rules).is_some();
         if is_lost { Some(now.plus_ms(self.lock_delay.ms())) } else { None }
     }
 
     /// Returns the end of the minimum hold, if it still applies after the lease ends for this
     /// reason. A force release and a hand-over cancel it.
-    pub(crate) fn minimum_end(&self, end_reason: EndReason, level: u16) -> Option<LeaseTime> {
+    pub(crate) fn minimum_end(&self, end_reason: EndReason, rules: Rules) -> Option<LeaseTime> {
         let min_hold = self.options()?.min_hold?;
-        let held = self.used_grant(level)?;
+        let held = self.used_grant(rules)?;
         let is_voluntary = matches!(end_reason, EndReason::Released | EndReason::SessionClosed);
         let still_applies = is_voluntary || end_reason.is_holder_loss();
         if still_applies { Some(held.granted_at.plus_ms(min_hold.ms())) } else { None }

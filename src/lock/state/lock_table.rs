@@ -234,10 +234,6 @@ impl LockTable {
         self.at(self.find(name)?)
     }
 
-    pub(crate) fn get_mut(&mut self, name: &LockName) -> Option<&mut Lock> {
-        self.at_mut(self.find(name)?)
-    }
-
     /// Finds the lock with this name, or inserts it.
     pub(crate) fn find_or_insert(&mut self, name: &LockName) -> LockLookup {
         match self.slot_ids.entry(name.clone()) {

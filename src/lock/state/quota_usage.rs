@@ -1,4 +1,4 @@
-//! Per-account usage counters for quotas. `rules::quotas` keeps them up to date.
+//! Per-account usage counters for quotas. `machine::accounts` keeps them up to date.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Open sessions and their leases. `rules::sessions` keeps the table up to date.
+//! Open sessions and their leases. `machine::lifetimes` keeps the table up to date.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 

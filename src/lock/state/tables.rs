@@ -1,8 +1,7 @@
 //! Locks and leases, the main part of the state.
 //!
 //! [`Tables`] keeps each lease consistent with its lock's holder set or queue, and with the indexes
-//! and counters in this module. The calling rule is responsible for deadlines, sessions and dirty
-//! rows.
+//! and counters in this module. `machine::leases` adds deadlines, sessions and dirty rows.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;

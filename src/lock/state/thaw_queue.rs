@@ -25,11 +25,6 @@ pub(crate) struct ThawQueue {
 }
 
 impl ThawQueue {
-    pub(crate) fn new(kept: BTreeMap<LockName, PendingThaw>) -> Self {
-        let order = kept.iter().map(|(covered, thaw)| (thaw.since, covered.clone())).collect();
-        Self { kept, order }
-    }
-
     pub(crate) fn is_empty(&self) -> bool {
         self.kept.is_empty()
     }

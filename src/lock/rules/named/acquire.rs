@@ -7,12 +7,11 @@ use alloc::borrow::Cow;
 use alloc::vec::Vec;
 
 use crate::machine::{ApplyContext, Machine};
-use crate::rules::lock_request::LockRequest;
+use crate::rules::lock_request::{LockRequest, with_first_lease_ids};
 use crate::rules::named::duplicate::ExistingLeases;
 use crate::state::named_holder_table::{LeaseStatus, NamedHolder};
 use crate::types::command::named::{AsHolder, HolderId, HolderRole, LeaseKind, NewHolderTtl};
 use crate::types::command::{Acquire, Claim, Claims, LeaseLifetime, Mode};
-use crate::types::feature_level::LEVEL_OF_CHECKED_JOINS;
 use crate::types::ids::{LeaseId, LockName};
 use crate::types::limits::{ENCLOSING_LEASES_MAX, count};
 use crate::types::outcome::{CommandResult, Outcome, Rejection};
@@ -89,14 +88,17 @@ impl Machine {
         let request = request.modified(&adapted);
 
         let outcome = match self.existing_kept_leases(&request) {
-            Some(kept) => self.update_kept_leases(&request, &kept, ctx)?,
+            Some(existing) => self.update_kept_leases(&request, &existing, ctx)?,
             None => self.acquire(&request, ctx)?,
         };
+        if !request.is_background() {
+            return Ok(outcome);
+        }
+
+        // A separate outcome tells the leader to respond now, instead of waiting for the grant.
         Ok(match outcome {
-            Outcome::Queued(one) if request.is_background() => {
-                Outcome::QueuedInBackground(alloc::vec![one])
-            }
-            Outcome::QueuedMany(all) if request.is_background() => Outcome::QueuedInBackground(all),
+            Outcome::Queued(position) => Outcome::QueuedInBackground(alloc::vec![position]),
+            Outcome::QueuedMany(positions) => Outcome::QueuedInBackground(positions),
             outcome => outcome,
         })
     }
@@ -157,36 +159,50 @@ impl Machine {
     /// The claims of a valid request. A claim takes the mode in which its holder has or awaits the
     /// lock, and a pool request that may only join claims only the holder's locks.
     fn adapted_claims(&self, request: &Acquire) -> Result<Vec<Claim>, Rejection> {
-        let in_mode = |claim: &Claim| match self.mode_for(request, &claim.name) {
-            None => Ok(claim.clone()),
-            Some(mode) if mode.covers(claim.mode) => Ok(Claim { mode, ..claim.clone() }),
-            Some(mode) => Err(Rejection::HeldInOtherMode { name: claim.name.clone(), mode }),
-        };
-        let claims: Vec<Claim> = request.claims().iter().map(in_mode).collect::<Result<_, _>>()?;
-        if !request.only_if_held() || !request.is_any() || self.level < LEVEL_OF_CHECKED_JOINS {
+        let mut claims = Vec::with_capacity(request.claims().len());
+        for claim in request.claims() {
+            let mode = match self.mode_for(request, &claim.name) {
+                None => claim.mode,
+                Some(mode) if mode.covers(claim.mode) => mode,
+                // The request would wait for its own holder.
+                Some(mode) => {
+                    return Err(Rejection::HeldInOtherMode { name: claim.name.clone(), mode });
+                }
+            };
+            claims.push(Claim { mode, ..claim.clone() });
+        }
+
+        let only_joins_pool = request.only_if_held() && request.is_any();
+        if !only_joins_pool || !self.rules().checks_joins() {
             return Ok(claims);
         }
-        // The client identifies the request by its first lease ids, so the chosen locks are
-        // assigned to those.
-        let own = claims.iter().filter(|claim| self.anchor_for(request, claim).is_some());
-        let renumbered =
-            |(first, own): (&Claim, &Claim)| Claim { lease_id: first.lease_id, ..own.clone() };
-        let own: Vec<Claim> = claims.iter().zip(own).map(renumbered).collect();
-        Ok(if own.len() < request.needed() { claims } else { own })
+
+        // If the holder has too few of the locks, all claims stay, so that admission can report a
+        // missing one.
+        let held = claims.iter().filter(|claim| self.anchor_for(request, claim).is_some());
+        let held = with_first_lease_ids(&claims, held);
+        Ok(if held.len() < request.needed() { claims } else { held })
     }
 
     /// The mode that a request has to use on a lock so that it does not wait for its own holder.
     fn mode_for(&self, request: &Acquire, name: &LockName) -> Option<Mode> {
         let id = &request.holder()?.id;
-        let explicit = if request.is_inherited() { None } else { self.mode_of(id, name) };
-        explicit.or_else(|| Some(self.own_lease(id, self.role_for(request, name)?, name)?.mode))
+        if !request.is_inherited()
+            && let Some(mode) = self.mode_of(id, name)
+        {
+            return Some(mode);
+        }
+
+        // Otherwise only a grant that the request would join determines its mode.
+        let role = self.role_for(request, name)?;
+        Some(self.own_lease(id, role, name)?.mode)
     }
 
     /// The mode in which a holder has or awaits a lock, apart from its inherited leases.
     pub(crate) fn mode_of(&self, id: &HolderId, name: &LockName) -> Option<Mode> {
-        let holder = self.table.named.get(id)?;
+        let holder = self.named_holders().get(id)?;
         let ids = holder.at(name, LeaseStatus::Holds).chain(holder.at(name, LeaseStatus::Waits));
-        let mut leases = ids.filter_map(|lease_id| self.table.leases.get(&lease_id));
+        let mut leases = ids.filter_map(|lease_id| self.live_lease(lease_id));
         leases.find(|lease| !lease.is_inherited()).map(|lease| lease.mode)
     }
 
@@ -206,26 +222,34 @@ impl Machine {
     /// Whether the request duplicates a take-over whose holder is still waiting for the lock. The
     /// duplicate must not revoke a client that was granted the lock in the meantime.
     fn waits_after_take_over(&self, request: &Acquire, name: &LockName) -> bool {
+        // Commands with an inherited name are independent of each other.
+        if request.is_inherited() {
+            return false;
+        }
         let Some(holder) = self.holder_of(request) else { return false };
-        let mut waiters =
-            holder.at(name, LeaseStatus::Waits).filter_map(|id| self.table.leases.get(&id));
-        !request.is_inherited()
-            && waiters.any(|waiter| waiter.takes_over() && !waiter.is_inherited())
+
+        let mut waiters = holder.at(name, LeaseStatus::Waits).filter_map(|id| self.live_lease(id));
+        waiters.any(|waiter| waiter.takes_over() && !waiter.is_inherited())
     }
 
+    /// Returns the named holder of a request, if it has one that already exists.
     pub(super) fn holder_of(&self, request: &Acquire) -> Option<&NamedHolder> {
-        self.table.named.get(&request.holder()?.id)
+        self.named_holders().get(&request.holder()?.id)
     }
 
     /// Rejects a request that may only join, unless its holder has enough of the locks.
     pub(crate) fn check_holder_has_locks(&self, request: &Acquire) -> Result<(), Rejection> {
-        let lacks = |claim: &&Claim| self.anchor_for(request, claim).is_none();
-        let lacking: Vec<&Claim> = request.claims().iter().filter(lacks).collect();
-        let held = request.claims().len().saturating_sub(lacking.len());
-        match lacking.first() {
-            Some(claim) if held < request.needed() => Err(self.not_held(&claim.name)),
-            Some(_) | None => Ok(()),
+        let claims = request.claims();
+        let missing: Vec<&Claim> =
+            claims.iter().filter(|claim| self.anchor_for(request, claim).is_none()).collect();
+
+        let held_count = claims.len().saturating_sub(missing.len());
+        if held_count < request.needed()
+            && let Some(claim) = missing.first()
+        {
+            return Err(self.not_held(&claim.name));
         }
+        Ok(())
     }
 
     /// Rejects new kept leases that would never expire although no client requested that.
@@ -242,14 +266,17 @@ impl Machine {
     pub(crate) fn check_holder_capacity(
         &self,
         id: &HolderId,
-        more: usize,
+        new_leases: usize,
     ) -> Result<(), Rejection> {
-        let holder = self.table.named.get(id);
-        if holder.is_none() {
+        let lease_count = if let Some(holder) = self.named_holders().get(id) {
+            holder.len()
+        } else {
             self.check_session_capacity()?;
-        }
-        let limit = self.limits.leases_per_session_max;
-        if holder.map_or(0, NamedHolder::len).saturating_add(more) > limit {
+            0
+        };
+
+        let limit = self.limits().leases_per_session_max;
+        if lease_count.saturating_add(new_leases) > limit {
             return Err(Rejection::SessionLeasesFull { limit: count(limit) });
         }
         Ok(())

@@ -16,11 +16,11 @@
 //! one lock share one grant.
 
 use crate::machine::Machine;
+use crate::must_exist::MustExist;
 use crate::state::lease::{GrantState, Lease};
 use crate::state::named_holder_table::{LeaseStatus, NamedHolder};
-use crate::types::command::named::{HolderId, HolderRole};
+use crate::types::command::named::{AsHolder, HolderId, HolderRole};
 use crate::types::command::{Acquire, Claim, Mode};
-use crate::types::feature_level::LEVEL_OF_CHECKED_JOINS;
 use crate::types::ids::{LeaseId, LockName};
 
 impl Mode {
@@ -37,7 +37,8 @@ impl Mode {
 impl Machine {
     /// A grant with which a holder has a lock.
     pub(crate) fn grant_of(&self, id: &HolderId, name: &LockName) -> Option<&GrantState> {
-        self.held_by(self.table.named.get(id)?, name).next()?.held()
+        let holder = self.named_holders().get(id)?;
+        self.held_by(holder, name).next()?.held().must_exist()
     }
 
     /// The kept and inside leases with which a holder has a lock, in the order of their ids.
@@ -47,13 +48,13 @@ impl Machine {
         name: &LockName,
     ) -> impl Iterator<Item = &'a Lease> + use<'a> {
         let leases = holder.at(name, LeaseStatus::Holds);
-        leases.filter_map(|lease_id| Some(&self.table.leases.get(&lease_id)?.lease))
+        leases.filter_map(|lease_id| Some(&self.live_lease(lease_id)?.lease))
     }
 
     /// The kept lease with which a holder has a lock.
     pub(crate) fn newest_kept(&self, holder: &NamedHolder, name: &LockName) -> Option<LeaseId> {
         let leases = holder.kept_at(name);
-        leases.max_by_key(|id| self.table.leases.get(id).map(|lease| lease.acquired_at))
+        leases.max_by_key(|lease_id| self.live_lease(*lease_id).map(|lease| lease.acquired_at))
     }
 
     /// The kept lease that shares the grant of an inside lease.
@@ -61,32 +62,38 @@ impl Machine {
         if !lease.is_inside() {
             return None;
         }
-        let holder = self.table.named.get(lease.holder()?)?;
-        let kept = self.table.leases.get(&self.newest_kept(holder, &lease.name)?)?;
-        (kept.token() == lease.token()).then_some(&kept.lease)
+        let kept_id = self.newest_kept(self.holder_of_lease(lease)?, &lease.name)?;
+        let kept = self.live_lease(kept_id)?;
+
+        // The lease may still be waiting, or have an inherited name and a grant of its own.
+        if kept.token() == lease.token() { Some(kept) } else { None }
     }
 
-    /// The role of the lease that a request creates on one lock.
+    /// The role of the lease that a request creates on one lock; `None` without a named holder.
     pub(crate) fn role_for(&self, request: &Acquire, name: &LockName) -> Option<HolderRole> {
         let holder = request.holder()?;
         Some(match holder.role() {
             // The lock of an enclosing command is in use, so a pool request never joins it.
             HolderRole::Inherited { .. } if !request.is_any() => {
-                let encloses = |id: &&LeaseId| self.holds_for(**id, &holder.id, name);
-                let is_held = self.grant_of(&holder.id, name).is_some();
-                let enclosing = is_held.then(|| holder.enclosing().iter().find(encloses));
-                HolderRole::Inherited { enclosing: enclosing.flatten().copied() }
+                HolderRole::Inherited { enclosing: self.enclosing_lease(holder, name) }
             }
-            HolderRole::Inside if holder.only_if_held && self.level >= LEVEL_OF_CHECKED_JOINS => {
+            HolderRole::Inside if holder.only_if_held && self.rules().checks_joins() => {
                 HolderRole::JoinOnly
             }
             role => role,
         })
     }
 
-    fn holds_for(&self, lease_id: LeaseId, id: &HolderId, name: &LockName) -> bool {
-        let lease = self.table.leases.get(&lease_id);
-        lease.is_some_and(|it| it.holder() == Some(id) && it.name == *name && it.held().is_some())
+    /// Returns the lease with which an enclosing command holds a lock, if one does.
+    fn enclosing_lease(&self, holder: &AsHolder, name: &LockName) -> Option<LeaseId> {
+        // One lookup rules out all enclosing commands if the holder does not have the lock.
+        self.grant_of(&holder.id, name)?;
+
+        // The ids come from the client, so they may be those of any lease, or of none.
+        holder.enclosing().iter().copied().find(|lease_id| {
+            let Some(lease) = self.leases().get(lease_id) else { return false };
+            lease.holder() == Some(&holder.id) && lease.name == *name && lease.held().is_some()
+        })
     }
 
     /// The anchor for a lease with this role, whatever mode that lease wants.
@@ -96,14 +103,18 @@ impl Machine {
         role: HolderRole,
         name: &LockName,
     ) -> Option<&Lease> {
-        let holder = self.table.named.get(id)?;
-        let lease = |lease_id: LeaseId| Some(&self.table.leases.get(&lease_id)?.lease);
-        if let Some(kept) = self.newest_kept(holder, name) {
-            return lease(kept);
+        // A holder does not exist before its first request is accepted.
+        let holder = self.named_holders().get(id)?;
+        if let Some(kept_id) = self.newest_kept(holder, name) {
+            return Some(self.live_lease(kept_id)?);
         }
+
+        // An inherited name joins no other command than an enclosing one, which may have ended.
         if let HolderRole::Inherited { enclosing } = role {
-            return lease(enclosing?);
+            return Some(self.leases().get(&enclosing?)?);
         }
+
+        // The leases with an explicit name share one grant, so prefer that.
         let explicit = self.held_by(holder, name).find(|lease| !lease.is_inherited());
         explicit.or_else(|| self.held_by(holder, name).next())
     }
@@ -117,9 +128,9 @@ impl Machine {
         name: &LockName,
         mode: Mode,
     ) -> Option<&Lease> {
-        let fits =
-            |own: &&Lease| own.mode == mode || (role.is_inherited() && own.mode.covers(mode));
-        self.own_lease(id, role, name).filter(fits)
+        let anchor = self.own_lease(id, role, name)?;
+        let fits = anchor.mode == mode || (role.is_inherited() && anchor.mode.covers(mode));
+        if fits { Some(anchor) } else { None }
     }
 
     /// The anchor of a new claim.
@@ -135,9 +146,9 @@ impl Machine {
 
     /// The anchor of a new claim, if the claim can join it now.
     pub(crate) fn joined_by(&self, request: &Acquire, claim: &Claim) -> Option<&Lease> {
-        let is_inside = request.holder()?.role().is_inside();
+        let needs_idle = request.holder()?.role().is_inside() && request.is_any();
         let anchor = self.anchor_for(request, claim)?;
-        self.is_joinable(anchor, is_inside && request.is_any()).then_some(anchor)
+        if self.is_joinable(anchor, needs_idle) { Some(anchor) } else { None }
     }
 
     /// Whether a waiter can join its anchor now.
@@ -146,16 +157,22 @@ impl Machine {
         self.anchor_of(waiter).is_some_and(|anchor| self.is_joinable(anchor, needs_idle))
     }
 
+    /// Whether a lease can join the grant of its anchor now. With `needs_idle`, no command of the
+    /// holder may be using the lock.
     fn is_joinable(&self, anchor: &Lease, needs_idle: bool) -> bool {
-        if self.level < LEVEL_OF_CHECKED_JOINS {
+        if !self.rules().checks_joins() {
             return true;
         }
-        let lock = self.table.locks.get(&anchor.name);
-        let is_in_use = || {
-            let holder = anchor.holder().and_then(|id| self.table.named.get(id));
-            holder.is_some_and(|it| self.held_by(it, &anchor.name).any(Lease::is_inside))
-        };
-        lock.is_some_and(|lock| lock.extras().closed_until.is_none())
-            && !(needs_idle && is_in_use())
+
+        // During a lock-delay, a lost command of the holder may still be working.
+        let Some(lock) = self.locks().get(&anchor.name).must_exist() else { return false };
+        if lock.extras().closed_until.is_some() {
+            return false;
+        }
+
+        if needs_idle && let Some(holder) = self.holder_of_lease(anchor) {
+            return !self.held_by(holder, &anchor.name).any(Lease::is_inside);
+        }
+        true
     }
 }

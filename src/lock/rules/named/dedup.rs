@@ -86,10 +86,10 @@ impl Machine {
             }
             _ => (Vec::new(), 0),
         };
-        let result = HolderResult { request_id, applied_at: self.clock, ended, running_count };
+        let result = HolderResult { request_id, applied_at: self.now(), ended, running_count };
         let end = TombstoneKind::Holder(Box::new(result));
         let tombstone = Tombstone { request_id: Some(request_id), fingerprint, end };
-        self.dedup.insert_tombstone(tombstone, &self.limits, &mut self.dirty);
+        self.store_tombstone(tombstone);
     }
 
     /// Whether a live or ended lease has an id with the same bits as this request id.
@@ -99,25 +99,26 @@ impl Machine {
     /// every member must apply the rule. Release 0.3.0 also refuses to load a state that breaks it.
     pub(crate) fn is_lease_id(&self, request_id: RequestId) -> bool {
         let key = request_id.search_key();
-        self.table.leases.search(key).is_some() || self.dedup.has_ended_lease(key)
+        self.leases().search(key).is_some() || self.dedup().has_ended_lease(key)
     }
 
     /// Returns the fingerprint of an earlier request, unless that request opened a session.
-    fn fingerprint_of(&self, first: RequestEffect) -> Option<u64> {
-        let live = match first {
-            RequestEffect::Created(Subject::Lease(lease_id)) => self.table.leases.get(&lease_id),
+    fn fingerprint_of(&self, original: RequestEffect) -> Option<u64> {
+        match original {
             RequestEffect::Created(Subject::Session(_)) => return None,
-            RequestEffect::HolderResult(_) => None,
-        };
-        match live {
-            Some(lease) => Some(lease.fingerprint),
-            None => self.dedup.tombstone_of(first).map(TombstoneRef::fingerprint),
+            RequestEffect::Created(Subject::Lease(lease_id)) => {
+                if let Some(lease) = self.leases().get(&lease_id) {
+                    return Some(lease.fingerprint);
+                }
+            }
+            RequestEffect::HolderResult(_) => {}
         }
+        self.dedup().tombstone_of(original).map(TombstoneRef::fingerprint)
     }
 
     /// Returns the stored result of an earlier release by name.
     fn result_of_release(&self, original: RequestEffect) -> CommandResult {
-        match self.dedup.tombstone_of(original).map(TombstoneRef::end) {
+        match self.dedup().tombstone_of(original).map(TombstoneRef::end) {
             Some(TombstoneKind::Holder(result)) => {
                 let HolderResult { ended, running_count, .. } = *result;
                 Ok(Outcome::HolderReleased { ended, running_count })
@@ -155,7 +156,7 @@ mod tests {
         for machine in [machine, restarted] {
             assert!(request_ids().all(|request_id| machine.is_duplicate_request(request_id)));
             let comparisons: usize = request_ids()
-                .map(|request_id| machine.dedup.candidates(request_id.search_key()).count())
+                .map(|request_id| machine.dedup().candidates(request_id.search_key()).count())
                 .sum();
             assert_eq!(comparisons, 0);
             machine.check().expect("every invariant holds");

@@ -7,17 +7,18 @@
 use alloc::vec::Vec;
 
 use crate::machine::{ApplyContext, Machine};
+use crate::must_exist::MustExist;
 use crate::rules::lock_request::LockRequest;
 use crate::state::lease::{Lease, LeaseState};
 use crate::state::named_holder_table::LeaseStatus;
 use crate::types::acquire_options::AcquireOptions;
 use crate::types::command::Acquire;
 use crate::types::command::named::{HolderRole, NewEnd, NewHolderTtl};
-use crate::types::feature_level::LEVEL_OF_SAFE_DUPLICATES;
 use crate::types::ids::{LeaseId, Metadata, Subject};
+use crate::types::level_rules::Rules;
 use crate::types::limits::GRACE_MS_DEFAULT;
 use crate::types::outcome::{CommandResult, EndReason, Rejection};
-use crate::types::time::LockDelay;
+use crate::types::time::{LeaseTime, LockDelay};
 
 /// The persistent leases with which a named holder already holds or waits for the requested locks.
 /// A duplicate acquire, as from a rerun CI job, updates them instead of creating new ones.
@@ -29,24 +30,31 @@ pub(super) enum ExistingLeases {
 }
 
 impl Machine {
+    /// Returns the kept leases that a request duplicates, or `None` if it needs new leases.
     pub(super) fn existing_kept_leases(&self, request: &Acquire) -> Option<ExistingLeases> {
         if !request.is_kept() {
             return None;
         }
         let holder = self.holder_of(request)?;
+
         let claims = request.claims();
         let kept = claims.iter().filter_map(|claim| self.newest_kept(holder, &claim.name));
         let held: Vec<LeaseId> = kept.take(request.needed()).collect();
         if held.len() == request.needed() {
             return Some(ExistingLeases::Held(held));
         }
+
+        // A take-over must still revoke the holders, and a request that may only join must be
+        // rejected. Neither can be satisfied by waiting with an earlier request.
         if request.take_over().is_some() || request.only_if_held() {
             return None;
         }
-        let mut waiters = holder.at(&claims.first()?.name, LeaseStatus::Waits);
-        waiters
-            .find_map(|lease_id| self.waits_for_same(lease_id, request))
-            .map(ExistingLeases::Waiting)
+
+        // A waiter for the same locks is in all their queues, so it is enough to search one.
+        let first = claims.first().must_exist()?;
+        let mut waiters = holder.at(&first.name, LeaseStatus::Waits);
+        let waiting = waiters.find_map(|lease_id| self.waits_for_same(lease_id, request))?;
+        Some(ExistingLeases::Waiting(waiting))
     }
 
     /// Returns all leases of a kept waiter's request, if that request is for the same locks and has
@@ -56,54 +64,63 @@ impl Machine {
     /// connection. It is queued separately, and joins the grant when the background request is
     /// granted.
     fn waits_for_same(&self, lease_id: LeaseId, request: &Acquire) -> Option<Vec<LeaseId>> {
-        let lease = self.table.leases.get(&lease_id)?;
-        let in_line = |options: &AcquireOptions| AcquireOptions {
-            max_hold: None,
-            min_hold: None,
-            ..options.clone()
-        };
-        let all = self.table.group(lease_id).cloned().unwrap_or_else(|| alloc::vec![lease_id]);
-        let is_claimed = |id: &LeaseId| {
-            let name = self.table.leases.get(id).map(|lease| &lease.name);
-            request.claims().iter().any(|claim| Some(&claim.name) == name)
-        };
-        let would_replace = lease.is_background() && !request.is_background() && request.may_wait();
-        let is_same = lease.is_kept()
-            && !(would_replace && self.level >= LEVEL_OF_SAFE_DUPLICATES)
-            && lease.options().map(in_line) == request.options().map(in_line)
-            && all.len() == request.claims().len()
-            && self.table.needed_by(lease_id) == request.needed()
-            && all.iter().all(is_claimed);
-        is_same.then_some(all)
+        let lease = self.live_lease(lease_id)?;
+        if !lease.is_kept() {
+            return None;
+        }
+
+        let ends_background_wait =
+            lease.is_background() && !request.is_background() && request.may_wait();
+        if ends_background_wait && self.rules().has_safe_duplicates() {
+            return None;
+        }
+        if lease.options().map(queueing_options) != request.options().map(queueing_options) {
+            return None;
+        }
+
+        let leases = self.leases_of_request(&lease_id);
+        let is_for_same_locks = leases.len() == request.claims().len()
+            && self.table().needed_by(lease_id) == request.needed()
+            && leases.iter().all(|member_id| {
+                let Some(member) = self.group_member(*member_id) else { return false };
+                request.claims().iter().any(|claim| claim.name == member.name)
+            });
+        if is_for_same_locks { Some(leases.to_vec()) } else { None }
     }
 
+    /// Applies a duplicate to the kept leases that it repeats.
     pub(super) fn update_kept_leases(
         &mut self,
         request: &LockRequest<'_>,
-        kept: &ExistingLeases,
+        existing: &ExistingLeases,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let claim = request.claims().first().ok_or(Rejection::ClaimsInvalid)?;
-        let own = Subject::Lease(claim.lease_id);
-        let is_retry = self.find_original(request.request_id, own, request.fingerprint)?.is_some();
+        let first = request.claims().first().must_exist().ok_or(Rejection::ClaimsInvalid)?;
+        let subject = Subject::Lease(first.lease_id);
+        let is_retry =
+            self.find_original(request.request_id, subject, request.fingerprint)?.is_some();
+
+        // A retry has passed these checks before, and must not undo a later change of the TTL.
         if !is_retry {
-            if matches!(kept, ExistingLeases::Waiting(_)) && !request.may_wait() {
-                return Err(self.rejection_for_missing_lock(request));
-            }
-            if matches!(kept, ExistingLeases::Held(_)) {
-                self.check_duplicate_build_order(request)?;
+            match existing {
+                ExistingLeases::Held(_) => self.check_duplicate_build_order(request)?,
+                ExistingLeases::Waiting(_) if request.may_wait() => {}
+                ExistingLeases::Waiting(_) => return Err(self.rejection_for_missing_lock(request)),
             }
             self.check_dedup_capacity(request.request_id)?;
-            self.record_without_lease(request, claim, EndReason::Released);
+            self.record_without_lease(request, first, EndReason::Released);
+
+            // The default TTL is only for new leases.
             let holder_ttl = match request.holder_ttl() {
                 NewHolderTtl::Default => NewHolderTtl::Keep,
                 ttl => ttl,
             };
-            if let Some(holder) = request.holder() {
+            if let Some(holder) = request.holder().must_exist() {
                 self.extend_holder_for(&holder.id, holder_ttl, request.claims());
             }
         }
-        match kept {
+
+        match existing {
             ExistingLeases::Held(leases) => self.update_held(request, leases, is_retry, ctx),
             ExistingLeases::Waiting(leases) => self.update_waiting(request, leases, is_retry, ctx),
         }
@@ -111,10 +128,10 @@ impl Machine {
 
     /// Rejects a duplicate with an older build than the lock was granted.
     pub(super) fn check_duplicate_build_order(&self, request: &Acquire) -> Result<(), Rejection> {
-        request
-            .claims()
-            .iter()
-            .try_for_each(|claim| self.check_join_build_order(request, &claim.name))
+        for claim in request.claims() {
+            self.check_join_build_order(request, &claim.name)?;
+        }
+        Ok(())
     }
 
     /// Renews and claims held kept leases. Unless the request is a retry, also replaces their
@@ -126,32 +143,41 @@ impl Machine {
         is_retry: bool,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let options = request.options().ok_or(Rejection::ClaimsInvalid)?;
+        let options = request.options().must_exist().ok_or(Rejection::ClaimsInvalid)?;
+        let now = self.now();
+        let rules = self.rules();
+
+        // A request that only joins, or that says nothing about its lifetime, removes no limit.
         let keeps_end = request.only_if_held() || request.holder_ttl() == NewHolderTtl::Default;
-        let unnamed = if keeps_end { NewEnd::Keep } else { NewEnd::Never };
-        let end = options.max_hold.map_or(unnamed, NewEnd::After);
-        let Self { clock, level, .. } = *self;
-        for lease_id in leases {
+        let end = match options.max_hold {
+            Some(max_hold) => NewEnd::After(max_hold),
+            None if keeps_end => NewEnd::Keep,
+            None => NewEnd::Never,
+        };
+
+        for &lease_id in leases {
             if !is_retry {
-                self.edit_lease(*lease_id, ctx, |lease| {
-                    lease.restate(request, level);
-                    lease.set_latest_end(end, clock);
+                self.edit_lease(lease_id, ctx, |lease| {
+                    lease.restate(request, rules);
+                    lease.set_latest_end(end, now);
                     lease.change_options(|own| {
                         own.except.clone_from(&options.except);
                         own.build = own.build.max(options.build);
                     });
                 });
             }
-            self.renew(*lease_id, ctx)?;
-            self.record_build(*lease_id, ctx);
+            self.renew(lease_id, ctx)?;
+            self.record_build(lease_id, ctx);
         }
+
         // A client adds the reported wait to its local lease deadline, and this request did not
         // wait (P3).
-        let grants = leases.iter().filter_map(|lease_id| self.grant(*lease_id));
-        Ok(request.granted(grants.map(|mut grant| {
+        let grants = leases.iter().filter_map(|lease_id| {
+            let mut grant = self.grant(*lease_id).must_exist()?;
             grant.waited_ms = 0;
-            grant
-        })))
+            Some(grant)
+        });
+        Ok(request.granted(grants))
     }
 
     /// Updates waiting kept leases, which keep their queue positions. Another job may still wait
@@ -163,63 +189,99 @@ impl Machine {
         is_retry: bool,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let first = *leases.first().ok_or(Rejection::ClaimsInvalid)?;
-        let Self { clock, level, .. } = *self;
-        let wait_until = request.wait_until(clock);
+        let first_id = *leases.first().must_exist().ok_or(Rejection::ClaimsInvalid)?;
+        let now = self.now();
+        let rules = self.rules();
+
         // The leader attaches the waiter next. If the request ends before that, the wait ends after
         // the grace period.
-        let is_detached = !request.is_background() && !self.table.attached.contains(&first);
-        let grace_until = clock.plus_ms(request.grace.ms().max(GRACE_MS_DEFAULT));
-        for lease_id in leases {
-            self.edit_lease(*lease_id, ctx, |lease| {
-                let LeaseState::Waiting(waiting) = &mut lease.state else { return };
+        let is_detached = !request.is_background() && !self.table().attached.contains(&first_id);
+        let grace_end = now.plus_ms(request.grace.ms().max(GRACE_MS_DEFAULT));
+
+        for &lease_id in leases {
+            // Only the first lease of a group is attached or detached.
+            let grace_until =
+                if is_detached && lease_id == first_id { Some(grace_end) } else { None };
+            self.edit_lease(lease_id, ctx, |lease| {
                 if is_retry {
-                    if !request.is_background() {
-                        waiting.wait_until = waiting.wait_until.max(wait_until);
-                    }
-                    return;
+                    lease.extend_wait(request, now);
+                } else {
+                    lease.restate_wait(request, grace_until, now, rules);
                 }
-                let is_safe = level >= LEVEL_OF_SAFE_DUPLICATES;
-                waiting.wait_until =
-                    if is_safe { waiting.wait_until.max(wait_until) } else { wait_until };
-                waiting.grace_until = (is_detached && *lease_id == first).then_some(grace_until);
-                // The grant must not report a longer wait than the latest of its clients had (P3).
-                lease.acquired_at = clock;
-                lease.restate(request, level);
-                lease.change_options(|own| {
-                    let before =
-                        core::mem::replace(own, request.options().cloned().unwrap_or_default());
-                    if request.holder_ttl() == NewHolderTtl::Default {
-                        own.max_hold = own.max_hold.or(before.max_hold);
-                    }
-                });
             });
         }
-        self.resume(first, false, ctx)
+        self.resume(first_id, false, ctx)
     }
 
     /// The rejection of a request that does not wait, for the first lock that its holder lacks.
     fn rejection_for_missing_lock(&self, request: &Acquire) -> Rejection {
-        let mut lacking =
-            request.claims().iter().filter(|it| self.joined_by(request, it).is_none());
-        let Some(claim) = lacking.next() else { return Rejection::ClaimsInvalid };
+        // A waiter that could join all its locks violates invariant 21, which no import checks.
+        let missing =
+            request.claims().iter().find(|claim| self.joined_by(request, claim).is_none());
+        let Some(claim) = missing else { return Rejection::ClaimsInvalid };
         self.unavailable(request, claim, self.lock_of(claim, None))
     }
 }
 
 impl Lease {
+    /// Lets a waiter wait at least as long as the retry of a duplicate does.
+    fn extend_wait(&mut self, request: &Acquire, now: LeaseTime) {
+        if let LeaseState::Waiting(waiting) = &mut self.state
+            && !request.is_background()
+        {
+            waiting.wait_until = waiting.wait_until.max(request.wait_until(now));
+        }
+    }
+
+    /// Copies the deadlines and the options of a duplicate to a waiter.
+    fn restate_wait(
+        &mut self,
+        request: &Acquire,
+        grace_until: Option<LeaseTime>,
+        now: LeaseTime,
+        rules: Rules,
+    ) {
+        // The lease is one that a group lists, which the import of a snapshot does not verify.
+        let LeaseState::Waiting(waiting) = &mut self.state else { return };
+        let wait_until = request.wait_until(now);
+        waiting.wait_until = if rules.has_safe_duplicates() {
+            waiting.wait_until.max(wait_until)
+        } else {
+            wait_until
+        };
+        waiting.grace_until = grace_until;
+
+        // The grant must not report a longer wait than the latest of its clients had (P3).
+        self.acquired_at = now;
+        self.restate(request, rules);
+
+        // A request that says nothing about its lifetime removes no limit.
+        self.change_options(|own| {
+            let old_max_hold = own.max_hold;
+            *own = request.options().cloned().unwrap_or_default();
+            if request.holder_ttl() == NewHolderTtl::Default {
+                own.max_hold = own.max_hold.or(old_max_hold);
+            }
+        });
+    }
+
     /// Copies from a duplicate all fields that do not affect the grant decision.
-    fn restate(&mut self, request: &Acquire, level: u16) {
+    fn restate(&mut self, request: &Acquire, rules: Rules) {
         self.owner = request.owner.clone();
         self.metadata = self.metadata_after(request);
         self.grace = request.grace;
+
+        // Another job may rely on the lock-delay, so a request that only joins or that specifies
+        // none does not shorten it.
         if let Some(claim) = request.claims().iter().find(|claim| claim.name == self.name) {
-            let names_none =
-                claim.lock_delay == LockDelay::NONE && level >= LEVEL_OF_SAFE_DUPLICATES;
-            let keeps_own = request.only_if_held() || names_none;
-            let least = if keeps_own { self.lock_delay } else { LockDelay::NONE };
-            self.lock_delay = claim.lock_delay.max(least);
+            let is_unspecified = claim.lock_delay == LockDelay::NONE && rules.has_safe_duplicates();
+            self.lock_delay = if request.only_if_held() || is_unspecified {
+                self.lock_delay.max(claim.lock_delay)
+            } else {
+                claim.lock_delay
+            };
         }
+
         let is_pinned = match request.holder_ttl() {
             NewHolderTtl::Keep | NewHolderTtl::Default => {
                 self.role().is_some_and(HolderRole::is_pinned)
@@ -234,15 +296,26 @@ impl Lease {
     fn metadata_after(&self, request: &Acquire) -> Metadata {
         let keeps_reason =
             request.holder_ttl() == NewHolderTtl::Exempt && reason_in(&request.metadata).is_none();
-        let reason = if keeps_reason { self.reason() } else { None };
-        let with_reason = reason.and_then(|reason| request.metadata.with("reason", reason).ok());
-        with_reason.unwrap_or_else(|| request.metadata.clone())
+
+        // The old reason is dropped if it does not fit into the new metadata.
+        if keeps_reason
+            && let Some(reason) = self.reason()
+            && let Ok(with_reason) = request.metadata.with("reason", reason)
+        {
+            return with_reason;
+        }
+        request.metadata.clone()
     }
 
     /// The entry `reason` of its metadata.
     pub(crate) fn reason(&self) -> Option<&str> {
         reason_in(&self.metadata)
     }
+}
+
+/// Returns the options that affect a request while it waits.
+fn queueing_options(options: &AcquireOptions) -> AcquireOptions {
+    AcquireOptions { max_hold: None, min_hold: None, ..options.clone() }
 }
 
 fn reason_in(metadata: &Metadata) -> Option<&str> {

@@ -2,33 +2,38 @@
 
 use alloc::format;
 use alloc::string::String;
-use alloc::vec::Vec;
 
 use crate::invariants::ensure;
 use crate::machine::Machine;
 use crate::state::deadlines::DeadlineKind;
 use crate::state::lease::Lease;
-use crate::state::named_holder_table::{LeaseStatus, NamedHolder, NamedHolders};
+use crate::state::named_holder_table::{NamedHolder, NamedHolders};
 use crate::types::command::named::{HolderId, HolderRole};
 use crate::types::ids::LeaseId;
 
 impl Machine {
+    /// Rebuilds the named holders from the leases, and compares them with the stored ones.
     pub(crate) fn check_holders(&self) -> Result<(), String> {
-        ensure(self.pending_holders.is_empty(), "a change of a named holder was not reconciled")?;
-        let mut found = NamedHolders::new();
-        for (lease_id, lease) in self.table.leases.iter() {
+        ensure(!self.has_changed_holders(), "a change of a named holder was not reconciled")?;
+
+        let mut rebuilt_holders = NamedHolders::new();
+        for (lease_id, lease) in self.leases().iter() {
             let Some(link) = lease.link() else { continue };
-            let holder = found.entry(link.holder.clone()).or_default();
+            let holder = rebuilt_holders.entry(link.holder.clone()).or_default();
             holder.insert(lease_id, &lease.name, lease.status(), link.role);
             self.check_named_lease(lease_id, lease).map_err(|violation| {
                 format!("lease {lease_id:?} of {}: {violation}", lease.name)
             })?;
         }
         ensure(
-            found.keys().eq(self.table.named.keys()),
+            rebuilt_holders.keys().eq(self.named_holders().keys()),
             "a named holder has no lease, or a lease has no named holder",
         )?;
-        for ((id, holder), mut rebuilt) in self.table.named.iter().zip(found.into_values()) {
+
+        for ((id, holder), mut rebuilt) in
+            self.named_holders().iter().zip(rebuilt_holders.into_values())
+        {
+            // These fields are stored, and cannot be derived from the leases.
             rebuilt.row = holder.row;
             rebuilt.delay_until = holder.delay_until;
             rebuilt.indexed = rebuilt.deadline();
@@ -42,36 +47,41 @@ impl Machine {
         Ok(())
     }
 
+    /// Invariants 20 and 22.
     fn check_holder(&self, id: &HolderId, holder: &NamedHolder) -> Result<(), String> {
-        let is_indexed =
-            |deadline| self.deadlines.contains(deadline, DeadlineKind::Holder(id.clone().into()));
-        ensure(holder.indexed.is_none_or(is_indexed), "deadline is not indexed")?;
-        ensure(holder.len() <= self.limits.leases_per_session_max, "too many leases")?;
-        let is_unused = holder.pinned_count > 0 && holder.expiring_count == 0;
-        ensure(holder.row.ttl.is_none() || !is_unused, "TTL applies to no lease")?;
+        if let Some(deadline) = holder.indexed {
+            let due = DeadlineKind::Holder(id.clone().into());
+            ensure(self.deadlines().contains(deadline, due), "deadline is not indexed")?;
+        }
+        ensure(holder.len() <= self.limits().leases_per_session_max, "too many leases")?;
+
+        let are_all_pinned = holder.pinned_count > 0 && holder.expiring_count == 0;
+        ensure(holder.row.ttl.is_none() || !are_all_pinned, "TTL applies to no lease")?;
         ensure(
             self.orphans(id).is_empty(),
             "a bound lease has outlived the leases that it was bound to",
         )
     }
 
+    /// Invariant 21.
     fn check_named_lease(&self, lease_id: LeaseId, lease: &Lease) -> Result<(), String> {
         let is_bound = lease.holder().is_none();
         ensure(is_bound == lease.attached().is_some(), "payload and bound role do not match")?;
+        // The rest applies only to kept and inside leases.
         let Some(id) = lease.holder() else { return Ok(()) };
+
         let has_mode = lease.is_inherited() || self.mode_of(id, &lease.name) == Some(lease.mode);
         ensure(has_mode, "named holder uses the lock in two modes")?;
+
         let Some(held) = lease.held() else {
-            let single = [lease_id];
-            let all = self.table.group(lease_id).map_or(single.as_slice(), Vec::as_slice);
-            let joins =
-                |id: &&LeaseId| self.table.leases.get(id).is_some_and(|it| self.may_join(it));
-            let joined = all.iter().filter(joins).count();
+            let members = self.group_members(self.leases_of_request(&lease_id));
+            let joinable = members.filter(|member| self.may_join(member)).count();
             return ensure(
-                joined < self.table.needed_by(lease_id),
+                joinable < self.table().needed_by(lease_id),
                 "waits for its own named holder",
             );
         };
+
         ensure(
             lease.role() != Some(HolderRole::JoinOnly),
             "is held without having joined a grant",
@@ -81,16 +91,11 @@ impl Machine {
             lease.is_inherited() || token == Some(held.token),
             "named holder has two grants of the lock",
         )?;
-        let is_kept = |lease: &Lease| {
-            lease.role().is_some_and(HolderRole::is_kept)
-                && lease.held().is_some_and(|held| held.claim_until.is_none())
-        };
-        let holder = self.table.named.get(id);
-        let leases =
-            holder.into_iter().flat_map(|holder| holder.at(&lease.name, LeaseStatus::Holds));
-        let mut others = leases.filter(|other| *other != lease_id);
-        let is_second = is_kept(lease)
-            && others.any(|other| self.table.leases.get(&other).is_some_and(|it| is_kept(it)));
-        ensure(!is_second, "named holder has two persistent leases on the lock")
+
+        if lease.is_kept() && lease.is_claimed() {
+            let is_only = self.claimed_kept(id, &lease.name).iter().all(|other| *other == lease_id);
+            ensure(is_only, "named holder has two persistent leases on the lock")?;
+        }
+        Ok(())
     }
 }

@@ -9,17 +9,15 @@ use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use crate::machine::{ApplyContext, Machine};
-use crate::state::deadlines::DeadlineKind;
+use crate::must_exist::MustExist;
 use crate::state::lease::{Lease, LeaseState};
 use crate::state::lock_table::Lock;
-use crate::state::named_holder_table::{HolderLink, LeaseStatus, NamedHolder};
+use crate::state::named_holder_table::{HolderLink, LeaseStatus};
 use crate::state::quota_usage::QuotaItem;
-use crate::state::row_key::RowKey;
 use crate::types::command::named::{
     HolderId, HolderRole, NewHolderTtl, ReleaseHolder, RenewHolder,
 };
 use crate::types::command::{Acquire, Claim, Txn};
-use crate::types::feature_level::{LEVEL_OF_CHECKED_JOINS, LEVEL_OF_STORED_DELAYS};
 use crate::types::ids::{LeaseId, LockName};
 use crate::types::limits::count;
 use crate::types::outcome::{CommandResult, EndReason, LeaseEnd, Outcome, Rejection};
@@ -35,18 +33,17 @@ impl Machine {
 
     /// Creates a holder unless it exists, and applies the TTL of its request for `claims`.
     pub(crate) fn open_holder(&mut self, id: &HolderId, ttl: NewHolderTtl, claims: &[Claim]) {
-        if !self.table.named.contains_key(id) {
-            self.table.named.insert(id.clone(), NamedHolder::default());
-            self.dirty.created(RowKey::Holder(id.clone().into()));
-        }
+        self.add_holder(id);
         self.extend_holder_for(id, ttl, claims);
     }
 
     /// Records that a lease was created, granted, claimed or renewed, which is a use of the name.
     pub(crate) fn record_holder_use(&mut self, lease_id: LeaseId) {
-        let Some(lease) = self.table.leases.get(&lease_id) else { return };
+        let Some(lease) = self.live_lease(lease_id) else { return };
+        // Anonymous and bound leases do not keep a holder alive.
         let Some(id) = lease.holder().cloned() else { return };
-        self.pending_holders.insert((id.clone(), lease.name.clone()));
+
+        self.push_changed_holder(id.clone(), lease.name.clone());
         self.extend_holder(&id, NewHolderTtl::Keep);
     }
 
@@ -57,10 +54,12 @@ impl Machine {
         lease: &Lease,
         end_reason: EndReason,
     ) {
-        self.pending_holders.insert((link.holder.clone(), lease.name.clone()));
+        self.push_changed_holder(link.holder.clone(), lease.name.clone());
         if lease.held().is_some() {
-            self.vacated.insert((link.holder.clone(), lease.name.clone()));
+            self.push_vacated_lock(link.holder.clone(), lease.name.clone());
         }
+
+        // The TTL restarts after a use of the name, and after a lease that has suspended it.
         let is_use = end_reason == EndReason::Released && !link.role.is_bound();
         if is_use || link.role.keeps_alive(lease.status()) {
             self.extend_holder(&link.holder, NewHolderTtl::Keep);
@@ -70,103 +69,100 @@ impl Machine {
     /// Applies the consequences of all recorded changes. Returns the number of leases that it
     /// ended.
     pub(crate) fn reconcile_holders(&mut self, ctx: &mut ApplyContext) -> usize {
-        let mut ended = 0_usize;
+        let mut ended_count = 0_usize;
         // This terminates: each iteration grants or ends a lease, or records no further change.
-        while let Some((id, name)) = self.pending_holders.pop_first() {
+        while let Some((id, name)) = self.pop_changed_holder() {
+            // Settle the holder's leases on this lock.
             self.follow_grant(&id, &name, ctx);
             self.keep_one(&id, &name, ctx);
-            if self.level >= LEVEL_OF_CHECKED_JOINS && name.frozen().is_none() {
+            if self.rules().checks_joins() && name.frozen().is_none() {
                 // A waiter may have left this queue because of a change at another lock.
                 self.grant_waiters(&name, ctx);
             }
             self.drop_unused_ttl(&id);
+
+            // End the bound leases that have lost their purpose. They inherit the lock-delays of
+            // the holder, so those are recorded first.
             self.record_holder_delays();
             let orphans = self.orphans(&id);
             self.delay_bound(&orphans, self.holder_delay_until(&id));
-            ended = ended.saturating_add(self.end_all(&orphans, |_| EndReason::Expired, ctx).len());
-            if self.table.named.get(&id).is_some_and(|holder| holder.len() == 0) {
+            let ended = self.end_all(&orphans, |_| EndReason::Expired, ctx);
+            ended_count = ended_count.saturating_add(ended.len());
+
+            if self.named_holders().get(&id).is_some_and(|holder| holder.len() == 0) {
                 self.remove_holder(&id);
             }
         }
-        ended
+        ended_count
     }
 
     /// The bound leases of a holder that have outlived what they were bound to.
     pub(crate) fn orphans(&self, id: &HolderId) -> Vec<LeaseId> {
-        let Some(holder) = self.table.named.get(id).filter(|it| it.running_count == 0) else {
+        // The holder may have been removed after a change at another lock.
+        let Some(holder) = self.named_holders().get(id) else { return Vec::new() };
+        // A running command keeps all bound leases.
+        if holder.running_count > 0 {
             return Vec::new();
-        };
-        let is_over = holder.leases().next().is_none();
-        let is_orphan = |lease_id: &LeaseId| {
-            let role = self.table.leases.get(lease_id).and_then(|lease| lease.role());
-            is_over || role == Some(HolderRole::Bound { ends_with_inside: true })
-        };
-        holder.bound.iter().copied().filter(is_orphan).collect()
+        }
+
+        let has_only_bound_leases = holder.leases().next().is_none();
+        let orphans = holder.bound.iter().copied().filter(|lease_id| {
+            let role = self.live_lease(*lease_id).and_then(|lease| lease.role());
+            has_only_bound_leases || role == Some(HolderRole::Bound { ends_with_inside: true })
+        });
+        orphans.collect()
     }
 
     /// Stores with each holder the lock-delays of the locks that it has just left. Its bound leases
     /// may end in a later command, with another lock, while the lost work is still running.
     fn record_holder_delays(&mut self) {
-        while let Some((id, name)) = self.vacated.pop_first() {
-            let until = self.lock_delay_until(&name).filter(|until| *until > self.clock);
-            if let Some(holder) = self.table.named.get_mut(&id)
-                && until > holder.delay_until
+        while let Some((id, name)) = self.pop_vacated_lock() {
+            if let Some(until) = self.lock_delay_until(&name)
+                && until > self.now()
             {
-                holder.delay_until = until;
-                self.dirty.changed(RowKey::HolderDelay(id.into()));
+                self.store_holder_delay(&id, until);
             }
         }
     }
 
     fn holder_delay_until(&self, id: &HolderId) -> Option<LeaseTime> {
-        self.table.named.get(id)?.delay_until
-    }
-
-    /// The end of the longest lock-delay of these locks.
-    fn latest_delay<'a>(&self, names: impl Iterator<Item = &'a LockName>) -> Option<LeaseTime> {
-        names.filter_map(|name| self.lock_delay_until(name)).max()
+        self.named_holders().get(id)?.delay_until
     }
 
     /// Closes the locks of the bound leases among `leases`, which are about to end. Terraform works
     /// under the holder's other locks, so its state lock has to stay unavailable as long as those.
     fn delay_bound(&mut self, leases: &[LeaseId], until: Option<LeaseTime>) {
-        let Some(until) = until.filter(|until| *until > self.clock) else { return };
-        for lease_id in leases {
-            if self.table.leases.get(lease_id).is_some_and(|lease| lease.holder().is_none()) {
-                self.close_behind(*lease_id, until);
+        if let Some(until) = until
+            && until > self.now()
+        {
+            for &lease_id in leases {
+                let is_bound =
+                    self.group_member(lease_id).is_some_and(|lease| lease.holder().is_none());
+                if is_bound {
+                    self.close_behind(lease_id, until);
+                }
             }
         }
-    }
-
-    fn remove_holder(&mut self, id: &HolderId) {
-        let Some(holder) = self.table.named.remove(id) else { return };
-        if let Some(deadline) = holder.indexed {
-            self.deadlines.remove(deadline, DeadlineKind::Holder(id.clone().into()));
-        }
-        if holder.delay_until.is_some() {
-            self.dirty.deleted(RowKey::HolderDelay(id.clone().into()));
-        }
-        self.dirty.deleted(RowKey::Holder(id.clone().into()));
-        self.discharge(&QuotaItem::Holder(id.clone().into()));
     }
 
     /// Ends all leases before it serves any queue, so that none of them is granted in between.
     fn end_all(
         &mut self,
         leases: &[LeaseId],
-        end_reason: impl Fn(&Lease) -> EndReason,
+        end_reason_of: impl Fn(&Lease) -> EndReason,
         ctx: &mut ApplyContext,
     ) -> Vec<LeaseEnd> {
         let mut ended = Vec::new();
-        for lease_id in leases {
-            if let Some(end_reason) = self.table.leases.get(lease_id).map(|lease| end_reason(lease))
-            {
-                ended.extend(self.end_lease(*lease_id, end_reason, None, ctx));
-            }
+        for &lease_id in leases {
+            // The end of a grant also ends the requests that wait to join it.
+            let Some(lease) = self.leases().get(&lease_id) else { continue };
+            ended.extend(self.end_lease(lease_id, end_reason_of(lease), None, ctx).must_exist());
         }
-        ctx.grant_budget.reduce(ended.len() / self.limits.ends_per_grant.max(1));
-        let locks: BTreeSet<&LockName> = ended.iter().map(|ended| &ended.name).collect();
-        for name in locks {
+
+        // Ending the leases has taken some of the time that the command has for grants.
+        ctx.grant_budget.reduce(ended.len() / self.limits().ends_per_grant.max(1));
+        let affected: BTreeSet<&LockName> = ended.iter().map(|end| &end.name).collect();
+        for name in affected {
             self.grant_waiters(name, ctx);
         }
         ended
@@ -174,26 +170,32 @@ impl Machine {
 
     /// Ends the leases to which the expired TTL of a holder applies.
     pub(crate) fn expire_holder(&mut self, id: &HolderId, ctx: &mut ApplyContext) {
-        // From this level on, bound leases end afterwards, when the lock-delays are known.
-        let expires = |lease_id: &LeaseId| {
-            let role = self.table.leases.get(lease_id).and_then(|lease| lease.role());
-            self.level < LEVEL_OF_STORED_DELAYS || role.is_some_and(HolderRole::is_expiring)
-        };
-        let all = self.table.named.get(id).into_iter().flat_map(NamedHolder::all);
-        let leases: Vec<LeaseId> = all.filter(expires).collect();
-        let end_reason = |lease: &Lease| match lease.status() {
+        let Some(holder) = self.named_holders().get(id).must_exist() else { return };
+        let mut leases: Vec<LeaseId> = holder.all().collect();
+
+        // Pinned leases stay, and bound leases end afterwards, when the lock-delays are known.
+        if self.rules().stores_lock_delays() {
+            leases.retain(|lease_id| {
+                let role = self.live_lease(*lease_id).and_then(|lease| lease.role());
+                role.is_some_and(HolderRole::is_expiring)
+            });
+        }
+
+        let end_reason_of = |lease: &Lease| match lease.status() {
             LeaseStatus::Holds => EndReason::Expired,
             LeaseStatus::Waits => EndReason::WaitTimeout,
         };
-        self.end_all(&leases, end_reason, ctx);
+        self.end_all(&leases, end_reason_of, ctx);
     }
 
+    /// Restarts the TTL of a holder. If the request names a lock, the holder must still have it.
     pub(super) fn renew_holder(&mut self, renew: &RenewHolder) -> CommandResult {
         if let Some(name) = &renew.lock
             && self.grant_of(&renew.holder, name).is_none()
         {
             return Err(self.not_held(name));
         }
+
         self.extend_holder(&renew.holder, renew.ttl);
         let view = self.named_holder(&renew.holder).ok_or(Rejection::HolderUnknown)?;
         Ok(Outcome::HolderRenewed(Box::new(view)))
@@ -201,7 +203,7 @@ impl Machine {
 
     /// The rejection for a holder that does not have a lock.
     pub(crate) fn not_held(&self, name: &LockName) -> Rejection {
-        let lock = self.table.locks.get(name).unwrap_or(Lock::free());
+        let lock = self.locks().get(name).unwrap_or(Lock::free());
         Rejection::NotHeld(Box::new(self.contention(name, lock)))
     }
 
@@ -213,30 +215,38 @@ impl Machine {
         ctx: &mut ApplyContext,
     ) -> Outcome {
         let mut leases = self.leases_to_release(release, |_| true);
-        let if_running = |lease_id: &LeaseId| {
-            let lease = self.table.leases.get(lease_id)?;
-            let delayed = self.clock.plus_ms(lease.lock_delay.ms());
-            let until = self.in_use_until(*lease_id, ctx.level).max(delayed);
-            let is_running = lease.is_inside() && lease.held().is_some();
-            is_running.then(|| (*lease_id, lease.name.clone(), until))
-        };
-        let running: Vec<_> = leases.iter().filter_map(if_running).collect();
-        for (lease_id, _, until) in &running {
-            self.close_behind(*lease_id, *until);
-        }
-        let held = leases.iter().filter_map(|id| self.table.leases.get(id));
-        let until = self.latest_delay(held.filter(|it| it.held().is_some()).map(|it| &it.name));
-        self.delay_bound(&leases, until.max(self.holder_delay_until(&release.holder)));
-        // The last lease of a grant enters the history, and that should be the kept one.
-        leases.sort_by_key(|id| self.table.leases.get(id).map(|lease| lease.is_kept()));
-        let ended = self.end_all(&leases, |_| EndReason::Released, ctx);
-        if self.level < LEVEL_OF_STORED_DELAYS {
-            // Without a stored lock-delay, the minimum hold would suggest that the work is done.
-            for (_, name, _) in &running {
-                self.clear_min_hold(name);
+
+        // Close the locks under which commands are running.
+        let mut running_locks = Vec::new();
+        for &lease_id in &leases {
+            let Some(lease) = self.group_member(lease_id) else { continue };
+            if lease.is_inside() && lease.held().is_some() {
+                let delay_end = self.now().plus_ms(lease.lock_delay.ms());
+                let until = self.in_use_until(lease_id, ctx.rules).max(delay_end);
+                running_locks.push(lease.name.clone());
+                self.close_behind(lease_id, until);
             }
         }
-        released(ended, running.len())
+
+        // Close the locks of the bound leases for as long as any other lock of the holder.
+        let held = self.group_members(&leases).filter(|lease| lease.held().is_some());
+        let latest_delay = held.filter_map(|lease| self.lock_delay_until(&lease.name)).max();
+        self.delay_bound(&leases, latest_delay.max(self.holder_delay_until(&release.holder)));
+
+        // The last lease of a grant enters the history, and that should be the kept one.
+        leases.sort_by_key(|lease_id| self.group_member(*lease_id).map(|lease| lease.is_kept()));
+        let ended = self.end_all(&leases, |_| EndReason::Released, ctx);
+
+        // Without a stored lock-delay, the minimum hold would suggest that the work is done.
+        if !self.rules().stores_lock_delays() {
+            for name in &running_locks {
+                // The lock is gone if the command's lease had run out, so that nothing closed it.
+                if let Some(lock_slot) = self.locks().find(name) {
+                    self.clear_min_hold(lock_slot, name);
+                }
+            }
+        }
+        release_outcome(ended, running_locks.len())
     }
 
     /// Ends the kept leases that a cancelled request has left behind, before their grace is over. A
@@ -246,17 +256,19 @@ impl Machine {
         release: &ReleaseHolder,
         ctx: &mut ApplyContext,
     ) -> Outcome {
-        let leases = self.leases_to_release(release, |lease_id| {
-            let Some(lease) = self.table.leases.get(&self.representative(lease_id)) else {
-                return false;
-            };
-            lease.is_kept()
-                && match &lease.state {
-                    LeaseState::Waiting(waiting) => waiting.grace_until.is_some(),
-                    LeaseState::Held(held) => held.claim_until.is_some(),
-                }
-        });
-        released(self.end_all(&leases, |_| EndReason::Abandoned, ctx), 0)
+        let leases = self.leases_to_release(release, |lease_id| self.is_abandoned(lease_id));
+        release_outcome(self.end_all(&leases, |_| EndReason::Abandoned, ctx), 0)
+    }
+
+    /// Whether a lease is a kept one that waits without its client, or is held but unclaimed.
+    fn is_abandoned(&self, lease_id: LeaseId) -> bool {
+        // Only the first lease of a waiting group is attached or detached.
+        let Some(lease) = self.group_member(self.representative(lease_id)) else { return false };
+        let lacks_client = match &lease.state {
+            LeaseState::Waiting(waiting) => waiting.grace_until.is_some(),
+            LeaseState::Held(held) => held.claim_until.is_some(),
+        };
+        lease.is_kept() && lacks_client
     }
 
     /// The selected leases that a release names, with all leases that wait together with them.
@@ -265,17 +277,24 @@ impl Machine {
         release: &ReleaseHolder,
         is_selected: impl Fn(LeaseId) -> bool,
     ) -> Vec<LeaseId> {
-        let holder = self.table.named.get(&release.holder);
-        let mut leases: Vec<LeaseId> = Vec::new();
+        let mut leases = Vec::new();
+        // The release of an unknown holder succeeds and ends nothing.
+        let Some(holder) = self.named_holders().get(&release.holder) else { return leases };
+
         let mut seen = BTreeSet::new();
-        for lease_id in holder.into_iter().flat_map(NamedHolder::all) {
-            let Some(lease) = self.table.leases.get(&lease_id) else { continue };
-            if release.lock.as_ref().is_none_or(|name| *name == lease.name) && is_selected(lease_id)
-            {
-                let single = [lease_id];
-                let all = self.waiting_group(lease_id).map_or(single.as_slice(), Vec::as_slice);
-                leases.extend(all.iter().filter(|id| seen.insert(**id)));
+        for lease_id in holder.all() {
+            let Some(lease) = self.live_lease(lease_id) else { continue };
+            let is_on_other_lock = release.lock.as_ref().is_some_and(|name| *name != lease.name);
+            if is_on_other_lock || !is_selected(lease_id) {
+                continue;
             }
+
+            // The leases of a request are independent once they are held.
+            let together = match lease.status() {
+                LeaseStatus::Waits => self.leases_of_request(&lease_id),
+                LeaseStatus::Holds => core::slice::from_ref(&lease_id),
+            };
+            leases.extend(together.iter().filter(|id| seen.insert(**id)));
         }
         leases
     }
@@ -283,13 +302,9 @@ impl Machine {
     /// Closes the lock of a lease that is about to end while its client may still be working. The
     /// closed lock is charged to the account of the lease.
     fn close_behind(&mut self, lease_id: LeaseId, until: LeaseTime) {
-        let Some(name) = self.table.leases.get(&lease_id).map(|it| it.name.clone()) else { return };
-        let account = self.accounts.charged.get(&QuotaItem::Lease(lease_id)).copied();
-        if self.close(&name, until)
-            && let Some(account) = account
-        {
-            self.charge(QuotaItem::Closed(name.clone()), account);
-        }
+        let Some(lease) = self.live_lease(lease_id) else { return };
+        let name = lease.name.clone();
+        self.close_lock(&name, until, self.charged_to(&QuotaItem::Lease(lease_id)));
         self.record_lock_delay(&name, until);
     }
 
@@ -297,21 +312,21 @@ impl Machine {
     /// one. Rejects the transaction if that holder does not exist or has no capacity for them.
     pub(crate) fn link_for_bound_leases(&self, txn: &Txn) -> Result<Option<HolderLink>, Rejection> {
         let Some(id) = txn.holder.as_deref() else { return Ok(None) };
-        let holder = self.table.named.get(id).ok_or(Rejection::HolderUnknown)?;
+        let holder = self.named_holders().get(id).ok_or(Rejection::HolderUnknown)?;
         let put_count = txn.ops.iter().filter(|op| op.put().is_some()).count();
         self.check_holder_capacity(id, put_count)?;
 
         // The request does not say which command, if any, it comes from. A holder that keeps a lock
         // may run unrelated commands, so only one that keeps none binds the grants to its commands.
-        let outlives_commands = self.level >= LEVEL_OF_STORED_DELAYS && holder.keeps_any();
+        let outlives_commands = self.rules().stores_lock_delays() && holder.keeps_any();
         let ends_with_inside = holder.running_count > 0 && !outlives_commands;
         Ok(Some(HolderLink { holder: id.clone(), role: HolderRole::Bound { ends_with_inside } }))
     }
 }
 
 /// The outcome of a release by name, with one entry for each grant and each queue.
-fn released(mut ended: Vec<LeaseEnd>, running: usize) -> Outcome {
+fn release_outcome(mut ended: Vec<LeaseEnd>, running_count: usize) -> Outcome {
     ended.sort_by(|one, other| (&one.name, one.token).cmp(&(&other.name, other.token)));
     ended.dedup_by(|one, other| one.name == other.name && one.token == other.token);
-    Outcome::HolderReleased { ended, running_count: count(running) }
+    Outcome::HolderReleased { ended, running_count: count(running_count) }
 }

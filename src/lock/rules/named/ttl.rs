@@ -9,28 +9,27 @@
 use alloc::vec::Vec;
 
 use crate::machine::Machine;
-use crate::state::deadlines::DeadlineKind;
+use crate::must_exist::MustExist;
 use crate::state::lease::Lease;
-use crate::state::named_holder_table::NamedHolder;
-use crate::state::row_key::RowKey;
+use crate::state::named_holder_table::{HolderRow, NamedHolder};
 use crate::types::command::Claim;
 use crate::types::command::named::{HolderId, HolderRole, NewHolderTtl};
-use crate::types::ids::LeaseId;
 use crate::types::time::{HolderTtl, LeaseTime};
 
 impl Machine {
     /// The holder of a lease, if its TTL applies to that lease.
     pub(crate) fn ttl_holder(&self, lease: &Lease) -> Option<&NamedHolder> {
-        self.table.named.get(&lease.link().filter(|link| link.role.is_expiring())?.holder)
+        if lease.role()?.is_expiring() { self.holder_of_lease(lease) } else { None }
     }
 
+    /// The TTL of a lease's holder, if it has one that applies to that lease.
     pub(crate) fn holder_ttl(&self, lease: &Lease) -> Option<HolderTtl> {
         self.ttl_holder(lease)?.row.ttl
     }
 
     /// The earliest time at which the TTL of its holder can end a kept lease.
     pub(crate) fn kept_until(&self, lease: &Lease) -> Option<LeaseTime> {
-        self.ttl_holder(lease)?.lives_until(self.clock)
+        self.ttl_holder(lease)?.lives_until(self.now())
     }
 
     /// Restarts the TTL of a holder.
@@ -40,32 +39,33 @@ impl Machine {
 
     /// Restarts the TTL of a holder on behalf of a request for the locks in `claims`.
     pub(super) fn extend_holder_for(&mut self, id: &HolderId, ttl: NewHolderTtl, claims: &[Claim]) {
-        let Some(holder) = self.table.named.get(id) else { return };
-        let before = holder.row.ttl;
-        let after = match ttl {
-            NewHolderTtl::Keep | NewHolderTtl::Exempt => before,
+        // A renewal by name may specify a holder that does not exist.
+        let Some(holder) = self.named_holders().get(id) else { return };
+        let old_ttl = holder.row.ttl;
+        let new_ttl = match ttl {
+            NewHolderTtl::Keep | NewHolderTtl::Exempt => old_ttl,
             NewHolderTtl::Never => None,
-            NewHolderTtl::Default => before.or(Some(HolderTtl::DEFAULT)),
+            NewHolderTtl::Default => old_ttl.or(Some(HolderTtl::DEFAULT)),
+            // A request for one lock must not shorten the lifetime of another.
             NewHolderTtl::AtLeast(ttl) if self.has_other_expiring(holder, claims) => {
-                before.max(Some(ttl))
+                old_ttl.max(Some(ttl))
             }
             NewHolderTtl::Ms(ttl) | NewHolderTtl::AtLeast(ttl) => Some(ttl),
         };
+
+        // An explicit TTL applies to all kept leases. Any other must spare those that were acquired
+        // without expiry.
         if ttl.is_explicit() {
             self.set_pinned(id, false);
-        } else if before.is_none() && after.is_some() {
+        } else if old_ttl.is_none() && new_ttl.is_some() {
             self.set_pinned(id, true);
         }
-        let Some(holder) = self.table.named.get_mut(id) else { return };
-        holder.row.ttl = after;
-        holder.row.renewed_at = self.clock;
-        self.dirty.changed(RowKey::Holder(id.clone().into()));
-        self.index_holder(id);
+        self.store_holder(id, HolderRow { ttl: new_ttl, renewed_at: self.now() });
     }
 
     /// Whether the TTL of a holder applies to a lease on a lock that `claims` does not name.
     fn has_other_expiring(&self, holder: &NamedHolder, claims: &[Claim]) -> bool {
-        holder.leases().filter_map(|id| self.table.leases.get(&id)).any(|lease| {
+        holder.leases().filter_map(|lease_id| self.live_lease(lease_id)).any(|lease| {
             lease.role().is_some_and(HolderRole::is_expiring)
                 && claims.iter().all(|claim| claim.name != lease.name)
         })
@@ -73,41 +73,33 @@ impl Machine {
 
     /// Pins or unpins all kept leases of a holder.
     fn set_pinned(&mut self, id: &HolderId, is_pinned: bool) {
-        let Some(holder) = self.table.named.get(id) else { return };
-        if (if is_pinned { holder.expiring_count } else { holder.pinned_count }) == 0 {
+        let Some(holder) = self.named_holders().get(id).must_exist() else { return };
+        // Usually no lease has to change, and the counters save the scan.
+        let change_count = if is_pinned { holder.expiring_count } else { holder.pinned_count };
+        if change_count == 0 {
             return;
         }
-        let changed = holder.leases().filter_map(|lease_id| {
-            let role = self.table.leases.get(&lease_id)?.role()?;
-            (role.is_kept() && role.is_pinned() != is_pinned)
-                .then(|| (lease_id, HolderRole::kept(is_pinned, role.is_background())))
-        });
-        for (lease_id, role) in changed.collect::<Vec<(LeaseId, HolderRole)>>() {
-            self.rewrite(lease_id, |lease| lease.set_role(role));
+
+        let mut new_roles = Vec::new();
+        for lease_id in holder.leases() {
+            let Some(lease) = self.live_lease(lease_id) else { continue };
+            let Some(role) = lease.role().must_exist() else { continue };
+            if role.is_kept() && role.is_pinned() != is_pinned {
+                new_roles.push((lease_id, HolderRole::kept(is_pinned, role.is_background())));
+            }
+        }
+        for (lease_id, role) in new_roles {
+            self.rewrite_lease(lease_id, |lease| lease.set_role(role));
         }
     }
 
     /// Removes the TTL of a holder whose kept leases are all pinned, because it applies to nothing.
     pub(super) fn drop_unused_ttl(&mut self, id: &HolderId) {
-        if let Some(holder) = self.table.named.get_mut(id)
-            && holder.pinned_count > 0
-            && holder.expiring_count == 0
-            && holder.row.ttl.take().is_some()
-        {
-            self.dirty.changed(RowKey::Holder(id.clone().into()));
-            self.index_holder(id);
-        }
-    }
-
-    /// Updates the entry of a holder in the index of deadlines.
-    pub(crate) fn index_holder(&mut self, id: &HolderId) {
-        let Some(holder) = self.table.named.get_mut(id) else { return };
-        let deadline = holder.deadline();
-        if let Some(before) = core::mem::replace(&mut holder.indexed, deadline) {
-            self.deadlines.remove(before, DeadlineKind::Holder(id.clone().into()));
-        }
-        if let Some(deadline) = deadline {
-            self.deadlines.add(deadline, DeadlineKind::Holder(id.clone().into()));
+        // The holder may have been removed after a change at another lock.
+        let Some(holder) = self.named_holders().get(id) else { return };
+        let are_all_pinned = holder.pinned_count > 0 && holder.expiring_count == 0;
+        if are_all_pinned && holder.row.ttl.is_some() {
+            self.store_holder(id, HolderRow { ttl: None, ..holder.row });
         }
     }
 }

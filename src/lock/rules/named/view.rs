@@ -3,6 +3,7 @@
 use alloc::vec::Vec;
 
 use crate::machine::Machine;
+use crate::must_exist::MustExist;
 use crate::state::lease::LeaseState;
 use crate::state::named_holder_table::LeaseStatus;
 use crate::types::command::LeaseLifetime;
@@ -28,7 +29,8 @@ pub struct HolderEntry<'a> {
     pub metadata: &'a Metadata,
 }
 
-/// The options that determine how long a lease can keep its lock closed, for decisions on this node.
+/// The options that determine how long a lease can keep its lock closed, for decisions on this
+/// node.
 #[derive(Debug, Clone, Copy)]
 pub struct LeaseLimits {
     /// Its own TTL, or that of its session or named holder.
@@ -48,20 +50,22 @@ pub struct LeaseLimits {
 impl Machine {
     /// The limits of a held or waiting lease.
     pub fn lease_limits(&self, lease_id: LeaseId) -> Option<LeaseLimits> {
-        let lease = &self.table.leases.get(&lease_id)?.lease;
+        let lease = self.leases().get(&lease_id)?;
         let ttl_ms = match lease.lifetime {
             LeaseLifetime::Ttl(ttl) => Some(ttl.ms()),
             LeaseLifetime::Forever => self.holder_ttl(lease).map(HolderTtl::ms),
-            LeaseLifetime::Session(id) => self.sessions.get(id).map(|session| session.ttl.ms()),
+            LeaseLifetime::Session(session_id) => {
+                self.sessions().get(session_id).must_exist().map(|session| session.ttl.ms())
+            }
         };
+        let max_hold = lease.options().and_then(|options| options.max_hold);
+        let min_hold = lease.options().and_then(|options| options.min_hold);
+
         Some(LeaseLimits {
             ttl_ms,
-            max_hold_ms: lease.options().and_then(|options| options.max_hold).map(MaxHold::ms),
+            max_hold_ms: max_hold.map(MaxHold::ms),
             latest_end: lease.latest_end(),
-            min_hold_ms: lease
-                .options()
-                .and_then(|options| options.min_hold)
-                .map_or(0, MinHold::ms),
+            min_hold_ms: min_hold.map_or(0, MinHold::ms),
             lock_delay_ms: lease.lock_delay.ms(),
             is_freeze_or_persistent: lease.name.frozen().is_some() || lease.is_kept(),
         })
@@ -69,37 +73,39 @@ impl Machine {
 
     /// All leases of a holder. The list is empty if the holder does not exist.
     pub fn holder_entries(&self, id: &HolderId) -> Vec<HolderEntry<'_>> {
-        let Some(holder) = self.table.named.get(id) else { return Vec::new() };
-        let entry = |lease_id| {
-            let lease = &self.table.leases.get(&lease_id)?.lease;
+        let Some(holder) = self.named_holders().get(id) else { return Vec::new() };
+
+        let mut entries = Vec::with_capacity(holder.len());
+        for lease_id in holder.all() {
+            let Some(lease) = self.live_lease(lease_id) else { continue };
+            let Some(role) = lease.role().must_exist() else { continue };
             let ttl_ms = match lease.lifetime {
                 LeaseLifetime::Ttl(ttl) => Some(ttl.ms()),
                 LeaseLifetime::Forever | LeaseLifetime::Session(_) => {
                     self.holder_ttl(lease).map(HolderTtl::ms)
                 }
             };
-            Some(HolderEntry {
+            entries.push(HolderEntry {
                 lease_id,
                 name: &lease.name,
-                role: lease.role()?,
+                role,
                 is_held: lease.held().is_some(),
                 ttl_ms,
                 metadata: &lease.metadata,
-            })
-        };
-        holder.all().filter_map(entry).collect()
+            });
+        }
+        entries
     }
 
     /// The kept lease with which a holder waits for a lock.
     pub fn kept_waiter(&self, id: &HolderId, name: &LockName) -> Option<LeaseId> {
-        let role = |lease_id: &LeaseId| self.table.leases.get(lease_id)?.role();
-        let mut waiters = self.table.named.get(id)?.at(name, LeaseStatus::Waits);
-        waiters.find(|lease_id| role(lease_id).is_some_and(HolderRole::is_kept))
+        let mut waiters = self.named_holders().get(id)?.at(name, LeaseStatus::Waits);
+        waiters.find(|lease_id| self.live_lease(*lease_id).is_some_and(|lease| lease.is_kept()))
     }
 
     /// Returns when the wait of a lease times out; `None` unless it is waiting.
     pub fn waits_until(&self, lease_id: LeaseId) -> Option<LeaseTime> {
-        let LeaseState::Waiting(waiting) = &self.table.leases.get(&lease_id)?.state else {
+        let LeaseState::Waiting(waiting) = &self.leases().get(&lease_id)?.state else {
             return None;
         };
         Some(waiting.wait_until)
@@ -107,17 +113,19 @@ impl Machine {
 
     /// The holder with this identity and name, if it exists.
     pub fn named_holder(&self, id: &HolderId) -> Option<HolderView> {
-        let holder = self.table.named.get(id)?;
+        let holder = self.named_holders().get(id)?;
         let mut view = HolderView {
             name: id.name.clone(),
             ttl_ms: holder.row.ttl.map(HolderTtl::ms),
-            deadline: holder.lives_until(self.clock),
+            deadline: holder.lives_until(self.now()),
             leases: Vec::new(),
             waiting: Vec::new(),
         };
+
         for lease_id in holder.all() {
-            let Some(lease) = self.table.leases.get(&lease_id) else { continue };
-            if let Some((grant, role)) = self.grant(lease_id).zip(lease.role()) {
+            let Some(lease) = self.live_lease(lease_id) else { continue };
+            let Some(role) = lease.role().must_exist() else { continue };
+            if let Some(grant) = self.grant_of_lease(lease_id, lease) {
                 view.leases.push(HolderLease { grant: *grant, role });
             } else {
                 let position = self.position_of(lease);

@@ -30,8 +30,8 @@ use crate::state::dirty_rows::DirtyRows;
 use crate::state::lease::{GrantState, Lease};
 use crate::state::row_key::RowKey;
 use crate::types::command::Mode;
-use crate::types::feature_level::LEVEL_OF_PAST_OPTIONS;
 use crate::types::ids::{LockName, Metadata, Owner, Reason, Token};
+use crate::types::level_rules::Rules;
 use crate::types::limits::{Limits, count};
 use crate::types::outcome::EndReason;
 use crate::types::time::LeaseTime;
@@ -87,10 +87,10 @@ impl PastGrant {
         held: &GrantState,
         now: LeaseTime,
         end: Option<PastEnd>,
-        level: u16,
+        rules: Rules,
     ) -> Self {
         let mut metadata = lease.metadata.clone();
-        if level >= LEVEL_OF_PAST_OPTIONS
+        if rules.records_past_options()
             && let Some(options) = lease.options()
         {
             // An entry that does not fit into the metadata is omitted.

@@ -1,0 +1,140 @@
+//! Operations on the data that a lock keeps between its grants: a value, a build number and a tick.
+//!
+//! A removal may leave the lock idle, so the caller must call `remove_if_idle` unless it is held.
+
+use alloc::boxed::Box;
+
+use crate::collections::slab::SlotId;
+use crate::machine::Machine;
+use crate::must_exist::MustExist;
+use crate::state::deadlines::DeadlineKind;
+use crate::state::lock_table::LatestBuild;
+use crate::state::quota_usage::QuotaItem;
+use crate::state::row_key::RowKey;
+use crate::types::ids::{AccountId, LockName};
+use crate::types::outcome::{TickRun, ValueInfo};
+
+impl Machine {
+    /// Stores or replaces the value of a lock.
+    pub(crate) fn store_value(
+        &mut self,
+        lock_slot: SlotId,
+        name: &LockName,
+        value: Box<ValueInfo>,
+    ) {
+        let Some(lock) = self.lock_mut(lock_slot) else { return };
+        let previous = lock.update_extras(|extras| extras.value.replace(value));
+        if previous.is_some() {
+            self.dirty.changed(RowKey::Value(name.clone()));
+        } else {
+            self.value_count = self.value_count.saturating_add(1);
+            self.dirty.created(RowKey::Value(name.clone()));
+        }
+    }
+
+    /// Removes the value of a lock. Returns whether it had one.
+    pub(crate) fn remove_value(&mut self, lock_slot: SlotId, name: &LockName) -> bool {
+        let Some(lock) = self.lock_mut(lock_slot) else { return false };
+        if lock.update_extras(|extras| extras.value.take()).is_none() {
+            return false;
+        }
+
+        self.value_count = self.value_count.saturating_sub(1);
+        self.dirty.deleted(RowKey::Value(name.clone()));
+        self.discharge(&QuotaItem::Value(name.clone()));
+        true
+    }
+
+    /// Stores or replaces the latest build number of a lock, and charges it to `account`.
+    pub(crate) fn store_build(
+        &mut self,
+        lock_slot: SlotId,
+        name: &LockName,
+        latest: LatestBuild,
+        account: Option<AccountId>,
+    ) {
+        let Some(lock) = self.lock_mut(lock_slot) else { return };
+        if let Some(previous) = lock.change_builds(|builds| builds.newest.replace(latest)) {
+            self.unindex_build(name, previous);
+            self.dirty.changed(RowKey::Build(name.clone()));
+        } else {
+            self.build_count = self.build_count.saturating_add(1);
+            self.dirty.created(RowKey::Build(name.clone()));
+        }
+
+        self.deadlines.add(latest.kept_until, DeadlineKind::Build(name.clone()));
+        self.accounts.builds.insert(account, latest.kept_until, name);
+        if let Some(account) = account {
+            self.charge(QuotaItem::Build(name.clone()), account);
+        }
+    }
+
+    /// Removes the build number of a lock that stores one.
+    pub(crate) fn remove_build(&mut self, lock_slot: SlotId, name: &LockName) {
+        let Some(lock) = self.lock_mut(lock_slot) else { return };
+        let removed = lock.change_builds(|builds| builds.newest.take());
+        let Some(removed) = removed.must_exist() else { return };
+
+        self.unindex_build(name, removed);
+        self.build_count = self.build_count.saturating_sub(1);
+        self.dirty.deleted(RowKey::Build(name.clone()));
+    }
+
+    /// Removes a build number from the deadlines and from its account.
+    fn unindex_build(&mut self, name: &LockName, build: LatestBuild) {
+        self.deadlines.remove(build.kept_until, DeadlineKind::Build(name.clone()));
+        let account = self.discharge(&QuotaItem::Build(name.clone()));
+        self.accounts.builds.remove(account, build.kept_until, name);
+    }
+
+    /// Stores or replaces the run of a lock's last tick.
+    pub(crate) fn store_tick(&mut self, lock_slot: SlotId, name: &LockName, run: Box<TickRun>) {
+        let kept_until = run.kept_until;
+        let Some(lock) = self.lock_mut(lock_slot) else { return };
+        match lock.update_extras(|extras| extras.tick.replace(run)) {
+            Some(previous) => {
+                self.deadlines.remove(previous.kept_until, DeadlineKind::Tick(name.clone()));
+            }
+            None => self.tick_count = self.tick_count.saturating_add(1),
+        }
+        self.deadlines.add(kept_until, DeadlineKind::Tick(name.clone()));
+        self.dirty.changed(RowKey::Tick(name.clone()));
+    }
+
+    /// Modifies the run of a lock that stores a tick.
+    pub(crate) fn update_tick(
+        &mut self,
+        lock_slot: SlotId,
+        name: &LockName,
+        change: impl FnOnce(&mut TickRun),
+    ) {
+        let Some(lock) = self.lock_mut(lock_slot) else { return };
+        let retention = lock.update_extras(|extras| {
+            let run = extras.tick.as_deref_mut().must_exist()?;
+            let previous = run.kept_until;
+            change(run);
+            Some((previous, run.kept_until))
+        });
+
+        if let Some((previous, kept_until)) = retention
+            && kept_until != previous
+        {
+            self.deadlines.remove(previous, DeadlineKind::Tick(name.clone()));
+            self.deadlines.add(kept_until, DeadlineKind::Tick(name.clone()));
+        }
+        self.dirty.changed(RowKey::Tick(name.clone()));
+    }
+
+    /// Removes the tick of a lock that stores one.
+    pub(crate) fn remove_tick(&mut self, lock_slot: SlotId, name: &LockName) {
+        let Some(lock) = self.lock_mut(lock_slot) else { return };
+        let Some(run) = lock.update_extras(|extras| extras.tick.take()).must_exist() else {
+            return;
+        };
+
+        self.deadlines.remove(run.kept_until, DeadlineKind::Tick(name.clone()));
+        self.tick_count = self.tick_count.saturating_sub(1);
+        self.dirty.deleted(RowKey::Tick(name.clone()));
+        self.discharge(&QuotaItem::Tick(name.clone()));
+    }
+}

@@ -1,0 +1,39 @@
+//! Operations on what the state records apart from its locks: tombstones, the history and the
+//! system records.
+
+use crate::machine::Machine;
+use crate::state::history::PastGrant;
+use crate::state::tombstone::Tombstone;
+use crate::types::command::RecordPrecondition;
+use crate::types::ids::{RecordKey, RecordValue};
+use crate::types::outcome::CommandResult;
+
+impl Machine {
+    /// Stores a tombstone, which lets a retry find the result of its request (P7).
+    #[inline]
+    pub(crate) fn store_tombstone(&mut self, tombstone: Tombstone) {
+        self.dedup.insert_tombstone(tombstone, &self.limits, &mut self.dirty);
+    }
+
+    /// Appends an ended grant to the history.
+    #[inline]
+    pub(crate) fn store_past_grant(&mut self, grant: PastGrant) {
+        let token_last = if self.rules().archives_grants() { Some(self.token_last) } else { None };
+        self.history.record(grant, token_last, &self.limits, &mut self.dirty);
+    }
+
+    /// Writes or deletes a system record if the precondition holds.
+    pub(crate) fn put_record(
+        &mut self,
+        key: &RecordKey,
+        value: Option<&RecordValue>,
+        precondition: RecordPrecondition,
+    ) -> CommandResult {
+        self.records.put(key, value, precondition, self.limits.records_max, &mut self.dirty)
+    }
+
+    /// Deletes the system records that describe the nodes of the cluster.
+    pub(crate) fn forget_node_records(&mut self) {
+        self.records.forget(&mut self.dirty);
+    }
+}
