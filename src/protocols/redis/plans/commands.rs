@@ -1,7 +1,7 @@
 //! Parses the arguments of the commands in [`table`](super::table) and builds their plans.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -230,27 +230,28 @@ pub(crate) fn put_all(
     precondition: &Precondition,
     reply_kind: WriteReply,
 ) -> Result<Plan, Reply> {
-    let mut mutations = BTreeMap::new();
+    let mut ops = Vec::with_capacity(arguments.len() / 2);
     for pair in arguments.chunks(2) {
         let [key, value] = pair else {
             let command = if reply_kind == WriteReply::Ok { "mset" } else { "msetnx" };
             return Err(wrong_arity(command.as_bytes()));
         };
-        // If a key occurs twice, the last value wins.
-        mutations.insert(context.name(key)?, context.put(value, Some(NewTtl::Never))?);
+        let name = context.name(key)?;
+        ops.push(txn_op(name, precondition.clone(), context.put(value, Some(NewTtl::Never))?));
     }
 
+    // If a key occurs twice, the last value wins. The order stays, because it decides the tokens.
+    let mut later_names = BTreeSet::new();
+    ops.reverse();
+    ops.retain(|op| later_names.insert(op.name.clone()));
+    ops.reverse();
+
     // The command is atomic, so it must fit into one transaction.
-    if mutations.len() > STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 {
+    if ops.len() > STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 {
         return Err(Reply::Error(format!(
             "ERR a command can use at most {STEPS_PER_TRANSACT_MAX_AT_LEVEL_5} keys"
         )));
     }
-
-    let ops = mutations
-        .into_iter()
-        .map(|(name, mutation)| txn_op(name, precondition.clone(), mutation))
-        .collect();
     Ok(Plan::Write(ops, reply_kind))
 }
 

@@ -66,3 +66,16 @@ async fn member_of_a_sorted_set_gets_no_fencing_token() {
     let commands = "zadd job 1 me\r\noarlock.token job me\r\n";
     node.connect().assert_replies(commands, ":1\r\n-WRONGTYPE ").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn mset_assigns_fencing_tokens_in_the_order_of_its_keys() {
+    let node = node();
+    let mut client = node.connect();
+    client.assert_replies("mset c 1 b 1 a 1 c 2\r\nget c\r\n", "+OK\r\n$1\r\n2\r\n").await;
+
+    let distance =
+        "return redis.call('oarlock.token', KEYS[2]) - redis.call('oarlock.token', KEYS[1])";
+    for neighbours in ["b a", "a c"] {
+        client.assert_replies(&format!("eval \"{distance}\" 2 {neighbours}\r\n"), ":1\r\n").await;
+    }
+}
