@@ -23,7 +23,7 @@ def reserve_port(cleanup: ExitStack | AsyncExitStack) -> int:
         reservation = socket.socket(socket.AF_UNIX)
         try:
             reservation.bind(f"\0oarlock-test-port-{port}")
-            socket.create_server((HOST, port)).close()
+            _probe(port)
         except OSError:
             reservation.close()
             continue
@@ -32,3 +32,14 @@ def reserve_port(cleanup: ExitStack | AsyncExitStack) -> int:
         return port
 
     raise RuntimeError(f"no port from {PORTS[0]} to {PORTS[-1]} is free on {HOST}")
+
+
+def _probe(port: int) -> None:
+    """Raises `OSError` if a server listens on a port.
+
+    The probe does not listen itself. A child process that another thread is starting would inherit
+    its socket for a moment, and keep the real server from binding the port.
+    """
+    with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.bind((HOST, port))
