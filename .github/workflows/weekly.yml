@@ -1,5 +1,5 @@
-# Tests the tests: each injected bug and each mutant of the lock state machine must make one fail.
-# This takes hours, so it does not run for pull requests.
+# Runs many seeds of the simulation, and tests the tests: each injected bug and each mutant of the lock
+# state machine must make one fail. This takes hours, so it does not run for pull requests.
 name: weekly
 on:
   schedule:
@@ -9,6 +9,15 @@ on:
 permissions:
   contents: read
 jobs:
+  simulation:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install
+      - run: tests/long sim 1..1001
   bugs:
     strategy:
       fail-fast: false
