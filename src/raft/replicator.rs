@@ -138,7 +138,8 @@ impl RaftReplicator {
         let wall_ms = params.wall_ms;
         let observe = params.observe_commit;
         let machine = params.machine.clone();
-        let ahead = Box::new(move |acquire: &Acquire| machine.with(|it| it.waiters_ahead(acquire)));
+        let ahead =
+            Box::new(move |acquire: &Acquire| machine.with(|state| state.waiters_ahead(acquire)));
         let batcher = Batcher::new(lease_clock, lease_end, level, wall_ms, ahead, observe);
 
         let staleness_tracker = StalenessTracker::new(params.heartbeat_interval, clock::now());

@@ -91,9 +91,11 @@ fn remove_repeated_metadata(entry: &mut Entry) -> Vec<Repetition> {
     let mut originals = BTreeMap::new();
     let mut repetitions = Vec::new();
     for position in 0..entry.commands.len() {
-        let Some(metadata) = metadata_at(entry, position).filter(|it| !it.is_empty()) else {
+        let Some(metadata) = metadata_at(entry, position) else { continue };
+        if metadata.is_empty() {
             continue;
-        };
+        }
+
         if let Some(&original) = originals.get(metadata) {
             *metadata = Metadata::default();
             repetitions.push(Repetition { original, repeated: position });

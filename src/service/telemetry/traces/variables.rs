@@ -30,7 +30,8 @@ fn read(name: &str) -> Option<String> {
 
 /// Returns the full URL to export to, or `None` if tracing is disabled.
 pub(super) fn endpoint(settings: &Settings<'_>) -> Option<String> {
-    let is_off = |name, word: &str| read(name).is_some_and(|it| it.eq_ignore_ascii_case(word));
+    let is_off =
+        |name, word: &str| read(name).is_some_and(|value| value.eq_ignore_ascii_case(word));
     if is_off("OTEL_SDK_DISABLED", "true") || is_off("OTEL_TRACES_EXPORTER", "none") {
         return None;
     }
@@ -58,7 +59,7 @@ pub(super) fn check() -> Result<(), String> {
         ));
     }
     if let Some(propagators) = read("OTEL_PROPAGATORS")
-        && !propagators.split(',').any(|it| it.trim().eq_ignore_ascii_case("tracecontext"))
+        && !propagators.split(',').any(|name| name.trim().eq_ignore_ascii_case("tracecontext"))
     {
         return Err(format!("OTEL_PROPAGATORS is {propagators:?}, but must include tracecontext."));
     }
@@ -99,7 +100,7 @@ pub(super) fn sampler(settings: &Settings<'_>) -> Result<Option<Sampler>, String
 /// Builds the resource attributes that identify this node.
 pub(super) fn resource(settings: &Settings<'_>) -> Resource {
     let attributes = read("OTEL_RESOURCE_ATTRIBUTES").unwrap_or_default();
-    let names = |key: &str| attributes.split(',').any(|it| it.trim_start().starts_with(key));
+    let names = |key: &str| attributes.split(',').any(|pair| pair.trim_start().starts_with(key));
     let mut resource = Resource::builder();
     if read("OTEL_SERVICE_NAME").is_none() && !names("service.name=") {
         resource = resource.with_service_name(settings.service_name.to_owned());
