@@ -116,9 +116,8 @@ impl Machine {
             Some((previous, run.kept_until))
         });
 
-        if let Some((previous, kept_until)) = retention
-            && kept_until != previous
-        {
+        // The deadline is added even if it is unchanged: an expiry has already removed it.
+        if let Some((previous, kept_until)) = retention {
             self.deadlines.remove(previous, DeadlineKind::Tick(name.clone()));
             self.deadlines.add(kept_until, DeadlineKind::Tick(name.clone()));
         }

@@ -201,6 +201,9 @@ fn maximum_timestamp_preserves_invariants() {
         (0, "detach-all"),
         (u64::MAX, "renew 1"),
         (u64::MAX, "release 2"),
+        (u64::MAX, "once job:4 period=10s at=100s ttl=none"),
+        (u64::MAX, "renew 4"),
+        (u64::MAX, "release 4"),
     ];
     for (at, line) in steps {
         let (_, command) = parse::command(&format!("0 {line}"));
