@@ -472,15 +472,15 @@ impl Machine {
 
     /// Invariant 18.
     fn check_accounts(&self) -> Result<(), String> {
-        let charged = &self.accounts().charged;
-        for item in charged.keys() {
+        let account_by_item = &self.accounts().charged;
+        for item in account_by_item.keys() {
             ensure(
                 self.exists(item),
                 format_args!("{item:?} counts toward a quota but does not exist"),
             )?;
         }
 
-        let charges = charged.iter().map(|(item, account)| (item.clone(), *account));
+        let charges = account_by_item.iter().map(|(item, account)| (item.clone(), *account));
         ensure(self.recount(charges) == *self.accounts(), "quota usage is wrong")
     }
 

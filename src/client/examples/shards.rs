@@ -73,12 +73,12 @@ fn sample_names() -> impl Iterator<Item = String> {
 fn shares(shards: &Shards) -> Vec<(&str, usize)> {
     let assigned: Vec<&str> = sample_names().map(|name| cluster_of(shards, &name)).collect();
 
-    let mut shares = Vec::new();
+    let mut counts = Vec::new();
     for (cluster, _) in &shards.0 {
-        let count = assigned.iter().filter(|other| *other == cluster).count();
-        shares.push((cluster.as_str(), count));
+        let names = assigned.iter().filter(|other| *other == cluster).count();
+        counts.push((cluster.as_str(), names));
     }
-    shares
+    counts
 }
 
 /// Returns how many names move between the two configurations, and how many of those move to

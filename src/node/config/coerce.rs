@@ -62,7 +62,7 @@ pub(super) fn merge(
             match coerced(raw, default) {
                 Ok(coerced) => *value = coerced,
                 Err(expected) => {
-                    problems.push(format!("{setting} must be {expected}, not {raw:?}."))
+                    problems.push(format!("{setting} must be {expected}, not {raw:?}."));
                 }
             }
         }

@@ -160,7 +160,7 @@ impl Parser {
         self.arguments_left = None;
         let command = buffer.split_to(std::mem::take(&mut self.offset)).freeze();
         let arguments = std::mem::take(&mut self.arguments);
-        arguments.into_iter().map(|argument| command.slice(argument)).collect()
+        arguments.into_iter().map(|range| command.slice(range)).collect()
     }
 }
 
@@ -173,8 +173,8 @@ fn error(reason: &str) -> Reply {
 fn first_line<'a>(text: &'a [u8], if_too_long: &str) -> Result<Option<(&'a [u8], usize)>, Reply> {
     let searched = &text[..text.len().min(LINE_BYTES_MAX)];
     let Some(end) = searched.iter().position(|byte| *byte == b'\n') else {
-        let is_too_long = text.len() >= LINE_BYTES_MAX;
-        return if is_too_long { Err(error(if_too_long)) } else { Ok(None) };
+        let exceeds_limit = text.len() >= LINE_BYTES_MAX;
+        return if exceeds_limit { Err(error(if_too_long)) } else { Ok(None) };
     };
     let line = &searched[..end];
     Ok(Some((line.strip_suffix(b"\r").unwrap_or(line), end + 1)))

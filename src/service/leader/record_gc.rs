@@ -26,13 +26,13 @@ pub(super) struct Retention {
     count_max: usize,
     age_ms_max: u64,
     /// Maximum number of records deleted concurrently, so that they share log entries.
-    batch_max: usize,
+    batch_size: usize,
 }
 
 impl Retention {
     /// Retains nothing and selects one record, to free capacity for a new record.
-    pub(super) const NONE: Self = Self { count_max: 0, age_ms_max: 0, batch_max: 1 };
-    const CREDENTIALS: Self = Self { count_max: 1_000, age_ms_max: DAY_MS, batch_max: 1_000 };
+    pub(super) const NONE: Self = Self { count_max: 0, age_ms_max: 0, batch_size: 1 };
+    const CREDENTIALS: Self = Self { count_max: 1_000, age_ms_max: DAY_MS, batch_size: 1_000 };
     const INVITATIONS: Self = Self { count_max: 100, ..Self::CREDENTIALS };
 
     /// Selects the next records to delete from `expired_count` expired records, which are ordered
@@ -46,7 +46,7 @@ impl Retention {
         let excess_count = expired_count.saturating_sub(self.count_max);
 
         let mut selected = Vec::new();
-        for (expires_at, record) in expired.take(self.batch_max) {
+        for (expires_at, record) in expired.take(self.batch_size) {
             // If this record is within both limits, so are all later ones.
             let is_excess = selected.len() < excess_count;
             let is_too_old = now.ms_since(expires_at) >= self.age_ms_max;

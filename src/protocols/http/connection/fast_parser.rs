@@ -91,7 +91,7 @@ impl<'a> RawRequest<'a> {
                 13 if is("authorization") => set_once(&mut authorization, value()?)?,
                 15 if is("idempotency-key") => set_once(&mut idempotency_key, value()?)?,
                 14 if is("content-length") => {
-                    set_once(&mut content_length, parse_decimal(header.value)?)?
+                    set_once(&mut content_length, parse_decimal(header.value)?)?;
                 }
                 12 if is("oarlock-call") => set_once(&mut number, parse_decimal(header.value)?)?,
                 10 if is("connection") && !header.value.eq_ignore_ascii_case(b"keep-alive") => {

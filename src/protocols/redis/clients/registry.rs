@@ -160,7 +160,7 @@ impl KillFilter {
         for filter in arguments.chunks(2) {
             match filter {
                 [keyword, value] if is(keyword, "SKIPME") => {
-                    kill_filter.skips_self = is(value, "YES")
+                    kill_filter.skips_self = is(value, "YES");
                 }
                 filter => kill_filter.filters.extend_from_slice(filter),
             }
