@@ -45,6 +45,7 @@ pub(crate) struct UsageArgs {
 }
 
 pub(crate) async fn usage(globals: &GlobalArgs, args: UsageArgs) -> Result<(), CliError> {
+    // A 404 means that the node does not have this endpoint at all.
     let mut usage = globals.client().usage().await.map_err(|error| match error {
         ClientError::Refused(ref problem) if problem.status == 404 => CliError::from(error)
             .with_message("this node runs an older release that does not report usage; upgrade it"),
@@ -191,6 +192,7 @@ fn largest_user_table(usage: &Usage, screen: &Screen) -> String {
     let mut rows = Vec::new();
     for resource in Resource::ALL {
         let label = resource.label();
+        // A resource that no identity uses has no largest user.
         let Some((name, largest)) = largest_user(usage, resource) else { continue };
 
         let (share_cell, total_cell) = if let Some(shared) = usage.limits.get(label) {

@@ -41,6 +41,8 @@ pub(crate) async fn whoami(globals: &GlobalArgs) -> Result<(), CliError> {
 
 fn text(WhoAmIReport { credential, holder }: &WhoAmIReport) -> String {
     let holder_sentence = format!("`oarlock lock` uses the holder name {}.", escape_line(holder));
+    // A caller has no name only in a cluster without access control. The holder name is independent
+    // of that: it says on whose behalf `oarlock lock` keeps a lock.
     let Some(name) = &credential.name else {
         return format!(
             "This cluster has no access tokens, so you have all permissions.\n{holder_sentence}\n"

@@ -98,6 +98,8 @@ pub(crate) async fn run(globals: &GlobalArgs, command: MembersCommand) -> Result
             let change = retry_change(within, || client.promote(id)).await?;
             globals.show(&change, describe_change);
         }
+        // A change is retried while a learner catches up or another change is in progress. A
+        // removal waits only for the latter, so it has a short fixed limit instead of `--within`.
         MembersCommand::Remove { id, force } => {
             match retry_change(REMOVAL_MAX, || client.remove_member(id, force)).await {
                 Ok(change) => globals.show(&change, describe_change),
@@ -115,7 +117,8 @@ pub(crate) async fn run(globals: &GlobalArgs, command: MembersCommand) -> Result
 async fn list(globals: &GlobalArgs, client: &Client) -> Result<(), CliError> {
     let mut members = members_from_leader(globals, client).await?;
 
-    // A leader that has lost its quorum still reports itself as the leader.
+    // A leader that has lost its quorum still reports itself as the leader. `None` means that the
+    // quorum could not be checked.
     let has_quorum = match members.leader_id {
         Some(_) => has_quorum(globals, client).await,
         None => Some(false),
@@ -143,6 +146,7 @@ async fn members_from_leader(
     globals: &GlobalArgs,
     client: &Client,
 ) -> Result<Members, ClientError> {
+    // Only the leader's list includes the replication lag.
     let first_response = client.members().await?;
     if is_from_leader(&first_response) {
         return Ok(first_response);
@@ -277,6 +281,7 @@ where
             }
             Err(CliError::unknown(message))
         }
+        // The time ran out between attempts, and all of them were rejected.
         Err(_) => Err(CliError::rejected(format!("timed out waiting: {last_rejection}"))),
     }
 }

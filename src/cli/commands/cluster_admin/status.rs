@@ -71,6 +71,8 @@ impl Status {
 
 /// Queries all endpoints. Fails unless there is a leader that has a quorum and grants locks.
 pub(crate) async fn status(globals: &GlobalArgs) -> Result<(), CliError> {
+    // A view is the cluster's status according to one node. Silent members are those that are no
+    // endpoints, and that a responding node cannot reach.
     let (views, mut failures) = query_endpoints(globals).await;
     failures.extend(silent_members(globals, &views, &failures).await);
 
@@ -79,8 +81,10 @@ pub(crate) async fn status(globals: &GlobalArgs) -> Result<(), CliError> {
         return Err(no_response_error(&failures));
     };
     let has_leader = cluster.leader_id.is_some();
+    // If a majority could not be checked, it may have a leader, and the error has to say so.
     let unchecked_voters = unchecked_majority(&cluster, &views, &failures);
 
+    // Stoppages are alarms that block all grants. `None` means that they are unknown.
     let responding_nodes = views.iter().map(|(address, view)| (address.as_str(), view));
     let alarms = match stoppages(globals, responding_nodes).await {
         // Without a leader, an empty list would wrongly say that nothing blocks grants. An alarm is
@@ -102,6 +106,8 @@ pub(crate) async fn status(globals: &GlobalArgs) -> Result<(), CliError> {
     let status = Status { cluster, unreachable, behaviour: feature_level, stoppages: alarms };
     globals.draw(&status, terminal_text, text);
 
+    // An alarm goes first, because it can be the reason why there is no leader. `with_result` keeps
+    // the error out of the JSON output, which already has the status.
     if let Some([Stoppage { detail, advice, .. }, ..]) = status.stoppages.as_deref() {
         let message = format!("an alarm blocks all grants: {detail}. To fix this, {advice}");
         return Err(CliError::rejected(message).with_result());
@@ -167,6 +173,7 @@ async fn silent_members(
     views: &[(String, Cluster)],
     failures: &[(String, ProbeError)],
 ) -> Vec<(String, ProbeError)> {
+    // Ask the leader, or else a node in contact with it. Without a view, there is no node to ask.
     let Some((address, view)) = views.iter().max_by_key(|(_, view)| rank(view)) else {
         return Vec::new();
     };
@@ -238,6 +245,7 @@ fn best_view(views: Vec<Cluster>, failures: &[(String, ProbeError)]) -> Option<C
 fn terminal_text(status: &Status, screen: &Screen) -> String {
     let cluster = &status.cluster;
     let style = if cluster.leader_id.is_some() { Style::Good } else { Style::Alarm };
+    // `usize::MAX` is the limit of lines: the text is wrapped, but never truncated.
     let mut output = screen.paragraph(style, &headline(cluster), usize::MAX);
 
     let rows = cluster.members.iter().map(|member| {
@@ -277,7 +285,8 @@ fn state_cell(status: &Status, member: &Member) -> Cell {
 
 /// Builds the error for when no node returned a status.
 fn no_response_error(failures: &[(String, ProbeError)]) -> CliError {
-    // Errors that the caller has to fix take precedence.
+    // The error of a running node takes precedence, because the caller has to fix it. One about the
+    // credential applies to the whole cluster, so it needs no address.
     if let Some((address, error)) = failures.iter().find(|(_, error)| !error.is_unresponsive()) {
         return match error {
             ProbeError::NeedsToken(_) | ProbeError::Rejected(_) => {
@@ -297,6 +306,7 @@ fn no_response_error(failures: &[(String, ProbeError)]) -> CliError {
 
     let addresses: Vec<String> =
         failures.iter().map(|(address, error)| error.label(address)).collect();
+    // The endpoints may name the port for traffic between nodes, instead of that of the API.
     let advice = if failures.iter().all(|(_, error)| is_peer_port(&error.to_string())) {
         PEER_PORT_ADVICE
     } else {
@@ -335,6 +345,8 @@ fn text(status: &Status) -> String {
         }
     }
 
+    // `behaviour` is the cluster's feature level. `held` names the members that keep it from
+    // rising, if there are any.
     if let Some(pin_notice) = status.behaviour.as_ref().and_then(held) {
         text += &pin_notice;
     }

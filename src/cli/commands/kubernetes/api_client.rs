@@ -239,6 +239,7 @@ impl ApiServer {
         path: &str,
         body: String,
     ) -> Result<Request<Full<Bytes>>, KubernetesError> {
+        // Kubernetes takes the kind of a patch from its content type.
         let content_type = if method == Method::PATCH {
             "application/merge-patch+json"
         } else {

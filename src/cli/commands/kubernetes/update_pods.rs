@@ -87,6 +87,7 @@ pub(crate) async fn run(args: UpdatePodsArgs) -> Result<(), CliError> {
                 note("all pods are up to date and ready");
                 return Ok(());
             }
+            // `advance` has evicted a pod. The time limit applies to each pod anew.
             UpdateStep::Evict(_) => last_progress_at = Instant::now(),
             // An obstacle is logged when it appears, not at every poll.
             UpdateStep::Wait(obstacle) if obstacle != last_obstacle => {
@@ -111,7 +112,9 @@ async fn advance(api: &ApiServer, namespace: &str) -> Result<UpdateStep, Kuberne
     let set_path = format!("/apis/apps/v1/namespaces/{namespace}/statefulsets/oarlock");
     let stateful_set = api.get(&set_path).await?;
 
-    // Counting pods says nothing about the quorum while the pods differ from the voters.
+    // Counting pods says nothing about the quorum while the pods differ from the voters. Each of
+    // these objects, a join secret or the volume of a removed pod, exists only while they may
+    // differ. "Not found" is therefore the good case.
     for (object_path, remedy) in signs_of_membership_change(&stateful_set) {
         match api.get(&format!("{namespace_path}/{object_path}")).await {
             Ok(_) => return Ok(UpdateStep::Wait(remedy)),
@@ -182,6 +185,7 @@ fn node_pods(stateful_set: &Value, pod_list: &Value) -> Vec<NodePod> {
         let ip = pod["status"]["podIP"].as_str().unwrap_or_default();
         let is_ready = elements(&pod["status"]["conditions"])
             .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
+        // This label names the version of the pod template from which the pod was created.
         let revision = &metadata["labels"]["controller-revision-hash"];
         pods.push(NodePod {
             name: metadata["name"].as_str().unwrap_or_default().to_owned(),

@@ -37,6 +37,7 @@ pub(crate) async fn inspect(globals: &GlobalArgs, args: InspectArgs) -> Result<(
 fn describe(inspected: &InspectedLock, clock: &Clock) -> String {
     let lock = &inspected.lock;
     let mut text = format!("{}  {}\n", lock.lock, state_lines(inspected, clock).join("\n  "));
+    // A lock can track the build numbers of CI jobs, so that an older build cannot acquire it.
     if let Some(builds) = describe_builds(inspected) {
         let _ = writeln!(text, "  {builds}");
     }
@@ -52,7 +53,7 @@ fn describe(inspected: &InspectedLock, clock: &Clock) -> String {
         let _ = writeln!(text, "  last    token {token}");
     }
 
-    // Clusters below feature level 7 report no waiter ids.
+    // The ids can be missing: a cluster below feature level 7 does not report them.
     for (index, waiter) in lock.waiters.iter().enumerate() {
         write_waiter(&mut text, waiter, inspected.waiter_ids.get(index));
     }
@@ -62,6 +63,7 @@ fn describe(inspected: &InspectedLock, clock: &Clock) -> String {
         write_value(&mut text, value, clock);
     }
 
+    // Only a stale read, which is served from a node's local state, has an age.
     match lock.staleness_ms {
         None => {}
         Some(Staleness::Ms(age_ms)) => {
@@ -75,7 +77,8 @@ fn describe(inspected: &InspectedLock, clock: &Clock) -> String {
 }
 
 /// Returns one line for each state that applies: held, frozen, in lock-delay. The server reports
-/// the cause `lock-delay` for both of the last two.
+/// the cause `lock-delay` for both of the last two. A lock-delay is a period after the end of a
+/// grant in which the lock is not granted again.
 fn state_lines(inspected: &InspectedLock, clock: &Clock) -> Vec<String> {
     // Without a freeze, that cause is unambiguous. A lock in lock-delay has no holders, but must
     // not be shown as free.

@@ -78,6 +78,7 @@ fn format_time(event: &StreamEvent, clock: &Clock) -> String {
 /// Formats an event as one line, with the fields that it has.
 fn format_event(event: &StreamEvent) -> String {
     let data = &event.data;
+    // A gap is no lock event: the node has discarded events that this watch has not read.
     if event.kind == "gap" {
         let oldest = &data["oldest_revision"];
         return format!(

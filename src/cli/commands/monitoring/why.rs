@@ -83,16 +83,21 @@ impl WhyArgs {
     /// Returns the request that `oarlock run` would send with these flags.
     fn into_request(self, globals: &GlobalArgs) -> Result<LockRequest, CliError> {
         let caller = Caller::new(globals, None, self.holder.name()?);
+        // As in `oarlock run`, a holder name from `--as` joins any grant of that holder. One
+        // inherited from `OARLOCK_AS` joins only a lock that the holder keeps, or that an enclosing
+        // run holds.
         let lease_kind = match self.holder.explicit_name {
             Some(_) => HolderLeaseKind::CommandScoped,
             None => HolderLeaseKind::Inherited,
         };
 
-        // A lock that is listed twice must not count twice towards a pool.
+        // With `--any`, the locks are a pool of which some must be free. A lock that is listed
+        // twice must not count twice.
         let mut names = self.names;
         let mut seen = BTreeSet::new();
         names.retain(|name| seen.insert(name.clone()));
 
+        // The request is only a dry run and creates no lease, so any valid TTL will do.
         let mut request = LockRequest {
             names,
             mode: Some(self.mode),
@@ -107,13 +112,15 @@ impl WhyArgs {
 }
 
 pub(crate) async fn why(globals: &GlobalArgs, mut args: WhyArgs) -> Result<(), CliError> {
-    // With --ci, the request gets the same build number as that of `oarlock run`.
+    // With --ci, the request gets the same build number from the CI environment as that of
+    // `oarlock run`. `ordered_lock` is set only for a single exclusive lock, because no other
+    // request can have a build number.
     let WhyArgs { names, mode, options, .. } = &mut args;
     let ordered_lock = options.ordered_lock(names, mode.mode());
     ci_build::complete(&globals.client(), ordered_lock, None, options, &mut Vec::new()).await?;
     let request = args.into_request(globals)?;
 
-    // A pool needs some of its locks, and any other request needs all of them.
+    // With `--any`, the locks are a pool of which some are needed. Any other request needs all.
     let needed = match request.options.any {
         Some(count) => usize::try_from(count).unwrap_or(usize::MAX),
         None => request.names.len(),
@@ -133,6 +140,7 @@ pub(crate) async fn why(globals: &GlobalArgs, mut args: WhyArgs) -> Result<(), C
     // The additions are for people, and JSON keeps the server's texts. If one of their requests
     // fails, the text stays as it is.
     for result in &mut results {
+        // Only a terminal gets local times, so that the text in a pipe keeps the server's.
         if globals.screen().is_some() {
             use_local_times(&client, result).await;
         }
@@ -186,10 +194,12 @@ async fn use_local_times(client: &Client, result: &mut DryRun) {
 
 /// Adds the command that ends a lock-delay or a minimum hold time.
 async fn add_delay_advice(client: &Client, result: &mut DryRun) {
+    // The server reports both as the kind `lock-delay`.
     let delay = result.obstacles.iter_mut().find(|obstacle| obstacle.kind == "lock-delay");
     let Some(obstacle) = delay else { return };
 
-    // The command needs the last fencing token, which a dry run does not report.
+    // The command needs the last fencing token, which a dry run does not report. The advice is
+    // optional, so it is omitted if the token cannot be read.
     let Ok(inspected) = client.inspect_all(&result.lock, false).await else { return };
     let Some(token) = inspected.lock.last_token else { return };
     // With holders, the command would revoke the grant that has this token.

@@ -74,6 +74,7 @@ impl Inventory {
         let locks = self.locks.iter().collect();
         clear_all("locks", locks, |lock| clear_lock(client, lock, reason)).await?;
 
+        // A schedule ("plan") that is unknown has been removed since the inventory was read.
         let schedules = self.schedules.iter().collect();
         clear_all("scheduled freezes", schedules, async |schedule: &Plan| {
             ignore_rejection("plan-unknown", client.remove_plan(&schedule.plan).await)
@@ -168,6 +169,7 @@ async fn clear_lock(
         }
     }
 
+    // The lock may have a new holder by now. The caller's next pass then clears it again.
     if lock.value.is_some() {
         ignore_rejection("lock-held", client.delete_unheld_value(&lock.lock).await)?;
     }

@@ -91,6 +91,8 @@ pub(crate) async fn offboard(globals: &GlobalArgs, args: OffboardArgs) -> Result
         left: Items::default(),
     };
     if !dry_run {
+        // The removal is not atomic. A further pass removes what was created or granted during the
+        // last one.
         for _ in 0..PASSES_MAX {
             inventory.remove(&client, &args.reason).await.map_err(partial_failure)?;
             inventory = Inventory::read(&client, &scope).await.map_err(partial_failure)?;
@@ -105,6 +107,8 @@ pub(crate) async fn offboard(globals: &GlobalArgs, args: OffboardArgs) -> Result
     let is_still_in_use = !report.left.is_empty();
     report.left.add_expiring(&inventory);
     globals.show(&report, report::text);
+    // A preview always succeeds. After a real run, the exit code says whether anything is left,
+    // even records that can only expire, such as build numbers.
     if dry_run || report.left.is_empty() {
         return Ok(());
     }

@@ -72,6 +72,8 @@ impl Items {
             if lock.value.is_some() {
                 items.add(ItemKind::Values, name, 1);
             }
+            // A Terraform state is stored as held locks. It is counted separately, because the
+            // operator has to see each state that is deleted.
             if lock.held && name.starts_with(TERRAFORM_STATES) {
                 items.add_terraform_state(name);
             } else if lock.held {
@@ -174,9 +176,11 @@ pub(super) fn text(report: &OffboardReport) -> String {
         let _ = writeln!(text, "  {name}: {}", permissions.join(" "));
     }
 
+    // These remarks are about the consequences of a removal, so they need one.
     if has_removals {
         text += "Sessions and named holders lose these locks, and end when their TTL expires.\n\
                  The history of grants remains until newer grants replace it.\n";
+        // The chunks are stored outside the team's prefixes, so the report does not count them.
         if prefixes.iter().any(|prefix| prefix.starts_with("redis/")) {
             text += "The nodes delete the chunks of large Redis values in the background.\n";
         }

@@ -27,16 +27,21 @@ pub(super) fn parse_prefix(text: &str) -> Result<String, String> {
     if name.is_empty() {
         return Err("this would remove all locks; name a prefix such as `shop/`".to_owned());
     }
+    // A prefix is matched literally, so a pattern or list would miss the intended locks.
     if name.contains(['*', '?', ',']) {
         return Err("wildcards and lists are not supported; pass each prefix as an argument of \
                     its own, such as `shop/ redis/3/`"
             .to_owned());
     }
 
+    // Reject invisible characters and misplaced spaces. A prefix has the same syntax as the scope
+    // of a freeze, whose parser checks that it is a valid lock name plus a slash.
     name_validation::check(name)?;
     let prefix = freeze_scope(&format!("{name}/"))?;
 
-    // `redis/` covers the common prefixes, and `terraform/` the locks of all teams.
+    // Offboarding one team must not delete the data of others. The common prefixes, such as
+    // `redis/scripts/`, serve all Redis users, and a namespace such as `terraform/` contains the
+    // locks of all teams.
     let overlaps_common_prefix = COMMON_PREFIXES
         .iter()
         .any(|common| common.starts_with(&prefix) || prefix.starts_with(common));
@@ -83,6 +88,8 @@ impl Scope {
         let Some(name) = &caller.name else { return Ok(()) };
         let permissions = parse_permissions(&caller.rights);
 
+        // Revoking identities requires `admin`, listing locks `inspect`, and removing the holders,
+        // waiters and freezes of other clients `force`.
         let mut missing = Vec::new();
         if !allow(&permissions, Action::Admin, permission::Scope::Any) {
             missing.push("`admin`".to_owned());
@@ -123,6 +130,7 @@ impl Scope {
             let rights = identity.rights.unwrap_or_default();
             rights_by_name.entry(identity.name).or_default().extend(rights);
         }
+        // The caller needs its access for the rest of the run, so it is never revoked.
         if let Some(caller_name) = &caller.name {
             rights_by_name.remove(caller_name);
         }
@@ -130,6 +138,7 @@ impl Scope {
         let mut revoked = Vec::new();
         let mut kept = KeptIdentities::new();
         for (name, rights) in rights_by_name {
+            // An identity belongs to the team if it has no purpose outside the prefixes.
             if self.owns(&rights) {
                 revoked.push(name);
                 continue;

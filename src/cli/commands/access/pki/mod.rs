@@ -212,6 +212,7 @@ fn init(dir: &Path, cluster_name: &str, days: u32) -> Result<(), CliError> {
 
 /// Creates or renews a client certificate.
 fn client(dir: &Path, client_name: &str, days: u32) -> Result<(), CliError> {
+    // The name becomes that of an identity in the cluster, and part of a file name.
     if !is_name(client_name) {
         return Err(CliError::usage(
             "a client name may contain only letters, digits, dots, hyphens and underscores",
@@ -251,6 +252,7 @@ fn revoke(dir: &Path, names: &[String], crl_path: &Path, days: u32) -> Result<()
             if Path::new(name).exists() { name.into() } else { dir.join(format!("{name}.crt")) };
         let serial = serial_number(dir, &path)?;
 
+        // Each line starts with a serial number. Repeating the command must not add it twice.
         let is_already_revoked =
             revocations.lines().any(|line| line.split(' ').next() == Some(serial.as_str()));
         if !is_already_revoked {
@@ -264,7 +266,8 @@ fn revoke(dir: &Path, names: &[String], crl_path: &Path, days: u32) -> Result<()
     write_file(&dir.join(REVOKED_FILE), &revocations, PUBLIC_MODE)?;
     write_file(crl_path, &crl, PUBLIC_MODE)?;
 
-    // A renewal reuses the key in `dir`, and with it the revoked serial number.
+    // A renewal reuses the key in `dir`, and with it the revoked serial number. It never reads a
+    // key from elsewhere, so such a key is left alone.
     for key_path in key_paths.iter().filter(|path| path.starts_with(dir) && path.exists()) {
         let new_path = key_path.with_extension("key-revoked");
         fs::rename(key_path, &new_path).map_err(io_error_at(key_path))?;
@@ -325,6 +328,7 @@ fn sign_crl(dir: &Path, revocations: &str, days: u32) -> Result<String, CliError
         revoked_certs.push(revocation);
     }
 
+    // The list is backdated, so that hosts with a slow clock accept it.
     let params = CertificateRevocationListParams {
         this_update: now - BACKDATING,
         next_update: now + DAY * days,

@@ -74,6 +74,7 @@ pub(super) fn node(
 /// directory.
 pub(super) fn forget(dir: &Path, id: u64) -> Result<(), CliError> {
     let cluster_name = cluster_name(dir)?;
+    // The certificate is never removed, so without one this node was not created here.
     if !node_file(dir, id, "crt").exists() {
         return Err(CliError::usage(format!("{} has no certificate for node {id}", dir.display())));
     }
@@ -183,6 +184,7 @@ fn next_steps(
     if hosts.is_empty() {
         return text;
     }
+    // A node on loopback is left out of the members if other nodes are on other machines.
     if hosts.iter().all(|host| is_loopback(host)) && !member_ids.contains(&id) {
         text.push_str(
             "No configuration file was written, because the other nodes cannot reach a loopback \
@@ -192,6 +194,7 @@ fn next_steps(
     }
 
     let member_count = member_ids.len();
+    // A cluster needs three nodes to keep its majority when one fails.
     if member_count < 3 {
         let _ = writeln!(
             text,
@@ -240,13 +243,15 @@ fn hosts_of(dir: &Path, id: u64, cluster_name: &str) -> Result<Option<Vec<String
 fn write_configurations(dir: &Path, cluster_name: &str) -> Result<Vec<u64>, CliError> {
     let mut members = find_nodes(dir, cluster_name)?;
 
-    // Members on other machines could not reach a member on loopback.
+    // Members on other machines could not reach a member on loopback. `is_loopback` knows only
+    // `localhost`, 127.0.0.1 and ::1, but a cluster on one machine also uses 127.0.0.2 and so on.
     let is_single_machine =
         members.iter().all(|member| is_loopback(&member.host) || member.host.starts_with("127."));
     if !is_single_machine {
         for member in members.extract_if(.., |member| is_loopback(&member.host)) {
             // An earlier file would describe a cluster without the other nodes.
             let stale_file = node_file(dir, member.id, "toml");
+            // The node's file from an earlier run would describe a cluster without the other nodes.
             if stale_file.exists() {
                 fs::remove_file(&stale_file).map_err(io_error_at(&stale_file))?;
                 warn(&format!("node {} is left out, because its host is on loopback", member.id));

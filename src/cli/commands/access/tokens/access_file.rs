@@ -81,8 +81,11 @@ impl Parser<'_> {
         self.errors.entry(span.start).or_insert_with(|| at_line(self.text, &span, reason));
     }
 
+    /// Parses the sections of an access file. `reject` records an error and parsing continues, so
+    /// that one run reports all errors.
     fn file(&mut self, root: &DeTable<'_>) -> AccessFile {
-        // `None` removes a quota, so a quota that the file omits is removed.
+        // The file is the complete definition of its identities. `None` removes a stored quota, so
+        // each quota that the file omits starts as `None`.
         let mut defaults = Quotas::new();
         for resource in Resource::WITH_QUOTA {
             defaults.insert(resource.label().to_owned(), None);
@@ -154,7 +157,8 @@ impl Parser<'_> {
             }
         }
 
-        // Without a file of keys, the leader fetches them from the URL.
+        // Without a file of keys, the leader fetches them from the URL (discovery), which must then
+        // use HTTPS. Otherwise, the URL is only compared with the `iss` claim of a JWT.
         let uses_discovery = issuer.keys.is_none();
         if let Err(reason) = validate_url(&issuer.url, uses_discovery) {
             self.reject(key, &format!("[issuer.{}]: {reason}", issuer.name));
@@ -181,10 +185,12 @@ impl Parser<'_> {
         Some(JwtConditions::new(issuer, audience, claims))
     }
 
-    /// Returns the pattern for each claim. Numbers and booleans need no quotes.
+    /// Returns the pattern that each claim of a JWT must match. Numbers and booleans need no
+    /// quotes.
     fn claims(&mut self, claims: &Spanned<DeValue<'_>>) -> BTreeMap<String, String> {
         let mut patterns = BTreeMap::new();
         for (name, value) in claims.get_ref().as_table().into_iter().flatten() {
+            // A number's digits become the pattern as written, so only decimal ones are accepted.
             let pattern = match value.get_ref() {
                 DeValue::String(text) => text.to_string(),
                 DeValue::Integer(number) if number.radix() == 10 => number.as_str().to_owned(),
@@ -228,6 +234,7 @@ impl Parser<'_> {
 
         for (field, value) in table {
             let field_name = field.get_ref().as_ref();
+            // `jwt` has parsed these keys above.
             if JWT_KEYS.contains(&field_name) {
                 continue;
             }
@@ -247,6 +254,7 @@ impl Parser<'_> {
             }
         }
 
+        // The file defines an identity completely, so it cannot rely on stored permissions.
         if identity.rights.is_none() {
             let example = format!("permissions = [\"acquire:{name}/\"]");
             self.reject(key, &format!("`{name}` has no permissions; add a line such as {example}"));
@@ -254,6 +262,8 @@ impl Parser<'_> {
         identity
     }
 
+    /// Parses a non-empty list of permissions. `reject` records an error and parsing continues, so
+    /// that one run reports all errors. The result is then never used.
     fn permissions(&mut self, value: &Spanned<DeValue<'_>>) -> Vec<String> {
         let Some(items) = value.get_ref().as_array().filter(|items| !items.is_empty()) else {
             self.reject(value, "`permissions` must be a list such as [\"acquire:shop/\"]");
@@ -294,7 +304,9 @@ impl Parser<'_> {
             return;
         };
 
-        // A value that is no quota becomes the empty text, whose error says what is expected.
+        // A value that is no quota becomes the empty text, whose error says what is expected. An
+        // integer is converted to decimal text, so that it shares the parser of strings like
+        // "8MiB".
         let text = match value.get_ref() {
             DeValue::String(text) => text.to_string(),
             DeValue::Integer(integer) => {

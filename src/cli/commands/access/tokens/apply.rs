@@ -84,10 +84,14 @@ pub(super) async fn apply(globals: &GlobalArgs, args: ApplyArgs) -> Result<(), C
             "the file lists no identity, so --prune would remove all of them; nothing was changed",
         ));
     }
+    // Without `--prune`, an empty file is harmless. A file with only issuers needs no warning.
     if identities.is_empty() && issuers.is_empty() {
         warn(&format!("{} lists no identity", file.display()));
     }
 
+    // Some warnings are computed here: for a prefix without a trailing slash, which also matches
+    // sibling names, and for an open credential, which accepts the JWTs of any user of a public
+    // issuer such as GitHub.
     let client = globals.client();
     let unlisted_names = unlisted_identities(&client, &identities).await?;
     let mut local_warnings = Vec::new();

@@ -77,6 +77,7 @@ pub(super) async fn edit(globals: &GlobalArgs, args: EditArgs) -> Result<(), Cli
         (Resource::PayloadBytes, args.payload_bytes),
         (Resource::Freezes, args.freezes),
     ];
+    // A permission whose prefix has no trailing slash also matches sibling names.
     let prefix_warnings = partial_segment_warnings(&args.rights);
 
     // The request contains only the flags that were passed, so the other settings stay as they are.
@@ -86,6 +87,7 @@ pub(super) async fn edit(globals: &GlobalArgs, args: EditArgs) -> Result<(), Cli
         identity.rights = Some(args.rights);
     }
     for (resource, flag) in quotas {
+        // A flag with the value `none` has the limit `None`, which removes the quota.
         if let Some(Quota(limit)) = flag {
             identity.quotas.insert(resource.label().to_owned(), limit);
         }

@@ -65,14 +65,17 @@ pub(super) fn describe(JwtConditions { issuer, audience, claims, .. }: &JwtCondi
     parts.join(", ")
 }
 
-/// Returns the warnings about open credentials whose issuer is defined in the same access file. In a
-/// dry run, the node does not know the URL of such an issuer, and cannot warn.
+/// Returns the warnings about open credentials whose issuer is defined in the same access file. In
+/// a dry run, the node does not know the URL of such an issuer, and cannot warn. A credential is
+/// open if its issuer is a public service such as GitHub, and no claim limits it to one owner, so
+/// that any user of that service can authenticate.
 pub(super) fn open_credential_warnings(
     identities: &[IdentitySettings],
     issuers: &[IssuerArgs],
 ) -> Vec<String> {
     let mut warnings = Vec::new();
     for identity in identities {
+        // `None` leaves the JWT credential unchanged, and `Some(None)` revokes it.
         let Some(Some(jwt)) = &identity.jwt else { continue };
 
         // An issuer that the file does not define must be stored already, and then the node warns.

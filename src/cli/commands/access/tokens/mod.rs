@@ -153,11 +153,13 @@ async fn create(globals: &GlobalArgs, args: CreateTokenArgs) -> Result<(), CliEr
     let issued = globals.client().create_credential(&request).await?;
     show_new_token(globals, &issued.token, request.jwt.as_ref());
 
-    // The token may have inherited its permissions, but an older node does not return them.
+    // The token may have inherited the permissions of its identity, so those in the response are
+    // preferred. An older node does not return them, which leaves only the requested ones.
     let rights = if issued.rights.is_empty() { &request.settings.rights } else { &issued.rights };
     let descriptions: Vec<String> = rights.iter().map(|right| describe_permission(right)).collect();
     note(&format!("Permissions: {}", descriptions.join(", ")));
 
+    // Also warn about each prefix without a trailing slash, which matches sibling names too.
     for warning in issued.warnings.iter().chain(&partial_segment_warnings(rights)) {
         warn(warning);
     }

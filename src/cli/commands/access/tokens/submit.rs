@@ -27,6 +27,7 @@ pub(crate) async fn submit(
     mut request: IdentitiesRequest,
     dry_run: bool,
 ) -> Result<AccessChanges, CliError> {
+    // Even a real run starts with a dry run, so that an invalid request changes nothing.
     let planned_changes = send(&Client::new(options.clone()), &mut issuers, &mut request, true)
         .await
         .map_err(|error| dry_run_error(error, &request))?;
@@ -58,6 +59,7 @@ async fn send(
         issuer.dry_run = dry_run;
         let mut change = client.put_issuer(issuer).await?;
         changes.identities.warnings.append(&mut change.warnings);
+        // The action `none` means that the issuer is already stored with these settings.
         if change.action != "none" {
             changes.issuers.push(change);
         }

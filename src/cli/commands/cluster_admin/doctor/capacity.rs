@@ -35,6 +35,8 @@ fn resource_of(limit: &str) -> Option<Resource> {
     })
 }
 
+/// Returns the remedy for a nearly exhausted limit, which is named by its label in the metric
+/// `oarlock_limit_used`. A limit without a specific remedy gets the general advice to set a quota.
 fn advice_for(limit: &str) -> &'static str {
     match limit {
         "access-tokens" | "records" => {
@@ -91,6 +93,7 @@ pub(super) fn utilization(nodes: &[NodeMetrics<'_>], usage: &Usage) -> Finding {
     let mut nearly_full: BTreeMap<&str, LimitUse> = BTreeMap::new();
     for &(node_id, metrics) in nodes {
         for (limit, used) in series(metrics, "oarlock_limit_used") {
+            // Without a reported maximum, the limit counts as unbounded.
             let max = labelled(metrics, "oarlock_limit_max", limit).unwrap_or(i64::MAX);
             if used.saturating_mul(100) >= max.saturating_mul(WARN_PERCENT) {
                 let fullest = nearly_full.entry(limit).or_default();

@@ -24,6 +24,8 @@ const RENEW_CRL_ADVICE: &str = "renew it with `oarlock pki revoke` on the host t
 pub(super) fn examine(config: &Config, node_id: u64) -> Vec<Check> {
     let mut checks = Vec::new();
 
+    // Clients may authenticate with a token instead of a certificate. They verify the node by the
+    // host to which they connect.
     if let Some(paths) = api_files(config) {
         let finding = check_certificate(paths, ClientAuth::Optional, &|leaf, _| {
             check_advertised_host(config, leaf)
@@ -31,6 +33,8 @@ pub(super) fn examine(config: &Config, node_id: u64) -> Vec<Check> {
         checks.push(finding.named("api cert"));
     }
 
+    // Peers authenticate each other by certificate. They verify the node's name and the signature
+    // of their CA, which should not sign for other clusters.
     if let Some(paths) = peer_files(config) {
         let ca_path = paths.authority.clone();
         let finding = check_certificate(paths, ClientAuth::Required, &|leaf, chain| {
@@ -46,6 +50,7 @@ pub(super) fn examine(config: &Config, node_id: u64) -> Vec<Check> {
 
     let crls = [("api revoked", &config.tls_revoked), ("peer revoked", &config.peer_tls_revoked)];
     for (check_name, path) in crls {
+        // An empty path means that no CRL is configured.
         if !path.is_empty() {
             checks.push(check_crl_file(Path::new(path)).named(check_name));
         }
@@ -99,6 +104,7 @@ fn check_certificate(
     extra_check: ExtraCheck<'_>,
 ) -> Finding {
     let path = paths.certificate.display().to_string();
+    // No connection is made, so the ALPN protocol `doctor` is only a placeholder.
     let material = match CertStore::read(paths, client_auth, &[b"doctor"]) {
         Ok(material) => material,
         Err(error) => {
@@ -221,7 +227,8 @@ fn check_ca_is_dedicated(config: &Config, ca_path: &Path) -> Result<(), Finding>
         return Ok(());
     }
 
-    // `oarlock pki init` names the CA after the cluster. `check_signature` reports a bad file.
+    // `oarlock pki init` creates a CA for one cluster, and names it after that cluster. An
+    // unreadable or invalid file has no CAs and passes here, because `check_signature` reports it.
     let dedicated_name = format!("oarlock {}", config.cluster_name);
     let ca_pem = std::fs::read(ca_path).unwrap_or_default();
     let mut authorities = CertificateDer::pem_slice_iter(&ca_pem).filter_map(Result::ok);

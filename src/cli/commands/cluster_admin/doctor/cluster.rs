@@ -57,7 +57,8 @@ struct NodeReport {
 pub(super) async fn examine(globals: &GlobalArgs) -> Vec<Check> {
     let mut reports = query(globals, globals.addresses()).await;
 
-    // The other members are queried at their advertised address, unless that bypasses a gateway.
+    // The other members are queried at their advertised address, unless the endpoints lead through
+    // a gateway (a reverse proxy), which must not be bypassed.
     if !globals.has_gateway() {
         let addresses = unqueried_members(&reports);
         reports.extend(query(globals, addresses).await);
@@ -103,6 +104,7 @@ pub(super) async fn examine(globals: &GlobalArgs) -> Vec<Check> {
         from_metrics(snapshots, &reports).named("snapshots"),
         builds(&reports).named("builds"),
     ]);
+    // These checks are omitted if the cluster's feature level or the nodes' clocks are unknown.
     checks.extend(level(globals, &reports).await.map(|finding| finding.named("level")));
     checks.extend(clock_skew.map(|finding| finding.named("date")));
     checks.extend(metric_alerts::examine(&node_metrics, &usage));
@@ -297,6 +299,8 @@ fn snapshots(reports: &[NodeReport]) -> Finding {
         }
     }
 
+    // The metric is 1 while a node's on-disk state store hangs. That is only a warning, because the
+    // node continues with its state in memory.
     for NodeReport { address, metrics, .. } in reports {
         if number(metrics, STORE_HANGS_METRIC) == Some(1) {
             return warn(
@@ -346,6 +350,7 @@ fn reachable(reports: &[NodeReport]) -> Finding {
 /// Returns the problem and the advice for a node that is running but did not return its status, or
 /// `None` if the node may be down.
 fn explain_running_node(address: &str, error: &ProbeError) -> Option<(String, &'static str)> {
+    // A node at its connection limit is classified as `Unresponsive`, so that case goes first.
     let explanation = match error {
         _ if is_at_connection_limit(error) => (
             format!("{address} is running, but rejects new connections at its connection limit"),
@@ -427,7 +432,8 @@ fn leader(reports: &[NodeReport]) -> Finding {
         return fail("no responding node knows a leader", NO_LEADER_ADVICE);
     };
 
-    // A partitioned node keeps reporting its last known leader.
+    // A partitioned node keeps reporting its last known leader. Only a node that is `ready` is in
+    // contact with one.
     if !cluster_views(reports).any(|view| view.ready) {
         let observation = format!(
             "no responding node is in contact with a leader; last known leader: node {}",
@@ -523,6 +529,8 @@ fn builds(reports: &[NodeReport]) -> Finding {
     for report in reports {
         // The check `reachable` reports the nodes that have not responded.
         let Ok(view) = &report.cluster else { continue };
+        // A build is a release of oarlock. Its version is only in the metrics, which the caller may
+        // be unable to read.
         if let Some(build) = build_labels(&report.metrics) {
             nodes_by_build.entry(build).or_default().insert(view.node_id);
         } else {

@@ -95,9 +95,11 @@ fn space(dir: &Path, config: &Config) -> Finding {
 }
 
 fn check_free_space(free_bytes: u64, has_reserve: bool, config: &Config) -> Finding {
-    // A node needs the reserve file plus the same amount of free space. It also preallocates two
-    // log segments.
+    // A node sets `reserve_bytes` aside in a reserve file, and grants locks only while the same
+    // amount is free. Unless that file exists already (`has_reserve`), both must still fit.
     let required_bytes = config.reserve_bytes.saturating_mul(if has_reserve { 1 } else { 2 });
+    // The recommendation leaves room for snapshots and the log, of which a node preallocates two
+    // segments.
     let recommended_bytes =
         config.reserve_bytes.saturating_mul(4).saturating_add(config.log_segment_bytes * 4);
 
@@ -136,6 +138,7 @@ fn write_checks(dir: &Path, config: &Config) -> Vec<Check> {
 /// Evaluates a write error in `dir`, which is the data directory or its nearest existing ancestor.
 fn unwritable(dir: &Path, data_dir: &Path, error: &io::Error) -> Finding {
     let observation = format!("{}: {error}", dir.display());
+    // The data directory exists, so the node itself would have to write here.
     if dir == data_dir {
         return fail(
             observation,
@@ -187,6 +190,7 @@ fn permissions(dir: &Path, config: &Config) -> Finding {
     };
     let mode = metadata.mode() & 0o777;
 
+    // The data directory does not exist yet, and the mode of an ancestor exposes no data.
     if dir != config.data_dir {
         let data_dir = config.data_dir.display();
         return pass(format!("{data_dir} can be created (its parent has mode {mode:o})"));

@@ -48,12 +48,14 @@ pub(super) async fn examine(path: &Path, ca: Option<Vec<u8>>) -> Vec<Check> {
     let unit_finding = apply_unit_data_dir(path, &mut config);
     let (config_finding, node_id) = configuration(path, &config).await;
     let mut checks = vec![config_finding.named("configuration")];
+    // Doubts are settings that are valid, but probably unintended.
     for warning in &config.doubts {
         checks.push(warn(warning, "correct the file").named("file"));
     }
     checks.extend(unit_finding.map(|finding| finding.named("file")));
 
-    // The data directory and the operating system.
+    // The data directory and the operating system. `rejection` looks for the file that marks a node
+    // as permanently rejected by its cluster.
     checks.extend(user(&config).map(|finding| finding.named("user")));
     checks.extend(disk::examine(&config).await);
     checks.extend(rejection(&config).map(|finding| finding.named("rejection")));
@@ -71,6 +73,8 @@ pub(super) async fn examine(path: &Path, ca: Option<Vec<u8>>) -> Vec<Check> {
         checks.push(finding.named("listeners"));
     }
     checks.push(protection(&config).named("protection"));
+    // Without `auth_required`, a cluster is open only until its first token is created. The
+    // configuration does not show whether that has happened, so the node has to be asked.
     let anonymous_access = if config.is_open_to_anybody() {
         probe_anonymous_access(&config, ca).await
     } else {
@@ -192,6 +196,7 @@ fn compare_file_limit(config: Option<&Config>, limit: u64) -> Finding {
         return fail(observation, advice);
     }
 
+    // Without a valid configuration, there is no `connections_max` to compare.
     let Some(config) = config else { return pass(observation) };
     let fitting_count = connections_that_fit(config, limit);
     if config.connections_max > fitting_count {
@@ -237,7 +242,9 @@ fn compare_clocks(monotonic: Duration, raw: Duration, boot: Duration) -> Finding
          boot clock"
     );
 
-    // Only the boot clock advances during a suspension, and only the raw clock is never slewed.
+    // Only the boot clock advances during a suspension, so a difference from it shows a pause and
+    // not a wrong rate, which is only a warning. Only the raw clock is never slewed (sped up or
+    // slowed down), so a difference from it shows that leases are timed at a wrong rate.
     if boot_ppm > CLOCKS_FAIL_PPM {
         warn(
             observation,
@@ -311,6 +318,8 @@ fn access(config: &Config, anonymous: AnonymousAccess) -> Finding {
                           certificate";
     let Config { api_address, peer_address, .. } = config;
 
+    // `anonymous` is the outcome of a request without credentials. Without a response, the node may
+    // or may not have access tokens, so that is only a warning.
     let rejects_anonymous = match anonymous {
         AnonymousAccess::Allowed => {
             let problem = format!("{api_address} is open to other hosts without authentication");
@@ -363,6 +372,7 @@ async fn foreign_addresses(config: &Config) -> Vec<Finding> {
         let Some((host, _)) = address.rsplit_once(':') else { continue };
 
         let result = timeout(CONNECT_DEADLINE, TcpListener::bind(format!("{host}:0"))).await;
+        // Other errors and a timeout do not show that the address belongs to another host.
         if matches!(result, Ok(Err(error)) if error.kind() == io::ErrorKind::AddrNotAvailable) {
             findings.push(fail(
                 format!("{setting} is {address}, which is not an address of this host"),
@@ -401,7 +411,8 @@ fn protection(config: &Config) -> Finding {
 /// Checks that the Redis address is either free or served by a node.
 async fn redis(address: &str) -> Finding {
     // A node rejects the `PING` if it requires a token or TLS ("-ERR this port requires TLS"),
-    // which still shows that it is running.
+    // which still shows that it is running. `redis_ping` returns only the first 7 bytes of the
+    // reply.
     const NODE_REPLIES: [&[u8; 7]; 3] = [b"+PONG\r\n", b"-NOAUTH", b"-ERR th"];
 
     match timeout(CONNECT_DEADLINE, redis_ping(address)).await {

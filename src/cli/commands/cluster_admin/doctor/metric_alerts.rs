@@ -17,7 +17,8 @@ const WARN_S: i64 = 14 * DAY_S;
 const SHORT_LIFE_S: i64 = 9 * DAY_S;
 
 pub(super) fn examine(nodes: &[NodeMetrics<'_>], usage: &Usage) -> Vec<Check> {
-    // Without these metrics, the checks below would find no problem and wrongly pass.
+    // Without these metrics, the checks below would find no problem and wrongly pass. The metric of
+    // the limits serves as a sample of them.
     let has_metrics =
         nodes.iter().any(|(_, metrics)| series(metrics, "oarlock_limit_max").next().is_some());
     if !has_metrics {
@@ -30,6 +31,7 @@ pub(super) fn examine(nodes: &[NodeMetrics<'_>], usage: &Usage) -> Vec<Check> {
     }
 
     let mut checks = vec![utilization(nodes, usage).named("limits")];
+    // A check that returns `None` has nothing to examine, as in a cluster without JWT issuers.
     checks.extend(rejections(usage).map(|finding| finding.named("quotas")));
     checks.push(tokens(nodes).named("tokens"));
     checks.extend(issuers(nodes).map(|finding| finding.named("issuers")));
@@ -117,11 +119,13 @@ fn tokens(nodes: &[NodeMetrics<'_>]) -> Finding {
 
 /// Reports the JWT issuers whose keys cannot be refreshed. Returns `None` if no keys are fetched.
 fn issuers(nodes: &[NodeMetrics<'_>]) -> Option<Finding> {
+    // The age is the time since the last successful fetch, so the lowest one is the latest fetch.
     let key_ages = samples_by_name(nodes, "oarlock_issuer_keys_age_seconds", i64::min);
     if key_ages.is_empty() {
         return None;
     }
 
+    // This metric is 1 if the latest fetch failed. One node that reports this is enough.
     let fetch_failures = samples_by_name(nodes, "oarlock_issuer_fetch_failing", i64::max);
     let mut problems = Vec::new();
     for (name, age_s) in key_ages {
@@ -185,6 +189,8 @@ fn node_certificates(nodes: &[NodeMetrics<'_>]) -> Option<Finding> {
             }
 
             // A short-lived certificate is always near its expiry, and is renewed automatically.
+            // Only in the last third of its lifetime does the renewal count as overdue. One with an
+            // unknown lifetime counts as long-lived.
             let lifetime_s =
                 labelled(metrics, "oarlock_certificate_life_seconds", label).unwrap_or(i64::MAX);
             if lifetime_s < SHORT_LIFE_S && left_s > lifetime_s / 3 {
@@ -197,7 +203,8 @@ fn node_certificates(nodes: &[NodeMetrics<'_>]) -> Option<Finding> {
         }
     }
 
-    // Nobody accepts a node's expired certificate, so that is more than a warning.
+    // Nobody accepts a node's expired certificate, so that is more than a warning. Without any
+    // expiry to report, as without TLS, `?` omits the check.
     let finding = earliest_expiries(expiries, ADVICE)?;
     if has_expired_certificate { Some(fail(finding.found, ADVICE)) } else { Some(finding) }
 }

@@ -107,12 +107,15 @@ impl NamespaceMirror<'_> {
         let mut last_sync_failed = false;
         let mut poll_permit = None;
         loop {
+            // The permits limit the concurrent syncs of all namespaces, to protect the API server.
+            // A poll needs a second one from a smaller pool, so that syncs after events overtake
+            // it.
             let sync_permit = self.slots.all.acquire().await;
             let started_at = Instant::now();
 
             // This sync also covers the events that arrived while it waited for its permits. It is
             // then no mere poll, and neither is a sync after a failure, which may still owe the
-            // write for an earlier event.
+            // write for an earlier event. Only a mere poll may skip writing an unchanged state.
             let has_event = self.namespace.changed.notified().now_or_never().is_some();
             let is_poll = poll_permit.is_some() && !has_event && !last_sync_failed;
             let result = Box::pin(self.sync(is_poll)).await;
@@ -204,7 +207,8 @@ impl NamespaceMirror<'_> {
             let body = build_patch(metadata, &state, now_ms());
             let Err(error) = self.api.patch(&path, &body).await else { return Ok(state) };
 
-            // A conflict means that the Namespace has changed since the read, so start again.
+            // A conflict means that the Namespace has changed since the read, so start again. The
+            // limit makes constant conflicts visible as a failure, which the caller retries.
             let is_conflict = error.status() == Some(StatusCode::CONFLICT);
             if !is_conflict || conflicts >= CONFLICTS_MAX {
                 return Err(SyncError::Kubernetes(error));

@@ -147,11 +147,13 @@ impl GatedNamespace {
 
 pub(crate) async fn run(globals: &GlobalArgs, args: GateArgs) -> Result<(), CliError> {
     let api = ApiServer::new(args.kubernetes)?;
+    // The deadline is capped, because the webhook must respond before its connection is closed.
     let options = globals.client_options();
     let client = Client::new(Options { deadline: options.deadline.min(READ_DEADLINE), ..options });
     let namespaces = group_by_namespace(args.mappings);
 
     let serve = async {
+        // Fail at the start if a permission is missing, because the loops would retry it forever.
         permissions::check(globals, &client, &api, &namespaces).await?;
         if let Some(address) = args.listen {
             let server = GateServer { client: client.clone(), namespaces: Arc::clone(&namespaces) };

@@ -51,7 +51,8 @@ type Gaps<'a> = BTreeMap<String, BTreeSet<&'a str>>;
 
 /// Checks the policies until the future is dropped, and logs each change of the result.
 pub(super) async fn run(api: &ApiServer, namespaces: &[GatedNamespace]) {
-    // A correct installation is the expected state, so it is logged only after a problem.
+    // A gap is a missing or defective admission policy or binding, which lets deployments pass
+    // despite a freeze. Having none is the expected state, so it is logged only after a problem.
     let mut logged_summary = Ok(Gaps::new());
     loop {
         let mut labels_by_name = BTreeMap::new();
@@ -74,7 +75,8 @@ pub(super) async fn run(api: &ApiServer, namespaces: &[GatedNamespace]) {
             namespace.metrics.record_protection(is_protected);
         }
 
-        // The messages of consecutive errors can differ in their details.
+        // Errors are compared by their HTTP status, because the messages of consecutive errors can
+        // differ in their details.
         let summary = match &result {
             Ok(gaps) => Ok(gaps.clone()),
             Err(error) => Err(error.status()),
@@ -96,7 +98,8 @@ fn synced_labels(namespace: &GatedNamespace) -> Option<Labels> {
     Some(labels)
 }
 
-/// Reads the policies and their bindings, and checks them against each namespace.
+/// Reads the policies and their bindings, and checks them against each namespace. Returns the gaps,
+/// which are missing or defective objects, each with the namespaces that it leaves unprotected.
 async fn find_gaps<'a>(
     api: &ApiServer,
     labels_by_name: &BTreeMap<&'a str, Labels>,
@@ -113,7 +116,8 @@ async fn find_gaps<'a>(
         }
 
         for (&namespace, labels) in labels_by_name {
-            // Every gated namespace needs the freeze policy, but fencing is optional.
+            // A label says whether the namespace needs this policy. Every gated namespace needs the
+            // one that enforces freezes, but the one that checks fencing tokens is optional.
             let needs_policy = labels.get(policy.label).is_some_and(|value| value == "true");
             if !needs_policy {
                 continue;

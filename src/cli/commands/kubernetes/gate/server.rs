@@ -25,6 +25,8 @@ impl Handler for GateServer {
     async fn respond(&self, request: Request<Incoming>) -> (StatusCode, String) {
         let (head, body) = request.into_parts();
         let path = head.uri.path();
+        // Flagger calls this webhook to ask whether a rollout may proceed. The holder of the lock
+        // may deploy during a freeze, and identifies itself by the fencing token in the body.
         if let Some(namespace_name) = path.strip_prefix("/gate/") {
             let token = read_fencing_token(body).await;
             let (status, text) = self.webhook(namespace_name, token).await;
@@ -70,7 +72,8 @@ impl GateServer {
             }
         };
 
-        // A holder has acquired its lock before the freeze, or was allowed to bypass it.
+        // `token` is the caller's fencing token. A holder may proceed despite a freeze, because it
+        // has acquired its lock before the freeze, or was allowed to bypass it.
         if token.is_some_and(|token| state.holder_tokens.contains(&token)) {
             return (StatusCode::OK, "the fencing token holds the lock".to_owned());
         }

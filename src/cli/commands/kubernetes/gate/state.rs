@@ -34,6 +34,7 @@ impl GateState {
         client: &Client,
         locks: &BTreeSet<String>,
     ) -> Result<Self, ClientError> {
+        // The argument `false` forbids a stale read.
         let mut requests = Vec::new();
         for lock in locks {
             requests.push(client.inspect_all(lock, false));
@@ -48,6 +49,7 @@ impl GateState {
                 freezes_by_token.insert(freeze.token, freeze);
             }
 
+            // The holders may deploy during a freeze, and are recognized by their fencing tokens.
             let lock = inspected.lock;
             holder_tokens.extend(lock.holders.iter().map(|holder| holder.token));
 

@@ -77,7 +77,8 @@ async fn watch(client: &Client, prefix: &str, subscribers: &[Subscriber<'_>]) ->
             }
         };
 
-        // The next poll reports an outage, but not a rejection of only the watch, as by a quota.
+        // The gate also polls the locks. The next poll reports an outage, but not a rejection of
+        // only the watch, as by a quota. That is logged here, and not again at each retry.
         if let ClientError::Refused(problem) = error
             && problem.kind != logged_problem_kind
         {

@@ -49,6 +49,7 @@ pub(crate) async fn show(
     // The history has neither the current waiters nor the active freezes, so they are read too.
     let client = globals.client();
     let locks = if name.ends_with('/') {
+        // `/` means all locks. No name starts with a slash, so their prefix is the empty one.
         let prefix = if name == "/" { "" } else { name };
         client.list_visible(prefix, LOCKS_MAX, None).await?.page.locks
     } else {
@@ -57,6 +58,8 @@ pub(crate) async fn show(
     let freezes = client.freezes("").await?.freezes;
     let recent = client.recent_grants(name).await?;
 
+    // A terminal gets the same chart as a pipe, but in colour. `recent.only` lists the visible
+    // prefixes if the caller's permissions hide some locks, and the note then says so.
     let width = chart_width();
     let draw_chart = |recent: &RecentGrants| {
         let mut recent = recent.clone();
@@ -201,6 +204,7 @@ impl<'a> Timeline<'a> {
             // The wait of a grant ends where its hold starts.
             let hold = self.span_of(grant);
             let row = rows.entry(&grant.lock).or_default();
+            // A very short wait is not drawn, because it does not explain a slow deployment.
             if grant.waited_ms >= WAIT_MS_MIN {
                 row.waits.push(Span {
                     from_ms: hold.from_ms.saturating_sub(grant.waited_ms),
@@ -242,7 +246,8 @@ impl<'a> Timeline<'a> {
     fn freezes_over(&self, lock: &str) -> Vec<Span<'a>> {
         let mut spans = Vec::new();
 
-        // An ended freeze has the form of a grant, so its exceptions are listed separately.
+        // A freeze blocks a lock that its name or prefix covers, unless one of its exceptions does
+        // too. An ended freeze has the form of a grant, so its exceptions are listed separately.
         for freeze in &self.recent.freezes {
             let exceptions = self.recent.except.get(&freeze.token.to_string());
             if blocks(&freeze.lock, exceptions.map_or(&[], Vec::as_slice), lock) {
@@ -250,6 +255,7 @@ impl<'a> Timeline<'a> {
             }
         }
 
+        // An active freeze extends to the present, and has no duration yet.
         for freeze in self.freezes {
             if blocks(&freeze.name, &freeze.except, lock) {
                 spans.push(Span {
@@ -361,6 +367,7 @@ impl Scale {
 
         let mut short_hold_counts = vec![0_usize; self.column_count];
         for hold in &row.holds {
+            // There are only a few letters, and the remaining holders share `#`.
             let letter = letters.get(hold.owner).copied().unwrap_or('#');
             let columns = self.columns(hold.from_ms, hold.until_ms);
             if columns.len() == 1 {
@@ -419,6 +426,7 @@ impl Scale {
             .map(|minutes| minutes * 60_000)
             .find(|interval_ms| *interval_ms >= interval_ms_min)
             .unwrap_or_else(|| interval_ms_min.next_multiple_of(DAY_MS));
+        // Labels that are whole days apart would all show the same time of day.
         let shows_days = interval_ms >= DAY_MS;
 
         // The first label is at a multiple of the interval in local time, or at the next midnight.

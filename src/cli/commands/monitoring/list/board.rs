@@ -64,7 +64,8 @@ pub(super) struct Board {
 }
 
 impl Board {
-    /// Returns `None` if the node's release does not support overviews.
+    /// Reads the data of the board, the terminal view of `oarlock list`. Returns `None` if the
+    /// node's release does not support overviews, which it reports as `not-found`.
     pub(super) async fn read(
         globals: &GlobalArgs,
         client: &Client,
@@ -76,7 +77,8 @@ impl Board {
             Err(error) => return Err(error.into()),
         };
 
-        // This node may be the only one that is partitioned, so try all endpoints.
+        // An overview is the local state of one node, and is fresh if that node is in contact with
+        // a leader. This node may be the only one that is partitioned, so try all endpoints.
         if !is_fresh(&overview)
             && let Some(fresh_overview) = find_fresh_overview(globals, args).await
         {
@@ -91,6 +93,7 @@ impl Board {
             timeout(STALE_READ_TIMEOUT, client.stale_freezes("")).await
         };
         let mut freezes = result.ok().and_then(Result::ok);
+        // All freezes were requested, because one of a shorter prefix also blocks these locks.
         if let Some(listing) = &mut freezes {
             listing.freezes.retain(|freeze| overlaps(&freeze.name, &args.prefix));
             listing.plans.retain(|plan| overlaps(&plan.name, &args.prefix));
@@ -166,6 +169,7 @@ impl Board {
     fn alerts(&self, clock: &Clock) -> Vec<Cell> {
         // These two come first, because they cast doubt on everything below them.
         let mut lines = Vec::new();
+        // An overview is not fresh if the node that sent it has lost contact with the leader.
         if !is_fresh(&self.overview) {
             let text = "NO QUORUM: no locks are granted, and this list may be out of date; see \
                         `oarlock status`";
@@ -187,6 +191,7 @@ impl Board {
             ));
         }
 
+        // A delayed lock is unavailable until its lock-delay or minimum hold time has passed.
         for entry in delayed_locks(&self.overview).take(ALERTS_MAX) {
             if let Some(delay) = self.describe_delay(entry, clock) {
                 lines.push((Style::Warning, format!("DELAYED {}: {delay}", entry.lock.lock)));
@@ -209,6 +214,7 @@ impl Board {
             && let Some(listing) = &self.freezes
             && listing.freezes.is_empty()
         {
+            // `only` lists the visible prefixes, and is empty if the caller may see all locks.
             if listing.only.is_empty() {
                 totals.push_str(", nothing frozen");
             } else {
@@ -237,6 +243,7 @@ impl Board {
 
         // The reason and the owner are those of the holders, or else of what blocks the lock.
         let (reason, owner, age) = if let Some(holder) = lock.holders.first() {
+            // `KEPT` marks a lock that stays held after its job has failed.
             let reason = if holder.metadata.contains_key(KEPT) {
                 Some("job failed; needs a manual release".to_owned())
             } else {
@@ -281,6 +288,7 @@ impl Board {
             };
             lines.push(format!("Not shown: {omitted_count} {explanation}"));
         }
+        // `only` lists the visible prefixes if the caller's permissions hide some locks.
         lines.extend(partial_view_note(only).lines().map(str::to_owned));
 
         let advice = if row_count == 0 && self.active_freezes().is_empty() {
@@ -327,6 +335,7 @@ fn delayed_locks(overview: &Overview) -> impl Iterator<Item = &OverviewLock> {
 /// Returns the style and the text of the column `STATE`.
 fn lock_state(entry: &OverviewLock, is_frozen: bool) -> (Style, &'static str) {
     let lock = &entry.lock;
+    // A freeze blocks new grants, but does not end the current one.
     if is_frozen {
         return (Style::Alarm, if lock.held { "held, frozen" } else { "frozen" });
     }
@@ -337,10 +346,11 @@ fn lock_state(entry: &OverviewLock, is_frozen: bool) -> (Style, &'static str) {
         return if is_kept { (Style::Alarm, "kept") } else { (Style::Good, "held") };
     }
 
+    // A lock without holders is unavailable during a lock-delay or minimum hold time.
     if entry.reopens_in_ms.is_some() {
         (Style::Warning, "delayed")
     } else if lock.queue_length > 0 {
-        // The first waiter is also waiting for other locks.
+        // The lock is free but has a queue, because its first waiter also needs other locks.
         (Style::Warning, "queued")
     } else {
         (Style::Faint, "free")
@@ -435,6 +445,7 @@ fn describe_freeze(freeze: &Freeze, clock: &Clock) -> String {
 /// Returns lines for the scheduled freezes that have a problem, and for the next one to start.
 fn plan_alerts(plans: &[Plan], clock: &Clock) -> Vec<Cell> {
     let mut lines = Vec::new();
+    // A plan is a scheduled freeze. With a problem, it is not active as scheduled.
     for plan in plans.iter().filter(|plan| plan.problem.is_some()).take(ALERTS_MAX) {
         lines.push((Style::Alarm, describe_plan(plan, clock)));
     }
@@ -445,7 +456,8 @@ fn plan_alerts(plans: &[Plan], clock: &Clock) -> Vec<Cell> {
         .filter(|plan| plan.problem.is_none() && plan.state != PlanState::InForce)
         .collect();
 
-    // The timestamps of the API sort as text in the order of time.
+    // The timestamps of the API sort as text in the order of time. A plan without a further window
+    // has no start, and is skipped.
     let next_plan = upcoming
         .iter()
         .filter_map(|plan| Some((&effective_window(plan)?.from, plan)))

@@ -74,6 +74,7 @@ struct ContendedLocks {
     visible_prefixes: Vec<String>,
 }
 
+/// Finds the locks under a prefix that have waiters, among those that the caller may see.
 async fn find_contended_locks(client: &Client, prefix: &str) -> Result<ContendedLocks, CliError> {
     let mut names = Vec::new();
     let mut cursor = None;
@@ -100,7 +101,8 @@ async fn find_contended_locks(client: &Client, prefix: &str) -> Result<Contended
             return Ok(ContendedLocks { names, is_incomplete, visible_prefixes });
         }
 
-        // Stop after the last page, or at a limit.
+        // Stop after the last page. The limits bound the size of the graph and the time of the
+        // scan.
         let has_too_many_locks = names.len() > LOCKS_MAX;
         if cursor.is_none() || has_too_many_locks || page_count == PAGES_MAX {
             names.truncate(LOCKS_MAX);
@@ -113,6 +115,7 @@ async fn find_contended_locks(client: &Client, prefix: &str) -> Result<Contended
 /// Returns one edge for each waiter of the lock.
 fn edges_of(globals: &GlobalArgs, inspected: &InspectedLock) -> Vec<Edge> {
     let lock = &inspected.lock;
+    // The obstacle explains the wait if the lock has no holder, as during a freeze.
     let obstacle = describe_obstacle(inspected);
     let held_by: Vec<String> = lock
         .holders

@@ -51,7 +51,8 @@ async fn poll_and_show(
     while !is_stdout_broken() {
         sleep(POLL_INTERVAL).await;
 
-        // The warning does not end the read, which can still succeed.
+        // If the read is slow, the list is marked as outdated meanwhile. That future never
+        // completes, so the warning does not end the read, which can still succeed.
         let result = tokio::select! {
             result = ListResult::read(globals, client, args) => result,
             never = warn_after_delay(globals, &listing) => match never {},

@@ -121,7 +121,9 @@ impl ListResult {
     }
 }
 
-/// Reads the delays from an overview, because a listing shows a delayed lock like a free one.
+/// Reads the delays from an overview, because a listing shows a delayed lock like a free one. A
+/// delay keeps a lock without holders unavailable: it is either a lock-delay, or the rest of a
+/// minimum hold time (`in_shortest_hold`).
 async fn read_delays(client: &Client, prefix: &str) -> Delays {
     // The listing itself has succeeded, and is still useful without the delays.
     let overview = match client.overview(prefix, 0, OVERVIEW_LOCKS_MAX).await {
@@ -168,7 +170,8 @@ fn format_listing(listing: &ListedLocks, delays: &Delays) -> String {
         };
         let _ = write!(text, "{:<40} {:<24} {} waiting", lock.lock, owner, lock.queue_length);
 
-        // The delays come from a second request, so they can disagree with the listing.
+        // A delay keeps a lock without holders unavailable. The delays come from a second request,
+        // so one can belong to a lock that the listing shows as held.
         if !lock.held
             && let Some((cause, remaining_ms)) = delays.get(&lock.lock)
         {
@@ -183,5 +186,6 @@ fn format_listing(listing: &ListedLocks, delays: &Delays) -> String {
     if text.is_empty() {
         text.push_str("no locks\n");
     }
+    // `only` lists the visible prefixes if the caller's permissions hide some locks.
     text + &partial_view_note(&listing.only)
 }

@@ -93,7 +93,8 @@ impl<'a> Cursor<'a> {
         self.record.revision = revision.or(self.record.revision);
         self.record.scanned_at_ms = scanned_at_ms.or(self.record.scanned_at_ms);
 
-        // Only the holder can write the value. The progress stays in memory until then.
+        // The cursor is stored as the value of the notifier's lock, which only the holder can
+        // write. Without the lock, the progress stays in memory.
         let Some(lease_id) = self.lease_id else {
             self.lock.unsaved.set(self.record);
             return Ok(());
@@ -110,7 +111,8 @@ impl<'a> Cursor<'a> {
 }
 
 /// Returns the later of the stored cursor and the progress that this instance made without the
-/// lock.
+/// lock. The cursor records how far notifications have been posted, and is stored as the lock's
+/// value.
 async fn read_progress(lock: &CursorLock<'_>) -> Result<CursorRecord, CliError> {
     let name = lock.name;
     let unsaved = lock.unsaved.get();
@@ -123,7 +125,8 @@ async fn read_progress(lock: &CursorLock<'_>) -> Result<CursorRecord, CliError> 
 
     let stored = match serde_json::from_str::<CursorRecord>(&value.value) {
         Ok(stored) => stored,
-        // The cursor must not overwrite the data of the application that uses this lock.
+        // A lock that the user chose with `--lock` may belong to another application, whose data
+        // the cursor must not overwrite.
         Err(_) if lock.is_custom => {
             let text = format!("{name} stores a value of another program; choose another --lock");
             return Err(CliError::usage(text));

@@ -25,7 +25,9 @@ pub(super) const INSTANCE_KEY: &str = "oarlock.notifier";
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Posts notifications whenever the lock is blocked. Runs concurrently with the wait for the lock,
-/// and returns only on a permanent error.
+/// and returns only on a permanent error. The lock only keeps several instances from posting
+/// duplicates, and those are better than missing notifications. It is blocked if no instance can
+/// acquire it, as during a freeze.
 pub(super) async fn post_without_lock(watcher: &EventWatcher<'_>, instance_id: &str) -> CliError {
     let lock_name = watcher.lock.name;
     let mut is_announced = false;
@@ -108,19 +110,23 @@ fn reason_to_post(inspected: &InspectedLock, instance_id: &str) -> Option<String
     // The holder is a notifier, which posts. Notifiers of every release write their cursor as soon
     // as they acquire the lock.
     let lock = &inspected.lock;
+    // If the current holder has written a cursor (its position in the event stream) as the value,
+    // it is a notifier, which posts. Notifiers of every release do so as soon as they acquire the
+    // lock.
     if lock.value.as_ref().is_some_and(|value| value.current && cursor::is_cursor(&value.value)) {
         return None;
     }
 
-    // After an instance is lost, the lock-delay lasts at most its TTL, and that instance may still
-    // be posting until then.
+    // A lock-delay of at most the TTL can follow the loss of an instance, which may still be
+    // posting until it ends. Only a longer delay counts as blocked.
     if let Some(why) = &lock.why
         && why.reopens_in_ms.is_some_and(|remaining_ms| remaining_ms <= ms(TTL))
     {
         return None;
     }
 
-    // Of the instances in the queue, only the first posts. If none is queued, this one does.
+    // To avoid duplicates, only the first instance in the queue posts. If none is queued, this one
+    // does.
     let first_instance = lock.waiters.iter().find_map(|waiter| waiter.metadata.get(INSTANCE_KEY));
     if first_instance.is_some_and(|first_id| first_id != instance_id) {
         return None;

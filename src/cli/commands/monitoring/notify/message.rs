@@ -185,16 +185,21 @@ fn describe_event(
             ("thawed", format!("freeze of {lock} lifted{after} (frozen by {owner})"))
         }
         EventFilter::Forced => ("forced", format!("{lock} force-released from {owner}{after}")),
+        // Only the lease of one command has expired. Its named holder still has the lock.
         EventFilter::Expired if event.kind == "command-expired" => {
             ("expired", format!("a command of {owner} stopped renewing its lease on {lock}"))
         }
+        // The history marks a grant with this key if its maximum hold time has ended it.
         EventFilter::Expired if details.metadata.contains_key(MAX_HOLD_KEY) => {
             ("expired", format!("{owner} reached the maximum hold time of {lock}{after}"))
         }
         EventFilter::Expired => ("expired", format!("lease of {owner} on {lock} expired{after}")),
+        // The grant has bypassed a freeze or a newer build number.
         EventFilter::Override => {
             ("override", format!("{lock} acquired by {owner} with an override"))
         }
+        // This category tells a user who waits in the background how the wait has ended, which can
+        // also be without a grant.
         EventFilter::Granted if event.kind == "left-queue" => {
             let cause = sanitize(match event.how.as_deref() {
                 Some("forced") => "removed by an operator",

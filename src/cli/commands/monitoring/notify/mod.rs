@@ -140,7 +140,8 @@ pub(crate) async fn run(globals: &GlobalArgs, args: NotifyArgs) -> Result<(), Cl
         };
     }
 
-    // Instances with the same URL and prefix choose the same lock.
+    // Several instances can run, and a lock elects the one that posts. Instances with the same URL
+    // and prefix choose the same lock.
     let webhook = Webhook::open(args.to_file.as_deref(), args.format)?;
     let fingerprint = webhook.fingerprint(&args.prefix);
     let lock_name = tokio::select! {
@@ -160,7 +161,8 @@ pub(crate) async fn run(globals: &GlobalArgs, args: NotifyArgs) -> Result<(), Cl
             error = lockless::post_without_lock(&watcher, &instance_id) => Err(error),
         };
         let Ok(Some(guard)) = election else {
-            // Leave the queue, so that the lock is not granted to an instance that has exited.
+            // The dropped request leaves the queue in the background. Wait for that, so that the
+            // lock is not granted to an instance that has exited.
             let _ = timeout(RELEASE_TIMEOUT, client.given_back()).await;
             return election.map(drop);
         };
@@ -182,6 +184,7 @@ pub(crate) async fn run(globals: &GlobalArgs, args: NotifyArgs) -> Result<(), Cl
         // the lock may have been lost already.
         let _ = timeout(RELEASE_TIMEOUT, guard.release()).await;
         match result {
+            // After a transient error, such as a lost lock, compete for the lock again.
             Err(error) if error.exit_code != PERMANENT => log_retry(&error),
             result => return result,
         }
@@ -189,17 +192,21 @@ pub(crate) async fn run(globals: &GlobalArgs, args: NotifyArgs) -> Result<(), Cl
     }
 }
 
-/// Waits indefinitely for the notifier's lock. `OARLOCK_AS` is ignored, because instances with the
-/// same holder name would all hold the lock and all post.
+/// Waits indefinitely for the lock that elects which instance of `oarlock notify` posts. A holder
+/// name in `OARLOCK_AS` is ignored, because instances with the same one would all hold the lock and
+/// all post.
 async fn acquire_lock(
     client: &Client,
     lock_name: &str,
     mut owner: String,
     instance_id: &str,
 ) -> Result<LockGuard, CliError> {
+    // Fix the owner now. If the credential's name changed during the wait, a retry would otherwise
+    // get another owner, and lose its place in the queue.
     resolve_owner(client, &mut owner).await;
     retry(|| async {
-        // The metadata lets `lockless` find the instances in the queue.
+        // The metadata lets the instances recognize each other in the queue. If the lock is
+        // blocked, the first of them posts without it.
         let request = client
             .lock(lock_name)
             .owner(&owner)

@@ -78,6 +78,7 @@ impl PayloadFormat {
         now_ms: u64,
     ) -> Vec<&[Notification]> {
         // Reserve space for the age that is appended to each notification if delivery is delayed.
+        // The size is therefore measured at the age whose text is longest.
         let delivery_ms = now_ms.saturating_add(LONGEST_TEXT_AGE_MS);
 
         let mut messages = Vec::new();
@@ -153,6 +154,8 @@ fn slack_body(notifications: &[Notification], now_ms: u64) -> Value {
         }
     }
 
+    // The block is plain text, so the markup in a client's text has no effect. `text` is only the
+    // fallback for places that show no blocks. The flags turn off markup and link previews.
     json!({
         "text": slack_text(notifications, now_ms),
         "mrkdwn": false,

@@ -59,6 +59,7 @@ impl ThresholdTracker {
         loop {
             let page = client.list(&args.prefix, PAGE_SIZE, cursor.as_deref()).await?;
             for lock in &page.locks {
+                // A notifier's own lock is held and waited for permanently, which is no problem.
                 if !is_notifier_lock(&lock.lock, own_lock_name) {
                     scan.check_lock(lock, args, now_ms());
                 }
@@ -74,7 +75,9 @@ impl ThresholdTracker {
             notifications.push(message::of_omitted(omitted_count, &args.prefix));
         }
 
-        // Only a complete scan replaces the counts. That also drops the waits and holds that ended.
+        // The counts say how many notifications each wait and hold has had. Only a complete scan
+        // replaces them, which also drops those that ended. With counts of its own, this instance
+        // no longer needs the time of its predecessor's last scan.
         *self = Self { due_counts, inherited_scan_at_ms: None };
         Ok(notifications)
     }
@@ -112,7 +115,8 @@ impl<'a> ThresholdScan<'a> {
         }
     }
 
-    /// Creates a notification if more are due now than at the previous scan.
+    /// Creates a notification if more are due now than at the previous scan. A wait or hold is due
+    /// one notification when it reaches the threshold, and one more for each further day.
     fn check(
         &mut self,
         subject: ThresholdSubject,
@@ -128,7 +132,8 @@ impl<'a> ThresholdScan<'a> {
         }
 
         // The previous instance has left no counts, only the time of its last scan. The duration at
-        // that time shows how many notifications it has posted.
+        // that time shows how many notifications it has posted. The margin for clock skew errs
+        // towards posting twice. A wait or hold that began after that scan has had none.
         let due_before = if let Some(scanned_at_ms) = self.previous.inherited_scan_at_ms {
             let since_scan_ms = now_ms.saturating_sub(scanned_at_ms).saturating_add(CLOCK_SKEW_MS);
             match duration_ms.checked_sub(since_scan_ms) {

@@ -76,9 +76,11 @@ impl<'a> EventWatcher<'a> {
 
         let mut next_scan_at = Instant::now();
         loop {
-            // A scan that is due goes first, so that a busy stream cannot postpone it.
+            // Long waits and holds cause no events, so a periodic scan of the locks finds them. A
+            // scan that is due goes first, so that a busy stream cannot postpone it.
             let result = if Instant::now() >= next_scan_at {
                 let result = self.scan(&mut thresholds, &mut cursor, &watch).await;
+                // A slow scan lengthens the interval, to limit the load on the cluster.
                 let scan_duration = result.as_ref().copied().unwrap_or_default();
                 next_scan_at = Instant::now() + scan_interval(scan_duration);
                 result.map(drop)
@@ -123,14 +125,16 @@ impl<'a> EventWatcher<'a> {
     }
 
     /// Posts the notifications for `first_event` and for the events that follow within the batch
-    /// window, and then saves the cursor.
+    /// window, and then saves the cursor. The cursor is the stream position from which a successor
+    /// resumes. A dry run has none.
     async fn post_batch(
         &self,
         first_event: StreamEvent,
         cursor: &mut Option<Cursor<'_>>,
         watch: &mut Watch<'_>,
     ) -> Result<(), CliError> {
-        // The node restricts the stream to some prefixes, so notifications would be missing.
+        // With this event, the node says that the credential's permissions restrict the stream to
+        // some prefixes, so notifications would be missing.
         if first_event.kind == "only" {
             return Err(CliError::usage(PARTIAL_ACCESS));
         }
@@ -199,6 +203,7 @@ impl<'a> EventWatcher<'a> {
         cursor: &mut Option<Cursor<'_>>,
         watch: &mut Watch<'a>,
     ) -> Result<(), CliError> {
+        // `revision-gone` means that the node has discarded events that this watch has not read.
         let oldest_revision = match &error {
             ClientError::Refused(problem) if problem.kind == "revision-gone" => {
                 problem.oldest_revision

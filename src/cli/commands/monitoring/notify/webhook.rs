@@ -100,7 +100,8 @@ impl Webhook {
             let Err(error) = self.post(body).await else { break };
 
             // A malformed message must not block later ones. Alternate it with a simple substitute,
-            // and skip the message if the substitute is accepted.
+            // and skip the message if the substitute is accepted. If both are rejected, the fault
+            // is not in the message, which is then retried after the full backoff.
             uses_substitute = error.is_bad_message && !uses_substitute;
             let backoff = if uses_substitute {
                 BACKOFF_MIN
@@ -208,6 +209,7 @@ fn classify_response(status: StatusCode, headers: &HeaderMap) -> Result<(), Webh
         Some(BACKOFF_AFTER_REJECTION)
     };
 
+    // These statuses can be caused by the content of one message, which the caller may then skip.
     // 415 rejects the content type, which is the same for every message.
     let is_bad_message = matches!(code, 400 | 413 | 422);
     Err(WebhookError { reason: format!("returned HTTP {code}{advice}"), backoff, is_bad_message })
@@ -216,7 +218,8 @@ fn classify_response(status: StatusCode, headers: &HeaderMap) -> Result<(), Webh
 /// Reads the URL from `file` or from the environment. Errors never quote any part of it.
 fn load_url(file: Option<&Path>) -> Result<Uri, CliError> {
     let (source, bytes) = if let Some(path) = file {
-        // The error for a missing file would quote the path, and with it the secret.
+        // A webhook URL is a secret. If it is passed in place of the path, the error for a missing
+        // file would quote it.
         let source = path.display().to_string();
         if source.contains("://") {
             return Err(CliError::usage(
