@@ -62,6 +62,7 @@ impl Client {
         &self,
         mut observe: impl FnMut(&str, u64) + Send,
     ) -> Result<Backup, ClientError> {
+        // The generation numbers the client's identities, and tells which one a node rejected.
         self.nodes.reload_identity().await;
         let mut generation = self.nodes.credentials.generation();
         let mut attempt_log = AttemptLog::default();
@@ -136,6 +137,8 @@ impl Client {
             let Ok(Ok(progress)) = timeout(PROGRESS_INTERVAL, query).await else { continue };
             observe(self.nodes.address(node), progress.rows_left);
 
+            // The node first applies log entries, each of which may add rows, and then writes the
+            // rows. A decrease of either count is therefore progress.
             if progress.entries_left < entries_left || progress.rows_left < rows_left {
                 entries_left = progress.entries_left;
                 rows_left = progress.rows_left;

@@ -114,11 +114,14 @@ impl ClientError {
 impl fmt::Display for ClientError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            // `detail` has the exact reason of a force release, and older nodes escape less.
+            // Escape control characters: `detail` can quote the reason that an operator gave for a
+            // force release verbatim, and older nodes escape less.
             Self::Refused(problem) => f.write_str(&escape_line(&problem.detail)),
+            // A node did respond, and its reason already says why it could not serve the request.
             Self::Unreachable(reason) if self.is_overloaded() || self.is_not_upgraded() => {
                 f.write_str(reason)
             }
+            // The problem is in this process, so the message must not blame the nodes.
             Self::Unreachable(reason) if self.is_out_of_descriptors() => {
                 write!(f, "{reason}; close unused files, or raise the limit with `ulimit -n`")
             }
@@ -201,9 +204,12 @@ pub(crate) fn response_error(status: StatusCode, body: &[u8]) -> ClientError {
     let body = masked.as_bytes();
 
     match serde_json::from_slice::<Problem>(body) {
+        // The node cannot tell whether the request was applied, so this is not a rejection.
         Ok(problem) if status.is_server_error() && problem.outcome == Fate::Unknown => {
             ClientError::Unknown(problem.detail)
         }
+        // A definite rejection. Note whether an outdated cluster may be the cause, and keep the
+        // operator's exact reason if the lease was force-released.
         Ok(problem) => {
             let problem = mark_if_cluster_is_old(problem, body);
             ClientError::Refused(Box::new(with_force_reason(problem, body)))

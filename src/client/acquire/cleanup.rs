@@ -168,10 +168,11 @@ async fn find_lease_ids(
     // Each retry needs a connection, and thousands of acquires may be cancelled at once.
     let _cleanup_permit = client.nodes.request_budget.cleanups.acquire().await;
 
-    // Only a request with a wait is recorded for deduplication, which stops a delayed copy from
-    // acquiring later.
+    // The cluster remembers the id of a rejected request only if it has a wait. Without that
+    // record, a delayed copy of the original could still acquire the locks later.
     request.request.wait_ms = Some(SHORTEST_WAIT_MS);
 
+    // Collect the lease id of each lock from the `queued` events of the retry.
     let lock_count = request.request.locks.len();
     let (sender, mut receiver) = watch::channel(queued_leases);
     let on_queued = |queued| sender.send_modify(|leases| record_lease_id(leases, &queued));

@@ -95,8 +95,9 @@ enum FastPathOutcome {
 impl Client {
     /// Sends an acquire, which waits in the cluster's queue if it has a wait.
     ///
-    /// Below feature level 7, a wait ends with `wait-timeout` after an hour. New nodes shorten a
-    /// longer wait themselves. Old nodes reject it, so it is shortened here and sent again.
+    /// Until all nodes are upgraded to feature level 7, a wait ends with `wait-timeout` after an
+    /// hour (`WAIT_MS_MAX`). New nodes shorten a longer wait themselves. Old nodes reject it, so it
+    /// is shortened here and sent again.
     pub(crate) async fn acquire_in_cluster(
         &self,
         path: &str,
@@ -138,6 +139,7 @@ impl Client {
         let mut may_be_queued = false;
         let mut first_rejected_at = None;
         loop {
+            // The generation numbers the identities. Another task may replace this one meanwhile.
             let generation = credentials.generation();
             let mut has_queued_event = false;
             let mut on_queued = |queued| {
@@ -152,7 +154,8 @@ impl Client {
             }
 
             // If the credential expires during a wait, the request may still be queued, even if no
-            // event has arrived. Its grace period starts with this rejection.
+            // event has arrived. The cluster keeps a disconnected waiter for `GRACE_MS`, which
+            // counts anew from this rejection.
             if has_queued_event || result.as_ref().is_ok_and(|(_, body)| is_outcome_unknown(body)) {
                 may_be_queued = true;
                 first_rejected_at = None;
@@ -161,15 +164,17 @@ impl Client {
             let now = Instant::now();
             let rejected_for = now.saturating_duration_since(*first_rejected_at.get_or_insert(now));
 
-            // Retry the first rejection without a pause. The same goes for a fallback to the last
-            // accepted JWT: a JWT that arrives during the pause would end it before it is used.
+            // After the first rejection, try a new identity without a pause. Do the same for a
+            // fallback to the last JWT that the cluster accepted: if a newer JWT arrived during the
+            // pause, it would cancel the fallback before it is tried.
             let is_replaced = self.nodes.replace_rejected_identity(generation).await;
             if is_replaced && (is_first_rejection || credentials.is_falling_back()) {
                 continue;
             }
 
-            // The request stays queued for the grace period, during which the credential may be
-            // rotated. A new ID token would only prove the same credential.
+            // Keep polling while the request is queued and its token file or certificate may still
+            // be rotated. A refreshed ID token (from GitHub Actions) would not help, because it
+            // stands for the credential that was just rejected.
             let may_rotate = credentials.can_change() && credentials.get().id_token.is_none();
             let may_succeed_later = is_replaced || (may_be_queued && may_rotate);
             if !may_succeed_later || ms(rejected_for) >= GRACE_MS {
@@ -193,8 +198,10 @@ impl Client {
         let has_new_id = id_source == IdSource::Generated;
 
         if wait.is_zero() {
-            // A delayed copy could acquire the lock after this rejection. An application that
-            // supplied the id may retry with it, so only a generated id is made final.
+            // Hedging sends copies to several nodes, and a delayed copy could acquire the lock
+            // after this rejection. `finalize_rejection` prevents that by making the cluster
+            // remember the id as rejected. An application that supplied the id may retry with it,
+            // so this is done only for a generated id.
             let (response, has_other_copies) = self.send_hedged(&request).await?;
             if has_other_copies && has_new_id && is_held_or_frozen(&response) {
                 return Box::pin(self.finalize_rejection(&request, response)).await;
@@ -213,6 +220,8 @@ impl Client {
             }
         }
 
+        // A long wait needs a connection of its own. It is charged to the budget (lane) for waits,
+        // so that it cannot use up the connections of renewals.
         request.may_multiplex = false.into();
         request.lane = Lane::Waiting;
         Box::pin(self.wait_on_stream(&request, wait, on_queued, was_ambiguous)).await
@@ -254,6 +263,7 @@ impl Client {
         };
 
         // This attempt is not hedged, so after one hedging delay the full wait takes over.
+        // `is_ambiguous` tells the full wait that this attempt may have been granted or queued.
         let send_state = SendState::default();
         let sending = self.send_multiplexed(request, node, &send_state);
         let result = match timeout(HEDGE_DELAY, sending).await {
@@ -269,6 +279,8 @@ impl Client {
                 return FastPathOutcome::MustWait { is_ambiguous };
             }
         };
+
+        // The node has responded, so later requests try it first.
         self.nodes.promote(node);
 
         // Waiting may resolve any conflict, including a different permit limit. The next acquires
@@ -298,6 +310,7 @@ impl Client {
 
         // The loop is bounded, because `hedge` fails once the deadline has passed.
         loop {
+            // Hedging tries further nodes while the first is slow, until one accepts the request.
             let (node, start) = hedge(&self.nodes, hedge_config, &mut attempt_log, |context| {
                 self.enqueue(request, context)
             })
@@ -314,7 +327,8 @@ impl Client {
                 }
             };
             match result {
-                // The caller does not have to wait for the end of the stream.
+                // The rest of the stream is read when the connection is next used, so that the
+                // caller gets the response now.
                 Ok(response) => {
                     connection.drain_before_next_request(events.body);
                     self.nodes.return_to_pool(node, connection);
@@ -325,16 +339,19 @@ impl Client {
                     attempt_log.is_ambiguous = true;
                     attempt_log.add(node, reason);
                 }
+                // These attempts certainly had no effect.
                 Err(AttemptError::NotApplied(reason) | AttemptError::CertRejected(reason)) => {
                     attempt_log.add(node, reason);
                 }
-                // A 429 is final only if no earlier attempt can be queued.
+                // `Busy` is a 429: a limit is reached. Returning it tells the caller that nothing
+                // was applied, so it is final only if no earlier attempt can be queued.
                 Err(AttemptError::Busy((status, body))) if !attempt_log.is_ambiguous => {
                     return Err(response_error(status, &body));
                 }
                 Err(busy @ AttemptError::Busy(_)) => attempt_log.add(node, busy.to_string()),
             }
 
+            // Prefer another node. The request id is the same, so the queue position is kept.
             self.nodes.demote(node);
             backoff.after_failure(&self.nodes).await;
         }
@@ -363,6 +380,8 @@ impl Client {
             return Ok(WaitStart::Streaming(Box::new((connection, events))));
         }
 
+        // A node that has too many streams open responds with 429 or 503. Any other response is the
+        // result of the acquire itself.
         let (status, body) = read_response(response).await?;
         let may_be_at_stream_limit =
             matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
@@ -371,7 +390,8 @@ impl Client {
             return self.classify((status, body)).map(WaitStart::Finished);
         }
 
-        // If the response came from a proxy, the proxy may have forwarded the request.
+        // If the response came from a proxy, the proxy may have forwarded the request. Record that
+        // a copy with an unknown result exists.
         if matches!(self.classify((status, body)), Err(AttemptError::Ambiguous(_))) {
             context.send_state.record_lost();
         }

@@ -71,12 +71,14 @@ impl Client {
     ) -> Result<TimedResponse, ClientError> {
         let EncodedAcquire { path, mut body, mut wait, id_source, key } = acquire;
 
-        // Only a wait occupies a connection for long. Cleanups have a budget of their own. The
-        // ticket reserves the connection until this function returns.
+        // The process has a limited number of connections for waits, and a ticket is a place in the
+        // queue for one. It keeps the connection until this function returns. A request without a
+        // wait is brief, and the cleanup of a cancelled acquire has its own limit.
         let needs_ticket = !wait.is_zero() && id_source != IdSource::Cleanup;
         let ticket = if needs_ticket { Some(self.wait_queue.join(key)) } else { None };
 
-        // If all connections are in use, wait in this process first.
+        // If all connections are in use, wait in this process first, and poll the lock meanwhile.
+        // `was_ambiguous` says that a poll without a response may still take effect.
         let mut was_ambiguous = false;
         if let Some(ticket) = &ticket
             && ticket.action() != Some(WaitAction::Connect)
@@ -116,6 +118,8 @@ impl Client {
         deadline: Instant,
     ) -> Result<LocalOutcome, ClientError> {
         let request = ApiRequest::new(Method::POST, path, with_wait(body, 0)?, RetryPolicy::Hedged);
+
+        // Set once a poll, or a hedged copy of it, has no response and may still acquire the lock.
         let mut is_ambiguous = false;
         let mut backoff = Duration::ZERO;
 
@@ -152,6 +156,8 @@ impl Client {
                 return Ok(LocalOutcome::Finished((result?, sent_at)));
             }
 
+            // The ticket is this waiter's place in the process's queue for a connection. It says
+            // when to poll again, or that a connection is free for a wait in the cluster's queue.
             match timeout_at(deadline, ticket.next_action(backoff)).await {
                 Ok(WaitAction::Connect) => return Ok(LocalOutcome::Connected { is_ambiguous }),
                 Ok(WaitAction::Poll) => {
@@ -165,7 +171,9 @@ impl Client {
         }
     }
 
-    /// Ends a local wait whose time is up. `last_poll` is the result of its latest request.
+    /// Ends a wait inside this process, which has polled the lock until its time was up.
+    /// `last_poll` is the result of its latest request. `is_ambiguous` says that an earlier poll
+    /// got no response, and may still take effect.
     async fn time_out(
         &self,
         request: &ApiRequest<'_>,
@@ -181,7 +189,8 @@ impl Client {
             Err(error) => return Err(error),
         };
 
-        // The rejection has the holders and freezes that a `wait-timeout` from a node would have.
+        // Rewrite the rejection to the `wait-timeout` that a node would have sent; it already has
+        // the holders and freezes. With status 200, `decode` parses the body instead of failing.
         let mut problem: Value = decode(StatusCode::OK, &body)?;
         let cause = problem["detail"].as_str().unwrap_or_default();
         problem["detail"] = format!("timed out waiting for the lock: {cause}").into();
@@ -189,7 +198,8 @@ impl Client {
         problem["title"] = "The wait timed out".into();
         let mut response = (status, encode(&problem)?);
 
-        // A delayed poll must not acquire the lock after the caller has given up.
+        // A delayed poll must not acquire the lock after the caller has given up, so make the
+        // cluster remember the request id as rejected. That may return a grant instead.
         let sent_at = since_boot();
         if is_ambiguous {
             response = self.finalize_rejection(request, response).await?;

@@ -70,15 +70,20 @@ impl Client {
         mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Leases, Trust), AcquireError> {
         let mut id_source = IdSource::of(&mut request.request.request_id);
+
+        // The grace period keeps the request queued while the client reconnects to another node.
         request.request.grace_ms.get_or_insert(GRACE_MS);
 
-        // A named holder's persistent lease may stem from an earlier request, so cancellation must
-        // not release it.
+        // A named holder's lease outlives the process, unless `inside` asks for an ordinary lease.
+        // It may stem from an earlier request, so cancellation must not release it.
+        // `IdSource::Application` turns the cleanup off.
         let is_persistent = request.terms.holder.is_some() && request.terms.inside != Some(true);
         if is_persistent {
             id_source = IdSource::Application;
         }
 
+        // When dropped, `pending` leaves the queue and releases any grant. A success or a definite
+        // failure disarms it.
         let mut pending = PendingAcquire::new(self, id_source, route, || request.clone());
         let on_queued = |queued: Queued| {
             pending.record_queued(&queued);
@@ -112,15 +117,20 @@ impl Client {
         let ((status, body), sent_at) = self.send_acquire(acquire, &mut on_queued).await?;
         let granted: Leases = decode(status, &body)
             .map_err(|error| AcquireError::new(explain_self_conflict(error), &body))?;
+
+        // A short TTL makes later renewals try another node sooner.
         for lease in &granted.leases {
             self.observe_ttl(lease.ttl_ms);
         }
 
-        // A named holder may have been queued by an earlier request, so its queue time does not
-        // count.
+        // The local deadline is the send time plus the time in the queue plus the TTL. A named
+        // holder may have been queued by an earlier request, so its queue time must not count.
+        // `IdSource::Application` omits it.
         let id_source =
             if request.terms.holder.is_some() { IdSource::Application } else { id_source };
         let deadlines = granted.leases.iter().map(|lease| id_source.lease_deadline(sent_at, lease));
+
+        // The caller needs all locks, so it can rely on them only until the first one expires.
         let Some(earliest_deadline) = deadlines.reduce(Trust::earlier_of) else {
             return Err(ClientError::Protocol("the grant contains no lease".to_owned()).into());
         };

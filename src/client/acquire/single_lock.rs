@@ -79,14 +79,19 @@ impl Client {
 
         let wait = Duration::from_millis(request.wait_ms.unwrap_or(0));
         let path = lock_path(name);
+
+        // Acquires of the same lock share a queue in this process while no connection is free.
         let key = self.lock_key([name]);
         let acquire = EncodedAcquire { path: &path, body: encode(request)?, wait, id_source, key };
         let ((status, body), sent_at) = self.send_acquire(acquire, &mut on_queued).await?;
         let lease: Lease = decode(status, &body)
             .map_err(|error| AcquireError::new(explain_self_conflict(error), &body))?;
+
+        // A short TTL makes later renewals try another node sooner.
         self.observe_ttl(lease.ttl_ms);
 
-        // The length of this wait decides whether the next one tries the multiplexed connection.
+        // A node allows only brief waits on the multiplexed connection, so after a long wait the
+        // next acquire skips that connection. A request without a wait says nothing about this.
         if !wait.is_zero() {
             self.nodes.last_wait_ms.store(lease.waited_ms, Relaxed);
         }

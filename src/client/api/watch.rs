@@ -133,6 +133,7 @@ impl Watch<'_> {
             }
 
             match self.advance().await {
+                // The node itself reports that events are missing, on a stream that stays open.
                 Ok(Some(event)) if event.kind == "gap" => return Ok(Change::Gap),
                 Ok(Some(event)) if event.data["lock"].is_string() => {
                     let watch_event = serde_json::from_value(event.data)
@@ -181,6 +182,8 @@ impl Watch<'_> {
                 Ok(event) if event.kind != "end" => {
                     // An event that is filtered out still advances the revision.
                     self.last_revision = event.revision.or(self.last_revision);
+
+                    // Nodes match only by prefix, so the watch of one lock filters here.
                     if self.is_exact && !concerns(&event, &self.prefix) {
                         continue;
                     }
@@ -199,6 +202,8 @@ impl Watch<'_> {
                 self.has_gap = true;
             }
             self.stream = None;
+
+            // Avoid a busy loop if every node closes the stream immediately.
             sleep(jitter(RECONNECT_DELAY_MAX)).await;
         }
     }
@@ -230,6 +235,8 @@ impl Watch<'_> {
     /// Opens a stream at one node.
     async fn attempt(&self, context: AttemptContext) -> Result<OpenResult, AttemptError> {
         let AttemptContext { node, attempts_in_flight, send_state, .. } = context;
+
+        // Hedging gives a new connection more time before it tries the same node again.
         send_state.record_new_connection();
         let mut connection =
             self.client.nodes.open(node, attempts_in_flight, ConnectionPurpose::Events).await?;
@@ -238,6 +245,8 @@ impl Watch<'_> {
         let from_revision = parameter("from_revision", self.from_revision);
         let path = format!("/v1/watch?prefix={prefix}{from_revision}");
         let mut head = request_head(&Method::GET, &path);
+
+        // After a broken stream, this header of server-sent events resumes after the last event.
         if let Some(last_revision) = self.last_revision {
             head = head.header("last-event-id", last_revision);
         }

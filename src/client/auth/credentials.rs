@@ -82,6 +82,8 @@ impl CurrentIdentity {
             return;
         }
         reloaded.generation = identity.generation + 1;
+
+        // The source, which is the callback for reloads, is kept in `Credentials` instead.
         reloaded.source = None;
 
         // A source that only reloads credentials must not remove the proxy, and one that only
@@ -188,9 +190,12 @@ impl Credentials {
         has_started
     }
 
-    /// Reloads the identity. Returns whether there is now a generation newer than the known one.
+    /// Reloads the identity from its source, a callback that typically reads files. Each change of
+    /// the identity starts a new generation. Returns whether there is now one newer than
+    /// `known_generation`.
     pub(crate) async fn reload(&self, known_generation: u64) -> bool {
-        // Without a source, a refreshed ID token or a fallback can still start a generation.
+        // Without a source, the identity can still change: an ID token is refreshed in the
+        // background, or the client falls back to an earlier JWT.
         let Some(source) = &self.source else { return self.generation() != known_generation };
 
         // Another request may have replaced the identity while this one waited for the mutex.
@@ -204,6 +209,8 @@ impl Credentials {
         if !is_source_busy {
             self.reloaded_at_ms.store(ms(since_boot()), Relaxed);
             let source = Arc::clone(source);
+
+            // The guard clears `is_reloading` when the source returns or panics.
             let reload_guard = ReloadGuard(Arc::clone(&self.current));
 
             // A result that arrives after the timeout is still stored, for later requests.

@@ -61,12 +61,15 @@ fn lock(state: &Mutex<RefreshState>) -> MutexGuard<'_, RefreshState> {
 }
 
 impl RefreshedIdToken {
-    /// Starts the thread, and blocks until `fetch` has returned the first token.
+    /// Starts a thread that keeps an ID token (a short-lived JWT) fresh, and blocks until `fetch`
+    /// has returned the first token.
     pub(crate) fn start(
         fetch: impl AsyncFn() -> Result<IdToken, IdTokenError> + Send + 'static,
     ) -> Result<Self, IdTokenError> {
         let state = Arc::<Mutex<RefreshState>>::default();
         let rejections = Arc::<Notify>::default();
+
+        // Nothing is sent on this channel. Dropping `Self` closes it, which stops the thread.
         let (stop_guard, stopped) = oneshot::channel();
         let (first_sender, first_receiver) = sync_channel(1);
 

@@ -29,6 +29,8 @@ impl Options {
         if let Some(endpoints) = variable("OARLOCK_ENDPOINTS") {
             options.endpoints = text::list(&endpoints).map(str::to_owned).collect();
         }
+
+        // An `https://` endpoint enables TLS with the system's trust store if no CA is set.
         let has_https = options
             .endpoints
             .iter()
@@ -38,6 +40,7 @@ impl Options {
         let identity = read_identity(has_https)?;
         let has_token = identity.bearer().is_some();
 
+        // An audience makes the client fetch its own token, so it excludes any other token.
         // A token file conflicts even if it is empty now, because a reload may find a token in it.
         let audience = variable("OARLOCK_AUDIENCE");
         if audience.is_some() && (has_token || variable("OARLOCK_TOKEN_FILE").is_some()) {
@@ -63,12 +66,16 @@ impl Options {
 fn read_identity(has_https: bool) -> Result<Identity, BadIdentity> {
     let certificate = read_pem("OARLOCK_CERT")?;
     let key = read_pem("OARLOCK_KEY")?;
+
+    // A client certificate is unusable without its private key, and vice versa.
     let certified = match (&certificate, &key) {
         (Some(certificate), Some(key)) => Some(Certified { certificate, key }),
         (None, None) => None,
         _ => return Err(BadIdentity("set both OARLOCK_CERT and OARLOCK_KEY, or neither".into())),
     };
 
+    // An explicit CA takes precedence over the system's trust store. Without either there is no
+    // TLS, and a client certificate would be silently ignored.
     let mut identity = Identity::default();
     if let Some(ca) = read_pem("OARLOCK_CA")? {
         identity = identity.with_tls(&ca, certified)?;
@@ -94,6 +101,7 @@ fn read_identity(has_https: bool) -> Result<Identity, BadIdentity> {
         }
     }
 
+    // An empty string means no proxy.
     identity.with_proxy(&variable("OARLOCK_PROXY").unwrap_or_default())
 }
 

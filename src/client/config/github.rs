@@ -47,16 +47,21 @@ impl Identity {
         self.with_audience_in(audience, |name| std::env::var(name).ok())
     }
 
-    /// Like [`Identity::with_audience`], with `environment` in place of the process's variables.
+    /// Authenticates with the ID tokens (JWTs) that GitHub Actions issues for `audience`, and
+    /// blocks until it has the first. This is [`Identity::with_audience`] with `environment` in
+    /// place of the process's variables.
     pub(crate) fn with_audience_in(
         mut self,
         audience: &str,
         environment: impl Fn(&str) -> Option<String>,
     ) -> Result<Self, IdTokenError> {
+        // An empty audience means that the option is not set.
         let audience = text::value(audience);
         if audience.is_empty() {
             return Ok(self);
         }
+
+        // Both would need the one `Authorization` header.
         if self.authorization.is_some() {
             return Err(IdTokenError::permanent("set an audience or an access token, not both"));
         }
@@ -68,6 +73,8 @@ impl Identity {
         })?;
 
         let id_token = RefreshedIdToken::start(async move || request.send().await)?;
+
+        // Every token is newer than `None`, so this takes the first one.
         self.authorization = id_token.newer_than(None);
         self.id_token = Some(Arc::new(id_token));
         Ok(self)
@@ -84,6 +91,8 @@ struct TokenRequest {
 }
 
 impl TokenRequest {
+    /// Prepares the request for an ID token (a JWT) to GitHub Actions. `variable` looks up an
+    /// environment variable.
     fn new(
         audience: &str,
         variable: &dyn Fn(&str) -> Option<String>,
@@ -94,6 +103,9 @@ impl TokenRequest {
                 "the audience is a token; expected the name from `oarlock tokens create --audience`",
             ));
         }
+
+        // The runner provides the URL of its token service, and a token to call it with. The advice
+        // in the error depends on whether this is a GitHub Actions job at all.
         let (Some(url), Some(token)) = (variable(URL_VARIABLE), variable(TOKEN_VARIABLE)) else {
             return Err(missing_variables(variable("GITHUB_ACTIONS").is_some()));
         };
@@ -107,6 +119,8 @@ impl TokenRequest {
         let header = bearer_header(&token).ok_or_else(|| invalid_variable(TOKEN_VARIABLE))?;
         let mut identity = Identity::default().insecure();
         identity.authorization = Some(header);
+
+        // The token service is not a node, so the cluster's CA and proxy settings do not apply.
         if endpoint.is_https() {
             identity.tls = Some(tls::public_config().map_err(invalid_settings)?);
             identity.proxy =
@@ -137,6 +151,9 @@ impl TokenRequest {
     /// Sends the request on a new connection, and reads the response.
     async fn exchange(&self) -> Result<(StatusCode, Bytes), String> {
         let Self { endpoint, target, identity } = self;
+
+        // This is a single request to the token service, outside the client's pool. It starts at
+        // the host's first address (offset 0), and needs no shared connection count or send state.
         let purpose = ConnectionPurpose::Responses;
         let mut connection = HttpConnection::open(endpoint, 0, identity, purpose, Arc::default())
             .await

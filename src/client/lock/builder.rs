@@ -62,6 +62,9 @@ impl Client {
             .into_iter()
             .map(|name| ClaimRequest { name: name.into(), ..ClaimRequest::default() })
             .collect();
+
+        // Defaults that the builder's methods can change. The grace period keeps the request queued
+        // while the client reconnects to another node.
         let request = AcquireManyRequest {
             locks,
             ttl_ms: TtlMs::Ms(ms(TTL)),
@@ -259,22 +262,27 @@ impl LockBuilder {
         let id_source = IdSource::Generated;
         let route = Route::PreferSingleLock;
 
+        // When dropped, `pending` leaves the queue and releases any grant, unless it is disarmed.
         let mut pending = PendingAcquire::new(&self.client, id_source, route, || request.clone());
         let on_queued = |queued: Queued| {
             pending.record_queued(&queued);
             (self.on_queued)(queued);
         };
         let acquiring = acquire_by_route(&self.client, &request, id_source, route, on_queued);
+
+        // If the lock is requested in a session, renew the session so that it survives the wait.
         let result = tokio::select! {
             biased;
             result = acquiring => result,
             never = keep_session(&self.client, &self.request, wait) => match never {},
         };
+
+        // After a definite failure, there is nothing to clean up.
         let (granted, lease_deadline) =
             result.inspect_err(|failure| pending.record_error(failure))?;
 
-        // `keep` may have to renew first. Until it returns, dropping this future must still release
-        // the locks. If it fails, it has released them itself.
+        // `keep` starts the renewals, and may have to renew once first. Until it returns, dropping
+        // this future must still release the locks. If it fails, it has released them itself.
         let guard = self.client.keep(granted.leases, lease_deadline, self.stop_before).await;
         pending.disarm();
         guard

@@ -119,12 +119,15 @@ impl Observer<'_> {
                 }
             }
 
+            // `is_stale` means that the lock must be read again: after one of its events, or a gap
+            // in which events were missed.
             match self.watch.advance().await {
                 // The watch also reports the freezes of prefixes, which change no leader.
                 Ok(Some(event)) => {
                     self.is_stale |= event.kind == "gap" || event.data["lock"] == *self.name;
                 }
-                // A new stream may lead to another cluster, whose earlier events are never sent.
+                // A new stream was opened. It may lead to another cluster, whose earlier events are
+                // never sent.
                 Ok(None) => self.is_stale = true,
                 // The missed events do not matter, because the lock is read once the new watch is
                 // open.

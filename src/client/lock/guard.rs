@@ -68,6 +68,8 @@ impl Client {
     ) -> Result<LockGuard, ClientError> {
         let lease_ids: Arc<[String]> = leases.iter().map(|lease| lease.lease_id.clone()).collect();
 
+        // `trust` is the local deadline of the leases. Its allowance for clock drift grows with the
+        // time in the queue, so after a long wait little may be left. A renewal resets it.
         if needs_initial_renewal(&leases, trust) {
             match Box::pin(renew_all(self.clone(), Arc::clone(&lease_ids))).await {
                 Ok((lease_deadline, _competing_request)) => trust = lease_deadline,
@@ -85,6 +87,8 @@ impl Client {
         let tokens = leases.iter().map(|lease| lease.token).collect();
         tokio::spawn(keep_alive.run(tokens, release_receiver));
 
+        // `HeldGuard` registers the grants, so that an error can say that this process holds the
+        // lock.
         Ok(LockGuard {
             client: self.clone(),
             _held_guard: HeldGuard::new(&leases),

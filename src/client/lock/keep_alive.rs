@@ -211,6 +211,7 @@ impl KeepAlive {
         tokens: Vec<u64>,
         mut release_receiver: oneshot::Receiver<ReleaseRequest>,
     ) {
+        // Only a test cluster pushes revocations. Otherwise a failed renewal reveals the loss.
         let until_lost = async {
             tokio::select! {
                 biased;
@@ -270,10 +271,13 @@ impl KeepAlive {
         // The last deadline that a renewal has extended, and the time of that renewal.
         let mut extended_deadline = self.state.borrow().lease_deadline;
         let mut extended_at = since_boot();
-        // Set when renewals succeed but no longer extend the deadline.
+        // Set when renewals succeed but no longer extend the deadline, because the lease has a
+        // maximum hold time. The loss is then reported with that reason.
         let mut is_at_max_hold = false;
 
         loop {
+            // Align the renewals of this client's locks, so that they are batched. The phase is
+            // random, so that different clients do not align.
             let phase = self.client.nodes.renewal_phase;
             sleep_until(align_renewal(since_boot(), plan.renew_at, phase)).await;
 
@@ -284,7 +288,8 @@ impl KeepAlive {
             };
             let now = since_boot();
 
-            // Discount the latency, so that a slow response is not mistaken for a capped deadline.
+            // An uncapped deadline advances by about the time between two renewals. Discount the
+            // latency, so that a slow response is not mistaken for a capped deadline.
             let latency = now.saturating_sub(sent_at);
             let elapsed = sent_at.saturating_sub(extended_at).saturating_sub(2 * latency);
             is_at_max_hold = is_capped(extended_deadline, lease_deadline, elapsed);
@@ -293,12 +298,16 @@ impl KeepAlive {
                 extended_at = now;
             }
 
+            // The notice is the time between the report of a loss and the deadline. Passing it on
+            // keeps it from shrinking as a capped deadline approaches.
             plan = RenewalPlan::new(now, lease_deadline, self.stop_before, plan.notice);
             self.state.send_replace(GuardState::new(lease_deadline, competing_request, plan));
         }
     }
 
-    /// Performs one renewal. Attempts overlap, so an unresponsive one does not delay the next.
+    /// Performs one renewal. Attempts overlap, so an unresponsive one does not delay the next. The
+    /// lock is lost if none succeeds by `plan.lost_at`. `is_at_max_hold` says that the lease's
+    /// maximum hold time caps its deadline, which is then the reason for the loss.
     async fn renew(&self, plan: RenewalPlan, is_at_max_hold: bool) -> Result<Renewed, Loss> {
         let hedge_delay = plan.hedge_delay();
         let mut attempts = JoinSet::new();

@@ -102,10 +102,14 @@ impl HolderClient {
             wait_ms: Some(ms(wait)),
             ..AcquireManyRequest::default()
         };
+
+        // `true`: the holder's name is the default owner, and the metadata identifies the process.
         default_owner::set_owner(&mut request, true, &self.client.options.identity);
 
         let request = WithTerms { request, terms: Terms::default() };
         let (mut granted, _) = self.acquire_locks(request, |_| {}).await?;
+
+        // One lock was requested, so a valid grant has one lease.
         let Some(lease) = granted.leases.pop() else {
             return Err(ClientError::Protocol("the grant contains no lease".to_owned()));
         };
@@ -123,21 +127,25 @@ impl HolderClient {
         let mut remaining_ms = request.request.wait_ms.unwrap_or_default();
         let deadline = since_boot().saturating_add(Duration::from_millis(remaining_ms));
 
-        // With the caller's id, an ended lease may be the result of an earlier call.
+        // A request that drops out of the queue during an outage is queued again. Not so with the
+        // caller's own id: the ended lease may then be the result of an earlier call.
         let mut may_queue_again = request.request.request_id.is_none();
         let mut request = self.with_holder_name(request);
         request.request.grace_ms.get_or_insert(GRACE_MS);
 
         loop {
-            // The server reads a take-over that waits for exactly one hour as one without a limit.
+            // A take-over revokes the current holders. The server reads one that waits for exactly
+            // an hour (`WAIT_MS_MAX`) as having no time limit, so add a millisecond.
             let mut wait_ms = remaining_ms.min(LONG_WAIT_MS_MAX);
             if remaining_ms == WAIT_MS_MAX && request.terms.take_over.is_some() {
                 wait_ms += 1;
             }
             request.request.wait_ms = Some(wait_ms);
 
-            // A wait of more than an hour is resent, in case the cluster is below feature level 7.
-            // JWTs need that level, and an expired one could not start a new request.
+            // A cluster with old nodes (below feature level 7) ends a wait after an hour. A new
+            // request of the holder before then keeps the queue position. With a JWT this is
+            // needless, because JWTs need that level, and harmful, because an expired JWT could not
+            // start a new request.
             let must_resend =
                 remaining_ms > WAIT_MS_MAX && !self.client.nodes.credentials.get().has_jwt();
             let resend_after = if must_resend { RESEND_AFTER } else { Duration::MAX };

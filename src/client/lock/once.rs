@@ -47,10 +47,14 @@ impl Client {
             ttl_ms: TtlMs::Ms(ms(TTL)),
             ..AcquireManyRequest::default()
         };
+
+        // `false`: the request has no named holder, so the default owner is this process.
         default_owner::set_owner(&mut request, false, &self.options.identity);
 
         let options = Terms { once: Some(tick_of_now(every)), ..Terms::default() };
         let tick_request = WithTerms { request: request.clone(), terms: options };
+
+        // Fail at once on a cluster that is too old, instead of retrying until it is upgraded.
         let mut result = self.without_upgrade_wait().acquire_locks(tick_request, |_| {}).await;
 
         // An older cluster has no ticks. A minimum hold time keeps the other starts out instead.

@@ -109,6 +109,7 @@ pub(crate) fn system_roots() -> Result<Arc<RootCertStore>, BadIdentity> {
 }
 
 /// Builds a TLS 1.3 configuration that verifies nodes against these CAs and their endpoint's host.
+/// `certified` is the client certificate and its key, for mutual TLS.
 pub(crate) fn config(
     roots: Arc<RootCertStore>,
     certified: Option<Certified<'_>>,
@@ -127,6 +128,8 @@ pub(crate) fn config(
                 .map_err(|error| invalid("client certificate or key", error))?
         }
     };
+
+    // The client speaks only HTTP/1.1.
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }

@@ -9,15 +9,14 @@ use crate::transport::connection::{AttemptError, RawResponse};
 use crate::wire::{Fate, Problem, ProblemExtensions};
 
 impl Client {
-    /// Applies [`classify`], but treats `not-upgraded` from an older cluster as final if this
-    /// client does not wait for upgrades, and retries the rejection of an expired ID token. While
-    /// the cluster fetches the key of the JWT, which can take longer than a short TTL, the retry
-    /// uses the last accepted JWT.
+    /// Decides whether a response is final (`Ok`) or a failed attempt that may be retried (`Err`).
+    /// This adds the cases that depend on the client to the free function [`classify`].
     pub(crate) fn classify(&self, response: RawResponse) -> Result<RawResponse, AttemptError> {
         let (status, body) = &response;
         let credentials = &self.nodes.credentials;
 
-        // Only a client that fetches its own ID tokens can expect a new one before the deadline.
+        // A 401 is normally final. But a client that fetches its own ID tokens (short-lived JWTs)
+        // can expect a new one before the deadline, so it retries if its token has expired.
         if *status == StatusCode::UNAUTHORIZED
             && let Some(id_token) = credentials.get().id_token
             && let Some(retryable_error) = retry_if_expired(&id_token, body)
@@ -26,11 +25,14 @@ impl Client {
         }
 
         if *status == StatusCode::SERVICE_UNAVAILABLE {
+            // The cluster does not know the signing key of this JWT yet. Fetching it can take
+            // longer than a short TTL, so the retry uses the last JWT that the cluster accepted.
             if is_fetching_keys(body) {
                 credentials.fall_back(credentials.generation());
             }
 
-            // The caller has an older form of the request, and sends that instead of retrying.
+            // Some nodes are too old for the request. A client that does not wait for their upgrade
+            // has an older form of the request, and sends that instead of retrying.
             if !self.waits_for_upgrade && response_error(*status, body).may_be_unsupported() {
                 return Ok(response);
             }

@@ -11,7 +11,8 @@ use crate::clock::{ms, since_boot};
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Client {
-    /// Looks up the leader in a background task, if a lookup is due.
+    /// Looks up the leader in a background task, at most once per `POLL_INTERVAL`, so that later
+    /// requests go to it directly. A follower would have to forward each of them.
     pub(crate) fn follow_leader(&self) {
         // With one endpoint, there is no other node to prefer.
         if self.nodes.count() < 2 {

@@ -204,7 +204,8 @@ impl Client {
         request: &ApiRequest<'_>,
         context: AttemptContext,
     ) -> Result<RawResponse, AttemptError> {
-        // A hedged attempt avoids the multiplexed connection, which may be dead as well.
+        // A hedged attempt is sent because the first one is unanswered. It avoids the shared,
+        // multiplexed connection, which may be dead as well.
         let may_multiplex = !context.is_hedged && request.may_multiplex.load(Relaxed);
         if may_multiplex
             && let Some(result) =
@@ -212,8 +213,9 @@ impl Client {
         {
             let result = result.and_then(|response| self.classify(response));
 
-            // After a pause, a node rejects acquires on multiplexed connections for a while. All
-            // nodes may do so at once, so further attempts use dedicated connections.
+            // After its process was paused, a node rejects acquires on multiplexed connections for
+            // a while. All nodes may do so at once, so after a failure, further attempts use
+            // dedicated connections.
             request.may_multiplex.store(result.is_ok(), Relaxed);
             return result;
         }
@@ -259,8 +261,8 @@ impl Client {
             return None;
         }
 
-        // Only a busy client has this connection, and it can close at any time. In both cases
-        // nothing was sent.
+        // The connection exists only after several requests were in flight at once, and it can
+        // close at any time. In both cases nothing was sent.
         let connection = self.nodes.multiplexed_connection(node)?;
         let response = connection.send(
             &request.method,
@@ -270,9 +272,10 @@ impl Client {
             send_state,
         )?;
 
-        // A client that is busy enough to multiplex also gains from avoiding followers.
+        // A client with this much traffic also gains from sending it directly to the leader.
         self.follow_leader();
 
+        // If the response is overdue or the connection breaks, later requests use new connections.
         let stall_guard = StallGuard::new(&self.nodes, node, request.hedge_delay);
         Some(stall_guard.watch(response).await)
     }
@@ -342,12 +345,17 @@ impl Client {
         request: &ApiRequest<'_>,
     ) -> Result<RawResponse, ClientError> {
         let deadline = deadline_after(self.options.deadline);
+
+        // Limit the concurrent requests of this kind (lane), so that a burst cannot starve
+        // renewals.
         let _admission_guard = self.nodes.request_budget.admit(request.lane, deadline).await?;
 
         let mut attempt_log = AttemptLog::default();
         let mut backoff = Backoff::new();
         let hedge_config =
             self.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, request.is_write());
+
+        // Stop shortly before the deadline: it would cut a write off, and make its outcome unknown.
         while !hedge_config.is_too_late(&attempt_log, Instant::now()) {
             // Probe first, because a request to a dead node would have an unknown outcome.
             let (node, mut connection) =
@@ -360,7 +368,8 @@ impl Client {
                 Err(error) => error,
             };
 
-            // A 429 is final only if no earlier attempt can have taken effect.
+            // `Busy` is a 429: a limit is reached. Returning it tells the caller that nothing was
+            // applied, so it is final only if no earlier attempt can have taken effect.
             if let AttemptError::Busy((status, body)) = &error
                 && !attempt_log.is_ambiguous
             {
@@ -368,6 +377,8 @@ impl Client {
             }
 
             attempt_log.add(node, error.to_string());
+
+            // The node may have received the request. That matters only for a write.
             if matches!(error, AttemptError::Ambiguous(_)) {
                 attempt_log.is_ambiguous |= request.is_write();
 

@@ -105,14 +105,16 @@ impl ConnectionBudget {
         }
     }
 
-    /// Runs an attempt once its lane has a connection to spare. `hedge_delay` is `None` for a first
-    /// attempt.
+    /// Runs an attempt once its lane, a kind of traffic such as renewals, has a connection to
+    /// spare. `hedge_delay` is `None` for a first attempt, and `Some` for a hedged one, which runs
+    /// alongside an unanswered first attempt.
     pub(crate) async fn run<T>(
         &self,
         lane: Lane,
         hedge_delay: Option<Duration>,
         attempt: impl Future<Output = Result<T, AttemptError>>,
     ) -> Result<T, AttemptError> {
+        // Dead connections can fill the budget of first attempts, so hedged ones have their own.
         let budgets = if hedge_delay.is_some() { &self.hedged } else { &self.first };
         let budget = &budgets[lane as usize];
         let _permit_guard = budget.acquire().await;

@@ -142,8 +142,9 @@ async fn start_http(
 }
 
 impl HttpConnection {
-    /// Connects to the endpoint, or to the in-memory fake. All requests on the connection present
-    /// this identity.
+    /// Connects to the endpoint, or to the in-memory fake of tests. All requests on the connection
+    /// present this identity. `address_offset` selects among the addresses of a host name, and the
+    /// connection holds `connection_count` so that its reference count tells how many are open.
     pub(crate) async fn open(
         endpoint: &Endpoint,
         address_offset: usize,
@@ -201,7 +202,8 @@ impl HttpConnection {
             .map_err(not_applied)?;
         request.headers_mut().extend(self.headers.clone());
 
-        // Other paths, such as `/livez`, succeed with any token. Check before the prefix is added.
+        // Only a success under `/v1/` proves that the token is accepted: `/livez` succeeds with
+        // any. Check before adding the prefix, which routes through a gateway or proxy.
         let needs_authentication = request.uri().path().starts_with("/v1/");
         if !self.target_prefix.is_empty() {
             let target = format!("{}{}", self.target_prefix, request.uri());

@@ -236,8 +236,9 @@ struct HedgedCall<'a, F> {
     winner: Option<usize>,
 }
 
-/// Runs attempts until one succeeds, and returns the node and its result. If the future is dropped,
-/// unresponsive nodes are still demoted.
+/// Runs attempts until one succeeds, and returns the node and its result. While one node is slow,
+/// the next is tried as well (hedging). If the future is dropped, unresponsive nodes still move
+/// back in the order of preference.
 pub(crate) async fn hedge<T, F>(
     nodes: &Nodes,
     config: HedgeConfig,
@@ -264,14 +265,22 @@ where
 
     loop {
         let now = Instant::now();
+
+        // A node responded with 429 (a limit is reached), and no other attempt can take effect.
+        // Unlike the failure of a node, that is a definite rejection, and ends the call.
         if let Some((status, body)) = call.busy_response.take() {
             return Err(response_error(status, &body));
         }
 
         call.fail_timed_out_attempts(now);
+
+        // Retries cannot fix a rejected client certificate, or a token that would travel without
+        // TLS.
         if let Some(error) = call.configuration_error(now) {
             return Err(error);
         }
+
+        // The time is up, or there is no endpoint to try. The error lists each node's failure.
         if now >= config.deadline || nodes.count() == 0 {
             call.log_unfinished_attempts();
             return Err(call.attempt_log.error(nodes));
@@ -404,6 +413,8 @@ impl<F> HedgedCall<'_, F> {
             }
         }
 
+        // An attempt is hedged if it runs alongside an ordinary one, and then avoids reused
+        // connections. Once the ordinary attempt has ended, the next one takes its place.
         let attempts_in_flight = self.in_flight.iter().filter(|other| other.node == node).count();
         let is_hedged = self.in_flight.iter().any(|other| !other.is_hedged);
         let send_state = Arc::new(SendState::default());
@@ -473,6 +484,7 @@ impl<F> HedgedCall<'_, F> {
                     self.record_unanswered_copy();
                 }
 
+                // Later requests try the node that has responded first.
                 self.winner = Some(node);
                 self.nodes.promote(node);
                 Some((node, value))
@@ -486,6 +498,7 @@ impl<F> HedgedCall<'_, F> {
 
     /// Records what the error of an attempt means for the outcome and for further attempts.
     fn handle_error(&mut self, node: usize, send_state: &SendState, error: AttemptError) {
+        // The node may have received the request, on this connection or on one that broke earlier.
         if matches!(error, AttemptError::Ambiguous(_)) || send_state.was_lost() {
             self.record_unanswered_copy();
         }
@@ -493,17 +506,23 @@ impl<F> HedgedCall<'_, F> {
         let reason = error.to_string();
         match error {
             AttemptError::Busy(response) => {
-                // A 429 is final only if no other copy can take effect. Otherwise keep retrying:
-                // the limit may clear.
+                // A 429 (a limit is reached) comes from a healthy node, and ends the call as a
+                // rejection. That promises that nothing was applied, so keep retrying while another
+                // copy can take effect: the limit may clear.
                 if !self.attempt_log.is_ambiguous && self.in_flight.is_empty() {
                     self.nodes.promote(node);
                     self.busy_response = Some(response);
                     return;
                 }
+
+                // The node has responded, so it accepts the client certificate.
                 self.is_certificate_accepted = true;
             }
+            // A retry would fail in the same way, so these two exclude the node from the call.
             AttemptError::Insecure(reason) => self.insecure_nodes.push((node, reason)),
             AttemptError::CertRejected(reason) => self.certificate_rejections.push((node, reason)),
+            // A node that got the request without a TLS alert accepts the certificate. Another
+            // node's rejection of the certificate then does not end the call.
             AttemptError::NotApplied(_) | AttemptError::Ambiguous(_) => {
                 self.is_certificate_accepted |= send_state.was_sent();
             }

@@ -116,7 +116,8 @@ impl Drop for MultiplexedConnection {
 }
 
 impl MultiplexedConnection {
-    /// Connects and upgrades. Returns `None` if the node is unreachable or rejects the upgrade.
+    /// Connects, and upgrades the connection so that it carries many requests at once. Returns
+    /// `None` if the node is unreachable or rejects the upgrade.
     pub(crate) async fn open(
         endpoint: &Endpoint,
         address_offset: usize,
@@ -132,10 +133,14 @@ impl MultiplexedConnection {
         let mut socket = identity.open(endpoint, address_offset).await.ok()?;
         let upgrading = upgrade(&mut socket, endpoint.address(), identity);
         let Ok(Ok(head)) = timeout(UPGRADE_TIMEOUT, upgrading).await else { return None };
+
+        // Only 101 Switching Protocols accepts the upgrade.
         if !head.starts_with("HTTP/1.1 101 ") {
             return None;
         }
 
+        // With this header, the node offers to answer numbered requests out of order. Without it,
+        // `last_number` stays `None`, and all responses arrive in the order of the requests.
         let supports_numbers = head.contains(&format!("\n{CALL_NUMBER_HEADER}:"));
         let inner = Arc::<MultiplexInner>::default();
         inner.state().last_number = supports_numbers.then_some(0);
@@ -272,6 +277,7 @@ async fn read_responses(
         }
 
         while let Some((number, response)) = parse_response(&mut input)? {
+            // A numbered request may be answered out of order. All others are answered in order.
             let response_sender = match number {
                 Some(number) => inner.state().numbered.remove(&number),
                 None => inner.state().ordered.pop_front(),
@@ -302,6 +308,8 @@ fn parse_response(input: &mut BytesMut) -> io::Result<Option<(Option<usize>, Raw
 
     // Only the length tells where the next response starts.
     let body_length = numeric_header(head.headers, "content-length")?.ok_or_else(malformed)?;
+
+    // No valid response is this large, and the buffer must not grow without bound.
     if body_length > RESPONSE_BYTES_MAX {
         return Err(malformed());
     }

@@ -106,6 +106,8 @@ pub(crate) struct Nodes {
 }
 
 impl Nodes {
+    /// Creates the client's view of the cluster's nodes, which it initially prefers in the given
+    /// order. An endpoint without an address is skipped.
     pub(crate) fn new(endpoints: &[String], identity: Identity) -> Self {
         let endpoints: Vec<_> = endpoints.iter().filter_map(|text| Node::new(text)).collect();
         let state = NodesState {
@@ -115,8 +117,8 @@ impl Nodes {
             leader: None,
         };
 
-        // If there is no randomness, the phase is zero, and renewals merely coincide with those of
-        // other clients.
+        // The random phase spreads the lease renewals of different clients over time. If there is
+        // no randomness, it is zero, and renewals merely coincide with those of other clients.
         let mut random = [0; 4];
         let _ = getrandom::fill(&mut random);
         let renewal_phase = Duration::from_millis(u32::from_le_bytes(random).into());
@@ -307,7 +309,8 @@ impl Nodes {
         let generation = self.credentials.generation();
         let mut state = self.state();
 
-        // Connections with an earlier token would count against the identity's connection quota.
+        // The generation increases whenever the credentials change. Close the connections with an
+        // earlier token, which would count against the identity's connection quota.
         state.pool.retain(|(_, connection)| connection.identity_generation >= generation);
 
         while let Some(index) = state.pool.iter().rposition(|(pooled_node, connection)| {
@@ -352,13 +355,17 @@ impl Nodes {
         let failures = self.state().endpoint_states[node].failures;
         let address_offset = failures.wrapping_add(attempts_in_flight);
 
-        // The new connection already counts for the decision to multiplex.
+        // The reference count is the number of connections to the node. Clone first, so that the
+        // new connection counts in the decision to switch to one multiplexed connection.
         let connection_count = Arc::clone(connection_count);
         self.multiplex_if_busy(node);
 
         let mut connection =
             HttpConnection::open(endpoint, address_offset, &identity, purpose, connection_count)
                 .await?;
+
+        // The connection reports when a node accepts its token. The client falls back to that token
+        // if a later JWT is rejected.
         connection.acceptance = Some(self.credentials.acceptance_report(identity.generation));
         Ok(connection)
     }

@@ -129,7 +129,9 @@ impl Identity {
             None => address,
         };
 
-        // A plaintext token must stay on this host, both on its way to the proxy and behind it.
+        // Without TLS or the user's consent, the access token must not leave this host. With a
+        // proxy, both the proxy and the node behind it must be local. A literal remote address is
+        // rejected before connecting.
         let must_stay_local = self.would_leak() && !endpoint.is_https();
         if must_stay_local && self.proxy.is_some() && !is_loopback_host(address) {
             return Err(insecure_error(address));
@@ -149,6 +151,8 @@ impl Identity {
             return Err(insecure_error(first_hop));
         }
 
+        // Configured TLS settings apply to every endpoint. Without them, `https://` uses the
+        // system's trust store.
         let tls_config = match &self.tls {
             Some(config) => config.clone(),
             None if endpoint.is_https() => {

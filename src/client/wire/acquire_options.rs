@@ -174,6 +174,9 @@ struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
 impl<'de, A: MapAccess<'de>> MapAccess<'de> for RequestFields<'_, A> {
     type Error = A::Error;
 
+    /// Returns the next key of a JSON object that has both a request's own fields and the acquire
+    /// options. The options are read into `self.options` and skipped, so that the request's
+    /// deserializer sees only its own fields.
     fn next_key_seed<K: DeserializeSeed<'de>>(
         &mut self,
         seed: K,

@@ -106,6 +106,8 @@ impl Serialize for TtlMs {
 }
 
 impl<'de> Deserialize<'de> for TtlMs {
+    /// Accepts a non-negative integer, or null, which serde presents as a unit. An absent field
+    /// never gets here, which is how it differs from null.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         /// A serde visitor that parses the `ttl_ms` field of a request: milliseconds, or null for a
         /// lease that never expires.
@@ -140,6 +142,7 @@ fn metadata<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Metadat
             f.write_str("metadata as an object of strings")
         }
 
+        // JSON null means that there is no metadata.
         fn visit_unit<E: de::Error>(self) -> Result<Self::Value, E> {
             Ok(None)
         }

@@ -91,15 +91,20 @@ pub struct PlanRemoved {
 }
 
 impl Plan {
-    /// Creates a scheduled freeze of `name`. The reason is taken from the metadata.
+    /// Describes a scheduled freeze, which blocks new grants of the lock or prefix `name` during
+    /// its `windows`, except for the names in `except`. `plan` is the id of the schedule.
     pub fn new(
         (plan, name, owner): (String, String, String),
         mut metadata: Metadata,
         except: Vec<String>,
         windows: Vec<PlannedWindow>,
     ) -> Self {
+        // A freeze stores its reason and its named holder in the metadata. Both have their own
+        // fields in the API.
         let reason = metadata.remove("reason");
         let holder = metadata.get(HOLDER_KEY).cloned();
+
+        // The caller sets the state, any problem, the recurrence and `own` afterwards.
         let state = PlanState::default();
         let problem = None;
         Self {
