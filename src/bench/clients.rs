@@ -50,7 +50,8 @@ impl RunState {
         // A run ends either after a number of operations or at a fixed time.
         let end = if plan.operations.is_some() { None } else { Some(start + plan.duration) };
 
-        // In an open loop, the pacer counts the operations.
+        // With a fixed rate (an open loop), the pacer starts and counts the operations. Otherwise
+        // each client sends as fast as it can, and they count down a shared counter.
         let (pacer, remaining_operations) = match plan.rate_per_s {
             Some(per_s) => {
                 (Some(Pacer::new(Schedule { origin, per_s }, plan.operations, end)), None)
@@ -185,7 +186,7 @@ impl Client {
             self.acquire_renewed_lease().await?;
         }
 
-        // Open the connection now, so that the measurement does not include it.
+        // Read a name that no client locks, only to open the connection before the measurement.
         self.connection.read(&format!("{}none", self.prefix)).await
     }
 
@@ -308,12 +309,13 @@ impl Client {
         name: &str,
         wait: Duration,
     ) -> Result<Instant, RequestError> {
+        // A contended lock gets a short TTL, because a lost release blocks the other clients.
         let ttl = if wait.is_zero() { PAIR_TTL } else { SHARED_TTL };
         let lease = self.connection.acquire(name, self.number, ttl, wait).await?;
         let acquired_at = run.record_success(scheduled_at, OpKind::Acquire);
 
-        // Only in this workload do all clients use one lock, so that the last release of any client
-        // is the one that led to this grant.
+        // The hand-over is the time from a release to the next grant. Only in this workload do all
+        // clients use one lock, so that the last release of any client led to this grant.
         if run.workload == Workload::Contended {
             run.record_hand_over(scheduled_at, acquired_at);
         }
@@ -321,6 +323,8 @@ impl Client {
         // The release has no scheduled time, so it is timed from when it is sent.
         let release_sent_at = Instant::now();
         self.connection.release(lease).await?;
+
+        // The release counts only if its acquire did, which excludes the warm-up.
         if run.is_measured(scheduled_at, acquired_at) {
             run.stats.record_latency(OpKind::Release, release_sent_at.elapsed());
         }

@@ -153,6 +153,8 @@ impl BenchConnection {
         wait: Duration,
     ) -> Result<String, RequestError> {
         let time_limit = self.options.deadline + wait;
+
+        // A success or a rejection shows that the node works. Only an unknown outcome fails over.
         let reason = match timeout(time_limit, self.exchange(method, path, body)).await {
             Ok(Err(RequestError::Unknown(reason))) => reason,
             Ok(result) => return result,

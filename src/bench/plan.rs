@@ -89,7 +89,8 @@ pub struct BenchPlan {
 impl BenchPlan {
     /// Validates the plan. The error message names the flag to change.
     pub fn check(&self) -> Result<(), String> {
-        // With `--operations`, the duration is ignored.
+        // The load generator is not meant for soak tests, so times are limited. With
+        // `--operations`, the duration is ignored.
         let valid_durations = Duration::from_millis(100)..=DURATION_MAX;
         if self.operations.is_none() && !valid_durations.contains(&self.duration) {
             return Err("--duration must be between 100 ms and 10 minutes".to_owned());
@@ -147,7 +148,9 @@ impl BenchPlan {
 pub(crate) mod tests {
     use super::*;
 
+    /// A valid plan, of which each test overrides the fields that it is about.
     pub(crate) fn plan() -> BenchPlan {
+        // The endpoint is a placeholder, and the numbers are arbitrary values within the limits.
         BenchPlan {
             options: Options {
                 endpoints: vec!["127.0.0.1:1".to_owned()],
@@ -177,15 +180,24 @@ pub(crate) mod tests {
             assert!(why.contains(word), "{word} is not in: {why}");
         };
         assert_eq!(plan().check(), Ok(()));
+
+        // The duration must be between 100 ms and 10 minutes, and the warm-up at most 10 minutes.
         assert_rejected(BenchPlan { duration: Duration::from_hours(1), ..plan() }, "--duration");
         assert_rejected(BenchPlan { duration: Duration::ZERO, ..plan() }, "--duration");
         assert_rejected(BenchPlan { warmup: Duration::from_hours(1), ..plan() }, "--warmup");
+
+        // A run may hold 5 million leases. 6,000 sessions of 1,000 leases exceed that too.
         assert_rejected(BenchPlan { live_locks: HELD_MAX + 1, ..plan() }, "--live");
         let workload = Workload::RenewSessions;
+
+        // Each lease or session must be renewed at least every 150 s. At one renewal per second,
+        // 1,000 clients are too many, while the 64 sessions of `plan()` are not.
         assert_rejected(
             BenchPlan { workload, leases_per_session: 1_000, sessions: 6_000, ..plan() },
             "leases",
         );
+
+        // The idle workload has no operations to count.
         let idle = BenchPlan { workload: Workload::Idle, ..plan() };
         assert_eq!(idle.check(), Ok(()));
         assert_rejected(BenchPlan { operations: Some(1), ..idle }, "idle");

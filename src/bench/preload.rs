@@ -194,6 +194,7 @@ pub(crate) async fn sweep(client: &Client, prefix: &str) -> Result<(), String> {
         }
 
         // The prefix is random, so these locks all belong to this run.
+        // `None` selects every holder, and a lock-delay of 0 frees the lock immediately.
         for lock in page.locks.iter().filter(|lock| lock.held) {
             client
                 .force_release(&lock.lock, None, "benchmark cleanup", Some(0))

@@ -140,10 +140,14 @@ pub(crate) struct RunData<'a> {
 
 #[expect(clippy::cast_precision_loss, reason = "counts and sizes are far below 2^52")]
 impl RunData<'_> {
+    /// Computes the rates, latencies and resource usage of a finished run from its raw data.
     pub(crate) fn report(self) -> BenchReport {
         let operations: u64 = self.operations_by_client.iter().sum();
         // A run that is stopped during its warm-up has a length of zero, which cannot be a divisor.
         let seconds = self.elapsed.as_secs_f64().max(0.001);
+
+        // The longest time without a successful operation, which shows an outage such as a
+        // failover.
         let gap = self.stats.longest_gap(self.stats.start + self.elapsed);
 
         BenchReport {
@@ -249,14 +253,24 @@ pub(crate) mod tests {
     use super::*;
     use crate::plan::tests::plan;
 
+    /// Builds the report of a made-up run of 2 s and 1,000 operations, for the report and chart
+    /// tests.
     pub(crate) fn report(plan: &BenchPlan) -> BenchReport {
         let stats = RunStats::new(Instant::now());
+
+        // Evenly spread latencies have known percentiles: the p99 of an acquire is 990 ms.
         for ms in 1..=1_000 {
             stats.record_latency(OpKind::Acquire, Duration::from_millis(ms));
             stats.record_latency(OpKind::Release, Duration::from_micros(ms * 10));
         }
+
+        // With one session renewal, a test can check that all leases of the session are counted.
         stats.record_latency(OpKind::RenewSession, Duration::from_millis(1));
+
+        // The message has the characters that the chart must escape in SVG.
         stats.record_error("none shall see <this> & that");
+
+        // Round numbers: the run takes 2 s of CPU time, 60 MiB of memory and 400 fsyncs.
         let sample = |cpu_s, mib: u64, syncs| {
             let process = ProcessSample { cpu_s, memory_bytes: mib << 20 };
             Sample { nodes: Some(process), generator: Some(process), syncs: Some(syncs) }

@@ -41,6 +41,8 @@ pub fn run<'a>(
     Box::pin(run_phases(plan, control))
 }
 
+/// Acquires the plan's background locks (the preload), runs the measurement, and releases all locks
+/// of the run.
 async fn run_phases(plan: &BenchPlan, control: &RunControl<'_>) -> Result<BenchReport, String> {
     // A random prefix separates the locks of this run from all others, which cleanup must not
     // touch.
@@ -194,6 +196,7 @@ async fn prepare(
     prefix: &Arc<str>,
     control: &RunControl<'_>,
 ) -> (Vec<Client>, Result<(), String>) {
+    // The idle workload measures a cluster without requests, so it needs no clients.
     let count = if plan.workload == Workload::Idle { 0 } else { usize::from(plan.clients) };
     let plan = Arc::new(plan.clone());
     let mut tasks = JoinSet::new();

@@ -93,6 +93,8 @@ impl Pacer {
         result
     }
 
+    /// Paces a run with a fixed rate: adds one semaphore permit for each operation that becomes
+    /// due, until the run is stopped, reaches its end time, or has started all its operations.
     fn admit_until_finished(&self, mut sleep: Timer, stop: &AtomicBool) -> io::Result<()> {
         let mut admitted_count = 0;
         while !stop.load(Relaxed) {
@@ -113,6 +115,8 @@ impl Pacer {
                 break;
             }
 
+            // The minimum batches operations at high rates. The maximum keeps `stop` checked
+            // regularly.
             let until_next = self.schedule.scheduled_at(due_count).saturating_duration_since(now);
             sleep(until_next.clamp(SLEEP_MIN, SLEEP_MAX))?;
         }

@@ -14,7 +14,8 @@ use std::time::Duration;
 use super::is_compatible;
 use crate::grant_facts::GrantFacts;
 
-/// Checks the grants of one lock, which must be sorted by token.
+/// Checks that the grants of one lock can have taken effect in token order without conflicting
+/// holders. Each is placed at its earliest possible time. `grants` must be sorted by token.
 pub(super) fn check_grant_order(grants: &[&GrantFacts]) -> Result<(), String> {
     // Possible holders, each with the earliest time at which its lease may have ended. Sorted with
     // the earliest last.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::history::{Call, Operation, Outcome, Response};
 
+/// Checks that each multi-lock request in a history received all its locks in one step.
 pub(super) fn check_atomic_grants(operations: &[Operation]) -> Result<(), String> {
     // Check the tokens, and find the earliest time at which each request was observed holding a
     // lock.
@@ -16,6 +17,8 @@ pub(super) fn check_atomic_grants(operations: &[Operation]) -> Result<(), String
     for operation in operations {
         match (&operation.call, &operation.outcome) {
             (Call::Acquire { request, .. }, Outcome::Ok(Response::Granted { tokens, .. })) => {
+                // All locks share one token counter, so a gap means that another grant came
+                // between.
                 let are_consecutive = tokens.windows(2).all(|pair| pair[0] + 1 == pair[1]);
                 if !are_consecutive {
                     return Err(format!("granted in more than one step: {operation:?}"));
@@ -35,6 +38,7 @@ pub(super) fn check_atomic_grants(operations: &[Operation]) -> Result<(), String
     for operation in operations {
         let Outcome::Ok(Response::LockState(state)) = &operation.outcome else { continue };
         for request in &state.waiters {
+            // A read that started earlier may validly show the state before the grant.
             if held_by.get(request).is_some_and(|at| *at < operation.called_at) {
                 return Err(format!(
                     "request {request} waits though it held before: {operation:?}"

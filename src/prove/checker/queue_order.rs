@@ -10,6 +10,9 @@ use super::token_index::LowestGrantIndex;
 use crate::grant_facts::{GrantFacts, GrantMap};
 use crate::history::{Call, Operation, Outcome, Response};
 
+/// Checks that the waiters which a read shows in a lock's queue were granted in that order, and
+/// before any request that was sent after the read. Fencing tokens increase with each grant, so
+/// they reveal the order.
 pub(super) fn check_fifo(operations: &[Operation], grants: &GrantMap<'_>) -> Result<(), String> {
     let grants_by_lock = index_by_lock(grants);
 

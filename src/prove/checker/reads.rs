@@ -10,6 +10,7 @@ use super::token_index::{HighestTokenIndex, LowestGrantIndex};
 use crate::grant_facts::GrantMap;
 use crate::history::{Call, LockState, Mode, Operation, Outcome, Response};
 
+/// Checks that each read of a lock is linearizable, and shows only holders that can coexist.
 pub(super) fn check_reads(operations: &[Operation], grants: &GrantMap<'_>) -> Result<(), String> {
     // All locks share one sequence of tokens, so a read is compared with the grants of every lock.
     let received_tokens = HighestTokenIndex::new(
@@ -22,8 +23,8 @@ pub(super) fn check_reads(operations: &[Operation], grants: &GrantMap<'_>) -> Re
         let Call::Read { lock } = &operation.call else { continue };
         let Outcome::Ok(Response::LockState(state)) = &operation.outcome else { continue };
 
-        // The token ceiling dates the state that the read returned. It must be neither older than
-        // the start of the read, nor newer than its end.
+        // The token ceiling is the read's upper bound on all fencing tokens granted so far. It must
+        // cover each token received before the read started, and none requested after it returned.
         let highest_token = received_tokens.highest_before(operation.called_at);
         if state.token_ceiling < highest_token {
             return Err(format!(
@@ -62,6 +63,7 @@ fn check_holders(
     state: &LockState,
     requested_modes: &BTreeMap<(u64, &str), Mode>,
 ) -> Result<(), String> {
+    // The ceiling is the read's own upper bound on all fencing tokens granted so far.
     for (token, _) in &state.holders {
         if *token > state.token_ceiling {
             return Err(format!("token {token} is above the ceiling"));

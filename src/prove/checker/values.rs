@@ -67,6 +67,8 @@ fn index_writes<'a>(
 }
 
 impl<'a> LockWrites<'a> {
+    /// Indexes all writes to the value of one lock, so that reads of the value can be checked
+    /// against them.
     fn new(lock: &str, writes: Vec<Write<'a>>, grants: &GrantMap<'_>) -> Self {
         // A read must reflect only the writes that were acknowledged.
         let mut acknowledged_at = Vec::new();
@@ -126,6 +128,9 @@ impl<'a> LockWrites<'a> {
             Some(write) if write.operation.called_at <= read.returned_at => write,
             Some(_) | None => return Err("shows what no client had written".to_owned()),
         };
+
+        // A value is stored with its writer's fencing token, which is known only if a client
+        // received that grant.
         let writer_grant = grants.get(&(write.request, lock));
         if writer_grant.is_some_and(|grant| grant.token != token) {
             return Err("shows another token than its writer's".to_owned());

@@ -128,12 +128,16 @@ fn collect_grants<'a>(operations: &[&'a Operation]) -> GrantMap<'a> {
             continue;
         };
         let first_called_at = *first_attempts.entry(*request).or_insert(called_at);
+
+        // Only a successful attempt reveals the tokens.
         let Outcome::Ok(Response::Granted { tokens, waited_ms, local_deadline }) =
             &operation.outcome
         else {
             continue;
         };
 
+        // The earliest time at which the lease may expire: with its session, after its TTL, or
+        // never. `at_least` subtracts 1 % for clock drift.
         let expires_from = if let Some(session) = session {
             session_expiries.get(session).copied().unwrap_or_default()
         } else if let Some(ttl_ms) = ttl_ms {
@@ -194,12 +198,13 @@ fn apply_lease_op<'a>(grants: &mut GrantMap<'a>, operation: &'a Operation) {
         (Call::Release { .. }, _) => apply_release(grant, operation),
         // Only a holder can write the value.
         (_, Outcome::Ok(_)) => grant.record_held(operation),
+        // The rejection shows that the lease had ended. All remaining outcomes prove nothing.
         (_, Outcome::Failed(rejection)) if rejection.is_gone() => grant.record_gone(operation),
         (_, Outcome::Failed(_) | Outcome::Unknown(_)) => {}
     }
 }
 
-/// Tightens a grant's bounds with a release of its lease.
+/// Uses a release to narrow the times at which a grant is known to have been held or gone.
 fn apply_release(grant: &mut GrantFacts, release: &Operation) {
     let is_first_release = grant.released_at.is_none();
     match &release.outcome {
@@ -215,7 +220,8 @@ fn apply_release(grant: &mut GrantFacts, release: &Operation) {
         Outcome::Failed(_) | Outcome::Unknown(_) => {}
     }
 
-    // A rejected first release did not free the lock, so it only limits the local deadline.
+    // A rejected first release did not free the lock, but its client stopped relying on the lease
+    // when it sent it. Any other release may have freed the lock as soon as it was sent.
     if is_first_release && release.outcome.is_failed() {
         grant.local_deadline = grant.local_deadline.min(release.called_at);
     } else {

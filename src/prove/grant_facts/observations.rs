@@ -141,6 +141,9 @@ impl<'a> LockGrants<'a> {
         {
             self.live.push(key);
         }
+
+        // `pending` has the grants that no read could judge yet. `live` has those that reads must
+        // list, until they are known to have ended.
         self.live.retain(|key| {
             let Some(grant) = grants.get_mut(key) else { return false };
             // Reads are sorted by invocation, so no later read can lower this bound.

@@ -14,9 +14,12 @@ const HEIGHT: f64 = 220.0;
 /// The axis spans five powers of ten, from 0.1 ms.
 const DECADES: f64 = 5.0;
 
-/// Renders the chart with its heading and caption.
+/// Renders the HTML report's scatter chart of request latencies, with its heading and caption.
 pub(super) fn section(records: &Records) -> String {
+    // The time axis is scaled by `end_s`, so it must not be zero.
     let end_s = records.duration().as_secs_f64().max(1.0);
+
+    // Draw about `DOTS` dots at most. Slow requests are drawn regardless of the sampling.
     let sample_every = records.operations.len().div_ceil(DOTS).max(1);
 
     let mut svg = format!("<svg width='{WIDTH}' height='{HEIGHT}'>\n");

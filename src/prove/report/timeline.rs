@@ -29,8 +29,10 @@ const EXPIRY_WEIGHT: usize = 1;
 const UNKNOWN_OUTCOME_WEIGHT: usize = 3;
 const FAULT_WEIGHT: usize = 20;
 
-/// Renders the chart with its heading and caption.
+/// Renders the HTML report's timeline of lock holders, with its heading and caption. A long run
+/// would be unreadable, so the chart shows only its most eventful `WINDOW_S` seconds.
 pub(super) fn section(grants: &GrantMap<'_>, records: &Records) -> String {
+    // Round up, so that the last partial second is included.
     let end_s = records.duration().as_secs() + 1;
     let from_s = busiest_window_start(grants, records, end_s);
     let to_s = end_s.min(from_s + WINDOW_S);
@@ -38,6 +40,8 @@ pub(super) fn section(grants: &GrantMap<'_>, records: &Records) -> String {
 
     let mut by_lock: BTreeMap<&str, Vec<&GrantFacts>> = BTreeMap::new();
     for grant in grants.values() {
+        // A grant is relevant from its response until its client stopped relying on it, or until it
+        // was last seen held if that is later.
         if chart.shows(grant.returned_at, grant.local_deadline.max(grant.held_at)) {
             by_lock.entry(&grant.lock).or_default().push(grant);
         }
@@ -71,6 +75,7 @@ pub(super) fn section(grants: &GrantMap<'_>, records: &Records) -> String {
 
 /// The start of the window with the most faults, expiries and unknown outcomes, in seconds.
 fn busiest_window_start(grants: &GrantMap<'_>, records: &Records, end_s: u64) -> u64 {
+    // Give each second a score. A grant that was never released counts as an expiry.
     let mut weight_by_second: BTreeMap<u64, usize> = BTreeMap::new();
     for grant in grants.values().filter(|grant| grant.released_at.is_none()) {
         // A lease may expire after the end of the run.
@@ -118,6 +123,7 @@ impl Chart {
         LABEL_WIDTH + offset.div_duration_f64(to.saturating_sub(from)) * (WIDTH - LABEL_WIDTH)
     }
 
+    /// Renders the timeline as SVG, with one horizontal lane for each lock and its grants.
     fn draw(&self, lanes: &[(&str, Vec<&GrantFacts>)], records: &Records) -> String {
         let height = TOP + LANE_HEIGHT * lanes.len() + 4;
         let mut svg = format!("<svg width='{WIDTH}' height='{height}'>\n");
@@ -185,6 +191,7 @@ impl Chart {
             let row = free_row.unwrap_or(ROWS - 1);
             row_ends[row] = row_ends[row].max(end);
 
+            // The offsets leave small gaps between bars. Even the shortest grant is one pixel wide.
             let x = self.x(grant.returned_at);
             let y = top + 3 + row * ROW_HEIGHT;
             let width = (self.x(end) - x).max(1.0);

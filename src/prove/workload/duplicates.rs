@@ -3,14 +3,19 @@
 
 use super::{WAIT_MS, Worker};
 
+/// Sends each acquire through both of the worker's clients (0 and 1) at once, as a proxy or a
+/// hedging client would. The checker later verifies that it was applied only once.
 pub(super) async fn run(mut worker: Worker) {
     while worker.is_running() {
+        // Cover all three lock modes.
         let lock_request = match worker.rng.below(3) {
             0 => worker.locks.permits(&mut worker.rng),
             1 => worker.locks.shared(&mut worker.rng),
             _ => worker.locks.exclusive(&mut worker.rng),
         };
         let mut spec = worker.acquire_spec(vec![lock_request]);
+
+        // The common request id is what makes the copies duplicates.
         spec.sets_request_id = true;
         // The request must wait. An acquire that is rejected without waiting is not recorded for
         // deduplication, so the second copy could be granted after the first was rejected.
@@ -20,6 +25,7 @@ pub(super) async fn run(mut worker: Worker) {
         let (first, second) = tokio::join!(worker.acquire(0, &spec), worker.acquire(1, &spec));
         let Some(held) = first.or(second) else { continue };
 
+        // Hold the lock for a random time below 40 ms.
         worker.sleep_below(40).await;
         if worker.once_in(4) {
             // Send another duplicate while the lock is held.

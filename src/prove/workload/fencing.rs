@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use super::Worker;
 
+/// Acts as a holder that is sometimes paused past its lease, and then writes anyway. Results are
+/// recorded in the history, where the checker judges them.
 pub(super) async fn run(mut worker: Worker) {
     while worker.is_running() {
         let lock_request = worker.locks.exclusive(&mut worker.rng);
@@ -15,6 +17,8 @@ pub(super) async fn run(mut worker: Worker) {
         let Some(held) = worker.acquire(0, &spec).await else { continue };
         let Some(lease) = held.leases.first().cloned() else { continue };
 
+        // Ask the cluster whether the fencing token is still held, and write with it to a fake
+        // resource that rejects tokens below the highest that it has seen.
         worker.fence(&lease).await;
         worker.write(&held);
 
@@ -27,6 +31,7 @@ pub(super) async fn run(mut worker: Worker) {
             worker.write(&held);
         }
 
+        // Release even an expired lease: that must not affect a new holder.
         worker.release(held).await;
     }
 }

@@ -229,6 +229,8 @@ impl Workload {
                 counter: AtomicU64::new(1),
             };
 
+            // If the plan has Redis addresses, the last of every `REDIS_EVERY` workers competes for
+            // the locks through that protocol. The others cycle through the kinds of behaviour.
             let uses_redis = !plan.redis.is_empty() && number % REDIS_EVERY == REDIS_EVERY - 1;
             if uses_redis {
                 workers.spawn(redis::run(worker, plan.redis.clone()));

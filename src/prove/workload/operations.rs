@@ -64,6 +64,7 @@ impl Worker {
         let result = self.send_acquire(&self.clients[client_index], spec).await;
         let returned_at = self.now();
 
+        // Record every attempt with its interval, whatever the outcome, for the history checker.
         let outcome = match &result {
             Ok(held) => Outcome::Ok(Response::Granted {
                 tokens: held.leases.iter().map(|lease| lease.token).collect(),
@@ -197,6 +198,8 @@ impl Worker {
         let called_at = self.now();
         let result = self.clients[client_index].inspect(lock, false).await;
 
+        // Record the read for the checker. Each owner name encodes the number of its request. A
+        // node may truncate the list of holders, and only a `complete` list proves an absence.
         let outcome = match &result {
             Ok(view) => Outcome::Ok(Response::LockState(LockState {
                 holders: view
@@ -237,6 +240,7 @@ impl Worker {
         self.record(0, (called_at, self.now()), call, outcome_of(&result));
     }
 
+    /// Reads the value that is stored with a lock, and records the operation for the checker.
     pub(super) async fn get_value(&self, client_index: usize, lock: &str) {
         self.throttle().await;
         let called_at = self.now();

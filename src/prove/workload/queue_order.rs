@@ -3,6 +3,8 @@
 
 use super::{WAIT_MS, Worker};
 
+/// Queues for a contended lock and reads its queue, so that the checker can verify FIFO order.
+/// Acquires use the worker's client 0, and reads use client 1, which prefers another node.
 pub(super) async fn run(mut worker: Worker) {
     while worker.is_running() {
         let lock_request = worker.locks.queue(&mut worker.rng);
@@ -11,6 +13,8 @@ pub(super) async fn run(mut worker: Worker) {
         // The waiters that this read shows must be granted before the request that follows it.
         worker.read(1, &lock).await;
         let mut spec = worker.acquire_spec(vec![lock_request]);
+
+        // Always wait: a request without a wait would never join the queue.
         spec.wait_ms = WAIT_MS;
         let Some(held) = worker.acquire(0, &spec).await else { continue };
 
@@ -18,6 +22,7 @@ pub(super) async fn run(mut worker: Worker) {
         worker.sleep_below(30).await;
         worker.read(1, &lock).await;
 
+        // Occasionally let the lease expire, so that the queue also advances without a release.
         if worker.once_in(16) {
             worker.history.record_abandoned_grant();
         } else {

@@ -49,6 +49,7 @@ impl Connection {
         response
     }
 
+    /// Sends the commands as a pipeline in the Redis protocol (RESP), and reads one reply for each.
     async fn exchange(&mut self, commands: &[&[&str]]) -> io::Result<Vec<Reply>> {
         // The stream is stored again only after a complete exchange. After an error or a timeout,
         // a late reply would be mistaken for that of the next command.
@@ -76,13 +77,15 @@ impl Connection {
     }
 }
 
+/// Reads one reply of the Redis protocol (RESP).
 async fn read_reply(stream: &mut BufReader<TcpStream>) -> io::Result<Reply> {
     let mut line = String::new();
     if stream.read_line(&mut line).await? == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
 
-    // The first character of a reply is its type.
+    // The first character is the type: `+` status, `-` error, `:` integer, and `$` a bulk string
+    // with its length, where -1 means nil. The workload's commands return no other type.
     let line = line.trim_end();
     match line.split_at_checked(1) {
         Some(("+", _)) => Ok(Reply::Ok),
@@ -112,6 +115,8 @@ struct HeldKey {
     local_deadline: Duration,
 }
 
+/// Acquires and releases locks through the Redis protocol, in competition with the HTTP workers,
+/// and records the operations for the checker.
 pub(super) async fn run(mut worker: Worker, mut addresses: Vec<String>) {
     // Spread the workers over the nodes.
     let first_node = usize::try_from(worker.number).unwrap_or(0) % addresses.len().max(1);
@@ -123,11 +128,13 @@ pub(super) async fn run(mut worker: Worker, mut addresses: Vec<String>) {
         let lock_request = worker.locks.exclusive(&mut worker.rng);
         let Some(key) = lock_request.lock.strip_prefix(PREFIX).map(str::to_owned) else { return };
 
-        // `SET NX` does not wait, so after a failure this sleep is the backoff.
+        // The random sleep is the hold time. `SET NX` does not wait, so after a failure it is the
+        // backoff.
         let held = acquire(&mut worker, &mut connection, lock_request, &key).await;
         worker.sleep_below(100).await;
         let Some(held) = held else { continue };
 
+        // Use the fencing token. Then sometimes let the key expire, as a crashed client would.
         write_to_resource(&worker, &held);
         if worker.once_in(6) {
             worker.history.record_abandoned_grant();
@@ -189,12 +196,15 @@ async fn set_key(
     let set_name: &[&str] = &["CLIENT", "SETNAME", value];
     let set: &[&str] = &["SET", key, value, "NX", "PX", &ttl];
     let replies = connection.send(&[set_name, set]).await;
+
+    // `SET NX` replies nil if the key exists, which means that the lock is held.
     match last_reply(replies) {
         Ok(Reply::Ok) => {}
         Ok(Reply::Nil) => return Err(rejected("lock-held")),
         other => return Err(failure_outcome(other)),
     }
 
+    // `SET` cannot return the token. The script returns it only if the key still has this value.
     let replies = connection.send(&[&["EVAL", TOKEN_SCRIPT, "1", key, value]]).await;
     match last_reply(replies) {
         Ok(Reply::Number(token)) => Ok(token),

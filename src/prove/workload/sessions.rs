@@ -18,6 +18,8 @@ struct Session {
     ttl_ms: u64,
 }
 
+/// Repeatedly opens a session, takes up to three locks in it one after another, and closes or
+/// abandons it. The operations are recorded for the checker.
 pub(super) async fn run(mut worker: Worker) {
     while worker.is_running() {
         let number = worker.next_number();
@@ -56,9 +58,12 @@ async fn hold_one_lock(worker: &mut Worker, session: &Session) -> bool {
     // An acquire with an unknown outcome may have been granted.
     let Some(held) = worker.acquire(0, &spec).await else { return false };
 
+    // Sometimes renew, so that the history has renewals of a session that holds a lock.
     if worker.once_in(2) {
         worker.renew_session(session).await;
     }
+
+    // Act as a correct holder: write to the fenced resource only before the local deadline.
     let hold_time = Duration::from_millis(worker.rng.below(80));
     tokio::time::sleep(hold_time.min(held.time_left())).await;
     if held.is_valid() {

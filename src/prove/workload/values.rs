@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use super::Worker;
 
+/// Writes and reads the values that are stored with locks. The operations are recorded, and the
+/// checker later verifies that each read returned the latest write.
 pub(super) async fn run(mut worker: Worker) {
     while worker.is_running() {
         let lock_request = worker.locks.exclusive(&mut worker.rng);
@@ -32,6 +34,7 @@ pub(super) async fn run(mut worker: Worker) {
             worker.set_value(&held, worker.next_number()).await;
         }
 
+        // Release even an expired lease: that must not affect a new holder.
         worker.release(held).await;
     }
 }

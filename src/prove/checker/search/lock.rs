@@ -90,7 +90,8 @@ impl ModelState {
         Some(state)
     }
 
-    /// Adds a holder, after waiting for conflicting leases to end.
+    /// Adds a holder to the model of a lock, after waiting for conflicting leases to end. Returns
+    /// false if the grant cannot take effect in this state.
     fn grant(&mut self, grant: usize, history: &LockHistory<'_>) -> bool {
         // Tokens increase with every grant.
         let facts = history.grants[grant];
@@ -104,17 +105,22 @@ impl ModelState {
 
         // While the grant still conflicts, advance the clock to the next possible expiry.
         while !self.is_compatible_with(facts.mode, history) {
+            // If no holder can expire, because later steps require them all, the conflict remains.
             let Some((expires_at, index)) = self.next_expiry(history) else { return false };
             self.clock = self.clock.max(expires_at);
             self.holders.remove(index);
         }
 
         self.last_token = facts.token;
+
+        // The lease cannot expire until the `dependent_steps` that observed it have taken effect.
         let holder = Holder {
             grant,
             expires_from: facts.initial_expiry,
             dependent_steps: history.dependent_steps[grant],
         };
+
+        // Keep the holders sorted, so that the search recognizes equal states.
         let position = self.holders.partition_point(|other| other.grant < grant);
         self.holders.insert(position, holder);
         true

@@ -108,9 +108,14 @@ struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
+    /// Prepares the search for a linearization of one lock's history. The invocations and returns
+    /// of all steps (the boundaries) form a circular doubly linked list in time order, from which
+    /// the search unlinks a step when it places it, and relinks it when it backtracks.
     fn new(history: &'a LockHistory<'a>) -> Self {
         let boundaries = sorted_boundaries(history);
 
+        // Position 0 is the list's `HEAD`, so boundary `index` is at position `index + 1`. A step
+        // with an unknown outcome has no return.
         let step_count = history.steps.len();
         let mut invocation_positions = vec![HEAD; step_count];
         let mut return_positions = vec![None; step_count];
@@ -120,6 +125,8 @@ impl<'a> Search<'a> {
                 Boundary::Return(step) => return_positions[step] = Some(index + 1),
             }
         }
+
+        // Only the steps that returned must be placed. The others need not have taken effect.
         let remaining_returns = return_positions.iter().flatten().count();
 
         // Initially, the list has all boundaries in order.
@@ -153,15 +160,20 @@ impl<'a> Search<'a> {
             let boundary = self.boundary_at(position);
             if let Some(Boundary::Invocation(step)) = boundary {
                 attempts += 1;
+
+                // The search can take exponential time. Giving up proves no violation.
                 if attempts > attempts_max {
                     let reason = format!("no verdict after {attempts_max} attempts");
                     return Err(SearchError::Unknown(reason));
                 }
 
+                // Skip a step that is impossible here, or that leads to a state already explored.
                 let Some(next_state) = self.try_step(&state, step) else {
                     position = self.next[position];
                     continue;
                 };
+
+                // Backtracking need not retry a step that changes nothing at a later position.
                 let is_read_only = state.is_equivalent(&next_state);
                 self.stack.push(LinearizedStep { step, state_before: state, is_read_only });
                 self.unlink(step);
@@ -182,6 +194,7 @@ impl<'a> Search<'a> {
             }
 
             // Undo the last choice, and continue with the candidate after it.
+            // If there is no choice left to undo, no valid order exists.
             let Some(undone) = self.backtrack() else {
                 return Err(SearchError::NoLinearization(self.describe_failure(blocking_step)));
             };

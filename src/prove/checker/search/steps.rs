@@ -196,6 +196,7 @@ impl<'a> LockHistory<'a> {
         let own_grant = self.by_request.get(request).copied();
 
         match &operation.outcome {
+            // A later duplicate that returns the grant shows that the lease was still held.
             Outcome::Ok(_) => {
                 // The first response is already covered by `Step::Grant`.
                 if let Some(grant) = own_grant
@@ -210,13 +211,15 @@ impl<'a> LockHistory<'a> {
                     self.push(operation, Step::Gone { grant });
                 }
             }
-            // The immediate rejection of a single lock is a read of some of its holders.
+            // The immediate rejection of a single lock is a read of some of its holders. Holders
+            // whose grant no client received are not in the model, so none may remain.
             Outcome::Failed(rejection) if lock_requests.len() == 1 && *wait_ms == 0 => {
                 let holders = self.grants_with_tokens(rejection.holders.iter().copied());
                 if !holders.is_empty() {
                     self.push(operation, Step::See { holders, complete: false });
                 }
             }
+            // Any other outcome adds no constraint. Omitting one cannot cause a false alarm.
             Outcome::Failed(_) | Outcome::Unknown(_) => {}
         }
     }
@@ -241,9 +244,11 @@ impl<'a> LockHistory<'a> {
                     self.add_renewal(grant, operation, *ttl_ms);
                 }
                 (Call::CloseSession { .. }, _) => self.add_release(grant, operation),
+                // The session had ended, and so had its leases.
                 (_, Outcome::Failed(rejection)) if rejection.is_gone() => {
                     self.push(operation, Step::Gone { grant });
                 }
+                // Any other failed renewal, or one without a response, proves nothing.
                 (_, Outcome::Ok(_) | Outcome::Failed(_) | Outcome::Unknown(_)) => {}
             }
         }
@@ -256,16 +261,18 @@ impl<'a> LockHistory<'a> {
         self.push(operation, Step::Hold { grant, lives_until });
     }
 
-    /// Adds a release or a session close.
+    /// Adds a release or a session close to the steps that the linearizability search must order.
     fn add_release(&mut self, grant: usize, operation: &Operation) {
         match &operation.outcome {
             Outcome::Ok(_) => {
-                // A session close and a retried release succeed even if the lease has ended.
+                // Only a first release proves that the lease was held until then. A session close
+                // and a retried release succeed even if the lease has ended.
                 let is_release = matches!(operation.call, Call::Release { .. });
                 let is_first = is_release && !self.may_be_released[grant];
                 self.push(operation, Step::End { grant, is_first });
                 self.may_be_released[grant] = true;
             }
+            // The lease had already ended.
             Outcome::Failed(rejection) if rejection.is_gone() => {
                 self.push(operation, Step::Gone { grant });
             }
@@ -275,6 +282,7 @@ impl<'a> LockHistory<'a> {
                     self.unknown_release_at[grant].min(operation.called_at);
                 self.may_be_released[grant] = true;
             }
+            // Any other rejection changed nothing, and says nothing about the lease.
             Outcome::Failed(_) => {}
         }
     }
@@ -283,6 +291,8 @@ impl<'a> LockHistory<'a> {
     /// client received is omitted, because the model does not have its grant.
     fn add_lock_op(&mut self, operation: &Operation) {
         match &operation.call {
+            // Only a successful read constrains the state. `complete` is false for a truncated
+            // list.
             Call::Read { .. } => {
                 if let Outcome::Ok(Response::LockState(state)) = &operation.outcome {
                     let tokens = state.holders.iter().map(|(token, _)| *token);
@@ -296,6 +306,7 @@ impl<'a> LockHistory<'a> {
                     self.push(operation, Step::Get { value });
                 }
             }
+            // A fence check asks whether a token is still held, so the token identifies its grant.
             Call::Fence { token, .. } => {
                 if let Some(&grant) = self.by_token.get(token) {
                     self.add_lease_op(grant, operation);
@@ -308,6 +319,8 @@ impl<'a> LockHistory<'a> {
                     self.add_lease_op(grant, operation);
                 }
             }
+
+            // `add_acquire` and `add_session_op` handle those of these that affect a lock.
             Call::Acquire { .. }
             | Call::OpenSession { .. }
             | Call::RenewSession { .. }
@@ -322,16 +335,19 @@ impl<'a> LockHistory<'a> {
             (Call::Renew { ttl_ms, .. }, Outcome::Ok(_)) => {
                 self.add_renewal(grant, operation, *ttl_ms);
             }
+            // A successful fence check shows that the lease was held, but does not extend it.
             (Call::Fence { .. }, Outcome::Ok(_)) => {
                 self.push(operation, Step::Hold { grant, lives_until: None });
             }
             (Call::SetValue { value, .. }, Outcome::Ok(_)) => {
                 self.push(operation, Step::Set { grant, value: *value, needed: true });
             }
-            // A later read may return this value, so the write cannot be omitted.
+            // A later read may return this value, so the write cannot be omitted. It is not
+            // `needed`, because it may never have been applied.
             (Call::SetValue { value, .. }, Outcome::Unknown(_)) => {
                 self.push(operation, Step::Set { grant, value: *value, needed: false });
             }
+            // The rejection shows that the lease had ended. All remaining outcomes prove nothing.
             (_, Outcome::Failed(rejection)) if rejection.is_gone() => {
                 self.push(operation, Step::Gone { grant });
             }
