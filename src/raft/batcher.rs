@@ -403,6 +403,8 @@ impl Batcher {
             total_bytes += command_bytes(command);
             is_limited |= !capacity::is_exempt(command);
         }
+        // The feature level is the version of the replicated rules. Every release supports the
+        // first one, so only a newer command depends on the level that all members have in common.
         let is_newer = needed_level > feature_levels::FIRST;
         let common_level = if is_newer { (self.common_level)() } else { feature_levels::FIRST };
         let lease_end = (self.lease_end)();
@@ -421,6 +423,8 @@ impl Batcher {
         if is_newer && needed_level > pending.raise_level(common_level) {
             return Err(ProposeError::NotDone(feature_levels::LEVEL_NOT_RAISED));
         }
+        // Rejecting a command is better than queueing it past its deadline. Detaches and clock
+        // advances are exempt, because they are bounded in number and free resources.
         if is_limited
             && capacity::is_exceeded(pending.items.len(), pending.bytes.saturating_add(total_bytes))
         {
@@ -454,8 +458,12 @@ impl Batcher {
                     continue;
                 }
             };
+            // Yielding lets more requests join the next entry, but costs system calls. An entry
+            // with a single command suggests that there is only one client, so nothing would join.
             yields = if items.len() == 1 { 0 } else { GATHER_YIELDS };
 
+            // The entry carries the feature level that all members support, which selects the rules
+            // by which it is applied.
             let (commands, replies): (Vec<_>, Vec<_>) =
                 items.into_iter().map(|item| ((item.at, item.command), item.reply)).unzip();
             let common_level = (self.common_level)();
@@ -517,6 +525,7 @@ struct InflightEntry {
 }
 
 impl InflightEntry {
+    /// Delivers the result of a proposed entry to the callers of its commands.
     fn complete(mut self, result: ClientWriteResult<TypeConfig>) {
         let replies = std::mem::take(&mut self.replies);
         let Outcomes(outcomes) = match result {
@@ -530,10 +539,13 @@ impl InflightEntry {
             }
         };
 
+        // Report the commit latency and the size of the entry to the metrics.
         (self.batcher.observe)(clock::now() - self.proposed_at, outcomes.len());
         assert_eq!(outcomes.len(), replies.len(), "every command must have exactly one outcome");
 
         for (outcome, reply) in outcomes.into_iter().zip(replies) {
+            // A new leader marks the waiters of its predecessor as disconnected, a limited number
+            // per command. If some remain, the command is proposed again, and the reply waits.
             if outcome == Outcome::DetachedSome {
                 self.batcher.continue_detaching(self.leader, reply);
             } else {

@@ -37,7 +37,8 @@ pub(crate) async fn purge(
 ) {
     let mut latest_snapshot = snapshots.watch();
     while latest_snapshot.changed().await.is_ok() {
-        // A member that is receiving a snapshot needs the entries after it.
+        // A member that is receiving a snapshot needs the entries after it. They are kept only
+        // while the log is small, because beyond that it is cheaper to send another snapshot.
         let snapshot_bytes = latest_snapshot.borrow().as_ref().map_or(0, SnapshotFile::bytes);
         let responsive = acknowledged_within(&raft, UNRESPONSIVE_AFTER);
         let may_grow = log_bytes() < snapshot_bytes.max(RETAINED_BYTES_MIN);
@@ -45,6 +46,7 @@ pub(crate) async fn purge(
             continue;
         }
 
+        // Purge up to the second-latest snapshot, which is the fallback if the latest is corrupt.
         let purge_index = match snapshots.index_before() {
             Ok(Some(index)) => index,
             // If the only snapshot is corrupt at startup, the node needs the whole log.

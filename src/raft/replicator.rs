@@ -220,10 +220,13 @@ impl RaftReplicator {
     }
 
     /// At every heartbeat, advances the lease clock and sends a beacon to the followers.
+    ///
+    /// A beacon is the leader's status message, from which a follower bounds the age of its state.
     async fn send_beacons(&self) {
         let mut ticks = ticks_every(self.heartbeat_interval);
         loop {
             ticks.tick().await;
+            // The tracker detects a pause of this process from a gap between these calls.
             lock(&self.staleness_tracker).wake(clock::now());
             self.batcher.reject_if_quorum_lost();
 
@@ -468,8 +471,10 @@ impl Replicator for RaftReplicator {
         outcome.await.unwrap_or(Err(ProposeError::Unknown(STOPPING)))
     }
 
+    /// Proposes the commands in order, and returns one result for each.
     async fn propose_all(&self, commands: Vec<Command>) -> Vec<Result<Outcome, ProposeError>> {
-        // An alarm rejects only the commands that would grow the state.
+        // An alarm, for a nearly full disk or a diverged state, rejects only the commands that
+        // would grow the state.
         let mut accepted = Vec::with_capacity(commands.len());
         let mut receivers = Vec::with_capacity(commands.len());
         for command in commands {
@@ -485,6 +490,8 @@ impl Replicator for RaftReplicator {
         // The batcher queues either all of the accepted commands or none.
         let submit_result = self.batcher.submit_all(accepted);
 
+        // A reply channel closes without a result if Raft stops while the entry is in flight. That
+        // entry may still be committed, so the outcome is unknown.
         let mut results = Vec::with_capacity(receivers.len());
         for receiver in receivers {
             let result = match receiver {
@@ -536,6 +543,8 @@ impl Replicator for RaftReplicator {
         self.change(change).await
     }
 
+    /// Returns a snapshot that includes the entry at `applied_index`, and has one built if
+    /// necessary. Fails only if the node is stopping.
     async fn backup(&self, applied_index: u64) -> Result<Backup, ProposeError> {
         // A snapshot can contain only the entries that this node has applied.
         let mut applied = self.machine.applied();

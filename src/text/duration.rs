@@ -24,6 +24,7 @@ const YEAR: Unit = Unit { ms: 1_461 * DAY.ms / 4, name: "years" };
 /// freeze that started a few seconds ago still has `2 h` left.
 pub fn span(duration: Duration) -> String {
     let ms = duration.as_millis();
+    // From 990 ms on, the value is within 1 % of `1 s`. Zero is shown as `0 s`.
     if (1..990).contains(&ms) {
         return format!("{ms} ms");
     }
@@ -34,7 +35,9 @@ pub fn span(duration: Duration) -> String {
         return format!("{}.{} s", tenths / 10, tenths % 10);
     }
 
-    // Choose the format after rounding, so that 59.7 s becomes `1 min` rather than `60 s`.
+    // Choose the format after rounding, so that 59.7 s becomes `1 min` rather than `60 s`. Seconds
+    // are shown below ten minutes, and hours below ten days. Days and years start at two, because
+    // their labels are plural.
     let is_below = |count: u128, unit: Unit| div_round(ms, unit.ms) < count;
     if is_below(60, SECOND) {
         in_one_unit(ms, SECOND)

@@ -36,6 +36,9 @@ pub fn mask(text: &str) -> Cow<'_, str> {
 }
 
 /// Returns the byte range of each JWT in the text.
+///
+/// A JWT is recognized by its shape: three base64url segments, separated by dots. The first three
+/// characters encode the start of a JSON object.
 fn ranges(text: &str) -> impl Iterator<Item = Range<usize>> {
     let bytes = text.as_bytes();
     let mut search_from = 0;
@@ -43,6 +46,7 @@ fn ranges(text: &str) -> impl Iterator<Item = Range<usize>> {
         while let Some(offset) = bytes[search_from..].windows(3).position(is_header_start) {
             let start = search_from + offset;
             let header_end = segment_end(bytes, start);
+            // The minimum length excludes file names like `eyJ.tar.gz`.
             if header_end - start >= HEADER_CHARS_MIN
                 && let Some(payload_end) = next_segment_end(bytes, header_end)
                 && let Some(signature_end) = next_segment_end(bytes, payload_end)

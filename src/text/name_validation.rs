@@ -75,10 +75,12 @@ pub fn check(name: &str) -> Result<(), String> {
         if character.is_ascii_graphic() {
             continue;
         }
+        // Segments are the parts between slashes. A space at their edge is easily overlooked.
         if character == ' ' && is_at_segment_edge(&characters, at) {
             let position = describe_character(at, character);
             return Err(format!("{position} SPACE at the start or end of a segment; remove it"));
         }
+        // An invisible character is allowed where it changes how its neighbors look, as in emoji.
         if let Some(unicode_name) = invisible_name(character)
             && !affects_rendering(&characters, at)
         {
@@ -92,6 +94,7 @@ pub fn check(name: &str) -> Result<(), String> {
         }
     }
 
+    // An accented letter has several encodings that look the same. Only the NFC form is allowed.
     check_nfc(&characters)
 }
 
@@ -139,12 +142,16 @@ fn check_nfc(characters: &[char]) -> Result<(), String> {
 /// Returns true if the invisible character at index `at` changes how its neighbors render. This is
 /// the case for joiners in some scripts and in emoji sequences, and for the selector that turns a
 /// symbol into an emoji.
+///
+/// A virama is the sign that joins two consonants in South Asian scripts. A joiner or non-joiner
+/// next to it selects their combined shape.
 fn affects_rendering(characters: &[char], at: usize) -> bool {
     let before = neighbor(characters, at, -1);
     let after = neighbor(characters, at, 1);
     match characters[at] {
         NON_JOINER => {
-            // Combining marks between two Arabic letters do not keep them from joining.
+            // Combining marks between two Arabic letters do not keep them from joining, so skip
+            // them. Their combining class is not zero.
             let previous_letter = characters[..at]
                 .iter()
                 .rfind(|character| canonical_combining_class(**character) == 0);
@@ -153,13 +160,15 @@ fn affects_rendering(characters: &[char], at: usize) -> bool {
             separates_arabic_letters || (is_virama(before) && after.is_alphabetic())
         }
         JOINER => {
-            // A symbol is an emoji only if a modifier follows it.
+            // A joiner merges two emoji into one. A character in `SYMBOLS` renders as plain text,
+            // and is an emoji only if a modifier follows it.
             let follows_emoji =
                 is_emoji_modifier(before) || (is_emoji(before) && !SYMBOLS.contains(before));
             let precedes_emoji = is_emoji(after)
                 && (!SYMBOLS.contains(after) || is_emoji_modifier(neighbor(characters, at, 2)));
             is_virama(before) || is_virama(after) || (follows_emoji && precedes_emoji)
         }
+        // A digit, `#` or `*` is an emoji only as part of a keycap sequence.
         EMOJI_STYLE if matches!(before, '0'..='9' | '#' | '*') => after == KEYCAP,
         EMOJI_STYLE => SYMBOLS.contains(before),
         _ => false,
@@ -191,6 +200,8 @@ fn joins_previous(letter: char) -> bool {
 /// Returns true for an Arabic letter that joins the following letter, so that a non-joiner after it
 /// changes its shape.
 fn joins_next(letter: char) -> bool {
+    // These letters, such as alef, dal, reh and waw and their variants, never connect to the
+    // following one.
     let joins_only_previous = matches!(
         letter,
         '\u{622}'..='\u{625}'

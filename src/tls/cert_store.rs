@@ -329,6 +329,7 @@ fn load(
         Some(path) => crl::lists(path, crl_pem)?,
         None => Vec::new(),
     };
+    // The expiry times of the CA and of the revocation lists (CRLs) are exported as metrics.
     let authority_validity = expiry::of_authority(&chain, &ca_certificates);
     let list_validity = expiry::of_lists(&crls);
 
@@ -350,6 +351,7 @@ fn load(
         })?;
     let own_certificate = Arc::new(SingleCertAndKey::from(certified_key));
     let server = server_config(verifier.clone(), Arc::clone(&own_certificate), protocols)?;
+    // Without a CA, an outgoing connection could not verify its server.
     let client = match roots {
         Some(roots) => Some(client_config(files, roots, crls, own_certificate, protocols)?),
         None => None,
@@ -411,6 +413,7 @@ fn client_config(
     let mut config =
         builder.with_webpki_verifier(verifier).with_client_cert_resolver(own_certificate);
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
+    // A resumed session would skip the check of a certificate that may have expired meanwhile.
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
 }
@@ -446,6 +449,8 @@ fn check_crl_covers_issuer(
     verifier: &dyn ClientCertVerifier,
     chain: &[CertificateDer<'_>],
 ) -> Result<(), TlsFileError> {
+    // Verify the node's own certificate as if a peer had presented it. Without one, there is no
+    // issuer to check.
     let Some((leaf, intermediates)) = chain.split_first() else { return Ok(()) };
     match verifier.verify_client_cert(leaf, intermediates, UnixTime::now()) {
         Err(Error::InvalidCertificate(CertificateError::UnknownRevocationStatus)) => {

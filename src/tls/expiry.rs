@@ -74,17 +74,22 @@ impl SeenClients {
     }
 
     /// Records the certificate chain of an accepted client.
+    ///
+    /// Operators are warned before a recorded certificate expires.
     pub fn note(&self, chain: &[CertificateDer<'static>]) {
         // A metric needs a client identity and an expiry.
         let Some(name) = chain.first().and_then(client_in) else { return };
         let Some(validity) = Validity::of_chain(chain) else { return };
 
+        // Only a client's latest expiry matters, because a later one shows that it has been
+        // renewed.
         let mut clients = self.lock();
         if clients.get(&name).is_some_and(|(tracked, _)| tracked.to_s >= validity.to_s) {
             return;
         }
 
-        // The earlier certificate is replaced even if the new one is too short-lived to track.
+        // A short-lived certificate is assumed to be renewed automatically, and is not tracked. It
+        // still replaces the earlier one.
         clients.remove(&name);
         if validity.to_s.saturating_sub(validity.from_s) >= LIFETIME_MIN_S {
             clients.insert(name, (validity, chain.to_vec()));

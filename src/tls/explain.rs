@@ -23,6 +23,7 @@ pub fn explain(error: &io::Error) -> String {
     }
 }
 
+/// Describes for an operator why this side rejected the remote certificate.
 fn explain_certificate_error(problem: &CertificateError) -> String {
     match problem {
         CertificateError::Expired => "the remote certificate has expired; renew it",
@@ -58,6 +59,7 @@ fn explain_certificate_error(problem: &CertificateError) -> String {
     .to_owned()
 }
 
+/// Describes for an operator the TLS alert with which the remote side aborted the handshake.
 fn explain_alert(alert: AlertDescription) -> String {
     match alert {
         AlertDescription::CertificateExpired => {

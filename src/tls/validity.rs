@@ -94,6 +94,8 @@ pub(super) fn elements(mut bytes: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
                 let (digits, rest) = rest.split_at_checked(long - 0x80)?;
                 (digits.iter().fold(0, |length, digit| (length << 8) | usize::from(*digit)), rest)
             }
+            // DER forbids the indefinite length (0x80), and no certificate needs more than four
+            // length bytes.
             _ => return None,
         };
 

@@ -79,6 +79,9 @@ pub(super) struct StallDetector {
 impl StallDetector {
     /// Takes one sample, and returns the current stall. `pending` is `None` if no commit is due.
     /// `vote_sync_time` is the only measurement of the disks that a new leader has.
+    ///
+    /// A stall is an overlong wait of the leader for its next commit. `Stall::Snapshot` means that
+    /// the quorum first has to receive a snapshot, so another leader would not help.
     fn observe(
         &mut self,
         pending: Option<PendingCommit>,
@@ -155,7 +158,8 @@ impl RaftReplicator {
             ticks.tick().await;
             let pending = self.pending_commit();
 
-            // A leader that serves has committed, so it has a newer measurement than its vote.
+            // The time that the sync of its vote took tells a new leader how slow the disks are. A
+            // leader that serves has committed, so it has a newer measurement.
             let is_serving = self.leadership.borrow().serving_here;
             let vote_sync_time =
                 if is_serving { Duration::ZERO } else { *lock(&self.vote_sync_time) };
@@ -166,6 +170,8 @@ impl RaftReplicator {
             log_new_stall(previous_stall, stall);
             previous_stall = stall;
 
+            // Let another voter lead if the stall persists. A stall that a snapshot transfer
+            // explains is no reason, because the successor would have to send the snapshot again.
             if let Some(Stall::Unexplained { overdue }) = stall
                 && overdue >= STEP_DOWN_AFTER
             {

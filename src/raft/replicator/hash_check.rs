@@ -195,6 +195,9 @@ impl RaftReplicator {
 
     /// Stores the result of a check. If it has changed, logs it, and transfers leadership to a
     /// member with which a quorum agrees.
+    ///
+    /// The check compares the leader's state hashes with those of the other voters. `different` has
+    /// the members that differ, and `lacks_quorum` means that no quorum agrees with the leader.
     async fn apply_hash_check(&self, result: HashCheckResult) {
         let previous = std::mem::replace(&mut *lock(&self.hash_check), result.clone());
         if previous == result {
@@ -220,6 +223,7 @@ impl RaftReplicator {
             // This fails only if the node is stopping.
             let _ = self.trigger_transfer(to).await;
         } else {
+            // No state is known to have a quorum, so there is no member to transfer leadership to.
             tracing::error!(different = %id_list(&different), "{}", Alarm::StatesDiffer.detail());
         }
     }

@@ -27,6 +27,9 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 
 impl RaftReplicator {
     /// Records the members' incarnations while this node is the leader. Never returns.
+    ///
+    /// An incarnation is one run of a member's process. A copied or reverted data directory is
+    /// detected because it lacks the recorded incarnation.
     pub(super) async fn record_incarnations(&self) {
         let mut ticks = ticks_every(self.heartbeat_interval);
         loop {
@@ -80,6 +83,9 @@ impl RaftReplicator {
     }
 
     /// Reports this node's durable state to the followers while it is the leader. Never returns.
+    ///
+    /// The followers remember the synced vote and committed entry, to detect a later rollback of
+    /// this node's disk. They need a report, because a leader acknowledges its writes to nobody.
     pub(super) async fn report_disk(&self) {
         let mut applied = self.machine.applied();
         let mut reported_mark = None;
@@ -88,6 +94,7 @@ impl RaftReplicator {
             // entry.
             let changed = tokio::time::timeout(self.heartbeat_interval, applied.changed()).await;
             let is_machine_closed = matches!(changed, Ok(Err(_)));
+            // The node is stopping. The caller treats a return as the end of Raft, so only wait.
             if is_machine_closed {
                 return std::future::pending().await;
             }
@@ -102,6 +109,7 @@ impl RaftReplicator {
             if reported_mark != Some(mark) {
                 reported_mark = Some(mark);
                 self.peers.report();
+                // Limit the rate of reports, because the mark changes with every entry.
                 tokio::time::sleep(REPORT_INTERVAL).await;
             }
         }

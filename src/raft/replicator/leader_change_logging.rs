@@ -71,7 +71,8 @@ impl LeaderLog {
             return None;
         }
 
-        // A transfer explains the change only if no later leader was seen after it.
+        // A transfer explains the change only if no later leader was seen after it. If its source
+        // leads again, the transfer has failed.
         let (leader_id, term) = leader;
         let previous_term = previous.map_or(0, |(_, previous_term)| previous_term);
         for (source, transfer_term) in transfers.into_iter().flatten() {
@@ -97,6 +98,7 @@ impl LeaderLog {
         let is_reachable = age.is_some_and(|age| age <= CONTACT_AGE_MAX);
         if is_reachable {
             self.reached_at = contact_at;
+            // The longer grace period of the startup ends with the first contact.
             self.grace = ELECTION_GRACE;
             let lost_at = self.lost_at.take();
 
@@ -108,8 +110,11 @@ impl LeaderLog {
             return Some(ContactChange::Restored(now.saturating_duration_since(lost_at?)));
         }
 
+        // The age that a deposed leader reports can fall back to an older contact, so the outage
+        // starts no earlier than the latest contact that was seen.
         let lost_at = *self.lost_at.get_or_insert(contact_at.max(self.reached_at));
         let outage = now.saturating_duration_since(lost_at);
+        // Log an outage once, and only if it outlasts an ordinary election or startup.
         if self.is_loss_logged || outage < self.grace {
             return None;
         }

@@ -16,6 +16,9 @@ impl RaftReplicator {
     /// Waits until the blank entry of this leadership is applied, starts the lease clock from the
     /// state machine's time, commits `DetachAll` and checks the state hashes. The caller drops this
     /// future if the leadership changes.
+    ///
+    /// `DetachAll` marks the waiters of the previous leader as disconnected. The batcher proposes
+    /// it in `begin`, and accepts client commands only after `open`.
     pub(super) async fn initialize_leadership(&self, leader: CommittedLeaderId) {
         // Until the blank entry is applied, the state machine may be missing entries of earlier
         // leaders, and the lease clock would start too early.
@@ -34,6 +37,8 @@ impl RaftReplicator {
         loop {
             let (base, level) = self.machine.with(|machine| (machine.now(), machine.level()));
             self.peers.local.levels.applied(level);
+            // A new cluster first learns which feature level its members support. It could
+            // otherwise report that it is ready, and still reject commands of a higher level.
             let is_new_cluster = base == LeaseTime(0);
             if is_new_cluster {
                 self.await_feature_levels().await;

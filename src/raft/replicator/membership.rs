@@ -158,6 +158,7 @@ impl RaftReplicator {
         old: NodeId,
         new: NodeId,
     ) -> ChangeResult {
+        // A retry after a lost response succeeds.
         let is_replaced = !is_member(membership, old) && is_voter(membership, new);
         if is_replaced {
             return Ok(Ok(()));
@@ -179,6 +180,8 @@ impl RaftReplicator {
             return Ok(Err(error));
         }
 
+        // A leader does not remove itself. It transfers leadership and fails with `NotLeader`, so
+        // that the request is retried at its successor.
         self.step_down_if(old).await?;
         let promotion = ChangeMembers::AddVoterIds([new].into());
         let removal = if is_voter(membership, old) {
@@ -199,6 +202,9 @@ impl RaftReplicator {
     }
 
     /// Waits until a member has replicated the leader's current last entry.
+    ///
+    /// The outer error means that this node no longer leads, and the inner one that the member is
+    /// still behind.
     async fn await_catch_up(&self, id: NodeId) -> ChangeResult {
         let mut metrics = self.raft.data_metrics();
         let target_index = index_or_zero(metrics.borrow_watched().last_log);
@@ -286,6 +292,10 @@ impl RaftReplicator {
     }
 
     /// Completes abandoned joint configurations while this node is the leader. Never returns.
+    ///
+    /// A change of voters takes two entries. After the first, the configuration is joint: commits
+    /// need a quorum of both the old and the new voters. It stays so if the leader fails or the
+    /// request is cancelled before the second.
     pub(super) async fn finish_joint_changes(&self) {
         let mut metrics = self.raft.server_metrics();
         let mut leadership = self.leadership.subscribe();
@@ -334,6 +344,9 @@ fn matched_index(metrics: &RaftDataMetrics<TypeConfig>, id: NodeId) -> Option<u6
 }
 
 /// Converts openraft's error for a membership change to the service's result.
+///
+/// The inner error rejects the change itself. The outer error means that this node could not decide
+/// it, so the request may be retried at the leader.
 fn map_write_error(error: WriteError, own_id: NodeId) -> ChangeResult {
     let error = match error {
         RaftError::Fatal(_) => return Err(ProposeError::NotDone(STOPPING)),
@@ -341,9 +354,11 @@ fn map_write_error(error: WriteError, own_id: NodeId) -> ChangeResult {
     };
 
     match error {
+        // This node has just rejected the request, so it is of no use as a redirect target.
         ClientWriteError::ForwardToLeader(forward) => {
             Err(ProposeError::NotLeader(forward.leader_id.filter(|id| *id != own_id)))
         }
+        // Any error without a counterpart is reported as "another change is in progress".
         ClientWriteError::ChangeMembershipError(error) => Ok(Err(match error {
             ChangeMembershipError::LearnerNotFound(learner) => {
                 MembershipError::NoSuchMember(learner.node_id)

@@ -31,6 +31,9 @@ pub(super) const DISK_WAIT_MAX: Duration = Duration::from_secs(6);
 
 impl RaftReplicator {
     /// Pauses elections around each sync of this node's vote. Never returns.
+    ///
+    /// An election needs several syncs in sequence. On slow disks, a new candidate would otherwise
+    /// interrupt each election before it completes.
     pub(super) async fn pause_elections_during_vote_syncs(&self) {
         let mut is_saving = self.is_saving_vote.clone();
         while is_saving.wait_for(|is_saving| *is_saving).await.is_ok() {
@@ -42,6 +45,7 @@ impl RaftReplicator {
             let sync_time = clock::timer_now() - started_at;
             self.record_vote_sync(sync_time);
 
+            // Stay paused while the peers sync their votes, at most until a leader is established.
             // Resume elections even if another sync has started. That sync can finish before the
             // loop condition reads the flag again, and nothing else would end the pause.
             tokio::select! {
@@ -53,6 +57,7 @@ impl RaftReplicator {
             self.set_elections_paused(false);
         }
 
+        // The log is closed, so the node is stopping.
         std::future::pending::<()>().await;
     }
 

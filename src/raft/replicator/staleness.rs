@@ -117,6 +117,10 @@ impl StalenessTracker {
     }
 
     /// Estimates the send time of a beacon that was read at `now`, and keeps it as a reference.
+    ///
+    /// A beacon is the leader's periodic status message, and carries its lease time. That time
+    /// never runs faster than real time, so it shows whether a beacon was delayed more than earlier
+    /// ones.
     fn estimate_send_time(&mut self, beacon: &Beacon, now: Instant) -> Instant {
         // A new leader restarts the lease clock from the log, so earlier beacons are no reference.
         if self.term != beacon.term {
@@ -136,6 +140,7 @@ impl StalenessTracker {
             sent_at = sent_at.min(*reference_arrived_at + elapsed);
         }
 
+        // Keep a bounded number of references, spread over the last few seconds.
         let is_reference_due = self.references.back().is_none_or(|(reference_time, _)| {
             lease_time_between(*reference_time, beacon.lease_time) >= REFERENCE_SPACING
         });

@@ -30,10 +30,14 @@ impl RaftReplicator {
         let mut unlisted_members = BTreeSet::new();
         loop {
             ticks.tick().await;
+            // Give the transport the applied feature level and member records, which its handshakes
+            // check.
             self.peers.local.levels.applied(self.machine.with(Machine::level));
             self.publish_members(&mut published_revision);
             self.warn_of_unlisted(&mut unlisted_members);
 
+            // Once per leader lease, dial the peers that get no other messages, such as removed
+            // members.
             let is_dial_due = last_dialed_at.is_none_or(|dialed_at| {
                 clock::now().saturating_duration_since(dialed_at) > self.leader_lease
             });

@@ -48,6 +48,7 @@ impl RaftReplicator {
 
         // No node serves until the target takes over, so the target must be responsive.
         let successors = self.successors();
+        // A transfer to this node succeeds at once, because it is the leader already.
         let target = match to {
             Some(id) if id == self.node_id => return Ok(TransferResult::To(id)),
             Some(id) if !other_voters.contains(&id) => return Ok(TransferResult::NoSuchVoter),

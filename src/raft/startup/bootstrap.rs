@@ -129,11 +129,13 @@ async fn probe_initial_members(
 
         // A peer rejects this node permanently if its id was removed.
         peer_check::check_not_rejected(local)?;
+        // Fail if a peer already runs a cluster, or lists different initial members.
         for reply in &replies {
             check_probe_reply(local, reply)?;
         }
 
-        // A quorum is not enough: the member that is missing may be the one that still has data.
+        // A quorum is not enough: the member that is missing may be the one that still has data. If
+        // a running cluster has contacted an initial member, a second one must not be created.
         let is_member_missing = replies.len() + 1 < first_members.len();
         if is_member_missing || is_blocked_by_foreign_cluster(params, local, rounds) {
             all_empty_since = None;
@@ -144,12 +146,14 @@ async fn probe_initial_members(
         let now = clock::timer_now();
         let waited = now - *all_empty_since.get_or_insert(now);
         let may_bootstrap = is_forced || waited >= 2 * leader_lease + FOREIGN_CLUSTER_WAIT;
+        // Only the node with the lowest id creates the identity. The others wait for its offer.
         if !has_lowest_id || !may_bootstrap {
             continue;
         }
 
         // A peer that has accepted one identity rejects any other, so continue an earlier attempt.
-        // After a restart of this node, only the peers still have that identity.
+        // After a restart of this node, only the peers still have that identity. One that is marked
+        // as `joined` belongs to a running cluster instead.
         let identity = match replies.iter().find_map(|reply| reply.identity.clone()) {
             Some(accepted) if !accepted.joined => accepted,
             Some(_) | None => {
@@ -199,7 +203,8 @@ async fn accept_offer(
     local: &LocalNode,
     offer: Identity,
 ) -> Result<Identity, String> {
-    // In an offer, `joined` means that the bootstrap is forced.
+    // In an offer, `joined` means that the bootstrap is forced: the operator wants a new cluster
+    // even if an older one is running.
     let is_forced = offer.joined;
 
     // A running cluster may have connected since the sender's last probe.
@@ -209,6 +214,7 @@ async fn accept_offer(
         return Err(format!("the peer was contacted by the running cluster {cluster_id:032x}"));
     }
 
+    // In a stored identity, `joined` means that the log is in use, which it is not yet.
     let identity = Identity { node_id: local.node_id, joined: false, ..offer };
     if let Err(error) = (params.save)(identity.clone()).await {
         return Err(format!("the peer cannot write its identity file: {error}"));
@@ -292,7 +298,8 @@ async fn probe_all(peers: &Peers, round: u32) -> Vec<ProbeReply> {
 /// Fails if the peer already runs a cluster or has a different list of initial members. If the peer
 /// reports that a running cluster has contacted it, records that cluster.
 fn check_probe_reply(local: &LocalNode, reply: &ProbeReply) -> io::Result<()> {
-    // An identity whose log is unused belongs to a bootstrap that has not completed.
+    // `joined` means that the log is in use. An identity without it belongs to a bootstrap that has
+    // not completed, and is no obstacle.
     if let Some(Identity { joined: true, cluster_id, node_id, members, .. }) = &reply.identity {
         // An identity without members is not the peer's own: the peer relays a foreign cluster.
         let is_own_identity = !members.is_empty();

@@ -69,6 +69,8 @@ impl StartingNode<'_> {
         }
 
         if let Some(token) = self.token {
+            // The members have to reach this node, so its advertised addresses must be usable, and
+            // no other node may run at the address that is listed for its configured id (`number`).
             let address = self.address.map_err(NodeRejectedError)?;
             check_address_not_taken(peers, self.number, &self.first_members).await?;
 
@@ -171,6 +173,7 @@ async fn await_admission(
                     )));
                 }
 
+                // Everything else may be temporary, so try the next member.
                 Ok(Ok(MembershipResponse::Rejected(_))) => {
                     "another membership change is in progress".to_owned()
                 }
@@ -215,6 +218,9 @@ async fn send_join_request(
 
 /// Persists the identity with which the node requests to join. The instance id of an earlier
 /// attempt with the same token is reused.
+///
+/// The instance id identifies this data directory. The cluster binds a token to the first instance
+/// that uses it, so a retry with a new id would be rejected.
 fn save_pending_identity(
     dir: &dyn Files,
     token: &JoinToken,
@@ -231,6 +237,8 @@ fn save_pending_identity(
         random()
     };
 
+    // The other members are known only after the join. `joined` is set once the log is in use, and
+    // `invited` records that the node came with a token.
     let own_member = Member { instance_id, ..address.clone() };
     let identity = Identity {
         cluster_id: token.cluster_id,
@@ -240,6 +248,7 @@ fn save_pending_identity(
         invited: true,
     };
 
+    // The node's id comes from the token. Later starts still accept the configured one.
     save_configured_id(configured_id, dir)?;
     identity.save(dir)?;
     Ok(identity)

@@ -153,11 +153,14 @@ pub fn check_not_rejected(local: &LocalNode) -> Result<(), NodeRejectedError> {
 }
 
 /// Adds the operator's next step to the reason for a permanent rejection.
+///
+/// Reasons are classified by their prefix. `has_data` is whether this node has an identity.
 pub fn explain_rejection(reason: &str, has_data: bool) -> NodeRejectedError {
     let message = if reason.starts_with(OLDER_CLUSTER) {
         // This node wrote the reason itself, and included the next step.
         reason.to_owned()
     } else if let Some(cluster) = reason.strip_prefix(REPLACED) {
+        // The reason ends with the cluster id. It also looks like a removal, so it is tested first.
         format!(
             "a restore has replaced this node's cluster{cluster}, and both clusters would grant \
              the same locks. To add this host to the restored cluster, empty its data directory \

@@ -200,6 +200,7 @@ fn broken() -> io::Error {
 }
 
 impl PeerChannel {
+    /// Creates a channel to `peer` for one kind of traffic. It connects on first use.
     pub(super) fn new(
         local: Arc<LocalNode>,
         connector: Arc<dyn Connector>,
@@ -278,6 +279,7 @@ impl PeerChannel {
                 return Err(io::Error::new(io::ErrorKind::QuotaExceeded, message));
             }
             Some(inflight) => inflight.insert(id, reply),
+            // The connection has closed in the meantime.
             None => return Err(broken()),
         };
 
@@ -380,11 +382,15 @@ impl PeerChannel {
 
 impl RemoteEnd {
     /// Waits for the backoff, connects, and records a failure.
+    ///
+    /// `failures` is the number of consecutive failed attempts before this one.
     async fn run_attempt(self: Arc<Self>, failures: u32) -> Result<PeerConnection, AttemptError> {
+        // The backoff doubles with each failure, up to eight times its base.
         if failures > 0 {
             sleep(BACKOFF_BASE * (1 << failures.min(4)) / 2).await;
         }
 
+        // A welcome, the peer's acceptance of the handshake, resets this counter.
         self.attempts_since_welcome.fetch_add(1, Ordering::Relaxed);
         let error = match timeout(CONNECT_DEADLINE, self.open()).await {
             Ok(Ok(connection)) => return Ok(connection),
@@ -396,7 +402,9 @@ impl RemoteEnd {
         };
         self.note_failure(&error.to_string(), failures);
 
-        // If no process responds at the member's address, the member may connect from another one.
+        // The incumbent is the process that responds at the member's address, as seen by the
+        // control channel. If there is none, the member may connect from another address. One
+        // failed attempt is no proof, because this process may have been paused.
         if self.sets_incumbent()
             && self.attempts_since_welcome.load(Ordering::Relaxed) >= SILENT_ATTEMPTS
         {
@@ -414,6 +422,7 @@ impl RemoteEnd {
         };
         let member_address = member_address.as_str();
 
+        // The peer may have moved before the membership has recorded its new address.
         let configured_address = self.local.configured_address(self.peer);
         let fallback_address = match announced_address.as_deref().or(configured_address) {
             Some(address) if address != member_address => address,
@@ -465,6 +474,7 @@ impl RemoteEnd {
         let mut reader = FrameReader::new(stream.reader, bytes_max, silence_max(self.purpose));
         let (_, reply) = reader.next::<HelloReply>(KIND_WELCOME).await?;
 
+        // The inner error is a rejection by either side, and not a failure of the connection.
         match self.handshake(&hello, reply, &mut reader, &mut stream.writer).await? {
             Ok(guard) => {
                 // If the same rejection happens again later, it is logged again.
@@ -503,7 +513,8 @@ impl RemoteEnd {
                     }
                 };
 
-                // Dropping the response channels fails all requests in flight.
+                // Dropping the response channels fails all requests in flight. The connection had
+                // been established, so no failed attempts precede its failure.
                 *lock(&inflight) = None;
                 if let Err(error) = result {
                     remote.note_failure(&error.to_string(), 0);
@@ -514,6 +525,8 @@ impl RemoteEnd {
     }
 
     /// Completes the handshake after the peer has responded to the hello.
+    ///
+    /// The outer error is an I/O failure, and the inner one is the reason for a rejection.
     async fn handshake(
         &self,
         hello: &Hello,
@@ -525,7 +538,9 @@ impl RemoteEnd {
         let welcome = match reply {
             Ok(welcome) => welcome,
             Err(reason) => {
-                // Anything may run at the address of a removed member, including a clone.
+                // A permanent rejection (this node was removed, or its disk was reverted) stops
+                // this node. A removed member is not believed: anything may run at its address,
+                // including a clone.
                 if is_permanent(&reason) && !local.is_removed(self.peer) {
                     local.reject(&reason);
                 }
@@ -533,13 +548,15 @@ impl RemoteEnd {
             }
         };
 
+        // Check that the expected node of this cluster has answered, with the right data directory.
         let instance_id = lock(&self.location).instance_id;
         if let Err(reason) = local.check_welcome(&welcome, self.peer, instance_id, self.purpose) {
             return Ok(Err(reason));
         }
 
-        // The member responds at its address. Record its process before the reports, because the
-        // peer may be waiting to admit this node in the same way.
+        // The member responds at its address, which makes its process the incumbent: the one that
+        // may act as that member. Record it before the reports, because the peer may be waiting to
+        // admit this node in the same way. A welcome has no restart number, hence the zero.
         self.attempts_since_welcome.store(0, Ordering::Relaxed);
         if let Some(state) = welcome.mark
             && self.sets_incumbent()
@@ -548,6 +565,8 @@ impl RemoteEnd {
             local.admission.processes.set_incumbent(self.peer, incarnation);
         }
 
+        // Members exchange reports on their disks, to detect copied or reverted ones. An older
+        // release, or a node that is not a member yet, sends none.
         if handshake::has_reports(hello, &welcome) {
             handshake::dial(local, hello, &welcome, self.sets_incumbent(), reader, writer).await
         } else {
@@ -575,7 +594,8 @@ impl RemoteEnd {
             return;
         }
 
-        // If the control connection fails too, the peer is logged as lost instead.
+        // Warn once per series of failures. If the control connection fails too, the peer is logged
+        // as lost instead.
         if failures == FAILURES_LOGGED && !self.local.reachability.is_missing(peer) {
             tracing::warn!(
                 peer,

@@ -75,6 +75,7 @@ impl ForwardBatch {
     ) -> Result<ForwardResult, Command> {
         let (sender, receiver) = oneshot::channel();
         lock(&self.0).push(ForwardItem { credential_id, command, sender });
+        // Let the tasks of other clients add their commands.
         yield_now().await;
 
         // The first caller that resumes sends all commands. If it was dropped, the next one does.
@@ -107,8 +108,8 @@ async fn send(channel: Arc<PeerChannel>, items: Vec<ForwardItem>) {
 
     let mut by_credential: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
     for ForwardItem { credential_id, command, sender } in items {
-        // Drop the acquires of clients that disconnected meanwhile. Their other commands are still
-        // sent.
+        // Drop the acquires of clients that disconnected meanwhile, because nobody would receive
+        // the lease. Their releases and renewals are still useful.
         if sender.is_closed() && is_acquire(&command) {
             continue;
         }
@@ -130,7 +131,8 @@ async fn send_rpc(
     commands: Vec<Command>,
     mut senders: Vec<oneshot::Sender<Forwarded>>,
 ) {
-    // Releases and renewals complete even if their clients disconnect.
+    // An acquire is useless once its client has disconnected. Releases and renewals must still
+    // complete.
     let may_cancel = commands.iter().all(is_acquire);
     let request = Request::call(credential_id, RpcRequest::ProposeAll(commands));
     let response = tokio::select! {
@@ -142,6 +144,7 @@ async fn send_rpc(
 
     let response = match response {
         Ok(response) => Ok(response),
+        // An error from the leader is split into one result per command, like a response.
         Err(ForwardError::Remote(error)) => Err(error),
         // A failure of the transport applies to all commands alike.
         Err(error) => {
@@ -157,6 +160,8 @@ async fn send_rpc(
     let (Request::Call(request) | Request::CallAs(_, request)) = request else { return };
     let RpcRequest::ProposeAll(commands) = request else { return };
     for ((command, sender), result) in commands.into_iter().zip(senders).zip(results) {
+        // A command needs its own RPC if it has to wait in a queue, or if the batch was denied as a
+        // whole, although the caller may be permitted to send that command.
         let forwarded = if needs_own_rpc(&result) {
             Forwarded::Returned(command)
         } else {

@@ -72,6 +72,10 @@ fn common_level(hello: &Hello, welcome: &Welcome) -> u16 {
 
 /// Runs the dialer's side. `sets_incumbent` is true for the connection that determines which
 /// process answers at the peer's address.
+///
+/// Each side sends a report on its process and its disk, and on what it remembers of the other's.
+/// That exposes a clone, which runs on a copied data directory. The inner error is the reason for a
+/// rejection.
 pub(super) async fn dial(
     local: &LocalNode,
     hello: &Hello,
@@ -121,12 +125,14 @@ pub(super) async fn dial(
         return Ok(Err(format!("{REJECTED_BY_PEER}: {reason}")));
     }
 
+    // Reject the peer if another process already acts as that member.
     let guard = match admit(local, peer, report.incarnation, &[]).await {
         Ok(guard) => guard,
         Err(reason) => return Ok(Err(reason)),
     };
 
-    // Both sides have accepted, so the report can be trusted.
+    // Both sides have accepted, so the report can be trusted. Remember what the peer has synced, to
+    // detect a later rollback of its disk.
     guard.confirm();
     admission.memory.raise(peer, report.durable);
     admission.conflicts.resolve(peer, guard.process);
@@ -135,6 +141,10 @@ pub(super) async fn dial(
 
 /// Runs the listener's side. A node that `is_starting` has not loaded the recorded incarnations
 /// yet, so it admits no peer.
+///
+/// Each side sends a report on its process and its disk, which exposes a copied or reverted data
+/// directory. An incarnation is one run of a node's process. The inner error is the reason for
+/// rejecting the dialer.
 pub(super) async fn accept(
     local: &LocalNode,
     peer: NodeId,
@@ -142,6 +152,7 @@ pub(super) async fn accept(
     reader: &mut FrameReader<impl AsyncRead + Unpin>,
     writer: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<HandshakeResult<InboundPeer>> {
+    // An older release sends its report without the incarnations that it knows.
     let (id, report, known_incarnations) = match reader.next::<Request>(KIND_REQUEST).await? {
         (id, Request::Report(report)) => (id, report, Vec::new()),
         (id, Request::ReportWithIncarnations(report, incarnations)) => (id, report, incarnations),
@@ -190,10 +201,13 @@ fn check_report(local: &LocalNode, peer: NodeId, report: &PeerReport) -> Result<
     let process = report.incarnation.process;
     match admission.check_peer(local.node_id, peer, report) {
         Ok(()) => Ok(()),
+        // The committed histories differ. Neither node can tell which one is the copy, so this node
+        // only records the conflict for the operator.
         Err(Contradiction::Diverged) => {
             admission.conflicts.diverged(peer, process);
             Err(DIVERGED.to_owned())
         }
+        // The peer remembers a vote, an entry or a restart of this node that its disk lacks.
         Err(Contradiction::RolledBack(reason)) => {
             // Only the process at a member's address can make this node exit. Any other process
             // may be a clone.
@@ -223,6 +237,8 @@ async fn admit(
         return Err(format!("node {} is stopping", local.node_id));
     }
 
+    // An incarnation is one run of a node's process. Those that the peer knows can reveal that it
+    // belongs to a cluster of copies.
     let admission = &local.admission;
     let own = (local.node_id, admission.incarnation());
     let guard = admission.processes.admit(peer, incarnation, known_incarnations, own).await;
@@ -230,6 +246,7 @@ async fn admit(
         return Ok(guard);
     }
 
+    // Record the duplicate, so that the operator is alerted if it keeps connecting.
     admission.conflicts.duplicate(peer, incarnation.process);
     Err(format!(
         "another process is already connected as node {peer}. If one of them runs on a copied data \

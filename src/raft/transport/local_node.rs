@@ -154,7 +154,8 @@ impl LocalNode {
             ));
         }
 
-        // A node of a replaced cluster has to exit, whichever id it expects at this address.
+        // A node of a cluster that a restore has replaced with this one has to exit, whichever id
+        // it expects at this address. Both clusters would grant the same locks.
         if let Some(cluster_id) = hello.cluster_id
             && lock(&self.replaced_clusters).contains(&cluster_id)
         {
@@ -172,6 +173,7 @@ impl LocalNode {
         }
 
         // If another cluster takes this node for its member, this node may have lost its disk.
+        // Recording that cluster keeps this node from bootstrapping a second one.
         let own_cluster_id = self.identity().map(|identity| identity.cluster_id);
         if let Some(foreign) = ForeignCluster::of(hello)
             && Some(foreign.cluster_id) != own_cluster_id
@@ -291,6 +293,9 @@ impl LocalNode {
 
     /// Fails unless the peer is the expected instance of a node in this cluster.
     /// `expected_instance_id` comes from the membership, and is zero if it is unknown.
+    ///
+    /// An instance id identifies a data directory, so it exposes a node that lost its disk and
+    /// returned under its old node id.
     fn check_same_cluster(
         &self,
         peer: &Welcome,

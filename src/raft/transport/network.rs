@@ -143,6 +143,7 @@ impl Network {
                 other => return Err(other.unexpected()),
             }
 
+            // Keep several chunks in flight to hide the round trip.
             while offset < total_bytes && inflight.len() < CHUNKS_IN_FLIGHT_MAX {
                 let chunk = read_chunk(file.clone(), offset).await?;
                 let chunk_bytes = chunk.len() as u64;
@@ -151,6 +152,7 @@ impl Network {
                 offset += chunk_bytes;
             }
         }
+        // Every chunk was answered, and the peer still wants more.
         Err(io::Error::other("the peer requested data beyond the end of the snapshot"))
     }
 }
@@ -250,6 +252,8 @@ where
             }
         };
 
+        // The pacer delays the next request briefly, so that openraft merges more entries into it.
+        // `input` is `None` once openraft has no further requests.
         let next_request = async {
             match &mut self.input {
                 Some(input) if !is_full => {
@@ -271,6 +275,7 @@ where
     async fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) -> RpcResult<()> {
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
+        // This is what the follower has on its disk if it accepts the request.
         let acknowledged = AppendAck { vote: request.vote, last, committed: request.leader_commit };
 
         let request = Request::Append(request.into());
@@ -285,6 +290,8 @@ where
         if self.inflight.is_empty() {
             self.progress_at = clock::timer_now();
         }
+        // The pacer delays appends in order to merge them. It must never delay heartbeats, so it is
+        // not told of them.
         if !self.network.is_heartbeat_client {
             self.pacer.sent(last);
         }
@@ -305,6 +312,7 @@ where
         let waited = now - self.progress_at;
         self.progress_at = now;
 
+        // openraft backs off after `unreachable`, while `broken` is an ordinary network error.
         let response = match response {
             Ok(Response::Append(response)) => response,
             Ok(other) => return Err(unreachable(&other.unexpected())),
@@ -314,7 +322,9 @@ where
             Err(error) => return Err(broken(&error)),
         };
 
-        // A heartbeat is acknowledged without a sync, so it shows nothing about the disk.
+        // Remember what the follower has synced, to detect a later rollback of its disk, and adapt
+        // the timeout and the pacing to its speed. A heartbeat is acknowledged without a sync, so
+        // it shows nothing about the disk.
         let network = self.network;
         if response == AppendResponse::Success && !network.is_heartbeat_client {
             network.local.admission.memory.acknowledged(network.target, append.acknowledged);
@@ -322,6 +332,7 @@ where
             self.pacer.stored(append.prev, append.last);
         }
 
+        // A conflict needs a previous entry, so no correct follower reports one without it.
         response.into_raft(append.prev, append.last).ok_or_else(|| {
             broken(&io::Error::other("the peer reported a conflict at the start of the log"))
         })
@@ -358,6 +369,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
         responses.next().await.unwrap_or_else(|| Err(broken(&io::ErrorKind::BrokenPipe.into())))
     }
 
+    /// Sends the appends from `input` to the follower without waiting for earlier responses, and
+    /// returns the results in order. The stream ends after the first failure.
     fn stream_append<S>(
         &mut self,
         input: S,

@@ -189,7 +189,8 @@ impl Peers {
         };
         self.check_supported(to, &request)?;
 
-        // A batch returns the commands that need an RPC of their own.
+        // Commands that never wait at the leader share one RPC, if the peer's release has the
+        // feature level for that. A batch returns the commands that need an RPC of their own.
         let batch_level = RpcRequest::ProposeAll(Vec::new()).level();
         let supports_batches = self.local.levels.of(to) >= Some(batch_level);
         let request = match request {
@@ -208,6 +209,9 @@ impl Peers {
 
     /// Fails unless the peer's release can decode the request. The peer would otherwise close the
     /// connection, and fail all other requests on it.
+    ///
+    /// Each release supports the requests up to some feature level, which it announces in the
+    /// handshake.
     fn check_supported(&self, peer: NodeId, request: &RpcRequest) -> Result<(), ForwardError> {
         // Every release supports the first level, so such a request needs no earlier handshake.
         let request_level = request.level();
@@ -222,7 +226,9 @@ impl Peers {
             return Ok(());
         }
 
-        // The leader itself returns this error for a feature that its log cannot use yet.
+        // If the request needs the whole cluster at a level, return the error that the leader
+        // itself would return. Any other request depends only on that peer, and gets a retryable
+        // error.
         if request.required_feature_level().is_some() {
             return Err(ForwardError::Remote(ServiceError::NotUpgraded));
         }

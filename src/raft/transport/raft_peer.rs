@@ -57,6 +57,8 @@ impl LocalRaft {
 }
 
 impl RaftPeer for LocalRaft {
+    /// Passes a peer's Raft RPC to openraft. Fails if Raft has stopped, or for any other kind of
+    /// request.
     fn respond(&self, request: Request) -> BoxFuture<io::Result<Response>> {
         let raft = self.raft.clone();
         async move {
@@ -65,6 +67,8 @@ impl RaftPeer for LocalRaft {
                     let response = raft.append_entries(request.into()).await;
                     Ok(Response::Append(response.map_err(io::Error::other)?.into()))
                 }
+                // A vote may be part of a leadership transfer, for which the helper adds this
+                // node's own vote. A pre-vote is converted without it.
                 Request::Vote(request) => vote(&raft, request).await,
                 Request::PreVote(request) => {
                     let response = raft.pre_vote(request.into_raft(None)).await;
@@ -96,6 +100,7 @@ impl RaftPeer for LocalRaft {
         self.snapshots.receive()
     }
 
+    /// Installs a snapshot from the leader, provided that its rows decode to a valid state.
     fn install(
         &self,
         vote: Vote,

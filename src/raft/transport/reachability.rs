@@ -79,13 +79,15 @@ impl PeerReachability {
     fn note_activity(&mut self, now: Instant) -> Option<Duration> {
         self.was_active = true;
 
-        // A recovery is logged only after a loss was.
+        // A peer without a failure has nothing to recover from. A short failure was not logged as a
+        // loss, so its end is not logged either.
         let missing_since = self.missing_since?;
         if !self.is_lost {
             self.missing_since = None;
             return None;
         }
 
+        // The peer must stay responsive for a while, so that a crash loop does not flood the log.
         let active_since = *self.active_since.get_or_insert(now);
         if now - active_since < self.recovery_period {
             return None;

@@ -143,11 +143,12 @@ pub async fn listen(mut listener: impl Acceptor, local: Arc<LocalNode>, handlers
 /// may have to act.
 fn log_connection_end(end: ConnectionEnd, from: &str, rejections: &Mutex<RejectionLog>) {
     match end {
+        // One of the two nodes is still starting, which is expected.
         ConnectionEnd::Rejected(reason) if is_transient(&reason) => {
             tracing::debug!(from, why = reason, "peer connection rejected temporarily");
         }
         ConnectionEnd::Rejected(reason) => {
-            // A rejected peer retries continually.
+            // A rejected peer retries continually, so a repeated reason is not logged again.
             if !lock(rejections).is_new(from, &reason) {
                 return;
             }
@@ -160,6 +161,7 @@ fn log_connection_end(end: ConnectionEnd, from: &str, rejections: &Mutex<Rejecti
         ConnectionEnd::Broken(error) => match error.kind() {
             // The peer has closed the connection between two frames.
             io::ErrorKind::UnexpectedEof => {}
+            // The peer's certificate has expired or was revoked.
             CERTIFICATE_ENDED => tracing::warn!(%from, why = %error, "closed a peer connection"),
             _ => tracing::debug!(%from, %error, "peer connection ended"),
         },
@@ -193,6 +195,7 @@ async fn serve(
     // The reader's own timeout restarts with each byte, so it does not bound the whole hello.
     let hello = match timeout(HELLO_DEADLINE, reader.next::<Hello>(KIND_HELLO)).await {
         Ok(Ok((_, hello))) => hello,
+        // Only a sender of invalid data is told why. The other errors are connection failures.
         Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
             let reason = format!("invalid peer handshake ({error})");
             return Err(reject_hello(&mut writer, reason).await);
@@ -207,6 +210,7 @@ async fn serve(
     }
     let peer = admit_process(&hello, &local, &handlers, &mut reader, &mut writer).await?;
     let Hello { purpose, from: peer_id, .. } = hello;
+    // The peer is admitted, so it may send larger frames than a hello.
     reader.set_bounds(purpose.frame_bytes_max(), SILENCE_MAX);
 
     let (responses, response_queue) = mpsc::channel(QUEUED_RESPONSES_MAX);
@@ -258,6 +262,9 @@ fn check_hello(
 
 /// Responds to a valid hello, and applies the admission rule to the peer's process. Returns `None`
 /// if the peer did not identify its process.
+///
+/// The rule admits one process per member, and rejects copied or reverted data directories. Members
+/// check this by exchanging reports on their disks. Older (legacy) releases send no report.
 async fn admit_process(
     hello: &Hello,
     local: &LocalNode,
@@ -356,10 +363,12 @@ impl PeerSession {
             };
 
             match (self.purpose, request) {
+                // The first ping also confirms that the peer has accepted this node.
                 (_, Request::Ping) => {
                     self.note_ping(unconfirmed_peer.take());
                     self.send_response(id, &Response::Pong).await;
                 }
+                // The peer has found that the two nodes have committed different entries.
                 (_, Request::Diverged) => {
                     let process = self.peer.as_ref().map_or(0, |peer| peer.guard.process);
                     self.local.admission.conflicts.diverged(self.peer_id, process);
@@ -380,9 +389,11 @@ impl PeerSession {
                         task.abort();
                     }
                 }
+                // Remember what the peer has synced, to detect a later rollback of its disk.
                 (Purpose::Control, Request::Report(report)) => {
                     self.local.admission.memory.raise(self.peer_id, report.durable);
                 }
+                // The leader's periodic status. It has no handler while this node is starting.
                 (Purpose::Control, Request::Beacon(beacon)) => {
                     if let Some(receive) = self.handlers.beacon.get() {
                         receive(beacon);
@@ -397,6 +408,8 @@ impl PeerSession {
                     self.spawn_forwarded(id, Some(credential_id), request, &mut tasks).await;
                 }
                 (Purpose::Control | Purpose::Bootstrap, request) => {
+                    // Forwarded requests have a lower limit of their own. This one leaves ample
+                    // room for votes and heartbeats, so exceeding it closes the connection.
                     if tasks.len() > TASKS_MAX {
                         return Err(io::Error::other("too many concurrent requests from the peer"));
                     }
@@ -456,7 +469,8 @@ impl PeerSession {
         request: RpcRequest,
         tasks: &mut JoinSet<()>,
     ) {
-        // The error is retryable, because this node may not have received a new member's entry yet.
+        // Only members may forward requests. The error is retryable, because this node may not have
+        // received a new member's entry yet.
         if !self.is_peer_member() {
             self.send_response(id, &Response::Call(Err(ServiceError::NotLeader(None)))).await;
             return;
@@ -536,7 +550,8 @@ impl PeerSession {
                 Response::Join(self.join(*request).await)
             }
 
-            // An append on the control connection is a heartbeat.
+            // An append on the control connection is a heartbeat. It has its own handler, because
+            // openraft would not acknowledge it while it waits for the disk.
             (Purpose::Control, Request::Append(request)) => {
                 let result = async { heartbeat::respond(&**self.handlers.raft()?, request).await };
                 response_or_failure(result.await)
@@ -556,6 +571,7 @@ impl PeerSession {
                 self.pass_to_raft(request).await
             }
 
+            // The request does not belong on a connection with this purpose.
             (Purpose::Bootstrap | Purpose::Append | Purpose::Snapshot, _) => {
                 Response::Failed(misplaced().to_string())
             }

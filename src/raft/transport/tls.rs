@@ -79,12 +79,15 @@ struct ExpiringReader<R> {
 pub(super) const CERTIFICATE_ENDED: io::ErrorKind = io::ErrorKind::PermissionDenied;
 
 impl<R: AsyncRead + Unpin> AsyncRead for ExpiringReader<R> {
+    /// Reads from a peer's TLS connection, and fails once the peer's certificate has expired or was
+    /// revoked.
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // This poll also makes an invalidation wake a task that waits for data.
+        // This poll also makes an invalidation wake a task that waits for data. The reason is
+        // stored, because a completed future must not be polled again.
         if self.invalid_reason.is_none()
             && let Poll::Ready(reason) = self.invalidation.as_mut().poll(context)
         {
@@ -99,7 +102,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for ExpiringReader<R> {
         }
 
         // In TLS 1.3, the peer's rejection of our certificate arrives after our handshake has
-        // completed.
+        // completed, so read errors need an explanation for the operator too.
         Pin::new(&mut self.reader).poll_read(context, buffer).map_err(explained)
     }
 }
@@ -150,6 +153,8 @@ impl PeerTlsListener {
 
     /// Accepts connections until one of them has completed its TLS handshake.
     async fn next(&mut self) -> io::Result<(Stream, String)> {
+        // Handshakes run in their own tasks, so that a slow one does not delay the others. At the
+        // limit, new connections wait in the listener's backlog.
         loop {
             tokio::select! {
                 Some(handshake) = self.handshakes.join_next(), if !self.handshakes.is_empty() => {

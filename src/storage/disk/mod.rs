@@ -294,8 +294,9 @@ impl DirectoryLock {
             .write(true)
             .open(&path)
             .map_err(|error| with_ownership_hint(&path, error))?;
-        // Best effort: the service may run as the current user, and some file systems do not
-        // support ownership.
+        // If root creates the file, give it to the directory's owner, so that the service can open
+        // it later. Best effort: the service may run as the current user, and some file systems do
+        // not support ownership.
         let _ = inherit_owner(&path);
         match file.try_lock() {
             Ok(()) => Ok(Self { _file: file }),

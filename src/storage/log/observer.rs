@@ -49,6 +49,7 @@ impl LogObserver {
             };
         }
 
+        // An uncommitted entry may still be replaced, so its id proves nothing.
         let is_committed =
             state.metadata.committed.is_some_and(|committed| committed.index >= index);
         if !is_committed {

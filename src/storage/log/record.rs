@@ -155,7 +155,9 @@ pub(super) fn read(
     offset: usize,
 ) -> Result<LocatedRecord, CodecError> {
     let bytes = segment.get(offset..).ok_or(CodecError::Short)?;
+    // The checksum is seeded with the position, so that a record from elsewhere is invalid here.
     let frame = codec::parse(bytes, seed(sequence, offset as u64))?;
+    // The payload starts with the offset up to which the segment was synced when it was written.
     let (durable_upto, body) = frame.payload.split_first_chunk::<8>().ok_or(CodecError::Short)?;
     let durable_upto = u64::from_le_bytes(*durable_upto);
     let content = match frame.kind {
@@ -165,6 +167,8 @@ pub(super) fn read(
         KIND_TRUNCATE => RecordContent::Change(RecordEffect::TruncateAfter(codec::decode(body)?)),
         KIND_PURGE => RecordContent::Change(RecordEffect::Purge(codec::decode(body)?)),
         KIND_COMMITTED => RecordContent::Change(RecordEffect::Committed(codec::decode(body)?)),
+        // A seal ends a full segment, and a witness only carries `durable_upto`. Neither has a
+        // body.
         KIND_SEAL => RecordContent::Seal,
         KIND_WITNESS => RecordContent::Witness,
         kind => return Err(CodecError::Payload(format!("unknown record kind {kind}"))),
@@ -199,11 +203,15 @@ pub(super) enum SegmentEnd {
 /// Returns the records without witnesses, an offset, and the classification. For a corrupt segment,
 /// the offset is that of the corruption. Otherwise it is where the next record must be written,
 /// overwriting any witness.
+///
+/// A witness is an empty record that proves that the records before it were synced. A torn tail is
+/// a write that a crash interrupted, and that was never acknowledged.
 pub(super) fn scan(segment: &[u8], sequence: u64) -> (Vec<LocatedRecord>, usize, SegmentEnd) {
     let mut records = Vec::new();
     let mut offset = 0;
     let mut append_offset = 0;
     let error = loop {
+        // Segments are preallocated with zeros, so this is the unused rest.
         if segment[offset..].iter().all(|byte| *byte == 0) {
             return (records, append_offset, SegmentEnd::Clean);
         }
@@ -221,6 +229,7 @@ pub(super) fn scan(segment: &[u8], sequence: u64) -> (Vec<LocatedRecord>, usize,
     let is_corrupt = match error {
         // The checksum matches, so the record was written completely.
         CodecError::Version(_) | CodecError::Payload(_) => true,
+        // This is a torn write, unless a later record shows that these bytes had been synced.
         CodecError::Short | CodecError::Checksum => was_durable(segment, sequence, offset),
     };
     if is_corrupt {

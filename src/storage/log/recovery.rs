@@ -120,6 +120,9 @@ pub(super) fn recover(files: &dyn Files, cache_bytes_max: usize) -> io::Result<R
 
 /// Replays and validates all segments without writing anything. The repairs are `None` if the
 /// directory has no segments.
+///
+/// A *spare* is a preallocated file that has no records yet. A segment is *sealed* by a last record
+/// when it is full, and *torn* if a crash interrupted its last write.
 pub(super) fn read_all(
     files: &dyn Files,
     cache_bytes_max: usize,
@@ -161,6 +164,7 @@ pub(super) fn read_all(
         None
     };
 
+    // Check that no entry is missing, and that the log has a vote.
     recovered.check()?;
     Ok((recovered, Some(PendingRepairs { is_torn, spare })))
 }
@@ -168,6 +172,9 @@ pub(super) fn read_all(
 impl RecoveredLog {
     /// Replays the next segment and returns whether its tail is torn. Only the final segment may be
     /// torn or unsealed.
+    ///
+    /// A seal is the last record of a full segment. A torn tail is a write that a crash
+    /// interrupted.
     fn replay_segment(&mut self, scan: SegmentScan, is_final: bool) -> io::Result<bool> {
         let SegmentScan { sequence, file, size, records, end_offset, end } = scan;
         let end_offset = end_offset as u64;
@@ -183,6 +190,8 @@ impl RecoveredLog {
         self.replay_header(sequence, &header)?;
 
         let mut segment = Segment { sequence, file, size, index_max: None };
+        // The seal and the synced offset describe the latest segment only. Each record stores how
+        // far its segment had been synced when it was written.
         self.is_sealed = false;
         self.durable_upto = 0;
         for record in records {
@@ -211,6 +220,8 @@ impl RecoveredLog {
         Ok(is_torn)
     }
 
+    /// Replays the header of a segment. It repeats the log's metadata, such as the vote and the
+    /// range of entries, as of the end of the previous segment.
     fn replay_header(&mut self, sequence: u64, header: &SegmentHeader) -> io::Result<()> {
         if header.sequence != sequence {
             let reason = "the segment's sequence number does not match its file name";
@@ -233,14 +244,17 @@ impl RecoveredLog {
         Ok(())
     }
 
+    /// Replays a record that follows the header of its segment.
     fn replay_record(&mut self, segment: &mut Segment, record: LocatedRecord) -> io::Result<()> {
         let LocatedRecord { content, offset, bytes, .. } = record;
         match content {
             RecordContent::SegmentHeader(_) => return Err(invalid("duplicate segment header")),
+            // A seal ends a full segment. A witness only proves that earlier records were synced.
             RecordContent::Seal => self.is_sealed = true,
             RecordContent::Witness => {}
             RecordContent::Change(effect) => {
                 self.metadata.apply(effect)?;
+                // A truncation or a purge removes entries.
                 self.entry_index.trim_to(&self.metadata);
             }
             RecordContent::Entry(entry) => {
@@ -248,6 +262,7 @@ impl RecoveredLog {
                 let index = entry.log_id.index;
                 segment.index_max = segment.index_max.max(Some(index));
 
+                // The ticket identifies this entry, whose index can be reused after a truncation.
                 let ticket = self.entry_index.push(Arc::new(entry), bytes);
                 let file = Arc::clone(&segment.file);
                 let location = EntryLocation { file, sequence: segment.sequence, offset, bytes };
@@ -279,6 +294,9 @@ impl RecoveredLog {
 
     /// Handles a preallocated spare segment. If the previous segment is sealed, the spare is its
     /// required successor and is kept. Otherwise the spare is removed.
+    ///
+    /// A segment is sealed when it is full. The tail of the previous segment is synced in both
+    /// cases, because it may exist only in the page cache.
     fn repair_spare(
         &mut self,
         files: &dyn Files,
@@ -286,6 +304,7 @@ impl RecoveredLog {
         is_tail_torn: bool,
     ) -> io::Result<()> {
         if self.is_sealed {
+            // Nothing is written after a seal, so that tail cannot be torn.
             self.sync_tail(false)?;
             // The crash tore the spare's header. Fill the file with zeros again.
             if spare.end == SegmentEnd::Torn {

@@ -169,6 +169,8 @@ impl SharedLog {
         state.metadata = metadata;
         self.publish(&metadata);
 
+        // With the ticket, the writer later attaches the disk location to this very entry, even if
+        // a truncation has reused its index.
         for (record, entry) in records.iter_mut().zip(entries) {
             record.ticket = state.entry_index.push(entry, record.bytes());
         }

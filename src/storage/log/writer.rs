@@ -174,8 +174,11 @@ impl LogWriter {
     }
 
     /// Adds a record to the group, in a new segment if this one is full.
+    ///
+    /// The group is the records in `pending`, which share one write and one fsync.
     fn add(&mut self, record: &LogRecord) -> io::Result<()> {
-        // A large record can need a second roll, because `next_file` may have to use a small spare.
+        // A large record can need a second roll, because the next segment may have been
+        // preallocated too small for it.
         let bytes = record.bytes();
         while !self.fits(bytes as u64) {
             self.roll(bytes as u64)?;
@@ -185,10 +188,14 @@ impl LogWriter {
         };
 
         let offset = self.offset + self.pending.len() as u64;
+        // Each record stores how far the segment was synced, which lets recovery tell a torn write
+        // from corruption.
         let durable_upto = self.offset;
         record.write(segment.sequence, offset, durable_upto, &mut self.pending);
         self.metadata.apply(record.effect)?;
 
+        // The highest index decides when the segment can be deleted. The location is published once
+        // the group is written.
         if let RecordEffect::Entry(id) = record.effect {
             segment.index_max = segment.index_max.max(Some(id.index));
             let file = Arc::clone(&segment.file);
@@ -206,6 +213,7 @@ impl LogWriter {
 
     /// Writes and syncs the pending bytes of the last segment, and publishes where its entries are.
     fn flush(&mut self) -> io::Result<()> {
+        // A new log has no segment until its first record.
         let Some(segment) = self.segments.back() else { return Ok(()) };
         if self.pending.is_empty() {
             return Ok(());

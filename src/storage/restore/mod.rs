@@ -74,6 +74,8 @@ pub struct PreparedRestore {
 ///
 /// `wall_ms` is the current time in Unix milliseconds. `amend` may change the records of the
 /// restored state.
+///
+/// The seed becomes the first snapshot of a new cluster at the node's next start.
 pub fn prepare(
     dir: &Path,
     source: &Source<'_>,
@@ -90,11 +92,15 @@ pub fn prepare(
     inherit_owner(&seed_dir)?;
 
     let state = source.read(on_progress)?;
+    // The old cluster may have granted fencing tokens after the source was written. The new one
+    // must continue above all of them.
     let source_token = state.machine.token_ceiling().0;
     let floor = token_floor::choose(source_token, &source.times(&state), token_bound, wall_ms)
         .map_err(input_error)?;
 
     let SourceState { mut machine, position, summary, closed_locks } = state;
+    // Raise the tokens, and give the leases their full TTL again. The limit of 2^53 keeps tokens
+    // exact in JSON parsers.
     let Some(ceiling) = machine.restored(Token(floor.token)) else {
         return Err(input_error(format!(
             "too few fencing tokens are left above {}, because they must stay below 2^53; check \
@@ -130,6 +136,8 @@ fn with_free_space_hint(dir: &Path, error: io::Error) -> io::Error {
 }
 
 /// Writes the seed file atomically.
+///
+/// The seed is the restored state, from which the node's next start creates a new cluster.
 fn write_seed(
     seed_dir: &Path,
     header: Header,
@@ -152,10 +160,13 @@ fn write_seed(
 
     seed_file.persist(SEED_FILE)?;
     files.sync_dir()?;
+    // The restore may run as root, while the service opens the file as another user.
     inherit_owner(&seed_dir.join(SEED_FILE))
 }
 
 /// Fails if the data directory has a seed or the data of a node.
+///
+/// A seed is the state that an earlier restore has prepared for the node's next start.
 fn require_empty(dir: &Path) -> io::Result<()> {
     if is_prepared(dir)? {
         return Err(input_error(format!(
@@ -207,6 +218,8 @@ pub fn require_lowest_id(
 ///
 /// Fails if the restore was interrupted, or if this node cannot seed the cluster. Removes a
 /// leftover seed if the node's log is already in use (`has_joined`).
+///
+/// A seed is the state that a restore has prepared for the first start of a new cluster.
 pub fn check(
     dir: &Path,
     has_joined: bool,
@@ -220,11 +233,13 @@ pub fn check(
     }
 
     if is_prepared(dir)? {
+        // Only the initial member with the lowest id bootstraps a cluster.
         require_lowest_id(node_id, initial_members)?;
         return Ok(true);
     }
 
-    // A restore creates the seed directory first, and the seed last.
+    // A restore creates the seed directory first, and the seed last. Starting without the seed
+    // would bootstrap an empty cluster, and grant locks that are still held.
     if dir.join(SEED_DIR).try_exists()? {
         return Err(input_error(format!(
             "the restore into {} failed or was interrupted; run it again, or remove {} to start \
@@ -252,6 +267,8 @@ pub struct Seed {
 }
 
 /// Loads the seed, unless there is none or the node's log is already in use.
+///
+/// A seed is the state that a restore has prepared for the first start of a new cluster.
 pub fn load_seed(dir: &Path, identity: &Identity) -> io::Result<Option<Seed>> {
     if identity.joined || !is_prepared(dir)? {
         return Ok(None);
@@ -277,7 +294,11 @@ pub fn load_seed(dir: &Path, identity: &Identity) -> io::Result<Option<Seed>> {
 impl Seed {
     /// Installs the seed as the first snapshot of the new cluster, before Raft starts. This is
     /// idempotent, and runs again after a crash until the caller has set `Identity::joined`.
+    ///
+    /// The seed is the state that a restore has prepared.
     pub async fn install(self, dir: &Path, identity: &Identity, log: &LogStore) -> io::Result<()> {
+        // The new cluster starts in its first term, at the source's log index but never at index 0,
+        // which belongs to the bootstrap entry of a log.
         let vote = Vote::new(TERM, identity.node_id);
         let position = LogId::new(vote.leader_id().to_committed(), self.applied_index.max(1));
 

@@ -52,7 +52,10 @@ pub(crate) fn read(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<Stoppe
     })
 }
 
+/// Rebuilds the state of a stopped node from its latest intact snapshot and its log, without
+/// writing to the directory.
 fn read_all(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<StoppedNode> {
+    // This fails if the node is running, and keeps it from starting meanwhile.
     let _directory_lock = DirectoryLock::take_shared(dir)?;
     let identity = read_identity(dir)?;
     let (log, last) = read_log(dir)?;
@@ -65,6 +68,7 @@ fn read_all(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<StoppedNode> 
     let (snapshot_term, snapshot_index) =
         if_exists(snapshot::latest_position(&snapshots))?.unwrap_or_default();
 
+    // Apply all entries, even those not known to be committed: a client may hold their locks.
     let mut state = initial_state(intact_snapshot, log.purged())?;
     let next_index = state.position.last_log_id.map_or(0, |id| id.index + 1);
     for entry in log.entries(next_index) {
@@ -84,6 +88,7 @@ fn read_all(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<StoppedNode> 
         )));
     }
 
+    // The restore checks this host's clock against the time of the last commands.
     let written_wall_ms = log.entries(log.first()).rev().find_map(|entry| wall_ms(&entry.ok()?));
     let MachineState { machine, position, .. } = state;
     Ok(StoppedNode {

@@ -55,6 +55,10 @@ pub(super) struct TokenFloor {
 
 /// Chooses the floor for a source whose highest token is `source_token`. Fails with a message for
 /// the operator if the clock is unusable and no bound is given.
+///
+/// A restored cluster grants fencing tokens above the floor. It normally comes from the wall clock,
+/// which advances faster than any cluster grants tokens. `bound` is the highest token that the
+/// operator knows of, or `FirstRestore` if there is none.
 pub(super) fn choose(
     source_token: u64,
     source_times: &[SourceTime],
@@ -80,6 +84,7 @@ pub(super) fn choose(
         ));
     }
 
+    // The jump covers tokens that were granted, but that the operator has not seen at any resource.
     let mut token = known_token.saturating_add(TOKEN_JUMP);
     if matches!(fault, ClockFault::Behind(_)) {
         // A slow clock may still be above an earlier restore that the operator has overlooked.
@@ -100,11 +105,15 @@ enum ClockFault {
     Implausible(String),
 }
 
+/// Returns why `wall_ms` is unfit for deriving the fencing tokens of a restored cluster, if it is.
+/// A clock that is behind would reuse tokens, and one that is ahead would use them up.
+/// `source_times` are past events of the backup or the stopped node.
 fn find_clock_fault(
     known_token: u64,
     source_times: &[SourceTime],
     wall_ms: u64,
 ) -> Option<ClockFault> {
+    // Such a clock has never been set.
     if wall_ms < WALL_MS_MIN {
         return Some(ClockFault::Implausible("is before 2020".to_owned()));
     }
@@ -124,6 +133,7 @@ fn find_clock_fault(
         }
     }
 
+    // The token derived from the clock must exceed every token that is known to be granted.
     if wall_ms * TOKENS_PER_MS <= known_token {
         let date = format_utc(known_token / TOKENS_PER_MS);
         return Some(ClockFault::Behind(format!(

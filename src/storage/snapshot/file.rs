@@ -118,6 +118,7 @@ impl SnapshotWriter {
     pub fn push(&mut self, key: &[u8], value: &[u8]) -> io::Result<bool> {
         // The key and the value each have a length prefix of four bytes.
         let row_bytes = 8 + key.len() + value.len();
+        // A row that is larger than a block gets a block to itself.
         let is_block_full = !self.block.is_empty() && self.block.len() + row_bytes > BLOCK_BYTES;
         if is_block_full {
             self.finish_block()?;
@@ -375,12 +376,15 @@ struct SnapshotReader<'a> {
 }
 
 impl<'a> SnapshotReader<'a> {
+    /// Starts to read a snapshot file of `len` bytes, and verifies its header. The checksum of each
+    /// frame seeds that of the next, so that frames cannot be dropped or reordered.
     fn new(file: &'a dyn FileHandle, len: u64) -> io::Result<Self> {
         let (kind, payload, checksum) = read_frame(file, len, 0, SEED)?;
         if kind != KIND_HEADER {
             return Err(corrupt("the snapshot header is missing"));
         }
         let header: Header = codec::decode(&payload)?;
+        // The file is from a newer release and not corrupt, so it must not be quarantined.
         if header.format != FORMAT {
             return Err(unsupported_format(format!("unknown format {}", header.format)));
         }
@@ -449,6 +453,10 @@ impl<'a> SnapshotReader<'a> {
 }
 
 /// Reads and verifies the frame at `offset`. Returns its kind, its payload and its checksum.
+///
+/// A frame is a version byte, a kind byte, a length of four bytes, the payload and a checksum.
+/// `FRAME_BYTES` is its size without the payload, `len` is the size of the file, and `seed` is the
+/// initial value of the checksum.
 fn read_frame(
     file: &dyn FileHandle,
     len: u64,
@@ -471,6 +479,7 @@ fn read_frame(
 
     let mut bytes = vec![0; length + FRAME_BYTES];
     file.read_at(&mut bytes, offset)?;
+    // An unknown version means a newer release, so the file is not reported as corrupt.
     let frame = codec::parse(&bytes, seed).map_err(|error| match error {
         CodecError::Version(version) => unsupported_format(format!("unknown format {version}")),
         CodecError::Short | CodecError::Checksum | CodecError::Payload(_) => {

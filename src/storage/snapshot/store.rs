@@ -87,6 +87,8 @@ impl Snapshots {
                     self.rename_corrupt(&name, &error)?;
                     continue;
                 }
+                // An I/O error or a newer format says nothing against the file, so it is not
+                // skipped.
                 Err(error) => return Err(io::Error::new(error.kind(), format!("{name}: {error}"))),
             };
 

@@ -212,18 +212,23 @@ impl MachineState {
 
     /// Returns the flusher's next task, if any. `is_due` is true once the flusher's delay between
     /// checkpoints has elapsed.
+    ///
+    /// The flusher is the thread that writes changed rows to the state store, the copy of the state
+    /// machine on disk. At a checkpoint, the store equals the state at one log entry.
     pub(crate) fn next(&mut self, is_due: bool) -> Option<FlushTask> {
         // Shutdown writes no further snapshot. The requesters see a closed channel.
         let is_stopping = self.is_stopping();
         if is_stopping {
             self.replies.clear();
         }
+        // An entry was partly applied, or the store cannot be written, so nothing may be flushed.
         if self.is_failed() {
             self.batches.clear();
             return Some(FlushTask::Stop);
         }
 
         match &mut self.store {
+            // The delay also serves as the backoff after a failed creation.
             StoreStatus::Missing(file) if is_due => {
                 let file = file.take();
                 self.store = StoreStatus::Creating;
@@ -235,6 +240,8 @@ impl MachineState {
             StoreStatus::Ready => {}
         }
 
+        // Ask for the changed rows. They arrive at once if the node is idle or stopping, and
+        // otherwise with the next applied entry.
         if self.batches.is_empty() {
             self.request_rows(is_due);
         }

@@ -127,6 +127,7 @@ impl Flusher {
                 self.shared.lock().mark_failed();
                 self.shared
                     .fail(&format!("cannot write the state store ({error}); check the disk"));
+                // The node is exiting, so there is no retry to wait for.
                 return Duration::ZERO;
             }
             tracing::error!(%error, "cannot rebuild the state store; retrying");
@@ -136,6 +137,7 @@ impl Flusher {
         (CREATE_BACKOFF_MIN * 2_u32.saturating_pow(self.failures)).min(CREATE_BACKOFF_MAX)
     }
 
+    /// Builds a new state store on disk, from a snapshot or empty, and makes it the current one.
     fn try_create_store(&mut self, file: Option<&SnapshotFile>) -> io::Result<()> {
         // A store is still open after a compaction was scheduled or a snapshot was installed.
         if let Some(StateStore { name, .. }) = self.store.take() {
@@ -145,6 +147,8 @@ impl Flusher {
         let name = self.generations.next_name()?;
         match self.build(&name, file) {
             Ok(store) => self.store = Some(store),
+            // sled has deadlocked, and every further call into it would hang. Its files are left
+            // alone, because the hung thread may still write to them.
             Err(_) if self.generations.backend.is_hung() => {
                 return self.create_store_in_memory(file);
             }
@@ -154,7 +158,8 @@ impl Flusher {
             }
         }
 
-        // `CURRENT` references the new store now, so the previous one can go.
+        // The file `CURRENT` names the new store now, so the previous one can go. A corrupt one is
+        // kept for investigation.
         if let Some(retired) = self.retired_store.take() {
             match retired.corruption {
                 Some(reason) => self.generations.quarantine(&retired.name, &reason)?,
@@ -192,13 +197,15 @@ impl Flusher {
         let mut store = StateStore::create(name.to_owned(), kv, self.options.cluster_id)?;
 
         if let Some(file) = file {
-            // The next snapshot needs two writes per row: into the store, and into its file.
+            // Estimate the remaining work for a backup that waits. The next snapshot needs two
+            // writes per row: into the store, and into its file.
             self.shared.set_rows_remaining(2 * file.row_count());
             let rows = file.rows()?.map(|row| {
                 self.shared.count_row_written();
                 let (key, row) = row?;
                 Ok(encoded((key, Some(row))))
             });
+            // Pause between chunks, to leave the CPU and the disk to the log.
             store.write(rows, Some(file.meta()), |chunk_started| {
                 self.throttle(pause_after(chunk_started.elapsed()));
             })?;
@@ -219,6 +226,9 @@ impl Flusher {
 
     /// Writes a batch. At a checkpoint, also records the state hash and serves the snapshot
     /// requests. Returns the delay before the next routine flush.
+    ///
+    /// A batch is a checkpoint if it has the last changed rows, so that the store then equals the
+    /// state at one log entry.
     fn write(&mut self, RowBatch { rows, checkpoint }: RowBatch) -> Duration {
         let started = Instant::now();
         // Batches are handed out only while the store is ready.
@@ -227,6 +237,8 @@ impl Flusher {
         let rows = rows.into_iter().map(|row| Ok(encoded(row)));
         let position = checkpoint.as_ref().map(|checkpoint| &checkpoint.position);
         let mut last_chunk_started = started;
+        // Pause between chunks, to leave the CPU and the disk to the log. An interval of zero
+        // disables that.
         let result = store.write(rows, position, |chunk_started| {
             if !self.options.batch_interval.is_zero() {
                 self.shared.throttle(pause_after(chunk_started.elapsed()));
@@ -235,6 +247,7 @@ impl Flusher {
         });
 
         // The store's checksum already includes the rows that were not written, so it is unusable.
+        // Its replacement is built from memory without delay, and serves the snapshot requests.
         if let Err(error) = result {
             if error.kind() == io::ErrorKind::StorageFull {
                 self.log_full_disk();
@@ -306,6 +319,7 @@ impl Flusher {
         }
 
         for reply in replies {
+            // An `io::Error` cannot be cloned.
             let response = match &result {
                 Ok(file) => Ok(file.clone()),
                 Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
@@ -317,6 +331,8 @@ impl Flusher {
 
     /// Writes a snapshot of the store, which must be at a checkpoint. Reuses the current snapshot
     /// if it has the same position.
+    ///
+    /// At a checkpoint, the store equals the state at one log entry.
     fn snapshot(&self) -> io::Result<SnapshotFile> {
         // This error kind makes the requester retry.
         let Some(store) = &self.store else {
@@ -339,6 +355,7 @@ impl Flusher {
         store.for_each_row(&mut |key, value| {
             self.shared.count_row_written();
             let wrote_block = writer.push(key, value)?;
+            // Pause after each block, to leave the CPU and the disk to the log.
             if wrote_block {
                 self.throttle(pause_after(chunk_started.elapsed()));
                 chunk_started = Instant::now();

@@ -115,6 +115,8 @@ fn hash_key(row_version: u8, index: u64) -> u64 {
 const HASHES_KEPT: usize = 64;
 
 impl SharedMachine {
+    /// Creates the state that openraft, the readers and the flusher thread share. The callbacks and
+    /// the thread are set later. `was_rebuilt` is whether startup found no usable state store.
     pub(crate) fn new(
         state: MachineState,
         snapshots: Arc<Snapshots>,
@@ -269,6 +271,7 @@ pub(crate) fn apply_to(state: &mut MachineState, entry: &LogEntry) -> Result<App
     if state.is_failed() {
         return Err("an earlier entry could not be applied".to_owned());
     }
+    // Applying an entry twice would make this node diverge from the others.
     if let Some(last) = state.position.last_log_id
         && log_id.index <= last.index
     {
@@ -465,6 +468,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok((state.position.last_log_id, state.position.last_membership.clone()))
     }
 
+    /// Applies committed entries in order, and delivers the results of each.
     async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
@@ -473,6 +477,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let (entry, responder) = item?;
             let applied = self.shared.apply(&entry)?;
 
+            // The entry sink, the audit log, sees every entry. The event sink wakes waiters and
+            // watchers, and needs only entries with commands. A responder exists only where the
+            // entry was proposed.
             if let Some(sink) = self.shared.entry_sink.get() {
                 sink(&entry, &applied);
             }
@@ -495,6 +502,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         SnapshotBuilder { shared: Arc::clone(&self.shared), reply: self.shared.request_snapshot() }
     }
 
+    /// Replaces the state with a snapshot from the leader.
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta,

@@ -66,6 +66,9 @@ pub fn open(
 
 /// Loads the state machine from any key-value backend. Returns its flusher, which is not running
 /// yet.
+///
+/// The state comes from the state store, its copy on disk, if that is usable, and otherwise from
+/// the latest snapshot. The flusher is the thread that writes the store.
 pub(crate) fn open_in(
     backend: Box<dyn KvBackend>,
     options: &Options,
@@ -75,7 +78,8 @@ pub(crate) fn open_in(
 ) -> io::Result<Flusher> {
     let generations = Generations { backend };
     let existing = load_existing_store(&generations, options, &snapshots, log)?;
-    // A new node has no store either, but that does not count as a rebuild.
+    // A new node has no store either, but that does not count as a rebuild. A snapshot or a
+    // quarantined (corrupt) store shows that the node is not new.
     let had_state = snapshots.current().is_some() || generations.has_quarantined()?;
     let is_rebuilt = existing.usable.is_none() && had_state;
 
@@ -121,12 +125,16 @@ struct ExistingStore {
 }
 
 /// Loads and validates the current state store. Quarantines the store if it is corrupt.
+///
+/// The state store is the copy of the state machine on disk. An outdated store is intact but does
+/// not fit the snapshot and the log. It is returned, to be removed once its replacement exists.
 fn load_existing_store(
     generations: &Generations,
     options: &Options,
     snapshots: &Snapshots,
     log: &LogFacts<'_>,
 ) -> io::Result<ExistingStore> {
+    // There is no current store at the first start, or if the file that names it was lost.
     let is_new_node = snapshots.current().is_none() && log.last_purged.is_none();
     let Some(name) = generations.current(is_new_node)? else {
         return Ok(ExistingStore { usable: None, outdated: None });
@@ -200,12 +208,14 @@ fn rebuild(
 ) -> io::Result<MachineState> {
     while let Some(file) = snapshots.current() {
         match file.machine() {
+            // The state store on disk is missing, and is later created from this snapshot.
             Ok(machine) => {
                 let position = file.meta().clone();
                 let store = StoreStatus::Missing(Some(file));
                 return Ok(MachineState::new(machine, position, store, batch_rows_max));
             }
-            // This makes the previous snapshot current, if the log continues from it.
+            // The file is corrupt. Setting it aside makes the previous snapshot current, if the log
+            // continues from it.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 snapshots.quarantine(&file, &error, log.last_purged)?;
             }

@@ -52,6 +52,9 @@ pub(crate) fn move_checkpoint(kv: &dyn KvStore) -> io::Result<()> {
 
 /// Reads and verifies a legacy store. Returns `None` if it is marked as unfinished. Any
 /// inconsistency is an error.
+///
+/// Older releases stored one sled item per row, and marked the store as unfinished while it had
+/// rows whose log position was not written yet.
 pub(crate) fn read(kv: &dyn KvStore, cluster_id: u128) -> io::Result<Option<LegacyState>> {
     if kv.get(META_UNFINISHED)?.is_some() {
         return Ok(None);
@@ -60,6 +63,7 @@ pub(crate) fn read(kv: &dyn KvStore, cluster_id: u128) -> io::Result<Option<Lega
     let mut checksum = RowChecksum::default();
     let mut rows = Vec::new();
     kv.for_each(&mut |key, value| {
+        // The other keys are metadata. A legacy store has no blocks, so the block number is 0.
         if let Some((&ROW, row_key)) = key.split_first() {
             checksum.set(row_key, value, 0);
             rows.push((row_key.to_vec(), value.to_vec()));

@@ -132,16 +132,19 @@ impl StateStore {
         cluster_id: u128,
     ) -> io::Result<Option<(Self, Machine)>> {
         let mut store = Self::new(name, kv, cluster_id);
+        // One older release stored the checkpoint under another key.
         legacy_format::move_checkpoint(&*store.kv)?;
 
         if let Some(checkpoint) = store.kv.get(CHECKPOINT_KEY)? {
             store.read(&checkpoint)?;
         } else {
-            // A store in the current format carries the "unfinished" marker, and returns here.
+            // Without a checkpoint, the store is either incomplete or in the legacy format. Every
+            // store in the current format carries the legacy "unfinished" marker, and returns here.
             let Some(legacy) = legacy_format::read(&*store.kv, cluster_id)? else {
                 return Ok(None);
             };
             store.write(legacy.rows.into_iter().map(Ok), Some(&legacy.position), |_| {})?;
+            // After a downgrade, the marker makes the older release rebuild the store.
             store.kv.write(vec![legacy_format::unfinished()])?;
             // The legacy items stay in sled. Force a compaction at the next snapshot to drop them.
             store.versions = u64::MAX;
@@ -161,6 +164,7 @@ impl StateStore {
     fn read(&mut self, encoded_checkpoint: &[u8]) -> io::Result<()> {
         let frame = codec::parse(encoded_checkpoint, SEED)?;
         let checkpoint: Checkpoint = codec::decode(frame.payload)?;
+        // Members compare their row checksums, so a store must not mix encodings.
         if checkpoint.row_version != ROW_VERSION {
             return Err(invalid("unsupported row version"));
         }
@@ -170,6 +174,8 @@ impl StateStore {
 
         // The scan skips all blocks beyond this count, which were written after the checkpoint.
         self.blocks = checkpoint.blocks;
+        // A changed row is appended to a later block, so it can have several versions. The checksum
+        // covers the latest ones, and the count of all versions decides when to compact.
         let mut checksum = RowChecksum::default();
         let mut versions = 0;
         self.for_each_version(&mut |block_number, key, value| {

@@ -61,7 +61,10 @@ impl KvBackend for WatchdogBackend {
         self.backend.files()
     }
 
+    /// Opens a store on a thread of its own, so that calls into sled, which can deadlock, have a
+    /// timeout.
     fn open(&self, name: &str) -> io::Result<Box<dyn KvStore>> {
+        // After one hang, every further call would hang too.
         self.detector.check()?;
 
         // The thread opens the store itself, because that call can hang too. It then runs jobs
@@ -72,6 +75,7 @@ impl KvBackend for WatchdogBackend {
         let (opened, response) = mpsc::sync_channel(1);
         let (alive, ended) = mpsc::sync_channel(1);
         let run = move || {
+            // Dropping this sender tells `WatchdogKv` that the store is closed.
             let _alive_guard = alive;
             let kv = match backend.open(&name) {
                 Ok(kv) => kv,
@@ -123,6 +127,9 @@ impl HangDetector {
     }
 
     /// Waits for a thread's response for up to `STEPS` timeouts.
+    ///
+    /// If none arrives, sled is marked as hung. The wait is split into steps so that a suspended
+    /// process loses only one of them, however long the suspension lasts.
     fn wait<T>(&self, response: &Receiver<io::Result<T>>) -> io::Result<T> {
         for step in 0..STEPS {
             if step > 0 {

@@ -67,6 +67,9 @@ impl Conflicts {
     }
 
     /// Records that a process was rejected. Returns true if the conflict has to be reported now.
+    ///
+    /// `is_diverged` means that the process has committed different entries than this node.
+    /// Otherwise it is a duplicate: a second process that claims to be `peer`.
     fn record(&self, peer: NodeId, process: u64, is_diverged: bool) -> bool {
         let now = clock::timer_now();
         let mut conflicts = lock(&self.0);

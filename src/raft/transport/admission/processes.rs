@@ -142,6 +142,10 @@ impl Processes {
 
     /// Counts a connection of the process if it may act as the member now. Returns the token that
     /// is cancelled when the process is displaced.
+    ///
+    /// At most one process may act as each member, so that a copy of a node cannot vote as well.
+    /// The *incumbent* is the process that answers at the member's address. An incarnation is one
+    /// run of a process, and `known_incarnations` are those that the connecting process knows of.
     fn try_admit(
         &self,
         peer: NodeId,
@@ -170,6 +174,7 @@ impl Processes {
             table.admitted.remove(&peer);
         }
 
+        // A new process is unconfirmed until it has accepted this node too.
         let admitted = table.admitted.entry(peer).or_insert_with(|| AdmittedProcess {
             incarnation,
             connections: 0,

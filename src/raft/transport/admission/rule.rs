@@ -24,6 +24,10 @@ pub(in crate::transport) enum Contradiction {
 /// the node's latest incarnation according to its own replicated state.
 ///
 /// A durable mark only grows, so a report that was delayed can never accuse a healthy node.
+///
+/// An incarnation is one run of a node's process, and `incarnations` lists those that ran on this
+/// disk. A durable mark is a node's synced vote and committed entry. `Diverged` means that the
+/// nodes have different histories, and `RolledBack` that this disk is an outdated copy.
 pub(super) fn check_report(
     own_id: NodeId,
     incarnations: &IncarnationLog,
@@ -47,8 +51,9 @@ pub(super) fn check_report(
     let foreign_incarnation =
         report.your_incarnation.filter(|incarnation| !incarnations.contains(*incarnation));
 
-    // Log ids are equal if both sides have elected the same leader in the same term. But one
-    // history records the incarnations of a member in order, each descending from the one before.
+    // Two histories can have equal log ids, if both have elected the same leader in the same term.
+    // But one history records the incarnations of a member in order, each descending from the one
+    // before. If this node's history has reached the foreign number without it, they differ.
     if let Some(foreign) = foreign_incarnation
         && let Some(recorded) = recorded
         && recorded.number >= foreign.number
@@ -136,12 +141,16 @@ fn describe_disk(vote: Option<Vote>, entry: Option<LogId>) -> String {
 ///
 /// `known_incarnations` are those that the process has recorded or is connected to. `incumbents`
 /// has the process that answers at each member's address, this node included.
+///
+/// An incarnation is one run of a node's process. A clone is a process that was started from a copy
+/// of a member's data directory.
 pub(super) fn may_act(
     peer: NodeId,
     incarnation: Incarnation,
     known_incarnations: &[(NodeId, Incarnation)],
     incumbents: &BTreeMap<NodeId, Incarnation>,
 ) -> bool {
+    // The address tells a member from its clones, so any other process is a duplicate.
     if let Some(incumbent) = incumbents.get(&peer) {
         return incumbent.process == incarnation.process;
     }

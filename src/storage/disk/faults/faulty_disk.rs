@@ -54,9 +54,11 @@ fn inject_sync_fault(control: &FaultControl) -> io::Result<()> {
                 return Ok(());
             }
             SyncBehavior::Fails => {
+                // Write the counter out at once, because a failed fsync may end the process.
                 control.record_now(|stats| stats.syncs_failed += 1);
                 return Err(io::Error::other("injected disk failure (EIO)"));
             }
+            // Block until the test changes the configuration, and count this fsync only once.
             SyncBehavior::Holds => {
                 if !is_counted {
                     is_counted = true;
@@ -254,8 +256,12 @@ fn sectors(bytes: &[u8], offset: u64) -> impl Iterator<Item = (u64, &[u8])> {
 }
 
 impl FileHandle for FaultyFile {
+    /// Buffers a write in memory until the next sync, so that killing the process loses it as a
+    /// power loss would.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         fail_if_full(self.control)?;
+        // `early` is the probability, in 256ths, that a sector reaches the disk before the sync.
+        // `u8::MAX` means always, so nothing has to be buffered.
         let early = self.control.config().early;
         let mut unsynced = lock(&self.unsynced);
         unsynced.size = unsynced.size.max(offset + bytes.len() as u64);
@@ -276,6 +282,8 @@ impl FileHandle for FaultyFile {
         Ok(())
     }
 
+    /// Reads the file as this process sees it, including the unsynced writes that the test disk
+    /// buffers in memory.
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         let unsynced = lock(&self.unsynced);
         let end = offset + bytes.len() as u64;
