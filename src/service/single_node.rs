@@ -221,6 +221,8 @@ impl Replicator for SingleNode {
         Err(ForwardError::NotSent("there is no other node".to_owned()))
     }
 
+    /// Returns the status of a healthy cluster for tests. The addresses and the ids of the cluster
+    /// and the instances are placeholders, because this replicator has no network.
     fn status(&self) -> ClusterStatus {
         let leadership = *self.leadership.borrow();
         let ids = self.member_ids.lock().unwrap_or_else(PoisonError::into_inner);

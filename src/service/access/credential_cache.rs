@@ -61,8 +61,11 @@ struct StaleRecords {
 }
 
 impl StaleRecords {
-    /// Copies the records without parsing them, because no entry can be applied while this runs.
+    /// Copies the credential and issuer records that have changed since `cached_revision`. They are
+    /// not parsed here, because no log entry can be applied while this runs.
     fn since(cached_revision: Option<Revision>, machine: &Machine) -> Self {
+        // The changes are unknown on the first load and after a snapshot. Everything is then
+        // reloaded.
         let changed_keys =
             cached_revision.and_then(|revision| machine.records_changed_since(revision));
         let is_full_reload = changed_keys.is_none();
@@ -103,6 +106,7 @@ impl Credentials {
             return Ok(proven);
         }
 
+        // The candidates are the credentials whose audience the JWT lists in `aud`.
         let unverified = UnverifiedJwt::parse(text)?;
         let mut failures = Vec::new();
         for (identity, issuer, conditions) in self.candidates_for(&unverified) {
@@ -124,6 +128,7 @@ impl Credentials {
         });
         match likeliest_failure {
             Some((error, _)) => Err(error),
+            // There was no candidate, so no credential has any audience of the JWT.
             None => Err(JwtError::Audience),
         }
     }
@@ -166,6 +171,7 @@ impl Credentials {
 
     /// Parses the changed records into this snapshot.
     fn update(&mut self, stale: &StaleRecords) {
+        // A new generation makes the callers that use a JWT verify it again.
         let has_changed = stale.issuers.is_some() || !stale.credentials.is_empty();
         let generation = self.generation + u64::from(has_changed);
 

@@ -115,7 +115,8 @@ impl<R: Replicator> Access<R> {
             ));
         };
 
-        // The caller may have authenticated long ago, so look its credential up again.
+        // The caller may have authenticated long ago, so look its credential up again. The
+        // break-glass token, for emergencies, is in the configuration and has no record.
         let current = match identity.credential.id.as_str() {
             break_glass::ID => self.break_glass.identity(),
             id => self.credentials.current().identities.get(id).cloned(),
@@ -123,6 +124,8 @@ impl<R: Replicator> Access<R> {
         let Some(current) = current else {
             return Err(ServiceError::Unauthenticated(UNKNOWN_TOKEN.into()));
         };
+        // A rewritten credential still counts only if it has the same proof and expiry, and has
+        // lost no permission.
         let was_rewritten = !Arc::ptr_eq(&current, identity);
         if was_rewritten && !current.credential.continues(&identity.credential) {
             return Err(ServiceError::Unauthenticated(CHANGED.into()));
@@ -131,6 +134,7 @@ impl<R: Replicator> Access<R> {
         if identity.credential.is_expired(self.replicator.lease_now()) {
             return Err(ServiceError::Unauthenticated(EXPIRED.into()));
         }
+        // The JWT conditions or the issuer's keys may have changed since the caller authenticated.
         if let Some(jwt) = &caller.jwt {
             self.verify_again(jwt, &identity.credential.id)?;
         }
@@ -296,6 +300,7 @@ impl<R: Replicator> Access<R> {
         let info = RequestInfo::of(request);
         match info.permission {
             RequiredPermission::Nothing => return Ok(()),
+            // The request creates the first administrator, so no credential can exist for it yet.
             RequiredPermission::FirstCredential => return self.permit_first_credential(),
             _ => {}
         }

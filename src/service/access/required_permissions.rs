@@ -37,6 +37,7 @@ pub(crate) fn check(credential: &Credential, info: &RequestInfo<'_>) -> Result<(
     }
 }
 
+/// Requires the permissions that a command needs on each of its locks.
 fn check_command(credential: &Credential, command: &Command) -> Result<(), ServiceError> {
     let info = CommandInfo::of(command);
     let Some(action) = info.required_action else {
@@ -45,10 +46,12 @@ fn check_command(credential: &Credential, command: &Command) -> Result<(), Servi
         ));
     };
 
+    // The loop below would accept a command that names no lock, such as a release by lease id.
     if info.locks().next().is_none() {
         return check_command_without_lock(credential, command, action);
     }
 
+    // Overriding a freeze and taking a lock from its holders both overrule other clients.
     let needs_force = info.overrides.is_some() || info.takes_over.is_some();
     for name in info.locks() {
         require(credential, &[action], scope_of(name))?;
@@ -89,6 +92,9 @@ pub(crate) fn scope_of(name: &LockName) -> Scope<'_> {
     }
 }
 
+/// Requires the permission that a query needs. `LIST` is the `inspect` permission, `HOLD` is
+/// `acquire`, and `FORCE` is `force`. `ASK` accepts `inspect` or `acquire`, and is for what a
+/// rejected acquire would reveal anyway.
 fn check_query(credential: &Credential, query: &Query) -> Result<(), ServiceError> {
     use route_actions::{ASK, FORCE, HOLD, LIST};
 
@@ -105,9 +111,12 @@ fn check_query(credential: &Credential, query: &Query) -> Result<(), ServiceErro
         | Query::LockWithWaiterIds { name, .. }
         | Query::History { name, .. } => require(credential, LIST, Scope::Name(name.as_str())),
         Query::Locks { prefix, .. } => require(credential, LIST, Scope::Prefix(prefix)),
+        // `redact` removes the freezes that the caller may not see from the response.
         Query::Freezes { .. } => require(credential, ASK, Scope::Any),
         // The lock is known only from the response, where `redact` removes it if necessary.
         Query::Token(_) => require(credential, LIST, Scope::Any),
+        // These name no lock. A lease or session id is a secret of its owner, and `redact` filters
+        // the locks of a named holder.
         Query::Lease(_) | Query::Session(_) | Query::Holder(_) => {
             require(credential, HOLD, Scope::Any)
         }
@@ -165,6 +174,7 @@ pub(crate) fn permitted_prefixes(
 /// Removes from a response the locks that the caller may not see.
 pub(crate) fn redact(credential: &Credential, response: &mut RpcResponse) {
     match &mut response.body {
+        // A search by fencing token names no lock, so it could not be authorized in advance.
         ResponseBody::Grant(grant) => {
             if grant.as_ref().is_some_and(|grant| {
                 !credential.may(Action::Inspect, Scope::Name(grant.name.as_str()))

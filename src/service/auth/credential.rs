@@ -250,6 +250,8 @@ impl Credential {
     pub fn decode(key: &str, value: &[u8]) -> Option<Self> {
         let id = key.strip_prefix(RECORDS)?;
         let record: CredentialRecord = serde_json::from_slice(value).ok()?;
+        // The second version adds JWT conditions and more quotas. An unknown version may likewise
+        // have fields that this binary would ignore.
         if !matches!(record.version, VERSION | VERSION_AT_LEVEL_7) {
             return None;
         }

@@ -51,6 +51,8 @@ impl LongLivedCredentials {
             let is_valid = expires_at > now;
             report.valid += usize::from(is_valid);
 
+            // A credential is long-lived once it was seen with more than a day left. The others are
+            // made for a single job, and their expiry needs no alert.
             let long_lived_id = match previous_ids.take(&credential.id) {
                 Some(id) => id,
                 None if expires_at > now.plus_ms(DAY_MS) => credential.id.clone(),
@@ -72,6 +74,7 @@ impl LongLivedCredentials {
                 report.left_s.push((name.clone(), seconds(expires_at) - seconds(now)));
             }
         }
+        // Each name becomes a metric series, so only the earliest expiries are reported.
         report.left_s.sort_by_key(|(_, left_s)| *left_s);
         report.left_s.truncate(NAMES_MAX);
         report

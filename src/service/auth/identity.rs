@@ -107,6 +107,7 @@ impl IdentitySettings {
             credential.rights = inherited;
         }
 
+        // `replace` stores the identity's quota, and returns the one that the credential specified.
         for (resource, quota) in self.quotas.set() {
             if let Some(field) = credential.quotas.field(resource)
                 && let Some(specified) = field.replace(quota)

@@ -110,10 +110,13 @@ impl JwtConditions {
     }
 }
 
+/// Validates the condition that a claim of a JWT must match `pattern`.
 fn validate_claim(claim: &str, pattern: &str) -> Result<(), &'static str> {
     if claim.is_empty() || has_space_or_control(claim) {
         return Err("the name must not be empty or contain spaces");
     }
+    // Any user of the issuer gets the same value for a claim such as `iss` or `aud`, or can choose
+    // it. A name with a leading slash is a JSON pointer to the same claim.
     if UNRESTRICTIVE_CLAIMS.contains(&claim.trim_start_matches('/')) {
         return Err(
             "it does not identify a workload; use a claim such as `repository_id` or `sub`",
@@ -122,7 +125,8 @@ fn validate_claim(claim: &str, pattern: &str) -> Result<(), &'static str> {
 
     let fixed_part = pattern.strip_suffix('*').unwrap_or(pattern);
     if fixed_part.is_empty() {
-        // An empty value typically comes from a variable that is not set.
+        // An empty value typically comes from a variable that is not set, and `*` alone would match
+        // every workload.
         return Err("the value must not be empty or only `*`");
     }
     if fixed_part.contains('*') {

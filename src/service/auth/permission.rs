@@ -150,11 +150,13 @@ impl FromStr for Permission {
             )));
         };
 
+        // These two apply to the whole cluster, and not to certain locks.
         if matches!(action, Action::Admin | Action::Backup) && !prefix.is_empty() {
             return Err(InvalidPermissionError(format!(
                 "the {action} permission does not take a prefix"
             )));
         }
+        // No lock name could start with such a prefix.
         if prefix.len() > limits::NAME_BYTES_MAX || prefix.chars().any(char::is_control) {
             return Err(InvalidPermissionError(format!(
                 "a prefix must be at most {} bytes long, without control characters",

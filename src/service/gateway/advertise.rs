@@ -76,6 +76,7 @@ impl<R: Replicator> Service<R> {
                 );
             }
 
+            // An address change is sent as a join request without a secret.
             let join = JoinRequest {
                 token: JoinToken {
                     cluster_id: status.cluster_id.unwrap_or_default(),
@@ -88,7 +89,7 @@ impl<R: Replicator> Service<R> {
             };
 
             // The leader recorded in this node's log may be gone, along with all members of that
-            // time.
+            // time. If it does not respond, other members relay the request.
             let mut response = None;
             if has_leader {
                 response = self.forward_join(join.clone()).await.ok();

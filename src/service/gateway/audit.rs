@@ -188,7 +188,9 @@ impl<R: Replicator> Service<R> {
         scope: Scope<'_>,
         request: fmt::Arguments<'_>,
     ) -> Result<(), ServiceError> {
-        // The check also rejects a credential that is no longer valid, so it always runs.
+        // The check also rejects a credential that is no longer valid, so it always runs. If no
+        // part of the prefix is permitted, checking the prefix itself produces the denial.
+        // Otherwise (`None` means all of it), a permission on any name is enough.
         let required_scope = match scope {
             Scope::Prefix(prefix) => {
                 match self.access.permitted_prefixes(caller, actions, prefix) {
@@ -211,6 +213,7 @@ impl<R: Replicator> Service<R> {
         request: fmt::Arguments<'_>,
         error: &ServiceError,
     ) {
+        // Without a listener, there is no audit log.
         let Some(listener) = self.call_listener.get() else { return };
 
         // The text of a token is a secret, even if it is not valid here.
@@ -265,8 +268,10 @@ impl<R: Replicator> Service<R> {
         locks: &[LockName],
         error: &ServiceError,
     ) {
+        // Without a listener, there is no audit log.
         let Some(listener) = self.call_listener.get() else { return };
 
+        // The budget limits the rate of such lines, so that a denied client cannot flood the log.
         let end = CallEnd::Failed(error);
         let budget = charge(caller, end);
         listener(&AuditedCall {
@@ -338,7 +343,8 @@ fn subject(request: &RpcRequest) -> Subject {
     Subject { action, locks: locks_of(request), is_audited: info.is_audited() }
 }
 
-/// Returns the member, credential or issuer that follows the action of an administrative request.
+/// Returns the member, credential or issuer that an administrative request changes, to follow the
+/// action in its audit line.
 fn object_of(request: &RpcRequest) -> Option<String> {
     match request {
         RpcRequest::Members(
@@ -356,6 +362,7 @@ fn object_of(request: &RpcRequest) -> Option<String> {
             }
             CredentialRequest::PutIssuer(issuer) if !issuer.dry_run => Some(issuer.name.clone()),
             CredentialRequest::RemoveIssuer(name) => Some(name.clone()),
+            // A dry run changes nothing, and the leader logs each changed identity separately.
             CredentialRequest::PutIssuer(_) | CredentialRequest::ChangeIdentities(_) => None,
         },
         _ => None,

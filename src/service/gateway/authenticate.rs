@@ -56,6 +56,8 @@ impl<R: Replicator> Service<R> {
             return self.unless_expired(Caller::new(Some(identity)), format_args!("{request}"));
         }
 
+        // A JWT has its own verification, which includes the catch-up. While authentication is
+        // disabled, its caller is anonymous like any other.
         if let PresentedCredential::Token(text) = presented
             && is_jwt(text)
             && self.requires_credentials()
@@ -81,6 +83,7 @@ impl<R: Replicator> Service<R> {
             }
         }
 
+        // The local state is now sufficient to accept or reject the caller.
         self.identify(presented, format_args!("{request}"))
     }
 
@@ -100,6 +103,7 @@ impl<R: Replicator> Service<R> {
             PresentedCredential::Token(text) => {
                 // No log entry can make a malformed token valid.
                 let Some(token) = AccessToken::parse(text) else { return true };
+                // The token is already known here, or an earlier catch-up has not found it.
                 if !self.may_be_new_token(&token) {
                     return true;
                 }
@@ -107,7 +111,8 @@ impl<R: Replicator> Service<R> {
             }
         };
 
-        // A node that has been cut off for seconds responds immediately.
+        // A node that has been cut off for seconds fails at once, instead of making the client wait
+        // for a catch-up.
         if self.has_lost_quorum() || !self.catch_up().await {
             return false;
         }
@@ -153,6 +158,8 @@ impl<R: Replicator> Service<R> {
             return self.unless_expired(Caller::new(Some(identity)), request);
         }
 
+        // The break-glass token is for emergencies. It is in the configuration instead of a record,
+        // and its use is reported.
         if let PresentedCredential::Token(text) = presented
             && let Some(token) = AccessToken::parse(text)
             && let Some(identity) = self.access.break_glass.authenticate(&token)

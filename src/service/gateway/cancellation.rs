@@ -44,12 +44,14 @@ impl<'a> Cancellable<'a> {
         self.cancellation.is_cancelled()
     }
 
-    /// Rule 2: returns the leases that must be released after this response.
+    /// Returns the leases that must be released after this response, because their client has
+    /// disconnected and can never learn their ids.
     pub(super) fn on_response(
         &self,
         request: &RpcRequest,
         response: &Result<RpcResponse, ServiceError>,
     ) -> Vec<LeaseId> {
+        // The request has certainly acquired nothing.
         if !may_hold(response) {
             return Vec::new();
         }
@@ -61,7 +63,8 @@ impl<'a> Cancellable<'a> {
             return Vec::new();
         }
 
-        // A grant that must not be released on the client's behalf can only be reported.
+        // A grant that the client can find again, for example by its request id, must not be
+        // released on its behalf. It is only counted and logged.
         let leases = leases_only_in_response(request);
         if leases.is_empty() {
             self.count(request, Some(response));
@@ -98,6 +101,8 @@ pub(crate) fn acquiring_commands<'a>(
     call: &'a RpcRequest,
     response: Option<&Result<RpcResponse, ServiceError>>,
 ) -> Vec<&'a Command> {
+    // If a batch has a result for each command, those that granted nothing are left out. Without
+    // results, any acquiring command may have succeeded.
     match (call, response) {
         (RpcRequest::Propose(command) | RpcRequest::LatchedTxn { command, .. }, _)
             if acquires_lock(command) =>

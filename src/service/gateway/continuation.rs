@@ -27,7 +27,8 @@ pub enum KeySearch<'a> {
 }
 
 impl<R: Replicator> Service<R> {
-    /// Executes the request of a caller whose JWT can only continue running work.
+    /// Executes the request of a caller whose JWT has expired. Such a JWT can only continue the
+    /// running work of its own run, such as one CI job.
     pub(super) async fn call_with_expired_jwt(
         &self,
         context: &RequestContext,
@@ -45,8 +46,8 @@ impl<R: Replicator> Service<R> {
         let time_left = deadline.saturating_sub(Instant::now() - started);
         let mut response = self.call_with_deadline(context, allowed_request, time_left).await?;
 
-        // The waiter may be older than this request, and its wait must not extend the client's
-        // local lease deadline.
+        // An attach resumes a waiter that may be older than this request. Clients add the reported
+        // wait to the time of their request, and would overestimate the lease deadline.
         if is_attach {
             clear_waits(&mut response.body);
         }
@@ -67,6 +68,7 @@ impl<R: Replicator> Service<R> {
         request: RpcRequest,
     ) -> Result<RpcRequest, ServiceError> {
         let caller = &context.caller;
+        // Only a caller with a JWT that is no longer fully valid has a restriction.
         let Some(restriction) = caller.restriction() else { return Ok(request) };
 
         // A request that is allowed in any state, such as a renewal by lease id, need not wait for
@@ -80,6 +82,8 @@ impl<R: Replicator> Service<R> {
         let now = self.lease_time_for(context, &request).await?;
         match self.verdict(caller, &request, now) {
             Verdict::Allow | Verdict::AllowNow => Ok(request),
+            // The state can still change, so the request is replaced by a form that is safe even
+            // then, such as an attach instead of an acquire.
             Verdict::Replace(operation) => Ok(RpcRequest::Propose((*operation).into())),
             Verdict::Reject => Err(restriction.into()),
         }

@@ -136,10 +136,10 @@ impl PendingRequest<'_> {
         }
     }
 
-    /// Interprets a response received in `term`.
-    ///
-    /// Returns `None` if a different leader in a later term does not have the lease of a resumed
-    /// acquire. The acquire was then never applied, and must be sent again.
+    /// Interprets a response received in the Raft term `term`. An acquire whose response was lost
+    /// is resumed: the next attempt attaches to its lease id, to find out whether it was applied.
+    /// Returns `None` if a different leader in a later term does not have that lease. The acquire
+    /// was then never applied, and must be sent again.
     fn on_response(
         &mut self,
         response: RpcResponse,
@@ -195,6 +195,8 @@ impl PendingRequest<'_> {
                             *result = Err(ServiceError::unknown(EARLIER_ATTEMPT_IN_FLIGHT));
                         }
                         Ok(_) => {}
+                        // An error must not claim that a command was not applied, because the
+                        // earlier attempt may have applied it.
                         Err(error) => *result = Err(self.final_error(error.clone())),
                     }
                 }
@@ -351,6 +353,7 @@ impl<R: Replicator> Service<R> {
             ambiguous: None,
             resumed: None,
         };
+        // Nothing has been sent, and `NoLeader` is the error that means "not applied".
         if is_too_late || pending.is_cancelled() {
             return Err(ServiceError::NoLeader);
         }
@@ -377,6 +380,7 @@ impl<R: Replicator> Service<R> {
             Err(pending.timeout_error(reason))
         });
 
+        // If the client has disconnected meanwhile, nobody else could release what it was granted.
         let undelivered = pending.end(&result);
         if !undelivered.is_empty() {
             return self.release_undelivered(context, undelivered, &pending).await;
@@ -400,6 +404,8 @@ impl<R: Replicator> Service<R> {
             let context = RequestContext::new(context.caller.clone());
             for lease_id in leases {
                 let release = RpcRequest::Propose(Operation::Release { lease_id }.into());
+                // If a release fails, the lock may stay held. That is counted, and the outcome of
+                // the request is unknown.
                 if let Err(error) = self.call_as(&context, release).await
                     && let Some(cancellable) = &pending.cancellable
                 {
@@ -426,6 +432,8 @@ impl<R: Replicator> Service<R> {
             let known_leader = self.leader_in(&leadership.borrow_and_update());
             let leader = match known_leader {
                 Some(leader) => Some(leader),
+                // An earlier attempt may have been applied or queued, so wait for a leader until
+                // the request's own deadline.
                 None if pending.ambiguous.is_some() => {
                     Box::pin(self.find_leader(pending.original(), &mut leadership)).await
                 }
@@ -439,6 +447,7 @@ impl<R: Replicator> Service<R> {
                     Box::pin(search).await.map_err(|_| ServiceError::NoLeader)?
                 }
             };
+            // The search ends without a leader only if this node is stopping.
             let Some(leader) = leader else {
                 return Err(pending.final_error(ServiceError::ShuttingDown));
             };
@@ -471,12 +480,14 @@ impl<R: Replicator> Service<R> {
 
             match result {
                 Ok(response) => {
+                    // `None` means that an earlier attempt was never applied, and is sent again.
                     if let Some(result) = pending.on_response(response, term, sent_to) {
                         return result;
                     }
                 }
                 // The attempt was not applied, so any request can be retried.
                 Err(ServiceError::NotLeader(_) | ServiceError::NoLeader) => {}
+                // The attempt may have been applied, so it is retried only if a duplicate is safe.
                 Err(ServiceError::Unknown(reason)) => {
                     if !pending.prepare_retry(term, sent_to) {
                         return Err(ServiceError::Unknown(reason));
@@ -545,7 +556,8 @@ impl<R: Replicator> Service<R> {
         }
 
         // A hung leader may keep the connection open, so the attempt is abandoned when a new leader
-        // appears.
+        // appears. A request that waits in a queue also ends at shutdown, so that its client can
+        // resume at another node.
         let may_wait = RequestInfo::of(pending.original()).wait().is_some();
         let has_other_leader =
             |current: &Leadership| self.leader_in(current).is_some_and(|id| id != leader);

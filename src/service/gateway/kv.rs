@@ -162,7 +162,8 @@ impl<R: Replicator> Service<R> {
             return results;
         }
 
-        // Only a denial makes a transaction need its own RPC, so an open cluster keeps no copies.
+        // A batch is denied as a whole, so each transaction is then sent again on its own, from a
+        // copy. Without authentication there is no denial, and no copy is needed.
         let copies = if self.requires_credentials() { txns.clone() } else { smallvec![] };
         let request = RpcRequest::ProposeAll(txns.into_iter().map(Command::from).collect());
         let mut results = batch::split_response(self.call_as(context, request).await, count).body;
@@ -214,6 +215,10 @@ impl<R: Replicator> Service<R> {
     /// Runs a read-modify-write closure on these keys, and reruns it until its writes commit
     /// against exactly the state that it read. Conflicting writers are served in FIFO order.
     /// An error of the closure is returned immediately.
+    ///
+    /// After a conflict, the leader keeps the keys latched ("parked"), which makes other writers
+    /// wait until the next commit. A closure that only renews TTLs may use more keys than fit into
+    /// one transaction, and is then committed in parts.
     pub async fn compute<T, F: Future<Output = Result<TxnDecision<T>, ServiceError>>>(
         &self,
         context: &RequestContext,
@@ -249,6 +254,8 @@ impl<R: Replicator> Service<R> {
                     }
                 }
                 TxnDecision::Done(value, writes) | TxnDecision::Renews(value, writes) => {
+                    // Keys that did not influence the result need no precondition, and do not count
+                    // towards the size limit of a transaction.
                     for name in &writes.unused {
                         names.remove(name);
                         Arc::make_mut(&mut keys).views.remove(name);
@@ -305,6 +312,7 @@ impl<R: Replicator> Service<R> {
         let response = self.transact_latched(context, progress.latch_id.take(), command).await?;
 
         let latched = match response.body {
+            // The leader returns the current state, and keeps the keys latched for the retry.
             LatchedTxnResult::Conflict { id, views } => {
                 progress.latch_id = Some(id);
                 let views = keys.views.keys().cloned().zip(views).collect();
@@ -318,6 +326,8 @@ impl<R: Replicator> Service<R> {
             },
         };
 
+        // Bound the retries: a leader of an older release has no latches, so every attempt may
+        // conflict.
         progress.conflicts += 1;
         if progress.conflicts == COMPUTE_ATTEMPTS_MAX {
             return Err(ServiceError::Overloaded(CHANGED_EACH_TIME.to_owned()));
@@ -358,6 +368,8 @@ impl<R: Replicator> Service<R> {
                     failure @ (Commit::Conflict(None) | Commit::Rejected(_)) => return Ok(failure),
                 }
 
+                // Keep the TTLs that still apply. A key that another client has deleted or replaced
+                // is dropped, and an outdated one makes the closure run again.
                 let elapsed_ms = expected.now.ms_since(keys.now);
                 part.retain(|name, mutation| {
                     let read = keys.views.get(name);
@@ -461,7 +473,9 @@ enum RenewalStatus {
     Outdated,
 }
 
-/// Compares a key as it was `read` with the key as it is `now`, `elapsed_ms` later.
+/// Decides whether the TTL in `mutation`, which was chosen for a key as it was `read`, still
+/// applies to the key as it is `now`, `elapsed_ms` later. `Outdated` means that it must be chosen
+/// again.
 fn renewal_status(
     read: Option<&KeyView>,
     now: Option<&KeyView>,
@@ -476,6 +490,8 @@ fn renewal_status(
     let cannot_have_expired = remaining_ms.is_some_and(|left_ms| elapsed_ms < left_ms);
 
     match now {
+        // It is the same grant. If another client has written it since, the TTL must not shorten
+        // the one on which that client relies.
         Some(KeyView::Held { token, version, remaining_ms, .. }) if token == read_token => {
             let is_extension = match (mutation, remaining_ms) {
                 (Mutation::Write { ttl: NewTtl::Ms(ttl), .. }, Some(left_ms)) => {
@@ -489,10 +505,13 @@ fn renewal_status(
                 RenewalStatus::Outdated
             }
         }
+        // Another client has deleted or replaced the key, which would have discarded the TTL
+        // anyway.
         Some(KeyView::Held { .. } | KeyView::Free) if cannot_have_expired => {
             RenewalStatus::Superseded
         }
-        // This includes the lock-delay of a force release, which covers only the old TTL.
+        // The key may have expired. Or it is in the lock-delay of a force release, which covers
+        // only the old TTL.
         _ => RenewalStatus::Outdated,
     }
 }

@@ -68,6 +68,7 @@ impl<R: Replicator> Service<R> {
         if ended.end_reason != EndReason::Forced {
             return None;
         }
+        // The history is searched by fencing token, which only a granted lease has.
         let token = ended.token?;
 
         // The history has the reason only after this node has applied the force release.
@@ -173,14 +174,16 @@ impl<R: Replicator> Service<R> {
         is_in_min_hold.await.unwrap_or(false)
     }
 
-    /// Infers the cause from the history, for feature levels that do not store why a lock is
-    /// unavailable.
+    /// Whether an unavailable lock is in its minimum hold time, and not in the lock-delay after a
+    /// lost lease. Infers this from the history, for cluster feature levels that do not store the
+    /// cause.
     async fn history_shows_no_loss(&self, lock: &LockView) -> bool {
         let TypedQuery { query, decoder } = typed::history(lock.name.clone(), None, SHARED_MAX);
         let response = query_local(self.replicator.as_ref(), &query).await;
         let Ok(RpcResponse { body: page, .. }) = decoder.of(response) else { return false };
 
-        // On a busy cluster, the grant of a long hold may already be evicted from the history.
+        // On a busy cluster, the grant of a long hold may already be evicted from the history. The
+        // local state's minimum hold time then decides.
         let has_last_grant = page.grants.iter().any(|grant| Some(grant.token) == lock.last_token);
         let last_grant = match page.grants.first() {
             Some(grant) if has_last_grant => grant,
@@ -206,7 +209,7 @@ impl<R: Replicator> Service<R> {
         }
 
         // A release by holder name also starts a lock-delay if a command was running, but the
-        // history shows only a release.
+        // history shows only a release. The state must then confirm the minimum hold time.
         !has_named_holder || self.has_minimum(&lock.name, lock.now)
     }
 

@@ -26,6 +26,8 @@ impl<R: Replicator> Service<R> {
     ) -> Result<Result<(ScheduledFreeze, ScheduleStatus), ScheduleError>, ServiceError> {
         let plan = serde_json::to_string(&schedule).unwrap_or_default();
         let covers = schedule.covers.clone();
+        // A schedule with a holder name can replace an earlier one. That needs a higher feature
+        // level of the cluster, and so has its own request.
         let request = match schedule.holder() {
             Some(_) => ScheduleRequest::CreateNamed { covers, plan },
             None => ScheduleRequest::Create { covers, plan },
@@ -45,6 +47,7 @@ impl<R: Replicator> Service<R> {
         }
 
         // This node lags behind. Only a schedule of a named holder can have taken over another id.
+        // Any other has kept the id that it was sent with, and can be returned as it is.
         if schedule.holder().is_some() {
             return Err(ServiceError::unknown(
                 "the freeze was scheduled, but this node does not have its ID yet",
@@ -98,6 +101,8 @@ impl<R: Replicator> Service<R> {
     ) -> ScheduledFreeze {
         let request_id = request_id.unwrap_or_else(|| RequestId((self.ids)()));
         let id = format!("{:08x}", request_id.digest());
+        // The lease ids of the schedule's freezes are derived from the secret. The leader fills in
+        // the creator, the last frozen window and the replaced freezes later.
         let secret = Secret((self.ids)());
         ScheduledFreeze {
             id,

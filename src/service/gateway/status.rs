@@ -70,6 +70,8 @@ impl<R: Replicator> Service<R> {
         let identity_count = count_records(replicator, identity::RECORDS);
         let issuer_record_count = count_records(replicator, issuer::RECORDS);
 
+        // `fills` has the usage of each limit, as it applies to a caller without the `force`
+        // permission. `open_identities` and `usage` are left to `metrics_state`.
         NodeState {
             status: self.replicator.status(),
             leadership,
@@ -143,6 +145,7 @@ impl<R: Replicator> Service<R> {
         if self.leadership().leader_id.is_none() {
             return Err("no leader is known");
         }
+        // A leader can have a quorum for its heartbeats, and still be unable to commit a write.
         if self.replicator.is_commit_stalled() {
             return Err(Alarm::CommitStalled.detail());
         }

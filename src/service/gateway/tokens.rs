@@ -161,6 +161,8 @@ impl<R: Replicator> Service<R> {
         params: NewCredential,
         is_first: bool,
     ) -> Result<Result<(String, Option<AccessToken>), CredentialError>, ServiceError> {
+        // A token gets a random id and a random secret. The other kinds have no secret, and are
+        // identified by their name.
         let (id, token) = match params.kind {
             CredentialKind::Token => {
                 let token = AccessToken::new((self.ids)(), (self.ids)());
@@ -227,7 +229,8 @@ fn create_request(
         return CredentialRequest::CreateForWorkload(Box::new(request));
     }
 
-    // This released message has no fields for the quotas that level 7 has added.
+    // Older releases decode this message, so it cannot have fields for the quotas that feature
+    // level 7 has added.
     let Quotas { requests_per_second, waiting, streams, locks, sessions, .. } = quotas;
     CredentialRequest::Create {
         id,

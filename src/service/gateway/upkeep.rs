@@ -41,7 +41,7 @@ impl<R: Replicator> Service<R> {
         if self.is_live(target) { Ok(()) } else { Err(over_quota) }
     }
 
-    /// Whether the target exists in the local state.
+    /// Whether the object that a request renews or releases exists in the local state.
     fn is_live(&self, target: UpkeepTarget<'_>) -> bool {
         let replicator = self.replicator.as_ref();
         match target {
@@ -56,6 +56,8 @@ impl<R: Replicator> Service<R> {
             UpkeepTarget::Holder(id) => {
                 replicator.with_machine(|machine| machine.named_holder(id)).is_some()
             }
+            // A key has no lease id. Its payload shows whether the caller holds it, or another
+            // client.
             UpkeepTarget::Key(name, is_own) => {
                 let now = replicator.lease_now();
                 let view =

@@ -61,13 +61,16 @@ impl<R: Replicator> Service<R> {
     /// Returns the caller that a JWT proves. An expired JWT yields a caller that can only continue
     /// running work.
     pub(super) async fn authenticate_jwt(&self, text: &str) -> Result<Caller, RejectedJwt> {
-        // Read first, so that a change during the verification causes another one.
+        // The generation counts changes of credentials and keys. It is read first, so that a change
+        // during the verification causes another verification later.
         let generation = self.access.credentials.current().generation;
         let (identity, jwt) = match self.access.credentials.current().verify_jwt(text) {
             Ok(proven) => proven,
             Err(error) => Box::pin(self.verify_with_latest_state(text, error)).await?,
         };
 
+        // The time is the median of the voters' clocks, because this node's clock may be wrong. It
+        // is a range if an even number of clocks has two middle values.
         let now = match self.access.cluster_clock.now() {
             Some(now) => now,
             None => Box::pin(self.poll_clocks_for_first_jwt()).await?,
@@ -198,8 +201,9 @@ impl<R: Replicator> Service<R> {
             return Ok(false);
         }
 
-        // The leader would not fetch again yet. The fetch that set this time may have finished
-        // after the caller's catch-up, however.
+        // The leader limits the rate of fetches, and would not fetch again yet. The result is still
+        // true, because the previous fetch may have finished after the caller last caught up with
+        // the leader.
         if self.next_key_fetches.pending().contains_key(issuer_name) {
             return Ok(true);
         }
@@ -212,6 +216,7 @@ impl<R: Replicator> Service<R> {
             return Err(key_pending());
         };
 
+        // Remember when the leader allows the next fetch, to spare it the requests until then.
         let next_allowed_at = Instant::now() + Duration::from_millis(next_in_ms);
         self.next_key_fetches.pending().insert(issuer_name.to_owned(), next_allowed_at);
         Ok(true)

@@ -32,6 +32,10 @@ pub(super) enum Admission<'a> {
 
 impl<R: Replicator> LeaderService<R> {
     /// Authorizes a command, checks its feature level, and charges it to `payer`.
+    ///
+    /// A command that can end all locks of a named holder needs a permission on each of them, which
+    /// only the state can list. `Admission::Rejected` is for a rejection that the state machine
+    /// could also make, and that the client receives as a regular outcome.
     pub(super) fn admit<'a>(
         &self,
         credential_id: Option<&str>,
@@ -45,7 +49,8 @@ impl<R: Replicator> LeaderService<R> {
 
         self.check_level(checked_level(command))?;
 
-        // The reserve of freezes also applies to callers that are not charged.
+        // Part of the capacity for freezes is reserved for operators and schedules. That also
+        // applies to callers that are not charged.
         if let Some(rejection) = self.check_freeze_reserve(credential_id, command) {
             return Ok(Admission::Rejected(rejection));
         }

@@ -26,6 +26,10 @@ fn is_chunk(op: &TxnOp) -> bool {
 impl<R: Replicator> LeaderService<R> {
     /// Checks and reserves the `amount` of bytes that a command adds to the identity's `used` bytes.
     /// Returns `None` if the identity has no quota or the command involves no chunk.
+    ///
+    /// A large value is uploaded in chunks while its old chunks still exist, and a commit then
+    /// deletes the old ones. An upload may therefore use twice the quota. Otherwise a value above
+    /// half the quota could never be replaced.
     pub(super) fn reserve_chunked_write(
         &self,
         identity: &Identity,
@@ -43,6 +47,7 @@ impl<R: Replicator> LeaderService<R> {
         }
         let Some(quota) = identity.quota(BYTES) else { return Ok(None) };
 
+        // `in_flight` is what concurrent commands have reserved, which the state does not show yet.
         let (charge, in_flight) = identity.account.hold(BYTES, amount);
         let total = used + in_flight + amount;
 
@@ -61,6 +66,7 @@ impl<R: Replicator> LeaderService<R> {
             return Err(identity.over_quota(BYTES, quota));
         }
 
+        // New bytes must also fit into the identity's share of the cluster-wide limit.
         if amount > 0 {
             identity.check_share(BYTES, used + in_flight, amount, shared)?;
         }

@@ -62,7 +62,8 @@ impl<R: Replicator> LeaderService<R> {
     /// before the proposal's outcome.
     pub(super) async fn execute(&self, command: &Command) -> Result<RpcResponse, ServiceError> {
         let CommandInfo { lock, queueing, persistent_holder, .. } = CommandInfo::of(command);
-        // A persistent lease may wait for longer than this request does: see `own_timeout`.
+        // The clients of a named holder share one persistent lease, which may wait for longer than
+        // this request does. The request then needs a deadline of its own.
         let own_deadline = match (queueing, persistent_holder) {
             (Some(wait), Some(_)) => Some(self.replicator.lease_now().plus_ms(ms(wait.at_most))),
             _ => None,
@@ -129,6 +130,7 @@ impl<R: Replicator> LeaderService<R> {
                     drop(waiter);
                     return Ok(self.response(ResponseBody::Outcome(lease_gone(*ended))));
                 }
+                // The event did not contain the whole result, so the next round attaches to get it.
                 WaitEnd::Woken(Wake::AttachFirst) => {
                     waiter.register_again();
                     registered = Some(waiter);
@@ -166,6 +168,8 @@ impl<R: Replicator> LeaderService<R> {
             slots.push(slot);
         }
 
+        // The batch's transactions queue behind read-modify-write transactions on the same locks,
+        // so that those are not starved by conflicts.
         let _latch_guard = self.wait_for_latches(commands).await;
         let mut proposed = self.propose_in_order(admitted).await.into_iter();
 
@@ -269,6 +273,8 @@ impl<R: Replicator> LeaderService<R> {
         let mut leadership = self.replicator.leadership();
         let mut shutdown = self.shutdown.clone();
         let lease_id = waiter.lease_id;
+        // Only a request that shares its lease with other clients has its own deadline. For any
+        // other, the state machine reports the timeout as an event.
         let own_timeout = async {
             match own_deadline {
                 // Boxed, because few requests need it.

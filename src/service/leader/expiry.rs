@@ -93,9 +93,13 @@ impl<R: Replicator> LeaderService<R> {
     }
 
     /// Proposes `Advance` whenever a deadline has passed or the periodic one is due. Never returns.
+    /// The state machine has no clock, so only a log entry such as `Advance` makes leases expire.
+    /// The periodic one bounds the time that is lost when a new leader resumes the clock from the
+    /// last entry.
     async fn expire_while_serving(&self) {
         let mut previous_now = None;
-        // Whether an eviction is in progress. Its remainder then proceeds without the slack.
+        // Old deduplication entries are evicted late by some slack, to batch them. Once an eviction
+        // is in progress, its remainder proceeds without the slack.
         let mut is_evicting = false;
         loop {
             // From here on, every event wakes the task, so that no wakeup is lost between the scan
@@ -152,6 +156,7 @@ impl<R: Replicator> LeaderService<R> {
         sleep_min: Duration,
         next_scan: Sleep,
     ) {
+        // From here on, an event with a deadline after `next_due` need not wake the task.
         self.expiry_timer.sleep_until(next_due);
 
         // If nothing is pending, there is no timeout, and only a wakeup ends the sleep.
@@ -159,6 +164,7 @@ impl<R: Replicator> LeaderService<R> {
         let duration = [until_due, until_advance].into_iter().flatten().min();
         let timeout = duration.map(|duration| tokio::time::sleep(duration.max(sleep_min)));
 
+        // `sleep_min` and `next_scan` bound the rate of the caller's scans, even on a busy queue.
         tokio::select! {
             biased;
             Some(()) = OptionFuture::from(timeout) => {}

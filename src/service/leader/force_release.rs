@@ -36,14 +36,17 @@ impl<R: Replicator> LeaderService<R> {
             return Ok(self.reject(rejection));
         }
 
+        // The caller passes only force releases. Any other command needs no special handling.
         let Operation::ForceRelease { name, target, lock_delay, .. } = &command.operation else {
             return self.execute(command).await;
         };
         match target {
             ForceTarget::Waiter(_) => self.execute(command).await,
             ForceTarget::Token(token) => {
-                // Below this feature level, a release by token cannot end a lock-delay. Emulate it
-                // with a read and a command, which is not atomic.
+                // While the cluster is below this feature level, a release by token cannot change
+                // the lock-delay that the grant has left behind. A release of all holders can, so
+                // it is used if the lock has had no holder since. Unlike the single command, that
+                // check is not atomic.
                 let is_older = !self.replicator.writes_level(LEVEL_OF_NAMED_OPENING);
                 if is_older && lock_delay.is_some() && self.is_left_closed(name, *token) {
                     return self.execute(&with_target(command, ForceTarget::All)).await;
@@ -54,7 +57,8 @@ impl<R: Replicator> LeaderService<R> {
         }
     }
 
-    /// Ends all grants that a lock has now, with as many commands as that takes.
+    /// Ends all grants that a lock has now. One command ends only a bounded number, so the
+    /// remaining holders of a shared lock are released by fencing token.
     async fn force_release_all(
         &self,
         name: &LockName,
@@ -67,6 +71,7 @@ impl<R: Replicator> LeaderService<R> {
             return Ok(response);
         };
 
+        // All grants are ended, but the response lists only as many as fit into a peer message.
         let reported_max = RESPONSE_BYTES_MAX / (name.as_str().len() + ENDED_BYTES);
         loop {
             // A higher token was granted after the request arrived.

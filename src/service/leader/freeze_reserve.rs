@@ -32,6 +32,7 @@ impl<R: Replicator> LeaderService<R> {
         credential_id: Option<&str>,
         command: &Command,
     ) -> Option<LimitUsage> {
+        // A freeze is stored as a lock with a special name, so only an acquire can create one.
         let Operation::Acquire(acquire) = &command.operation else { return None };
         if !acquire.is_freeze() {
             return None;
@@ -50,6 +51,7 @@ impl<R: Replicator> LeaderService<R> {
             return None;
         }
 
+        // Operators must always be able to freeze, so the `force` permission has a higher limit.
         let scope = scope_of(&freeze.name);
         let has_force =
             self.access.check_permission_by_id(credential_id, route_actions::FORCE, scope).is_ok();

@@ -105,6 +105,8 @@ impl<R: Replicator> LeaderService<R> {
             Some(plan) if self.access.can_see_schedule(credential_id, &plan) => plan,
             Some(_) | None => return Ok(ScheduleResponse::Removed { existed: false }),
         };
+        // Any caller but the creator needs the `force` permission, and the history records its
+        // name.
         let forced_by = self.access.permit_removal(credential_id, &plan)?;
 
         // Lift the freezes before deleting the record, so that a retry after a failure can still
@@ -134,11 +136,13 @@ impl<R: Replicator> LeaderService<R> {
                 ));
             }
         };
+        // The gateway has validated the schedule, but this node may lack its time zone.
         if let Some(reason) = plan.unreadable() {
             return Ok(ScheduleResponse::Rejected(ScheduleError::Unreadable(reason)));
         }
         plan.maker = self.access.name_of(credential_id);
 
+        // A schedule replaces its creator's earlier one with the same holder name and frozen name.
         let replaced = self.access.schedules().replaced_by(&plan);
         let former = replaced.as_ref().map(|stored| &stored.plan);
         if let Some(former) = former {
@@ -157,6 +161,7 @@ impl<R: Replicator> LeaderService<R> {
         if is_new && let Some(error) = self.check_schedule_limits(credential_id, &plan)? {
             return Ok(ScheduleResponse::Rejected(error));
         }
+        // The record must leave room for the last frozen window, which the scheduler adds later.
         let record_json = serde_json::to_string(&plan).unwrap_or_default();
         if record_json.len().saturating_add(LAST_WINDOW_BYTES) > RECORD_BYTES_MAX {
             return Ok(ScheduleResponse::Rejected(ScheduleError::TooLarge));
@@ -179,12 +184,15 @@ impl<R: Replicator> LeaderService<R> {
             }
         }
 
+        // The scheduler handles later windows. The current one is frozen before the response.
         self.changed_schedules.add(&plan.id);
         self.activate(&plan, former).await?;
         Ok(ScheduleResponse::Created)
     }
 
-    /// Returns the rejection if the cluster is full, and fails if the identity has used its share.
+    /// Checks that there is room for another scheduled freeze. A full cluster is a rejection that
+    /// is specific to schedules, and is returned as a value. An identity above its quota or its
+    /// share of the limit gets `ServiceError::OverQuota`, as for every other resource.
     fn check_schedule_limits(
         &self,
         credential_id: Option<&str>,
@@ -202,7 +210,8 @@ impl<R: Replicator> LeaderService<R> {
             return Ok(Some(ScheduleError::TooMany { limit: cluster_usage.limit }));
         }
 
-        // An anonymous caller has no share, and neither has anyone below the level of accounts.
+        // An anonymous caller has no identity to charge. Usage is charged to every identity only
+        // once the whole cluster is upgraded to the feature level `LEVEL_OF_ACCOUNTS`.
         if let Some(credential_id) = credential_id
             && let Some(identity) = self.access.identity(credential_id)
             && self.replicator.writes_level(LEVEL_OF_ACCOUNTS)
@@ -316,6 +325,8 @@ impl<R: Replicator> LeaderService<R> {
                 Ok(None) => {
                     failed.delayed.remove(&id);
                 }
+                // The state machine has rejected the freeze. The backoff keeps retries out of the
+                // log.
                 Ok(Some(reason)) => {
                     tracing::warn!(
                         plan = id,
@@ -351,6 +362,7 @@ impl<R: Replicator> LeaderService<R> {
             return Ok(None);
         };
         let (window, outdated_freeze) = match step {
+            // A one-time schedule is over, so its record is deleted.
             SchedulerStep::Forget => {
                 self.put(&key, None, if_unchanged).await?;
                 return Ok(None);
@@ -369,6 +381,8 @@ impl<R: Replicator> LeaderService<R> {
             }
         };
 
+        // This node may lack the time zone. The window then covers all time, so that the failure
+        // leaves the locks frozen.
         if let Some(reason) = plan.unreadable() {
             tracing::error!(
                 plan = id,
@@ -378,7 +392,8 @@ impl<R: Replicator> LeaderService<R> {
             );
         }
 
-        // The rest of the window becomes the maximum hold time, and may be too short for one.
+        // The rest of the window becomes the freeze's maximum hold time, which must be at least a
+        // second. A shorter rest is not frozen.
         let Some(freeze) = plan.freeze(window, now_ms) else { return Ok(None) };
         match self.replicator.propose(freeze).await? {
             // A previous leader has already created this freeze, which may have ended since.

@@ -77,7 +77,7 @@ impl<R: Replicator> LeaderService<R> {
         let mut plan = Plan::default();
         for edit in &request.edits {
             plan.edit(edit, stored.get(&edit.name), by_name.get(&edit.name))?;
-            // A large request must not keep Raft from this thread.
+            // Raft runs on the same runtime, and a large request must not starve it.
             yield_now().await;
         }
         for name in names_to_remove(request, &stored) {
@@ -92,6 +92,8 @@ impl<R: Replicator> LeaderService<R> {
             return Err(CredentialError::LastAdmin);
         }
 
+        // JWT credentials need a known issuer and an audience of their own, and cannot be
+        // administrators.
         check_workloads(&credentials, &plan.written, &plan.revoked_ids, request.assumed_issuers())
             .map_err(CredentialError::Invalid)?;
 
@@ -99,6 +101,7 @@ impl<R: Replicator> LeaderService<R> {
         plan.identity_records.sort_by_key(|(_, value)| value.is_some());
         let added = request.edits.iter().filter(|edit| !stored.contains_key(&edit.name)).count();
         let deleted = plan.identity_records.iter().filter(|(_, value)| value.is_none()).count();
+        // A request that adds no identity is never rejected for the limit.
         if added > 0 && stored.len() + added > IDENTITIES_MAX + deleted {
             return Err(CredentialError::Invalid(format!(
                 "a cluster stores the settings of at most {IDENTITIES_MAX} identities; remove \
@@ -108,6 +111,8 @@ impl<R: Replicator> LeaderService<R> {
         Ok(plan)
     }
 
+    /// Writes the planned changes in bounded batches. They are not atomic, so the order keeps the
+    /// cluster usable, and lets a retry finish after an interruption.
     async fn write_identity_changes(&self, plan: &Plan) -> Result<(), ServiceError> {
         // Log all changes in advance. A deadline or a failover can interrupt the writes, and a
         // retry reports only the rest.
@@ -179,6 +184,7 @@ impl Plan {
             details.push(format!("token {}: revoked", credential.id));
             self.revoked_ids.push(credential.id.clone());
         }
+        // New conditions need a JWT credential. An existing one is edited by the loop below.
         if let JwtEdit::Set(conditions) = &edit.jwt
             && workload.is_none()
         {

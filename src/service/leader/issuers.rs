@@ -55,6 +55,8 @@ impl<R: Replicator> LeaderService<R> {
         let name = &request.name;
         let previous = self.issuer(name);
 
+        // `discovery` is set if the keys are fetched from the issuer, instead of being supplied by
+        // an administrator. Any issuer but an unchanged one of that kind needs valid keys now.
         if let Some(previous) = &previous
             && issuer.discovery.is_some()
             && has_same_source(previous, &issuer)

@@ -68,7 +68,8 @@ impl<R: Replicator> LeaderService<R> {
         let demands_tx = &self.key_refresh.demands;
 
         // Join the issuer's running or recent demand, if it has one. Only a new demand wakes the
-        // background task.
+        // background task. A finished demand stays until the next fetch is allowed, so that JWTs
+        // with unknown key ids cannot flood the issuer.
         let mut demand = FetchDemand {
             next_allowed_at: now.plus_ms(DEMAND_INTERVAL_MS),
             awaited_until: now.plus_ms(DEMAND_WAIT_MS),
@@ -156,6 +157,7 @@ impl<R: Replicator> LeaderService<R> {
             }
         }
 
+        // Fetches on demand are rate-limited, but a failed one may be repeated sooner.
         let retry_at = self.replicator.lease_now().plus_ms(DEMAND_RETRY_MS);
         self.key_refresh.demands.send_modify(|demands| {
             // A periodic fetch has no demand.

@@ -15,10 +15,11 @@ use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcResponse};
 
 impl<R: Replicator> LeaderService<R> {
-    /// Acquires the latches and proposes the transaction if its preconditions hold. Otherwise the
-    /// latches are parked for the caller, and the response contains the current state.
-    ///
-    /// A transaction without writes is served as a linearizable read (P6) and creates no log entry.
+    /// Acquires the latches, which are in-memory FIFO mutexes per lock, and proposes the
+    /// transaction if its preconditions hold. Otherwise the response contains the current state,
+    /// and the latches are parked: they stay held for a short time, until the caller retries with
+    /// their `latch_id`. A transaction without writes is served as a linearizable read (P6) and
+    /// creates no log entry.
     pub(super) async fn execute_latched(
         &self,
         credential_id: Option<&str>,
@@ -32,8 +33,8 @@ impl<R: Replicator> LeaderService<R> {
         // A transaction that the cluster does not support must fail now, and not after a conflict.
         self.check_level(checked_level(command))?;
 
-        // The new state may have led the gateway to further keys, such as those of a lock's new
-        // readers. It keeps its turn: if it queued again, there would be new readers every time.
+        // A retry keeps its parked latches even if it now has further keys, such as those of a
+        // lock's new readers. If it queued again, there would be new readers every time.
         let names: BTreeSet<&LockName> = txn.ops.iter().map(|op| &op.name).collect();
         let parked = latch_id.and_then(|id| self.latches.resume(id));
         let has_timed_out = latch_id.is_some() && parked.is_none();
@@ -74,6 +75,7 @@ impl<R: Replicator> LeaderService<R> {
         }
         let now = self.replicator.lease_now();
         let views = self.replicator.with_machine(|machine| machine.keys_of(txn, now));
+        // A gateway that was too slow last time gets longer, or it would lose every conflict.
         let timeout = if has_timed_out { SLOW_PARK_TIMEOUT } else { PARK_TIMEOUT };
         let id = self.latches.park(guard, timeout);
         Ok(RpcResponse { now, body: ResponseBody::Conflict { id, views } })

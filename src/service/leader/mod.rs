@@ -169,12 +169,14 @@ impl<R: Replicator> LeaderService<R> {
 
         // All futures but that of a single command are boxed, so that they do not enlarge it.
         match request {
+            // A force release may take several commands, if a shared lock has many holders.
             RpcRequest::Propose(command)
                 if matches!(command.operation, Operation::ForceRelease { .. }) =>
             {
                 Box::pin(self.force_release(credential_id, command)).await
             }
             RpcRequest::Propose(command) => {
+                // A transaction queues behind read-modify-write transactions on the same locks.
                 let _latch_guard = self.wait_for_latches(std::slice::from_ref(command)).await;
                 self.admit_and_execute(credential_id, command).await
             }
@@ -208,6 +210,8 @@ impl<R: Replicator> LeaderService<R> {
                 Ok(self.response(ResponseBody::MeterReadings(readings)))
             }
             RpcRequest::WallClock => {
+                // `now` is a marker instead of a time here. It tells the peer that this node is
+                // newer than release 0.3.0, and records the UIDs of Kubernetes pods.
                 let body = ResponseBody::WallClock(self.replicator.wall_ms());
                 Ok(RpcResponse { now: RECORDS_POD_UIDS, body })
             }
@@ -235,11 +239,13 @@ impl<R: Replicator> LeaderService<R> {
             return Err(ServiceError::NotLeader(leadership.leader_id));
         }
 
-        // Below the level of freezes there are none, so an empty list is the correct response.
+        // A cluster whose feature level is too low for freezes has none, so an empty list is the
+        // correct response, and not an error.
         if matches!(request, RpcRequest::Read(Query::Freezes { .. })) {
             return Ok(());
         }
-        // The level of each command is checked when the command is admitted.
+        // The whole cluster must be upgraded to the feature level that the request needs. The level
+        // of each command is checked when the command is admitted.
         self.check_level(info.own_cluster_level())
     }
 

@@ -68,7 +68,8 @@ impl<R: Replicator> LeaderService<R> {
         let sessions_max = identity.quota(Resource::Sessions);
         let has_quota = leases_max.is_some() || sessions_max.is_some();
 
-        // Below level 7, only tokens with a quota are charged, each to an account of its own.
+        // Until all nodes are upgraded to this feature level, only tokens with a quota are charged,
+        // each to an account of its own. At an even older level, nothing is charged.
         if !self.replicator.writes_level(LEVEL_OF_ACCOUNTS) {
             if !has_quota || !self.replicator.writes_level(LEVEL_OF_QUOTAS) {
                 return None;
@@ -77,7 +78,8 @@ impl<R: Replicator> LeaderService<R> {
             return Some(Payer { identity, account });
         }
 
-        // Whatever is still charged to the token's own account counts towards its quota.
+        // The account now belongs to the identity. Whatever was charged to the token's own account
+        // before the upgrade still counts towards the quota.
         let token_usage = if has_quota {
             let token_account = digest(&identity.credential.id);
             self.replicator.with_machine(|machine| machine.account_usage(token_account))
@@ -102,7 +104,8 @@ impl<R: Replicator> LeaderService<R> {
         command: &Command,
         grouping: Grouping,
     ) -> Result<(Command, Receipt), ServiceError> {
-        // Until values are charged, members cannot decode their commands with an account.
+        // Until the cluster reaches this feature level, some members could not decode a value's
+        // command with an account.
         let is_value = matches!(command.operation, Operation::SetValue { .. });
         if is_value && !self.replicator.writes_level(LEVEL_OF_WHOLE_QUOTAS) {
             return Ok((command.clone(), Receipt::default()));
@@ -123,7 +126,8 @@ impl<R: Replicator> LeaderService<R> {
             }
         }
 
-        // Shares need an account for every identity.
+        // An identity's share of a cluster-wide limit can be checked only from this feature level
+        // on, at which every identity has an account.
         if !self.replicator.writes_level(LEVEL_OF_ACCOUNTS) {
             return Ok((charged, Receipt::default()));
         }
@@ -133,6 +137,9 @@ impl<R: Replicator> LeaderService<R> {
 
     /// Checks what a command would add against the identity's shares, and against the quotas that the
     /// state machine does not know.
+    ///
+    /// A share is the part of a cluster-wide limit that one identity may use, so that some is left
+    /// for the others.
     fn check_demand(
         &self,
         identity: &Identity,
@@ -160,7 +167,9 @@ impl<R: Replicator> LeaderService<R> {
             identity.check_share(Resource::RequestIds, used, 1, cluster.request_ids)?;
         }
 
-        // Payload bytes and freezes stay reserved until the command is applied.
+        // Payload bytes and freezes stay reserved until the command is applied. Otherwise
+        // concurrent commands could exceed a quota together. A value that is written in chunks has
+        // a rule of its own.
         let bytes = demand.payload_bytes;
         let shared = cluster.payload_bytes;
         let payload = match self.reserve_chunked_write(

@@ -83,12 +83,15 @@ impl<R: Replicator> LeaderService<R> {
         if !is_first && let Err(reason) = self.inherit_settings(&mut credential) {
             return Ok(CredentialResponse::Rejected(CredentialError::Invalid(reason)));
         }
+        // A JWT credential needs a known issuer and an audience of its own, and cannot be an
+        // administrator.
         let written = std::slice::from_ref(&credential);
         if let Err(reason) = check_workloads(&self.access.credentials.latest(), written, &[], &[]) {
             return Ok(CredentialResponse::Rejected(CredentialError::Invalid(reason)));
         }
 
-        // A node that cannot parse one of the permissions would reject the whole credential.
+        // Until the cluster reaches this feature level, a node may not know the `backup`
+        // permission, and would reject the whole credential.
         let has_backup =
             credential.rights.iter().any(|permission| permission.verb == Action::Backup);
         if has_backup && !self.replicator.writes_level(LEVEL_OF_BACKUPS) {

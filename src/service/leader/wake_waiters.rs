@@ -25,6 +25,9 @@ impl<R: Replicator> LeaderService<R> {
         }
     }
 
+    /// Wakes the requests that wait for the event's lease, and tells the expiry task about
+    /// deadlines that may be new. `Wake::AttachFirst` makes a request propose an attach, which
+    /// reconnects it to its lease and returns the lease's current state.
     fn handle_event(&self, event: &Event) {
         match &event.kind {
             EventKind::Granted { grant, is_attached, was_queued, is_in_group } => {
@@ -53,6 +56,7 @@ impl<R: Replicator> LeaderService<R> {
                 self.expiry_timer.wake_now();
                 self.waiters.wake(ended.lease_id, &Wake::Ended(ended.clone()));
             }
+            // The event contains neither the new deadline nor the new state of the lease.
             EventKind::LeaseChanged { lease_id, .. } => {
                 self.expiry_timer.wake_now();
                 self.waiters.wake(*lease_id, &Wake::AttachFirst);

@@ -69,8 +69,8 @@ pub(crate) async fn query_local(replicator: &impl Replicator, query: &Query) -> 
             ResponseBody::Holder(holder.map(Box::new))
         }
 
-        // The remaining queries scan many locks or grants. They are boxed to keep this future
-        // small.
+        // The remaining queries scan many locks or grants. They read in chunks, because a read
+        // blocks the application of log entries, and are boxed to keep this future small.
         Query::Locks { prefix, after, limit } => {
             let search = PageBuilder::new(prefix, after.as_deref(), as_count(*limit));
             let page = read_in_chunks(replicator, search, CLIENTS_PER_CHUNK, Machine::list_locks);

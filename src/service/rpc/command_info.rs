@@ -89,11 +89,16 @@ const LEASE_ID_BYTES: usize = 17;
 const ACQUIRE: Option<Action> = Some(Action::Acquire);
 
 impl<'a> CommandInfo<'a> {
+    /// Classifies a command: its names in traces and in the audit log, its permission (`None` for
+    /// internal commands), and whether it may be sent again after a lost response.
+    /// `RetryPolicy::Never` is for a command whose delayed duplicate could undo a later change.
+    /// Commands that only keep a lease or a wait alive are audited only if they are denied.
     pub fn of(command: &'a Command) -> Self {
         match &command.operation {
             Operation::Acquire(acquire) => Self::acquire(acquire),
             Operation::OpenSession(open) => Self::open_session(open),
             Operation::HandOver(hand_over) => Self::hand_over(hand_over),
+            // An attach resumes a wait whose limit only the lease knows, so the maximum is assumed.
             Operation::Attach { lease_id } => Self {
                 action: "wait",
                 is_audited: false,
@@ -155,7 +160,10 @@ impl<'a> CommandInfo<'a> {
         }
     }
 
+    /// Classifies an acquire, which may be for several locks.
     fn acquire(acquire: &'a Acquire) -> Self {
+        // All leases of an acquire are granted together, so the first stands for all when the
+        // request waits or is resumed.
         let lease_id = acquire.claims().first().map(|claim| claim.lease_id);
         let info = Self {
             rejected_action: Some("acquire"),
@@ -166,6 +174,7 @@ impl<'a> CommandInfo<'a> {
             metadata: Some(&acquire.metadata),
             ..Self::new("acquire", ACQUIRE, retry_of_acquire(lease_id, acquire.request_id))
         };
+        // A plain acquire has one lock and no extras, such as options or a named holder.
         if let Some(claim) = acquire.plain_claim() {
             return Self { lock: Some(&claim.name), ..info };
         }
@@ -177,7 +186,8 @@ impl<'a> CommandInfo<'a> {
         }
     }
 
-    /// Adds what follows from the extras of an acquire.
+    /// Adds what follows from the optional parts of an acquire: the action in the audit log, the
+    /// reasons that require the `force` permission, the size in bytes, and whether it waits.
     fn with_extras(mut self, extras: &'a AcquireExtras, is_freeze: bool) -> Self {
         if is_freeze {
             self.action = "freeze";
@@ -197,18 +207,21 @@ impl<'a> CommandInfo<'a> {
             self.other_bytes += name.as_str().len();
         }
 
-        // The start of a scheduled job never waits. Its wait only makes a rejection final.
+        // The start of a scheduled job never queues. A wait above zero only makes the state machine
+        // record its request id even if the lock is unavailable.
         if extras.job_start.is_some() {
             self.queueing = None;
         }
 
         let Some(holder) = &extras.holder else { return self };
         self.other_bytes += holder.enclosing().len() * LEASE_ID_BYTES;
+        // A persistent lease belongs to the holder's name, and outlives the client.
         if let LeaseKind::Kept { ttl, is_background } = holder.kind {
             // The holder's name deduplicates the command, even without a request id.
             self.retry = RetryPolicy::Idempotent;
             self.persistent_holder = Some(&holder.id);
             self.affected_holder = ttl.affects_other_leases().then_some(&holder.id);
+            // The lease waits in the queue without a connection, so the request returns at once.
             if is_background {
                 self.queueing = None;
             }
@@ -297,13 +310,16 @@ impl<'a> CommandInfo<'a> {
         }
     }
 
+    /// Classifies a transaction on keys.
     fn transact(txn: &'a Txn) -> Self {
+        // Only a payload makes the state grow. A node with a full disk still accepts the rest.
         let writes_payload = txn.ops.iter().any(|op| {
             matches!(op.mutation, Mutation::Put(_) | Mutation::Write { payload: Some(_), .. })
         });
 
-        // Only a put on a free lock always creates a grant, whose lease then proves that the
-        // transaction was applied.
+        // After a lost response, the gateway can look up a lease to learn whether the transaction
+        // was applied. Only a lone put on a free lock always creates such a lease. Any other
+        // transaction is not retried, because a duplicate could undo a later change.
         let retry = match txn.ops.as_slice() {
             [TxnOp { precondition: Precondition::Free, mutation: Mutation::Put(put), .. }]
                 if txn.messages.is_empty() =>

@@ -93,6 +93,9 @@ pub(crate) enum Effect {
 }
 
 impl<'a> RequestInfo<'a> {
+    /// Classifies a request: its name in the audit log, the permission that it needs, and its
+    /// effect, which determines whether it may be retried. A `LEVEL_OF_` constant is the feature
+    /// level from which a node can decode the request.
     #[inline]
     pub(crate) fn of(request: &'a RpcRequest) -> Self {
         use RequiredPermission::{AnyLock, Nothing};
@@ -125,8 +128,9 @@ impl<'a> RequestInfo<'a> {
             RpcRequest::Tokens(change) => Self::credentials(change),
             RpcRequest::Schedules(change) => Self::schedules(change),
 
-            // State hashes and counts reveal nothing about locks, and the gateway has already
-            // authorized the client's command that caused a count.
+            // Nodes send these to each other, without a credential. State hashes and counts reveal
+            // nothing about locks, and the gateway has already authorized the client's command that
+            // caused a count.
             RpcRequest::StateHashes => {
                 Self::new("compare", Nothing, Effect::ReadsNode).since(LEVEL_OF_STATE_HASHES)
             }
@@ -214,11 +218,15 @@ impl<'a> RequestInfo<'a> {
         Self::new(action, permission, effect).audited()
     }
 
+    /// Classifies a change of credentials, identities or issuers. `since` gives the feature level
+    /// that the receiver needs to understand it, and `since_cluster_level` the level that all nodes
+    /// need.
     fn credentials(change: &CredentialRequest) -> Self {
         match change {
             // A duplicate of a creation would conflict with the credential that it has created.
             CredentialRequest::Create { rights, first, .. } => {
                 let mut info = Self::credential_change("create-token", Effect::Write);
+                // No credential exists yet that could authorize the first administrator.
                 if *first {
                     info.permission = RequiredPermission::FirstCredential;
                 }
@@ -243,6 +251,7 @@ impl<'a> RequestInfo<'a> {
                     .since_cluster_level(LEVEL_OF_ACCOUNTS)
             }
             CredentialRequest::ChangeIdentities(identities) => {
+                // Each identity takes several writes, so a large change gets a longer deadline.
                 let count = identities.edits.len() + identities.remove.len();
                 let write_time = identities_write_time(count, identities.prune);
                 let info = Self::credential_change("change-identities", Effect::IdempotentWrite);
@@ -264,6 +273,8 @@ impl<'a> RequestInfo<'a> {
         Self::new(action, RequiredPermission::ManageCredentials, effect).audited()
     }
 
+    /// Classifies a change of scheduled freezes, which is always audited. `since_cluster_level`
+    /// gives the feature level that all nodes must have reached.
     fn schedules(change: &'a ScheduleRequest) -> Self {
         use RequiredPermission::{AnyLock, Freeze};
 
@@ -272,6 +283,7 @@ impl<'a> RequestInfo<'a> {
                 Self::new("plan-freeze", Freeze(covers), Effect::Write)
                     .since_cluster_level(LEVEL_OF_OPTIONS)
             }
+            // This schedule has a holder name, a feature that came later.
             ScheduleRequest::CreateNamed { covers, .. } => {
                 Self::new("plan-freeze", Freeze(covers), Effect::Write)
                     .since_cluster_level(LEVEL_OF_NAMED_HOLDERS)

@@ -93,6 +93,8 @@ impl Schedules {
     /// Advances `version`, and returns the id and the record of each schedule that differs from
     /// the cache. The record is `None` after a deletion.
     fn take_changes(&mut self, machine: &Machine) -> Vec<(String, Option<Record>)> {
+        // The number of records is part of the version, because a deletion does not change the
+        // revision.
         let version = (machine.record_revision(), machine.fills().records.used);
         let cached_version = self.version.replace(version);
         if cached_version == Some(version) {

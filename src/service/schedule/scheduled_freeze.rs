@@ -142,7 +142,9 @@ impl ScheduledFreeze {
         self.windows(now_ms).first().copied().filter(|window| window.contains(now_ms))
     }
 
-    /// Like [`Self::status`], for a caller that has the current window.
+    /// Returns the status of the schedule, given the window that contains `now_ms`, if any.
+    /// `is_held` says whether the freeze with a lease id is active, and `self.last` is the latest
+    /// window that was recorded as frozen.
     pub(super) fn status_in(
         &self,
         current_window: Option<Window>,
@@ -195,9 +197,12 @@ impl ScheduledFreeze {
         own_step
     }
 
-    /// Like [`Self::step`], without the freezes of a replaced schedule.
+    /// Returns what the scheduler must do now for this schedule, if anything, ignoring the freezes
+    /// of a schedule that it has replaced. `is_held` says whether the freeze with a lease id is
+    /// active, and `self.last` is the latest window that was recorded as frozen.
     fn own_step(&self, now_ms: u64, is_held: impl Fn(LeaseId) -> bool) -> Option<SchedulerStep> {
-        // A previous leader may have failed after creating the freeze and before recording it.
+        // Find the active freeze. It may not be that of `last`, because a previous leader may have
+        // failed after creating the freeze and before recording it.
         let one_time_window = self.one_time_window();
         let mut candidates =
             self.last.or(one_time_window).into_iter().chain(self.fallback_window());
@@ -206,7 +211,8 @@ impl ScheduledFreeze {
 
         // While a freeze is active, the only possible step is to end it.
         if let Some(window) = frozen_window {
-            // A previous leader froze `UNKNOWN`, but this one can evaluate the schedule.
+            // A leader that cannot evaluate the schedule freezes `UNKNOWN`, a window over all time.
+            // That freeze must end once a leader can.
             let is_obsolete_fallback = window == UNKNOWN && !windows.contains(&UNKNOWN);
             if window.until_ms <= now_ms || is_obsolete_fallback {
                 return Some(SchedulerStep::End(self.lease_id(window)));
@@ -241,6 +247,8 @@ impl ScheduledFreeze {
         let remaining_ms = window.until_ms.saturating_sub(now_ms).min(MAX_HOLD_MS_MAX);
         let max_hold = MaxHold::new(remaining_ms).ok()?;
 
+        // A freeze is a lease on a special lock name. It is shared, so that several freezes can
+        // cover the same locks, and needs no renewal.
         let claim = Claim {
             lease_id: self.lease_id(window),
             name: self.covers.of_freeze(),
@@ -312,7 +320,8 @@ impl ScheduledFreeze {
         now_ms: u64,
         is_held: impl Fn(LeaseId) -> bool,
     ) -> Self {
-        // A lifted window stays lifted if both schedules contain it.
+        // If an operator has lifted the freeze of a window that both schedules contain, it must not
+        // return. `last` marks that window as already frozen.
         let is_lifted = previous.status(now_ms, &is_held) == ScheduleStatus::Lifted;
         let last = match previous.last {
             Some(window) if is_lifted && self.windows(now_ms).contains(&window) => Some(window),

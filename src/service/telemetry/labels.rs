@@ -38,6 +38,8 @@ pub fn rejection(rejection: &Rejection) -> &'static str {
         Rejection::SessionLeasesFull { .. } => "session-leases-full",
         Rejection::AnswersFull { .. } => "answers-full",
         Rejection::RequestIdReused => "request-id-reused",
+        // The state machine reports every ended lease as `LeaseGone`. The ways in which a wait can
+        // end get their own labels, to tell them apart from a lost lock.
         Rejection::LeaseGone(ended) if ended.end_reason == EndReason::WaitTimeout => {
             lease_end(EndReason::WaitTimeout)
         }

@@ -60,6 +60,8 @@ impl UsageReport {
 
         let schedule_count = access.schedules().count();
         let utilization = replicator.with_machine(Machine::fills);
+        // Some capacity for freezes is reserved, so the limits are higher with the `force`
+        // permission.
         let limits_with_force = replicated_limits(replicator, &utilization, schedule_count, true);
         // Without access control, every caller may force.
         let everyone_has_force = !access.credentials.is_required();
@@ -138,13 +140,16 @@ impl KnownIdentity<'_> {
         for (resource, usage) in usage_by_resource {
             usage.quota = self.highest_quota(*resource);
 
-            // Builds are evicted instead of rejected, and request ids are counted by the leader.
+            // These get no available amount. Build numbers are evicted instead of rejected at their
+            // limit, and only the leader counts an identity's request ids.
             if matches!(resource, Resource::Builds | Resource::RequestIds) {
                 continue;
             }
             // Only replicated resources have a cluster-wide limit.
             let Some(shared) = limits.get(resource) else { continue };
 
+            // An identity is limited both by its share of the cluster-wide limit and by its own
+            // quota.
             let mut available = share_left(usage.used, *shared);
             if let Some(quota) = usage.quota {
                 available = available.min(u64::from(quota).saturating_sub(usage.used));
@@ -170,6 +175,8 @@ fn known_identities<'a>(
         }
     }
 
+    // Add the identities that have settings but no credential. The others already have a copy of
+    // their settings in each credential.
     if only_name.is_none() {
         for (name, settings) in all_identities(replicator) {
             let quotas = vec![settings.quotas];

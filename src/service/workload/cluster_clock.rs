@@ -105,15 +105,19 @@ impl ClusterClock {
         self.latest().is_some_and(|poll| poll.has_older_voter)
     }
 
-    /// Polls the voters, unless the latest poll is recent.
+    /// Polls the wall clocks of the voters and stores their median, unless the latest poll is
+    /// recent. JWTs expire by that time, so that one wrong clock has no effect.
     pub(crate) async fn update(&self, replicator: &impl Replicator) {
         let started_at = Instant::now();
         let own_ms = replicator.wall_ms();
         if self.latest().is_some_and(|poll| poll.is_recent(own_ms)) {
             return;
         }
+        // With an even number of clocks, the previous result chooses between the two middle values.
         let previous_time = self.now();
 
+        // Each voter also returns a marker. `RECORDS_POD_UIDS` means that it is newer than release
+        // 0.3.0, which the feature level does not show.
         let status = replicator.status();
         let voters: Vec<_> = status.members.iter().filter(|member| member.voter).collect();
         let requests = voters.iter().map(|voter| async move {

@@ -126,6 +126,9 @@ pub(crate) struct Continuation<'a> {
 }
 
 impl Continuation<'_> {
+    /// Decides whether an expired JWT may send this request. It may only continue running work, so
+    /// just single commands and reads are considered. Batches, administration and requests between
+    /// nodes are always rejected.
     pub(crate) fn decide(&self, call: &RpcRequest) -> Verdict {
         match call {
             RpcRequest::Propose(command)
@@ -150,23 +153,29 @@ impl Continuation<'_> {
         }
     }
 
+    /// Decides whether an expired JWT may send this query. Such JWTs end up in build logs, so it
+    /// may read only what it has a secret id for, or what its own run (such as a CI job) holds.
+    /// `AllowNow` is a verdict that is valid only if the examined state is the latest.
     fn query(&self, query: &Query) -> Verdict {
         match query {
-            // Rule 1: the query presents a secret id.
+            // The query presents a secret id.
             Query::Lease(_) | Query::Session(_) => Verdict::Allow,
-            // `oarlock run --on-failure keep` asks whether a name is unused.
+            // The run may read a holder in which it has a lease. It may also read an empty one,
+            // because `oarlock run --on-failure keep` asks whether a name is unused.
             Query::Holder(holder) => {
                 let leases = self.machine.holder_entries(holder);
                 Verdict::allow_now_if(leases.is_empty() || self.has_any_of(&leases))
             }
-            // A fence check, and the read of a value.
+            // A run that holds the lock may check its fencing token and read its value, but not the
+            // waiters.
             Query::Fence { name, .. } | Query::Lock { name, waiters_max: 0 } => {
                 let holders = self.machine.lock(name, HOLDERS_SEARCHED_MAX, 0).holders;
                 let is_own =
                     holders.iter().any(|holder| self.origin.is_in_metadata(&holder.metadata));
                 Verdict::allow_now_if(is_own)
             }
-            // The protocol reads these to prepare its transaction.
+            // The caller has shown that it holds a Terraform or Tracker lock, and the protocol
+            // reads these to prepare its transaction.
             Query::Keys(_) | Query::KeyPage { .. } if self.key.is_some() => Verdict::Allow,
             Query::Keys(_)
             | Query::KeyPage { .. }
@@ -180,15 +189,18 @@ impl Continuation<'_> {
         }
     }
 
+    /// Decides whether an expired JWT may propose this command. Such JWTs end up in build logs, so
+    /// it may only continue what it has a secret id for, or what its own run (such as a CI job)
+    /// holds. `AllowNow` is a verdict that is valid only if the examined state is the latest.
     fn command(&self, command: &Command) -> Verdict {
-        // Only the leader chooses an account.
+        // Only the leader chooses the account that a command is charged to.
         if command.account.is_some() {
             return Verdict::Reject;
         }
 
         let operation = &command.operation;
         match operation {
-            // Rule 1: the command presents a secret id.
+            // The command presents a secret id.
             Operation::Attach { .. }
             | Operation::Detach { .. }
             | Operation::Renew { .. }
@@ -196,14 +208,19 @@ impl Continuation<'_> {
             | Operation::RenewSession { .. }
             | Operation::CloseSession { .. }
             | Operation::SetValue { .. } => Verdict::Allow,
+            // An expired JWT must not extend a maximum hold time.
             Operation::Edit(edit) => match edit.target {
                 EditTarget::Lease(id) => Verdict::allow_now_if(self.ends_no_later(id, edit.end)),
                 EditTarget::Freeze { .. } => Verdict::Reject,
             },
+            // `key` is the Terraform or Tracker lock that the run holds. The transaction must
+            // depend on that grant, or only clean up other keys.
             Operation::Transact(transaction) => match self.key {
                 Some(key) if key.covers(transaction) => Verdict::Allow,
                 Some(_) | None => Verdict::Reject,
             },
+            // These three could start new work. They pass only as a retry, or in a form that
+            // continues what the run has.
             Operation::OpenSession(_) => self.retry_or(operation, || None),
             Operation::Acquire(acquire) => self.retry_or(operation, || {
                 self.attach_to_duplicate(acquire).or_else(|| self.join(acquire))
@@ -221,8 +238,9 @@ impl Continuation<'_> {
         }
     }
 
-    /// Decides about a command that creates a lease or a session, unless it is a retry. `by_name`
-    /// returns a form of the command that rule 2 allows.
+    /// Decides whether an expired JWT, which must not start new work, may send a command that
+    /// creates a lease or a session. A retry is allowed. Otherwise `by_name` may return a form of
+    /// the command that only continues what the JWT's run already has.
     fn retry_or(
         &self,
         operation: &Operation,
@@ -249,8 +267,10 @@ impl Continuation<'_> {
         Verdict::Reject
     }
 
-    /// Parallel jobs that request the same persistent lease share one waiter, which has the request
-    /// id of the first. The others continue their wait by name.
+    /// Returns an attach to replace the acquire of an expired JWT, if the JWT's run already waits
+    /// for the same lock under the same holder name. Parallel jobs that request the same persistent
+    /// lease share one waiter, which has the request id of the first, so the others can continue
+    /// their wait only by name.
     fn attach_to_duplicate(&self, request: &Acquire) -> Option<Operation> {
         let holder = request.holder()?;
         let lease_id = self.machine.waiting_duplicate(request)?;
@@ -267,15 +287,19 @@ impl Continuation<'_> {
             return None;
         }
 
+        // An expired JWT must not ask for a longer TTL for the holder's leases.
         if !self.extends_no_ttl(&holder.id, holder.ttl(), &leases) {
             return None;
         }
         Some(Operation::Attach { lease_id })
     }
 
-    /// Returns the request as one that can only join, if the run holds its locks and no option has
-    /// an effect beyond the run's grant.
+    /// Returns the acquire of an expired JWT in a form that can only join: share the grants that
+    /// its named holder already has. Returns `None` unless the JWT's run (such as a CI job) holds
+    /// the locks, and no option has an effect beyond the run's grant.
     fn join(&self, request: &Acquire) -> Option<Operation> {
+        // The patterns are exhaustive, so that a new field does not compile without a decision
+        // here.
         let Acquire {
             claims,
             lifetime,
@@ -304,8 +328,8 @@ impl Continuation<'_> {
             except: _,
         } = options;
 
-        // Rule 2 allows nothing that affects other clients. A higher build number would supersede
-        // the next deployments.
+        // An expired JWT may do nothing that affects other clients. A higher build number would
+        // supersede the next deployments.
         let overrides = match bypass.as_deref() {
             Some(FreezeBypass::All(_)) => true,
             Some(FreezeBypass::Under(_)) | None => false,
@@ -315,8 +339,9 @@ impl Continuation<'_> {
             return None;
         }
 
-        // The run must be able to join every lock of the request. For a pool, that applies only to
-        // the locks that the holder has, because the state machine chooses among those.
+        // The run must be able to join every lock of the request. For a pool (`is_any`), that
+        // applies only to the locks that the holder has, because the state machine chooses among
+        // those.
         let leases = self.machine.holder_entries(holder_id);
         let mut joins_any_lock = false;
         for claim in claims {
@@ -338,8 +363,10 @@ impl Continuation<'_> {
 
         let mut join_request = request.clone();
         let kind = match kind {
+            // An inherited holder name could queue behind a parallel command, whereas `Inside`
+            // joins.
             LeaseKind::Inside | LeaseKind::Inherited { .. } => LeaseKind::Inside,
-            // This restates the persistent lease that the run has.
+            // This restates the persistent lease that the run has, and must not prolong it.
             LeaseKind::Kept { ttl, is_background: _ } => {
                 if *ttl == NewHolderTtl::Never || !self.extends_no_ttl(holder_id, *ttl, &leases) {
                     return None;
@@ -358,6 +385,9 @@ impl Continuation<'_> {
 
     /// Whether the lock-delay and the hold times of a join have no effect beyond those of `lease`,
     /// which holds the lock.
+    ///
+    /// A join shares the grant that a named holder already has. An expired JWT may join, but must
+    /// not keep the lock unavailable for longer.
     fn options_add_nothing(
         &self,
         claim: &Claim,
@@ -366,6 +396,7 @@ impl Continuation<'_> {
         lease: &HolderEntry<'_>,
     ) -> bool {
         let Claim { lock_delay, name: _, lease_id: _, mode: _ } = claim;
+        // A lease that has ended cannot be joined.
         let Some(limits) = self.machine.lease_limits(lease.lease_id) else { return false };
 
         // A longer minimum hold time or lock-delay would keep the lock closed after the run.
@@ -480,8 +511,11 @@ impl Continuation<'_> {
         }
     }
 
-    /// Returns the form of a hand-over that is allowed, if there is one.
+    /// Returns the form in which an expired JWT may hand its lock over to a successor lease, if
+    /// there is one. The successor may belong to a named holder, whose TTL also applies to its
+    /// other leases.
     fn hand_over(&self, request: &HandOver) -> Option<Operation> {
+        // `may_hand_over` checks that the successor's TTL does not prolong the hold.
         let Some(ReceivingHolder { id: holder, ttl }) = request.holder.as_deref() else {
             let is_allowed = self.may_hand_over(request, self.ttl_of(request.lifetime));
             return is_allowed.then(|| request.clone().into());
@@ -493,15 +527,15 @@ impl Continuation<'_> {
         // The lease id allows a hand-over, but no change to the receiving holder's other locks.
         let leases = self.machine.holder_entries(holder);
         let ttl = if leases.is_empty() {
-            // For a new holder, the replacements have the same effect. They spare the leases of a
-            // client that creates the holder first.
+            // `Exempt` and `AtLeast` have the same effect on a new holder. But if another client
+            // creates the holder first, they neither remove nor shorten the TTL of its leases.
             match *ttl {
                 NewHolderTtl::Never => NewHolderTtl::Exempt,
                 NewHolderTtl::Ms(ttl) => NewHolderTtl::AtLeast(ttl),
                 ttl => ttl,
             }
         } else {
-            // The name belongs to other runs.
+            // The JWT's own run has no lease of this holder, so the name belongs to other runs.
             if !self.has_any_of(&leases) {
                 return None;
             }

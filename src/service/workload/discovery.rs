@@ -69,6 +69,8 @@ fn key_set_url(configuration: &[u8], issuer_url: &str) -> Result<String, String>
     // Invalid JSON becomes `null`, which has no fields.
     let document: Value = serde_json::from_slice(configuration).unwrap_or_default();
 
+    // OpenID Connect Discovery requires the document to name exactly the issuer that was asked. The
+    // error quotes only the start of this untrusted text.
     let stated_issuer = url_field(&document, "issuer").ok_or(MALFORMED)?;
     if stated_issuer != issuer_url {
         let excerpt = &stated_issuer[..stated_issuer.floor_char_boundary(256)];

@@ -171,7 +171,8 @@ impl<'a> UnverifiedJwt<'a> {
         issuer: &Issuer,
         conditions: &JwtConditions,
     ) -> Result<VerifiedJwt, JwtError> {
-        // The signature comes first, because the errors below quote claims.
+        // The signature comes first, because the errors below quote claims, which anyone could have
+        // written until it is verified. A retired key is one that the issuer no longer publishes.
         let key_retired_at_ms = self.check_signature(issuer, &conditions.issuer)?;
 
         // `iss` and `exp` are required, and `nbf` is optional.
@@ -189,6 +190,8 @@ impl<'a> UnverifiedJwt<'a> {
             return Err(mismatch.into());
         }
 
+        // The origin identifies the run, such as one CI job, whose work the JWT may continue after
+        // its expiry.
         let origin = Origin::of_claims(payload);
         Ok(VerifiedJwt {
             issuer: conditions.issuer.clone(),
@@ -237,6 +240,8 @@ impl<'a> UnverifiedJwt<'a> {
             }
         }
 
+        // If no key has the JWT's key id, the issuer may have a new key, and the JWT may be
+        // genuine.
         if has_key_with_same_id {
             Err(JwtError::Signature(issuer_name.to_owned()))
         } else {

@@ -77,8 +77,10 @@ impl Archive {
         complete_from
     }
 
-    /// Evicts the older events of the busy prefixes. It always evicts at least one event.
+    /// Makes room by evicting the older events of the busy prefixes, which have the most events, so
+    /// that quiet prefixes keep theirs. It always evicts at least one event.
     fn evict(&mut self) {
+        // An evenly spaced sample is enough to find the busy prefixes.
         let step = self.events.len().div_ceil(SAMPLES);
         let sampled_events = self.events.iter().step_by(step);
         let samples = sampled_events.map(|event| (event_key(event), event.revision.0)).collect();
@@ -96,6 +98,7 @@ impl Archive {
         for (prefix, last_revision) in busy {
             self.record_eviction(prefix, last_revision);
         }
+        // The list of evictions must stay bounded too.
         if self.evicted.len() > EVICTED_PREFIXES_MAX {
             self.merge_prefixes();
         }
@@ -157,7 +160,8 @@ fn busy_prefixes(mut samples: Vec<Sample<'_>>) -> Vec<(Vec<u8>, u64)> {
             break;
         }
 
-        // Take the samples under the prefix, and evict up to the one before those that are kept.
+        // Take the samples under the prefix. The latest `KEPT_SAMPLES` of them are spared, so the
+        // eviction ends at the revision of the sample before those.
         let start = samples.partition_point(|(key, _)| *key < prefix);
         let count = samples[start..].partition_point(|(key, _)| key.starts_with(prefix));
         let mut revisions: Vec<u64> =

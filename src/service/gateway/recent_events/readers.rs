@@ -190,6 +190,8 @@ fn for_each_match(
             }
         }
         EventKind::Ended { ended, .. } => {
+            // These interests serve the Redis notifications `expired` and `del`, which no other
+            // kind of end causes.
             let kind = match ended.end_reason {
                 EndReason::Expired => InterestKind::ExpiriesUnder,
                 EndReason::Released | EndReason::Forced => InterestKind::ReleasesUnder,

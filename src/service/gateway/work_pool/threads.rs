@@ -95,6 +95,8 @@ impl PoolThreads {
             state.unstarted_threads -= 1;
         }
 
+        // Each tenant has its own bounded queues, so a flood of jobs is rejected for that tenant
+        // only.
         let queue = state.queue_of(tenant);
         let jobs = match length {
             JobLength::Short => &mut queue.short,
@@ -112,7 +114,8 @@ impl PoolThreads {
         }
         jobs.push_back(job);
 
-        // If all threads are busy, one of them takes the job before its shift ends.
+        // A thread runs jobs until none is left, which is called a shift. If all threads are busy,
+        // one of them takes this job before its shift ends.
         let Some(thread_tx) = state.idle_threads.pop() else { return Ok(()) };
         drop(state);
 
@@ -122,9 +125,10 @@ impl PoolThreads {
         // Cannot fail or block: an idle thread waits at its empty channel.
         let _ = thread_tx.send(shift);
 
-        // Tells the runtime that work is in progress. A paused clock would otherwise jump to the
-        // next timeout. The jobs cannot run on this blocking thread itself, because storage uses it
-        // too, and a process without privileges cannot raise a priority again.
+        // This task blocks until the shift drops `running_tx`, which tells the runtime that work is
+        // in progress. The paused clock of a test would otherwise jump to the next timeout. The
+        // jobs cannot run on this blocking thread itself: they run at a low priority, storage uses
+        // the thread too, and a process without privileges cannot raise a priority again.
         tokio::task::spawn_blocking(move || running_rx.recv());
         Ok(())
     }

@@ -72,6 +72,7 @@ impl JoinCheck {
             return Err(JoinTokenError::Removed);
         }
 
+        // The stored invitation has only the hash of the token's secret.
         let invitation = self.invitation.as_ref().ok_or(JoinTokenError::Unknown)?;
         if !same(&invitation.hash, &token.secret.hash()) {
             return Err(JoinTokenError::Unknown);

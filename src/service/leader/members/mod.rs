@@ -81,7 +81,8 @@ impl<R: Replicator> LeaderService<R> {
             return Ok(RpcResponse { now: self.replicator.lease_now(), body: busy });
         }
 
-        // This precedes the read barrier, which may need the moved member for its quorum.
+        // A join request may report the new address of a member. Start to use that address before
+        // the read barrier, which may need that member for its quorum.
         if let MembershipRequest::Join(join) = &request {
             self.expect_moved_member(join);
         }
@@ -133,7 +134,8 @@ impl<R: Replicator> LeaderService<R> {
                 return Err(ServiceError::Overloaded("no node IDs are left".to_owned()));
             };
 
-            // Ids are never reused, so large gaps could exhaust them.
+            // Ids are never reused, so one below `next` is taken, and a large gap could exhaust
+            // them.
             let node_id = requested_id.unwrap_or(next);
             if node_id < next {
                 return Ok(MembershipResponse::Rejected(MembershipError::IdUsed { next }));
@@ -255,6 +257,7 @@ impl<R: Replicator> LeaderService<R> {
             }
         };
 
+        // Every member will connect to these addresses, so the bearer must not choose them freely.
         if let Some(address) = unsafe_address(&join, &status.members) {
             tracing::warn!(
                 node = node_id,
@@ -328,6 +331,7 @@ impl<R: Replicator> LeaderService<R> {
         let leaving_key = format!("{LEAVING}{node_id}");
         let members = self.replicator.status().members;
         let member = members.iter().find(|member| member.id == node_id);
+        // On a retry, the record may already exist, or the node may already have left.
         if let Some(member) = member
             && self.record(&leaving_key).is_none()
         {

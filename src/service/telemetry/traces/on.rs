@@ -58,9 +58,12 @@ impl Traces {
     /// inside the node's runtime.
     pub fn start(settings: &Settings<'_>) -> Result<Self, String> {
         let Some(endpoint) = variables::endpoint(settings) else { return Ok(Self(None)) };
+        // Only a plain `http://host:port` URL is supported. `problem` words the error for any
+        // other.
         let Some(authority) = super::authority(&endpoint) else {
             return Err(problem(&endpoint).unwrap_or_default());
         };
+        // Reject the `OTEL_` environment variables that ask for something unsupported.
         variables::check()?;
         let deadline = variables::deadline()?;
         let client = Collector::new(authority.clone(), deadline, settings.transport);
@@ -74,6 +77,7 @@ impl Traces {
             .map_err(|error| format!("traces: {error}"))?;
         let mut provider =
             SdkTracerProvider::builder().with_resource(variables::resource(settings));
+        // Without a sampler here, the SDK reads the one in `OTEL_TRACES_SAMPLER`.
         if let Some(sampler) = variables::sampler(settings)? {
             provider = provider.with_sampler(sampler);
         }
@@ -138,11 +142,15 @@ impl RequestTracer {
         route: Option<&'static str>,
         headers: &HeaderMap,
     ) -> Span {
+        // There is no tracer if tracing is disabled.
         let Some(node_tracer) = &self.node_tracer else { return Span(None) };
         let parent = TraceContextPropagator::new()
             .extract_with_context(&Context::new(), &HeaderExtractor(headers));
         let span = node_tracer.open("HTTP", SpanKind::Server, &parent);
+        // A trace that is not sampled has no span to describe.
         let Some(inner) = span.inner() else { return span };
+        // Clients can send arbitrary methods, and the set of span names must stay bounded. `HTTP`
+        // and `_OTHER` are OpenTelemetry's placeholders for a method that is not standard.
         let known = known(method);
         let name = known.unwrap_or("HTTP");
         inner.update_name(route.map_or_else(|| name.to_owned(), |route| format!("{name} {route}")));

@@ -45,11 +45,13 @@ pub(super) fn endpoint(settings: &Settings<'_>) -> Option<String> {
 
 /// Rejects unsupported exporters, protocols and propagators. Baggage is ignored.
 pub(super) fn check() -> Result<(), String> {
+    // The value `none` disables tracing, and never gets here.
     if let Some(exporter) = read("OTEL_TRACES_EXPORTER")
         && !exporter.eq_ignore_ascii_case("otlp")
     {
         return Err(format!("OTEL_TRACES_EXPORTER must be otlp or none, got {exporter:?}."));
     }
+    // The variable for traces takes precedence over the general one.
     let names = ["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"];
     if let Some((name, protocol)) = first_of(names)
         && protocol != "http/protobuf"
@@ -58,6 +60,7 @@ pub(super) fn check() -> Result<(), String> {
             "{name} is {protocol:?}, but only http/protobuf (port 4318) is supported."
         ));
     }
+    // W3C trace context is the only format that is read from request headers.
     if let Some(propagators) = read("OTEL_PROPAGATORS")
         && !propagators.split(',').any(|name| name.trim().eq_ignore_ascii_case("tracecontext"))
     {
@@ -77,6 +80,7 @@ fn first_of(names: [&str; 2]) -> Option<(&str, String)> {
 pub(super) fn sampler(settings: &Settings<'_>) -> Result<Option<Sampler>, String> {
     match read("OTEL_TRACES_SAMPLER") {
         Some(name) if SAMPLERS.contains(&name.as_str()) => {
+            // Only the ratio samplers use the argument, and it is optional.
             let ratio = read("OTEL_TRACES_SAMPLER_ARG").map(|ratio| ratio.trim().parse());
             let is_bad = |ratio| !matches!(ratio, Ok(ratio) if (0.0..=1.0).contains(&ratio));
             if name.ends_with("traceidratio") && ratio.is_some_and(is_bad) {
