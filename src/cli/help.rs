@@ -287,10 +287,13 @@ fn start_page(root: &Command, described_groups: usize) -> StyledStr {
         if index < described_groups {
             for command in commands {
                 let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+                // The summary is the first clause of the description. 13 columns fit the longest
+                // name, `force-release`.
                 let summary = about.split([':', ';']).next().unwrap_or_default();
                 let _ = writeln!(page, "  {bold}{:<13}{bold:#}  {summary}", command.get_name());
             }
         } else {
+            // The other groups only list their names, wrapped so that they fit into 80 columns.
             let names: Vec<&str> = commands.iter().map(|command| command.get_name()).collect();
             let _ = writeln!(page, "  {}", wrap(&names.join(", "), 76, "\n  "));
         }
@@ -382,6 +385,7 @@ pub(super) fn advise(error: &mut clap::Error) {
         set_hint(error, USE_RUN);
     }
 
+    // These quota flags exist, but only for `tokens edit`.
     if usage.contains(" tokens create ") && EDIT_ONLY_QUOTAS.contains(&unknown_argument.as_str()) {
         let hint =
             format!("create the token, then run `oarlock tokens edit NAME {unknown_argument} N`");

@@ -22,8 +22,11 @@ are written like `100ms`, `30s`, `5m` or `1h 30m`.
 
 ";
 
+/// Renders the CLI reference as Markdown: a table of all commands, the global options, the exit
+/// codes, and a section for each command.
 fn page() -> String {
     let mut root = help::complete(&Arguments::command()).disable_help_subcommand(true);
+    // Building gives each subcommand its full name, which the headings and usage lines need.
     root.build();
     let groups = GROUPS.map(|(heading, names)| (heading, help::group_commands(&root, names)));
 
@@ -45,6 +48,8 @@ fn page() -> String {
     page
 }
 
+/// Appends the section of a command under a Markdown heading of depth `level`, followed by the
+/// sections of its visible subcommands.
 fn add_command(page: &mut String, command: &Command, level: usize) {
     let name = command.get_bin_name().unwrap_or_default();
     let _ = write!(page, "\n{} {name}\n\n", "#".repeat(level));
@@ -92,10 +97,13 @@ fn add_options(page: &mut String, command: &Command) {
     }
 }
 
+/// Renders an option as a Markdown list item. Values and defaults that `--help` hides are omitted
+/// too.
 fn list_item(option: &Arg) -> String {
     let short = option.get_short().map(|short| format!("-{short}, ")).unwrap_or_default();
     let help = option.get_long_help().or(option.get_help()).map(ToString::to_string);
     let mut text = sentence(&markdown(&help.unwrap_or_default().replace("\n\n", " ")));
+    // A switch has only the implicit values `true` and `false`, which are not worth listing.
     if option.get_action().takes_values() {
         let values = option.get_possible_values();
         let described = values.iter().map(|value| match value.get_help() {

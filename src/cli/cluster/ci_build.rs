@@ -44,7 +44,8 @@ pub(crate) async fn complete(
         return Ok(());
     }
 
-    // Jobs identify the builds of their pipeline by these entries.
+    // `--ci` records the build number and the pipeline in these entries, and other jobs read them
+    // to find newer builds. With `--build`, the user controls the order, and may set them.
     let reserved_entry = metadata.iter().find(|(key, _)| key == BUILD_KEY || key == PIPELINE_KEY);
     if options.build.is_none()
         && let Some((key, _)) = reserved_entry
@@ -55,7 +56,8 @@ pub(crate) async fn complete(
         )));
     }
 
-    // Without an explicit owner, the link is already the owner.
+    // Link to the CI job, unless the owner is that link, which is the default without `--owner` or
+    // `OARLOCK_OWNER`.
     let job = ci_env::current();
     if owner.is_some() || from_env().is_some() {
         add_default(metadata, "job", job.link());
@@ -75,13 +77,16 @@ pub(crate) async fn complete(
     add_default(metadata, BUILD_KEY, Some(build.number.to_string()));
     add_default(metadata, PIPELINE_KEY, build.pipeline.clone().ok());
 
-    // For other requests, the number in the metadata is only informational.
+    // Only a request for a single exclusive lock is ordered by build. For other requests, the
+    // number in the metadata is only informational.
     let Some(lock) = ordered_lock else { return Ok(()) };
     match build.pipeline {
         Ok(pipeline) => {
             let build = OrderedBuild { number: build.number, pipeline };
             set_build_number(client, lock, &build, options).await
         }
+        // Without a pipeline whose numbers follow the commits, the number could displace newer
+        // code.
         Err(reason) => {
             note(&escape_line(&format!(
                 "oarlock: queuing for {lock} without a build number: {reason}"
@@ -107,6 +112,8 @@ async fn set_build_number(
     build: &OrderedBuild,
     options: &mut AcquireOptionArgs,
 ) -> Result<(), CliError> {
+    // A lock compares all numbers that it receives, but run 3 of one pipeline is not older than run
+    // 500 of another.
     let seen = SeenBuilds::read(client, lock).await;
     let Some(other_pipeline) = seen.other_pipeline(&build.pipeline) else {
         options.build = Some(build.number);
@@ -114,6 +121,7 @@ async fn set_build_number(
     };
 
     // The server cannot reject a request without a number, so the build order is checked here.
+    // `--override` is the user's way to run an older build on purpose.
     if options.override_reason.is_none()
         && let Some(newer) = seen.newer_than(build)
     {

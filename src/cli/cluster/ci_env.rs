@@ -218,7 +218,8 @@ impl<F: Fn(&str) -> Option<String>> CiJob<F> {
         Ok(Build { number, pipeline: self.pipeline(system), reason: self.reason(system) })
     }
 
-    /// Returns the value of [`Build::pipeline`].
+    /// Returns a name for the runs whose build numbers can be compared with that of this run: those
+    /// of the same project, workflow and branch. Fails with the reason if there is no such name.
     fn pipeline(&self, system: &CiSystem) -> Result<String, String> {
         self.check_ordered(system)?;
 
@@ -237,7 +238,8 @@ impl<F: Fn(&str) -> Option<String>> CiJob<F> {
             parts.push(self.require(name)?);
         }
 
-        // Buildkite sets the variable to `false` outside of pull requests.
+        // Two pull requests can have the same branch name. Only a number counts, because Buildkite
+        // sets the variable to `false` outside of pull requests.
         if let Some(name) = system.pull_request
             && let Some(value) = self.get(name)
             && let Ok(number) = value.parse::<u64>()
@@ -251,7 +253,8 @@ impl<F: Fn(&str) -> Option<String>> CiJob<F> {
             }
         }
 
-        // A truncated name could be that of another branch.
+        // The name must fit into the request's metadata. It is not truncated, because the result
+        // could be the name of another branch.
         match first_line(&parts.join(" "), usize::MAX) {
             Some(name) if name.chars().count() <= PIPELINE_CHARS_MAX => Ok(name),
             Some(_) | None => Err("the name of the pipeline is too long".to_owned()),

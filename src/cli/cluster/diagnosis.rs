@@ -118,6 +118,8 @@ pub(crate) async fn query(globals: &GlobalArgs, address: &str) -> Result<Cluster
     };
 
     response.map_err(|error| match error {
+        // These two rejections get their own advice: the node wants a token and none was sent, or
+        // it wants TLS.
         ClientError::Refused(problem) if problem.status == 401 && globals.is_anonymous() => {
             ProbeError::NeedsToken(globals.token_advice())
         }
@@ -149,7 +151,8 @@ pub(crate) async fn stoppages<'a>(
     globals: &GlobalArgs,
     statuses: impl Iterator<Item = (&'a str, &'a Cluster)>,
 ) -> Result<Vec<Stoppage>, String> {
-    // A leader that cannot commit is not ready, but still reports the reason.
+    // A node is ready if it can serve up-to-date reads. A leader that cannot commit is not, but
+    // still reports the reason. It is asked only if a quorum has acknowledged it.
     let best_source = statuses
         .filter(|(_, status)| status.ready || (is_leader(status) && status.quorum_age_ms.is_some()))
         .max_by_key(|(_, status)| (status.ready, is_leader(status)));
@@ -204,10 +207,13 @@ async fn examine(globals: &GlobalArgs, address: &str) -> Option<ProbeError> {
             is_tls(stream, address).await && serves_plaintext(address).await == Some(false);
         return requires_tls.then_some(ProbeError::TlsRequired);
     }
+    // The client uses TLS, and the remaining checks open their own connections.
     drop(stream);
 
     // If the client can connect, its TLS settings are right.
     let error = connection_error(&globals.client_options().identity, address).await?;
+    // A certificate error proves that the node speaks TLS, so only another error can mean that it
+    // serves nothing but plaintext.
     if certificate_error(&error).is_none() && serves_plaintext(address).await == Some(true) {
         return Some(ProbeError::PlaintextOnly);
     }
@@ -239,7 +245,8 @@ async fn diagnose_certificate(
 ) -> Option<ProbeError> {
     let reason = certificate_error(error)?;
 
-    // The CA may have been rotated since the command started, and a running client follows that.
+    // The CA may have been rotated since the command started, and a running client follows that. If
+    // the new CA file works, there is nothing to report.
     if let Some(reloaded) = globals.identity_with_reloaded_ca()
         && connection_error(&reloaded, address).await.is_none()
     {
@@ -404,6 +411,7 @@ async fn find_tls_mismatch(globals: &GlobalArgs) -> Option<String> {
             Err(reason @ ProbeError::BadCertificate(_)) => {
                 bad_certificate.get_or_insert_with(|| format!("{address}: {reason}"));
             }
+            // A node that is down says nothing about the TLS settings.
             Err(ProbeError::NotListening(_)) => {}
             // This node speaks the client's protocol, or may only be slow.
             Ok(_)

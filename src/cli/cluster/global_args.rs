@@ -140,6 +140,7 @@ impl GlobalArgs {
         // An empty flag overrides `OARLOCK_PROXY`.
         self.proxy = Some(String::new());
 
+        // A node without a certificate serves plaintext.
         if !config.tls_cert.is_empty() {
             let certificate = PathBuf::from(config.tls_cert);
             let identity = Identity::default().with_tls_to(&read(&certificate)?);
@@ -176,7 +177,8 @@ impl GlobalArgs {
             ("--endpoint", Options::default().endpoints.join(","))
         };
 
-        // One endpoint with `https://` enables TLS for all of them.
+        // One endpoint with `https://` enables TLS for all of them. An explicit CA also enables it,
+        // and replaces the system's trust store.
         let has_https =
             text::list(&endpoint_list).filter_map(Endpoint::parse).any(|url| url.is_https());
         if self.ca().is_some() {
@@ -194,6 +196,8 @@ impl GlobalArgs {
         }
         let identity = self.with_id_token(files.identity(&self)?)?;
 
+        // A token file can be briefly empty while it is rewritten. With `had_token`, a reload then
+        // keeps the previous token.
         let globals = self.clone();
         let had_token = files.token.is_some();
         self.identity = identity.renewed_by(move || globals.reload_identity(had_token));
@@ -230,11 +234,13 @@ impl GlobalArgs {
         self.with_id_token(identity)
     }
 
-    /// Fetches an ID token from GitHub Actions if there is an audience.
+    /// Fetches an ID token from GitHub Actions if there is an audience. An ID token is a JWT with
+    /// which the job authenticates, and its audience names the service for which it is valid.
     fn with_id_token(&self, identity: Identity) -> Result<Identity, CliError> {
         let audience = self.audience()?.unwrap_or_default();
 
-        // The JWT of an enclosing `oarlock run` is of use only for the same audience.
+        // An enclosing `oarlock run` passes down its own token as `AUDIENCE JWT`. That is of use
+        // only for the same audience.
         let inherited = variable(FALLBACK_ID_TOKEN).unwrap_or_default();
         let fallback_jwt = match inherited.split_once(' ') {
             Some((inherited_audience, jwt)) if inherited_audience == audience => Some(jwt),
@@ -242,12 +248,13 @@ impl GlobalArgs {
         };
 
         match identity.clone().with_audience(&audience) {
-            // The cluster may not know the key of the new JWT yet.
+            // The cluster may not know the signing key of the new JWT yet. The client then presents
+            // the inherited one.
             Ok(identity) => match fallback_jwt {
                 Some(jwt) => Ok(identity.with_former_jwt(jwt)),
                 None => Ok(identity),
             },
-            // GitHub issues no JWT at the moment.
+            // GitHub issues no JWT at the moment, so the inherited one is the only credential.
             Err(error) if error.is_transient() => match fallback_jwt {
                 Some(jwt) => identity.with_token(jwt).map_err(|error| CliError::usage(error.0)),
                 None => Err(CliError::unreachable(error.to_string())),
@@ -263,8 +270,9 @@ impl GlobalArgs {
         Some(format!("{audience} {jwt}"))
     }
 
-    /// Returns the audience. It is an alternative to a token: a flag for one overrides the variables
-    /// for the other, and `--audience ''` overrides `OARLOCK_AUDIENCE`.
+    /// Returns the audience for which to request an ID token from GitHub Actions. That is an
+    /// alternative to an access token, so asking for both is an error. A flag for one overrides the
+    /// variables for the other, and `--audience ''` overrides `OARLOCK_AUDIENCE`.
     fn audience(&self) -> Result<Option<String>, CliError> {
         if let Some(flag) = &self.audience {
             let audience = trimmed_value(flag);
@@ -496,7 +504,8 @@ impl CredentialFiles {
             identity = identity.with_token(token).map_err(|error| CliError::usage(error.0))?;
         }
 
-        // `--insecure` concerns only tokens, so an invalid variable is no error without one.
+        // `--insecure` allows sending a token without TLS. If there is no token, and no audience to
+        // fetch one for, its variable is not read, so an invalid value is no error.
         let has_token = self.token.is_some() || globals.audience()?.is_some();
         if has_token && (globals.insecure || insecure_from_env()?) {
             identity = identity.insecure();

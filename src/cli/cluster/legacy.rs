@@ -70,13 +70,15 @@ pub(crate) async fn downgrade_hand_over(
     Ok(legacy)
 }
 
-/// Returns the legacy form of `oarlock lock`. Fails if that form would remove the TTL of another
-/// lock of the holder. If its pipeline died, that lock would never expire.
+/// Returns the request of `oarlock lock` for a cluster below feature level 7, where all persistent
+/// locks of a named holder share one TTL. This request has no TTL, so the function fails if the
+/// holder has another lock with one. If its pipeline died, that lock would never expire.
 pub(crate) async fn downgrade_reservation(
     holder: &HolderClient,
     request: &LockRequest,
 ) -> Result<LockRequest, CliError> {
-    // The TTL of a holder applies to its persistent locks, and to those for which it waits.
+    // The TTL of a holder applies to its persistent locks, and to those for which it waits. A lease
+    // that is `inside` belongs to a running command, and has its own TTL.
     if let Some(state) = holder.inspect().await?
         && state.ttl_ms.is_some()
     {
@@ -94,21 +96,24 @@ pub(crate) async fn downgrade_reservation(
     Ok(downgrade(request))
 }
 
-/// Returns the legacy form of a request for persistent locks. Every such request replaces the one
-/// TTL of the holder, so the value must not change its other locks unless the user asked for that.
+/// Rewrites a request for persistent locks, which outlive the command, for a cluster below feature
+/// level 7. There, every such request replaces the one TTL of the named holder, so the value must
+/// not change its other locks unless the user asked for that.
 pub(crate) async fn downgrade_persistent(
     holder: &HolderClient,
     request: &LockRequest,
 ) -> Result<LockRequest, CliError> {
     let mut legacy = downgrade(request);
 
-    // No TTL shortens no other lock, and a TTL without a scope is meant for all of them.
+    // Two requests need no adjustment: `Forever` cannot shorten another lock, and an explicit TTL
+    // without a scope is meant for all locks of the holder.
     let is_ttl_for_holder = request.ttl_ms != TtlMs::Absent && request.ttl_scope.is_none();
     if request.ttl_ms == TtlMs::Forever || is_ttl_for_holder {
         return Ok(legacy);
     }
 
-    // A request is a retry if the holder already has all the locks that it needs.
+    // A request is a retry if the holder already has all the locks that it needs. That is all of
+    // the names, or the number in `--any`.
     let state = holder.inspect().await?;
     let leases = state.iter().flat_map(persistent_leases);
     let held: Vec<&Lease> = leases.filter(|lease| request.names.contains(&lease.lock)).collect();
@@ -123,12 +128,14 @@ pub(crate) async fn downgrade_persistent(
             legacy.is_background = false;
             TtlMs::Absent
         }
+        // Such a cluster has no default TTL, so the client supplies one.
         (TtlMs::Absent, _) => default_ttl(state.as_ref(), holder.name())?,
         // A new lock must not shorten the TTL of the others, nor give them one.
         (TtlMs::Ms(requested), Some(TtlMs::Ms(current))) if !is_retry => {
             TtlMs::Ms(requested.max(current))
         }
         (_, Some(TtlMs::Forever)) if !is_retry => TtlMs::Forever,
+        // A retry changes the TTL on purpose, and a holder without locks has none to protect.
         (requested, _) => requested,
     };
     Ok(legacy)

@@ -156,7 +156,7 @@ impl LockRequest {
         wire.min_hold_ms = self.options.min_hold.map(ms);
         wire.build = self.options.build;
         wire.priority = self.options.priority;
-        // A pool grants one lock by default.
+        // A pool (`--any`) asks for some of the named locks, and grants one by default.
         wire.any = self.options.any.is_some().then_some(true);
         wire.count = self.options.any.filter(|count| *count > 1);
         wire.under.clone_from(&self.options.under);
@@ -169,12 +169,18 @@ impl LockRequest {
         wire.held = self.must_be_held.then_some(true);
         wire.background = self.is_background.then_some(true);
         wire.ttl_scope = self.ttl_scope;
+        // `inside` gives the leases their own TTL, so that the named holder does not keep them
+        // after the command.
         if self.holder.is_some() && self.lease_kind != HolderLeaseKind::Persistent {
             wire.inside = Some(true);
         }
 
+        // A holder name that is inherited from `OARLOCK_AS` may join only the locks that the holder
+        // keeps or that an enclosing `oarlock run` holds, so the server needs the leases of those
+        // runs.
         if self.holder.is_some() && self.lease_kind == HolderLeaseKind::Inherited {
-            // The list is ordered outermost first, and the server limits its length.
+            // The list is ordered outermost first, and the server limits its length. The innermost
+            // ones are kept.
             let mut leases = enclosing_leases();
             leases.drain(..leases.len().saturating_sub(ENCLOSING_LEASES_MAX));
             wire.inherited = Some(true);

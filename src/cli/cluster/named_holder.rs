@@ -106,9 +106,12 @@ async fn describe_earlier_loss(
     // holder without an earlier grant has lost nothing.
     let grants_since = history.grants.iter().position(|grant| is_held_as(grant, holder_name))?;
     let previous_grant = &history.grants[grants_since];
+    // There is no cause if the holder released that grant itself.
     let cause = loss_cause(previous_grant)?;
 
-    // The same name with another access token is another holder. Older nodes cannot filter.
+    // The same name with another access token is another holder, so the lost grant must also be the
+    // latest in this holder's own history. Older nodes cannot filter by holder, and the name then
+    // has to suffice.
     let holder = client.holder(holder_name);
     if let Ok(own_history) = holder.history(lock, Some(lease.token), HISTORY_MAX).await
         && own_history.grants.first().is_none_or(|grant| grant.token != previous_grant.token)
@@ -116,7 +119,8 @@ async fn describe_earlier_loss(
         return None;
     }
 
-    // If this process only joined the grant, the holder has recovered the lock earlier.
+    // If the holder has another lease on the lock, this process only joined its grant, and the
+    // holder has recovered the lock earlier.
     let other_leases = OtherLeases::read(&holder, std::slice::from_ref(lease)).await.ok()?;
     if other_leases.on(lock).next().is_some() {
         return None;

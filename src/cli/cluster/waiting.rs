@@ -214,8 +214,9 @@ pub(crate) async fn acquire(
     let positions = QueuePositions::default();
     let started_at = Instant::now();
 
-    // Confirming a rejection and cancelling both send the request again, and have its id recorded.
-    // Other commands may use an id that the user has chosen, so such a request stays as it is.
+    // Confirming a rejection and cancelling both send the request again, with a nonzero wait. The
+    // cluster then records its id, so that a delayed copy cannot acquire the lock later. Other
+    // commands may use an id that the user has chosen, so such a request stays as it is.
     let deduplicated = if has_new_id { Some(request.deduplicated()) } else { None };
     let final_retry = deduplicated.as_ref().unwrap_or(request);
 
@@ -225,6 +226,8 @@ pub(crate) async fn acquire(
         never = notify_of_positions(&positions, request, on_queued) => match never {},
         response = request.send(client, &positions) => {
             clear_progress(&positions);
+            // The client also sends a slow request to a second node (hedging). After a rejection as
+            // held or frozen, that copy may still be granted, so the rejection has to be confirmed.
             let may_be_hedged = started_at.elapsed() > HEDGE_DELAY;
             return match response {
                 Ok((leases, trust)) => WaitEnd::Granted(leases, trust),
@@ -287,8 +290,8 @@ async fn confirm_rejection(
     match timeout(CANCEL_TIMEOUT, request.send(client, positions)).await {
         Ok(Ok((leases, trust))) => WaitEnd::Granted(leases, trust),
 
-        // After a 429, such as for a full queue, the retry has not queued and its id is not
-        // recorded, so the other copy can still be granted.
+        // Every rejection except a 429 is final. After a 429, such as for a full queue, the retry
+        // has not queued and its id is not recorded, so the other copy can still be granted.
         Ok(Err(AcquireError { error: ClientError::Refused(problem), .. }))
             if problem.status != 429 =>
         {
@@ -308,8 +311,9 @@ async fn cancel(client: &Client, request: &LockRequest, positions: &QueuePositio
     let mut known_positions = positions.subscribe();
     let lock_count = request.names.len();
 
-    // Each position contains a lease id. If some are not known yet, a retry with the same request
-    // id returns those of the original request.
+    // Releasing a waiter's lease id removes it from the queue, and each position contains that id.
+    // If some are not known yet, a retry with the same request id returns those of the original
+    // request.
     if known_positions.borrow().len() < lock_count {
         tokio::select! {
             response = request.send(client, positions) => return match response {
@@ -390,6 +394,7 @@ async fn show_on_terminal(
         // The estimate counts down, so the line also changes without a new position.
         tokio::select! {
             changed = positions.changed() => {
+                // No further position can arrive. The caller ends this future by dropping it.
                 if changed.is_err() {
                     return pending().await;
                 }
@@ -413,7 +418,8 @@ async fn show_in_log(
 ) -> Infallible {
     sleep(LOG_AFTER).await;
     loop {
-        // The borrow blocks updates of the positions, so it ends before the next `await`.
+        // The borrow blocks updates of the positions, so it ends before the next `await`. The
+        // fencing tokens identify the holders and freezes that block the request.
         let (line, logged_tokens) = {
             let positions = positions.borrow_and_update();
             let line = match request.displayed_position(&positions) {
@@ -455,6 +461,8 @@ fn status_line(
 ) -> String {
     let holders = held_by(&place.why.holders);
 
+    // The estimate is based on recent hold times. Once it has run out, a holder that is still there
+    // is taking longer than usual.
     let time_left = place.estimate_ms.map(|ms| Duration::from_millis(ms).saturating_sub(age));
     let estimate = match time_left {
         Some(Duration::ZERO) if holders.is_some() => ", longer than usual".to_owned(),

@@ -38,7 +38,8 @@ impl WrittenTime {
         let (text, annotation) = split_annotation(&input);
         let (local, suffix) = split_local(text).ok_or(EXPECTED)?;
 
-        // The suffix takes precedence over the annotation.
+        // The annotation is the zone in brackets, and the suffix is a zone or offset without them.
+        // The suffix takes precedence.
         if suffix.is_empty() {
             let zone = annotation.map(parse_zone).transpose()?;
             return Ok(Self { local, zone });
@@ -125,6 +126,7 @@ fn split_local(text: &str) -> Option<(LocalTime, &str)> {
     let (clock, suffix) = split_numeric(rest, &[':', '.', ',']);
     let local = match date {
         Some(date) if clock.is_empty() => LocalTime::Date(date),
+        // `24:00` is midnight at the start of the next day.
         Some(date) if is_end_of_day(clock) => LocalTime::DateTime(date.tomorrow().ok()?.into()),
         Some(date) => LocalTime::DateTime(date.to_datetime(parse_clock(clock)?)),
         // Without a date, `18` need not be a time at all, and `18:00-07:00` is more likely a range

@@ -46,8 +46,8 @@ pub(crate) fn add(mut error: CliError, accepts: impl Fn(&str) -> bool) -> CliErr
     let mut suggestions = suggestions(&error);
     suggestions.retain(|suggestion| accepts(&suggestion.words.replace(DURATION, "1h")));
 
-    // Only `lock` can queue in the background without further options, and only `lock` has
-    // `--take-over`.
+    // `acquire` also parses `--background`, but then needs a holder name. The flag is therefore
+    // suggested only for `lock`, which is recognized as the only command with `--take-over`.
     if !accepts(TAKE_OVER) {
         suggestions.retain(|suggestion| suggestion.words != BACKGROUND);
     }
@@ -57,10 +57,13 @@ pub(crate) fn add(mut error: CliError, accepts: impl Fn(&str) -> bool) -> CliErr
             .iter()
             .map(|Suggestion { words, purpose }| format!("{words} {purpose}"))
             .collect();
+        // If the message already ends with a remedy, the options are alternatives to it.
         let separator = if error.message.ends_with(ROLLBACK_ADVICE) { ", or" } else { ";" };
         error.message = format!("{}{separator} add {}", error.message, alternatives.join(", or "));
     }
 
+    // A free lock can stay unavailable: after a lost holder (lock-delay), or after an early release
+    // (minimum hold time). If that lasts too long to wait for, the user may want to end it.
     if let Some(lock) = lock_in_long_delay(&error) {
         let lock = quoted(lock);
         let delay = if error.extensions.in_shortest_hold {
@@ -76,6 +79,7 @@ pub(crate) fn add(mut error: CliError, accepts: impl Fn(&str) -> bool) -> CliErr
 
 /// Returns the options that could overcome the rejection, whether or not the command has them.
 fn suggestions(error: &CliError) -> Vec<Suggestion> {
+    // Without a problem, the error is not a rejection by the cluster.
     let Some(problem) = error.problem.as_deref() else { return Vec::new() };
 
     let mut suggestions = Vec::new();
@@ -84,12 +88,13 @@ fn suggestions(error: &CliError) -> Vec<Suggestion> {
         "lock-held" if error.extensions.take_over_in_ms.is_some() => {
             suggestions.push(Suggestion::new("--now", "if you know that the holder has stopped"));
         }
-        // A kept lock never expires, and its message already says how to release it.
+        // A lock that is kept after a failed command never expires, and its message already says
+        // how to release it.
         "lock-held" if !is_kept(problem) => {
             suggestions.extend(suggest_wait(error, problem));
             suggestions.push(Suggestion::new(BACKGROUND, "to queue without waiting"));
 
-            // Revoking the holders does not help while something else blocks the lock.
+            // Revoking the holders does not help while a freeze or a delay also blocks the lock.
             if unavailable_ms(error, problem) == 0 {
                 suggestions.push(Suggestion::new(TAKE_OVER, "to revoke it from its holder"));
             }
@@ -99,6 +104,7 @@ fn suggestions(error: &CliError) -> Vec<Suggestion> {
             let purpose = "to bypass the freeze (requires the `force` permission)";
             suggestions.push(Suggestion::new(OVERRIDE, purpose));
         }
+        // A newer CI build has the lock or waits for it.
         "superseded" => {
             let purpose =
                 "to reset the build order to this build (requires the `force` permission)";
@@ -111,12 +117,15 @@ fn suggestions(error: &CliError) -> Vec<Suggestion> {
 
 /// Suggests `--wait` with a suitable value. Returns `None` if the wait would be too long.
 fn suggest_wait(error: &CliError, problem: &Problem) -> Option<Suggestion> {
+    // This is the time for which freezes or a delay block the lock, whatever its holders do. A
+    // lock-delay or minimum hold time has a lower limit, because the user is told how to end it.
     let blocked_ms = unavailable_ms(error, problem);
     if blocked_ms > FREEZE_MS_MAX || delay_ms(problem) > DELAY_MS_MAX {
         return None;
     }
 
-    // A holder with a long lease may release the lock at any moment, or keep it until the end.
+    // A holder with a long lease may release the lock at any moment, or keep it until the end. No
+    // value can be predicted then, so the user gets a placeholder.
     let wait_ms = blocked_ms.max(SHORT_WAIT_MS);
     let explained_holders = problem.why.iter().flat_map(|why| &why.holders);
     let mut holders = explained_holders.chain(problem.holders.iter().flatten());

@@ -191,6 +191,8 @@ impl From<ClientError> for CliError {
 }
 
 impl From<AcquireError> for CliError {
+    /// Converts a client error to an exit code and a message with the next step. `Unreachable`
+    /// means that the request was not applied, and `Unknown` that it may have been.
     fn from(failure: AcquireError) -> Self {
         let AcquireError { error, extensions, .. } = failure;
         match error {
@@ -199,15 +201,19 @@ impl From<AcquireError> for CliError {
                 let error = Self::exit(rejection::exit_code(&problem), message);
                 Self { problem: Some(problem), extensions: Box::new(extensions), ..error }
             }
+            // This process has no free file descriptor, so advice about the cluster would mislead.
             ClientError::Unreachable(_) if error.is_out_of_descriptors() => {
                 Self::unreachable(error.to_string())
             }
+            // The nodes responded, but some member runs a release that lacks the feature.
             ClientError::Unreachable(_) if error.is_not_upgraded() => {
                 Self::unreachable(format!("{error}; the request was not applied"))
             }
             ClientError::Unreachable(_) if error.is_overloaded() => Self::unreachable(format!(
                 "{error}; the request was not applied: try again later, or run `oarlock doctor`"
             )),
+            // The address speaks TLS but not HTTP, like the port on which the nodes talk to each
+            // other.
             ClientError::Unreachable(ref reason) if is_peer_port(reason) => {
                 Self::unreachable(format!("{error}; {PEER_PORT_ADVICE}"))
             }

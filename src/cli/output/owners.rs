@@ -74,6 +74,7 @@ fn parse_job_link(link: &str) -> Option<(String, &str)> {
         return None;
     }
 
+    // The result is a short label, such as `acme/shop`, so outer groups are omitted.
     let last_two_segments = &project[project.len().saturating_sub(2)..];
     Some((last_two_segments.join("/"), number))
 }

@@ -35,16 +35,18 @@ pub(crate) const ROLLBACK_ADVICE: &str = "for a rollback, omit --build and --ci"
 /// Returns the exit code for a rejection. Apart from the types listed here, it is derived from the
 /// HTTP status.
 pub(crate) fn exit_code(problem: &Problem) -> u8 {
-    // Retrying with a revoked token cannot succeed, regardless of the outcome of the request that
-    // was waiting.
+    // A request that may have been applied exits with `UNKNOWN`, which invites a retry. The
+    // exception is a token that was revoked while the request waited: no retry with it can succeed.
     if problem.outcome == Fate::Unknown && problem.kind != "unauthenticated" {
         return UNKNOWN;
     }
 
     match problem.kind.as_str() {
+        // These depend on the current state, and do not show a mistake in the command.
         "freeze-unknown" | "holder-unknown" | "lease-unknown" | "no-value" | "token-unknown" => {
             RETRY_LATER
         }
+        // Repeating the same command does not resolve these conflicts.
         "held-in-other-mode"
         | "issuer-in-use"
         | "last-admin"
@@ -77,6 +79,8 @@ pub(crate) fn describe(problem: &Problem, extensions: &ProblemExtensions) -> Str
     message_from_fields(problem, extensions).unwrap_or_else(|| problem.detail.clone())
 }
 
+/// Returns the message for a problem type that needs no fields of the rejection. It replaces the
+/// server's text, which refers to the API, with one about flags and commands.
 fn static_message(kind: &str) -> Option<&'static str> {
     Some(match kind {
         "request-id-reused" => {
@@ -124,6 +128,7 @@ fn message_from_fields(problem: &Problem, extensions: &ProblemExtensions) -> Opt
     let message = match problem.kind.as_str() {
         "lock-held" => describe_held(lock?, problem, extensions)?,
         "tick-failed" => describe_failed_tick(lock?, extensions)?,
+        // Without the list of freezes, the server's own text is all that there is to show.
         "frozen" if !extensions.freezes.is_empty() => {
             format!("{} is {}", lock?, describe_obstacles(problem, extensions)?)
         }
@@ -139,6 +144,7 @@ fn message_from_fields(problem: &Problem, extensions: &ProblemExtensions) -> Opt
             problem.limit?
         ),
         "deadlock" => describe_deadlock(problem)?,
+        // Only a waiter that lost its connection needs an explanation beyond the server's text.
         "lease-gone" if problem.how.as_deref() == Some("abandoned") => format!(
             "the request was removed from the queue of {}, because its connection was lost for \
              longer than the grace period",

@@ -163,7 +163,8 @@ pub(crate) fn wrapped(text: &str, width: usize, lines_max: usize) -> Vec<String>
     while columns(rest) > width {
         let end = fitting_bytes(rest.chars(), width);
 
-        // If not even one character fits, the loop would make no progress.
+        // Truncate on the last allowed line, leaving one column for the ellipsis. Do the same if
+        // not even one character fits, because the loop would make no progress.
         let is_last_line = lines.len() + 1 >= lines_max;
         if is_last_line || end == 0 {
             let head = &rest[..fitting_bytes(rest.chars(), width.saturating_sub(1))];

@@ -124,6 +124,7 @@ impl<const N: usize> Table<N> {
         let mut text = String::new();
         for line_index in 0..line_count {
             let mut parts = Vec::new();
+            // A column of width 0 is hidden, and gets no gap either.
             for column in (0..N).filter(|column| widths[*column] > 0) {
                 // The padding is measured before painting, because colour codes take no space.
                 let content = cell_lines[column].get(line_index).map_or("", String::as_str);

@@ -88,6 +88,7 @@ impl RunArgs {
     ) -> Result<(LockGuard, Caller), CliError> {
         let client = context.client;
         if let Some(holder_name) = &caller.holder {
+            // `--on-failure keep` cannot retain a lock that an enclosing `oarlock run` shares.
             self.reject_nested_keep(client, holder_name).await?;
         } else if let Some(owner) = &mut caller.owner
             && !self.wait.is_zero()
@@ -96,6 +97,9 @@ impl RunArgs {
             resolve_owner(client, owner).await;
         }
 
+        // A cluster below feature level 7 rejects the newer request fields. The closure then runs
+        // again, and sends the legacy form. With `--once-per`, the request is for a tick: one
+        // scheduled run, which only one host may start.
         let mut is_legacy = false;
         let result = legacy::with_fallback(client, async |sender, form| {
             if form == RequestForm::Legacy {
@@ -113,7 +117,8 @@ impl RunArgs {
             Err(error) => return Err(self.skip_taken_tick(client, error, is_legacy).await),
         };
 
-        // With `--held`, a lost lock would have failed the request.
+        // Warn if the named holder had lost a lock since its last command. With `--held`, that
+        // would have failed the request.
         if let Some(holder_name) = &caller.holder
             && !self.held
         {
@@ -145,8 +150,10 @@ impl RunArgs {
         Ok(())
     }
 
-    /// Acquires the locks for the current tick. A previous run that started late may still hold
-    /// them, so this retries for half a period. A later start could cancel the next tick.
+    /// Acquires the locks for the current tick, which is one scheduled run of a `--once-per` job. A
+    /// previous run that started late may still hold them, so this retries for half a period. The
+    /// cluster could take a later start for the next tick, and would then skip that tick's real
+    /// run.
     async fn acquire_tick(
         &self,
         sender: &Client,
@@ -165,8 +172,8 @@ impl RunArgs {
                 Err(error) => error,
             };
 
-            // Only the previous run is worth waiting for. The time limit leaves room for the
-            // backoff and for the next attempt.
+            // Only the previous run is worth waiting for, and a `lock-held` with a `tick` names
+            // that run. The time limit leaves room for the backoff and for the next attempt.
             let is_held_by_previous_run =
                 error.kind() == Some("lock-held") && error.extensions.tick.is_some();
             if !is_held_by_previous_run || since_boot() + 2 * backoff >= retry_until {
@@ -197,13 +204,15 @@ impl RunArgs {
         }
         // An error without a problem is not a rejection, and says nothing about other machines.
         let Some(problem) = error.problem.as_deref() else { return error };
-        // Nothing runs under a lock that was kept after a failure.
+        // Nothing runs under a lock that was kept after a failure, so a skip would hide that the
+        // job is not being done.
         if is_kept(problem) {
             return error;
         }
 
-        // The legacy form marks a finished run with a minimum hold time, which the rejections of
-        // old nodes do not mention.
+        // A tick is one scheduled run. A cluster below feature level 7 (`is_legacy`) has no ticks,
+        // so a minimum hold time marks a finished run. The rejections of old nodes do not mention
+        // it, and it takes another request to find out.
         let is_taken = is_tick_taken(problem, &error.extensions, is_legacy)
             || (is_legacy && skip::is_in_minimum_hold(client, problem).await);
         if !is_taken {
@@ -235,8 +244,10 @@ impl RunArgs {
         self.wait_for_locks(context.client, self.legacy_request(caller), context).await
     }
 
-    /// Sends the legacy request under an inherited holder name. Returns `None`, and holds nothing,
-    /// if the command has to queue without that name.
+    /// Sends the request to a cluster below feature level 7, under a holder name that is inherited
+    /// from `OARLOCK_AS`. Such a cluster lets all commands with that name share a grant, although
+    /// they may rely on exclusion. Returns `None`, and holds nothing, if the command has to queue
+    /// without the name.
     async fn try_inherited_name(
         &self,
         holder_name: &str,
@@ -245,8 +256,9 @@ impl RunArgs {
     ) -> Result<Option<LockGuard>, CliError> {
         let holder = context.client.holder(holder_name);
 
-        // If two commands both released a shared grant, its minimum hold would close the lock
-        // although neither ran. The name is then safe only for a lock that the holder already has.
+        // Two commands that find that they share a grant may both release it below. Its minimum
+        // hold time would then keep the lock unavailable although neither ran. With `--min-hold`,
+        // the name is therefore safe only for a lock that the holder already has.
         if self.options.min_hold.is_some() {
             let others = OtherLeases::read(&holder, &[]).await?;
             if !self.names.iter().any(|lock| others.cover(lock)) {
@@ -314,7 +326,8 @@ impl RunArgs {
             // The previous id would return the result of the wait that has just ended.
             request.request_id = Some(request_id());
 
-            // A request for a tick never queues.
+            // A scheduled run (`--once-per`, which sets `tick`) never queues. Others wait for the
+            // remaining time, up to the cluster's limit.
             if request.tick.is_none() {
                 request.wait_ms = Some(wait_left_ms.min(LONG_WAIT_MS_MAX));
             }
@@ -329,6 +342,9 @@ impl RunArgs {
             );
             let failure = match acquire.await {
                 WaitEnd::Granted(leases, trust) => {
+                    // The guard renews the leases, and reports a loss `stop_before` ahead of their
+                    // expiry. That margin must fit into the granted leases, which can be shorter
+                    // than `--ttl`.
                     let stop_before = self.fit_stop_before(stop_before, &leases);
                     return Ok(client.keep(leases, trust, Some(stop_before)).await?);
                 }
@@ -336,6 +352,7 @@ impl RunArgs {
                 WaitEnd::Interrupted(error) => return Err(error),
             };
 
+            // The lock may have been granted, but without a lease id nothing can release it.
             if let ClientError::Unknown(reason) = &failure.error {
                 let ttl = span(self.ttl);
                 let message = format!("{reason}; if the lock was granted, it expires after {ttl}");
@@ -355,6 +372,7 @@ impl RunArgs {
 /// `--wait`. Of that wait, `sent_wait_ms` remained when the request was sent, and `wait_left_ms`
 /// remains now.
 fn should_requeue(error: &ClientError, sent_wait_ms: u64, wait_left_ms: u64) -> bool {
+    // Only a rejection by the cluster shows that the request has left the queue.
     let ClientError::Refused(problem) = error else { return false };
 
     // A request without a wait would fail with `lock-held`, and hide how the wait ended.
@@ -368,7 +386,8 @@ fn should_requeue(error: &ClientError, sent_wait_ms: u64, wait_left_ms: u64) -> 
     }
 
     match problem.kind.as_str() {
-        // Below feature level 7, a wait ends after an hour.
+        // A cluster below feature level 7 ends every wait after an hour (`WAIT_MS_MAX`), so a
+        // longer one was cut short.
         "wait-timeout" => sent_wait_ms > WAIT_MS_MAX,
         // No node was reachable for longer than the grace period of the waiter.
         "lease-gone" => true,

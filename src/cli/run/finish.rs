@@ -94,7 +94,8 @@ pub(super) async fn release(lock: LockGuard) -> LockLoss {
         Err(_timed_out) => String::new(),
     };
 
-    // If the guard had already given the lock up, a failed release is no news.
+    // If the guard had already given the lock up, a failed release is no news. Otherwise the user
+    // learns when the lock expires by itself. That is not a loss.
     if was_held {
         let rounded_up = span_ms(time_left.as_secs() * 1_000 + 1_000);
         log_line(&format!(
@@ -131,6 +132,7 @@ pub(super) fn exit_status(
     if let Some(loss) = loss {
         let reason = &loss.detail;
         let message = format!("{names}: the lock was lost before the command exited: {reason}");
+        // By default a lost lock fails the run. With `--on-lost warn`, the command's status stands.
         if on_lost == OnLost::End {
             return CliError::exit(LOST, message).with_result();
         }
@@ -146,13 +148,14 @@ fn mirror_status(status: ExitStatus, had_terminal: bool) -> CliError {
         let code = status.code().unwrap_or(1);
         return CliError::status(u8::try_from(code).unwrap_or(1));
     };
-    // Real-time signals have no name.
+    // Real-time signals have no name. They are reported as a shell would, as 128 plus the number.
     let Some(signal) = Signal::from_named_raw(signal_number) else {
         return CliError::status(u8::try_from(128 + signal_number).unwrap_or(1));
     };
 
-    // After a crash, this process only reports the exit code. Like a shell, it does not mention
-    // SIGPIPE, which is the normal end of a writer in a pipeline.
+    // A signal that is no request to terminate, such as SIGSEGV, is a crash, and this process only
+    // reports it in the exit code. Like a shell, it does not mention SIGPIPE, which is the normal
+    // end of a writer in a pipeline.
     if !is_termination(signal) {
         if signal != Signal::PIPE {
             log_line(&format!("the command was killed by signal {signal_number}"));
@@ -160,10 +163,11 @@ fn mirror_status(status: ExitStatus, had_terminal: bool) -> CliError {
         return CliError::status(exit_code(signal));
     }
 
-    // The key press reached only the command's process group. The calling script would normally
-    // have received the signal too.
+    // If the command had the terminal, Ctrl-C or Ctrl-\ reached only its process group. The calling
+    // script would normally have received the signal too, so it is passed on.
     if had_terminal && matches!(signal, Signal::INT | Signal::QUIT) {
         let _ = kill_current_process_group(signal);
     }
+    // This process terminates by the same signal, which replaces the 0.
     CliError::status(0).by_signal(signal)
 }

@@ -51,7 +51,8 @@ pub(super) struct RunFreezeArgs {
 }
 
 impl RunFreezeArgs {
-    /// Creates the freeze and waits for the drain. The returned guard renews the freeze. Returns
+    /// Creates the freeze, which blocks new grants in its scope. With `--drain`, also waits until
+    /// the current holders there have finished. The returned guard renews the freeze. Returns
     /// `None` without `--freeze`.
     pub(super) async fn begin(
         &self,
@@ -129,9 +130,12 @@ impl Drain<'_> {
             let busy = match self.busy_locks().await {
                 Ok(busy) => busy,
                 // An expired ID token renews the locks and the freeze, but cannot read other locks.
+                // The client has already retried until its deadline, so the next attempt needs no
+                // pause.
                 Err(error) if error.is_id_token_expired() && since_boot() < wait_until => continue,
                 Err(error) => return Err(error.into()),
             };
+            // The result is valid only if the freeze was in force during the whole poll.
             if busy.is_empty() {
                 return self.confirm_freeze(freeze_lease_id).await;
             }
@@ -178,6 +182,8 @@ impl Drain<'_> {
 
             // An enclosing `oarlock run` is waiting for this command, so it is not parallel work.
             let enclosing = enclosing_leases();
+            // A lease that is `inside` belongs to a running command, and shares the token of the
+            // holder's grant.
             for held in &holder.leases {
                 let is_parallel_command = held.inside && !enclosing.contains(&held.lease.lease_id);
                 if is_parallel_command {
@@ -198,6 +204,7 @@ impl Drain<'_> {
         let own_tokens = self.own_tokens().await?;
         let mut busy = BTreeSet::new();
 
+        // A scope with a final slash is a prefix. Any other scope is a single lock.
         let mut names = Vec::new();
         if self.scope.ends_with('/') {
             // A freeze of `/` covers all locks, whose names do not start with a slash.

@@ -50,7 +50,8 @@ impl GiveWayArgs {
         let gives_way = match self.give_way {
             None => false,
             Some(GiveWay::Any) => true,
-            // Without a number of its own, this build cannot be compared with the waiting one.
+            // Without a number of its own, this build cannot be compared with the waiting one. A
+            // waiter without a number is never newer, because `None` compares as less.
             Some(GiveWay::Newer) => own_build.is_some() && wanted.waiting_build > own_build,
         };
 

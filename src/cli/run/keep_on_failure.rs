@@ -75,6 +75,8 @@ pub(super) async fn keep(
     holder_name: Option<&str>,
     failure: &str,
 ) -> LockLoss {
+    // These are the named holder's other leases. If they cannot be read, the hand-over is still
+    // attempted.
     let holder_leases = match holder_name {
         Some(name) => OtherLeases::read(&client.holder(name), lock.leases()).await.ok(),
         None => None,
@@ -108,6 +110,8 @@ fn is_shared_with_command(lease: &Lease, holder_leases: &OtherLeases) -> bool {
 /// Hands one lock over, and tells the user the result. Returns the loss if the lease had ended.
 async fn keep_lease(client: &Client, lease: &Lease, failure: &str) -> LockLoss {
     let request = hand_over_request(lease, failure);
+    // A holder of its own lets the user release the lock by name. `None` if no unused name could be
+    // confirmed.
     let new_holder = unused_holder_name(client, lease.token).await;
 
     let name = &lease.lock;
@@ -121,6 +125,7 @@ async fn keep_lease(client: &Client, lease: &Lease, failure: &str) -> LockLoss {
         )),
         HandOverOutcome::Rejected(problem) => {
             log_line(&format!("cannot keep {name} locked, so it is released: {}", problem.detail));
+            // This is a loss only if the rejection says that the lease had already ended.
             return as_lease_end(ClientError::Refused(problem));
         }
         HandOverOutcome::Unknown => log_line(&format!(
@@ -143,6 +148,8 @@ fn hand_over_request(lease: &Lease, failure: &str) -> HandOverRequest {
         None => failure.to_owned(),
     };
     metadata.insert("reason".to_owned(), reason);
+    // This key tells other clients that no command runs under the lock, and that waiting will not
+    // help.
     metadata.insert(KEPT.to_owned(), "until it is released".to_owned());
 
     HandOverRequest {

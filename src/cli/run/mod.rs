@@ -322,11 +322,13 @@ impl RunArgs {
 /// without a message.
 pub(super) async fn run(globals: &GlobalArgs, mut args: RunArgs) -> Result<(), CliError> {
     args.validate()?;
+    // The command is told to stop this long before its lease would expire.
     let stop_before = args.stop_before()?;
     args.apply_ci_defaults(&globals.client()).await?;
     let caller = args.caller(globals)?;
 
-    // Without a command, this process holds the lock for another one, which polls the probe.
+    // Without a command, this process is a sidecar: it holds the lock for another process, which
+    // polls the HTTP probe to learn whether it is the leader.
     let probe = &args.probe.listen().await?;
     if args.command.is_empty() {
         return Err(sidecar::campaign(globals, &args, caller, stop_before, probe).await);
@@ -352,6 +354,7 @@ pub(super) async fn run(globals: &GlobalArgs, mut args: RunArgs) -> Result<(), C
         Err(error) => return Err(args.exit_without_lock(&client, error).await),
     };
     let acquired_at = since_boot();
+    // A lease that joins a named holder's grant can be shorter than `--ttl`.
     let stop_before = args.fit_stop_before(stop_before, lock.leases());
 
     // Until the command has started, a failure releases everything that was acquired.
@@ -374,12 +377,14 @@ pub(super) async fn run(globals: &GlobalArgs, mut args: RunArgs) -> Result<(), C
             return Err(error);
         }
     };
+    // Warn of a scheduled freeze that starts soon, without delaying the command.
     if let Some(name) = args.names.first() {
         drop(tokio::spawn(schedule::warn_of_next(client.clone(), name.clone())));
     }
 
     // The supervisor handles only one loss, so it gets the freeze only if losing it stops the
-    // command. With `--on-lost warn`, a lost freeze would hide a later loss of the lock.
+    // command. With `--on-lost warn`, a lost freeze would hide a later loss of the lock. Only a
+    // command with `--drain` relies on the freeze to keep other work away.
     let needs_freeze = args.freeze.drain && args.on_lost == OnLost::End;
     let (required_freeze, optional_freeze) =
         if needs_freeze { (freeze.as_ref(), None) } else { (None, freeze.as_ref()) };
@@ -415,6 +420,8 @@ async fn conclude(
     let RunSetup { mut signals, mut children, terminal, .. } = setup;
     let names = lock_names(&lock);
 
+    // With `--on-failure keep`, a failed command leaves its locks held until a person releases
+    // them.
     if args.on_failure.keeps_lock()
         && let Some(failure) = keep_on_failure::describe_failure(exit)
     {
@@ -423,15 +430,17 @@ async fn conclude(
         return exit_status(exit, loss, &names, args.on_lost);
     }
 
-    // The waiter to which the command gave way is also blocked by the holder's own leases.
+    // `--give-way` stopped the command for a waiter. That waiter would still be blocked by the
+    // leases that the named holder keeps on the same locks.
     if exit.gave_way
         && let Some(holder_name) = &caller.holder
     {
         children.reap_during(give_way::release_persistent(client, holder_name, &lock)).await;
     }
 
-    // A signal that stopped the command also cancels `--at-least`. Yielding to another client does
-    // not.
+    // `--at-least` holds the lock for a minimum time after the grant. A signal from outside asks
+    // this process to exit, and cancels that. The SIGTERM of `--give-way` does not, because any
+    // other client could otherwise shorten the time just by queuing.
     let is_interrupted = exit.was_signalled && !exit.gave_way;
     let at_least = if is_interrupted { Duration::ZERO } else { args.at_least.unwrap_or_default() };
     let keep_until = acquired_at.saturating_add(at_least);
@@ -503,6 +512,8 @@ fn command_environment(
     }
 
     // The command inherits the holder name even if this process acquired its locks without it.
+    // Nested commands need the lease ids of all enclosing runs to join their locks instead of
+    // waiting for them.
     let inherits_holder = std::env::var_os(named::VARIABLE).is_some_and(|name| !name.is_empty());
     if caller.holder.is_some() || inherits_holder {
         let mut enclosing = named_holder::enclosing_leases();

@@ -119,7 +119,9 @@ impl Responder {
         phase
     }
 
-    /// Returns the status and the body for a path, according to the table in the module comment.
+    /// Returns the status and the body for a health check. `/live` always passes, `/leader` passes
+    /// while this instance holds the lock, and `/ready` tells a rolling update whether it may
+    /// proceed.
     async fn route(&self, path: &str) -> (StatusCode, &'static str) {
         const UNAVAILABLE: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
         match (path, self.phase()) {
@@ -135,8 +137,10 @@ impl Responder {
                     (UNAVAILABLE, "leader, and the command is not ready\n")
                 }
             }
+            // A standby is ready, because a rolling update stops the old leader only after that.
             ("/ready", ProbePhase::Waiting) => (StatusCode::OK, "standby\n"),
 
+            // During a freeze the standby could not take over, so the old leader must keep running.
             ("/ready" | "/leader", ProbePhase::Frozen) => {
                 (UNAVAILABLE, "standby, and the lock is frozen\n")
             }

@@ -103,9 +103,12 @@ impl ProcessTree {
     }
 
     /// Changes the parent of each recognized orphan to the leader of its process group if that is a
-    /// member, and to the root otherwise. Then records the members for the next scan.
+    /// member, and to the root otherwise. Then records the members for the next scan. An orphan is
+    /// a descendant whose parent has exited. On a system where the root cannot adopt it, it would
+    /// otherwise drop out of the tree.
     fn attach_orphans(&mut self, processes: &mut [Process]) {
-        // An attached orphan can lead a process group with further orphans.
+        // An attached orphan can lead a process group with further orphans. The limit keeps the
+        // loop finite.
         for _ in 0..ROUNDS_MAX {
             let member_pids = self.member_pids(processes);
             let detached_pids: BTreeSet<i32> = processes
@@ -153,7 +156,8 @@ impl ProcessTree {
         self.members(processes).into_iter().map(Process::id).collect()
     }
 
-    /// Like [`Self::members`], but omits each process that `is_skipped`, with its descendants.
+    /// Returns the descendants of the root, parents first. Omits each process that `is_skipped`,
+    /// and the root's unrelated children in `excluded`, together with their descendants.
     fn members_except<'a>(
         &self,
         processes: &'a [Process],
@@ -203,7 +207,8 @@ impl ProcessTree {
 
     /// Sends a signal to the process groups that the most recent one did not reach. A process that
     /// is started in response to a signal, for example to clean up, is in an already signalled
-    /// group and is spared.
+    /// group and is spared. Returns the live processes that cannot be signalled because they belong
+    /// to another user.
     pub(super) fn signal_remaining(&mut self, signal: Signal) -> ForeignProcesses {
         let processes = self.scan();
         if processes.is_empty() {
@@ -245,7 +250,9 @@ impl ProcessTree {
             return Ok(());
         }
 
-        // A leader that forwards signals gets one for its whole group.
+        // The program `timeout` forwards signals to the group that it leads, so only it gets one,
+        // and only once. Terraform and others treat a second signal as a request to exit without
+        // saving their state.
         let mut forwarders = processes.iter().filter(|process| process.name == SIGNAL_FORWARDER);
         if let Some(leader) = forwarders.find(|process| process.id() == group) {
             let is_first_signal = self.forwarded_groups.insert(group);
@@ -294,6 +301,8 @@ impl ProcessTree {
         let mut stopped = Vec::new();
         let mut seen = MemberIds::new();
         let mut unchanged_scans = 0;
+        // A stopped process cannot fork, so the scans soon find nothing new. The limit is for a
+        // command that forks endlessly.
         for _ in 0..ROUNDS_MAX {
             let processes = self.scan();
             if processes.is_empty() {

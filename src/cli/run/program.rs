@@ -65,6 +65,7 @@ pub(super) fn spawn(
     match result {
         Ok(child) => Ok(Pid::from_child(&child)),
         Err(error) => {
+            // These are the exit codes of a shell for the two cases.
             let is_missing = error.kind() == io::ErrorKind::NotFound;
             let exit_code = if is_missing { NOT_FOUND } else { NOT_EXECUTABLE };
             Err(CliError::exit(exit_code, format!("{}: {error}", program.display())))

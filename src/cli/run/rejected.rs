@@ -18,6 +18,8 @@ impl RunArgs {
     /// Maps an acquire error to an exit code of `run`. These codes differ from those of other
     /// commands, so that scripts can distinguish them from typical exit codes of the child command.
     pub(super) async fn exit_without_lock(&self, client: &Client, error: CliError) -> CliError {
+        // `--if-held skip` reports success, but only if another client is doing the job or has just
+        // done it.
         if self.if_held == IfHeld::Skip
             && let Some(problem) = error.problem.as_deref()
             && is_job_done_elsewhere(client, problem, &error.extensions).await
@@ -26,7 +28,9 @@ impl RunArgs {
         }
 
         if error.kind() == Some("superseded") {
-            // A skip would report success, although no other build may deploy this code.
+            // A build with a higher number came first, for which `--ci` skips the job. If that
+            // build may be of another pipeline, a skip would report success although nothing
+            // deploys this code.
             if self.may_be_superseded_by_other_pipeline(client).await {
                 let message = format!("{}\n{UNKNOWN_PIPELINE}", error.message);
                 return CliError { exit_code: SUPERSEDED, ..error.with_message(message) };

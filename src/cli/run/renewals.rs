@@ -55,7 +55,8 @@ async fn diagnose_overdue(
     lock: &LockGuard,
     stop_before: Duration,
 ) -> Option<String> {
-    // A lease without a deadline needs no renewals.
+    // The guard gives the lock up `stop_before` ahead of the lease's deadline. A lease without a
+    // deadline needs no renewals.
     let lost_at = lock.trust().until()?.saturating_sub(stop_before);
 
     // The guard starts to renew after half of the time until `lost_at`, and gets one more eighth to
@@ -63,6 +64,7 @@ async fn diagnose_overdue(
     let eighth = lost_at.saturating_sub(since_boot()) / 8;
     sleep(5 * eighth).await;
 
+    // The guard does not expose its errors, so one more renewal is sent here to learn the reason.
     let lease_id = &lock.leases().first()?.lease_id;
     let reason = match timeout(eighth.max(TIMEOUT_MIN), client.renew(lease_id)).await {
         Ok(Ok(_)) => return None,

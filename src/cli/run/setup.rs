@@ -30,6 +30,8 @@ pub(super) struct RunSetup {
 }
 
 impl RunSetup {
+    /// Prepares the supervision of a command. This starts the watchdog, a second process that
+    /// spawns the command and stops it if this process dies or the lease runs out.
     pub(super) fn new() -> Result<Self, CliError> {
         // Register the handlers first, so that no later signal is missed.
         let signals = Signals::register(&FORWARDED_SIGNALS);
@@ -37,7 +39,8 @@ impl RunSetup {
             .map_err(|error| CliError::node(format!("cannot monitor child processes: {error}")))?;
 
         // Children that this process already has, as after an `exec` by a shell, do not belong to
-        // the command.
+        // the command. An empty list means that listing failed, which is fatal where scans are the
+        // only way to follow orphans.
         let earlier_processes = platform().processes();
         if earlier_processes.is_empty() && !platform().can_adopt_orphans() {
             return Err(CliError::node(

@@ -32,7 +32,8 @@ use crate::cli::run::{RunArgs, log_line, renewals};
 use crate::cli::signals::{FORWARDED_SIGNALS, Signals};
 
 /// Acquires the lock, and queues for it again after each loss, until a signal arrives or the
-/// request is rejected.
+/// request is rejected. This is leader election for an application in another process, which polls
+/// `probe` to learn whether it leads.
 pub(super) async fn campaign(
     globals: &GlobalArgs,
     args: &RunArgs,
@@ -53,8 +54,8 @@ pub(super) async fn campaign(
             () = wait_until_ready(readiness) => {}
         }
 
-        // A failed check cancels the token instead of dropping the request, so that the request is
-        // removed from the queue.
+        // A failed readiness check cancels the token instead of dropping the request, so that the
+        // request is removed from the queue.
         let withdrawn = CancellationToken::new();
         let mut context = AcquireContext {
             client: &client,
@@ -123,6 +124,7 @@ async fn lead(
     let names = lock_names(lock);
     log_line(&format!("{names}: this instance is the leader, with fencing token {}", lock.token()));
 
+    // An application that stays unready cannot do the work, so a standby gets the lock.
     let release_after = args.probe.release_after.unwrap_or(args.ttl);
     tokio::select! {
         signal = interruption(signals, None) => return Some(signal),

@@ -95,7 +95,9 @@ pub(super) struct Supervisor<'a> {
 }
 
 impl<'a> Supervisor<'a> {
-    /// Tells the watchdog to start the command, and waits for its process id.
+    /// Tells the watchdog to start the command, and waits for its process id. The watchdog is a
+    /// second process, which stops the command by the lease deadline even if this process is killed
+    /// or suspended.
     pub(super) async fn start(
         args: &'a RunArgs,
         stop_before: Duration,
@@ -103,6 +105,8 @@ impl<'a> Supervisor<'a> {
         lock: &LockGuard,
         variables: Vec<(OsString, OsString)>,
     ) -> Result<Self, CliError> {
+        // A termination signal that has already arrived prevents the start. SIGCONT is watched for
+        // job control: it shows that the shell has resumed this process.
         setup.check_interrupted()?;
         let resumptions = signal(SignalKind::from_raw(Signal::CONT.as_raw()))
             .map_err(|error| CliError::node(format!("cannot install a signal handler: {error}")))?;
@@ -159,6 +163,8 @@ impl<'a> Supervisor<'a> {
             // `--at-most` does not apply to a command that is already being stopped.
             let is_stopping = self.cause != ExitCause::ByItself || self.stop_signal.is_some();
 
+            // Only one loss is handled, and waiters no longer matter after it. Once the watchdog
+            // has died, nothing reports the exit of the remaining processes, so they are polled.
             tokio::select! {
                 // Watchdog reports have priority, because they reveal whether an exit was caused by
                 // the lease deadline.
@@ -225,13 +231,16 @@ impl<'a> Supervisor<'a> {
         self.stop_signal.is_some() || died_of_signal
     }
 
+    /// Records a report of the watchdog, the process that is the command's parent and stops it when
+    /// the lease deadline is near.
     fn on_report(&mut self, report: &WatchdogReport) {
         match *report {
             WatchdogReport::Stopping => {
                 self.stop_signal = Some(Signal::TERM);
                 self.is_stopped_by_watchdog = true;
 
-                // Unless this process asked for the stop, the watchdog has reached its deadline.
+                // This process sets `cause` before it asks for a stop. If that is still unset, the
+                // watchdog has reached the lease deadline by itself.
                 if self.cause == ExitCause::ByItself {
                     self.cause = ExitCause::Lost;
                 }
@@ -461,6 +470,7 @@ impl<'a> Supervisor<'a> {
         }
 
         log_line("the watchdog process was killed; stopping the command");
+        // The command gets `--stop-before` to clean up, but must be dead by the lease deadline.
         let time_left = self.time_until_kill(lock).unwrap_or(self.stop_before);
         self.stop_within(time_left.min(self.stop_before)).await;
     }
@@ -486,6 +496,8 @@ impl<'a> Supervisor<'a> {
         // Without a terminal, there is no shell to return control to.
         let Some(terminal) = &self.setup.terminal else { return };
 
+        // SIGTSTP is Ctrl-Z. The other two signals mean that the command used the terminal from the
+        // background.
         let mut needs_terminal = signal != Signal::TSTP;
         let can_pass_terminal = needs_terminal && terminal.is_foreground();
         if !can_pass_terminal {
@@ -498,6 +510,7 @@ impl<'a> Supervisor<'a> {
             let _ = timeout(BRIEF_WAIT, self.resumptions.recv()).await;
         }
 
+        // Resume the command. It runs in the process group that the watchdog leads.
         let command_group = self.setup.watchdog.pid;
         if needs_terminal && let Some(terminal) = &self.setup.terminal {
             terminal.pass_to(command_group);
@@ -545,6 +558,7 @@ async fn start_command(
             }
             // Earlier reports, such as `Ready`, have not been read yet.
             Some(_) => {}
+            // The reports end when the watchdog dies.
             None => break None,
         }
     };

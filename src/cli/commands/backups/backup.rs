@@ -51,6 +51,7 @@ impl BackupArgs {
         let path = self.file.display();
         let is_directory = self.file.is_dir();
 
+        // `--keep N` writes a new file into a directory, and keeps the latest N backups there.
         if self.keep.is_some() {
             if !is_directory {
                 let message = format!("--keep requires a directory, but {path} is not one");
@@ -71,6 +72,8 @@ impl BackupArgs {
     }
 }
 
+/// Downloads a backup to a file or to stdout. `confirm` then reports it to the cluster, whose
+/// monitoring alerts when backups are missing.
 pub(crate) async fn backup(globals: &GlobalArgs, args: BackupArgs) -> Result<(), CliError> {
     let client = globals.client();
 

@@ -176,7 +176,10 @@ pub(crate) struct StateSummary {
 }
 
 impl StateSummary {
+    /// Summarizes a stored state. The fields that describe a restore stay `None`, because `backup`
+    /// and `restore --inspect` also print this summary.
     pub(crate) fn new(summary: &Summary) -> Self {
+        // The state comes from a backup file, or from the data directory of a stopped node.
         let (node_id, written_wall_ms, bytes) = match summary.origin {
             Origin::Backup { bytes } => (None, None, Some(bytes)),
             Origin::Node { id, written_wall_ms } => (Some(id), written_wall_ms, None),
@@ -265,17 +268,23 @@ fn progress_reporter() -> impl Fn(RestoreStep) {
     }
 }
 
+/// Prepares the data directory of a new cluster's first node, from a backup or from the data
+/// directory of a surviving node.
 pub(crate) fn restore(globals: &GlobalArgs, args: &RestoreArgs) -> Result<(), CliError> {
+    // A backup is a single file. For a directory, the error lists the backups in it.
     if let Some(file) = &args.file {
         reject_directory(file)?;
     }
 
+    // `--inspect` only describes the source, and restores nothing.
     if args.inspect {
         let summary = oarlock_node::inspect(&args.source(), &progress_reporter())?;
         globals.show(&StateSummary::new(&summary), StateSummary::text);
         return Ok(());
     }
 
+    // The old cluster may have issued fencing tokens after this state was written, and the new one
+    // must continue above them.
     let token_bound = args.token_bound()?;
     let config = args.load_config()?;
     let access_choice = args.access_choice(&config);
@@ -284,6 +293,8 @@ pub(crate) fn restore(globals: &GlobalArgs, args: &RestoreArgs) -> Result<(), Cl
     let (prepared, records) =
         oarlock_node::restore(&config, &args.source(), options, &progress_reporter())?;
 
+    // Locks are closed only with `--beside`, which adds backups of other members: a lock that is
+    // held only in one of those cannot be acquired until its TTL expires.
     let access = RestoredAccess::new(access_choice, records);
     let access_notes = access.notes(config.auth_required);
     let report = StateSummary {

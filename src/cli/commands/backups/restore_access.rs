@@ -95,6 +95,8 @@ impl RestoredAccess {
                 "the cluster has no administrator; run `oarlock tokens init` after it has started"
                     .to_owned(),
             );
+            // A cluster without any credential accepts every client, unless the node requires
+            // authentication.
             if !self.access_kept && !is_auth_required {
                 notes.push(
                     "warning: until then the cluster is OPEN to every client, because \

@@ -39,6 +39,8 @@ pub(crate) struct CompleteNamesArgs {
     words: Vec<String>,
 }
 
+/// Prints the lock names that complete the word at the cursor. The shell's completion script calls
+/// this when the user presses Tab.
 pub(crate) async fn run(args: CompleteNamesArgs, command: Command) -> Result<(), CliError> {
     // Bash passes the raw line, whereas zsh and fish have already split and unquoted it.
     let bash_line = TypedLine::read(&args.words.concat());
@@ -57,6 +59,7 @@ pub(crate) async fn run(args: CompleteNamesArgs, command: Command) -> Result<(),
     let Ok(globals) = GlobalArgs::from_arg_matches(&matches) else { return Ok(()) };
     let Ok(globals) = globals.with_credentials() else { return Ok(()) };
 
+    // `thaw` lifts a freeze, so no other name is of use to it.
     let only_frozen = matches.subcommand_name() == Some("thaw");
     let names = fetch_names(&globals.client(), typed, only_frozen).await;
     for name in choices(&names, typed) {
@@ -91,6 +94,7 @@ fn parse_at_lock_name(
 
     // Without a command, the user is typing the command's name or a global option's value.
     let (command_name, mut arguments) = matches.subcommand()?;
+    // These commands also have a `name` argument, but it does not name a lock.
     if COMMANDS_WITHOUT_LOCKS.contains(&command_name) {
         return None;
     }

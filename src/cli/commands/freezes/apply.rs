@@ -78,6 +78,8 @@ fn entry_key(entry: &FileEntry) -> FreezeKey<'_> {
     (&entry.holder, &entry.request.name, entry.is_plan())
 }
 
+/// Makes the cluster's freezes match a file: creates or updates its entries, and lifts those that
+/// were removed from it. `paced` retries each request that exceeds the caller's rate quota.
 pub(super) async fn apply(
     globals: &GlobalArgs,
     path: &Path,
@@ -97,7 +99,9 @@ pub(super) async fn apply(
     let mut removals = existing;
     removals.retain(|freeze| !desired_keys.contains(&freeze.key()));
 
-    // Lifting a freeze needs the same permission as creating it. Removing a schedule does not.
+    // Check permissions and limits first, so that a rejection does not leave the file half applied.
+    // Lifting an active freeze needs the same permission as creating it. Removing a schedule, which
+    // has a `plan_id`, does not.
     let mut scopes: Vec<_> =
         desired.iter().map(|entry| (&entry.holder, &entry.request.name)).collect();
     for removal in &removals {
@@ -123,6 +127,7 @@ pub(super) async fn apply(
     let changes = file.entries.iter().map(FreezeChange::for_entry).chain(removals).collect();
     globals.show(&ApplyReport { dry_run, changes }, format_report);
 
+    // A name without a final slash is one lock, but the user may have meant all locks under it.
     let mut names = Vec::new();
     for entry in desired {
         names.extend_from_slice(&entry.request.except);
@@ -145,6 +150,8 @@ async fn existing_freezes(
 ) -> Result<Vec<FreezeChange>, CliError> {
     let Freezes { freezes, plans, .. } = paced(|| client.freezes("")).await?;
 
+    // A plan is a scheduled freeze, and `own` means that the caller's identity created it. Each
+    // entry of a file has a named holder whose name starts with the file's prefix.
     let mut existing = Vec::new();
     for plan in plans {
         if plan.own
@@ -164,6 +171,7 @@ async fn existing_freezes(
         .collect();
     for holder in holders {
         let named_holder = client.holder(holder);
+        // The holder is unknown if it belongs to another identity, or its freeze has just ended.
         let Some(holdings) = paced(|| named_holder.inspect()).await? else { continue };
         for name in holdings.leases.into_iter().filter_map(|lease| lease.freeze) {
             existing.push(FreezeChange::removal(name, holder.clone(), None));

@@ -102,6 +102,8 @@ pub(super) fn read(bytes: &[u8], now: Timestamp) -> Result<FreezeFile, String> {
     toml_file::read(bytes, |text| parse(text, now))
 }
 
+/// Parses a freeze file. The error lists all invalid entries, so that the user can fix them at
+/// once.
 fn parse(text: &str, now: Timestamp) -> Result<FreezeFile, String> {
     let raw: RawFile = toml::from_str(text).map_err(|error| describe_syntax_error(text, &error))?;
 
@@ -190,7 +192,9 @@ impl FreezeTable {
         request.reason.clone_from(&self.reason);
         let is_expired = self.add_times(&mut request, now)?;
 
-        // A scheduled freeze must fit into one system record. An expired one is never stored.
+        // A node stores a scheduled freeze (a plan) in one record of limited size, together with a
+        // second copy of the holder name and some fields of its own. An expired one is never
+        // stored.
         let request_bytes = serde_json::to_string(&request).unwrap_or_default().len();
         let record_bytes = request_bytes + holder.len() + PLAN_OVERHEAD_BYTES;
         let entry = FileEntry { holder, request, is_expired };
@@ -221,6 +225,8 @@ impl FreezeTable {
                 check_window(from, until, now)?;
                 request.from = Some(from.to_string());
                 request.until = Some(until.to_string());
+                // A freeze that is about to end counts as expired, because the cluster could reject
+                // it by the time it arrives.
                 Ok(until.duration_since(now) < EXPIRY_MARGIN)
             }
             _ => Err("specify exactly one of `every`, `from` with `until`, or until_lifted = true"

@@ -125,7 +125,9 @@ impl FreezeArgs {
     }
 }
 
+/// Creates a freeze, which blocks new grants of a lock or a prefix, now or on a schedule.
 pub(crate) async fn freeze(globals: &GlobalArgs, args: FreezeArgs) -> Result<(), CliError> {
+    // `--apply` and `--edit` are modes of their own: they apply a file, or change an active freeze.
     if let Some(path) = &args.change.apply {
         return apply::apply(globals, path, args.change.dry_run).await;
     }
@@ -163,6 +165,7 @@ pub(crate) async fn freeze(globals: &GlobalArgs, args: FreezeArgs) -> Result<(),
         globals.show(&frozen, |frozen| describe_frozen(globals, frozen, holder.as_deref(), &clock));
     }
 
+    // A name without a final slash is one lock, but the user may have meant all locks under it.
     warn_of_missing_slash(&client, &scopes).await;
     Ok(())
 }
@@ -170,6 +173,7 @@ pub(crate) async fn freeze(globals: &GlobalArgs, args: FreezeArgs) -> Result<(),
 /// Changes the end or the reason of an active freeze, for `oarlock freeze --edit`.
 async fn edit(globals: &GlobalArgs, args: FreezeArgs) -> Result<(), CliError> {
     let for_ms = args.for_ms();
+    // Without a new end or a new reason, there is nothing to change.
     if for_ms == TtlMs::Absent && args.reason.is_none() {
         return Err(CliError::usage("--edit requires --for, --until-lifted or --reason"));
     }
@@ -295,6 +299,8 @@ pub(crate) struct ThawArgs {
     plan: Option<String>,
 }
 
+/// Lifts a freeze or removes a scheduled one (`--plan`). A freeze is a lease, so its creator lifts
+/// it by releasing that lease, by id or by holder name.
 pub(crate) async fn thaw(globals: &GlobalArgs, args: ThawArgs) -> Result<(), CliError> {
     let client = globals.client();
     if let Some(plan_id) = args.plan {
@@ -307,6 +313,7 @@ pub(crate) async fn thaw(globals: &GlobalArgs, args: ThawArgs) -> Result<(), Cli
     // clap requires one of --plan, NAME and --lease, so only --lease remains without a name.
     let Some(name) = args.name else {
         let lease_id = args.lease.unwrap_or_default();
+        // A release has no reason field, so the reason is written to the lease first.
         if let Some(reason) = args.reason {
             record_reason(&client, &lease_id, reason).await;
         }

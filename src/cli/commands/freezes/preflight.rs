@@ -30,6 +30,7 @@ pub(super) async fn check(
     }
     let usage = match paced(|| client.usage()).await {
         Ok(usage) => usage,
+        // An older release has no usage endpoint, which must not keep the file from being applied.
         Err(ClientError::Refused(problem)) if problem.status == 404 => {
             warn("limits were not checked, because the cluster's release does not report usage");
             return Ok(());
@@ -40,7 +41,8 @@ pub(super) async fn check(
     let plan_count = new_entries.iter().filter(|entry| entry.is_plan()).count();
     check_limit(&usage, &caller, Resource::ScheduledFreezes, plan_count)?;
 
-    // An `until_lifted` entry is a freeze, which is stored as a lock of a dedicated named holder.
+    // The other entries are `until_lifted`, and start at once. Each is a freeze, which is stored as
+    // a lock of a dedicated named holder, and a holder counts as a session.
     let freeze_count = new_entries.len() - plan_count;
     for resource in [Resource::Freezes, Resource::Locks, Resource::Sessions] {
         check_limit(&usage, &caller, resource, freeze_count)?;

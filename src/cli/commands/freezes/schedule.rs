@@ -79,6 +79,7 @@ impl ScheduleArgs {
         } else if let Some(from) = from
             && let TtlMs::Ms(duration_ms) = request.for_ms
         {
+            // After an overflow, `check_end` rejects the window as too long.
             from.checked_add(Duration::from_millis(duration_ms)).unwrap_or(Timestamp::MAX)
         } else {
             return Err(CliError::usage("--from requires an end: add --until or --for"));
@@ -95,7 +96,8 @@ impl ScheduleArgs {
 
 /// Validates the end time as the server would, so that the error can refer to flags.
 fn check_end(from: Option<Timestamp>, until: Timestamp, clock: &Clock) -> Result<(), CliError> {
-    // Only the part of the window that lies in the future counts towards the limits.
+    // Only the part of the window that lies in the future counts towards the limits. A freeze with
+    // an end has the limits of a maximum hold time. An end before the start counts as 0.
     let now = clock.now();
     let start = from.unwrap_or(now).max(now);
     let duration_ms = u64::try_from(until.duration_since(start).as_millis()).unwrap_or(0);
@@ -215,6 +217,8 @@ fn plan_clock(plan: &Plan) -> Clock {
 
 /// Formats a schedule, such as `fri 17:00 to mon 08:00 (Europe/Berlin): from … to …`.
 fn format_schedule(plan: &Plan, clock: &Clock) -> String {
+    // A plan is a scheduled freeze. If somebody has lifted its current window, it stays lifted
+    // until the next one, and that window is shown.
     let window = effective_window(plan).map(|window| format_window(window, clock));
     let status = if let Some(problem) = &plan.problem {
         format!("NOT ACTIVE AS SCHEDULED: {problem}")

@@ -101,17 +101,21 @@ impl AcquireArgs {
     }
 }
 
+/// Acquires locks, and exits while they are held. Under the name of a holder (`--as` or
+/// `OARLOCK_AS`) they are persistent: later commands renew and release them by that name.
 pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Result<(), CliError> {
     let client = globals.client();
 
-    // `--held` requests no new grant, so the order of builds does not apply.
+    // `--held` only confirms a lock that the holder already has, so the order of CI builds does not
+    // apply.
     let AcquireArgs { names, mode, held, owner, options, lease, .. } = &mut args;
     let ordered_lock = if *held { None } else { options.ordered_lock(names, mode.mode()) };
     let metadata = &mut lease.metadata;
     ci_build::complete(&client, ordered_lock, owner.as_deref(), options, metadata).await?;
 
     // A script that runs under `oarlock run` may be unaware of the inherited name, and releases its
-    // own leases. It joins the holder's locks instead of making them persistent.
+    // own leases. It joins the holder's locks instead of making them persistent. `--held` and
+    // `--background` work only with a named holder, so they show that the script knows the name.
     let holder_name = args.lease.holder()?;
     let is_inherited = args.lease.holder.explicit_name.is_none();
     let needs_name = args.held || args.background;
@@ -123,6 +127,7 @@ pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Resu
         return Err(needed_by(if args.held { "--held" } else { "--background" }));
     }
 
+    // The wait is capped at the cluster's limit. `false` requests leases that are not persistent.
     args.wait = args.wait.min(Duration::from_millis(limits::LONG_WAIT_MS_MAX));
     let request = args.into_request(false)?;
     let joined = match holder_name {
@@ -153,6 +158,8 @@ async fn acquire_persistent(
     request.set_caller(&caller);
 
     let undo_advice = format!("`oarlock release --as {}` releases all of them", quoted(name));
+    // A cluster below feature level 7 rejects the newer request fields. The closure then runs
+    // again, and sends the legacy form.
     legacy::with_fallback(client, async |sender, form| {
         let holder = sender.holder(name);
         let request = match form {
@@ -179,7 +186,8 @@ async fn join(
         return Ok(None);
     }
 
-    // A command-scoped lease needs a TTL.
+    // A lease that joins the holder's grant needs a TTL of its own, so `--forever` becomes the
+    // longest TTL.
     request.holder = Some(holder_name);
     request.lease_kind = HolderLeaseKind::Inherited;
     if request.ttl_ms == TtlMs::Forever {
@@ -191,14 +199,16 @@ async fn join(
             return acquire_leases(globals, sender, request.clone()).await.map(Some);
         }
 
-        // An older cluster lets the request join any grant of the holder, so that is checked after.
+        // A cluster below feature level 7 lets the request join any grant of the holder, even that
+        // of a parallel command, which it should wait for. That is checked afterwards.
         let leases = acquire_leases(globals, sender, legacy::downgrade(&request)).await?;
         let is_shared = legacy::joined_parallel_command(&holder, &leases).await;
         if matches!(is_shared, Ok(false)) {
             return Ok(Some(leases));
         }
 
-        // A parallel command shares the grant, or may do so if the check has failed.
+        // A parallel command shares the grant, or may do so if the check has failed. The leases are
+        // given back, so that the caller can queue without the name.
         for lease in &leases {
             client.release(&lease.lease_id).await?;
         }
@@ -225,13 +235,15 @@ async fn acquire_leases(
         // The default owner may contain this process id, and a manual retry must send the same
         // owner.
         let owner = request.owner.insert(default_owner(globals));
+        // The server would otherwise derive the owner from the credential, which can be rotated
+        // during the wait. A retry would then lose its queue position.
         if may_wait {
             resolve_owner(client, owner).await;
         }
         let _ = write!(retry_flags, " --owner {}", quoted(owner));
     }
 
-    // Only a wait can outlast the TTL of the session.
+    // Only a wait can outlast the TTL of the session, so only then is the session renewed.
     let session_id = if may_wait { request.session_id.clone() } else { None };
     let mut signals = Signals::register(&TERMINATION_SIGNALS);
     let interrupted = async { Some(signals.next().await) };

@@ -114,7 +114,8 @@ fn describe(
         let _ = writeln!(text, "  now: {}", escape_line(&why.text));
     }
 
-    // Removing a waiter has nothing to do with the lock-delay.
+    // A lock-delay keeps the lock unavailable while the revoked holder may still be working.
+    // Removing a waiter starts none, so it gets no advice on ending one.
     if args.waiter.is_none()
         && let Some(token) = token_to_end_lock_delay(after)
     {
@@ -128,7 +129,8 @@ fn describe(
     text
 }
 
-/// Describes what `--lock-delay` did in a force release that revoked no grant.
+/// Describes what `--lock-delay` did in a force release that revoked no grant. The flag can still
+/// replace a delay that is already running, during which nobody can acquire the lock.
 fn delay_effect(
     args: &ForceReleaseArgs,
     before: Option<&InspectedLock>,
@@ -142,8 +144,9 @@ fn delay_effect(
             .to_owned();
     };
 
-    // `--token` applies to a running delay only if it is the token of the last holder. A cluster at
-    // an old feature level leaves the delay in place even then.
+    // `--all` always applies to a running delay, and `--token` only if it is the token of the last
+    // holder. A cluster whose members do not all support that yet leaves the delay in place, which
+    // shows as more time left than was requested.
     let was_delayed = delay_left_ms(before).is_some();
     let names_last_holder = !before.lock.held && before.lock.last_token == args.token;
     let is_applied = delay_left_ms(after).unwrap_or(0) <= requested_ms;

@@ -42,6 +42,7 @@ fn with_recipient_help(option: Arg) -> Arg {
     )
 }
 
+/// Transfers a held lock to another owner, named holder or session.
 pub(crate) async fn hand_over(globals: &GlobalArgs, args: HandOverArgs) -> Result<(), CliError> {
     // `OARLOCK_AS` is the name of the calling job, so it does not apply if `--owner` specifies the
     // recipient.
@@ -59,6 +60,8 @@ pub(crate) async fn hand_over(globals: &GlobalArgs, args: HandOverArgs) -> Resul
     request.holder = holder;
     let retry_flags = format!("--request-id {}", request.request_id.get_or_insert_with(request_id));
 
+    // A cluster below feature level 7 rejects the newer request fields. The closure then runs
+    // again, and sends the legacy form.
     let (lease, _) = legacy::with_fallback(&globals.client(), async |sender, form| {
         let request = match form {
             RequestForm::Current => request.clone(),

@@ -82,16 +82,19 @@ pub(crate) struct UnlockArgs {
     holder: HolderArgs,
 }
 
+/// Reserves a lock by hand for a named holder, or changes the end or the reason of that
+/// reservation.
 pub(crate) async fn lock(globals: &GlobalArgs, args: LockArgs) -> Result<(), CliError> {
     let client = globals.client();
     let holder = holder(globals, &client, &args.holder).await?;
+    // A repeated request replaces the metadata, so it has to send the current reason again.
     let reason = match args.reason {
         Some(reason) => Some(reason),
         None => current_reason(&holder, &args.name).await?,
     };
 
-    // A take-over waits by default, because leaving the queue would have revoked the holders for
-    // nothing.
+    // A take-over revokes the lock from its holders, and is granted once they can no longer be
+    // working. It waits by default, because leaving the queue would have revoked them for nothing.
     let default_wait = if args.take_over.is_some() { Duration::MAX } else { Duration::ZERO };
     let options = AcquireOptionArgs {
         reason,
@@ -120,6 +123,8 @@ pub(crate) async fn lock(globals: &GlobalArgs, args: LockArgs) -> Result<(), Cli
     };
     let undo_advice = format!("`oarlock unlock {}{as_flag}` releases it", quoted(&args.name));
 
+    // A cluster below feature level 7 rejects `ttl_scope`. The closure then runs again, and sends
+    // the legacy form.
     legacy::with_fallback(&client, async |sender, form| {
         let holder = sender.holder(holder.name());
         let request = match form {

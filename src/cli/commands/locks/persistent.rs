@@ -37,6 +37,7 @@ pub(super) async fn acquire(
         result = send(holder, request) => result,
         signal = signals.next() => {
             waiting::clear_line();
+            // Leave the queues. If that fails, the wait ends with its grace period.
             let _ = timeout(CANCEL_TIMEOUT, cancel(holder, request)).await;
 
             // The command exits with 128 plus the signal number, and does not die of the signal.
@@ -49,6 +50,7 @@ pub(super) async fn acquire(
     };
 
     match result {
+        // Each lease is described in the same way, but the JSON output of a single one is no list.
         Ok(Enqueued::Granted(granted)) => match granted.leases.as_slice() {
             [lease] => globals.show(lease, &describe),
             _ => globals.show(&granted, |Leases { leases }| leases.iter().map(&describe).collect()),

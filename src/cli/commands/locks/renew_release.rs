@@ -117,6 +117,8 @@ async fn advice_for_lock_name(
     let if_lost = "If the lease ID is lost, wait for the TTL or use";
 
     // If no named holder has the lock or waits for it, only the lease id or a force release helps.
+    // This advice names one fencing token, so it needs a single holder. If the lookup fails, the
+    // general advice follows.
     if let Ok(Ok(lock)) = timeout(LOOKUP_TIMEOUT, client.inspect(name, false)).await
         && let [holder] = lock.holders.as_slice()
         && !holder.metadata.contains_key(HOLDER_KEY)
@@ -138,11 +140,13 @@ async fn advice_for_lock_name(
     )
 }
 
+/// Renews one lease by its id, or the locks of a named holder.
 pub(crate) async fn renew(globals: &GlobalArgs, args: RenewArgs) -> Result<(), CliError> {
     let client = globals.client();
     let for_reservation = |lock: &str| format!("`oarlock lock {lock} --for TIME`");
     match args.subject.resolve(&client, for_reservation).await? {
         Subject::Lease(id) => {
+            // The renewal of a lease takes no TTL, so the flag would be silently ignored.
             if args.ttl.is_some() {
                 return Err(CliError::usage(
                     "--ttl applies only to a named holder (--as), not to a lease ID",
@@ -176,7 +180,7 @@ fn describe_renewed(holder: &NamedHolder) -> String {
         lines.push(format!("  {verb} {}  token {}\n", held.lease.lock, held.lease.token));
     }
 
-    // Multiple leases can share one grant.
+    // Multiple leases can share one grant, and would produce the same line.
     lines.sort();
     lines.dedup();
 
@@ -216,7 +220,8 @@ pub(super) async fn show_released(
         && let Some(name) = name
         && let Ok(lock) = client.inspect(name, false).await
     {
-        // The identity explains the result only if another client uses the same holder name.
+        // `text` hints that holder names are scoped to the identity. That explains the result only
+        // if another client uses the same name, so the hint is dropped otherwise.
         let holder_name = &result.holder;
         let is_name_in_use =
             lock.holders.iter().any(|holder| has_holder_name(&holder.metadata, holder_name))
@@ -247,6 +252,7 @@ fn describe_other_clients(lock: &Lock, holder_name: &str) -> Vec<String> {
         && let Some(held) = held_by(&lock.holders)
     {
         lines.push(format!("{name} is {held}"));
+        // A lock that `run --on-failure keep` has retained comes with its own way to release it.
         match release_advice(name, &lock.holders) {
             Some(advice_for_kept_lock) => lines.push(advice_for_kept_lock),
             None => lines.push(format!(
@@ -274,6 +280,7 @@ fn describe_other_clients(lock: &Lock, holder_name: &str) -> Vec<String> {
 pub(crate) fn released(globals: &GlobalArgs, result: &HolderReleased) -> String {
     let holder = &result.holder;
     if result.released.is_empty() {
+        // A caller without a credential has no access token that could be the wrong one.
         let hint = if globals.is_anonymous() {
             ""
         } else {
@@ -295,6 +302,8 @@ pub(crate) fn released(globals: &GlobalArgs, result: &HolderReleased) -> String 
         };
     }
 
+    // These commands ran under the holder's locks and may still be working, so the locks stay
+    // unavailable for a time (the lock-delay).
     if result.running > 0 {
         let _ = writeln!(
             text,

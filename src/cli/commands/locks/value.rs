@@ -72,6 +72,7 @@ pub(crate) async fn value(globals: &GlobalArgs, args: ValueCommand) -> Result<()
 /// Prints a value that a script may consume. It is escaped only if a terminal or a CI runner could
 /// interpret it.
 fn show(globals: &GlobalArgs, value: &Value) {
+    // `globals.show` escapes the text for a terminal, and JSON has its own escapes.
     if globals.is_json() || stdout().is_terminal() {
         globals.show(value, describe);
         return;
@@ -84,7 +85,8 @@ fn show(globals: &GlobalArgs, value: &Value) {
         return;
     }
 
-    // The reader may also be a script in that job, which would not notice the changed value.
+    // A CI runner would execute logging commands in the value, so it is escaped. The reader may
+    // also be a script in that job, which would not notice the change without a warning.
     if escape_text(&value.value) != value.value {
         warn(
             "control characters or logging commands in the value are escaped in a CI job; for the \

@@ -87,7 +87,8 @@ fn open_chain(arguments: &[PathBuf]) -> Result<Vec<(PathBuf, File)>, CliError> {
         }
     }
 
-    // Both the node and logrotate may have rotated files, so sort them by line number.
+    // Both the node and logrotate may have rotated files, so sort them by line number. A file
+    // without a readable first line goes last. If no file was added, the user's order stands.
     let has_rotated_files = files.len() > listed_paths.len();
     if has_rotated_files {
         files.sort_by_cached_key(|(_, file)| first_line_number(file).unwrap_or(u64::MAX));
@@ -121,6 +122,8 @@ fn first_line_number(mut file: &File) -> Option<u64> {
     text.strip_prefix("{\"line\":")?.strip_suffix(',')?.parse().ok()
 }
 
+/// Verifies the hash chain of an audit log, in which each record contains the hash of the one
+/// before.
 pub(crate) fn run(globals: &GlobalArgs, command: &AuditCommand) -> Result<(), CliError> {
     let AuditCommand::Verify(Verify { files }) = command;
 
@@ -139,7 +142,7 @@ pub(crate) fn run(globals: &GlobalArgs, command: &AuditCommand) -> Result<(), Cl
             }
         };
 
-        // Empty files have no first line.
+        // The summary starts at the first file that has a record. Empty files report line 0.
         if summary.first_line == 0 {
             summary.first_line = verified.first_line;
         }
@@ -157,9 +160,12 @@ pub(crate) fn run(globals: &GlobalArgs, command: &AuditCommand) -> Result<(), Cl
     Ok(())
 }
 
+/// Describes a verified audit log. A gap is a line with which the node itself reports missing
+/// records.
 fn describe_summary(summary: &AuditSummary) -> String {
     let AuditSummary { first_line, last_line, last_index, last_hash, cluster, .. } = summary;
 
+    // Lines are numbered from 1 across all rotated files, and 0 means that the files are empty.
     let missing_lines = match first_line {
         0 | 1 => String::new(),
         _ => format!("lines before {first_line} are not in these files; "),

@@ -111,6 +111,7 @@ impl Node {
 
 /// Runs the cluster until SIGINT or SIGTERM.
 pub(crate) async fn run(args: DevArgs) -> Result<(), CliError> {
+    // The guard removes a temporary directory on exit. A directory of the user is kept.
     let (dir, _directory_guard) = if let Some(dir) = &args.data_dir {
         (dir.clone(), None)
     } else {
@@ -163,6 +164,7 @@ impl Drop for TempDir {
     }
 }
 
+/// Returns the configuration of each node of the local cluster, with all client protocols enabled.
 fn node_configs(args: &DevArgs, dir: &Path) -> Vec<Config> {
     let mut members = Vec::new();
     for id in 1..=args.nodes {
@@ -253,6 +255,7 @@ fn start_node(
     let log = std::fs::File::create(&log_file)?;
 
     let mut command = Command::new(program);
+    // These variables would override the file, and give all nodes the same id and addresses.
     for variable in PER_NODE_VARIABLES {
         command.env_remove(variable);
     }
@@ -261,6 +264,7 @@ fn start_node(
         command.arg("--new-cluster");
     }
 
+    // The node exits when the pipe to its stdin closes, so it cannot outlive this process.
     let process = command
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
@@ -338,6 +342,7 @@ fn welcome_text(nodes: &[Node], dir: &Path, port_base: u16) -> String {
             writeln!(text, "  node {}   http://{}   pid {}", node.id, node.api_address, node.pid());
     }
 
+    // The CLI's default endpoints are those of three nodes from port 7400, which need no variable.
     let has_default_endpoints = port_base == 7400 && nodes.len() == 3;
     let export = if has_default_endpoints {
         String::new()
@@ -359,6 +364,8 @@ fn welcome_text(nodes: &[Node], dir: &Path, port_base: u16) -> String {
         )
     };
 
+    // The Redis port of the first node is two above its HTTP port. `\x20` keeps the indentation
+    // that a line continuation would remove.
     let _ = write!(
         text,
         "\nEach address serves the web UI. Try these commands in another terminal:\n\n\

@@ -32,9 +32,11 @@ pub(crate) struct ReadyArgs {
     config: Option<PathBuf>,
 }
 
+/// Succeeds if the local node is ready to serve requests. The container's health check runs this.
 pub(crate) async fn run(args: ReadyArgs) -> Result<(), CliError> {
-    // A file that the caller may not access is an error. With the defaults in its place, the check
-    // would probe the wrong address.
+    // A missing file is ignored, because a node may be configured by variables alone. A file that
+    // the caller may not access is an error: with the defaults in its place, the check would probe
+    // the wrong address.
     let file = args.config.as_deref().filter(|path| path.try_exists().unwrap_or(true));
     let config = Config::load(file)?;
     let address = probe::local_address(&config.api_address);

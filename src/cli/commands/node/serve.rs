@@ -168,11 +168,13 @@ pub(crate) async fn run(args: ServeArgs, mut config: Config) -> Result<(), CliEr
     if !platform().is_linux() {
         tracing::warn!("this node is for development only; run production nodes on Linux");
     }
+    // These settings are valid, but probably unintended.
     for warning in &config.doubts {
         tracing::warn!("{warning}");
     }
 
     raise_file_limit(&mut config);
+    // A build with fault injection must not run in production by accident.
     #[cfg(feature = "proof")]
     require_test_environment()?;
 
@@ -245,9 +247,9 @@ fn require_test_environment() -> Result<(), CliError> {
 }
 
 fn log_to_stderr(config: &Config) -> Result<(), CliError> {
-    // openraft and sled are muted unless `log_level` names them. openraft logs an error for each
-    // message that arrives during shutdown, and sled for each write to a full disk. The node logs
-    // the relevant conditions itself.
+    // openraft and sled are muted unless `log_level` names them, or asks for debugging output.
+    // openraft logs an error for each message that arrives during shutdown, and sled for each write
+    // to a full disk. The node logs the relevant conditions itself.
     let library_level = match config.log_level.as_str() {
         "debug" | "trace" => "warn",
         _ => "off",
