@@ -397,7 +397,8 @@ fn issue(
     let key_path = dir.join(format!("{file_stem}.key"));
     let key = match fs::read(&key_path) {
         Ok(pem) => key_pair(&key_path, &pem)?,
-        Err(_) => generate_key()?,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => generate_key()?,
+        Err(error) => return Err(io_error_at(&key_path)(error)),
     };
     let certificate = params
         .signed_by(&key, &issuer)
@@ -439,5 +440,18 @@ mod tests {
         let nowhere = dir.join("none").join(CRL_FILE);
         revoke(dir, &["client-ci".to_owned()], &nowhere, 9).expect_err("no such directory");
         assert_eq!(read_revocations(dir).expect("numbers").lines().count(), 1);
+    }
+
+    #[test]
+    fn renewal_does_not_replace_unreadable_key() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let dir = dir.path();
+        init(dir, "locks", 9).expect("an authority");
+
+        // Even root cannot read a link to itself.
+        let key_path = dir.join("client-ci.key");
+        std::os::unix::fs::symlink(&key_path, &key_path).expect("a link");
+        client(dir, "ci", 9).expect_err("the key is unreadable");
+        assert!(key_path.is_symlink());
     }
 }
