@@ -14,6 +14,8 @@ use crate::config::Config;
 use crate::server::Node;
 
 /// Sets the hash, reports each use of the token to the audit log, and reloads the hash on SIGHUP.
+///
+/// The break-glass token is an emergency credential, whose hash is in the node's configuration.
 pub(super) fn install(node: &mut Node, config: &Config) {
     let service = Arc::clone(&node.parts.service);
     let audit = Arc::clone(&node.audit);

@@ -88,6 +88,7 @@ impl WatchedCert {
         let validity = self.cert_store.validity();
         let left_s = validity.left_s(now_s);
         let days = left_s.div_euclid(86_400);
+        // The number of days left changes once a day, which limits how often the warning repeats.
         if self.warned_days == Some(days) {
             return;
         }

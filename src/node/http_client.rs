@@ -63,6 +63,7 @@ impl HttpClient {
         };
         let tls = builder.https_only().enable_http1();
 
+        // The 0 is the number of idle connections that the client keeps.
         let Some(proxy) = Matcher::from_env().intercept(url) else {
             return Ok(Self::new(tls.wrap_connector(tcp_connector()), 0));
         };

@@ -91,7 +91,8 @@ impl TlsConfig {
         let cluster_name = config.cluster_name.as_str().into();
         let peers = peer_cert_store.map(|cert_store| PeerTls { cert_store, cluster_name });
 
-        // HTTP/1.1 is preferred, because only it has the fast path.
+        // HTTP/1.1 is preferred, because only it has the fast path. HTTP/2 is offered only for the
+        // gRPC clients of the Tracker protocol.
         let protocols: &'static [&'static [u8]] = if config.surfaces.contains(&Protocol::Tracker) {
             &[b"http/1.1", b"h2"]
         } else {
@@ -99,7 +100,8 @@ impl TlsConfig {
         };
         let api = load_cert_store(api_files(config), ClientAuth::Optional, protocols)?;
 
-        // Otherwise any user of this host could act as a node, and bypass the authentication.
+        // Without TLS, a peer on loopback must run as this node's user. Otherwise any user of this
+        // host could act as a node, and bypass the authentication.
         let requires_same_user = config.auth_required
             && !config.insecure_peers
             && peers.is_none()
@@ -150,6 +152,7 @@ impl TlsConfig {
     /// A member only logs a warning, because it reloads a corrected certificate. A node that is not
     /// a member yet fails, because all its join or bootstrap attempts would be rejected.
     pub(super) fn check_name(&self, node_id: NodeId, is_member: bool) -> Result<(), NodeError> {
+        // Without peer TLS, there is no certificate to check.
         let Some(PeerTls { cert_store, cluster_name }) = &self.peers else { return Ok(()) };
 
         // Only a certificate for another node of this cluster is reported here.
@@ -295,6 +298,7 @@ pub(super) async fn serve_clients(
 
         // The deadline starts now, so it includes the wait of a former leader.
         let deadline = sleep(LAME_DUCK_DEADLINE);
+        // A former leader must still respond to the requests that followers have forwarded to it.
         if has_transferred {
             sleep(FORMER_LEADER_WAIT).await;
         }

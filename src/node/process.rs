@@ -37,12 +37,14 @@ pub fn run(
     Box::pin(run_all(config, first_start, traces, stop))
 }
 
+/// Starts a node in this process, and serves clients until it stops.
 async fn run_all(
     config: Config,
     first_start: FirstStart,
     traces: &Traces,
     stop: CancellationToken,
 ) -> Result<(), NodeError> {
+    // Builds with this feature let tests inject disk faults.
     #[cfg(feature = "proof")]
     oarlock_storage::disk::faults::obey(std::env::var_os("OARLOCK_FAULTS"))
         .map_err(context("read the failpoint file"))?;
@@ -57,11 +59,14 @@ async fn run_all(
 
     // A stop also ends the wait for readiness. A task waits, because the startup can take long.
     let ready = stop.child_token();
+    // A load balancer may still consider a restarted node healthy, so such a node listens only when
+    // it is ready. Until then connections are refused, and retried at another node.
     let listen_task = if sockets.needs_load_balancer && is_restart(&host) {
         tokio::spawn(sockets.listen_when(ready.clone(), stop.clone()))
     } else {
         // A wrong address must fail a first start before the node bootstraps or joins a cluster.
         let listeners = sockets.listen()?;
+        // `ready` and `serving` are one-time signals: cancelling one announces that state.
         ready.cancel();
         tokio::spawn(std::future::ready(Ok(listeners)))
     };

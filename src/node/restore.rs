@@ -50,6 +50,7 @@ pub fn restore(
 ) -> Result<(PreparedRestore, RestoredRecords), NodeError> {
     // Taking the lock creates the directory and a file in it, so the target is checked first.
     let dir = &config.data_dir;
+    // Only the initial member with the lowest id bootstraps a cluster.
     restore::require_lowest_id(config.node_id, &initial_members(config))
         .map_err(context("restore"))?;
     source.create_target(dir).map_err(context("restore"))?;
@@ -58,11 +59,13 @@ pub fn restore(
     let now_ms = clock::wall_ms();
     let mut records = RestoredRecords::default();
     let amend = |machine: &mut Machine, summary: &Summary| {
+        // Credentials age by the time since the backup, so that expired ones are not revived.
         let written_ms = source.written_wall_ms(summary).unwrap_or(now_ms);
         let source_age_ms = now_ms.saturating_sub(written_ms);
         records = carry_over(machine, options.access, source_age_ms);
 
-        // The record of a replaced cluster makes its nodes exit, which a drill must not do.
+        // The record of a replaced cluster makes its nodes exit. A drill is a trial restore next to
+        // the running source cluster, so it must not do that.
         if options.is_drill {
             forget_replaced_clusters(machine);
         } else {
@@ -86,6 +89,8 @@ pub(crate) async fn install_restored_state(
     let Some(mut seed) = restore::load_seed(dir, &identity).map_err(context(action))? else {
         return Ok(identity);
     };
+    // The record of a replaced cluster makes its nodes exit. It is dropped if that cluster is still
+    // running, so that a restore does not stop a working cluster.
     let replaces_source = replaced_clusters(&seed.machine).contains(&seed.source.cluster_id);
     if replaces_source && replaced_cluster::is_running(&seed.source, local, connector).await {
         tracing::warn!(

@@ -133,12 +133,14 @@ impl Node {
     }
 }
 
-/// Performs steps 1 to 3 of the startup. Returns `None` if the node is stopped meanwhile.
+/// Performs steps 1 to 3 of the startup: opens the data directory, starts the peer listener, and
+/// loads or obtains the node's identity. Returns `None` if the node is stopped meanwhile.
 async fn become_member(
     params: &StartParams,
     first_start: FirstStart,
 ) -> Result<Option<ClusterMember>, NodeError> {
     let StartParams { config, host, metrics, stop, .. } = params;
+    // Publish the release and the version of the peer protocol as a metric.
     metrics.speaks(PROTOCOL);
     let store = Store::open(config, &**host, metrics)?;
 
@@ -147,7 +149,9 @@ async fn become_member(
     let addresses =
         initial_members(config).into_iter().map(|(id, member)| (id, member.peer_address));
     let local = LocalNode::new(node_id, addresses.collect(), store.identity.clone());
+    // If the cluster rejects this node permanently, the reason is stored for later starts.
     local.rejection.set_store(store.rejection_writer());
+    // The operator can cap the cluster's feature level. Peers learn the cap in the handshake.
     local.levels.pin_at(config.behaviour_level_max);
     let peers = Peers::new(Arc::clone(&local), connector);
 
@@ -159,13 +163,15 @@ async fn become_member(
     let joining = first_start.join_or_bootstrap(config, token, &**host, &store, &peers, &handlers);
     let Some(join_result) = stop.run_until_cancelled(joining).await else { return Ok(None) };
     let mut identity = join_result.map_err(context("join or bootstrap a cluster"))?;
+    // `oarlock restore` has prepared a state, with which the new cluster starts.
     if store.is_restored {
         identity = host.install_restored_state(identity, store.log.clone(), local).await?;
     }
     Ok(Some(ClusterMember { identity, store, peers, handlers, tasks }))
 }
 
-/// Performs steps 4 and 5 of the startup.
+/// Performs steps 4 and 5 of the startup: recovers the state machine, creates the service, and
+/// starts Raft and the background tasks.
 async fn start_components(params: &StartParams, member: ClusterMember) -> Result<Node, NodeError> {
     let StartParams { config, host, metrics, traces, stop } = params;
     let ClusterMember { identity, store, peers, handlers, mut tasks } = member;
@@ -276,6 +282,7 @@ fn spawn_membership_tasks(
     peers: &Arc<Peers>,
     addresses: Option<Member>,
 ) {
+    // There is nothing to announce if the configuration has no usable addresses.
     if let Some(Member { peer_address, api_address, .. }) = addresses {
         let service = Arc::clone(service);
         let peers = Arc::clone(peers);
@@ -390,10 +397,12 @@ fn audit(
     machine: &MachineHandle,
     metrics: &Arc<Metrics>,
 ) -> io::Result<Arc<Audit>> {
+    // An empty path disables the audit log.
     if config.audit_file.as_os_str().is_empty() {
         return Ok(Audit::off(Arc::clone(metrics)));
     }
 
+    // The audit file reports a gap if it ends before the last applied entry.
     let applied_index =
         machine.with_position(|_, position| position.last_log_id.map_or(0, |last| last.index));
     let retention = config.audit_retention();
@@ -428,7 +437,8 @@ fn register_handlers(
         }
     }));
 
-    // `set` cannot fail, because each handler is registered only here.
+    // `set` cannot fail, because each handler is registered only here. The service does not hold
+    // `handlers`, so they can hold it strongly without a cycle.
     let callbacks = Arc::clone(service);
     let traces = traces.clone();
     let _ = handlers.call.set(Box::new(move |credential_id, request| {
@@ -439,6 +449,7 @@ fn register_handlers(
     let _ = handlers.raft.set(Arc::new(raft));
 
     let weak_service = Arc::downgrade(service);
+    // A join does not keep the service alive, and fails if the service is gone.
     let _ = handlers.join.set(Box::new(move |request| {
         let weak_service = Weak::clone(&weak_service);
         Box::pin(async move {
@@ -451,7 +462,8 @@ fn register_handlers(
 /// Initializes Raft's membership on the initial member with the lowest id. This runs at every
 /// start, in case the node crashed between bootstrap and initialization.
 async fn initialise(identity: &Identity, raft: &RaftHandle) -> Result<(), NodeError> {
-    // The other nodes receive the membership through Raft, and a log that was in use has it.
+    // The other nodes receive the membership through Raft, as does a node that joined with a token
+    // (`invited`). A log that was already in use (`joined`) contains it.
     let lowest_id = identity.members.iter().map(|(id, _)| *id).min();
     if lowest_id != Some(identity.node_id) || identity.joined || identity.invited {
         return Ok(());

@@ -67,6 +67,7 @@ impl FirstStart {
                  cluster"
             );
         }
+        // A node without an identity has never been a member, so this is its first start.
         if store.identity.is_none() {
             systemd::report_first_start();
         }
@@ -76,6 +77,8 @@ impl FirstStart {
             Some(addresses) => Ok(addresses),
             None => advertised(config),
         };
+        // With `--new-cluster` or a restored state, the operator has chosen to bootstrap, even if
+        // an older cluster may still be running.
         let starting_node = StartingNode {
             first_members: initial_members(config),
             token,

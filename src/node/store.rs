@@ -30,6 +30,7 @@ pub(super) struct Store {
 }
 
 impl Store {
+    /// Opens the data directory and the log. Fails if this node must not run with them.
     pub(super) fn open(
         config: &Config,
         host: &dyn Host,
@@ -42,6 +43,8 @@ impl Store {
             .has_restored_state(has_joined)
             .map_err(context("start from the restored state"))?;
 
+        // A node that its cluster has rejected permanently stores the reason, and must not start
+        // again. The `true` selects the advice for a node that has data.
         let rejection_reason =
             rejection::load(&*root).map_err(context("read the file `rejected`"))?;
         if let Some(reason) = rejection_reason {
@@ -55,6 +58,7 @@ impl Store {
         let log = host.open_log(observe).map_err(context("open the log"))?;
         check_log_matches_identity(config, identity.as_ref(), &log)?;
 
+        // Each start gets a random id, by which peers detect a disk that was reverted.
         let incarnations = IncarnationLog::begin(&*root, host.random_u64())
             .map_err(context("record this start in the data directory"))?;
         Ok(Self { identity, log, is_restored, incarnations, root })
@@ -104,7 +108,8 @@ pub(super) fn identity(config: &Config, dir: &dyn Files) -> Result<Option<Identi
         Some(_) | None => return Ok(None),
     };
 
-    // A node that joined has the id of its join token, and may keep its configured `node_id`.
+    // A node that joined (`invited`) has the id of its join token, and may keep its configured
+    // `node_id`. That value was stored when it joined.
     let stored_id =
         load_configured_id(dir).map_err(context("read the node_id with which this node joined"))?;
     let joined_as = if identity.invited { stored_id } else { None };

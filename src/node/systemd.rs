@@ -63,11 +63,14 @@ pub(super) async fn report_start(
     replicator: Arc<RaftReplicator>,
     serving: CancellationToken,
 ) {
+    // Without a notification socket, no service manager waits for a report.
     if socket().is_none() {
         return;
     }
 
     report("STATUS=waiting for a leader");
+    // In a rolling restart, `READY=1` lets the operator stop the next node. It is therefore
+    // withheld while a quorum is running and this node has not caught up.
     while timeout(LEADER_WAIT, wait_until_ready(&service, &serving)).await.is_err() {
         let has_leader_contact = replicator.contact_age().is_some_and(|age| age < LEADER_WAIT);
         let message = if has_leader_contact {

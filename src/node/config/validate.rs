@@ -37,6 +37,7 @@ pub(super) fn port_of(address: &str) -> Option<(&str, u16)> {
 /// Listeners that are disabled if their address is empty.
 const OPTIONAL: [&str; 2] = ["admin_address", "redis_address"];
 
+/// Reports listener addresses that are malformed, duplicated, or exposed without TLS.
 fn addresses(config: &Config, problems: &mut Vec<String>) {
     let mut listeners = vec![
         ("api_address", &config.api_address, "tls_cert", &config.tls_cert),
@@ -44,6 +45,7 @@ fn addresses(config: &Config, problems: &mut Vec<String>) {
         ("redis_address", &config.redis_address, "tls_cert", &config.tls_cert),
         ("peer_address", &config.peer_address, "peer_tls_cert", &config.peer_tls_cert),
     ];
+    // An empty address disables an optional listener, so there is nothing to check.
     listeners.retain(|(setting, address, ..)| !address.is_empty() || !OPTIONAL.contains(setting));
 
     for &(setting, address, tls_setting, certificate) in &listeners {
@@ -246,11 +248,13 @@ fn timing(config: &Config, problems: &mut Vec<String>) {
              that two nodes rarely campaign at the same time."
         ));
     }
+    // This timeout is also the leader lease, which followers wait out before they replace a leader.
     if max > 60_000 {
         problems.push("election_timeout_max_ms must be at most 60000.".into());
     }
 }
 
+/// Reports each size or count that is outside its documented range.
 fn sizes(config: &Config, problems: &mut Vec<String>) {
     let segments = 64 * 1024..=1024 * 1024 * 1024;
     let rules = [

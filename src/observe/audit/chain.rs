@@ -244,6 +244,9 @@ pub fn verify(mut file: impl BufRead, before: Option<&Head>) -> Result<VerifyRep
         if line_in_file == 1 {
             report.first_line = parsed.head.line;
         }
+        // Neither of these breaks the chain, so they are only counted. A node writes a `gap` line
+        // to declare missing records, and continues its file if it later belongs to another
+        // cluster.
         if parsed.action == "gap" {
             report.gaps += 1;
         }

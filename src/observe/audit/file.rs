@@ -54,6 +54,7 @@ pub(super) struct AuditFile {
 impl AuditFile {
     /// Opens or creates the file, and recovers the head of its chain.
     pub(super) fn open(path: &Path, cluster_id: u128) -> io::Result<Self> {
+        // The sidecar file holds a copy of the last line that was written.
         let mut sidecar = OpenOptions::new()
             .read(true)
             .write(true)
@@ -77,6 +78,7 @@ impl AuditFile {
 
         if let Some(sidecar_head) = sidecar_head {
             let last_line = audit_file.head.line;
+            // Lines are numbered from 1, so 0 means that the file is empty.
             if last_line == 0 {
                 // The file was rotated just before the node stopped.
                 audit_file.head = sidecar_head;
@@ -146,6 +148,8 @@ impl AuditFile {
         result
     }
 
+    /// Appends the batches, after rotating the file if that is due. Returns the number of new
+    /// lines.
     fn try_write(&mut self, batches: &[Batch]) -> io::Result<u64> {
         if let Some(rotation) = &mut self.rotation
             && let Ok(metadata) = std::fs::metadata(&self.path)
@@ -154,6 +158,7 @@ impl AuditFile {
         {
             rotation.rotate_if_due(metadata.len());
         }
+        // The file is closed after an error, and a rotation has moved it away from its path.
         if self.needs_reopen()? {
             self.reopen()?;
         }
@@ -162,7 +167,8 @@ impl AuditFile {
         let file = self.file.as_mut().ok_or(io::ErrorKind::NotFound)?;
         file.write_all(text.as_bytes())?;
 
-        // The sidecar is written second. If it were ahead, a restart would report lost lines.
+        // The sidecar, a copy of the last line, is written second. If it were ahead, a restart
+        // would report lost lines.
         let last_line = text.trim_end().rsplit('\n').next().unwrap_or_default();
         self.sidecar.write_all_at(format!("{last_line}\n").as_bytes(), 0)?;
 
@@ -178,6 +184,7 @@ impl AuditFile {
     fn format_lines(&self, batches: &[Batch]) -> (String, Head) {
         let mut head = self.head.clone();
         let mut text = String::new();
+        // A gap is a range of log entries without records. This one remains from a failed write.
         if let Some(gap) = self.missing {
             head.append(
                 &mut text,
@@ -193,6 +200,8 @@ impl AuditFile {
                 head.append(&mut text, self.position(gap.to), &AuditRecord::gap(gap.from, gap.to));
             }
 
+            // A line that describes no log entry, such as a client request, has no index of its
+            // own.
             let index = match batch.index {
                 PREVIOUS_INDEX => head.last_complete_index(&self.cluster),
                 index => index,

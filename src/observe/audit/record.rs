@@ -159,6 +159,7 @@ impl AuditRecord {
         let summary = match request.end {
             CallEnd::Answered(response) => ResultSummary::of(response),
             CallEnd::Failed(error) => ResultSummary::without_locks(error_label(error)),
+            // The client disconnected before the response.
             CallEnd::Abandoned => ResultSummary::without_locks("unheard"),
         };
 
@@ -169,6 +170,7 @@ impl AuditRecord {
         let mut record = Self::new(action).on(locks).with_detail(detail);
         record.identity = Some(request.identity.clone());
 
+        // The request failed because of its JWT, so there is no fencing token to record.
         if let Some(rejected) = request.rejected_jwt {
             record.subject.clone_from(&rejected.subject);
             record.reason = Some(rejected.error.to_string());
@@ -223,6 +225,7 @@ impl<'a> ResultSummary<'a> {
         }
     }
 
+    /// Summarizes the outcome of a command as a label, the affected locks and a fencing token.
     fn of_outcome(outcome: &'a Outcome) -> Self {
         match outcome {
             Outcome::Granted(grant) => Self::of_grant("granted", grant),
@@ -334,6 +337,7 @@ fn of_command(command: &Command, outcome: &Outcome) -> Option<AuditRecord> {
             Some(AuditRecord { reason, ..record.of_holder(info.metadata) })
         }
         Operation::Edit(edit) => {
+            // A successful edit has the outcome of a renewal, with the changed grant.
             let Outcome::Renewed(grant) = outcome else { return None };
             let target = match edit.target {
                 EditTarget::Lease(_) => "by its lease id",
@@ -381,6 +385,7 @@ fn of_event(event: &Event) -> Option<AuditRecord> {
                 Mode::Shared => "shared".to_owned(),
                 Mode::Permits(permits) => format!("{} of {}", permits.count(), permits.limit()),
             };
+            // A freeze is stored as a lease on a special lock name.
             let action = if grant.name.frozen().is_some() { "frozen" } else { "granted" };
 
             let record =
@@ -391,6 +396,7 @@ fn of_event(event: &Event) -> Option<AuditRecord> {
             })
         }
         EventKind::Ended { ended, owner, reason, .. } => {
+            // Only a lease that was granted has a fencing token. The end of a freeze is a thaw.
             let action = match ended.token {
                 Some(_) if ended.name.frozen().is_some() => "thawed",
                 Some(_) => "ended",

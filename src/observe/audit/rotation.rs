@@ -101,7 +101,8 @@ impl Rotation {
     /// Returns `None` if the node does not rotate this file. Call it before the first line is
     /// written.
     pub(super) fn begin(file: &Path, retention: Retention) -> io::Result<Option<Self>> {
-        // An upgrade must not start to delete records that the operator expects to keep.
+        // No policy is configured, and the file was started without rotation. An upgrade must not
+        // start to delete records that the operator expects to keep.
         if retention.is_undecided(file) {
             tracing::warn!(
                 file = %file.display(),
@@ -111,9 +112,11 @@ impl Rotation {
         }
 
         let bytes_max = match retention {
+            // Another tool rotates the file.
             Retention::External => return Ok(None),
             Retention::Bytes(bytes) => bytes,
             Retention::Default => {
+                // On a small disk, the default limit is a fraction of the disk's size.
                 let disk = rustix::fs::statvfs(file)?;
                 let share = disk.f_blocks.saturating_mul(disk.f_frsize) / DISK_SHARE;
                 // Some file systems report a size of zero.
@@ -157,7 +160,8 @@ impl Rotation {
         self.create_directory()?;
         let rotated_files = rotated(&self.file)?;
 
-        // Keep the newest files that fit next to the current file and a full successor.
+        // Keep the newest files that fit next to the current file and a full successor. A file is
+        // full at one of the `PARTS` of the limit.
         let mut total_bytes = fs::metadata(&self.file)?.len() + self.bytes_max / PARTS;
         for (_, path) in rotated_files.iter().rev() {
             total_bytes = total_bytes.saturating_add(fs::metadata(path)?.len());

@@ -45,6 +45,7 @@ pub(super) async fn authorize<R: Replicator>(
 ) -> Result<Option<Caller>, ApiError> {
     let actions = route.actions(method);
     let operation = Operation(method, route.pattern);
+    // A route without actions is public.
     let caller = if actions.is_empty() {
         Caller::default()
     } else {
@@ -58,15 +59,18 @@ pub(super) async fn authorize<R: Replicator>(
         return Err(ApiError::from(error).and_close());
     }
 
-    // Renewals and releases are skipped here, because their handlers apply the rate quota.
+    // Apply the rate quota. Upkeep, which means renewals and releases, is skipped here, because its
+    // handlers apply the quota.
     if actions == route_actions::ANY {
-        // A team must be able to look up the quota that it has used up.
+        // These routes report the caller's own identity and usage. A team must be able to look up
+        // the quota that it has used up, so `false` charges a separate budget.
         caller.count_upkeep(|| false)?;
     } else if !route.is_upkeep(method) {
         caller.count_request()?;
     }
 
     app.service.permit_one_of(&caller, actions, format_args!("{operation}"))?;
+    // Only an authenticated caller has an account.
     Ok(caller.account().is_some().then_some(caller))
 }
 

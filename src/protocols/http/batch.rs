@@ -47,12 +47,14 @@ impl CommandBatch {
         context: &RequestContext,
         request: &RpcRequest,
     ) -> Option<BatchResult> {
+        // A batch contains only commands. If it fails, they are retried individually although it
+        // may have been applied, so each must be safe to repeat.
         let RpcRequest::Propose(command) = request else { return None };
         if CommandInfo::of(command).retry != RetryPolicy::Idempotent {
             return None;
         }
-        // In a batch, a leader of an earlier release does not check that the caller may end the
-        // other locks of a named holder.
+        // A named holder owns locks by name instead of by lease id. In a batch, a leader of an
+        // earlier release does not check that the caller may end the other locks of such a holder.
         if request.required_feature_level().is_some_and(|level| level >= LEVEL_OF_NAMED_HOLDERS) {
             return None;
         }

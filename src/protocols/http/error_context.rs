@@ -85,6 +85,7 @@ impl<R: Replicator> App<R> {
         let context = self.contention_context(contention, now, loss);
         let explanation = Why { ahead, ..contention::why_with(contention, now, &context) };
         let freezes = self.freezes_covering(&contention.name, now);
+        // A freeze blocks grants however soon the holders finish, so hold times predict nothing.
         if !freezes.is_empty() {
             return add_freezes(explanation, &freezes);
         }
@@ -99,7 +100,8 @@ impl<R: Replicator> App<R> {
         let typical_ms =
             |holder| self.service.hold_times.estimate_ms(&contention.name, holder, position, now);
         let estimate_ms = if context.is_reserved {
-            // Typical hold times do not predict the length of a reservation. Use its deadline.
+            // A reservation is a lease that needs no renewals. Typical hold times do not predict
+            // its length, so use its deadline.
             let deadline = first_holder.and_then(|holder| holder.deadline);
             let reserved_ms = translate::remaining(deadline, now);
             reserved_ms.map(|ms| ms.saturating_add(typical_ms(None).unwrap_or(0)))

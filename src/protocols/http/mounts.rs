@@ -51,7 +51,8 @@ pub(super) async fn serve<R: Replicator>(
     prefix: &'static str,
     request: HttpRequest,
 ) -> Response {
-    // HTTP/2 needs no last request, because it announces a shutdown with `GOAWAY`.
+    // Clients of these protocols have only one address, so at a shutdown their connection gets a
+    // last request, whose response announces the close. HTTP/2 needs none, because it has `GOAWAY`.
     if request.version() != Version::HTTP_2 {
         app.client.set_has_one_address();
     }
@@ -62,6 +63,7 @@ pub(super) async fn serve<R: Replicator>(
         if let Err(error) = auth::reject_cross_site(app, &request) {
             return error.into_response();
         }
+        // Renewals and releases are upkeep, which the limits treat more leniently.
         let is_upkeep = protocol.is_upkeep(&request);
         let (parts, body) = request.into_parts();
         let caller = authorize(app, prefix, &parts, is_upkeep).await;

@@ -440,6 +440,7 @@ async fn admit<R: Replicator>(
         return unexpected().into_response();
     };
     let service = Arc::clone(&app.service);
+    // A request that matched no route has no path template for its trace.
     let template = (route != UNKNOWN).then_some(route.pattern);
     let span = app.tracer.request(request.method(), template, request.headers());
 
@@ -451,6 +452,7 @@ async fn admit<R: Replicator>(
         let credentials = credentials::credentials_of(request.headers(), peer);
         let app = match auth::authorize(&app, &route, request.method(), credentials).await {
             Ok(Some(caller)) => app.with_caller(caller),
+            // The route is public, or the cluster requires no credentials.
             Ok(None) => app,
             Err(error) => return error.into_response(),
         };

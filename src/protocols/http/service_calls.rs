@@ -84,6 +84,8 @@ impl<R: Replicator> App<R> {
     /// The batch may have been applied despite the error. In that case a retry that fails as "not
     /// applied" proves nothing, so the outcome is reported as unknown.
     async fn call(&self, call: RpcRequest) -> Result<RpcResponse, ApiError> {
+        // An acquire that may wait would delay the whole batch. It is batched only as a copy
+        // without the wait, and only if its lock looks free.
         let waiter = WaiterKey::of(&call);
         let immediate = waiter.as_ref().and_then(|_| self.without_needless_wait(&call));
         let batchable = if waiter.is_some() { immediate.as_ref() } else { Some(&call) };
@@ -106,11 +108,15 @@ impl<R: Replicator> App<R> {
             }
         }
         let request = retry.as_ref().unwrap_or(&self.request);
+        // The leader makes a duplicate of a queued request wait with its original. On a multiplexed
+        // connection that would block other responses, so the duplicate is abandoned.
         let key = match &call {
             RpcRequest::Propose(command) if self.is_multiplexed => duplicate_key(command),
             _ => None,
         };
         let abandoned = async {
+            // A queued acquire is abandoned when its client closes, or after a short time on a
+            // multiplexed connection.
             if let Some(waiter) = waiter {
                 // Boxed to keep this future small: most requests do not wait.
                 return Box::pin(self.stop_waiting(waiter)).await;

@@ -72,6 +72,7 @@ impl<R: Replicator> LockgateLocks<'_, R> {
         let mode = if is_shared { Mode::Shared } else { Mode::Exclusive };
         let claim = Claim { lease_id, name, mode, lock_delay: LockDelay::NONE };
         let mut acquire = Acquire::new(Claims::One(claim), owner, LeaseLifetime::Ttl(ttl));
+        // Record which workload holds the lock.
         if let Some(jwt) = self.request.caller.jwt() {
             acquire.metadata = jwt.origin.metadata();
         }
@@ -83,6 +84,8 @@ impl<R: Replicator> LockgateLocks<'_, R> {
                 Rejection::LockHeld(_) | Rejection::HoldersFull { .. } | Rejection::Frozen(_),
             )) => Err(should_wait()),
             Ok(Err(rejection)) => Err(LockgateError::Message(rejection_message(&rejection))),
+            // An exceeded quota and a denial are reported as such, so that they do not look like a
+            // held lock.
             Err(error @ ServiceError::OverQuota { .. }) => Err(error.into()),
             Err(error) if error.is_denial() => Err(error.into()),
             // Applications that use lockgate give up on any other message, so a transient failure

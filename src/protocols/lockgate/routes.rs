@@ -113,6 +113,7 @@ impl<R: Replicator> Lockgate<R> {
                 Ok(self.renew_or_release(action, &prefix, request, &handle).await)
             }
             LockgateRoute::NewClient => {
+                // The body is only validated. The lease id is merely a source of random bits.
                 optional_body(&parts.method, body)?;
                 let random_bits = self.service.mint_lease_id().0;
                 let id = uuid::Builder::from_random_bytes(random_bits.to_be_bytes()).into_uuid();
@@ -130,6 +131,7 @@ impl<R: Replicator> Lockgate<R> {
         }
     }
 
+    /// Acquires the lock that the request names under `prefix`, and responds with its handle.
     async fn acquire(
         &self,
         prefix: &str,
@@ -158,6 +160,7 @@ impl<R: Replicator> Lockgate<R> {
                 http::add_fencing_token(response.headers_mut(), token);
                 response
             }
+            // Clients read an ordinary failure from the `err` field of a successful response.
             Err(LockgateError::Message(message)) => failed_acquire(message),
             Err(denial) => error_response(denial),
         })

@@ -193,6 +193,7 @@ impl ConnectionLimit {
                     continue;
                 }
 
+                // The 0 checks the current usage, without an additional connection.
                 let is_revoked = !is_valid(&caller);
                 if is_revoked || exceeds_quota(&caller, 0) {
                     candidates.push((slot.clone(), is_revoked));
@@ -233,7 +234,9 @@ impl ConnectionLimit {
             return Ok(());
         }
 
-        // At its quota or beyond its share, the identity can only replace an idle connection.
+        // At its quota or beyond its fair share of the listener, the identity can only replace an
+        // idle connection: at the quota its own, and otherwise that of a user who has at least as
+        // many. `open` already includes this connection.
         let listener = &mut listeners[self.index];
         let usage_of_others = LimitUsage::of(listener.open - 1, listener.limit);
         let has_evicted = if exceeds_quota(caller, 1) {
@@ -244,6 +247,7 @@ impl ConnectionLimit {
             let own_connections = listener.users.get(&user).map_or(0, BTreeMap::len);
             listener.evict_from_largest_user(own_connections)
         };
+        // An eviction has made room, so the limits are not checked again.
         let admission = if has_evicted {
             Ok(account.hold(Resource::Connections, 1).0)
         } else {
@@ -254,8 +258,8 @@ impl ConnectionLimit {
         let charge = match admission {
             Ok(charge) => charge,
             Err(error) => {
-                // A connection that a proxy shares with another identity stays open for that
-                // identity.
+                // A connection that no identity has used yet is closed soon. One that a proxy
+                // shares with another identity stays open for that identity.
                 if matches!(former_user, User::Address(_)) {
                     listener.remove(slot);
                     listener.put_over_limit(slot, OVER_LIMIT_TIMEOUT, error.clone());

@@ -244,6 +244,8 @@ impl AsyncRead for WatchedStream {
             // Treating that as a normal EOF is safe: no request is delimited by EOF, so a truncated
             // request is still detected.
             Ok(()) | Err(_) => {
+                // A client that only half-closes does so right after its request, and still reads
+                // the response. A later EOF is a disconnect.
                 let is_long = |since| Instant::now() >= since + HALF_CLOSE_WINDOW;
                 self.client.record_eof(self.idle_since.is_some_and(is_long));
             }

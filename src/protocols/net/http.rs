@@ -122,6 +122,7 @@ pub(crate) async fn read(body: Body, limits: BodyLimits) -> Result<Bytes, BodyEr
     timeout(limits.timeout, collect_frames(body, limits)).await.unwrap_or(Err(BodyError::TooSlow))
 }
 
+/// Reads a whole body of at most `limits.bytes_max` bytes.
 async fn collect_frames(mut body: Body, limits: BodyLimits) -> Result<Bytes, BodyError> {
     let bytes_max = u64::try_from(limits.bytes_max).unwrap_or(u64::MAX);
     let mut first_frame = Bytes::new();
@@ -134,6 +135,7 @@ async fn collect_frames(mut body: Body, limits: BodyLimits) -> Result<Bytes, Bod
 
         let frame_bytes = u64::try_from(data.len()).unwrap_or(u64::MAX);
         received_bytes = received_bytes.saturating_add(frame_bytes);
+        // An oversized body is drained only up to this second, higher limit.
         if received_bytes > limits.drained_bytes_max {
             return Err(BodyError::TooLarge(limits.bytes_max));
         }

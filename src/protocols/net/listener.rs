@@ -216,7 +216,9 @@ async fn connection<S: Protocol>(
     let mut certificate_end = None;
     if let Some(chain) = stream.get_ref().1.peer_certificates() {
         peer.certificate = chain.first().and_then(client_in).map(Into::into);
+        // Record the certificate's expiry for the metrics.
         tls.clients.note(chain);
+        // Without a known expiry, the connection could not be closed in time, so it is rejected.
         let Some(expired_or_revoked) = tls_changes.over(chain.to_vec()) else {
             tracing::warn!(peer = %address, "cannot read the validity period of a client \
                                              certificate");

@@ -102,7 +102,9 @@ pub(crate) fn to_key(rest: &str) -> Vec<u8> {
     segments.collect::<Vec<Vec<u8>>>().join(&b'/')
 }
 
+/// Percent-encodes arbitrary bytes as one segment of a lock name.
 fn escape_segment(segment: &[u8]) -> String {
+    // Proxies and clients rewrite a path with an empty segment, so it gets a placeholder.
     if segment.is_empty() {
         return EMPTY_SEGMENT.to_owned();
     }
@@ -110,6 +112,7 @@ fn escape_segment(segment: &[u8]) -> String {
     let mut escaped = String::with_capacity(segment.len());
     for &byte in segment {
         let is_plain = match byte {
+            // These would be read as an escape and as a separator.
             b'%' | b'/' => false,
             // Escape dots in short segments, since `.` and `..` have a special meaning in paths.
             b'.' => segment.len() > 2,

@@ -94,7 +94,8 @@ impl TimeoutStream {
 
     /// Fails once the client has been idle for too long, or is too slow to send a request head.
     fn poll_read_timeout(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // A request has its own deadlines, and its client may wait for a lock without sending.
+        // A request has its own deadlines, and its client may wait for a lock without sending. The
+        // phase counts the starts and ends of requests, so it is odd during one.
         let phase = self.client().phase();
         let is_serving = phase % 2 == 1;
         if is_serving {
@@ -180,6 +181,7 @@ impl AsyncRead for TimeoutStream {
         }
 
         // Bytes that arrive between two requests belong to a head, which has the shorter timeout.
+        // The phase counts the starts and ends of requests, so it is even between them.
         let phase = self.client().phase();
         let is_between_requests = phase.is_multiple_of(2);
         if is_between_requests && buffer.filled().len() > filled_before {

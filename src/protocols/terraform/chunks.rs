@@ -33,6 +33,8 @@ pub(super) fn split_state(
         return Ok(ChunkedState { payload: Payload::new(compressed)?, chunks: Vec::new() });
     }
 
+    // A larger state is stored as one lock per chunk. Its own payload is then a manifest, from
+    // which the names of the chunks are derived.
     let slices = compressed.chunks(PAYLOAD_BYTES_MAX);
     let chunk_count = slices.len();
     let manifest = [MANIFEST_PREFIX, format!("{id} {chunk_count}").as_bytes()].concat();

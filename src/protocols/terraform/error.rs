@@ -71,6 +71,7 @@ impl From<ServiceError> for TerraformError {
 
         let mut failure = Self::new(status, &error.to_string());
         let headers = failure.0.headers_mut();
+        // Clients send their token as a Basic password. Any failure but a denial may be transient.
         if status == StatusCode::UNAUTHORIZED {
             headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"oarlock\""));
         } else if status != StatusCode::FORBIDDEN {

@@ -59,6 +59,7 @@ impl<R: Replicator> Terraform<R> {
         Self(service)
     }
 
+    /// Runs the operation of Terraform's HTTP backend that the path and the method select.
     async fn respond(
         &self,
         auth: AuthResult,
@@ -73,6 +74,7 @@ impl<R: Replicator> Terraform<R> {
         let Some(action) = action_of(prefix, parts.method.as_str()) else {
             return Err(method_not_allowed(prefix));
         };
+        // Terraform's lock and its state are stored under two separate lock names.
         let lock = lock_name("terraform/", name)?;
         let state = lock_name("terraform-state/", name)?;
 
@@ -90,7 +92,8 @@ impl<R: Replicator> Terraform<R> {
             StateAction::Unlock => unlock(&backend, body).await?,
             StateAction::Read => return read(&backend).await,
             StateAction::Write => {
-                // An expired JWT whose lock is free gets the error for a lost lock.
+                // A write under a lock continues running work, which even an expired JWT may do. If
+                // its lock is free, it gets the error for a lost lock.
                 let admitted = match lock_id(&parts.uri) {
                     Some(id) => backend.admit_upkeep(&id).await?.ok_or(&KeyView::Free)?,
                     None => request.clone(),
@@ -198,6 +201,7 @@ async fn read<R: Replicator>(backend: &Backend<'_, R>) -> Result<Response, Terra
     Ok(typed_response(StatusCode::OK, JSON, state))
 }
 
+/// Compresses and stores the state in `body`, if the caller may write it.
 async fn write<R: Replicator>(
     backend: &Backend<'_, R>,
     uri: &Uri,
@@ -207,9 +211,10 @@ async fn write<R: Replicator>(
     let state = http::read(body, STATE_LIMITS).await?;
     let id = lock_id(uri);
     let caller = &backend.request.caller;
+    // Check first, so that a write that would be rejected is not compressed.
     if let Err(error) = backend.check_write(id.as_deref(), writer).await {
-        // A write with a lock id was admitted as upkeep. Without this, a retry loop would not
-        // appear in the usage.
+        // A write with a lock id was admitted like a renewal, without a charge to the rate quota.
+        // Without this charge, a retry loop would not appear in the usage.
         if id.is_some()
             && let Some(account) = caller.account()
         {

@@ -48,6 +48,8 @@ impl<R: Replicator> Backend<'_, R> {
         holder: Option<&HolderId>,
     ) -> Result<(), TerraformError> {
         let Self { service, request, lock, .. } = self;
+        // The credential is stored too. The lock id alone cannot prove ownership, because every
+        // client that finds the lock held receives it.
         let credential = request.caller.id();
         let payload = Payload::new(&with_credential(body, credential.as_deref()))?;
         let info = LockInfo::read(payload.as_bytes())?;
@@ -194,6 +196,7 @@ impl<R: Replicator> Backend<'_, R> {
         chunk: &Payload,
         writer: &Owner,
     ) -> Result<(), TerraformError> {
+        // The TTL removes the chunk if its state is never committed.
         let ttl = PayloadTtl::new(CHUNK_TTL_MS).map(NewTtl::Ms)?;
         let lease_id = self.service.mint_lease_id();
         let put = Put { lease_id, owner: writer.clone(), payload: chunk.clone(), ttl };

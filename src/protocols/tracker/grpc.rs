@@ -60,9 +60,11 @@ pub(super) async fn call<R: Replicator>(
         "UnLock" => {
             let id = request.text(1)?;
             locks.unlock(&id).await?;
+            // The fields are `message`, `id` and `count`, the number of deleted locks.
             Ok(Message::default().text(1, "lock deleted").text(2, &id).number(10, 1))
         }
         "ListLocks" => {
+            // The request has `per_page` and `page`, and the response `locks` and `total_count`.
             let page_size = request.wrapped_number(1);
             let page_number = request.wrapped_number(2).unwrap_or(1);
             let documents = locks.list().await?;

@@ -63,7 +63,8 @@ impl<R: Replicator> TrackerLocks<'_, R> {
         let request = &self.continue_with(id).await?.detached();
         let locks = TrackerLocks { service, request, wall_ms: self.wall_ms };
 
-        // The rate quota treats the unlock as upkeep only if this node's state has the lock.
+        // The rate quota always admits the unlock if this node's state has the lock. That state may
+        // lag, so the result is then confirmed with the leader.
         let local = locks.scan_for_id(id, ReadFreshness::Any).await?;
         request.caller.count_upkeep(|| local.is_some())?;
         let Some((name, _)) = locks.confirm(id, local).await? else {
@@ -165,6 +166,7 @@ impl<R: Replicator> TrackerLocks<'_, R> {
         self.scan_for_id(id, ReadFreshness::Current).await
     }
 
+    /// Searches all Tracker locks for the one with this id. They are stored by name, not by id.
     async fn scan_for_id(
         &self,
         id: &str,
@@ -174,6 +176,7 @@ impl<R: Replicator> TrackerLocks<'_, R> {
         loop {
             let page = self.page(after, freshness).await?;
             for (name, view) in page.keys {
+                // Searching the text for the id is much cheaper than parsing each document.
                 if mentions(&view, id)
                     && let Some(document) = document(&view).filter(|document| document.id == id)
                 {

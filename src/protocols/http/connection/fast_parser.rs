@@ -73,6 +73,8 @@ impl<'a> RawRequest<'a> {
     /// anything that the fast path leaves to hyper.
     fn of(request: &Request<'_, 'a>, buffer: &'a [u8], head_length: usize) -> Option<Self> {
         let path = request.path?;
+        // Version 1 is HTTP/1.1. A path must have no query, and no byte that HTTP parsers might
+        // treat differently.
         if request.version != Some(1) || !path.bytes().all(is_path_byte) {
             return None;
         }
@@ -83,6 +85,7 @@ impl<'a> RawRequest<'a> {
         let mut idempotency_key = None;
         let mut number = None;
         let mut content_length = None;
+        // A duplicate or malformed header is left to hyper and the handlers, which reject it.
         for header in request.headers.iter() {
             let is = |name: &str| header.name.eq_ignore_ascii_case(name);
             let value = || text(header.value);
@@ -94,6 +97,7 @@ impl<'a> RawRequest<'a> {
                     set_once(&mut content_length, parse_decimal(header.value)?)?;
                 }
                 12 if is("oarlock-call") => set_once(&mut number, parse_decimal(header.value)?)?,
+                // The fast path implements only persistent connections, and no event streams.
                 10 if is("connection") && !header.value.eq_ignore_ascii_case(b"keep-alive") => {
                     return None;
                 }

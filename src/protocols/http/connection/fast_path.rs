@@ -80,6 +80,7 @@ impl<R: Replicator> FastPath<'_, R> {
                     return Ok(NextMode::Closed);
                 }
             }
+            // Another mode takes over the connection, with the input that has been read.
             let Some(request) = RawRequest::read(&input) else {
                 return Ok(self.leave(&mut input));
             };
@@ -87,6 +88,7 @@ impl<R: Replicator> FastPath<'_, R> {
 
             // Keep reading while the request runs, to detect that its client has disconnected.
             self.app.client.start_request();
+            // The `true` allows an acquire to wait, because no other request shares the connection.
             let result = {
                 let call = pin!(async {
                     self.app.client.wait_for_disconnect_check().await;
@@ -94,6 +96,7 @@ impl<R: Replicator> FastPath<'_, R> {
                 });
                 unless_abandoned(call, |context| self.stream.poll_abandoned(context)).await
             };
+            // The client has disconnected, so nobody would read a response.
             let Some(result) = result else { return Ok(NextMode::Closed) };
             self.app.client.end_request();
 
@@ -101,6 +104,7 @@ impl<R: Replicator> FastPath<'_, R> {
             let must_close = self.write(result, &mut output).await;
             send(self.stream, &output).await?;
             if must_close {
+                // The `true` drains unread input, which would cause a reset and lose the response.
                 Box::pin(close(self.stream, true)).await?;
                 return Ok(NextMode::Closed);
             }
@@ -185,6 +189,7 @@ pub(crate) async fn write_error<R: Replicator>(
         }
     }
 
+    // An error has a `Connection` header only if it closes the connection.
     let must_close = must_close || head.headers.contains_key(CONNECTION);
     // The body of an error is already in memory, so this does not wait.
     let body = body.collect().await.map(Collected::to_bytes).unwrap_or_default();
@@ -217,6 +222,7 @@ pub(crate) async fn handle_request<R: Replicator>(
     let credentials = credentials::credentials(request.authorization, Some(peer));
     let result = match auth::authorize(app, route, &request.method, credentials).await {
         Err(error) => Err(error),
+        // The cluster requires no credentials.
         Ok(None) => validate_and_dispatch(app, request, may_wait).await,
         Ok(Some(caller)) => {
             let app = app.with_caller(caller);

@@ -42,6 +42,7 @@ pub(crate) async fn has_preface(stream: &mut TimeoutStream) -> bool {
     has_preface
 }
 
+/// Serves an HTTP/2 connection. When `end` completes, open requests get a grace period to finish.
 pub(crate) async fn serve<R: Replicator>(
     stream: TimeoutStream,
     api: Api<R>,
@@ -75,6 +76,7 @@ pub(crate) async fn serve<R: Replicator>(
     }
 }
 
+/// Handles one request, and protects the connection from eviction until the response is complete.
 async fn handle<R: Replicator>(
     connection: Arc<(Api<R>, Peer)>,
     mut request: Request<Incoming>,
@@ -87,6 +89,7 @@ async fn handle<R: Replicator>(
     // continue.
     api.app.client.wait_for_disconnect_check().await;
     let response = api.handle(request.map(Body::new)).await;
+    // A body of known size is already complete, so the request ends here.
     if response.body().size_hint().exact().is_some() {
         return Ok(response);
     }

@@ -60,10 +60,12 @@ pub(crate) async fn serve<R: Replicator>(
     let address = peer.address;
     let stream = HyperStream::new(stream);
     let Some(result) = run_hyper(&stream, Arc::clone(&connection), end).await else { return };
+    // Nothing more can be sent unless hyper has given up its handle of the socket.
     let Some(mut stream) = stream.into_inner() else { return };
 
     let final_error = match result {
-        // No request was served. If the connection limit is the reason, tell the client.
+        // The phase counts the starts and ends of requests, so 0 means that none was served. If the
+        // connection limit is the reason, tell the client.
         Ok(()) if app.client.phase() == 0 => peer.slot.check_limit().err().map(ApiError::from),
         Ok(()) => None,
         Err(_) if stream.has_head_timed_out() => Some(ApiError::head_timeout()),
@@ -73,6 +75,8 @@ pub(crate) async fn serve<R: Replicator>(
         }
     };
 
+    // Closing fails if the client has disconnected without reading its responses. That is reported,
+    // because one of them may have carried a grant.
     if let Some(error) = final_error {
         send_final_error(app, stream, error).await;
     } else if close(&mut stream, is_sending.load(Ordering::Acquire)).await.is_err() {
@@ -131,6 +135,8 @@ async fn run_hyper<R: Replicator>(
     let is_over_limit = connection.peer.slot.is_over_limit();
     let service =
         service_fn(move |request: Request<Incoming>| handle(Arc::clone(&connection), request));
+    // The stream has its own read timeouts, and decides itself whether EOF is a disconnect. A
+    // connection over the connection limit serves only one request.
     let serving = http1::Builder::new()
         .max_buf_size(HEAD_BYTES_MAX)
         .header_read_timeout(None)
@@ -160,8 +166,10 @@ async fn handle<R: Replicator>(
     let HyperConnection { api, peer, is_sending } = &*connection;
     let client = api.app.client.clone();
     client.start_request();
+    // A longer write timeout applies only to the response that asks for it, such as a backup.
     peer.write_timeout.allow_slow_reader(false);
     let active_guard = ActiveRequestGuard(client.clone());
+    // After a process pause, the client may have given up already. Let the reader see its EOF.
     client.wait_for_disconnect_check().await;
 
     request.extensions_mut().insert(peer.clone());
@@ -173,6 +181,8 @@ async fn handle<R: Replicator>(
     }
     let allows_slow_reader = response.extensions().get::<SlowReaderAllowed>().is_some();
     peer.write_timeout.allow_slow_reader(allows_slow_reader);
+    // The node closes the connection while the client may still be sending. That input must be
+    // drained, or a reset could discard the response.
     if response.headers().contains_key(CONNECTION) {
         is_sending.store(true, Ordering::Release);
     }

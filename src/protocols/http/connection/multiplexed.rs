@@ -86,6 +86,8 @@ pub(crate) async fn serve<R: Replicator>(
                 while inflight.has_capacity()
                     && let Some((number, request)) = input.next()
                 {
+                    // A single request has nothing to share a batch with, so it is sent
+                    // individually.
                     let is_only_request = inflight.ordered.is_empty() && input.bytes.is_empty();
                     let app = contexts.for_request(is_only_request);
                     inflight.push(number, handle(app, peer, authorization, request));
@@ -299,6 +301,7 @@ impl Input {
 /// A handler's successful response, or an error that is already encoded as an HTTP response.
 type ResponseResult = Result<JsonResponse, Vec<u8>>;
 
+/// Handles one request of a multiplexed connection. An error is returned as an encoded response.
 async fn handle<R: Replicator>(
     app: &App<R>,
     peer: &Peer,
@@ -307,7 +310,10 @@ async fn handle<R: Replicator>(
 ) -> ResponseResult {
     let result = match RawRequest::read(&bytes) {
         Some(mut request) => {
+            // The credential of the upgrade request applies unless this request has its own.
             request.authorization = request.authorization.or(authorization);
+            // Only a numbered request may wait for a lock. Other responses are sent in order, so a
+            // wait would block all those behind it.
             handle_request(app, peer, &request, request.number.is_some()).await
         }
         None => Err(ApiError::bad_request(

@@ -81,8 +81,11 @@ impl<R: Replicator> Protocol for Api<R> {
 
             match next_mode {
                 Ok(NextMode::Hyper) => {}
+                // `serve_fast_path` serves a multiplexed connection itself, so nothing is left.
                 Ok(NextMode::Closed | NextMode::Multiplexed { .. }) => return,
                 Err(error) => {
+                    // Unless the node timed it out, the client broke the connection, and may have
+                    // missed a grant.
                     if error.kind() != io::ErrorKind::TimedOut {
                         self.app
                             .client
@@ -94,6 +97,7 @@ impl<R: Replicator> Protocol for Api<R> {
             }
         }
 
+        // HTTP/2 is served only for a protocol that needs it, and is recognized by its preface.
         if !peer.slot.is_over_limit() && self.needs_http2() {
             let has_preface = tokio::select! {
                 biased;

@@ -29,6 +29,7 @@ impl Upgrade {
             return None;
         }
 
+        // A repeated `Upgrade` or `Authorization` header is ambiguous, so it is not accepted.
         let [protocol] = header_values(&request, "upgrade")[..] else { return None };
         if !protocol.eq_ignore_ascii_case(PROTOCOL) {
             return None;

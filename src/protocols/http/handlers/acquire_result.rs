@@ -89,6 +89,8 @@ async fn acquire_error<R: Replicator>(
 ) -> ApiError {
     let Outcome::Rejected(rejection) = body else { return unexpected() };
     let contention: &Contention = match &rejection {
+        // A take-over revokes the current holders. This rejection means that its wait would end
+        // before they have stopped.
         Rejection::LockHeld(contention)
             if context.takes_over && contention.closed_until.is_some() =>
         {
@@ -97,12 +99,14 @@ async fn acquire_error<R: Replicator>(
         Rejection::LockHeld(contention) => contention,
         Rejection::Frozen(frozen) => &frozen.lock,
         Rejection::LeaseGone(ended) if ended.end_reason == EndReason::WaitTimeout => {
+            // The timeout names the request's first lock, which may have been free all along.
             let name = Box::pin(first_unavailable(app, &context.locks))
                 .await
                 .unwrap_or_else(|| ended.name.clone());
             return wait_timeout(app, &LeaseEnd { name, ..ended.clone() }).await;
         }
         Rejection::NotHeld(contention) => {
+            // Only a request of a named holder can require that the lock is already held.
             let Some(holder) = &context.holder else { return unexpected() };
             return app.not_held(holder, contention, now).await;
         }
@@ -111,12 +115,14 @@ async fn acquire_error<R: Replicator>(
 
     let explanation = app.explain(contention, now).await;
     let error = ApiError::from_rejection(&rejection, now).with_explanation(explanation);
+    // The remaining details are about holders, and do not apply to a freeze.
     if !matches!(rejection, Rejection::LockHeld(_)) {
         return error;
     }
 
-    // Tell a scheduled job if the lock is held by another run. Clients of earlier releases record
-    // no tick, and use a minimum hold time instead.
+    // Tell a scheduled job if the lock is held by another run. A tick records the run of one
+    // period, and has no end reason while that run lasts. Clients of earlier releases record no
+    // tick, and use a minimum hold time instead.
     if context.is_scheduled {
         if let Some(run) = app.service.last_tick(&contention.name)
             && run.end_reason.is_none()
@@ -127,6 +133,7 @@ async fn acquire_error<R: Replicator>(
             return error.in_shortest_hold();
         }
     }
+    // Tell the client if only the last holder's minimum hold time keeps the lock closed.
     if is_in_min_hold(app, contention).await { error.in_shortest_hold() } else { error }
 }
 

@@ -42,6 +42,7 @@ pub(crate) async fn download<R: Replicator>(
     let service = Arc::clone(&request.app.service);
     let caller = request.app.caller().clone();
     let chunks = stream::try_unfold(0, move |offset| {
+        // The closure owns the permit, so that it is held until the stream is dropped.
         let _stream_guard = &permit;
         let backup = Arc::clone(&backup);
         let service = Arc::clone(&service);

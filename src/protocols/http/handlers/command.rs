@@ -130,6 +130,7 @@ async fn acquire<R: Replicator>(
     Ok(Acquire { claims, owner, lifetime, wait, grace, request_id, metadata, extras: None })
 }
 
+/// Validates a request for several locks, and translates it to one atomic acquire.
 async fn acquire_many<R: Replicator>(
     app: &App<R>,
     request: wire::AcquireManyRequest,
@@ -149,6 +150,7 @@ async fn acquire_many<R: Replicator>(
     // Each lock gets its own lease.
     let mut claims = Vec::with_capacity(count);
     for lock in &request.locks {
+        // This rejects a name that users could confuse with another one.
         name::check_new(&lock.name)?;
         claims.push(Claim {
             lease_id: app.service.mint_lease_id(),
@@ -186,6 +188,8 @@ fn with_extras(
     let take_over = holder_fields::take_over(wire_options, lock_count)?;
     let any_count = any_count(wire_options, lock_count)?;
 
+    // A build number orders the successive holders of one lock. `any` takes whichever of the listed
+    // locks is free. Both are defined only for exclusive locks.
     let is_exclusive = acquire.claims().iter().all(|claim| claim.mode == Mode::Exclusive);
     if options.build.is_some() && (options.is_any || lock_count > 1 || !is_exclusive) {
         return Err(ApiError::bad_request("`build` requires a single lock in exclusive mode"));
@@ -231,7 +235,9 @@ fn with_override_reason(metadata: Metadata, reason: &Reason) -> Metadata {
     Metadata::try_from(map).unwrap_or(metadata)
 }
 
+/// Validates the options of an acquire request, and converts them to those of the command.
 fn options_of(options: &wire::Terms) -> Result<AcquireOptions, ApiError> {
+    // A request can bypass either the one freeze in `under`, or with `override` all freezes.
     let bypass = match (&options.under, &options.overrides) {
         (Some(_), Some(_)) => {
             return Err(ApiError::bad_request(
@@ -248,6 +254,7 @@ fn options_of(options: &wire::Terms) -> Result<AcquireOptions, ApiError> {
         (None, None) => None,
     };
 
+    // `except` is empty, because only a freeze has exceptions.
     Ok(AcquireOptions {
         max_hold: options.max_hold_ms.map(MaxHold::new).transpose()?,
         min_hold: options.min_hold_ms.map(MinHold::new).transpose()?,

@@ -64,7 +64,8 @@ pub(crate) async fn acquire<R: Replicator>(
         }
     }
 
-    // `would_grant` ignores ticks, so they need a separate check.
+    // A scheduled job may run only once per tick of its period. `would_grant` ignores ticks, so
+    // they need a separate check.
     if let Operation::Acquire(scheduled) = &command.operation
         && let Some(start) = scheduled.job_start()
         && let Err(rejection) = app.service.tick_is_new(&lock, start)

@@ -99,6 +99,7 @@ pub(crate) async fn dispatch<R: Replicator>(
     request: FastPathRequest<'_>,
 ) -> Result<JsonResponse, ApiError> {
     let FastPathRequest { target, is_stale, may_wait, idempotency_key, body } = request;
+    // These operations take no fields, so any that were sent are rejected instead of ignored.
     if let FastPathTarget::Release(_) | FastPathTarget::Renew(_) | FastPathTarget::RenewSession(_) =
         target
     {
@@ -107,6 +108,7 @@ pub(crate) async fn dispatch<R: Replicator>(
 
     let json = match target {
         FastPathTarget::Acquire(lock) => {
+            // An acquire chooses its own status, because it can also respond with 202.
             return locks::acquire(app, lock, may_wait, idempotency_key, body).await;
         }
         // Boxed to keep this future small for the other operations, which are more frequent.
@@ -133,6 +135,7 @@ pub(crate) async fn dispatch_routed<R: Replicator>(
     let is_stale = parameters.stale()?;
     let is_dry_run = parameters.is_set("dry_run")?;
 
+    // An inspection is a GET without a body, and only an acquire uses an idempotency key.
     let body =
         if operation == FastPathOp::Inspect { Bytes::new() } else { request.bytes().await? };
     let idempotency_key =

@@ -88,6 +88,8 @@ pub(crate) async fn freeze<R: Replicator>(
 ) -> Result<Response, ApiError> {
     let mut params: wire::FreezeRequest = request.json().await?;
     let schedule = scheduled_freezes::parse_schedule(&mut params, request.app.service.wall_ms())?;
+    // The duration of a freeze is the maximum hold time of its lease. A freeze without an end must
+    // be requested explicitly, unless a schedule defines the end.
     let max_hold = match params.for_ms {
         TtlMs::Ms(ms) => Some(duration(ms)?),
         TtlMs::Absent if schedule.is_none() => {
@@ -113,6 +115,7 @@ pub(crate) async fn freeze<R: Replicator>(
     }
 
     if let Some(schedule) = schedule {
+        // The leader starts and ends a scheduled freeze, so no client would renew it.
         if params.ttl_ms.is_some() {
             return Err(ApiError::bad_request("`ttl_ms` cannot be used with a scheduled freeze"));
         }
@@ -164,12 +167,13 @@ fn scope_and_exceptions(
 }
 
 /// Lists the locks in the scope of a new freeze that are still held. The list is best effort: it is
-/// truncated at the limits above, and on an error.
+/// truncated at `PAGES_MAX` pages or `RUNNING_SHOWN_MAX` locks, and on an error.
 async fn held_locks<R: Replicator>(
     app: &App<R>,
     covers: &LockName,
     freeze_id: LeaseId,
 ) -> Vec<wire::Running> {
+    // The scope is `/` for all locks, a prefix with a trailing slash, or the name of one lock.
     let prefix = if covers.as_str() == "/" { "" } else { covers.as_str() };
     let is_one_lock = !prefix.is_empty() && !prefix.ends_with('/');
 
@@ -189,6 +193,7 @@ async fn held_locks<R: Replicator>(
         let Ok((now, locks, next)) = page else { break };
 
         for lock in &locks {
+            // A lock without a holder has no running work to report.
             let Some(holder) = lock.holders.first() else { continue };
             running.push(wire::Running::new(lock.name.to_string(), translate::holder(holder, now)));
             if running.len() >= RUNNING_SHOWN_MAX {
@@ -202,6 +207,7 @@ async fn held_locks<R: Replicator>(
     running
 }
 
+/// `GET /v1/freezes` lists the active and the scheduled freezes of a lock or prefix.
 pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     let parameters = request.query(&["prefix", "lock", "consistency"])?;
     let lock = parameters.text("lock").map(name::checked).transpose()?;
@@ -217,6 +223,7 @@ pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
         None => Scope::Prefix(&prefix),
     };
     service.permit_partial(caller, route_actions::ASK, scope, format_args!("GET /v1/freezes"))?;
+    // A caller that may see only part of a prefix is told which part the list covers.
     let visible_prefixes =
         if lock.is_none() { service.visible_freeze_prefixes(caller, &prefix) } else { None };
 

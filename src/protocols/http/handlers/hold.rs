@@ -100,9 +100,11 @@ struct Hold<R: Replicator> {
     wanted: Option<wire::Wanted>,
 }
 
+/// `GET /v1/hold/{name}` acquires a lock, and renews it for as long as the response stream is open.
 pub(crate) async fn open<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     if sse::is_reconnect_after_final(request.headers()) {
-        // A 204 stops a browser from reconnecting (HTML standard, "Server-sent events").
+        // A browser reconnects even after the final event, and would acquire the lock again. A 204
+        // stops it (HTML standard, "Server-sent events").
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     if !csrf::allows_side_effects(request.headers()) {
@@ -117,12 +119,15 @@ pub(crate) async fn open<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
     name::check_new(lock.as_str())?;
     let parameters = request.query(QUERY_PARAMETERS)?;
     let grace_ms = parameters.number("grace_ms", limits::GRACE_MS_MAX)?.unwrap_or(GRACE_MS);
+    // `grace_ms` is the lease's TTL. The node renews three times per TTL, so a shorter one would
+    // cause too much load.
     if grace_ms < GRACE_MS_MIN {
         return Err(ApiError::bad_request("`grace_ms` must be at least 1000"));
     }
 
     let idempotency_key = request.idempotency_key()?;
     let is_plain_text = plain_text::is_requested(request.headers());
+    // A client of an event stream reconnects automatically, and must then find its own lease.
     if !is_plain_text && parameters.text("request_id").or(idempotency_key).is_none() {
         return Err(ApiError::bad_request(
             "`request_id` is required: a UUID that lets you resume the hold after a reconnect",
@@ -158,17 +163,20 @@ fn acquire_request(
 ) -> Result<WithTerms<wire::AcquireRequest>, ApiError> {
     let mode = parameters.text("mode").map(parse_mode).transpose()?;
 
-    // A named holder's lease is command-scoped here, because it lasts as long as the connection.
+    // `as` names a holder. Its lease is command-scoped (`inside`): it has its own TTL and does not
+    // outlive the client, because it lasts as long as the connection.
     let mut options = wire::Terms::default();
     if let Some(holder_name) = parameters.text("as") {
         options.holder = Some(holder_name.to_owned());
         options.inside = Some(true);
     }
+    // With `held`, the request fails unless that holder already has the lock.
     if parameters.is_set("held")? {
         options.held = Some(true);
     }
 
     let permits_max = u64::from(limits::PERMITS_MAX);
+    // The grace period is also the TTL, so the lease expires that long after the renewals stop.
     let request = wire::AcquireRequest {
         owner: parameters.text("owner").map(str::to_owned),
         ttl_ms: wire::TtlMs::Ms(grace_ms),
@@ -209,6 +217,7 @@ impl<R: Replicator> HoldState<R> {
             }),
             Self::Held(mut hold) => Some(match hold.renew().await {
                 Ok(is_renewed) => {
+                    // The holder is told of new waiters only together with an acknowledged renewal.
                     let new_waiters = if is_renewed { hold.new_waiters() } else { None };
                     (HoldEvent::Renewal { is_renewed, new_waiters }, Self::Held(hold))
                 }
@@ -239,6 +248,7 @@ impl HoldEvent {
         }
     }
 
+    /// Encodes the event as lines of text, for a client that has requested `text/plain`.
     fn into_lines(self) -> Bytes {
         match self {
             Self::Queued(event) => line(&["queued", &event.place.position.to_string()]),
@@ -305,6 +315,7 @@ impl<R: Replicator> Hold<R> {
     /// A renewal without a response does not mean that the lock is lost. The next renewal follows,
     /// and the lease clock does not advance while there is no leader.
     async fn renew(&mut self) -> Result<bool, HoldEvent> {
+        // The first renewal has no delay if the lease expires soon. Later ones wait one interval.
         let delay = std::mem::replace(&mut self.delay, self.interval);
         let Self { app, lease_id, lock, interval, stream_end, .. } = self;
         let renewal = async {
@@ -321,6 +332,7 @@ impl<R: Replicator> Hold<R> {
         let (end_label, force_reason) = match result {
             Ok(_) => return Ok(true),
             Err(Rejection::LeaseGone(ended)) => {
+                // If an operator has forced the release and given a reason, pass it on.
                 let reason =
                     app.service.force_reason(&ended).await.filter(contention::is_specified);
                 (labels::lease_end(ended.end_reason), reason.map(|reason| reason.to_string()))

@@ -48,6 +48,9 @@ pub(crate) fn holder<R: Replicator>(
     let Some(name) = &options.holder else { return Ok(None) };
     let id = holder_id(app.caller(), name)?;
 
+    // A lease with `inside` is command-scoped: it has its own TTL, which its client renews. Any
+    // other lease is persistent, and lasts as long as the named holder. A `background` request
+    // stays queued without a connection.
     let LeaseFields { owner, ttl_ms, session_id, wait_ms } = fields;
     let is_inside = options.inside == Some(true);
     let is_background = options.background == Some(true);
@@ -85,6 +88,9 @@ fn check_prerequisites(options: &wire::Terms) -> Result<(), ApiError> {
     let is_inside = options.inside == Some(true);
     let only_if_held = options.held == Some(true);
     let is_inherited = options.inherited == Some(true);
+    // `inherited` marks a command (`inside`) whose holder name comes from the environment, and
+    // `enclosing` lists the leases of the commands around it. It competes for a lock that it cannot
+    // join, whereas `held` demands a failure in that case.
     if options.enclosing.is_some() && !is_inherited {
         return Err(ApiError::bad_request("`enclosing` requires `inherited`"));
     }
@@ -128,7 +134,8 @@ fn persistent_lease_ttl<R: Replicator>(
     })
 }
 
-/// Validates a request with `inside`, and returns the kind of its lease.
+/// Validates a request with `inside`, and returns the kind of its lease. Such a lease covers one
+/// command of a named holder, and needs its own TTL to expire if that command dies.
 fn command_scoped_kind(options: &wire::Terms, ttl_ms: TtlMs) -> Result<LeaseKind, ApiError> {
     if options.ttl_scope.is_some() {
         return Err(ApiError::bad_request(
@@ -140,6 +147,8 @@ fn command_scoped_kind(options: &wire::Terms, ttl_ms: TtlMs) -> Result<LeaseKind
             "`inside` requires a number of milliseconds in `ttl_ms`",
         ));
     }
+    // With `inherited`, the holder name comes from the environment. The request then joins only a
+    // lock that the holder keeps, or that the lease of an enclosing command holds.
     if options.inherited != Some(true) {
         return Ok(LeaseKind::Inside);
     }
@@ -162,6 +171,9 @@ pub(crate) fn holder_ttl(ttl_ms: TtlMs) -> Result<NewHolderTtl, ApiError> {
 }
 
 /// Parses the take-over of a request for `lock_count` locks, if it has one.
+///
+/// A take-over revokes the current holders of one lock, and moves to the front of its queue. With
+/// `now`, it is granted without a delay in which the former holders can stop.
 pub(crate) fn take_over(
     options: &wire::Terms,
     lock_count: usize,
@@ -174,6 +186,7 @@ pub(crate) fn take_over(
         return Ok(None);
     };
 
+    // `any` chooses among locks, so it does not specify whose holders to revoke.
     if lock_count > 1 || options.any == Some(true) {
         return Err(ApiError::bad_request("`take_over` requires a single lock"));
     }

@@ -54,6 +54,7 @@ pub(crate) async fn inspect<R: Replicator>(request: ApiRequest<R>) -> Result<Res
     Ok(json_response(&to_wire(&view, now)))
 }
 
+/// `POST /v1/holders/release` releases one lock or freeze of a named holder, or all its leases.
 pub(crate) async fn release<R: Replicator>(
     mut request: ApiRequest<R>,
 ) -> Result<Response, ApiError> {
@@ -67,9 +68,11 @@ pub(crate) async fn release<R: Replicator>(
         (None, Some(frozen)) => Some(freezes::covered(frozen)?.of_freeze()),
         (None, None) => None,
     };
+    // Apply the rate quota, which never rejects the release of a holder that exists.
     request.app.count_upkeep(UpkeepTarget::Holder(&holder)).await?;
 
-    // Releasing only abandoned leases needs a request id, which an older cluster cannot store.
+    // Abandoned leases are those that wait without their connection, or are still unclaimed.
+    // Releasing only them needs a request id, which an older cluster cannot store.
     let request_id = request_id(&request, params.request_id.as_deref())?;
     if params.abandoned && request_id.is_none() {
         return Err(ServiceError::NotUpgraded.into());

@@ -44,6 +44,7 @@ pub(crate) fn list<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, A
     Ok(json_response(&response))
 }
 
+/// `POST /v1/identities` changes and removes identities, and reports the changes with warnings.
 pub(crate) async fn change<R: Replicator>(
     mut request: ApiRequest<R>,
 ) -> Result<Response, ApiError> {
@@ -88,7 +89,8 @@ pub(crate) async fn change<R: Replicator>(
         IdentitiesResponse::Rejected(error) => return Err(error.into()),
     };
 
-    // An issuer that is only just added reaches this node with the change, at the latest.
+    // Warn of JWT conditions that any user of a public issuer can meet. This comes last, because an
+    // issuer that is only just added reaches this node with the change, at the latest.
     for (name, conditions) in &workloads {
         response.warnings.extend(request.app.service.warn_if_open(name, conditions));
     }
@@ -171,12 +173,15 @@ pub(crate) async fn usage<R: Replicator>(request: ApiRequest<R>) -> Result<Respo
     Ok(json_response(&response))
 }
 
+/// `GET /v1/whoami` reports the caller's identity, permissions and usage.
 pub(crate) fn whoami<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
+    // Reject any query parameter.
     request.query(&[])?;
     let caller = request.app.caller();
     let mut response = wire::WhoAmI::default();
     response.name = caller.credential_name().map(str::to_owned);
     response.rights = caller.rights().iter().map(ToString::to_string).collect();
+    // An anonymous caller has no identity, and therefore no usage.
     if let Some(name) = caller.credential_name() {
         let report = request.app.service.local_usage(Some(name));
         response.usage = report.identities.get(name).map(wire_usage).unwrap_or_default();

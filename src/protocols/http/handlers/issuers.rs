@@ -39,10 +39,13 @@ pub(crate) fn list<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, A
     Ok(json_response(&response))
 }
 
+/// `POST /v1/issuers` adds or changes an issuer of JWTs.
 pub(crate) async fn put<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
+    // Reject any query parameter.
     request.query(&[])?;
     let wire::IssuerRequest { name, url, keys, ca, dry_run, .. } = request.json().await?;
     check_name(&name)?;
+    // Without `keys`, the node fetches them from the URL, which must then use HTTPS.
     validate_url(&url, keys.is_none()).map_err(ApiError::bad_request)?;
 
     let keys = match (keys, ca) {
@@ -62,6 +65,7 @@ pub(crate) async fn put<R: Replicator>(mut request: ApiRequest<R>) -> Result<Res
     respond(name, decision, warnings)
 }
 
+/// Builds the response to a change of the issuer `name`. Its action is `none` if nothing changed.
 fn respond(
     name: String,
     decision: IssuerResponse,

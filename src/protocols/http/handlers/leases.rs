@@ -58,6 +58,7 @@ pub(crate) async fn release<R: Replicator>(
     }))
 }
 
+/// `GET /v1/leases/{id}` reports a lease that holds a lock or waits for one.
 pub(crate) async fn inspect<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     let lease_id = name::lease_id(request.argument())?;
     let parameters = request.query(&["consistency"])?;
@@ -66,6 +67,7 @@ pub(crate) async fn inspect<R: Replicator>(request: ApiRequest<R>) -> Result<Res
 
     let state = match &response.body {
         LeaseView::Held(grant) => {
+            // Only a held lease is reported with its named holder, so its body has another type.
             let held = wire::LeaseState::Held(translate::lease(grant, response.now));
             let body = WithHolder::new(held, grant);
             return Ok(json_response(&wire::Aged { body, staleness_ms }));

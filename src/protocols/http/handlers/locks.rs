@@ -57,7 +57,9 @@ pub(crate) async fn acquire<R: Replicator>(
 ) -> Result<JsonResponse, ApiError> {
     let mut params = body::parse::<WithTerms<wire::AcquireRequest>>(body)?;
 
-    // A background request keeps its `wait_ms`, so that the invalid combination is still rejected.
+    // A connection that other requests share allows only a short wait, after which the request must
+    // be able to move to its own connection. Otherwise its wait is removed. A background request
+    // keeps its `wait_ms`, so that the invalid combination is still rejected.
     let is_background = params.terms.background == Some(true);
     let may_wait = may_wait
         && (!app.is_multiplexed
@@ -67,7 +69,8 @@ pub(crate) async fn acquire<R: Replicator>(
     }
     let acquire = command::one(app, lock.clone(), params, idempotency_key).await?;
 
-    // The leader makes a duplicate wait together with its original, even without `wait_ms`.
+    // The leader makes a duplicate wait together with its original, even without `wait_ms`. That
+    // would block the other responses on this connection.
     if !may_wait && app.is_duplicate_of_waiter(&acquire) {
         return Err(ApiError::already_queued());
     }
@@ -125,6 +128,7 @@ pub(crate) async fn inspect<R: Replicator>(
     name: LockName,
     is_stale: bool,
 ) -> Result<Vec<u8>, ApiError> {
+    // Until all nodes support this feature level, the leader may not know the query for waiter ids.
     let has_waiter_ids = app.service.is_at_level(LEVEL_OF_WAITER_REMOVAL);
     let query = typed::lock_with_waiter_ids(name, WAITERS_SHOWN_MAX, has_waiter_ids);
     let (response, staleness) = app.read(query, is_stale).await?;
@@ -282,6 +286,8 @@ pub(crate) async fn force_release<R: Replicator>(
         ended.iter().map(|lease| wire::Taken { token: lease.token.map(|token| token.0) }).collect();
 
     let app = &request.app;
+    // Report what still blocks the lock. This is optional, because the release has succeeded and
+    // the caller may lack the permission to read the lock.
     let explanation = match app.service.read_after_force_release(&app.request, &lock).await {
         Some(RpcResponse { now, body: view }) => {
             Some(app.explain(&contention::of_view(&view), now).await)
@@ -292,6 +298,7 @@ pub(crate) async fn force_release<R: Replicator>(
     Ok(json_response(&ForceReleaseResponse { forced, why: explanation }))
 }
 
+/// `POST /v1/fence` checks at the leader that a fencing token belongs to a current holder.
 pub(crate) async fn fence<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
     let params: wire::FenceRequest = request.json().await?;
     let lock = name::checked(&params.name)?;

@@ -93,6 +93,7 @@ async fn change<R: Replicator>(app: &App<R>, request: MembershipRequest) -> Resu
     }
 }
 
+/// Converts a rejected membership change to an API error.
 fn membership_error(error: &MembershipError) -> ApiError {
     match error {
         MembershipError::NoSuchMember(id) => problems::MEMBER_UNKNOWN.error(format!(
@@ -127,6 +128,7 @@ fn membership_error(error: &MembershipError) -> ApiError {
         MembershipError::IdTooHigh { highest } => ApiError::bad_request(format!(
             "`node_id` must be at most {highest}, because node IDs cannot be reused"
         )),
+        // These reject requests of nodes, such as a join, and no request of this API.
         MembershipError::Token(_) | MembershipError::Address(_) => unexpected(),
     }
 }

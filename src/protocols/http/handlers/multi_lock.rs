@@ -23,9 +23,11 @@ use crate::http::wire::translate::{self, WithHolder};
 use crate::http::wire::{body, name};
 use crate::net::http::{JSON, encode, json_response, typed_response};
 
+/// `POST /v1/locks` acquires several locks atomically.
 pub(crate) async fn acquire<R: Replicator>(
     mut request: ApiRequest<R>,
 ) -> Result<Response, ApiError> {
+    // Reject any query parameter.
     request.query(&[])?;
     let body = request.bytes().await?;
     let params: WithTerms<wire::AcquireManyRequest> = body::parse(&body)?;
@@ -41,6 +43,8 @@ pub(crate) async fn acquire<R: Replicator>(
     let context = AcquireContext::of(&acquire);
     let first_lock = CommandInfo::of(&acquire).locks().next().cloned();
     let response = request.app.call_leader(typed::outcome(acquire)).await?;
+    // A background request stays queued without its connection. The response reports its position
+    // in the queue of the first lock.
     if let Some(first_lock) = first_lock
         && let Some(queued) = context.in_background(&response.body, &first_lock)
     {
@@ -61,6 +65,7 @@ fn leases_of(grants: &[Grant], now: LeaseTime) -> NamedLeases {
     NamedLeases { leases: grants.iter().map(|grant| translate::named_lease(grant, now)).collect() }
 }
 
+/// `POST /v1/leases/{id}/hand-over` atomically replaces a lease with a new one for another client.
 pub(crate) async fn hand_over<R: Replicator>(
     mut request: ApiRequest<R>,
 ) -> Result<Response, ApiError> {
@@ -79,6 +84,8 @@ pub(crate) async fn hand_over<R: Replicator>(
         ));
     }
 
+    // If the receiver is a named holder (`as`), this defaults the owner to its name, and moves
+    // `ttl_ms` from the lease to the holder.
     let fields = LeaseFields {
         owner: &mut params.owner,
         ttl_ms: &mut params.ttl_ms,

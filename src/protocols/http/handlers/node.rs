@@ -96,6 +96,7 @@ pub(crate) async fn stoppages<R: Replicator>(request: ApiRequest<R>) -> Result<R
     Ok(json_response(&Stoppages { stoppages: stoppages.collect() }))
 }
 
+/// `POST /v1/cluster/leader` transfers leadership to `node_id`, or without it to any other voter.
 pub(crate) async fn transfer_leader<R: Replicator>(
     mut request: ApiRequest<R>,
 ) -> Result<Response, ApiError> {

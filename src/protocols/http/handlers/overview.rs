@@ -19,6 +19,7 @@ pub(crate) const SKIP_MAX: u64 = 100_000;
 /// Maximum number of search words. Each is matched against the strings of every holder and waiter.
 const WORDS_MAX: usize = 8;
 
+/// `GET /v1/overview` counts locks and waiters, and lists a page of the locks that match.
 pub(crate) async fn get<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     let parameters = request.query(&["prefix", "find", "state", "skip", "limit"])?;
     let search = parameters.text("find").unwrap_or_default();
@@ -36,6 +37,7 @@ pub(crate) async fn get<R: Replicator>(request: ApiRequest<R>) -> Result<Respons
     let caller = request.app.caller();
     let (RpcResponse { now, body: overview }, age) =
         service.overview(caller, prefix, search, state, skip, limit).await?;
+    // A caller that may inspect only part of the prefix is told which part it gets.
     let visible_prefixes = service.visible_prefixes(caller, prefix)?.unwrap_or_default();
 
     // Serializing a full page takes milliseconds, so it runs on the work pool.
@@ -45,6 +47,7 @@ pub(crate) async fn get<R: Replicator>(request: ApiRequest<R>) -> Result<Respons
         body.staleness_ms = Some(translate::staleness(age));
         json_response(&body)
     };
+    // The overview is already computed, so a quota must not reject this last step.
     Ok(service.work.admit_over_quota(caller, None).run_short(respond).await?)
 }
 

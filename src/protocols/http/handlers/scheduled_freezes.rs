@@ -29,6 +29,7 @@ pub(crate) fn parse_schedule(
 ) -> Result<Option<Schedule>, ApiError> {
     let until_ms = parse_timestamp("until", params.until.as_deref())?;
     let has_window = until_ms.is_some() || params.from.is_some();
+    // `for_ms` is a duration that starts now, whereas the other fields define their own times.
     if params.for_ms != TtlMs::Absent && (has_window || params.every.is_some()) {
         return Err(ApiError::bad_request(
             "`for_ms` cannot be combined with `from`, `until` or `every`",
@@ -68,6 +69,7 @@ pub(crate) fn parse_schedule(
     let from_ms = parse_timestamp("from", params.from.as_deref())?;
     let start_ms = from_ms.unwrap_or(now_ms).max(now_ms);
     let duration_ms = until_ms.saturating_sub(start_ms);
+    // A freeze is a lease whose maximum hold time is its duration, so it has the same limits.
     if !(MAX_HOLD_MS_MIN..=MAX_HOLD_MS_MAX).contains(&duration_ms) {
         return Err(ApiError::bad_request(
             "`until` must be in the future, and between 1 second and 366 days after the start",
@@ -139,6 +141,7 @@ pub(crate) fn list<R: Replicator>(
     plans
 }
 
+/// Converts a scheduled freeze to its wire form, with its upcoming windows and any problem.
 fn to_wire(
     plan: &ScheduledFreeze,
     status: ScheduleStatus,

@@ -8,23 +8,26 @@ use oarlock_service::replicator::Replicator;
 use crate::http::app::App;
 use crate::http::wire::error::ApiError;
 
-/// Makes an acquire the start of a scheduled job.
+/// Makes an acquire the start of a scheduled job, which runs only once per tick of its period.
 ///
 /// Only exclusive locks record ticks, and only from feature level 7 on. Any other request gets a
-/// minimum hold of nine tenths of the period instead.
+/// minimum hold of nine tenths of the period instead. That keeps out other starts of the same tick,
+/// and ends before the next one.
 pub(crate) fn schedule<R: Replicator>(
     app: &App<R>,
     acquire: &mut Acquire,
     once: wire::Once,
 ) -> Result<(), ApiError> {
     let period = Period::new(once.period_ms)?;
-    // Clients send one millisecond to make a rejection final.
+    // A start that finds the lock taken is skipped, and does not queue. Clients send a wait of one
+    // millisecond only so that the cluster records the rejection, and a retry gets the same result.
     if acquire.holder().is_some() || acquire.wait.ms() > 1 {
         return Err(ApiError::bad_request(
             "`once` cannot be combined with `as`, or with a `wait_ms` above 1",
         ));
     }
 
+    // Neither a request for any one of several locks nor a take-over records a tick.
     let can_record_tick = acquire.claims().iter().all(|claim| claim.mode == Mode::Exclusive)
         && !acquire.is_any()
         && acquire.take_over().is_none();
@@ -35,6 +38,7 @@ pub(crate) fn schedule<R: Replicator>(
     }
 
     acquire.extras_mut().options.min_hold.get_or_insert(MinHold::new(period.ms() / 10 * 9)?);
+    // Mark the lease as protected by a minimum hold instead of a tick, if the metadata has room.
     if let Ok(marked) = acquire.metadata.with(ONCE_KEY, "true") {
         acquire.metadata = marked;
     }

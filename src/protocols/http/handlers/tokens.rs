@@ -83,6 +83,7 @@ fn info(credential: &Credential, expires_in_ms: Option<u64>) -> AccessTokenInfo 
     }
 }
 
+/// `POST /v1/tokens` creates a credential: an access token, or one for a certificate or JWTs.
 pub(crate) async fn create<R: Replicator>(
     mut request: ApiRequest<R>,
 ) -> Result<Response, ApiError> {
@@ -117,6 +118,7 @@ pub(crate) async fn create<R: Replicator>(
     check_quota(Resource::Requests, quotas.requests_per_second).map_err(ApiError::bad_request)?;
 
     let params = NewCredential { name: params.name, kind, rights, ttl_ms: params.ttl_ms, quotas };
+    // The `false` says that this is not the creation of the first administrator.
     create_credential(&request.app, params, false, warnings).await
 }
 
@@ -203,6 +205,8 @@ async fn is_of_own_user<R: Replicator>(app: &App<R>, peer: Option<Peer>) -> bool
     tokio::task::spawn_blocking(move || is_own_user(address, local_address)).await.unwrap_or(false)
 }
 
+/// Creates a credential, and responds with its secret if it has one. With `is_first`, it must be
+/// the cluster's only administrator.
 async fn create_credential<R: Replicator>(
     app: &App<R>,
     params: NewCredential,
@@ -225,7 +229,8 @@ async fn create_credential<R: Replicator>(
 
     let mut rights = Vec::new();
     if let Some(created) = app.service.credential(&token_id) {
-        // Only now is this node sure to know the issuer, which may be as new as the credential.
+        // Warn of JWT conditions that any user of a public issuer can meet. Only now is this node
+        // sure to know the issuer, which may be as new as the credential.
         if let Some(conditions) = created.jwt_conditions() {
             warnings.extend(app.service.warn_if_open(&name, conditions));
         }

@@ -60,6 +60,7 @@ fn deleted(lock: &str, deleted: bool) -> Response {
     json_response(&wire::ValueDeleted { lock: lock.to_owned(), deleted })
 }
 
+/// `GET /v1/history/{name}` lists the grants of a lock, or with `as` those of one named holder.
 pub(crate) async fn history<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     let lock = request.lock()?;
     let parameters = request.query(&["limit", "before", "consistency", "as"])?;
@@ -139,6 +140,7 @@ async fn recent<R: Replicator>(
     }
     let after = parameters.number("after", u64::MAX)?.unwrap_or(0);
 
+    // A caller that may inspect only part of a prefix is told which part it gets.
     let visible_prefixes = match &scope {
         HistoryScope::Prefix(prefix) => {
             app.service.visible_prefixes(app.caller(), prefix)?.unwrap_or_default()
@@ -147,7 +149,8 @@ async fn recent<R: Replicator>(
     };
     let (page, age) = app.service.recent_grants(app.caller(), scope, after).await?;
 
-    // The history stores freezes and their exceptions as grants of special lock names.
+    // The history stores freezes, and the locks that they exempt (exceptions), as grants of special
+    // lock names.
     let mut body = wire::RecentGrants::default();
     let mut exceptions = Vec::new();
     for grant in &page.grants {

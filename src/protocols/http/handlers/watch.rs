@@ -62,12 +62,14 @@ struct TimedEvent<'a> {
 }
 
 impl<'a> TimedEvent<'a> {
+    /// Adds the time of an event, and the details that its lease's metadata has, to its wire form.
     fn new(wire_event: &'a WatchEvent, event: &Event) -> Self {
         let (metadata, ends_in_ms) = match &event.kind {
             EventKind::Granted { grant, .. } => (Some(&grant.metadata), None),
             EventKind::Queued { metadata, .. } | EventKind::Ended { metadata, .. } => {
                 (Some(metadata), None)
             }
+            // Only a change with a notice is shown to watchers, and only an edit sets a new end.
             EventKind::LeaseChanged { notice: Some(notice), .. } => match notice.kind {
                 NoticeKind::Edited { ends_in_ms } => (Some(&notice.metadata), ends_in_ms),
                 NoticeKind::CommandExpired => (Some(&notice.metadata), None),
@@ -103,12 +105,15 @@ struct Watch<R: Replicator> {
     is_finished: bool,
 }
 
+/// `GET /v1/watch` streams the events of the locks under a prefix.
 pub(crate) fn open<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
     let app = &request.app;
     let parameters = request.query(&["prefix", "from_revision"])?;
     let prefix = parameters.prefix()?.to_owned();
     let visible_prefixes = app.service.visible_prefixes(app.caller(), &prefix)?;
     let next_revision = app.service.recent().next_revision();
+    // A reconnecting client repeats its original URL, so the id of its last event takes precedence.
+    // Without either, the stream has only future events.
     let from_revision = match last_event_id(request.headers())? {
         Some(last_revision) => last_revision.saturating_add(1),
         None => parameters.number("from_revision", u64::MAX)?.unwrap_or(next_revision),
@@ -124,6 +129,7 @@ pub(crate) fn open<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, A
     let prefixes = visible_prefixes.unwrap_or(vec![prefix]);
     let cursor = open_cursor(app, &prefixes, from_revision);
     let oldest = cursor.oldest_revision();
+    // The node retains only recent events, and the client must not miss any without knowing.
     if from_revision < oldest {
         let error = problems::REVISION_GONE.error(format!(
             "the oldest revision on this node is {oldest}; read the current state of the locks, \
@@ -162,6 +168,7 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
 }
 
 impl<R: Replicator> Watch<R> {
+    /// Waits for the next frame of the stream. Returns `None` after the last one.
     async fn next(mut self) -> Option<(Bytes, Self)> {
         loop {
             if let Some(frame) = self.frames.pop_front() {
@@ -186,10 +193,13 @@ impl<R: Replicator> Watch<R> {
 
             match self.cursor.read() {
                 FoundEvents::Events(unread) => self.enqueue(&unread),
+                // The watcher has lagged behind the events that this node retains.
                 FoundEvents::Gap { oldest } => {
                     let gap = Gap { oldest_revision: oldest };
                     self.frames.push_back(sse::event("gap", None, &gap));
                 }
+                // A revision that is still in the future after this node had time to catch up
+                // belongs to another cluster, so waiting for it is pointless.
                 FoundEvents::Nothing if self.is_from_another_cluster() => self.restart_at_oldest(),
                 FoundEvents::Nothing => self.wait().await,
             }
@@ -243,6 +253,7 @@ fn watch_event(event: &Event, prefixes: &[String]) -> Option<WatchEvent> {
         return None;
     }
 
+    // A freeze is stored as a lease on a special lock name, so it has the events of a lease.
     let is_freeze = name.frozen().is_some();
     let of_kind = |kind: &str| WatchEvent {
         kind: kind.to_owned(),
@@ -273,6 +284,7 @@ fn watch_event(event: &Event, prefixes: &[String]) -> Option<WatchEvent> {
                 Some(_) => end_label,
                 None => "left-queue",
             };
+            // `how` is omitted if it would only repeat the kind.
             WatchEvent {
                 token: ended.token.map(|token| token.0),
                 owner: Some(translate::who(owner, metadata)),

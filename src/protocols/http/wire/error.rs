@@ -195,6 +195,7 @@ impl From<ServiceError> for ApiError {
         let detail = error.to_string();
         let recovery = Recovery::of(&error);
         match error {
+            // `Unverified` means that no leader was reachable to look up an unknown credential.
             ServiceError::NoLeader | ServiceError::NotLeader(_) | ServiceError::Unverified => {
                 problems::NO_LEADER.error(detail)
             }
@@ -203,12 +204,14 @@ impl From<ServiceError> for ApiError {
             }
             ServiceError::Overloaded(_) => problems::OVERLOADED.error(detail),
             ServiceError::ShuttingDown => problems::SHUTTING_DOWN.error(detail).and_close(),
+            // The node shut down during the request, which may still be queued.
             ServiceError::Leaving => {
                 problems::SHUTTING_DOWN.error(detail).and_close().outcome_unknown()
             }
             ServiceError::Unauthenticated(_) => {
                 problems::UNAUTHENTICATED.error(detail).with_recovery(recovery)
             }
+            // The credential ended during the request, which may still be queued.
             ServiceError::Revoked => problems::UNAUTHENTICATED.error(detail).outcome_unknown(),
             ServiceError::Forbidden(_) => problems::FORBIDDEN.error(detail),
             ServiceError::OverQuota { limit, .. } => problems::QUOTA_EXCEEDED

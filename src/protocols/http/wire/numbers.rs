@@ -129,7 +129,8 @@ impl<'a> Iterator for Tokens<'a> {
                 return Some(Token::Number(begin, self.take(begin, ends_number)));
             }
 
-            // Consume the whole string, so that digits in it are not taken for numbers.
+            // Consume the whole string, so that digits in it are not taken for numbers. The offsets
+            // of 1 skip its quotes.
             let mut is_escaped = false;
             let text = self.take(begin + 1, |byte| {
                 let ends = byte == b'"' && !is_escaped;
