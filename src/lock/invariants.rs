@@ -82,7 +82,7 @@ impl Machine {
         self.check_history()
     }
 
-    /// Invariants 2 to 5.
+    /// Checks a lock against its leases, its tokens and its queue (invariants 2 to 5).
     fn check_lock(&self, name: &LockName, lock: &Lock) -> Result<(), String> {
         ensure(!lock.is_idle(), "is free but was not removed")?;
         self.check_compatibility(lock)?;
@@ -111,7 +111,8 @@ impl Machine {
         }
         ensure(lock.queue.is_consistent(), "queue contains an empty block")?;
 
-        // A waiter that could be granted may remain only for lack of budget or of tokens.
+        // A waiter that could be granted may remain only if fencing tokens have run out, or if a
+        // command has reached its work limit and deferred the grant to a later one.
         if let Some(lock_slot) = self.locks().find(name)
             && let Some(lease_id) = self.grantable(lock_slot)
         {
@@ -128,7 +129,8 @@ impl Machine {
         ensure(lock.revision <= self.revision(), "revision is above the latest issued")
     }
 
-    /// Invariants 13, 19 and 23.
+    /// Checks the optional parts of a lock (invariants 13, 19 and 23). Each part that expires must
+    /// be in the deadline index, or it would stay forever.
     fn check_lock_extras(&self, name: &LockName, lock: &Lock) -> Result<(), String> {
         let extras = lock.extras();
         if let Some(closed_until) = extras.closed_until {
@@ -144,6 +146,7 @@ impl Machine {
             "becomes available before its lock-delay ends",
         )?;
 
+        // A tick records the last run of a scheduled job, which has ended once its grant is gone.
         if let Some(run) = &extras.tick {
             let due = DeadlineKind::Tick(name.clone());
             ensure(self.deadlines().contains(run.kept_until, due), "tick is not indexed")?;
@@ -185,7 +188,8 @@ impl Machine {
         lease_ids.filter_map(|id| self.leases().get(&id)).map(|lease| lease.mode).collect()
     }
 
-    /// Invariant 1.
+    /// Checks that the holders of a lock may hold it together (invariant 1): there is only one, all
+    /// are shared, or all have permits of a semaphore within its limit.
     fn check_compatibility(&self, lock: &Lock) -> Result<(), String> {
         let limit = self.check_permit_pool(lock)?;
         let modes = self.modes_of(self.table().holders(lock).map(|(_, lease_id)| lease_id));
@@ -208,7 +212,8 @@ impl Machine {
         ensure(permits == u64::from(lock.holders.permits()), "permit count is wrong")
     }
 
-    /// Invariant 12. Returns the permit limit of the lock's pool, or 0 if it has none.
+    /// Checks that all held and waiting claims for permits specify one limit, and that the lock's
+    /// pool counts them (invariant 12). Returns the limit of the pool, or 0 if there is none.
     fn check_permit_pool(&self, lock: &Lock) -> Result<u32, String> {
         let holders = self.table().holders(lock);
         let held = holders.flat_map(|(token, first_id)| self.leases_of_grant(token, first_id));
@@ -234,7 +239,8 @@ impl Machine {
         Ok(pool.limit)
     }
 
-    /// Invariants 4 and 6 to 8, from the lease's side.
+    /// Checks that a lease agrees with its lock, its session and the indexes (invariants 4 and 6 to
+    /// 8).
     fn check_lease(&self, lease_id: LeaseId, lease: &LeaseEntry) -> Result<(), String> {
         let lock = self.locks().get(&lease.name).ok_or_else(|| "has no lock".to_string())?;
         ensure(
@@ -246,12 +252,14 @@ impl Machine {
             LeaseState::Waiting(waiting) => {
                 let is_queued = lock.queue.get(waiting.ticket) == Some(lease_id);
                 ensure(is_queued, "is waiting but not in the queue")?;
+                // A waiter is attached while its client is presumed connected.
                 let is_indexed = self.table().attached.contains(&lease_id);
                 ensure(is_indexed == lease.is_attached(), "attachment is not indexed")?;
                 self.check_group(lease_id, lease)?;
             }
             LeaseState::Held(held) => {
-                // The holder set has only the lowest lease id of a grant (invariant 15).
+                // The holder set has only the lowest lease id of a grant (invariant 15). The other
+                // leases of that grant are its shares.
                 let first_id = self.table().holder(lock, held.token);
                 let shares = self.table().shares.get(&held.token);
                 let is_share = shares.is_some_and(|shares| shares.contains(&lease_id));
@@ -364,6 +372,7 @@ impl Machine {
             "a lock with deferred grants is not indexed",
         )?;
 
+        // Each of these items has exactly one deadline, so a further entry would be stale.
         let leases = self.count_leases(|lease| lease.deadline().is_some());
         let sessions = self.sessions().open.len();
         let holders =
@@ -389,6 +398,7 @@ impl Machine {
         });
         ensure(indexed_builds == waiting_builds, "count of waiting builds is wrong")?;
 
+        // A held lease either represents its grant among the holders, or is a further share of it.
         let held = self.leases().len().saturating_sub(waiting);
         let grants = self.sum_over_locks(|lock| lock.holders.len());
         let shares: usize = self.table().shares.values().map(BTreeSet::len).sum();
@@ -398,6 +408,7 @@ impl Machine {
             self.leases().iter().map(|(_, lease)| lease.payload_bytes()).sum();
         ensure(self.table().payload_bytes == payload_bytes, "payload byte count is wrong")?;
 
+        // A request id belongs to a live lease, a live session, or the tombstone of an ended one.
         let of_leases = self.count_leases(|lease| lease.request_id.is_some());
         let sessions = self.sessions().open.values();
         let of_sessions = sessions.filter(|opened| opened.session.request_id.is_some()).count();
@@ -424,6 +435,7 @@ impl Machine {
             )?;
         }
 
+        // At older feature levels, build numbers have no limit of their own.
         if self.rules().evicts_builds() {
             ensure(self.build_count() <= limits.builds_max, "too many stored build numbers")?;
         }
@@ -503,6 +515,7 @@ impl Machine {
         ensure(history.archive.is_consistent(self.limits()), "history archive is inconsistent")
     }
 
+    /// Checks a log of tombstones, which record how leases and sessions ended (invariant 9).
     fn check_log(&self, kind: LogKind, log: &TombstoneLog) -> Result<(), String> {
         // Only the last chunk may have room, and no chunk is empty.
         let full_size = self.limits().tombstones_per_chunk.max(1);
@@ -514,6 +527,7 @@ impl Machine {
         let total: usize = log.kept.iter().map(Chunk::len).sum();
         ensure(total == log.len, format_args!("{kind:?} has a wrong count"))?;
 
+        // Eviction removes the first chunk, which must therefore be the oldest.
         let times = log.kept.iter().flat_map(TombstoneChunk::iter).map(TombstoneRef::ended_at);
         ensure(times.is_sorted(), format_args!("{kind:?} is out of order"))?;
 
@@ -525,6 +539,7 @@ impl Machine {
         Ok(())
     }
 
+    /// Checks a tombstone, which records how a lease, a session or a request by name ended.
     fn check_tombstone(&self, kind: LogKind, tombstone: TombstoneRef<'_>) -> Result<(), String> {
         // Compare addresses, not values: if two tombstones have the same id, the index finds only
         // one of them.
@@ -539,12 +554,14 @@ impl Machine {
             RequestEffect::Created(subject) => {
                 ensure(!self.exists(&subject.into()), "its lease or session still exists")?;
             }
+            // The request ids of a named holder's operations share one namespace with lease ids.
             RequestEffect::HolderResult(request_id) => {
                 ensure(!self.is_lease_id(request_id), "its request ID is the ID of a lease")?;
             }
         }
 
         ensure(tombstone.ended_at() <= self.now(), "timestamp is ahead of the lease clock")?;
+        // Tombstones with a request id have their own log, because they must not be evicted early.
         let is_in_right_log = tombstone.request_id().is_some() == (kind == LogKind::Answers);
         ensure(is_in_right_log, "stored in the wrong log")?;
         self.check_request(tombstone.request_id(), effect)

@@ -221,6 +221,8 @@ impl Machine {
             self.raise_level(entry.level);
         }
 
+        // The entry's feature level selects the rules, so that nodes with different binaries reach
+        // the same state. Newer levels limit the grants per command, to bound its latency.
         let rules = Rules::at(entry.level);
         let mut ctx = ApplyContext::new(rules, entry.wall_ms);
         // Most commands emit exactly one event.
@@ -233,6 +235,8 @@ impl Machine {
             }
             self.advance(*at, command, &mut ctx);
             outcomes.push(self.run(command, &mut ctx));
+            // A command only records which named holders it has changed. The consequences, such as
+            // waiters that can now join a grant, are applied afterwards.
             if self.has_changed_holders() {
                 self.reconcile_holders(&mut ctx);
             }
@@ -360,12 +364,16 @@ impl Machine {
         let is_advance = matches!(command.operation, Operation::Advance);
         let is_within_budget = self.expire_due(is_advance, ctx);
 
+        // Continue what earlier commands left at their work limit: grants to waiters, including
+        // those under a lifted freeze (a thaw). The grants may change named holders.
         if is_advance {
             self.grant_deferred(ctx);
             self.continue_thaws(ctx);
             self.reconcile_holders(ctx);
         }
 
+        // Tombstones are evicted in chunks. At older feature levels, every command evicts all that
+        // it may. At newer ones, an `Advance` does, unless expiries have exceeded its budget.
         let chunks_max = self.limits.chunks_evicted_per_advance_max;
         let chunks = if !ctx.rules.bounds_work() {
             chunks_max
@@ -407,6 +415,7 @@ impl Machine {
             // Remove the deadline first, so that the loop cannot visit it again.
             self.deadlines.remove_first(&self.table.leases, deadline, &due);
             self.expire(due, ctx);
+            // An expiry can end further leases of a named holder, which count as work too.
             spent = spent_after.saturating_add(self.reconcile_holders(ctx));
         }
         spent <= budget

@@ -43,7 +43,8 @@ impl<K: Copy + Default + Ord, H: Copy + Eq> SortedIndex<K, H> {
         let key = key_of(handle);
         let block = match self.blocks.range_mut(..=key).next_back() {
             Some((_, block)) => block,
-            // The key is below all blocks, so it starts a new first block.
+            // The key is below all blocks, so it starts a new first block. Blocks are keyed by a
+            // lower bound, and the default is the lowest key.
             None => self.blocks.entry(K::default()).or_default(),
         };
         let offset = block.partition_point(|other| key_of(*other) < key);

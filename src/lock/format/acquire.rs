@@ -103,6 +103,8 @@ pub(super) fn write_acquire<W: SerializeTuple>(
 
     writer.serialize_element(claims.as_slice())?;
     writer.serialize_element(&(owner, lifetime, wait, grace, request_id, metadata))?;
+    // Each newer encoding appends fields to an older one. The number of the encoding, which
+    // precedes these fields, tells the reader which of them follow.
     let Some(extras) = extras else { return Ok(()) };
 
     let AcquireExtras { options, holder, take_over, any_count, job_start, encoding: _ } = &**extras;
@@ -152,6 +154,7 @@ pub(super) fn read_list_acquire<'de, R: SeqAccess<'de>>(
         metadata: read(reader)?,
         extras: None,
     };
+    // The oldest of these encodings ends here. The later ones append the options.
     if encoding == CommandEncoding::AcquireMany {
         return Ok(acquire);
     }
@@ -159,11 +162,13 @@ pub(super) fn read_list_acquire<'de, R: SeqAccess<'de>>(
     let mut extras = AcquireExtras { options: read_options(reader)?, ..AcquireExtras::default() };
     if encoding == CommandEncoding::AcquireExtended {
         (extras.holder, extras.take_over, extras.any_count) = read(reader)?;
-        // All three may be absent. The fields alone would then select an older encoding.
+        // All three may be absent. The fields alone would then select an older encoding, and the
+        // command would get other bytes and another fingerprint than it had.
         if !is_extended(&extras) {
             extras.encoding = EncodingChoice::Extended;
         }
     }
+    // This is the encoding for the start of a scheduled job.
     if encoding == CommandEncoding::AcquireOnce {
         extras.job_start = Some(read(reader)?);
     }
@@ -195,9 +200,12 @@ pub(super) fn read_options<'de, R: SeqAccess<'de>>(
 }
 
 impl Acquire {
+    /// Hashes the content of the request, to tell a retry from another request that reuses its id.
     /// Ignores the ids, the wait and the start time of a job, which may differ in a retry. The
     /// order of the locks is significant.
     pub(crate) fn fingerprint(&self) -> u64 {
+        // Fingerprints are stored, so each form of request keeps the hash that it was released
+        // with: one lock, a list of locks, a list with options, and the extended form.
         if let Some(claim) = self.plain_claim() {
             return plain_fingerprint(self, claim);
         }
@@ -247,8 +255,8 @@ fn extended_fingerprint(acquire: &Acquire, extras: &AcquireExtras, with_options:
         hasher.bytes(&[*count]);
     }
 
-    // A request for kept leases is identified by its holder and locks only, and may change
-    // everything else.
+    // A request for kept leases, which outlive their client, is identified by its holder and locks
+    // only. Repeating it updates those leases, so it may change everything else.
     if holder.as_ref().is_some_and(|holder| matches!(holder.kind, LeaseKind::Kept { .. })) {
         for claim in acquire.claims() {
             hasher.text(claim.name.as_str());
@@ -260,6 +268,7 @@ fn extended_fingerprint(acquire: &Acquire, extras: &AcquireExtras, with_options:
     hasher.finish()
 }
 
+/// Adds the options to the fingerprint by which a retry of the request is recognized.
 fn hash_options(hasher: &mut Fingerprint, options: &AcquireOptions, is_freeze: bool) {
     let AcquireOptions { max_hold, min_hold, build, priority, is_any, bypass, except } = options;
 
@@ -268,9 +277,11 @@ fn hash_options(hasher: &mut Fingerprint, options: &AcquireOptions, is_freeze: b
     let max_hold = if is_freeze { None } else { *max_hold };
     hasher.number(max_hold.map_or(0, MaxHold::ms));
     hasher.number(min_hold.map_or(0, MinHold::ms));
+    // Build 0 is valid, so 1 is added to tell it from no build.
     hasher.number(build.map_or(0, |build| build.saturating_add(1)));
     hasher.bytes(&[priority.number(), u8::from(*is_any)]);
 
+    // The first byte tells the variants apart.
     match bypass.as_deref() {
         None => hasher.bytes(&[0]),
         Some(FreezeBypass::Under(lease_id)) => {

@@ -9,6 +9,8 @@ impl CommandEncoding {
     /// none. The result is never `Charged`, which only precedes another encoding.
     #[inline]
     pub(super) fn of(command: &Command) -> Option<Self> {
+        // An account pays for what its command creates. No encoding has one for an operation that
+        // creates nothing.
         if command.account.is_some() && !command.operation.is_chargeable() {
             return None;
         }
@@ -23,6 +25,7 @@ impl CommandEncoding {
             Operation::RenewHolder(_) => Self::RenewHolder,
             Operation::ReleaseHolder(release) => match release.request_id {
                 Some(_) => Self::HolderRequest,
+                // Only the encoding with a request id has a field for this flag.
                 None if release.only_abandoned => return None,
                 None => Self::ReleaseHolder,
             },

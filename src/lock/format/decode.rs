@@ -45,6 +45,7 @@ fn read_command<'de, R: SeqAccess<'de>>(
     encoding: CommandEncoding,
 ) -> Result<Command, R::Error> {
     let operation = match encoding {
+        // This encoding is a prefix: the account whose quota pays, and then the operation.
         CommandEncoding::Charged => return read_charged(reader),
         CommandEncoding::Advance => Operation::Advance,
         CommandEncoding::Acquire => Operation::Acquire(read_plain_acquire(reader)?),

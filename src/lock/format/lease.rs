@@ -34,9 +34,12 @@ enum ExtrasLayer {
 }
 
 impl Serialize for LeaseExtras {
+    /// Writes the optional parts of a lease as up to three layers. Each starts with its tag, and
+    /// the first two end with a flag that says whether another follows.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self { link, options, membership, payload, is_placeholder } = self;
         let has_last_layer = membership.is_some() || payload.is_some() || *is_placeholder;
+        // The format needs at least one layer. A lease without any stores no extras at all.
         if self.is_empty() {
             return Err(ser::Error::custom("a lease has extras, but all of them are absent"));
         }
@@ -94,6 +97,8 @@ impl<'de> Visitor<'de> for ExtrasVisitor {
         f.write_str("the extras of a lease")
     }
 
+    /// Reads the optional parts of a lease: up to three tagged layers in a fixed order. The first
+    /// two end with a flag that says whether another follows.
     fn visit_seq<R: SeqAccess<'de>>(self, mut reader: R) -> Result<LeaseExtras, R::Error> {
         let reader = &mut reader;
         let mut extras = LeaseExtras::default();
@@ -123,6 +128,7 @@ impl<'de> Visitor<'de> for ExtrasVisitor {
             Some(ExtrasLayer::Member) => {
                 extras.membership = Some(Box::new(Membership::Member { first: read(reader)? }));
             }
+            // Leases with a payload and placeholders are never created with options.
             Some(ExtrasLayer::Payload) if extras.options.is_none() => {
                 extras.payload = Some(read(reader)?);
             }

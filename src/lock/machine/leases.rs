@@ -174,7 +174,8 @@ impl Machine {
 
     /// Swaps the locks and queue positions of two waiting leases of one request.
     pub(crate) fn swap_locks(&mut self, one_id: LeaseId, other_id: LeaseId) {
-        // The ids are those that a group lists, which the import of a snapshot does not verify.
+        // The ids come from the list of the request's leases, which the import of a snapshot does
+        // not verify. A lease may therefore be missing.
         let one = self.take_for_swap(one_id);
         let other = self.take_for_swap(other_id);
         let (Some(mut one), Some(mut other)) = (one, other) else { return };

@@ -64,6 +64,7 @@ impl Machine {
 
         self.deadlines.add(latest.kept_until, DeadlineKind::Build(name.clone()));
         self.accounts.builds.insert(account, latest.kept_until, name);
+        // Not every lease has an account, and older feature levels charge no build.
         if let Some(account) = account {
             self.charge(QuotaItem::Build(name.clone()), account);
         }
@@ -101,7 +102,8 @@ impl Machine {
         self.dirty.changed(RowKey::Tick(name.clone()));
     }
 
-    /// Modifies the run of a lock that stores a tick.
+    /// Modifies the tick of a lock, which is its record of the last run of a scheduled job. The
+    /// lock must have one.
     pub(crate) fn update_tick(
         &mut self,
         lock_slot: SlotId,
@@ -116,6 +118,7 @@ impl Machine {
             Some((previous, run.kept_until))
         });
 
+        // The deadline index removes the record at `kept_until`, so it has to follow a change.
         // The deadline is added even if it is unchanged: an expiry has already removed it.
         if let Some((previous, kept_until)) = retention {
             self.deadlines.remove(previous, DeadlineKind::Tick(name.clone()));

@@ -61,6 +61,8 @@ impl Machine {
     /// Closes a lock until `until`, unless it is already closed for longer. Returns whether
     /// anything changed. In that case the lock is charged to `account`, unless another account pays
     /// for it.
+    ///
+    /// A closed lock cannot be granted.
     pub(crate) fn close_lock(
         &mut self,
         name: &LockName,

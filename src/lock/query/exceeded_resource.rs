@@ -28,12 +28,14 @@ impl Machine {
         // Only an acquire can exceed more than one quota.
         let acquire = match operation {
             Operation::Acquire(acquire) => acquire,
+            // A hand-over adds no lease, but may create a named holder, which counts as a session.
             Operation::OpenSession(_) | Operation::HandOver(_) => return QuotaResource::Sessions,
             Operation::SetValue { .. } => return QuotaResource::Values,
             _ => return QuotaResource::Locks,
         };
 
-        // The quotas are checked in the order sessions, locks, values.
+        // The quotas are checked in the order sessions, locks, values, and may have equal limits.
+        // If the request still exceeds `limit` without a quota of locks, that one is not the cause.
         let sessions_only = Account { leases_max: None, ..*account };
         if self.exceeded_quota(operation, &sessions_only) == Some(limit) {
             return QuotaResource::Sessions;
@@ -42,7 +44,8 @@ impl Machine {
             return QuotaResource::Locks;
         }
 
-        // Without a tick to store, the request was rejected for a session that has ended since.
+        // A scheduled job stores a record of its run, which counts as a value. Any other request
+        // was rejected for a session that has ended since.
         if acquire.job_start().is_some() { QuotaResource::Values } else { QuotaResource::Sessions }
     }
 }

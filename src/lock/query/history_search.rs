@@ -100,11 +100,13 @@ impl Machine {
             }
         }
 
-        // Scan the archive last, because grants move into it during the search.
+        // The history is a ring of recent grants, and an archive of the last few that each lock has
+        // had before those. Scan the archive last, because grants move into it during the search.
         let part =
             self.history().part(search.end, at_most, |filter| filter.may_have_name(&search.name));
         let is_last_part = part.next.is_none();
         let archived = if is_last_part { self.history().archive.of(&search.name) } else { &[] };
+        // The exceptions of a freeze are stored like grants, but nobody held those locks.
         let mut ended: Vec<&PastGrant> = part
             .grants()
             .chain(archived.iter().filter(|grant| !grant.is_exception()))
@@ -164,6 +166,8 @@ impl Machine {
             return ControlFlow::Break(None);
         }
 
+        // The search tries the latest ended grants, where it usually succeeds, then the held locks,
+        // and then the whole history: its ring of recent grants, and its archive of older ones.
         let end = match search.phase {
             SearchPhase::Newest => None,
             SearchPhase::Ended(end) => end,

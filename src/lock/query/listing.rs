@@ -130,7 +130,8 @@ impl Machine {
         let after = listing.after.take();
         let start = match after.as_deref() {
             Some(after) if after >= prefix => Bound::Excluded(after),
-            // A cursor before the prefix is ignored. Freezes sort before all locks.
+            // A cursor before the prefix is ignored. Freezes are stored as locks with reserved
+            // names below `FIRST_NAME`, and are not listed.
             Some(_) | None => Bound::Included(prefix.max(FIRST_NAME)),
         };
         let range = self.locks().range((start, Bound::Unbounded));

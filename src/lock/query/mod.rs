@@ -459,6 +459,7 @@ impl Machine {
         holders_max: usize,
         waiters_max: usize,
     ) -> LockView {
+        // A lock without state is not stored. It appears as a free lock that has no revision.
         let revision = lock.map(|lock| lock.revision);
         let lock = lock.unwrap_or(Lock::free());
 
@@ -490,6 +491,7 @@ impl Machine {
 
     /// A held lease, as other clients see it; `None` if the lease waits or has ended.
     pub(crate) fn holder(&self, lease_id: LeaseId) -> Option<Holder> {
+        // If a named holder has several leases on the grant, others see its persistent one.
         let lease = self.visible_lease(self.leases().get(&lease_id)?);
         let LeaseState::Held(held) = &lease.state else { return None };
         let session = lease.session_id().and_then(|session_id| self.sessions().get(session_id));
@@ -561,6 +563,7 @@ impl Machine {
         // A lease without its own TTL may expire with its session or named holder.
         let (ttl_ms, shared_deadline) = match lease.lifetime {
             LeaseLifetime::Ttl(ttl) => (Some(ttl.ms()), None),
+            // A lease with a payload, such as a Redis key, stores its TTL with that payload.
             LeaseLifetime::Forever => {
                 let ttl_ms = match lease.attached() {
                     Some(attached) => attached.ttl.map(PayloadTtl::ms),

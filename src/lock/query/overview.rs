@@ -136,7 +136,7 @@ impl Machine {
             let after = search.after.take();
             let start = match &after {
                 Some(name) => Bound::Excluded(name.as_str()),
-                // Freezes sort before all locks.
+                // Freezes are stored as locks with reserved names below `FIRST_NAME`. Skip them.
                 None => Bound::Included(prefix.as_str().max(FIRST_NAME)),
             };
 
@@ -179,6 +179,7 @@ impl Machine {
             overview.longest_waiter = Some((since, name.clone(), waiter));
         }
 
+        // The page shows the longest waits first, then closed, held and free locks.
         let urgency = match oldest {
             Some((since, _)) => Urgency::WaitedForSince(since),
             None if lock.extras().closed_until.is_some() => Urgency::Closed,
@@ -196,6 +197,7 @@ impl Machine {
             search.offer(urgency, name);
         }
 
+        // Searching the strings of a client costs more than counting it.
         let clients = lock.queue.len().saturating_add(lock.holders.len()).max(1);
         if search.words.is_empty() { clients } else { clients.saturating_mul(COST_PER_TEXT) }
     }
@@ -236,6 +238,7 @@ impl Machine {
             effort = effort.saturating_add(clients.saturating_mul(COST_PER_TEXT));
             search.page_bytes = search.page_bytes.saturating_add(view.text_bytes());
             search.overview.locks.push(view);
+            // Older feature levels do not store whether a lock-delay also keeps the lock closed.
             if self.rules().stores_lock_delays() && self.is_in_min_hold(&name, self.now()) {
                 search.overview.in_min_hold.insert(name);
             }

@@ -129,6 +129,7 @@ impl Machine {
         search: &mut RecentSearch,
         at_most: usize,
     ) -> ControlFlow<RecentGrants> {
+        // The result starts with the current holders, which are not in the history yet.
         if !search.has_scanned_held {
             self.search_held(search, at_most);
             return ControlFlow::Continue(());
@@ -155,7 +156,8 @@ impl Machine {
             }
             search.end = Some(number);
 
-            // If the chunk has nothing in scope, only its oldest end time is needed.
+            // If the chunk has nothing in scope, only its oldest end time is needed, which tells
+            // the client how far back the result is complete.
             let scanned_len = if search.scope.may_be_in(filter) { chunk.len() } else { 1 };
             for grant in chunk.iter().take(scanned_len).rev() {
                 effort = effort.saturating_add(1);
@@ -163,6 +165,7 @@ impl Machine {
                     search.add(grant);
                     effort = effort.saturating_add(COST_PER_COPY);
                 }
+                // `add` sets this when the result has reached its size limit.
                 if search.result.has_more {
                     return ControlFlow::Break(core::mem::take(&mut search.result));
                 }
@@ -199,7 +202,7 @@ impl Machine {
         let scope = search.scope.clone();
         let first = match &scope {
             HistoryScope::Lock(name) => name.as_str(),
-            // Freezes sort before all locks.
+            // Freezes are stored as locks with reserved names below `FIRST_NAME`. Skip them.
             HistoryScope::Prefix(prefix) => prefix.as_str().max(FIRST_NAME),
         };
         let after = search.lock.take();
@@ -219,9 +222,11 @@ impl Machine {
             }
             effort = effort.saturating_add(1);
 
+            // Omit the other held grants, to leave space in the result for ended ones.
             if search.result.grants.len() >= HELD_MAX {
                 break;
             }
+            // Pause, so that the search does not block commands. The next call resumes here.
             if effort >= at_most {
                 search.lock = Some(name.clone());
                 return;

@@ -52,8 +52,11 @@ impl Machine {
     /// Returns the current usage of the cluster-wide limits.
     pub fn fills(&self) -> Utilization {
         let limits = self.limits();
+        // A lock that is closed, for example by a lock-delay, counts as a lease.
         let leases = self.leases().len().saturating_add(self.closed_count());
         let payload_bytes = self.table().payload_bytes;
+        // A limit is full if it could reject one more request: one lease, one session, any new
+        // request id (0 stands for one), or a payload of the maximum size.
         Utilization {
             leases: LimitUsage {
                 is_full: self.check_lease_capacity(1).is_err(),

@@ -85,12 +85,14 @@ impl Machine {
 
         match self.decide(request, only_lock.as_ref().map(|lookup| lookup.lock)) {
             Ok(Decision::Grant) => Ok(self.grant_immediately(request, only_lock, ctx)),
+            // The request accepts any of its locks, and these are the ones that it gets.
             Ok(Decision::GrantOnly(claims)) => {
                 let narrowed = Acquire { claims: Claims::List(claims), ..Acquire::clone(request) };
                 Ok(self.grant_immediately(&request.modified(&narrowed), only_lock, ctx))
             }
             Ok(Decision::Queue) => Ok(self.enqueue(request, only_lock, ctx)),
             Ok(Decision::TakeOver { is_open }) => self.take_over(request, only_lock, is_open, ctx),
+            // The request's session already holds the lock, so the new lease shares that grant.
             Ok(Decision::Share(holder_id)) => {
                 let lookup = self.lookup_for(first, only_lock);
                 self.share_grant(request, first, &lookup, holder_id, ctx)
@@ -99,8 +101,9 @@ impl Machine {
                 if let Some(lookup) = &only_lock {
                     self.discard_if_new(lookup);
                 }
-                // A recent tick rejects even a request that waits. Its client relies on the result
-                // being final, so a delayed copy of the request must find it recorded.
+                // A recent run of a scheduled job rejects even a request that waits. Its client
+                // relies on the result being final, so a delayed copy of the request must find it
+                // recorded.
                 if request.may_wait() && self.is_rejected_for_recent_tick(request, &rejection) {
                     self.record_without_lease(request, first, EndReason::WaitTimeout);
                 }
@@ -145,6 +148,8 @@ impl Machine {
             return self.join_immediately(request, claim, lookup, ctx);
         }
 
+        // A newer build ends the older ones that wait, so that they are not deployed after it. A
+        // claim for permits may also change the limit of its semaphore.
         self.supersede_older_builds(&claim.name, request.options(), ctx);
         self.adopt_permit_limit(lookup.lock, claim);
 
@@ -175,6 +180,7 @@ impl Machine {
         mut only_lock: Option<LockLookup>,
         ctx: &mut ApplyContext,
     ) -> Outcome {
+        // The rank is the request's priority class. Older feature levels queue by arrival only.
         let rank = if ctx.rules.ranks_waiters() { Some(self.rank(request)) } else { None };
 
         let mut has_new_limit = false;
@@ -215,6 +221,8 @@ impl Machine {
 
         let queue = &self.lock_of(claim, Some(lookup.lock)).queue;
         let own_ticket = new_ticket(queue, request, rank, ctx.rules);
+        // A lower ticket is nearer the front. The ranks that bypass freezes are not inherited by a
+        // request that has no such rank itself.
         let inheritable = freed_tickets.into_iter().filter(|freed| may_inherit(own_ticket, *freed));
         let ticket = inheritable.fold(own_ticket, u64::min);
 
@@ -294,6 +302,7 @@ impl Machine {
         // Without a known request id, a retry is still recognized by its lease or session id.
         let effect = match self.by_request(request_id) {
             Some(effect) => effect,
+            // Lease ids share one namespace with the request ids of a named holder's operations.
             None if self.dedup().is_reserved(subject) => return Err(Rejection::RequestIdReused),
             None => RequestEffect::Created(subject),
         };
@@ -308,6 +317,7 @@ impl Machine {
                 let session = self.sessions().get(session_id);
                 session.map(|session| (session.request_id, session.fingerprint))
             }
+            // The original was a request of a named holder, and has left only a tombstone.
             (RequestEffect::HolderResult(_), Subject::Lease(_)) => None,
             // The request id belongs to another kind of request.
             _ => return Err(Rejection::RequestIdReused),
@@ -319,6 +329,7 @@ impl Machine {
         }
         let Some((original_id, original_fingerprint)) = original else { return Ok(None) };
 
+        // A retry may omit the request id, but must not have a different one.
         let has_other_id = request_id.is_some() && request_id != original_id;
         if has_other_id || fingerprint != original_fingerprint {
             return Err(Rejection::RequestIdReused);
@@ -449,11 +460,12 @@ impl Machine {
         mut extras: LeaseExtras,
         state: LeaseState,
     ) -> Lease {
-        // Only the first lease of a request carries its id.
+        // Only the first lease of a request carries its id, which must map to exactly one lease.
         let first = request.claims().first();
         let is_first = first.is_some_and(|first| first.lease_id == claim.lease_id);
         let request_id = if is_first { request.request_id } else { None };
 
+        // A lease of a named holder records that holder, and its role, which decides how it ends.
         if let Some(holder) = request.holder()
             && let Some(role) = self.role_for(request, &claim.name)
         {
@@ -503,13 +515,14 @@ impl Machine {
         let event = EventKind::Granted { grant, is_attached, was_queued, is_in_group };
         self.emit_for_lock(lock_slot, &name, event, ctx);
 
-        // A detached client may never deploy its build, so that build must not reject older ones
-        // until the grant is claimed.
+        // A disconnected (detached) client may never deploy its build, so that build must not
+        // reject older ones until the client claims the grant. Older feature levels do not wait.
         if has_build && (is_attached || !ctx.rules.stores_builds_on_claim()) {
             self.record_build(lease_id, ctx);
         }
 
-        // A new freeze can block a multi-lock request, which unblocks the waiters behind it.
+        // A freeze is a grant of a reserved name. A new one can block a multi-lock request, which
+        // the waiters behind it may then skip, except at older feature levels.
         if ctx.rules.skips_blocked_waiters()
             && let Some(covered) = name.frozen()
         {
@@ -532,6 +545,7 @@ impl Machine {
         match &lease.state {
             LeaseState::Waiting(waiting) => {
                 let ticket = waiting.ticket;
+                // A grace period runs only while the waiter is detached from its client.
                 if attaches && waiting.grace_until.is_some() {
                     self.attach_waiter(lease_id);
                 }
@@ -539,10 +553,14 @@ impl Machine {
                 let position = lock.map_or(0, |lock| self.position(lock, ticket));
                 Ok(Outcome::Queued(QueuePosition { lease_id, position }))
             }
+            // The client did not know of this grant yet. Now that it does, the grant no longer ends
+            // with its grace period, its build counts, and its named holder's TTL restarts.
             LeaseState::Held(held) if held.claim_until.is_some() => {
                 self.claim_grant(lease_id);
                 self.record_claimed_build(lease_id, ctx);
                 self.record_holder_use(lease_id);
+                // A named holder keeps only its newest persistent lease on a lock, so the client
+                // gets that one.
                 Ok(self.report_grant(self.survivor(lease_id), Outcome::Granted))
             }
             LeaseState::Held(_) => Ok(self.report_grant(lease_id, Outcome::Granted)),

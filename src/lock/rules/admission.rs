@@ -57,6 +57,8 @@ impl Machine {
         if let LeaseLifetime::Session(session_id) = request.lifetime {
             self.known_session(session_id)?;
         }
+        // Such a request may only join a grant that its named holder already has. It must not
+        // create a lease that never expires unless a client has asked for that.
         if request.only_if_held() {
             self.check_holder_has_locks(request)?;
             self.check_has_expiry(request)?;
@@ -70,6 +72,7 @@ impl Machine {
 
         // The number of new leases depends on the decision, so the capacity is checked last.
         let new_leases = match decision {
+            // A request for any of its locks gets leases only on as many as it needs.
             Decision::GrantOnly(_) => request.needed(),
             _ => request.claims().len(),
         };
@@ -108,6 +111,7 @@ impl Machine {
         if request.is_freeze() {
             self.check_freeze_capacity()?;
         }
+        // A scheduled job must not run twice, even if one of its machines has an older client.
         self.check_no_recent_tick(request)?;
 
         // A take-over does not wait for the holders or the queue, so it has its own conditions.
@@ -137,14 +141,15 @@ impl Machine {
             return Ok(Decision::Grant);
         }
 
-        // The request also joins the queues of the locks that are available now.
+        // The request also joins the queues of the locks that are available now. Older feature
+        // levels check the capacity of those only if its named holder has the lock.
         for claim in request.claims() {
             if self.rules().bounds_all_queues() || self.joined_by(request, claim).is_some() {
                 self.check_queue_capacity(request, claim, self.lock_of(claim, lock_slot))?;
             }
         }
 
-        // An any-of request does not depend on any single lock, so it closes no cycle.
+        // An any-of request does not depend on any single lock, so it cannot cause a deadlock.
         if !request.is_any() {
             self.check_no_deadlock(request)?;
         }
@@ -188,6 +193,8 @@ impl Machine {
         }
         self.check_limit_and_build(request, claim, lock)?;
 
+        // A new request must not overtake a waiter, or get a lock that a lock-delay or a minimum
+        // hold has closed. One that names another permit limit has to queue to change the limit.
         let is_frozen = self.table().is_frozen(&claim.name, request.options());
         let is_available = !is_frozen
             && self.next_waiter(lock, None) == NextWaiter::New
@@ -212,6 +219,8 @@ impl Machine {
     }
 
     /// Decides whether a claim joins the grant of its holder now, or waits until it can.
+    ///
+    /// The request's named holder already has the lock.
     fn decide_join(
         &self,
         request: &Acquire,
@@ -219,12 +228,14 @@ impl Machine {
         lock: &Lock,
     ) -> Result<Decision, Rejection> {
         self.check_join_build_order(request, &claim.name)?;
+        // A join skips the queue. It is delayed only by a lock-delay or, for a request for any of
+        // several locks, by another command of the holder that uses this one.
         if self.joined_by(request, claim).is_some() {
             return Ok(Decision::Grant);
         }
 
-        // A waiting kept lease has no role that would restrict it to joining, so it could be
-        // granted a lock that its holder has lost in the meantime.
+        // A request for a kept (persistent) lease that may only join cannot wait: the queue would
+        // not know of that restriction, and could grant it a lock that its holder has lost.
         let is_kept_join = request.only_if_held() && request.is_kept();
         if !request.may_wait() || is_kept_join {
             return Err(Rejection::LockHeld(Box::new(self.contention(&claim.name, lock))));

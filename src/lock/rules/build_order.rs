@@ -75,6 +75,7 @@ impl Machine {
 
         let granted = lock.newest_build().map(|latest| latest.build);
         let waiting = self.newest_superseding_waiter(name, lock, build, options);
+        // A request that overrides may be an urgent fix with any number, so it is never superseded.
         if let Some(newest) = granted.max(waiting)
             && newest > build
             && !options.overrides()
@@ -82,7 +83,8 @@ impl Machine {
             return Err(Rejection::Superseded { build: newest });
         }
 
-        // Without eviction, the first build number of a lock needs the capacity of a value.
+        // Older feature levels never evict stored build numbers, and count them towards the limit
+        // of values. Only the first build of a lock adds one.
         if granted.is_none() && !self.rules().evicts_builds() {
             let limit = self.limits().values_max;
             if self.value_count().saturating_add(self.build_count()) >= limit {
@@ -102,12 +104,16 @@ impl Machine {
     ) -> Option<u64> {
         let builds = lock.extras().builds.as_deref()?;
         for &(waiting_build, ticket) in builds.waiting.iter().rev() {
+            // The builds are visited in descending order, so no newer one follows.
             if waiting_build <= build {
                 break;
             }
+            // At older feature levels, every newer build supersedes the request.
             if !self.rules().supersedes_only_older_builds() {
                 return Some(waiting_build);
             }
+            // A request that bypasses a freeze may be an urgent fix, which gives way only to a
+            // build that the freeze does not block.
             if let Some(newer) = self.waiting_build_options(lock, ticket)
                 && self.is_superseded_by(name, options, Some(newer))
             {
@@ -150,7 +156,8 @@ impl Machine {
             return Ok(());
         }
 
-        // The builds that the request supersedes make room for it.
+        // The builds that the request supersedes make room for it. Older feature levels count all
+        // lower builds as superseded, whatever freezes they bypass.
         let remaining = if self.rules().supersedes_only_older_builds() {
             let superseded = self.superseded_waiters(name, lock, build, Some(options));
             builds.waiting.len().saturating_sub(superseded.len())
@@ -203,6 +210,8 @@ impl Machine {
         let Some(builds) = lock.extras().builds.as_deref() else { return superseded };
 
         for &(waiting_build, ticket) in &builds.waiting {
+            // An older build that bypasses a freeze may be an urgent fix, so its options can spare
+            // it. At older feature levels, a build supersedes all others, even newer ones.
             let is_superseded = if self.rules().supersedes_only_older_builds() {
                 waiting_build < build
                     && self

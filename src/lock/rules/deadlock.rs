@@ -116,8 +116,10 @@ struct CycleSearch<'a> {
 }
 
 impl Machine {
-    /// Rejects a request if queueing it would close a cycle.
+    /// Rejects a request if queueing it would close a cycle in the wait-for graph.
     pub(crate) fn check_no_deadlock(&self, request: &Acquire) -> Result<(), Rejection> {
+        // The nodes are sessions and named holders. A command that only inherited its holder's name
+        // from the environment is independent of the others, and counts as anonymous.
         let target = if let LeaseLifetime::Session(session_id) = request.lifetime {
             WaitForNode::Session(session_id)
         } else if let Some(holder) = request.holder()
@@ -130,6 +132,7 @@ impl Machine {
         };
 
         let claims = request.claims();
+        // No cycle can lead back to a node that blocks nobody.
         if !self.may_be_waited_for(target, claims) {
             return Ok(());
         }
@@ -307,7 +310,8 @@ impl<'a> CycleSearch<'a> {
                 Some((handed_over, owner)) if handed_over == lease_id => (Some(self.target), owner),
                 Some(_) | None => (self.machine.node_of(lease), &lease.owner),
             };
-            // A lease without a node ends whatever the others wait for.
+            // A lease outside the graph, such as an anonymous one, ends regardless of any wait, so
+            // no cycle passes through it.
             let Some(node) = node else { continue };
             // A session is not blocked by its own queue entry: that claim may be granted and
             // released first.
@@ -371,6 +375,7 @@ impl<'a> CycleSearch<'a> {
         let mut blocking_waiters = Vec::new();
         for lease_id in ahead.into_iter().rev() {
             let Some(lease) = machine.live_lease(lease_id) else { continue };
+            // A multi-lock waiter blocks in any mode, because it may be waiting for another lock.
             if lease.membership().is_some() || behind.is_blocked_by(lease.mode) {
                 blocking_waiters.push(lease_id);
             }

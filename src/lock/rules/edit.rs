@@ -21,7 +21,8 @@ impl Machine {
         let lease_id = self.edit_target(&edit.target).ok_or(Rejection::LeaseUnknown)?;
         let lease = self.find_lease(lease_id)?;
         let token = lease.token().ok_or(Rejection::LeaseWaiting)?;
-        // The ids of these leases are never given to clients.
+        // Clients never get the id of a lease with a payload, such as a Redis key, or of a
+        // placeholder, which only occupies the lock for the rest of a minimum hold.
         if lease.attached().is_some() || lease.is_placeholder() {
             return Err(Rejection::LeaseUnknown);
         }
@@ -75,7 +76,7 @@ impl Machine {
         ctx: &mut ApplyContext,
         change: impl FnOnce(&mut Lease),
     ) {
-        // A duplicate by name passes the ids that a group lists.
+        // The id may come from the list of a multi-lock request, whose leases can be missing.
         let Some(lease) = self.group_member(lease_id) else { return };
         let lock_slot = lease.lock;
         let name = lease.name.clone();

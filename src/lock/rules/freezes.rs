@@ -148,6 +148,8 @@ impl Machine {
 
     /// Continues the queued thaws: grants the waiters of the affected locks in name order, within
     /// the budget of one `Advance`.
+    ///
+    /// A thaw is the pending work after a freeze of a prefix has ended.
     pub(crate) fn continue_thaws(&mut self, ctx: &mut ApplyContext) {
         let mut locks_left = self.limits().thawed_per_advance_max.max(1);
         while locks_left > 0
@@ -159,6 +161,7 @@ impl Machine {
             let mut is_complete = batch.len() < locks_left;
 
             // Clients can lift any number of freezes that cover no lock, and each one takes time.
+            // Older feature levels do not count that.
             if batch.is_empty() && ctx.rules.counts_empty_thaws() {
                 locks_left = locks_left.saturating_sub(1);
             }

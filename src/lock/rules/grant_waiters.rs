@@ -88,14 +88,16 @@ impl Machine {
             return affected;
         }
 
+        // One command may grant only so many waiters, and defers the rest to a later `Advance`.
         // With an exhausted budget, defer without even selecting the next waiter.
         let mut is_deferred = ctx.grant_budget.is_exhausted() && self.table().is_awaited(lock_slot);
         while !is_deferred && let Some(lease_id) = self.next_in_line(lock_slot, None) {
             let Some(lease) = self.live_lease(lease_id) else { break };
             let group = self.table().group(lease_id);
 
-            // An any-of request leaves its other queues, which costs as much as being granted all
-            // of them.
+            // The cost is one for each lock of the request, and for each waiter of the same named
+            // holder that will join the grant. An any-of request leaves its other queues, which
+            // costs as much as being granted all of them.
             let cost = group.map_or(1, Vec::len).saturating_add(self.follower_count(lease));
             if !ctx.grant_budget.take(cost) {
                 is_deferred = true;
@@ -134,14 +136,17 @@ impl Machine {
         lease_id: LeaseId,
         ctx: &mut ApplyContext,
     ) -> Vec<(SlotId, LockName)> {
+        // A group is the leases of a multi-lock request. A waiter without one needs only this lock.
         let Some(group) = self.table().group(lease_id).cloned() else {
             let is_attached = self.table().attached.contains(&lease_id);
             self.grant_waiter(lease_id, is_attached, false, ctx);
             return Vec::new();
         };
 
+        // Only the first lease of a group records whether its client is connected (attached).
         let is_attached = self.table().attached.contains(&self.representative(lease_id));
         let needs_all_locks = self.table().all_of(lease_id).is_some();
+        // The request needs only some of its locks, which have to be chosen first.
         if !needs_all_locks {
             return self.grant_any(lease_id, &group, is_attached, ctx);
         }
@@ -168,6 +173,8 @@ impl Machine {
         let is_named = lease.holder().is_some();
         let is_background = lease.is_background();
 
+        // A grant that its client may not learn of is unclaimed: it ends unless the client claims
+        // it in time. That applies to a client that is disconnected (not attached).
         let claim_within_ms = if is_background {
             // No client is expected to receive this grant.
             None
@@ -181,6 +188,7 @@ impl Machine {
         } else {
             None
         };
+        // The token is a dummy until it is certain that the waiter needs a new one.
         let held = GrantState {
             claim_until: claim_within_ms.map(|ms| Box::new(self.now().plus_ms(ms))),
             ..self.new_grant_state(Token::default(), lease.lifetime, lease.options(), ctx)
@@ -201,6 +209,7 @@ impl Machine {
         }
 
         let Some(grant) = self.grant(lease_id).must_exist() else { return };
+        // A background waiter has no connection, and its grant counts as received.
         let is_attached = is_attached || is_background;
         self.emit_grant(grant, GrantFlags { is_attached, was_queued: true, is_in_group }, ctx);
     }

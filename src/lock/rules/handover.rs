@@ -20,7 +20,8 @@ impl Machine {
         hand_over: &HandOver,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        // A kept lease expires with its holder, so it cannot have a lifetime of its own.
+        // A lease that goes to a named holder is kept: it expires with that holder, so it cannot
+        // have a lifetime of its own.
         if hand_over.holder.is_some() && hand_over.lifetime != LeaseLifetime::Forever {
             return Err(Rejection::ClaimsInvalid);
         }
@@ -39,6 +40,8 @@ impl Machine {
         // Copy what the successor inherits, before the lease ends.
         let claim = lease.claim_for(successor_id);
         let grace = lease.grace;
+        // The time held so far counts towards the successor's minimum hold, and towards a maximum
+        // hold with a fixed end. At older feature levels, both restart.
         let held_ms =
             if ctx.rules.continues_hold_limits() { lease.held_for_ms(self.now()) } else { 0 };
         let options = lease.options().map(|options| options.inherited(held_ms));
@@ -51,6 +54,7 @@ impl Machine {
         let mut extras = LeaseExtras::with_options(options);
         if let Some(holder) = &hand_over.holder {
             self.open_holder(&holder.id, holder.ttl, core::slice::from_ref(&claim));
+            // The lease may be exempt from its holder's TTL. It is not a background waiter.
             let role = HolderRole::kept(holder.ttl == NewHolderTtl::Exempt, false);
             extras.link = Some(Box::new(HolderLink { holder: holder.id.clone(), role }));
         }
@@ -70,11 +74,14 @@ impl Machine {
     /// Rejects a hand-over unless `lease` holds its grant alone and the successor may receive it.
     fn check_hand_over(&self, hand_over: &HandOver, lease: &Lease) -> Result<(), Rejection> {
         let token = lease.token().ok_or(Rejection::LeaseWaiting)?;
+        // Other leases rely on the same grant, and would still hold the lock beside the successor.
         if self.table().shares.contains_key(&token) {
             return Err(Rejection::GrantShared);
         }
         self.check_dedup_capacity(hand_over.request_id)?;
 
+        // A receiving session or named holder may be waiting for a client that waits for this lock,
+        // so the hand-over can cause a deadlock.
         if let LeaseLifetime::Session(session_id) = hand_over.lifetime {
             self.known_session(session_id)?;
             // Within one session the new lease replaces the old one and needs no extra capacity.
@@ -99,6 +106,8 @@ impl Machine {
         lease_id: LeaseId,
         lease: &Lease,
     ) -> Result<(), Rejection> {
+        // The leases of a holder on one lock must share one grant and one mode. The lease that is
+        // handed over does not count as a grant, because it ends.
         if let Some(holder) = self.named_holders().get(id)
             && holder.at(&lease.name, LeaseStatus::Holds).any(|other_id| other_id != lease_id)
         {

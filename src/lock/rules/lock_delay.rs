@@ -34,6 +34,8 @@ impl EndReason {
 impl Machine {
     /// Changes when a closed lock reopens, and reopens it now if `until` has passed. Has no effect
     /// on an open lock.
+    ///
+    /// A lock is closed, and cannot be granted, during a lock-delay or the rest of a minimum hold.
     pub(crate) fn set_reopen_time(
         &mut self,
         name: &LockName,

@@ -77,7 +77,8 @@ impl Acquire {
             return false;
         }
 
-        // An any-of request that needs one lock has no count.
+        // The count says how many of its locks an any-of request needs. For one lock it is omitted,
+        // so it starts at 2.
         if let Some(any_count) = self.any_count() {
             let is_in_range = (2..=claims.len()).contains(&usize::from(any_count));
             if !self.is_any() || !is_in_range {

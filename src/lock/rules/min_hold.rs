@@ -59,6 +59,9 @@ impl Machine {
 
     /// Transfers the share of a lease that has just ended to a placeholder, charged to the same
     /// account.
+    ///
+    /// The placeholder is a grant without a client, which occupies that part of a shared lock or
+    /// semaphore until the minimum hold time ends at `until`.
     pub(crate) fn grant_placeholder(
         &mut self,
         ended_id: LeaseId,
@@ -67,7 +70,8 @@ impl Machine {
         until: LeaseTime,
         ctx: &mut ApplyContext,
     ) {
-        // `gets_placeholder` has seen a token, but other leases may have ended since.
+        // Without a fencing token there can be no grant. The caller has checked that one is left,
+        // but other leases may have ended since.
         let Some(token) = self.next_token() else { return };
         let lease_id = ended_id.of_placeholder();
 

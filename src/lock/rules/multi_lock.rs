@@ -135,12 +135,14 @@ impl Machine {
         attaches: bool,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
+        // Only a multi-lock request has a group of leases.
         let Some(group) = self.table().group(lease_id).cloned() else {
             return self.resume_one(lease_id, attaches, ctx);
         };
 
-        // The client gets all locks or none. A grant that is claimed before the attach fails would
-        // stay held although its client does not know of it.
+        // The client gets all locks or none, so fail first if a lease has ended. A grant that is
+        // claimed before the attach fails would stay held although its client does not know of it.
+        // Older feature levels lack this check.
         if ctx.rules.claims_groups_atomically() {
             for &member_id in &group {
                 self.find_lease(member_id)?;
@@ -157,6 +159,7 @@ impl Machine {
             }
         }
 
+        // The locks are granted atomically, so the leases are either all held or all waiting.
         if positions.is_empty() {
             Ok(Outcome::GrantedMany(grants))
         } else {

@@ -31,6 +31,8 @@ pub(crate) enum NextWaiter {
 impl Machine {
     /// Returns who is next in line. `known_unblocked` is a waiter that the caller has already
     /// checked against freezes.
+    ///
+    /// `New` means that no waiter is eligible, so a new request would overtake nobody.
     pub(crate) fn next_waiter(&self, lock: &Lock, known_unblocked: Option<LeaseId>) -> NextWaiter {
         let Some(front_id) = lock.queue.front() else { return NextWaiter::New };
         if !self.has_freezes() {
@@ -38,8 +40,8 @@ impl Machine {
         }
         let Some(front) = self.live_lease(front_id) else { return NextWaiter::New };
 
-        // Without skipping, the waiters that bypass a freeze are ranked first, so the first waiter
-        // decides for all.
+        // Older feature levels skip no waiter. They rank the waiters that bypass a freeze first, so
+        // the first waiter decides for all.
         if !self.rules().skips_blocked_waiters() {
             let is_blocked = self.table().is_frozen(&front.name, front.options());
             return if is_blocked { NextWaiter::New } else { NextWaiter::Waiter(front_id) };
@@ -58,6 +60,9 @@ impl Machine {
     }
 
     /// Returns the first of these waiters that no freeze blocks.
+    ///
+    /// Returns `New` if all are blocked, so that a new request is next, and `Unknown` if the scan
+    /// reaches its limit. The caller has already checked `known_unblocked`.
     fn first_unblocked(
         &self,
         waiters: impl Iterator<Item = LeaseId>,
@@ -90,6 +95,7 @@ impl Machine {
     /// find that out. Returns `None` if it is not blocked.
     fn checks_until_blocked(&self, lease_id: LeaseId) -> Option<usize> {
         let lease = self.live_lease(lease_id)?;
+        // An override bypasses all freezes.
         if lease.options().is_some_and(AcquireOptions::overrides) {
             return None;
         }
@@ -210,6 +216,7 @@ impl Machine {
     pub(crate) fn skip_blocked_requests(&mut self, covered: &str, ctx: &mut ApplyContext) {
         let mut claims_left = CLAIMS_PASSED_AT_ONCE_MAX;
         let mut affected: BTreeMap<LockName, SlotId> = BTreeMap::new();
+        // `joint` has the first lease of each waiting request that needs several locks at once.
         for &first_id in &self.table().joint {
             let Some(group) = self.table().group(first_id) else { continue };
             if group.len() > claims_left {
@@ -220,6 +227,7 @@ impl Machine {
             claims_left = claims_left.saturating_sub(group.len());
 
             let members = self.group_members(group);
+            // A freeze on one of its locks blocks the request in the queues of all of them.
             if members.clone().any(|member| covers(covered, member.name.as_str())) {
                 affected.extend(members.map(|member| (member.name.clone(), member.lock)));
             }

@@ -84,12 +84,14 @@ impl Machine {
             return Err(Rejection::OverQuota { limit });
         }
 
-        // A holder, value or tick that exists already stays with the account that created it.
+        // A named holder, a value or a tick (the record of a scheduled run) that exists already
+        // stays with the account that created it.
         let new_holder = self.new_holder(operation).map(|id| QuotaItem::Holder(id.clone().into()));
         let mut new_items = operation.stored_items();
         new_items.retain(|item| !self.exists(item));
         let subjects = operation.created_subjects(ctx.rules);
 
+        // The lease is charged only below, but a build number that it stores needs its account now.
         ctx.new_lease = subjects.first().map(|first| (*first, account.id));
         let outcome = self.run_operation(operation, ctx);
         ctx.new_lease = None;
@@ -121,6 +123,7 @@ impl Machine {
         match operation {
             Operation::Acquire(acquire) => {
                 demand.locks = count(acquire.counted_leases(self.rules()));
+                // A tick, which is a lock's record of a scheduled run, counts as a value.
                 demand.values = count(self.new_ticks(acquire));
             }
             Operation::OpenSession(_) => demand.sessions = 1,
@@ -128,9 +131,11 @@ impl Machine {
                 demand.locks = count(self.new_leases(account, txn));
                 demand.payload_bytes = count(self.payload_growth(txn));
             }
+            // Replacing a value adds none.
             Operation::SetValue { name, .. } => demand.values = self.value(name).is_none().into(),
             _ => {}
         }
+        // A named holder counts as a session.
         if self.new_holder(operation).is_some() {
             demand.sessions = 1;
         }
@@ -198,14 +203,19 @@ impl Machine {
         rules: Rules,
     ) -> Option<u64> {
         let limit = u64::from(account.leases_max?);
+        // A lock that a lost lease has left closed counts like that lease, or one account could
+        // exhaust the cluster's limit. Older feature levels do not count it.
         let closed = if rules.charges_closed_locks() { usage.closed } else { 0 };
 
         match operation {
             Operation::Acquire(acquire) => {
+                // The account's own closed lock does not count twice when it is requested again.
                 let closed = closed.saturating_sub(self.counted_again(account.id, acquire, rules));
                 exceeded(limit, usage.leases.saturating_add(closed), acquire.counted_leases(rules))
             }
             Operation::Transact(txn) => {
+                // The leases that a transaction releases offset its new ones, from feature level 5
+                // on.
                 let added = if rules.offsets_released_leases() {
                     self.new_leases(account.id, txn)
                 } else {

@@ -50,6 +50,8 @@ impl Machine {
     }
 
     /// Adds a lease to the grant that the lease `holder_id` holds.
+    ///
+    /// This is how a session acquires a lock that it already holds.
     pub(crate) fn share_grant(
         &mut self,
         request: &LockRequest<'_>,
@@ -69,9 +71,11 @@ impl Machine {
         let extras = LeaseExtras::with_options(holder.options().cloned());
         self.insert_claim(request, claim, lookup, extras, LeaseState::Held(held));
 
+        // A build number is stored only once a client knows of its grant, which is now.
         if was_unclaimed {
             self.record_claimed_build(claim.lease_id, ctx);
         }
+        // The session may have come back with a newer build than that of its first lease.
         if let Some(build) = request.build() {
             self.raise_build(lookup, build, claim.lease_id, ctx);
         }

@@ -41,9 +41,11 @@ impl Machine {
         let session_id = lease.session_id();
         let is_named = lease.holder().is_some();
 
+        // A command cannot renew beyond the maximum hold time of the lease whose grant it joined.
         let deadline = earlier(lease.own_deadline(self.now()), self.renewal_limit(lease));
         self.extend_lease(lease_slot, lease_id, deadline);
 
+        // A build number is stored only once a client knows of its grant, which is now.
         if was_unclaimed {
             self.record_claimed_build(lease_id, ctx);
         }
@@ -71,8 +73,8 @@ impl Machine {
             };
         };
 
-        // If a multi-lock request was granted but not yet claimed, the client is cancelling the
-        // whole request.
+        // If a multi-lock request was granted but its client has not claimed the grants, it does
+        // not know of them, and is cancelling the whole request. Older feature levels end only one.
         let cancels_request = lease.membership().is_some()
             && lease.is_unclaimed()
             && ctx.rules.claims_groups_atomically();
@@ -133,6 +135,8 @@ impl Machine {
             Some(lock_delay) => self.now().plus_ms(lock_delay.ms()),
             None => self.last_use_of(&targets, ctx.rules).unwrap_or(self.now()),
         };
+        // The account that loses the lock pays for it while it is closed, except at older feature
+        // levels.
         let account = if ctx.rules.charges_forced_delays() {
             targets.iter().find_map(|lease_id| self.charged_to(&QuotaItem::Lease(*lease_id)))
         } else {
@@ -215,6 +219,8 @@ impl Machine {
                 }
             }
             ForceTarget::All => {
+                // A shared lock can have very many holders, and one command must not delay the
+                // others for long. Older feature levels have no limit.
                 let limit = if rules.bounds_work() {
                     self.limits().forced_per_command_max
                 } else {
@@ -228,6 +234,7 @@ impl Machine {
                     leases.extend(self.leases_of_grant(token, first_id));
                 }
             }
+            // A waiter holds nothing. The caller removes it separately.
             ForceTarget::Waiter(_) => {}
         }
         leases
@@ -244,7 +251,8 @@ impl Machine {
     ) -> Option<LeaseEnd> {
         let lease = self.leases().get(&lease_id)?;
         let lock_slot = lease.lock;
-        // The test saves two lookups for a lease without a group.
+        // A group is the leases of a multi-lock request. The test saves two lookups for a lease
+        // without one.
         let group = if lease.membership().is_some() { self.waiting_group(lease_id) } else { None };
 
         let Some(group) = group.cloned() else {
@@ -281,6 +289,8 @@ impl Machine {
             self.record_holder_lease_end(link, &lease, end_reason);
         }
 
+        // Several leases of a session or named holder can share one grant. The lock may have to
+        // stay unavailable for a lock-delay, or for the rest of a minimum hold.
         let grant_continues = self.grant_continues(&lease);
         let placeholder_until =
             self.close_after(lease_id, &lease, end_reason, grant_continues, account, ctx);
@@ -304,12 +314,17 @@ impl Machine {
             return Some(ended);
         }
 
+        // A release while a command may still be running gets a remark that says so.
         let remark = self.remark_on_release(&lease, end_reason);
         self.emit_end(&lease, &ended, reason.or(remark.as_ref()), ctx);
+        // The grant may have been the run of a scheduled job. Waiters that may only join it have
+        // nothing left to join.
         if lease.held().is_some() {
             self.end_tick(&lease, end_reason);
             self.end_stranded_joins(&lease, ctx);
         }
+        // Others may use the rest of a shared lock, so it is not closed for the minimum hold. A
+        // grant without a client occupies the lease's part instead.
         if let Some(until) = placeholder_until {
             self.grant_placeholder(lease_id, &lease, account, until, ctx);
         }
@@ -341,11 +356,13 @@ impl Machine {
         account: Option<AccountId>,
         ctx: &ApplyContext,
     ) -> Option<LeaseTime> {
-        // The holder's remaining leases inherit the minimum hold, which must not block their joins.
+        // The named holder's remaining leases inherit the minimum hold. Closing the lock for it
+        // would keep the holder's next commands from joining, at the levels that check joins.
         let is_inherited =
             grant_continues && lease.holder().is_some() && self.rules().checks_joins();
 
-        // Otherwise the rest of the minimum hold goes either to a placeholder or to the whole lock.
+        // Otherwise the rest of the minimum hold closes the whole lock, unless the lease had only a
+        // share of it. A placeholder, which is a grant without a client, then occupies that share.
         let mut placeholder_until = None;
         let mut min_hold_end = None;
         if let Some(end) = lease.minimum_end(end_reason, ctx.rules)
@@ -364,10 +381,12 @@ impl Machine {
         if let Some(closed_until) = delay_end.max(min_hold_end)
             && (!grant_continues || end_reason.is_holder_loss())
         {
-            // The closed lock is charged in place of the lease that was lost or released early.
+            // The closed lock is charged in place of the lease that was lost or released early,
+            // except at older feature levels.
             let account = if ctx.rules.charges_closed_locks() { account } else { None };
             self.close_lock(&lease.name, closed_until, account);
 
+            // Also store each cause, so that clients can be told why the lock is closed.
             if let Some(end) = min_hold_end
                 && ctx.rules.stores_min_holds()
             {
@@ -409,6 +428,8 @@ impl Machine {
             };
             let grant = PastGrant::new(lease, held, self.now(), Some(end), ctx.rules);
 
+            // Only a freeze has exceptions, which are the locks that it leaves unfrozen. Older
+            // feature levels do not record them.
             if lease.except().is_empty() || !ctx.rules.records_past_exceptions() {
                 self.store_past_grant(grant);
             } else {

@@ -92,6 +92,7 @@ impl Machine {
             }
         }
 
+        // The tombstone tells a later request how the session ended.
         self.store_tombstone(Tombstone {
             request_id: session.request_id,
             fingerprint: session.fingerprint,
@@ -99,8 +100,9 @@ impl Machine {
         });
         self.emit(EventKind::SessionEnded { session_id }, ctx);
 
-        // Ending the leases has taken some of the time that the command has for grants. The slots
-        // stay valid throughout the loop, because nothing creates a new lock.
+        // Waiters are granted only now, so that the ending session gets no lock. Ending the leases
+        // has taken some of the time that the command has for grants. The slots stay valid
+        // throughout the loop, because nothing creates a new lock.
         ctx.grant_budget.reduce(leases.len() / self.limits().ends_per_grant.max(1));
         for (name, lock_slot) in &affected {
             self.grant_waiters_at(*lock_slot, name, ctx);

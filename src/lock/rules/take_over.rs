@@ -18,6 +18,8 @@ use crate::types::outcome::{CommandResult, Contention, EndReason, Rejection};
 impl Machine {
     /// Decides whether a take-over is granted immediately, or waits until the previous holders can
     /// no longer be working.
+    ///
+    /// A take-over revokes the holders of a lock and goes to the front of its queue.
     pub(crate) fn decide_take_over(
         &self,
         request: &Acquire,
@@ -36,6 +38,8 @@ impl Machine {
             return Err(self.unavailable(request, claim, lock));
         }
 
+        // A revoked holder may work on until its lease would have expired. The client can choose
+        // not to wait for that.
         let in_use_until = self.last_use_of(&targets, self.rules());
         let closed_until = in_use_until.max(lock.extras().closed_until);
         if take_over.reopens_immediately || closed_until <= Some(self.now()) {
@@ -43,8 +47,8 @@ impl Machine {
         }
 
         // Do not revoke the holders for a request that would time out before the lock reopens. A
-        // wait of exactly one hour is exempt, because clients of earlier releases split a long wait
-        // into such requests.
+        // wait of exactly `WAIT_MS_MAX`, one hour, is exempt, because clients of earlier releases
+        // split a long wait into such requests.
         let outlasts_delay = Some(request.wait_until(self.now())) > closed_until;
         if !outlasts_delay && request.wait.ms() != WAIT_MS_MAX {
             let contention = Contention { closed_until, ..self.contention(&claim.name, lock) };
@@ -56,6 +60,8 @@ impl Machine {
     }
 
     /// Revokes the holders of the lock, then grants or queues the request.
+    ///
+    /// `is_open` is false if the request must wait, because the old holders may still be working.
     pub(crate) fn take_over(
         &mut self,
         request: &LockRequest<'_>,
@@ -63,6 +69,7 @@ impl Machine {
         is_open: bool,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
+        // Admission has checked that this is a take-over of exactly one lock.
         let take_over = request.take_over().must_exist().ok_or(Rejection::ClaimsInvalid)?;
         let claim = request.single().must_exist().ok_or(Rejection::ClaimsInvalid)?;
 

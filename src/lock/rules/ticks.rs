@@ -36,17 +36,23 @@ impl JobStart {
     /// the last run is a new tick only if almost a whole period has passed. A start in a later
     /// period is one unless it follows the last run so closely that both could be starts of one
     /// tick which lies near the boundary.
+    ///
+    /// A tick is one due time of a schedule, for which several machines may start the same job.
     pub fn is_new_tick(self, last_ms: u64) -> bool {
         // A start before the last run comes from a scheduler whose clock is behind.
         let Some(gap_ms) = self.wall_ms.checked_sub(last_ms) else { return false };
 
         let period_ms = self.period.ms();
         let offset_ms = self.wall_ms.checked_rem(period_ms).unwrap_or(0);
+        // A start counts as punctual if it is off by at most a tenth of the period.
         let tolerance_ms = period_ms / 10;
         let half_period_ms = period_ms / 2;
 
         let is_in_same_period = gap_ms <= offset_ms;
         let gap_min_ms = if is_in_same_period {
+            // When daylight saving time begins, two ticks in local time are an hour closer than the
+            // period. A short period gets no such allowance, because that hour is a tick of its
+            // own.
             let has_clock_change = period_ms >= CLOCK_CHANGE_PERIOD_MS_MIN;
             let skipped_ms = if has_clock_change { CLOCK_CHANGE_MS.min(half_period_ms) } else { 0 };
             period_ms.saturating_sub(tolerance_ms.max(skipped_ms))
@@ -54,6 +60,7 @@ impl JobStart {
             // The start is punctual, so the last run was a late start of the previous tick.
             tolerance_ms
         } else {
+            // The start is not punctual. A run less than half a period ago counts as the same tick.
             half_period_ms
         };
         gap_ms >= gap_min_ms
@@ -62,6 +69,9 @@ impl JobStart {
 
 impl Machine {
     /// Grants the locks to a start whose tick has not run, and records the run.
+    ///
+    /// A tick is one due time of a schedule. Several machines start the job, and only one may run
+    /// it.
     pub(crate) fn acquire_once(
         &mut self,
         request: &LockRequest<'_>,
@@ -70,6 +80,7 @@ impl Machine {
     ) -> CommandResult {
         let claims = request.claims();
         let Some(first) = claims.first() else { return Err(Rejection::ClaimsInvalid) };
+        // A lock records one run for each tick, so the run must hold all its locks, and alone.
         if request.is_any() || claims.iter().any(|claim| claim.mode != Mode::Exclusive) {
             return Err(Rejection::ClaimsInvalid);
         }

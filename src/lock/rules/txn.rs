@@ -140,13 +140,14 @@ impl Txn {
 impl Machine {
     /// Validates and applies a transaction.
     pub(crate) fn transact(&mut self, txn: &Txn, ctx: &mut ApplyContext) -> CommandResult {
+        // The new grants end with the transaction's named holder, if it has one.
         let link = self.link_for_bound_leases(txn)?;
         let plan = self.plan_ops(txn, ctx.rules)?;
         let grants = plan.iter().filter(|planned| matches!(planned.effect, TxnEffect::Grant(_)));
         let is_in_group = grants.count() > 1;
 
-        // A put on the reserved name of a freeze can grant waiters, so the lookups below are not
-        // asserted although the plan has made them.
+        // A put on the reserved name of a freeze can grant waiters, which changes the state that
+        // the plan has seen. A missing lease below is therefore no bug, and yields `Unchanged`.
         let mut released: Vec<(SlotId, &LockName)> = Vec::new();
         let mut results = Vec::with_capacity(plan.len());
         for (op, planned) in txn.ops.iter().zip(plan) {
@@ -227,6 +228,8 @@ impl Machine {
 
     /// Returns the exemption for a client that holds the locks in `held`: it covers those of
     /// `names` whose freezes all cover a held lock too.
+    ///
+    /// A freeze blocks new work, but a client that is already working under it may continue.
     fn bypassed_with<'a>(
         &self,
         mut held: impl Iterator<Item = &'a LockName>,
@@ -236,6 +239,7 @@ impl Machine {
         if !self.has_freezes() {
             return BypassedFreezes::None;
         }
+        // At older feature levels, any held lock bypasses all freezes.
         if !rules.bypasses_only_covering_freezes() {
             return if held.next().is_some() {
                 BypassedFreezes::All
@@ -244,8 +248,9 @@ impl Machine {
             };
         }
 
-        // Collect the freezes over the held locks. Locks with the same edge have the same freezes,
-        // and a thousand freezes may cover one, so each loop examines a bounded number of edges.
+        // Collect the freezes over the held locks. The edge of a lock is its longest prefix in the
+        // freeze index, so locks with the same edge have the same freezes. A thousand freezes may
+        // cover one, so each loop examines a bounded number of edges.
         let freeze_index = &self.table().freeze_index;
         let mut bypassed: BTreeSet<Token> = BTreeSet::new();
         let mut exempt_edges: BTreeSet<LockName> = BTreeSet::new();
@@ -312,7 +317,8 @@ impl Machine {
         }
     }
 
-    /// Like [`Self::key_at`], for a lock that exists.
+    /// Returns the state of an existing lock as a transaction sees it: held with a payload, free to
+    /// be acquired now, or `Other`, which a transaction may not modify.
     pub(crate) fn key_of<'a>(
         &'a self,
         name: &LockName,
@@ -329,7 +335,8 @@ impl Machine {
             return KeyState::Other(Some(lock));
         }
 
-        // A put must not overtake a waiter (P8).
+        // A put must not overtake a waiter (P8). Waiters that a freeze blocks do not count, except
+        // at older feature levels.
         let is_next = if self.rules().skips_blocked_waiters() {
             self.next_waiter(lock, None) == NextWaiter::New
         } else {
@@ -347,7 +354,8 @@ impl Machine {
             return Err(Rejection::TransactInvalid);
         }
 
-        // Check the preconditions.
+        // Check the preconditions. A client that holds a key under a freeze is already working, and
+        // may bypass that freeze.
         let bypassed = self.bypassed_by(txn, rules);
         let mut cost = TxnCost::default();
         let mut plan = Vec::with_capacity(txn.ops.len());
@@ -410,7 +418,8 @@ impl Machine {
         is_in_group: bool,
         ctx: &mut ApplyContext,
     ) -> TxnOpResult {
-        // The plan has counted the tokens, but an earlier put on a freeze may have used up more.
+        // The plan has counted the fencing tokens, but an earlier put on a freeze may have used up
+        // more, by granting waiters.
         let Some(token) = self.next_token() else { return TxnOpResult::Unchanged };
 
         // A put that keeps the TTL continues with the deadline of the lease that it overwrites.
@@ -478,6 +487,8 @@ impl KeyState<'_> {
         let (lease_id, old_payload) = match self {
             Self::Free => (None, None),
             Self::Held { lease_id, attached, .. } => (Some(*lease_id), Some(&attached.payload)),
+            // The lock is held without a payload, waited for, closed or frozen. A transaction may
+            // test that, but not change it.
             Self::Other(_) if *mutation == Mutation::Nothing => (None, None),
             Self::Other(_) => return None,
         };

@@ -164,6 +164,7 @@ impl Machine {
 
     /// Returns the keys of all rows other than `Meta`, locks and leases, in order.
     pub(crate) fn other_keys(&self) -> impl Iterator<Item = RowKey> {
+        // That row exists only after the first write of a system record.
         let has_record_revision = self.records().revision > Revision(0);
         let holders = self.named_holders();
         let delayed_holders = holders.iter().filter(|(_, holder)| holder.delay_until.is_some());
@@ -259,10 +260,12 @@ impl Machine {
                 Some(RowValue::Record(Box::new(self.cluster_record(key)?.clone())))
             }
             RowKey::RecordRevision => {
+                // This row exists only after the first write of a system record.
                 let revision = self.records().revision;
                 if revision > Revision(0) { Some(RowValue::RecordRevision(revision)) } else { None }
             }
 
+            // Each of these rows names the account whose quota pays for one item.
             RowKey::LeaseAccount(_)
             | RowKey::SessionAccount(_)
             | RowKey::ClosedAccount(_)

@@ -119,6 +119,7 @@ impl RowsByKind {
             (RowKey::Record(key), RowValue::Record(row)) => {
                 self.records.insert(key, *row).is_some()
             }
+            // Several kinds of key name an item that counts towards an account's quota.
             (key, RowValue::Account(row)) => {
                 let item = key.counted().ok_or_else(|| wrong_kind(&key))?;
                 self.accounts.insert(item, row).is_some()
@@ -153,6 +154,7 @@ impl RowsByKind {
     /// Builds the state from the rows, mostly through the operations that commands use.
     fn assemble(self, limits: Limits) -> Result<Machine, InvalidSnapshotError> {
         let meta = self.meta.ok_or_else(|| invalid("the lease clock row is missing"))?;
+        // The state depends on rules that this binary does not have.
         if meta.level > LEVEL {
             return Err(invalid(format!(
                 "it was written at feature level {}, but this binary supports levels up to {LEVEL}",
@@ -208,6 +210,7 @@ impl RowsByKind {
         machine.import_tombstones(LogKind::Answers, self.answers)?;
         machine.import_tombstones(LogKind::Recent, self.recent)?;
 
+        // The operations above have marked their rows as changed, but they equal the imported rows.
         machine.mark_all_clean();
         Ok(machine)
     }
@@ -268,6 +271,7 @@ impl Machine {
 
         // The deadline of a holder depends on its leases, so its row is stored after them.
         for (id, row) in holders {
+            // A named holder ends with its last lease, so such a row is corrupt.
             if self.named_holders().get(&id).is_none_or(|holder| holder.len() == 0) {
                 return Err(invalid(format!("named holder {} has no lease", id.name)));
             }
@@ -291,6 +295,8 @@ impl Machine {
         Ok(())
     }
 
+    /// Adds a stored lease, unless it contradicts the other rows. Locks, sessions and named holders
+    /// must have been imported, so a lock that has to be created here was missing.
     fn import_lease(
         &mut self,
         lease_id: LeaseId,
@@ -335,6 +341,7 @@ impl Machine {
         Ok(())
     }
 
+    /// Loads and indexes one log of tombstones, which record how leases and sessions ended.
     fn import_tombstones(
         &mut self,
         kind: LogKind,
@@ -350,7 +357,9 @@ impl Machine {
             let Some(chunk) = self.dedup().log(kind).chunk(number).must_exist().cloned() else {
                 break;
             };
+            // An offset fits into 8 bits, because `from_rows` rejects a larger chunk.
             for (tombstone, offset) in chunk.iter().zip(0..=u8::MAX) {
+                // `Answers` has exactly the tombstones with a request id.
                 if tombstone.request_id().is_some() != (kind == LogKind::Answers) {
                     return Err(wrong_kind(&kind.row_key(number)));
                 }
@@ -358,6 +367,7 @@ impl Machine {
 
                 let is_id_taken = match tombstone.effect() {
                     RequestEffect::Created(subject) => self.is_known(subject),
+                    // These request ids share one namespace with lease ids.
                     RequestEffect::HolderResult(request_id) => self.is_lease_id(request_id),
                 };
                 if is_id_taken {

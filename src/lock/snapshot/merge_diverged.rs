@@ -15,6 +15,8 @@ impl Machine {
     /// for as long as its holder may assume that it holds the lease. A lock that is held without
     /// expiry is closed for the maximum TTL. Tokens continue above those of both states. Returns
     /// the number of locks closed.
+    ///
+    /// `other` is the state of a member that has diverged, whose clients may still be working.
     pub fn protect(&mut self, other: &Self) -> u64 {
         self.raise_token_ceiling(other.token_ceiling());
 

@@ -44,7 +44,8 @@ impl Machine {
         self.raise_token_ceiling(ceiling);
         self.forget_node_records();
 
-        // Only claimed grants are renewed, so a renewal succeeds and emits no event.
+        // A grant is claimed once its client knows of it. Only those are renewed, so a renewal
+        // succeeds and emits no event, and the context needs no wall-clock time.
         let claimed = self.leases().iter().filter(|(_, lease)| lease.is_claimed());
         let lease_ids: Vec<LeaseId> = claimed.map(|(lease_id, _)| lease_id).collect();
         let mut ctx = ApplyContext::new(self.rules(), 0);

@@ -85,6 +85,8 @@ impl<C: Chunk> ChunkedLog<C> {
     ) -> (u64, u8) {
         let is_new_chunk = self.kept.back().is_none_or(|chunk| chunk.len() >= chunk_size);
         if is_new_chunk {
+            // A snapshot of an empty log has no row with a chunk number. Numbering restarts here
+            // too, so that a replica that was loaded from one agrees.
             if self.kept.is_empty() {
                 self.first = 0;
             }
@@ -99,6 +101,7 @@ impl<C: Chunk> ChunkedLog<C> {
             self.len = self.len.saturating_add(1);
         }
 
+        // Each chunk is one stored row, which the next flush has to write.
         if is_new_chunk {
             dirty.created(row_key(number));
         } else {

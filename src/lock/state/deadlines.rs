@@ -104,6 +104,7 @@ impl Deadlines {
         kind: &DeadlineKind,
     ) {
         match kind {
+            // Leases have their own heap, which is indexed by slot and not by deadline.
             DeadlineKind::Lease(lease_id) => {
                 if let Some(slot_id) = leases.find(*lease_id) {
                     self.forget(leases, slot_id);
@@ -130,6 +131,7 @@ impl Deadlines {
 
     /// Returns the earliest deadline with its object.
     pub(crate) fn first(&self, leases: &Leases) -> Option<(LeaseTime, DeadlineKind)> {
+        // Leases, build numbers and all other objects have separate indexes. Compare their fronts.
         let mut lease_entry = None;
         if let Some((deadline, slot_id)) = self.leases.first()
             && let Some(lease_id) = leases.id_at(slot_id)
@@ -137,7 +139,8 @@ impl Deadlines {
             lease_entry = Some((deadline, DeadlineKind::Lease(lease_id)));
         }
 
-        // On equal deadlines, a lease comes first and a build number last.
+        // On equal deadlines, a lease comes first and a build number last. All replicas must expire
+        // them in the same order.
         let mut first = lease_entry.as_ref();
         if let Some(other) = self.others.first()
             && first.is_none_or(|(deadline, _)| other.0 < *deadline)

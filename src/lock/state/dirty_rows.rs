@@ -128,6 +128,8 @@ impl<K: Ord + Clone> DirtySlots<K> {
     /// Drains at most `at_most` marks and returns them in key order, with the slots of the items
     /// that still exist. The oldest marks are drained first, because a new item is often deleted
     /// soon and then needs no write.
+    ///
+    /// A mark says that the stored row of an item is out of date.
     pub(crate) fn take(&mut self, at_most: usize) -> Vec<(K, Option<SlotId>)> {
         let count = self.live.len().min(at_most);
         let mut taken = Vec::with_capacity(at_most.min(self.len()));
@@ -137,10 +139,12 @@ impl<K: Ord + Clone> DirtySlots<K> {
             taken.push((mark.key, Some(mark.slot_id)));
         }
 
+        // Marks are numbered consecutively from `first`. Restarting at 0 keeps the numbers small.
         // There are no more marks than slots, so the count fits.
         let count = SlotId::try_from(count).unwrap_or(NO_SLOT);
         self.first = if self.live.is_empty() { 0 } else { self.first.saturating_add(count) };
 
+        // Deleted items have no slot, and fill the rest of the batch.
         while taken.len() < at_most {
             let Some(key) = self.deleted_keys.pop_first() else { break };
             taken.push((key, None));

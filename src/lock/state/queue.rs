@@ -143,6 +143,8 @@ impl Queue {
     }
 
     /// Inserts a waiter. Returns `false` and changes nothing if the ticket is taken.
+    ///
+    /// Tickets order the queue, which is stored in blocks that are keyed by a lower bound.
     pub(crate) fn insert(&mut self, ticket: u64, lease_id: LeaseId) -> bool {
         if self.get(ticket).is_some() {
             return false;

@@ -114,6 +114,8 @@ impl SystemRecords {
             return Err(Rejection::RecordsFull { limit: count(limit) });
         }
 
+        // One counter serves all records, so a record that is deleted and created again never
+        // repeats a revision that a client may still expect.
         let revision = Revision(self.revision.0.saturating_add(1));
         self.revision = revision;
         self.record_change(key);

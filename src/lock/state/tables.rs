@@ -89,8 +89,8 @@ impl Tables {
         let Some(lease) = self.leases.at(slot_id) else { return false };
         let Some(lock) = self.locks.at_mut(lease.lock) else { return false };
 
-        // After the limit was changed, claims may specify different limits and the holders may
-        // exceed it.
+        // All claims for permits must specify the same limit. After the limit was changed, they may
+        // differ and the holders may exceed it, so none is enforced, as for the other modes.
         let limit = match (lock.extras().new_limit, lease.mode) {
             (None, _) if lock.other_limit(lease.mode).is_some() => return false,
             (None, Mode::Permits(permits)) => permits.limit(),
@@ -120,6 +120,7 @@ impl Tables {
             return false;
         }
 
+        // The lock has admitted the lease. Add it to each index that applies to it.
         lock.join_pool(lease.mode);
         if lease.request_id.is_some() {
             self.requests.insert(slot_id, |slot_id| request_id_at(&self.leases, slot_id));
@@ -132,6 +133,7 @@ impl Tables {
         if let Some((build, ticket)) = lease.waiting_build() {
             lock.change_builds(|builds| builds.waiting.insert((build, ticket)));
         }
+        // Waiters that can bypass a freeze are indexed, so that a frozen queue needs no full scan.
         if let Some(ticket) = lease.bypassing() {
             lock.update_extras(|extras| extras.bypassing.insert(ticket));
         }
@@ -140,6 +142,7 @@ impl Tables {
         match &lease.state {
             LeaseState::Waiting(_) => {
                 self.waiting_count = self.waiting_count.saturating_add(1);
+                // Attached waiters have a connected client. Joint ones need several locks at once.
                 if lease.is_attached() {
                     self.attached.insert(lease_id);
                 }
@@ -149,6 +152,7 @@ impl Tables {
             }
             LeaseState::Held(held) => {
                 lock.record_token(Some(held.token));
+                // A freeze is a lease on a reserved name. Without any, the name need not be read.
                 if self.locks.freezes > 0
                     && let Some(covered) = lease.name.frozen()
                 {
@@ -168,6 +172,7 @@ impl Tables {
             self.requests.remove(request_id, slot_id);
         }
         self.payload_bytes = self.payload_bytes.saturating_sub(lease.payload_bytes());
+        // A freeze is a held lease on a reserved name. Without any, the name need not be read.
         if self.locks.freezes > 0
             && let Some(covered) = lease.name.frozen()
             && let Some(token) = lease.token()
@@ -180,6 +185,8 @@ impl Tables {
             holder.remove(lease_id, &lease.name, lease.status(), link.role);
         }
 
+        // Undo what the lease has added to its lock: its claim for permits, and its entries among
+        // the waiters that have a build number or can bypass a freeze.
         let mut lock = self.locks.at_mut(lease.lock);
         if let Some(lock) = &mut lock {
             lock.leave_pool(lease.mode);

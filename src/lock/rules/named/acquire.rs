@@ -79,14 +79,19 @@ impl Acquire {
 
 impl Machine {
     /// Runs the acquire of a named holder.
+    ///
+    /// A named holder is all clients with one identity and name, which share their locks.
     pub(crate) fn acquire_as_holder(
         &mut self,
         request: &LockRequest<'_>,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
+        // The request takes the modes in which the holder already has its locks, so that it does
+        // not wait for that holder.
         let adapted = self.adapt_to_holder(request)?;
         let request = request.modified(&adapted);
 
+        // Kept leases outlive their client. A second request for them updates them, and adds none.
         let outcome = match self.existing_kept_leases(&request) {
             Some(existing) => self.update_kept_leases(&request, &existing, ctx)?,
             None => self.acquire(&request, ctx)?,
@@ -172,6 +177,8 @@ impl Machine {
             claims.push(Claim { mode, ..claim.clone() });
         }
 
+        // A pool request accepts any of its locks. If it may only join, it must not be granted one
+        // that its holder lacks. Older feature levels do not remove those claims.
         let only_joins_pool = request.only_if_held() && request.is_any();
         if !only_joins_pool || !self.rules().checks_joins() {
             return Ok(claims);
@@ -180,6 +187,7 @@ impl Machine {
         // If the holder has too few of the locks, all claims stay, so that admission can report a
         // missing one.
         let held = claims.iter().filter(|claim| self.anchor_for(request, claim).is_some());
+        // The client identifies its grants by the first lease ids of the request.
         let held = with_first_lease_ids(&claims, held);
         Ok(if held.len() < request.needed() { claims } else { held })
     }

@@ -96,7 +96,8 @@ impl Machine {
         })
     }
 
-    /// The anchor for a lease with this role, whatever mode that lease wants.
+    /// Returns the anchor for a lease with this role, whatever mode that lease wants. The anchor is
+    /// the held lease of the same named holder whose grant it would join.
     pub(super) fn own_lease(
         &self,
         id: &HolderId,
@@ -105,11 +106,13 @@ impl Machine {
     ) -> Option<&Lease> {
         // A holder does not exist before its first request is accepted.
         let holder = self.named_holders().get(id)?;
+        // A kept lease persists between the holder's commands, and every role may join it.
         if let Some(kept_id) = self.newest_kept(holder, name) {
             return Some(self.live_lease(kept_id)?);
         }
 
-        // An inherited name joins no other command than an enclosing one, which may have ended.
+        // A command that only inherited the name from its environment is independent of parallel
+        // ones. It joins only the command that encloses it, which may have ended.
         if let HolderRole::Inherited { enclosing } = role {
             return Some(self.leases().get(&enclosing?)?);
         }

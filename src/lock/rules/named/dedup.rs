@@ -46,6 +46,7 @@ impl Machine {
             return self.result_of_release(original);
         }
 
+        // Abandoned leases are those that a cancelled request has left without a client.
         let outcome = if release.only_abandoned {
             self.release_abandoned(release, ctx)
         } else {

@@ -31,12 +31,16 @@ pub(super) enum ExistingLeases {
 
 impl Machine {
     /// Returns the kept leases that a request duplicates, or `None` if it needs new leases.
+    ///
+    /// Kept leases belong to a named holder and outlive their client, so a later job may request
+    /// them again.
     pub(super) fn existing_kept_leases(&self, request: &Acquire) -> Option<ExistingLeases> {
         if !request.is_kept() {
             return None;
         }
         let holder = self.holder_of(request)?;
 
+        // The request is a duplicate if its holder has as many of the locks as it needs.
         let claims = request.claims();
         let kept = claims.iter().filter_map(|claim| self.newest_kept(holder, &claim.name));
         let held: Vec<LeaseId> = kept.take(request.needed()).collect();
@@ -65,15 +69,18 @@ impl Machine {
     /// granted.
     fn waits_for_same(&self, lease_id: LeaseId, request: &Acquire) -> Option<Vec<LeaseId>> {
         let lease = self.live_lease(lease_id)?;
+        // Only a kept lease outlives its client. Any other belongs to one command.
         if !lease.is_kept() {
             return None;
         }
 
         let ends_background_wait =
             lease.is_background() && !request.is_background() && request.may_wait();
+        // Older feature levels do replace the background request.
         if ends_background_wait && self.rules().has_safe_duplicates() {
             return None;
         }
+        // The waiter keeps its queue position, which other options might not have given it.
         if lease.options().map(queueing_options) != request.options().map(queueing_options) {
             return None;
         }
@@ -89,6 +96,9 @@ impl Machine {
     }
 
     /// Applies a duplicate to the kept leases that it repeats.
+    ///
+    /// Those are persistent leases that the request's named holder already has or awaits. A
+    /// duplicate is a new request for them, whereas a retry has the ids of an earlier one.
     pub(super) fn update_kept_leases(
         &mut self,
         request: &LockRequest<'_>,
@@ -105,9 +115,11 @@ impl Machine {
             match existing {
                 ExistingLeases::Held(_) => self.check_duplicate_build_order(request)?,
                 ExistingLeases::Waiting(_) if request.may_wait() => {}
+                // The holder does not have the locks yet, and this request does not wait.
                 ExistingLeases::Waiting(_) => return Err(self.rejection_for_missing_lock(request)),
             }
             self.check_dedup_capacity(request.request_id)?;
+            // The request creates no lease, so a tombstone lets its retry be recognized.
             self.record_without_lease(request, first, EndReason::Released);
 
             // The default TTL is only for new leases.
@@ -136,6 +148,8 @@ impl Machine {
 
     /// Renews and claims held kept leases. Unless the request is a retry, also replaces their
     /// owner, metadata and maximum hold time.
+    ///
+    /// Kept leases are the persistent leases of a named holder, which the request asks for again.
     fn update_held(
         &mut self,
         request: &Acquire,
@@ -156,6 +170,7 @@ impl Machine {
         };
 
         for &lease_id in leases {
+            // A retry must not undo what a later request has changed.
             if !is_retry {
                 self.edit_lease(lease_id, ctx, |lease| {
                     lease.restate(request, rules);
@@ -182,6 +197,8 @@ impl Machine {
 
     /// Updates waiting kept leases, which keep their queue positions. Another job may still wait
     /// for them, so they keep the later of the two deadlines.
+    ///
+    /// Kept leases are the persistent leases of a named holder, which the request asks for again.
     fn update_waiting(
         &mut self,
         request: &Acquire,
@@ -193,8 +210,9 @@ impl Machine {
         let now = self.now();
         let rules = self.rules();
 
-        // The leader attaches the waiter next. If the request ends before that, the wait ends after
-        // the grace period.
+        // A waiter is attached while a client is connected to it. The leader attaches this one
+        // next. If the request ends before that, the wait ends after the grace period. A background
+        // waiter needs no connection.
         let is_detached = !request.is_background() && !self.table().attached.contains(&first_id);
         let grace_end = now.plus_ms(request.grace.ms().max(GRACE_MS_DEFAULT));
 
@@ -203,6 +221,7 @@ impl Machine {
             let grace_until =
                 if is_detached && lease_id == first_id { Some(grace_end) } else { None };
             self.edit_lease(lease_id, ctx, |lease| {
+                // A retry must not undo what a later request has changed.
                 if is_retry {
                     lease.extend_wait(request, now);
                 } else {
@@ -234,6 +253,8 @@ impl Lease {
     }
 
     /// Copies the deadlines and the options of a duplicate to a waiter.
+    ///
+    /// A duplicate is a later request of the same named holder for the same locks.
     fn restate_wait(
         &mut self,
         request: &Acquire,
@@ -241,9 +262,11 @@ impl Lease {
         now: LeaseTime,
         rules: Rules,
     ) {
-        // The lease is one that a group lists, which the import of a snapshot does not verify.
+        // Only a corrupt snapshot can list a held lease as part of a waiting request.
         let LeaseState::Waiting(waiting) = &mut self.state else { return };
         let wait_until = request.wait_until(now);
+        // Another job may still be waiting, so the wait is not shortened, except at older feature
+        // levels.
         waiting.wait_until = if rules.has_safe_duplicates() {
             waiting.wait_until.max(wait_until)
         } else {
@@ -251,7 +274,8 @@ impl Lease {
         };
         waiting.grace_until = grace_until;
 
-        // The grant must not report a longer wait than the latest of its clients had (P3).
+        // A client adds the reported wait to its local lease deadline, so the grant must not report
+        // a longer wait than the latest of its clients had (P3).
         self.acquired_at = now;
         self.restate(request, rules);
 
@@ -266,13 +290,15 @@ impl Lease {
     }
 
     /// Copies from a duplicate all fields that do not affect the grant decision.
+    ///
+    /// A duplicate is a later request of the same named holder for this lease's lock.
     fn restate(&mut self, request: &Acquire, rules: Rules) {
         self.owner = request.owner.clone();
         self.metadata = self.metadata_after(request);
         self.grace = request.grace;
 
         // Another job may rely on the lock-delay, so a request that only joins or that specifies
-        // none does not shorten it.
+        // none does not shorten it. At older feature levels, specifying none removes it.
         if let Some(claim) = request.claims().iter().find(|claim| claim.name == self.name) {
             let is_unspecified = claim.lock_delay == LockDelay::NONE && rules.has_safe_duplicates();
             self.lock_delay = if request.only_if_held() || is_unspecified {
@@ -282,6 +308,8 @@ impl Lease {
             };
         }
 
+        // A pinned lease is exempt from its holder's TTL. A request without a TTL leaves that as
+        // is.
         let is_pinned = match request.holder_ttl() {
             NewHolderTtl::Keep | NewHolderTtl::Default => {
                 self.role().is_some_and(HolderRole::is_pinned)

@@ -63,16 +63,19 @@ impl Machine {
         )
     }
 
-    /// Invariant 21.
+    /// Checks that a named holder uses a lock in one mode and with one grant (invariant 21).
+    /// Commands that inherited the name from their environment are independent, and exempt.
     fn check_named_lease(&self, lease_id: LeaseId, lease: &Lease) -> Result<(), String> {
+        // A bound lease is one with a payload that merely ends with the holder.
         let is_bound = lease.holder().is_none();
         ensure(is_bound == lease.attached().is_some(), "payload and bound role do not match")?;
-        // The rest applies only to kept and inside leases.
+        // The rest applies only to kept (persistent) and inside (command-scoped) leases.
         let Some(id) = lease.holder() else { return Ok(()) };
 
         let has_mode = lease.is_inherited() || self.mode_of(id, &lease.name) == Some(lease.mode);
         ensure(has_mode, "named holder uses the lock in two modes")?;
 
+        // A request that could join its holder's grants on enough locks must have been granted.
         let Some(held) = lease.held() else {
             let members = self.group_members(self.leases_of_request(&lease_id));
             let joinable = members.filter(|member| self.may_join(member)).count();
@@ -92,6 +95,7 @@ impl Machine {
             "named holder has two grants of the lock",
         )?;
 
+        // An older kept lease is replaced only once a client has claimed the newer one.
         if lease.is_kept() && lease.is_claimed() {
             let is_only = self.claimed_kept(id, &lease.name).iter().all(|other| *other == lease_id);
             ensure(is_only, "named holder has two persistent leases on the lock")?;

@@ -38,11 +38,14 @@ struct Inheritance {
 
 impl Lease {
     /// Adds the lease to a grant. Its own TTL and maximum hold time count from now.
+    ///
+    /// `anchor` has the fields of the lease that already holds the grant for the same named holder.
     fn join(&mut self, anchor: &Inheritance, now: LeaseTime, claim_until: Option<LeaseTime>) {
         let claim_until = claim_until.map(Box::new);
         self.state = LeaseState::Held(GrantState { renewed_at: now, claim_until, ..anchor.grant });
         self.mode = anchor.mode;
         self.lock_delay = self.lock_delay.max(anchor.lock_delay);
+        // That role only restricts a waiter. From now on, this is an ordinary lease of a command.
         if self.role() == Some(HolderRole::JoinOnly) {
             self.set_role(HolderRole::Inside);
         }
@@ -57,6 +60,8 @@ impl Lease {
             if let LeaseState::Held(held) = &mut self.state {
                 held.expires_at = earlier(held.expires_at, Some(end));
             }
+            // The end of a kept (persistent) anchor can be edited, so each renewal looks it up. Any
+            // other end is copied.
             if !anchor.is_kept {
                 self.limit_hold(end);
             }
@@ -111,6 +116,8 @@ impl Machine {
     }
 
     /// Adds the lease of a new claim to the grant of its anchor, which it must be able to join now.
+    ///
+    /// The anchor is the lease with which the request's named holder already has the lock.
     pub(crate) fn join_immediately(
         &mut self,
         request: &LockRequest<'_>,
@@ -125,6 +132,7 @@ impl Machine {
         let mut lease =
             self.new_lease(request, claim, lookup, LeaseExtras::of(request, claim), state);
         lease.join(&inheritance, self.now(), None);
+        // The holder exists, so this only applies the TTL of the request to it.
         self.open_holder_of(request);
         self.insert_lease(claim.lease_id, lookup, lease);
 
@@ -157,12 +165,15 @@ impl Machine {
     }
 
     /// Re-evaluates the waiters of a holder at one lock after its leases there have changed.
+    ///
+    /// A waiter that can now join a grant of its named holder is granted, ahead of the queue.
     pub(crate) fn follow_grant(&mut self, id: &HolderId, name: &LockName, ctx: &mut ApplyContext) {
         // The holder may have been removed after a change at another lock.
         let Some(holder) = self.named_holders().get(id) else { return };
         let mut waiters: Vec<LeaseId> = holder.at(name, LeaseStatus::Waits).collect();
         if self.rules().checks_joins() {
-            // Only one pool request gets an idle lock, and that has to be the first in the queue.
+            // Only one request for any of several locks gets an idle one, and that has to be the
+            // first in the queue. Older feature levels let all of them join.
             waiters.sort_by_cached_key(|lease_id| self.live_lease(*lease_id)?.ticket());
         }
 
@@ -178,8 +189,8 @@ impl Machine {
                 self.group_members(leases).filter(|member| self.may_join(member)).count();
             let joins = joinable >= self.table().needed_by(lease_id) && self.may_join(lease);
 
-            // A multi-lock request that cannot join all its locks may now be grantable at the
-            // others.
+            // A single-lock waiter that cannot join is unaffected. A multi-lock request that cannot
+            // join all its locks may now be grantable at the others.
             if !joins && leases.len() == 1 {
                 continue;
             }
@@ -286,7 +297,8 @@ impl Machine {
         let Some(lock) = self.locks().at(lease.lock).must_exist() else { return };
         let Some(heir_id) = self.table().holder(lock, token).must_exist() else { return };
 
-        // The commands have read their limit from the kept lease, and now need their own copy.
+        // The leases of running commands have read their maximum hold time from the holder's kept
+        // (persistent) lease, and now need their own copy. Older feature levels do not limit them.
         let was_last_kept = lease.is_kept() && holder.kept_at(&lease.name).next().is_none();
         if was_last_kept
             && self.rules().checks_joins()
@@ -306,6 +318,7 @@ impl Machine {
             });
         }
 
+        // The grant continues, so watchers get a notice only if a command has lost its lease.
         let is_lost_command = lease.is_inside() && end_reason.is_holder_loss();
         let notice = if is_lost_command { lease.notice(NoticeKind::CommandExpired) } else { None };
         self.emit(EventKind::LeaseChanged { lease_id, name: lease.name.clone(), notice }, ctx);

@@ -66,29 +66,32 @@ impl Machine {
         }
     }
 
-    /// Applies the consequences of all recorded changes. Returns the number of leases that it
-    /// ended.
+    /// Applies the consequences of the changes that commands have recorded for named holders.
+    /// Returns the number of leases that it ended.
     pub(crate) fn reconcile_holders(&mut self, ctx: &mut ApplyContext) -> usize {
         let mut ended_count = 0_usize;
         // This terminates: each iteration grants or ends a lease, or records no further change.
         while let Some((id, name)) = self.pop_changed_holder() {
-            // Settle the holder's leases on this lock.
+            // Let the holder's waiters join its grant, and end all but its newest persistent lease
+            // on this lock.
             self.follow_grant(&id, &name, ctx);
             self.keep_one(&id, &name, ctx);
+            // Older feature levels skip this step. A freeze is stored as a lock, but has no queue.
             if self.rules().checks_joins() && name.frozen().is_none() {
                 // A waiter may have left this queue because of a change at another lock.
                 self.grant_waiters(&name, ctx);
             }
             self.drop_unused_ttl(&id);
 
-            // End the bound leases that have lost their purpose. They inherit the lock-delays of
-            // the holder, so those are recorded first.
+            // Bound leases, such as a Terraform state lock, end with the holder or its commands.
+            // They inherit the lock-delays of the holder, so those are recorded first.
             self.record_holder_delays();
             let orphans = self.orphans(&id);
             self.delay_bound(&orphans, self.holder_delay_until(&id));
             let ended = self.end_all(&orphans, |_| EndReason::Expired, ctx);
             ended_count = ended_count.saturating_add(ended.len());
 
+            // A holder exists only while it has a lease.
             if self.named_holders().get(&id).is_some_and(|holder| holder.len() == 0) {
                 self.remove_holder(&id);
             }
@@ -160,6 +163,7 @@ impl Machine {
         }
 
         // Ending the leases has taken some of the time that the command has for grants.
+        // `ends_per_grant` ends cost as much as one grant.
         ctx.grant_budget.reduce(ended.len() / self.limits().ends_per_grant.max(1));
         let affected: BTreeSet<&LockName> = ended.iter().map(|end| &end.name).collect();
         for name in affected {
@@ -216,7 +220,7 @@ impl Machine {
     ) -> Outcome {
         let mut leases = self.leases_to_release(release, |_| true);
 
-        // Close the locks under which commands are running.
+        // Close the locks under which commands are running, which hold them with inside leases.
         let mut running_locks = Vec::new();
         for &lease_id in &leases {
             let Some(lease) = self.group_member(lease_id) else { continue };
@@ -228,16 +232,19 @@ impl Machine {
             }
         }
 
-        // Close the locks of the bound leases for as long as any other lock of the holder.
+        // Bound leases, such as a Terraform state lock, protect work under the holder's other
+        // locks. Close their locks for as long as any of those.
         let held = self.group_members(&leases).filter(|lease| lease.held().is_some());
         let latest_delay = held.filter_map(|lease| self.lock_delay_until(&lease.name)).max();
         self.delay_bound(&leases, latest_delay.max(self.holder_delay_until(&release.holder)));
 
-        // The last lease of a grant enters the history, and that should be the kept one.
+        // The last lease of a grant enters the history, and that should be the kept (persistent)
+        // one, by which others know the grant.
         leases.sort_by_key(|lease_id| self.group_member(*lease_id).map(|lease| lease.is_kept()));
         let ended = self.end_all(&leases, |_| EndReason::Released, ctx);
 
-        // Without a stored lock-delay, the minimum hold would suggest that the work is done.
+        // Older feature levels do not store the lock-delay. The lock would appear to be closed only
+        // for its minimum hold, which suggests that the work is done.
         if !self.rules().stores_lock_delays() {
             for name in &running_locks {
                 // The lock is gone if the command's lease had run out, so that nothing closed it.
@@ -289,7 +296,8 @@ impl Machine {
                 continue;
             }
 
-            // The leases of a request are independent once they are held.
+            // A waiting multi-lock request is granted all or nothing, so it ends as a whole. Its
+            // leases are independent once they are held.
             let together = match lease.status() {
                 LeaseStatus::Waits => self.leases_of_request(&lease_id),
                 LeaseStatus::Holds => core::slice::from_ref(&lease_id),

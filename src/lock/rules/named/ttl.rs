@@ -43,6 +43,7 @@ impl Machine {
         let Some(holder) = self.named_holders().get(id) else { return };
         let old_ttl = holder.row.ttl;
         let new_ttl = match ttl {
+            // `Exempt` concerns only the requested leases, and the others keep their TTL.
             NewHolderTtl::Keep | NewHolderTtl::Exempt => old_ttl,
             NewHolderTtl::Never => None,
             NewHolderTtl::Default => old_ttl.or(Some(HolderTtl::DEFAULT)),
@@ -53,8 +54,8 @@ impl Machine {
             NewHolderTtl::Ms(ttl) | NewHolderTtl::AtLeast(ttl) => Some(ttl),
         };
 
-        // An explicit TTL applies to all kept leases. Any other must spare those that were acquired
-        // without expiry.
+        // An explicit TTL applies to all persistent leases. Any other must spare those that were
+        // acquired without expiry, so they are pinned, which exempts them from the holder's TTL.
         if ttl.is_explicit() {
             self.set_pinned(id, false);
         } else if old_ttl.is_none() && new_ttl.is_some() {

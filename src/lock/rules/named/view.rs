@@ -53,6 +53,7 @@ impl Machine {
         let lease = self.leases().get(&lease_id)?;
         let ttl_ms = match lease.lifetime {
             LeaseLifetime::Ttl(ttl) => Some(ttl.ms()),
+            // A lease without its own TTL may still expire with its named holder.
             LeaseLifetime::Forever => self.holder_ttl(lease).map(HolderTtl::ms),
             LeaseLifetime::Session(session_id) => {
                 self.sessions().get(session_id).must_exist().map(|session| session.ttl.ms())
@@ -79,6 +80,7 @@ impl Machine {
         for lease_id in holder.all() {
             let Some(lease) = self.live_lease(lease_id) else { continue };
             let Some(role) = lease.role().must_exist() else { continue };
+            // A lease without its own TTL has that of the holder, unless it is exempt from it.
             let ttl_ms = match lease.lifetime {
                 LeaseLifetime::Ttl(ttl) => Some(ttl.ms()),
                 LeaseLifetime::Forever | LeaseLifetime::Session(_) => {

@@ -71,6 +71,8 @@ impl Archive {
     }
 
     /// Archives or drops a grant that leaves the ring.
+    ///
+    /// The ring has the latest grants of all locks, and the archive the last few of each lock.
     pub(super) fn take(
         &mut self,
         grant: PastGrant,
@@ -78,11 +80,13 @@ impl Archive {
         limits: &Limits,
         dirty: &mut DirtyRows,
     ) {
+        // The first archived grant of a lock needs a new row.
         let Some(ArchivedLock { row, in_ring }) = self.locks.get_mut(&grant.name) else {
             return self.admit(grant, token_last, limits, dirty);
         };
 
-        // `count_in_ring` has counted only the grants above `since`.
+        // `in_ring` counts only the grants since the lock entered the archive, whose tokens are
+        // above `since`.
         if grant.token > row.since {
             *in_ring = in_ring.saturating_sub(1);
         }

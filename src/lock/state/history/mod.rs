@@ -82,6 +82,7 @@ impl PastGrant {
         self.metadata.entries().any(|(key, _)| key == MAX_HOLD_KEY)
     }
 
+    /// Builds the history entry of a grant. `end` is `None` while the grant is still held.
     pub(crate) fn new(
         lease: &Lease,
         held: &GrantState,
@@ -89,6 +90,8 @@ impl PastGrant {
         end: Option<PastEnd>,
         rules: Rules,
     ) -> Self {
+        // The entry has no fields for the build number or for an end at the maximum hold time, so
+        // they go into its metadata. Older feature levels record neither.
         let mut metadata = lease.metadata.clone();
         if rules.records_past_options()
             && let Some(options) = lease.options()
@@ -253,10 +256,11 @@ impl EndedGrants {
             }
         }
 
+        // The archive needs no grants of a lock that has enough newer ones in the ring.
         archive.count_in_ring(&grant);
         ring.push(grant, limits.tombstones_per_chunk, RowKey::History, dirty);
 
-        // If the push has started a new chunk, that chunk needs a filter.
+        // Each chunk has a filter that lets searches skip it. The push may have started a chunk.
         if filters.len() < ring.kept.len() {
             filters.push_back(ChunkFilter::default());
         }

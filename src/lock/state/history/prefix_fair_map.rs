@@ -77,6 +77,9 @@ impl<T> PrefixFairMap<T> {
     }
 
     /// Inserts a name that is not in the map yet.
+    ///
+    /// The names form a binary radix tree. A fork is the first bit at which the names below it
+    /// differ, and counts those on its low side, where that bit is 0.
     pub(crate) fn insert(&mut self, name: LockName, value: T) {
         // The only entry of a map needs no fork.
         let mut index = 0;
