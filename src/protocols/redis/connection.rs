@@ -71,6 +71,7 @@ impl<R: Replicator> Redis<R> {
 }
 
 impl<R: Replicator> Protocol for Redis<R> {
+    /// Serves one connection until the client leaves or `end` asks for it to be closed.
     async fn connection(
         self,
         stream: ClientStream,
@@ -84,6 +85,8 @@ impl<R: Replicator> Protocol for Redis<R> {
         let mut session = Box::pin(Session::new(self.0, peer)).await;
         let mut stream = WatchedStream::new(stream, session.client.clone());
         let registration = Arc::clone(session.registration());
+        // `end_or_kill` also completes on CLIENT KILL. At shutdown it sets the flag first, so that
+        // the connection can close between commands.
         let is_stopping = AtomicBool::new(false);
         let end = pin!(end_or_kill(end, &registration, &is_stopping));
 
@@ -141,7 +144,8 @@ async fn serve<R: Replicator>(
     let mut input = InputBuffer::default();
     let mut out = Vec::new();
     loop {
-        // A stopping node closes the connection as soon as that interrupts nothing.
+        // A stopping node closes the connection as soon as it is at rest, which means that closing
+        // interrupts no command, transaction or handshake.
         let was_stopping = is_stopping.load(Ordering::Acquire);
         let is_between_commands = input.bytes.is_empty() && !parser.is_mid_command();
         if was_stopping && is_between_commands && session.is_at_rest() {
@@ -207,6 +211,7 @@ async fn respond<R: Replicator>(
 
     // Each round executes commands until their replies are large. Most batches need one round.
     let must_close = loop {
+        // Input is still read while the commands run, so that a disconnect is noticed.
         let reading = read_ahead(stream, input);
         let has_ended = execute_batch(session, &mut requests, out, reading, end.as_mut()).await;
         let has_executed_all = requests.as_slice().is_empty();

@@ -40,6 +40,9 @@ pub(super) async fn sweep<R: Replicator>(service: Weak<Service<R>>) {
 }
 
 /// Returns one transaction for each orphan, which deletes its slot and its chunks.
+///
+/// A large value is stored as chunks, and a slot that names its key. It is an orphan once that key
+/// no longer refers to it.
 pub(super) async fn find<R: Replicator>(service: &Service<R>) -> Vec<Txn> {
     let mut deletes: Vec<Txn> = Vec::new();
     // If the latest slot is an orphan, the name prefix of its chunks. They follow their slot in
@@ -47,6 +50,7 @@ pub(super) async fn find<R: Replicator>(service: &Service<R>) -> Vec<Txn> {
     let mut orphan_prefix: Option<String> = None;
     let mut after = None;
 
+    // An error ends the search early. The next sweep finds the remaining orphans.
     while let Ok(page) = service.local_key_page(SLOT_PREFIX, after.as_ref()).await {
         for (name, view) in page.keys {
             // A lock with a TTL belongs to an unfinished upload, and expires by itself.
@@ -57,6 +61,7 @@ pub(super) async fn find<R: Replicator>(service: &Service<R>) -> Vec<Txn> {
             let release = txn_op(name, Precondition::Seen { token, version }, Mutation::Release);
             let name = release.name.as_str();
 
+            // After the prefix, a slot is named `7`, and its chunks `7/0`, `7/1` and so on.
             let is_chunk = name[SLOT_PREFIX.len()..].contains('/');
             if is_chunk {
                 if orphan_prefix.as_ref().is_some_and(|prefix| name.starts_with(prefix))
@@ -83,6 +88,7 @@ pub(super) async fn find<R: Replicator>(service: &Service<R>) -> Vec<Txn> {
         if after.is_none() {
             break;
         }
+        // Let the node serve other requests between two pages.
         sleep(PAGE_DELAY).await;
     }
     deletes

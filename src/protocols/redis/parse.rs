@@ -68,6 +68,8 @@ impl Parser {
                     self.offset += header_length;
                     self.start_array(count, buffer)?;
                 }
+                // Anything but an array is an inline command: one line of words, as typed into
+                // telnet.
                 Some(_) => match inline_command(buffer)? {
                     None => return Ok(None),
                     // Some clients send empty lines to keep the connection alive.
@@ -77,6 +79,7 @@ impl Parser {
             }
         }
 
+        // The parser keeps its progress, so a later call continues with the missing argument.
         while let Some(arguments_left @ 1..) = self.arguments_left {
             let Some(argument) = self.next_argument(buffer)? else { return Ok(None) };
             self.arguments.push(argument);
@@ -218,6 +221,7 @@ fn split_word(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
         rest = tail;
         match (open_quote, byte) {
             (None, b'"' | b'\'') => open_quote = Some(byte),
+            // As in Redis, a NUL byte also ends an unquoted word.
             (None, _) if byte.is_ascii_whitespace() || byte == 0 => break,
             (Some(quote), _) if byte == quote => {
                 let ends_word = rest.first().is_none_or(u8::is_ascii_whitespace);

@@ -98,6 +98,7 @@ impl Reply {
                 out.extend_from_slice(bytes);
                 out.extend_from_slice(b"\r\n");
             }
+            // RESP2 has no types for doubles, null, sets or pushes, and uses strings and arrays.
             Self::Double(text) if version == RespVersion::Resp3 => line(b',', text.as_bytes(), out),
             Self::Double(text) => Self::bulk(text.as_bytes()).write(version, out),
             Self::Nil | Self::NilArray if version == RespVersion::Resp3 => {
@@ -117,7 +118,8 @@ impl Reply {
                 }
             }
             Self::Map(pairs) | Self::Pairs(pairs) => {
-                // RESP2 has no maps, so it sends keys and values in one flat array.
+                // RESP2 has no maps, so it sends keys and values in one flat array. RESP3 sends a
+                // map, or for `Pairs` an array of two-element arrays.
                 let is_nested = matches!(self, Self::Pairs(_)) && version == RespVersion::Resp3;
                 let (kind, length) = match version {
                     RespVersion::Resp2 => (b'*', 2 * pairs.len()),

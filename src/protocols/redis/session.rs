@@ -194,8 +194,10 @@ impl<R: Replicator> LeaseIds for Session<R> {
 }
 
 impl<R: Replicator> Session<R> {
+    /// Creates the state of a new connection, and registers it for CLIENT LIST.
     pub(super) async fn new(shared: Arc<ListenerState<R>>, peer: Peer) -> Self {
         let id = shared.next_id.fetch_add(1, Ordering::Relaxed);
+        // `client` tracks disconnects and process pauses, after which a command may be obsolete.
         let client = Client::new(&shared.service.pauses, &peer.slot);
         let mut session = Self {
             owner: owner("redis client", Some(peer.address)),
@@ -264,14 +266,16 @@ impl<R: Replicator> Session<R> {
         // of them could prove that it does.
         caller.require_current()?;
 
-        // A connection that is not admitted normally goes over the limit. If it has not, it stays
-        // open and charged to an identity that authenticated earlier, so this caller cannot use it.
+        // If the identity has too many connections, this one is normally marked as over the limit,
+        // and may be used until it closes. If it is not marked, it stays open and charged to an
+        // identity that authenticated earlier, so this caller cannot use it.
         if let Err(error) = self.peer.slot.admit(&caller)
             && !self.peer.slot.is_over_limit()
         {
             return Err(error);
         }
         self.request.caller = caller;
+        // Without access control, every credential passes, which proves nothing.
         self.is_authenticated = self.shared.service.requires_credentials();
         self.update_owner();
         Ok(())

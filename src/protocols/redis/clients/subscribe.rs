@@ -133,6 +133,8 @@ impl Subscription {
         caller: &Caller,
         subscribers: &Arc<SubscriberCounts>,
     ) -> Result<Self, ServiceError> {
+        // A permission to inspect or acquire any Redis key is enough. A subscription also counts
+        // towards the caller's limit of open streams.
         service.permit_partial(
             caller,
             route_actions::ASK,
@@ -141,11 +143,14 @@ impl Subscription {
         )?;
         let stream_permit = service.stream_permit(caller)?;
 
-        // There is no list of prefixes if the caller may see all keys.
+        // The caller sees the keys that it may inspect or acquire, which is the same rule as for
+        // freezes. There is no list of prefixes if it may see all keys.
         let visible =
             service.visible_freeze_prefixes(caller, KEYS).unwrap_or_else(|| vec![KEYS.to_owned()]);
+        // The cursor selects no events until a topic is added.
         let cursor = service.recent().cursor(service.recent().next_revision(), []);
 
+        // This completes when the subscription must end, for example because the node is stopping.
         let end = {
             let service = Arc::clone(service);
             let caller = caller.clone();
@@ -212,7 +217,8 @@ impl Subscription {
                     for event in unread.events() {
                         self.send(event, version, out);
                     }
-                    // Interests are only prefixes, so possibly no event has matched a topic.
+                    // The cursor selects events only by prefix, so possibly none has matched a
+                    // topic.
                     if !out.is_empty() {
                         return Ok(());
                     }
@@ -308,6 +314,7 @@ pub(crate) fn handle(
 /// Turns an argument into a channel or a pattern, depending on the command.
 type TopicFn = fn(Bytes) -> Topic;
 
+/// Handles SUBSCRIBE or PSUBSCRIBE. As in Redis, each channel or pattern gets its own reply.
 fn subscribe(
     subscription: &mut Option<Subscription>,
     create: impl FnOnce() -> Result<Subscription, Reply>,
@@ -325,6 +332,7 @@ fn subscribe(
     }
     check_lengths(arguments)?;
 
+    // The first topic creates the subscription, which can fail for lack of permission or quota.
     let subscription = match subscription {
         Some(subscription) => subscription,
         None => subscription.insert(create()?),
@@ -339,6 +347,7 @@ fn subscribe(
     Ok(replies)
 }
 
+/// Handles UNSUBSCRIBE or PUNSUBSCRIBE. `to_topic` makes a channel or a pattern, respectively.
 fn unsubscribe(
     subscription: &mut Option<Subscription>,
     command: &str,

@@ -38,11 +38,15 @@ impl Topic {
 
 /// Returns the interests of a topic. `visible` lists the prefixes of the locks that the subscriber
 /// may see.
+///
+/// An interest selects events by kind and by name or prefix.
 pub(super) fn interests_of(topic: &Topic, visible: &[String]) -> Vec<Interest> {
     let text = topic.text().as_ref();
     let published_messages = match topic {
         Topic::Channel(_) => Interest::new(InterestKind::Channel, text),
         Topic::Pattern(_) => {
+            // Every matching channel starts with the text before the first special character of the
+            // glob.
             let literal = leading(text, |byte| !b"*?[\\".contains(byte));
             Interest::new(InterestKind::ChannelsUnder, literal)
         }
@@ -52,6 +56,7 @@ pub(super) fn interests_of(topic: &Topic, visible: &[String]) -> Vec<Interest> {
     let mut interests = Vec::new();
     if let Some(notified_prefix) = notified_locks(&published_messages.key) {
         for visible_prefix in visible {
+            // Only locks under both prefixes count. If neither contains the other, there are none.
             let Some(prefix) = narrower(visible_prefix.as_bytes(), &notified_prefix) else {
                 continue;
             };

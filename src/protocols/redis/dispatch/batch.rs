@@ -110,6 +110,8 @@ impl PendingWrite {
 
     /// Takes the results of this write's transactions from `results`, and builds its reply. Returns
     /// `None` if the write replaces a script and its comparison has failed.
+    ///
+    /// The script then has to run in Lua, to produce its own reply.
     fn take_reply(
         &self,
         results: &mut impl Iterator<Item = Result<Outcome, ServiceError>>,
@@ -126,6 +128,7 @@ impl PendingWrite {
                 Ok(outcome) => self.reply_kind.of_outcome(self.wants_free, outcome),
                 Err(error) => error.into(),
             };
+            // A command with too many keys for one transaction has several, but only one reply.
             merged = Some(match merged {
                 Some(earlier) => earlier.and(reply),
                 None => reply,
@@ -154,6 +157,7 @@ impl<R: Replicator> Session<R> {
         out: &mut Vec<u8>,
     ) {
         self.started = self.shared.clock.time();
+        // The client awaits these replies together, so one timeout fails the later calls early.
         self.request.begin_series();
         // After a process pause, the client may have given up on these commands.
         self.client.wait_for_disconnect_check().await;
@@ -166,6 +170,7 @@ impl<R: Replicator> Session<R> {
             if self.is_interrupted() {
                 return;
             }
+            // The first access to a key ends the client's handshake, which a shutdown waits for.
             self.has_started_work = self.has_started_work || is_work(&request);
 
             // A command that is not batched flushes the batch first, to keep the replies in order.
@@ -184,6 +189,7 @@ impl<R: Replicator> Session<R> {
                     for reply in &replies.unwrap_or_else(|error_reply| vec![error_reply]) {
                         self.send(reply, out);
                     }
+                    // The command was QUIT.
                     if self.is_closing {
                         return;
                     }
@@ -191,6 +197,8 @@ impl<R: Replicator> Session<R> {
                 }
             };
 
+            // Plain reads or writes that follow each other are sent together, where that keeps
+            // their order of effects.
             if !batch.accepts(&plan) {
                 self.flush(&mut batch, out).await;
             }
@@ -199,6 +207,8 @@ impl<R: Replicator> Session<R> {
                     batch.add_write(PendingWrite::new(ops, reply_kind, request));
                 }
                 Plan::Read(names, read_op) => batch.add_read(names, read_op),
+                // A read-modify-write runs on its own. For PUBLISH, the reply also counts the
+                // subscribers of the other nodes.
                 Plan::Compute(..) => {
                     let reply = self.count_and_compute(plan).await;
                     let reply = cluster_wide::add_remote_subscribers(self, &request, reply).await;
@@ -221,17 +231,21 @@ impl<R: Replicator> Session<R> {
 
     /// Decides how a command is executed. A plain read or write is also counted toward the quota.
     fn route(&mut self, request: &[Bytes]) -> Route {
+        // After MULTI, commands are queued instead of run.
         if let Some(reply) = self.intercept_for_transaction(request) {
             return Route::Reply(reply);
         }
+        // A connection over the connection limit is about to close, so it may not start a wait.
         if let Some(error_reply) = self.reject_over_limit(request) {
             return Route::Reply(error_reply);
         }
+        // A subscribed RESP2 client may send only a few commands.
         if let Some(error_reply) = self.reject_while_subscribed(request) {
             return Route::Reply(error_reply);
         }
 
-        // A plan can store only a value that fits into one payload.
+        // A plan is a command translated into reads or writes of locks. It can store only a value
+        // that fits into one payload.
         if large_values::value_index(request).is_some() {
             return Route::Unplanned;
         }
@@ -256,7 +270,8 @@ impl<R: Replicator> Session<R> {
         let quota = match &plan {
             Plan::Write(ops, _) => admission::count_write(self, ops),
             Plan::Read(..) => self.request.caller.count_request(),
-            // Whether the command is upkeep is known only when it runs.
+            // A renewal or release is exempt from the quota, and whether this command is one is
+            // known only when it runs.
             Plan::Compute(..) => Ok(()),
         };
         match quota {
@@ -269,7 +284,8 @@ impl<R: Replicator> Session<R> {
     async fn count_and_compute(&self, plan: Plan) -> Reply {
         let quota = self.request.caller.count_request();
 
-        // A blocking command is never treated as upkeep, so the quota rejects it immediately.
+        // Only upkeep, which renews or releases a lock, may run over the quota. A blocking command
+        // never counts as that, so the quota rejects it immediately.
         if let Some(timeout) = plan.blocking_timeout() {
             if let Err(error) = quota {
                 return error.into();
@@ -281,8 +297,8 @@ impl<R: Replicator> Session<R> {
             return self.compute(&plan).await;
         }
 
-        // The command may need the work pool. Or the caller is over its quota, but the command may
-        // release a lock, as ZREM and GETDEL do.
+        // The command decodes many values, and may need a thread of the work pool. Or the caller is
+        // over its quota, but the command may release a lock, as ZREM and GETDEL do.
         let names = plan.names();
         let run = move |attempt: &mut Attempt<'_>| attempt.run_plan(&plan);
         let result =
@@ -296,7 +312,8 @@ impl<R: Replicator> Session<R> {
             return Err(error::unauthenticated());
         }
 
-        // Scripts and transactions are counted when they run, because they may be upkeep.
+        // Scripts and transactions are counted when they run, because the quota must not reject one
+        // that only renews or releases a lock. Commands that set up a connection are free.
         let is_program = eval::handles(request) || is(&request[0], "EXEC");
         if !is_program && !admission::is_free(request) {
             self.request.caller.count_request()?;
@@ -398,6 +415,7 @@ impl<R: Replicator> Session<R> {
             return service.read_keys(&self.request, names).await;
         }
 
+        // The parts are read at different times. The result has the clock of the last one.
         let mut unread = names.into_iter();
         let mut merged = KeySnapshot {
             views: BTreeMap::new(),
@@ -415,6 +433,7 @@ impl<R: Replicator> Session<R> {
         }
     }
 
+    /// Serves a batch of read commands from one read of all their keys, and appends the replies.
     async fn flush_reads(&self, reads: Vec<(Vec<LockName>, ReadOp)>, out: &mut Vec<u8>) {
         let names = reads.iter().flat_map(|(names, _)| names).cloned().collect();
         let snapshot = match self.read_keys(names).await {

@@ -35,7 +35,8 @@ impl<R: Replicator> Session<R> {
                 return reply;
             }
 
-            // The command counts as a stream only once it has to wait.
+            // The command counts towards the caller's limit of open streams only once it has to
+            // wait.
             if stream_permit.is_none() {
                 match service.stream_permit(&self.request.caller) {
                     Ok(permit) => stream_permit = Some(permit),
@@ -54,6 +55,7 @@ impl<R: Replicator> Session<R> {
                     if service.is_stopping() {
                         return ServiceError::ShuttingDown.into();
                     }
+                    // Clients take LOADING for a temporary error, and retry.
                     return Reply::Error(format!("LOADING {reason}"));
                 }
                 () = deadline.as_mut() => return Reply::NilArray,

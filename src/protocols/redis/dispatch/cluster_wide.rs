@@ -43,6 +43,7 @@ pub(crate) async fn handle<R: Replicator>(
     }
 }
 
+/// Handles PUBSUB, which needs the permission to inspect or acquire any Redis key.
 async fn pubsub<R: Replicator>(
     session: &Session<R>,
     name: &[u8],

@@ -35,6 +35,7 @@ pub(crate) fn plan(
     } else {
         return None;
     };
+    // Only a recognized script has an effect: it deletes or expires its key if that has `value`.
     let effect = cached.effect?;
 
     // With another number of keys, `value` would not be the script's `ARGV[1]`.

@@ -33,6 +33,7 @@ pub(crate) async fn handle<R: Replicator>(
     request: &[Bytes],
 ) -> Option<CommandResult> {
     let (name, arguments) = request.split_first()?;
+    // `echo` handles the commands that need no connection state, such as PING and ECHO.
     if let Some(reply) = echo(request, (session.shared.wall_ms)()) {
         // A subscribed RESP2 client can send only PING, and expects the reply in the format of a
         // message.
@@ -56,9 +57,11 @@ pub(crate) async fn handle<R: Replicator>(
 
         (b"INFO", _) => Ok(info()),
         (b"COMMAND", [subcommand]) if is(subcommand, "COUNT") => Ok(Reply::count(table::COUNT)),
+        // Commands are not described. An empty list lets a client that asks for them continue.
         (b"COMMAND", _) => Ok(Reply::Array(Vec::new())),
         (b"CONFIG", [subcommand, arguments @ ..]) => config(subcommand, arguments),
 
+        // With valid arguments, these have matched above.
         (b"AUTH" | b"SELECT" | b"CONFIG", _) => Err(wrong_arity(name)),
         _ => return None,
     })
@@ -187,6 +190,7 @@ async fn hello<R: Replicator>(session: &mut Session<R>, arguments: &[Bytes]) -> 
     }
     session.info.version = version;
 
+    // Every node accepts writes for all keys, so it presents itself as a standalone master.
     let version_number = if version == RespVersion::Resp3 { 3 } else { 2 };
     Ok(Reply::Map(vec![
         (bulk_text("server"), bulk_text("redis")),
@@ -225,6 +229,7 @@ fn client<R: Replicator>(
             Ok(session.info.name.clone().map_or(Reply::Nil, Reply::Bulk))
         }
         [client_name] if is(subcommand, "SETNAME") => {
+            // As in Redis. CLIENT LIST separates its fields by spaces and its clients by newlines.
             if client_name.iter().any(|byte| !byte.is_ascii_graphic()) {
                 return Err(Reply::error(
                     "ERR Client names cannot contain spaces, newlines or special characters.",
@@ -244,6 +249,7 @@ fn client<R: Replicator>(
             Ok(Reply::ok())
         }
         _ => {
+            // KILL concerns other connections, and has its own handler.
             let supported = ["ID", "INFO", "GETNAME", "SETNAME", "SETINFO", "KILL"];
             Err(error::subcommand("CLIENT", &supported, subcommand))
         }

@@ -195,6 +195,7 @@ async fn find_sources<R: Replicator>(
     let mut uncached = BTreeSet::new();
     for digest in &digests {
         let source = session.shared.scripts.get(digest).map(|script| script.source);
+        // The cluster stores each script under a lock name. A malformed digest has none.
         if source.is_none()
             && let Some(name) = lock_name_of(digest)
         {
@@ -263,8 +264,9 @@ impl Eval {
     pub(crate) fn run(&self, attempt: &mut Attempt<'_>) -> Result<Reply, Interruption> {
         let Attempt { context, overlay, limits, searches } = attempt;
 
-        // The engine knows nothing about KEYS. If a pattern has not been listed yet, the script is
-        // aborted as if it needed a key, and the pattern is kept here.
+        // The keys for a KEYS pattern must be listed by the leader, after which the script runs
+        // again. The engine has no abort for that, so the script is aborted as if it needed a key,
+        // and the pattern is kept here.
         let mut unlisted_pattern = None;
         let mut redis_call = |request: Vec<Bytes>, budget: &Budget| match request.as_slice() {
             [name, pattern] if is(name, "KEYS") => {
@@ -296,6 +298,7 @@ impl Eval {
         let plan = match table::plan(context, request) {
             Some(Ok(plan)) => plan,
             Some(Err(error_reply)) => return Ok(error_reply),
+            // Apart from the commands on keys, a script may use only those such as PING and ECHO.
             None => {
                 let reply = connection_commands::echo(request, context.wall_ms);
                 return Ok(reply.unwrap_or_else(|| unknown_in_script(request)));
@@ -352,6 +355,8 @@ async fn script<R: Replicator>(
         if !is_load {
             return Err(over_quota.into());
         }
+        // No held lock vouches for the load, so it uses the separate, limited budget for renewals
+        // and releases of unknown leases.
         caller.count_upkeep(|| false)?;
     }
 
@@ -362,6 +367,8 @@ async fn script<R: Replicator>(
         [source] if is(subcommand, "LOAD") => {
             compile(session, source).await?;
             let digest = cache(session, source);
+            // The client may send its EVALSHA to another node, so the cluster stores the script
+            // too.
             store_script(session, &digest, source).await;
             Ok(Reply::Bulk(digest.into()))
         }

@@ -75,6 +75,7 @@ pub(crate) async fn handle<R: Replicator>(
     Some(write(session, request, value_index(request)?).await)
 }
 
+/// Executes a SET or a variant whose value exceeds one payload, by uploading it in chunks.
 async fn write<R: Replicator>(
     session: &Session<R>,
     request: &[Bytes],
@@ -93,6 +94,7 @@ async fn write<R: Replicator>(
         // SET with GET is a read-modify-write, which supports only values of one payload.
         return Err(too_long(value.len(), VALUE_BYTES_MAX));
     };
+    // Whether the command is conditional on a free key, as with NX, affects its reply.
     let wants_free = wants_free_key(&ops);
     let [set @ TxnOp { name: key, mutation: Mutation::Put(_), .. }] = ops.as_slice() else {
         // The expiry time has already passed, so the plan deletes the key and stores nothing.
@@ -118,7 +120,8 @@ async fn write<R: Replicator>(
     }
 
     Ok(match result? {
-        // Only the first operation has the client's condition.
+        // Only the first operation has the client's condition. The failure of a later one, on a
+        // chunk, is an error and not a "not set" reply.
         outcome @ Outcome::Rejected(Rejection::Unexpected { op_index: 1.., .. }) => {
             error::failed_write(&outcome)
         }
@@ -137,7 +140,8 @@ impl Upload {
         let context = session.context();
         let value_ref = LargeValueRef::new(context.lease_ids.mint(), value.len());
 
-        // The commit stores the reference in the key, and creates the slot that refers back to it.
+        // The commit stores the reference in the key, and creates the slot: a lock that names the
+        // key, by which a sweep finds the chunks of a deleted value.
         let mut set = set.clone();
         if let Mutation::Put(put) = &mut set.mutation {
             put.payload = value_ref.payload()?;
@@ -146,7 +150,8 @@ impl Upload {
         let slot = txn_op(value_ref.slot_name()?, Precondition::Free, Mutation::Put(marker));
         let mut commit = vec![set, slot];
 
-        // The commit also removes the TTL of each chunk, and fails if one has expired meanwhile.
+        // Chunks are uploaded with a TTL, in case this node fails, and start with the id of their
+        // value. The commit removes each TTL, and fails if a chunk has expired meanwhile.
         let mut chunks = Vec::new();
         let chunk_ttl = ttl(CHUNK_TTL_MS).unwrap_or(NewTtl::Never);
         let id = value_ref.id.to_string();
@@ -158,8 +163,8 @@ impl Upload {
             commit.push(txn_op(name, Precondition::Held, persist));
         }
 
-        // A slot of an older release may belong to another value by the time of the commit, so it
-        // is left to `orphans`.
+        // The commit deletes the previous value. Older releases reuse slots, so one of theirs may
+        // belong to another value by then, and is left to the sweep.
         if let Some(replaced) = replaced
             && replaced.has_unique_slot()
         {

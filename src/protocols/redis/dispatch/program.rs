@@ -139,6 +139,9 @@ impl<R: Replicator> LeaseIds for Program<R> {
 
 impl<R: Replicator> Program<R> {
     /// Runs the program once on a new overlay.
+    ///
+    /// The overlay collects the writes of the script or transaction, so an attempt can be
+    /// abandoned.
     fn attempt(&self, keys: &KeySnapshot, searches: &Searches, limits: Limits) -> AttemptResult {
         let context = Context {
             database: self.database,
@@ -150,13 +153,15 @@ impl<R: Replicator> Program<R> {
         let mut attempt = Attempt { context, overlay: KeyOverlay::new(keys), limits, searches };
         let result = (self.run)(&mut attempt);
 
-        // After a guess, the result is meaningless, even if it is an error.
+        // A script that accesses a key which was not read continues on a guess, to find further
+        // keys that it needs. Its result is then meaningless, even if it is an error.
         let overlay = attempt.overlay;
         if !overlay.assumed().is_empty() {
             return Err(Interruption::Guessed(overlay.assumed().to_vec()));
         }
         let reply = result?;
 
+        // The commit need not check the keys that had no influence on the result.
         let unused = self.unused(keys, |name| overlay.has_accessed(name));
         let has_read_ttl = overlay.has_read_ttl();
         Ok(Completed { reply, writes: WriteSet { unused, ..overlay.changes() }, has_read_ttl })
@@ -192,6 +197,8 @@ struct OverQuota {
 impl OverQuota {
     /// Lets a program with these declared keys run although a quota has rejected it with `error`.
     /// Returns that error if the program may not even be tried.
+    ///
+    /// A quota must not keep a client from renewing or releasing its locks, which is called upkeep.
     fn admit<R: Replicator>(
         session: &Session<R>,
         names: &BTreeSet<LockName>,
@@ -202,7 +209,8 @@ impl OverQuota {
             return Err(error);
         }
 
-        // The number only scales the program's limits, so counting stops where they are full.
+        // A key is live if this node sees it held. The number only scales the program's limits, so
+        // counting stops where they are full.
         let live_keys = names
             .iter()
             .take(TXN_KEYS_MAX)
@@ -210,7 +218,8 @@ impl OverQuota {
             .take(Limits::UPKEEP_KEYS_MAX)
             .count();
 
-        // Without a live key, the program uses the separate budget for unknown leases.
+        // With a live key, the program is always tried. Without one, this node may merely lag
+        // behind, so the program uses a separate, limited budget for unknown leases.
         if session.request.caller.count_upkeep(|| live_keys > 0).is_err() {
             return Err(error);
         }
@@ -239,6 +248,7 @@ pub(crate) async fn run<R: Replicator>(
     quota: Result<(), ServiceError>,
     run: impl Fn(&mut Attempt<'_>) -> Result<Reply, Interruption> + Send + Sync + 'static,
 ) -> CommandResult {
+    // Over a quota, a script or transaction may still do upkeep: renew or release its locks.
     let over_quota = match quota {
         Ok(()) => None,
         Err(error) => Some(OverQuota::admit(session, &names, error)?),
@@ -264,6 +274,7 @@ pub(crate) async fn run<R: Replicator>(
         searches: Mutex::default(),
     };
 
+    // `compute` reads the keys and commits the decision, and repeats both after a conflict.
     let committed = service.compute(&session.request, names, |keys| execution.decide(keys)).await?;
     let Committed { value: reply, first_token } =
         committed.map_err(|rejection| error::rejected(&rejection))?;
@@ -281,8 +292,9 @@ impl<R: Replicator> Execution<'_, R> {
 
     /// Runs the program on one snapshot of its keys, and returns what to commit or to read next.
     async fn decide(&self, mut keys: Arc<KeySnapshot>) -> Result<TxnDecision<Reply>, ServiceError> {
-        // Above a quota, the first run only *probes* on the local state whether the program is
-        // upkeep. Approximate TTLs are enough for that, and cost the leader nothing.
+        // Above a quota, only upkeep may run: a program that renews or releases locks. The first
+        // run only *probes* for that on the local state. Approximate TTLs are enough, and cost the
+        // leader nothing, so the snapshot is labelled as the leader's to allow reading them.
         let is_probe = self.over_quota.is_some() && keys.age == ReadFreshness::Any;
         if is_probe {
             Arc::make_mut(&mut keys).age = ReadFreshness::Leader;
@@ -295,6 +307,7 @@ impl<R: Replicator> Execution<'_, R> {
                 Err(Interruption::Aborted(Abort::NeedsKeys(KeyNotLoaded(name)))) => {
                     return Ok(TxnDecision::Reads(name.into_iter().collect()));
                 }
+                // The script has continued past keys that were not read, and may need them all.
                 Err(Interruption::Guessed(names)) => {
                     return Ok(TxnDecision::Reads(self.keys_to_read(&names, &keys)));
                 }
@@ -316,7 +329,8 @@ impl<R: Replicator> Execution<'_, R> {
         };
 
         if let Some(OverQuota { error, live_keys }) = &self.over_quota {
-            // Without a live key, this node may only lag behind the leader.
+            // If this node sees none of the keys held, it may only lag behind the leader, so the
+            // probe proves nothing.
             let may_lag = is_probe && *live_keys == 0;
             if !may_lag && !is_upkeep(&keys, &writes) {
                 return Err(error.clone());
@@ -327,7 +341,8 @@ impl<R: Replicator> Execution<'_, R> {
             }
         }
 
-        // A script that has called KEYS may have to overwrite a guard, which it must read first.
+        // A script that has called KEYS may have to overwrite a guard key, which makes concurrent
+        // such scripts conflict. It must read the guard first.
         let unread_guard = self.searches().add_guard(&self.session.context(), &keys, &mut writes);
         if let Some(guard) = unread_guard {
             return Ok(TxnDecision::Reads(vec![guard]));
@@ -335,8 +350,8 @@ impl<R: Replicator> Execution<'_, R> {
         // The program itself never accesses the guard, but the commit must check it.
         writes.unused.retain(|name| !writes.by_name.contains_key(name));
 
-        // A commit in parts is not serializable, so it is allowed only for a script that reads, or
-        // that sets TTLs without depending on any.
+        // `Renews` may be committed in parts if it has too many keys. That is not serializable, so
+        // it is allowed only for a script that reads, or that sets TTLs without depending on any.
         let may_be_split = writes.is_empty() || (writes.only_sets_ttls() && !has_read_ttl);
         if self.program.kind == ProgramKind::Script && may_be_split {
             return Ok(TxnDecision::Renews(reply, writes));
@@ -386,6 +401,8 @@ impl<R: Replicator> Execution<'_, R> {
 
     /// Makes a short attempt, and a long one if that is not enough. Also returns its CPU time, for
     /// which a short attempt reports its limit to save two system calls.
+    ///
+    /// A short attempt has small limits, and usually saves the change to a thread of the work pool.
     async fn run_short_or_long(
         &self,
         keys: &Arc<KeySnapshot>,

@@ -179,9 +179,11 @@ pub(crate) fn narrow_prefix(database: u8, pattern: &[u8]) -> String {
     [prefix(database), literal_prefix(pattern)].concat()
 }
 
+/// Handles KEYS. The whole reply is buffered, so the number of matches is limited.
 async fn keys<R: Replicator>(session: &Session<R>, pattern: &Bytes) -> CommandResult {
     check_search(session, pattern)?;
 
+    // Only keys that start with the literal beginning of the pattern have to be read.
     let prefix = narrow_prefix(session.info.database, pattern);
     let mut keys = Vec::new();
     let mut after = None;
@@ -235,6 +237,7 @@ impl<'a> ScanArguments<'a> {
     }
 }
 
+/// Handles SCAN. One call examines a bounded number of keys, however few of them match.
 async fn scan<R: Replicator>(
     session: &Session<R>,
     cursor: &[u8],
@@ -309,6 +312,7 @@ async fn flush_all<R: Replicator>(session: &Session<R>) -> CommandResult {
 /// Deletes all keys under `prefix`. Locks that are held through another protocol are skipped.
 pub(crate) async fn flush<R: Replicator>(session: &Session<R>, prefix: &str) -> CommandResult {
     let service = &session.shared.service;
+    // This releases the locks of other clients, so it needs the permission to force-release.
     service.permit(&session.request.caller, Action::Force, Scope::Prefix(prefix))?;
 
     let mut after = None;
@@ -319,6 +323,7 @@ pub(crate) async fn flush<R: Replicator>(session: &Session<R>, prefix: &str) -> 
             let deletes = names.iter().map(|name| Txn::new(delete([name.clone()]))).collect();
             for result in service.propose_all(&session.request, deletes).await {
                 match result? {
+                    // `Unexpected` is such a lock, which is skipped.
                     Outcome::Rejected(Rejection::Unexpected { .. }) | Outcome::Transacted(_) => {}
                     other => return Err(error::failed_write(&other)),
                 }

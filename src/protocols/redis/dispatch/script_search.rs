@@ -75,6 +75,8 @@ impl Searches {
         budget: &Budget,
     ) -> Result<Option<Reply>, Abort> {
         let Some(listing) = self.by_pattern.get(pattern) else {
+            // Each pattern costs a listing and a restart of the script, and a match cannot be
+            // interrupted, so both the number and the length are limited.
             if self.by_pattern.len() >= PATTERNS_MAX || pattern.len() > PATTERN_BYTES_MAX {
                 return Ok(Some(Reply::Error(format!(
                     "ERR a script can call KEYS with at most {PATTERNS_MAX} different patterns of \
@@ -83,6 +85,7 @@ impl Searches {
             }
             return Ok(None);
         };
+        // The listing has stopped early, because more keys would not fit into a script's memory.
         if listing.len() > FOUND_KEYS_MAX {
             return Ok(Some(Reply::Error(format!(
                 "ERR more than {FOUND_KEYS_MAX} keys match; use SCAN outside a script"
@@ -152,6 +155,9 @@ impl Searches {
 
     /// Adds the write of the guard to writes that need it. Returns the guard instead if it must be
     /// read first.
+    ///
+    /// No commit can check that KEYS has missed no key. Scripts that call it therefore all
+    /// overwrite one guard key, so that of two concurrent ones, one conflicts and runs again.
     pub(crate) fn add_guard(
         &mut self,
         context: &Context<'_>,
@@ -182,6 +188,9 @@ impl Searches {
     }
 
     /// Fails if a guarded script has missed a key. `first_token` is the lowest token of its commit.
+    ///
+    /// A script is guarded if it has called KEYS and stored a value. That protects it from other
+    /// such scripts but not from a plain SET, so its patterns are listed again after the commit.
     pub(crate) async fn verify<R: Replicator>(
         &self,
         session: &Session<R>,
@@ -202,6 +211,7 @@ impl Searches {
             }
 
             for (name, token) in &new_listing {
+                // Fencing tokens increase, so they show whether a key was created after the commit.
                 let is_known = old_listing.contains_key(name) || self.guarded_writes.contains(name);
                 let is_after_commit = match (token, &first_token) {
                     (Some(token), Some(first_token)) => token >= first_token,
@@ -244,6 +254,8 @@ async fn list<R: Replicator>(
 ) -> Result<Listing, ServiceError> {
     let service = &session.shared.service;
     let pattern_prefix = scan::narrow_prefix(session.info.database, pattern);
+    // The caller sees the keys that it may inspect or acquire, which is the same rule as for
+    // freezes.
     let prefixes = match service.visible_freeze_prefixes(&session.request.caller, &pattern_prefix) {
         Some(permitted) if !permitted.is_empty() => permitted,
         // The caller may read either everything or nothing. In the second case, the leader's error

@@ -76,6 +76,7 @@ impl Transaction {
             *self = Self::default();
             return Some(Reply::ok());
         }
+        // As in Redis, a command that could not be queued makes EXEC discard the transaction.
         if is(name, "EXEC") {
             // Running the queue needs the service, so it is left to `handle`.
             if !queue.has_error {
@@ -167,6 +168,7 @@ pub(crate) async fn handle<R: Replicator>(
 /// Runs the queued commands, and ends the transaction whatever their result is.
 async fn exec<R: Replicator>(session: &mut Session<R>) -> CommandResult {
     let Transaction { queue, watched } = std::mem::take(&mut session.transaction);
+    // An exceeded quota is no error yet, because the transaction may only renew or release locks.
     let quota = admission::count_program(session);
 
     // The watched keys are read with the others, so that the commit checks them too.
@@ -181,6 +183,7 @@ async fn exec<R: Replicator>(session: &mut Session<R>) -> CommandResult {
     }
 
     let run = move |attempt: &mut Attempt<'_>| {
+        // As in Redis, a changed watched key cancels the transaction, with a nil reply.
         for (name, watched_view) in &watched {
             if !is_unchanged(watched_view, attempt.overlay.view(name)?) {
                 return Ok(Reply::NilArray);
@@ -191,9 +194,11 @@ async fn exec<R: Replicator>(session: &mut Session<R>) -> CommandResult {
     program::run(session, ProgramKind::Transaction, names, quota, run).await
 }
 
+/// Runs the queued commands of a transaction once, within the limits of this attempt.
 fn run_all(commands: &[QueuedCommand], attempt: &mut Attempt<'_>) -> Result<Reply, Interruption> {
-    // The full limits are those of one script, but a transaction can contain many. The client sees
-    // the error below only under these limits, so it always names `CPU_TIME_MAX`.
+    // The full limits are those of one script, but a transaction can contain many, so it gets
+    // `CPU_TIME_MAX`. An attempt with smaller limits is repeated or fails for its quota, so the
+    // client sees the error below only for `CPU_TIME_MAX`.
     let limits = attempt.limits;
     let cpu_time_max = if limits == Limits::FULL { CPU_TIME_MAX } else { limits.cpu_time };
     let mut timer = CpuTimer::start(cpu_time_max);
@@ -217,6 +222,7 @@ fn run_all(commands: &[QueuedCommand], attempt: &mut Attempt<'_>) -> Result<Repl
     Ok(Reply::Array(replies))
 }
 
+/// Handles WATCH: records the current state of the keys, which EXEC compares with theirs.
 async fn watch<R: Replicator>(
     session: &mut Session<R>,
     name: &[u8],
@@ -226,7 +232,8 @@ async fn watch<R: Replicator>(
         return Err(wrong_arity(name));
     }
 
-    // With `WATCHED_MAX` distinct keys, EXEC fails anyway, so the others are not even read.
+    // `WATCHED_MAX` is one more key than a transaction can check. With that many, EXEC fails
+    // anyway, so the others are neither read nor recorded.
     let distinct: BTreeSet<LockName> = session.context().names(keys)?.into_iter().collect();
     let names = distinct.into_iter().take(WATCHED_MAX).collect();
     let snapshot = session.shared.service.read_keys(&session.request, names).await?;

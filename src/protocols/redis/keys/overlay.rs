@@ -180,7 +180,8 @@ impl<'a> KeyOverlay<'a> {
             KeyState::Held { payload, remaining_ms, token } => {
                 (Some(payload), *remaining_ms, *token)
             }
-            // Such a key meets no precondition, so `apply` does not get here.
+            // The lock is in use through another protocol. It meets no precondition, so `apply`
+            // does not get here.
             KeyState::Other(_) => return Ok(false),
         };
 
@@ -190,11 +191,13 @@ impl<'a> KeyOverlay<'a> {
             // A new grant gets its fencing token only at the commit.
             TxnEffect::Grant(put) => held(&put.payload, put.ttl, remaining_ms, None),
             TxnEffect::Write { payload: new_payload, ttl } => {
+                // A write changes an existing key, and cannot create one.
                 let Some(payload) = new_payload.or(old_payload) else { return Ok(false) };
                 held(payload, ttl, remaining_ms, token)
             }
         };
 
+        // The commit has one mutation for each key, so this one is merged with any earlier one.
         let mutation = self.merged(&op.name, &op.mutation, &new_state, old_payload.is_some());
         let is_deleted = new_state == KeyState::Free;
         self.changed.insert(op.name.clone(), (new_state, mutation));

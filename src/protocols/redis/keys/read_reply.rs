@@ -66,6 +66,7 @@ impl ReadOp {
                 // TTL rounds to the nearest second.
                 RemainingTtl::Ms(ms) if *self == Self::Seconds => ms.saturating_add(500) / 1_000,
                 RemainingTtl::Ms(ms) => ms,
+                // These are Redis's codes for a key without expiry and for a missing key.
                 RemainingTtl::Never => -1,
                 RemainingTtl::NoKey => -2,
             }),
@@ -79,6 +80,8 @@ impl ReadOp {
                     None => Reply::Nil,
                 },
             },
+            // The value must identify the holder, so that a client whose lock has expired cannot
+            // read the token of its successor.
             Self::TokenOf(value) => match key {
                 KeyState::Held { payload, token: Some(token), .. }
                     if is_held_with(payload, value)? =>

@@ -104,6 +104,7 @@ pub(crate) fn encoding(payload: &Payload) -> &'static str {
     const EMBEDDED_BYTES_MAX: usize = 44;
 
     match Structure::of(payload) {
+        // The value is a string. A large one has no text in its payload.
         None => match text(payload) {
             Some(text) if canonical_integer(text).is_some() => "int",
             Some(text) if text.len() <= EMBEDDED_BYTES_MAX => "embstr",
@@ -150,6 +151,8 @@ pub(crate) fn raw(bytes: &[u8]) -> Result<Payload, Reply> {
 
 impl Structure {
     /// Decodes a structure. Returns `None` if the payload is a string or is malformed.
+    ///
+    /// After a tag for its type, a structure is a series of elements, each with a 32-bit length.
     pub(crate) fn of(payload: &Payload) -> Option<Self> {
         let (&tag, encoded) = payload.as_bytes().split_first()?;
         if tag == STRING {
@@ -167,6 +170,7 @@ impl Structure {
             elements.push(rest.split_to(length));
         }
 
+        // A hash alternates fields and values, and a sorted set members and scores.
         let pairs = elements.chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone()));
         match tag {
             HASH => Some(Self::Hash(pairs.collect())),

@@ -187,6 +187,7 @@ impl<'a> SetOptions<'a> {
             };
 
             let has_ttl_option = options.keeps_ttl || options.expiry.is_some();
+            // A second precondition or TTL option matches no branch, and is a syntax error.
             if precondition.is_some() && options.precondition.is_none() {
                 options.precondition = precondition;
             } else if is(keyword, "GET") {
@@ -233,6 +234,7 @@ pub(crate) fn put_all(
     let mut ops = Vec::with_capacity(arguments.len() / 2);
     for pair in arguments.chunks(2) {
         let [key, value] = pair else {
+            // SETNX always has one pair. Of the other two, only MSET replies with OK.
             let command = if reply_kind == WriteReply::Ok { "mset" } else { "msetnx" };
             return Err(wrong_arity(command.as_bytes()));
         };
@@ -240,7 +242,8 @@ pub(crate) fn put_all(
         ops.push(txn_op(name, precondition.clone(), context.put(value, Some(NewTtl::Never))?));
     }
 
-    // If a key occurs twice, the last value wins. The order stays, because it decides the tokens.
+    // If a key occurs twice, the last value wins. The order stays, because the keys get their
+    // fencing tokens in it.
     let mut later_names = BTreeSet::new();
     ops.reverse();
     ops.retain(|op| later_names.insert(op.name.clone()));
@@ -351,6 +354,7 @@ pub(crate) fn expire_in(
     Ok(Plan::Compute(vec![name], Operation::Expire(ttl, parse_expire_conditions(options)?)))
 }
 
+/// Parses the options of EXPIRE and its variants, and rejects the combinations that Redis does.
 fn parse_expire_conditions(options: &[Bytes]) -> Result<ExpireConditions, Reply> {
     let mut requires_no_expiry = false;
     let mut requires_expiry = false;
@@ -477,6 +481,7 @@ pub(crate) fn intersect(context: &Context<'_>, arguments: &[Bytes]) -> Result<Pl
     let Ok(key_count @ 1..) = usize::try_from(integer(&arguments[1])?) else {
         return Err(Reply::error("ERR at least 1 input key is needed for 'zinterstore' command"));
     };
+    // Each input is read in full, so their number is limited.
     if key_count > INTERSECTED_MAX {
         return Err(Reply::Error(format!(
             "ERR ZINTERSTORE can read at most {INTERSECTED_MAX} keys"

@@ -85,6 +85,7 @@ impl Operation {
         let Some(name) = names.first() else { return Ok(Reply::Nil) };
         let key = overlay.key(name)?;
         match self {
+            // Handled above, because it has no key.
             Self::Publish(..) => Ok(Reply::Nil),
             Self::Edit(command, arguments, template) => {
                 command.run_on(name, arguments, template.as_ref(), overlay)
@@ -109,14 +110,18 @@ impl Operation {
                     None => Ok(old_value),
                 }
             }
+            // This is GETEX with an invalid expiry, which Redis reports only if the key has a
+            // string.
             Self::GetOr(error_reply) => Ok(match get(&key) {
                 Ok(Reply::Bulk(_)) => error_reply.clone(),
                 Ok(reply) | Err(reply) => reply,
             }),
 
             Self::Persist => {
-                // The reply depends on the TTL, so a script with it cannot be committed in parts.
+                // A script with too many keys may be committed in parts, but not if its result
+                // depends on a TTL, as this reply does.
                 overlay.record_ttl_read();
+                // There is no TTL to remove.
                 if matches!(key, KeyState::Free | KeyState::Held { remaining_ms: None, .. }) {
                     return Ok(Reply::Integer(0));
                 }
@@ -163,6 +168,7 @@ fn move_item(
         }
     }
 
+    // Popping the only item first would delete the list, and with it its TTL.
     if source == destination {
         return rotate(from_side, to_side, source, template, overlay);
     }
@@ -217,6 +223,7 @@ fn intersect(
     let mut intersection: Option<Scores> = None;
     for (name, weight) in sources.iter().zip(weights) {
         let Some(scores) = scores_of(&overlay.key(name)?) else { return Ok(wrong_type()) };
+        // As in Redis, a score that is not a number, such as infinity times 0, becomes 0.
         let weighted =
             scores.into_iter().map(|(member, score)| (member, zero_if_nan(score * weight)));
         intersection = Some(match intersection {
@@ -234,6 +241,7 @@ fn intersect(
 
     // An empty sorted set is never stored, so an empty result deletes the destination.
     let mutation = if intersection.is_empty() {
+        // There is nothing to delete, so no write is needed.
         if overlay.key(destination)? == KeyState::Free {
             return Ok(reply);
         }

@@ -45,6 +45,8 @@ pub(super) fn command(
     values: &MultiValue,
     budget: &Budget,
 ) -> mlua::Result<Result<Vec<Bytes>, &'static str>> {
+    // The instruction count misses work in Rust, so the script pays for it in steps. An exhausted
+    // budget is the outer error, which aborts the script.
     budget.charge(STEPS_PER_COMMAND + values.len() * 2 * STEPS_PER_VALUE)?;
     if values.is_empty() {
         return Ok(Err("ERR Please specify at least one argument for this redis lib call"));
@@ -61,6 +63,7 @@ pub(super) fn command(
         };
 
         budget.charge(argument.len() * STEPS_PER_ARGUMENT_BYTE)?;
+        // The copies are outside Lua's memory limit, so the command has limits of its own.
         if arguments.len() == ARGUMENTS_MAX || !take(&mut bytes_left, argument.len()) {
             return Ok(Err("ERR a command in the script is too long"));
         }
@@ -127,9 +130,12 @@ struct ReplyBuilder<'a> {
 }
 
 impl ReplyBuilder<'_> {
+    /// Converts a script's result by the rules of Redis: a float is truncated, true is 1, and false
+    /// is nil. Returns `None` if the reply is too large or too deeply nested.
     fn value(&mut self, value: &Value, depth_left: u8) -> mlua::Result<Option<Reply>> {
         // A lookup in a table with colliding keys takes time that cannot be counted.
         self.budget.check_clock()?;
+        // Even an empty value takes memory, and a script can return the same table many times.
         if !take(&mut self.bytes_left, VALUE_OVERHEAD_BYTES) {
             return Ok(None);
         }
@@ -150,6 +156,7 @@ impl ReplyBuilder<'_> {
         Ok(Some(reply))
     }
 
+    /// Converts a Lua table to a reply. Returns `None` if that is too large or too deeply nested.
     fn table(&mut self, table: &Table, depth_left: u8) -> mlua::Result<Option<Reply>> {
         // A table with one of these fields is not a list, but an error or a status.
         if let Value::String(text) = table.raw_get("err")? {
@@ -159,6 +166,7 @@ impl ReplyBuilder<'_> {
             return Ok(self.reserve_space(&text)?.then(|| Reply::Status(line(&text).into())));
         }
 
+        // A table can contain itself, so the recursion needs a limit.
         if depth_left == 0 {
             return Ok(None);
         }

@@ -72,6 +72,8 @@ fn strip_call(text: &str) -> Option<(ScriptEffect, &str)> {
 
 /// Normalizes a script: strings become lower case and single-quoted, and whitespace is kept only
 /// between words. Returns `None` if the script has comments, or strings with quotes or escapes.
+///
+/// The result is compared with the known lock scripts. Any other script simply runs in Lua.
 fn canonical(mut text: &str) -> Option<String> {
     let mut canonical = String::new();
     while let Some(first) = text.trim_start().chars().next() {

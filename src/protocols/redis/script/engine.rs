@@ -74,11 +74,14 @@ pub(super) struct Engine {
 }
 
 impl Engine {
+    /// Creates a sandboxed Lua state whose scripts are stopped when they exhaust their budget.
     pub(super) fn new() -> Result<Self, ScriptError> {
         // Without `catch_rust_panics`, mlua replaces `pcall` with a version that scripts cannot
         // yield across.
         let libraries = StdLib::COROUTINE | StdLib::MATH | StdLib::STRING | StdLib::TABLE;
         let lua = Lua::new_with(libraries, LuaOptions::new().catch_rust_panics(true))?;
+        // mlua can panic if its stack of references has to grow while a script is at its memory
+        // limit.
         reserve_references(&lua)?;
 
         // The sandbox builds its environment from Lua's libraries and these Rust functions.
@@ -107,11 +110,14 @@ impl Engine {
             return Ok(function.clone());
         }
 
+        // The prelude protects the environment of later runs. Loops are rewritten to count in
+        // integers, as they appear to do in Redis's Lua 5.1.
         let chunk = self
             .lua
             .load([PRELUDE, &loops::with_integer_counters(without_shebang(source))].concat())
             .set_name("=user_script")
             .set_environment(self.environment.clone());
+        // The source is untrusted, so compiling it has a memory limit too.
         let memory_max = self.lua.used_memory() + Limits::FULL.memory_bytes;
         let function = match self.with_memory_limit(memory_max, || chunk.into_function()) {
             Ok(function) => function,
@@ -126,6 +132,7 @@ impl Engine {
             Err(error) => return Err(error.into()),
         };
 
+        // Clients can send any number of scripts, so a full cache starts over.
         if self.compiled.len() == COMPILED_MAX {
             // The dropped scripts are garbage now, so the latest measurement no longer applies.
             self.compiled.clear();
@@ -135,6 +142,7 @@ impl Engine {
         Ok(function)
     }
 
+    /// Runs a script within `limits`. `command` executes its calls of `redis.call`.
     pub(super) fn run(
         &mut self,
         source: &[u8],
@@ -144,6 +152,8 @@ impl Engine {
         command: Command<'_>,
     ) -> Result<Reply, ScriptError> {
         let script = self.compile(source)?;
+        // The memory limit is relative to the current use, so garbage of earlier runs would add to
+        // it.
         self.collect_garbage()?;
 
         // The script gets copies of these lists. If it could free its arguments, it would have more
@@ -156,6 +166,7 @@ impl Engine {
 
         self.budget.reset(limits);
         let result = self.execute(source, script, memory_max, command);
+        // The engine is reused, and must not retain the arguments of this run.
         self.globals.raw_set("KEYS", Value::Nil)?;
         self.globals.raw_set("ARGV", Value::Nil)?;
 
@@ -181,12 +192,14 @@ impl Engine {
         loop {
             let mut output: MultiValue =
                 self.with_memory_limit(memory_max, || thread.resume(input))?;
-            // The hook yields only if this check fails. Any other yield is an event of the sandbox.
+            // The instruction hook yields only if the budget is exhausted, and then this check
+            // fails. Any other yield is an event of the sandbox.
             budget.check_clock()?;
 
             let event = output.pop_front().unwrap_or_default();
             let event_name = event.as_string().map(mlua::LuaString::as_bytes);
             input = match event_name.as_deref().unwrap_or_default() {
+                // A command pays for its work in steps, so its time is not counted as well.
                 b"call" => budget.off_the_clock(|| self.call(&output, command))?,
                 b"sha1hex" => {
                     let hex = output[0].as_string().map(|text| digest(&text.as_bytes()));
@@ -194,7 +207,8 @@ impl Engine {
                 }
                 b"cjson.decode" => self.host_result(self.decode_json(&output[0]))?,
                 b"cjson.encode" => self.host_result(self.encode_json(&output[0]))?,
-                // A short run ends at any error, even if the script catches it. See `super::run`.
+                // The script's `pcall` has caught an error. Under the small limits of a first,
+                // short run, that may be a failed allocation, so the run ends and is repeated.
                 b"caught" if budget.limits() != Limits::SHORT => (Value::Nil, false),
                 b"return" => return Ok(convert::to_reply(&output[0], budget)?),
                 b"error" => return Err(runtime_error(source, &output)),

@@ -38,9 +38,11 @@ pub(super) fn decode(lua: &Lua, text: &[u8], budget: &Budget) -> mlua::Result<Va
     }
 }
 
+/// Converts parsed JSON for `cjson.decode`, and charges each value to the script's budget.
 fn to_lua(lua: &Lua, json: &Json, budget: &Budget) -> mlua::Result<Value> {
     budget.charge(2 * STEPS_PER_VALUE)?;
     Ok(match json {
+        // A table cannot store nil, so null becomes the marker `cjson.null`.
         Json::Null => Value::NULL,
         Json::Bool(flag) => Value::Boolean(*flag),
         Json::Number(number) => match number.as_i64() {
@@ -72,9 +74,11 @@ pub(super) fn encode(value: &Value, budget: &Budget) -> mlua::Result<Vec<u8>> {
     Ok(out)
 }
 
+/// Appends a value as JSON, for `cjson.encode`.
 fn write(value: &Value, depth: usize, out: &mut Vec<u8>, budget: &Budget) -> mlua::Result<()> {
     // Traversing a table with many deleted entries takes time that cannot be counted.
     budget.check_clock()?;
+    // A table can contain itself, or the same table many times, so depth and size are limited.
     if depth > DEPTH_MAX {
         return Err(failed(format!("Cannot serialise, excessive depth ({depth})")));
     }
@@ -103,6 +107,7 @@ fn write(value: &Value, depth: usize, out: &mut Vec<u8>, budget: &Budget) -> mlu
     Ok(())
 }
 
+/// Appends a table as a JSON array if it is a list, and otherwise as an object.
 fn write_table(
     table: &Table,
     depth: usize,

@@ -7,6 +7,9 @@
 //! `_FOR(counter)`, which `environment.lua` defines.
 
 /// Returns the source with the start and the step of each numeric loop passed through `_FOR`.
+///
+/// That function converts them to integers where possible. Lua 5.4 would otherwise count from the
+/// string `"1"` in floats, and a key built from the counter would end in `1.0`, unlike in Redis.
 pub(super) fn with_integer_counters(source: &[u8]) -> Vec<u8> {
     let tokens = tokens(source);
     let mut output = Vec::with_capacity(source.len());
@@ -24,6 +27,7 @@ pub(super) fn with_integer_counters(source: &[u8]) -> Vec<u8> {
         // The start, the limit and the step. The type of the limit has no effect.
         let mut rest = header;
         for needs_integer in [true, false, true] {
+            // A malformed header is left for the compiler to reject.
             let Some(length) = expression_length(rest) else { break };
             let terminator = &rest[length];
 
@@ -92,6 +96,7 @@ fn tokens(source: &[u8]) -> Vec<Token<'_>> {
             first if is_word_byte(first) => {
                 rest.iter().take_while(|byte| is_word_byte(**byte)).count()
             }
+            // This is a string in long brackets such as `[[text]]`, or else a single character.
             _ => long_string_length(rest).unwrap_or(1),
         };
         if !rest[0].is_ascii_whitespace() {

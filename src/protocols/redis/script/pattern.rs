@@ -121,6 +121,8 @@ impl<'a> Matcher<'a> {
     }
 
     /// Returns the first match at `start` or later that does not end at `skipped_end`.
+    ///
+    /// That is the end of the previous match, where Lua allows no further, empty match.
     fn try_offsets(
         &mut self,
         mut start: usize,
@@ -143,7 +145,8 @@ impl<'a> Matcher<'a> {
                 // Only a failed match restores the captures by itself.
                 Some(end) if Some(end) == skipped_end => state.captures.clear(),
                 Some(end) => return Ok(Some(start..end)),
-                // The pattern would also fail at every other offset of its leading run.
+                // If the pattern starts with a repeated set, its leading run, it would also fail at
+                // every other offset within this run of such bytes.
                 None => {
                     if let Some(set) = &self.leading_run
                         && !self.is_anchored
@@ -153,6 +156,7 @@ impl<'a> Matcher<'a> {
                 }
             }
 
+            // A pattern with `^` may match only at the first offset.
             if self.is_anchored {
                 break;
             }
@@ -198,6 +202,7 @@ struct MatchState<'a> {
 impl MatchState<'_> {
     /// Matches the items at an offset. Recurses only where the match may have to backtrack.
     fn match_items(&mut self, mut items: &[Item], mut at: usize, depth: usize) -> MatchResult {
+        // Scripts choose the pattern, and must not be able to overflow the stack.
         if depth == DEPTH_MAX {
             return Err(PatternError::Invalid("pattern too complex"));
         }
@@ -226,6 +231,8 @@ impl MatchState<'_> {
                 Item::Byte(_, Quantifier::One | Quantifier::OneOrMore) => None,
                 Item::Byte(..) => Some(at),
 
+                // These start a capture, capture a position, and end a capture. A failure of the
+                // rest has to undo that.
                 Item::Open => return self.open(CaptureState::Open(at), rest, at, deeper),
                 Item::Offset => return self.open(CaptureState::Offset(at), rest, at, deeper),
                 Item::Close => return self.close(rest, at, deeper),
@@ -234,6 +241,7 @@ impl MatchState<'_> {
                 Item::Balanced(opening, closing) => self.balanced(*opening, *closing, at)?,
                 Item::Frontier(set) => self.is_frontier(set, at).then_some(at),
                 Item::Reference(number) => self.reference(*number, at)?,
+                // As in Lua, a malformed item is an error only if the match reaches it.
                 Item::Malformed(message) => return Err(PatternError::Invalid(message)),
             };
 
@@ -415,11 +423,15 @@ fn parse(mut pattern: &[u8]) -> Vec<Item> {
     items
 }
 
+/// Parses the first item of a Lua pattern, and returns it with the rest. `()` captures a position,
+/// `%bxy` matches balanced delimiters, `%f[set]` the transition into a set, and `%1` an earlier
+/// capture.
 fn parse_item(pattern: &[u8]) -> Parsed<'_, Item> {
     Ok(match pattern {
         [b'(', b')', rest @ ..] => (Item::Offset, rest),
         [b'(', rest @ ..] => (Item::Open, rest),
         [b')', rest @ ..] => (Item::Close, rest),
+        // `$` is an anchor only at the end of the pattern.
         [b'$'] => (Item::End, &[]),
         [b'%', b'b', opening, closing, rest @ ..] => (Item::Balanced(*opening, *closing), rest),
         [b'%', b'b', ..] => return Err("malformed pattern (missing arguments to '%b')"),
@@ -460,6 +472,7 @@ fn parse_brackets(pattern: &[u8]) -> Parsed<'_, ByteSet> {
         match inside.get(end) {
             None => return Err("malformed pattern (missing ']')"),
             Some(b']') if end > 0 => break,
+            // `%` escapes the next byte, which may be a bracket.
             Some(b'%') => end += 2,
             Some(_) => end += 1,
         }

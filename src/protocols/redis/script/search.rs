@@ -20,9 +20,10 @@ const SEARCHED_BYTES_PER_STEP: usize = 2;
 
 type SearchFn = fn(&Call<'_>) -> mlua::Result<MultiValue>;
 
-/// Returns a table with the functions of this file.
+/// Returns a table with the replacements for Lua's string searches, which pay for their steps so
+/// that a script can be stopped.
 pub(super) fn functions(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
-    // The second name is that of the function which the script has called.
+    // The second name is that of the function which the script has called, for error messages.
     let functions: [(&str, &str, SearchFn); 5] = [
         ("find", "find", find),
         ("match", "match", first_match),
@@ -35,6 +36,7 @@ pub(super) fn functions(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
     for (field, name, search) in functions {
         let budget = Rc::clone(budget);
         let function = move |lua: &Lua, arguments: (Value, Value, Value, Value)| {
+            // A search pays in steps, so its time is not counted as well.
             budget.off_the_clock(|| {
                 budget.charge(STEPS_PER_CALL)?;
                 search(&Call { lua, budget: &budget, name, arguments: arguments.into() })
@@ -154,6 +156,7 @@ fn replace_all(call: &Call<'_>) -> mlua::Result<MultiValue> {
     let mut count: i64 = 0;
     let mut previous_end = 0;
     while count < count_max {
+        // After the first match, an empty match at the end of the previous one must be skipped.
         let next_match =
             if count == 0 { matcher.find(0)? } else { matcher.find_next(previous_end)? };
         let Some(range) = next_match else { break };
@@ -169,6 +172,8 @@ fn replace_all(call: &Call<'_>) -> mlua::Result<MultiValue> {
                 output.push_template(&template.as_bytes(), &matcher, whole)?;
             }
             Replacement::Lookup(table) => {
+                // As in Lua, the key is the first capture or else the whole match, and a match
+                // without a value in the table stays unchanged.
                 let key = matcher.captures().next().unwrap_or(Ok(Capture::Text(whole)))?;
                 match call.look_up(table, key)? {
                     Some(value) => output.push(&value.as_bytes())?,
@@ -211,6 +216,8 @@ impl Output<'_> {
         matcher: &Matcher<'_>,
         whole: &[u8],
     ) -> mlua::Result<()> {
+        // The instruction count misses work in Rust, so the script pays for the scan and each
+        // escape.
         self.budget.charge(STEPS_PER_REPLACEMENT + template.len())?;
         while let Some(percent) = template.iter().position(|byte| *byte == b'%') {
             self.budget.charge(2 * STEPS_PER_REPLACEMENT)?;
@@ -218,6 +225,7 @@ impl Output<'_> {
             let capture = match template.get(percent + 1) {
                 Some(b'%') => Capture::Text(b"%"),
                 Some(b'0') => Capture::Text(whole),
+                // In a pattern without captures, `%1` is the whole match.
                 Some(digit @ b'1'..=b'9') => captures_or_whole(matcher, whole)
                     .nth(usize::from(digit - b'1'))
                     .ok_or(PatternError::UnknownCapture(digit - b'0'))??,

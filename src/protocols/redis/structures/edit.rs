@@ -73,6 +73,7 @@ impl StructureOp {
             KeyState::Free => (self.empty(), None),
             KeyState::Held { payload, .. } => match Structure::of(&payload) {
                 Some(structure) => (structure, Some(payload)),
+                // The key has a string.
                 None => return Ok(self.type_error(arguments)),
             },
             // A lock held through another protocol reads as empty. Lock scripts first check whether
@@ -84,6 +85,7 @@ impl StructureOp {
 
         let reply = match self.run(&mut structure, arguments) {
             Ok(reply) => reply,
+            // As in Redis, an error in the arguments takes precedence over WRONGTYPE.
             Err(error_reply) if error_reply == wrong_type() => {
                 return Ok(self.type_error(arguments));
             }
@@ -98,6 +100,7 @@ impl StructureOp {
         };
 
         let mutation = match old_payload {
+            // As in Redis, a structure is deleted with its last element.
             _ if structure.is_empty() => Mutation::Release,
             // A command that has changed nothing needs no log entry.
             Some(old_payload) if payload == old_payload => return Ok(reply),

@@ -104,6 +104,7 @@ pub(crate) fn add_decimal(fields: &mut Fields, arguments: &[Bytes]) -> CommandRe
     let Some(increment) = float(&arguments[1]) else {
         return Err(Reply::error("ERR value is not a valid float"));
     };
+    // As in Redis, neither the increment nor the result may be infinite.
     if increment.is_infinite() {
         return Err(Reply::error("ERR value is NaN or Infinity"));
     }

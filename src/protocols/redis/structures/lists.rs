@@ -83,6 +83,7 @@ struct PositionOptions {
 }
 
 impl PositionOptions {
+    /// Parses the options of LPOS. By default, it finds the first match in the whole list.
     fn parse(arguments: &[Bytes]) -> Result<Self, Reply> {
         let mut options = Self { rank: 1, count: None, compared_max: usize::MAX };
         for pair in arguments.chunks(2) {

@@ -66,12 +66,15 @@ impl ZaddOptions {
             } else if is(keyword, "INCR") {
                 options.increments = true;
             } else {
+                // The first word that is no flag is a score.
                 break;
             }
             pairs = rest;
         }
 
         let Self { only_new, only_existing, only_greater, only_less, increments, .. } = options;
+        // These are the checks of Redis's ZADD. NX never updates a score, so it contradicts XX, GT
+        // and LT. INCR replies with one score, so it takes one pair.
         if pairs.is_empty() || !pairs.len().is_multiple_of(2) {
             return Err(syntax());
         }
@@ -120,6 +123,7 @@ pub(crate) fn add(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
         let member = &pair[1];
 
         let old_score = scores.get(member).copied();
+        // There is no new score if a flag such as NX or GT forbids the update.
         let new_score = options.new_score(old_score, argument)?;
         if let Some(new_score) = new_score {
             scores.insert(member.clone(), new_score);
@@ -135,6 +139,7 @@ pub(crate) fn add(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
             return Ok(new_score.map_or(Reply::Nil, score_reply));
         }
     }
+    // With CH, the reply also counts the members whose score has changed.
     Ok(Reply::count(if options.counts_changed { added + changed } else { added }))
 }
 
@@ -258,6 +263,7 @@ impl RangeOptions {
             }
         }
 
+        // As in Redis. A range of ranks already states its offset and its length.
         if self.limit.is_some() && !self.by_score {
             return Err(Reply::error(
                 "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or \
@@ -267,6 +273,7 @@ impl RangeOptions {
         Ok(())
     }
 
+    /// Executes ZRANGE or a variant, whose first two arguments are bounds on the score or the rank.
     fn reply(mut self, scores: &Scores, arguments: &[Bytes]) -> CommandResult {
         let [first, last, options @ ..] = arguments else { return Err(syntax()) };
         self.parse(options)?;
