@@ -408,7 +408,7 @@ impl Machine {
             self.leases().iter().map(|(_, lease)| lease.payload_bytes()).sum();
         ensure(self.table().payload_bytes == payload_bytes, "payload byte count is wrong")?;
 
-        // A request id belongs to a live lease, a live session, or the tombstone of an ended one.
+        // A request id belongs to a live lease, a live session, or a tombstone.
         let of_leases = self.count_leases(|lease| lease.request_id.is_some());
         let sessions = self.sessions().open.values();
         let of_sessions = sessions.filter(|opened| opened.session.request_id.is_some()).count();

@@ -281,7 +281,6 @@ fn hash_options(hasher: &mut Fingerprint, options: &AcquireOptions, is_freeze: b
     hasher.number(build.map_or(0, |build| build.saturating_add(1)));
     hasher.bytes(&[priority.number(), u8::from(*is_any)]);
 
-    // The first byte tells the variants apart.
     match bypass.as_deref() {
         None => hasher.bytes(&[0]),
         Some(FreezeBypass::Under(lease_id)) => {

@@ -491,7 +491,7 @@ impl Machine {
 
     /// A held lease, as other clients see it; `None` if the lease waits or has ended.
     pub(crate) fn holder(&self, lease_id: LeaseId) -> Option<Holder> {
-        // If a named holder has several leases on the grant, others see its persistent one.
+        // Others see a named holder's grant as its persistent lease, if the grant has one.
         let lease = self.visible_lease(self.leases().get(&lease_id)?);
         let LeaseState::Held(held) = &lease.state else { return None };
         let session = lease.session_id().and_then(|session_id| self.sessions().get(session_id));

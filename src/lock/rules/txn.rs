@@ -248,9 +248,9 @@ impl Machine {
             };
         }
 
-        // Collect the freezes over the held locks. The edge of a lock is its longest prefix in the
-        // freeze index, so locks with the same edge have the same freezes. A thousand freezes may
-        // cover one, so each loop examines a bounded number of edges.
+        // Collect the freezes over the held locks. The edge of a lock is its own name or longest
+        // prefix in the freeze index, so locks with the same edge have the same freezes. A thousand
+        // freezes may cover one, so each loop examines a bounded number of edges.
         let freeze_index = &self.table().freeze_index;
         let mut bypassed: BTreeSet<Token> = BTreeSet::new();
         let mut exempt_edges: BTreeSet<LockName> = BTreeSet::new();

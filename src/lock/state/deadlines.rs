@@ -104,7 +104,7 @@ impl Deadlines {
         kind: &DeadlineKind,
     ) {
         match kind {
-            // Leases have their own heap, which is indexed by slot and not by deadline.
+            // Leases have their own heap, in which an entry is found by the slot of its lease.
             DeadlineKind::Lease(lease_id) => {
                 if let Some(slot_id) = leases.find(*lease_id) {
                     self.forget(leases, slot_id);

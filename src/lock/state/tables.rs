@@ -120,7 +120,6 @@ impl Tables {
             return false;
         }
 
-        // The lock has admitted the lease. Add it to each index that applies to it.
         lock.join_pool(lease.mode);
         if lease.request_id.is_some() {
             self.requests.insert(slot_id, |slot_id| request_id_at(&self.leases, slot_id));

@@ -85,7 +85,7 @@ impl<'a> RawRequest<'a> {
         let mut idempotency_key = None;
         let mut number = None;
         let mut content_length = None;
-        // A duplicate or malformed header is left to hyper and the handlers, which reject it.
+        // If a header whose value is needed is repeated or malformed, the request is left to hyper.
         for header in request.headers.iter() {
             let is = |name: &str| header.name.eq_ignore_ascii_case(name);
             let value = || text(header.value);

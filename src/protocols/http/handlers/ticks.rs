@@ -19,15 +19,15 @@ pub(crate) fn schedule<R: Replicator>(
     once: wire::Once,
 ) -> Result<(), ApiError> {
     let period = Period::new(once.period_ms)?;
-    // A start that finds the lock taken is skipped, and does not queue. Clients send a wait of one
-    // millisecond only so that the cluster records the rejection, and a retry gets the same result.
+    // A start that finds the lock taken is skipped. Clients send a wait of one millisecond only so
+    // that the cluster records the rejection, and a delayed copy of the request cannot get the
+    // lock.
     if acquire.holder().is_some() || acquire.wait.ms() > 1 {
         return Err(ApiError::bad_request(
             "`once` cannot be combined with `as`, or with a `wait_ms` above 1",
         ));
     }
 
-    // Neither a request for any one of several locks nor a take-over records a tick.
     let can_record_tick = acquire.claims().iter().all(|claim| claim.mode == Mode::Exclusive)
         && !acquire.is_any()
         && acquire.take_over().is_none();

@@ -55,8 +55,8 @@ pub(crate) fn why_with(
     now: LeaseTime,
     context: &ContentionContext,
 ) -> Why {
-    // A lock-delay keeps a lock closed for a while after its holder was lost. It comes first,
-    // because it blocks a grant whatever the holders and the queue do.
+    // A lock is closed for a lock-delay after a lost holder, or for the rest of a minimum hold.
+    // That comes first, because it blocks a grant whatever the holders and the queue do.
     let cause = if contention.closed_until.is_some() {
         Cause::LockDelay
     } else if contention.holder_count > 0 {
@@ -176,7 +176,7 @@ fn describe_holders(contention: &Contention, now: LeaseTime, is_reserved: bool) 
     } else {
         String::new()
     };
-    // A reservation is a lease that needs no renewals, and its deadline is fixed.
+    // A reservation is a lease that needs no renewals, and that no renewal extends.
     let expiry = match remaining(holder.deadline, now) {
         Some(ms) if is_reserved => format!("{} left", span_ms(ms)),
         Some(ms) => format!("{} left unless renewed", span_ms(ms)),

@@ -43,7 +43,7 @@ pub(crate) async fn handle<R: Replicator>(
     }
 }
 
-/// Handles PUBSUB, which needs the permission to inspect or acquire any Redis key.
+/// Handles PUBSUB, which needs the permission to inspect or acquire at least one Redis key.
 async fn pubsub<R: Replicator>(
     session: &Session<R>,
     name: &[u8],

@@ -180,8 +180,8 @@ impl<'a> KeyOverlay<'a> {
             KeyState::Held { payload, remaining_ms, token } => {
                 (Some(payload), *remaining_ms, *token)
             }
-            // The lock is in use through another protocol. It meets no precondition, so `apply`
-            // does not get here.
+            // The lock is unavailable to Redis, for example because another protocol holds it. It
+            // meets no precondition, so `apply` does not get here.
             KeyState::Other(_) => return Ok(false),
         };
 

@@ -139,7 +139,6 @@ pub(crate) fn add(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
             return Ok(new_score.map_or(Reply::Nil, score_reply));
         }
     }
-    // With CH, the reply also counts the members whose score has changed.
     Ok(Reply::count(if options.counts_changed { added + changed } else { added }))
 }
 
