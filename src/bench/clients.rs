@@ -51,7 +51,8 @@ impl RunState {
         let end = if plan.operations.is_some() { None } else { Some(start + plan.duration) };
 
         // With a fixed rate (an open loop), the pacer starts and counts the operations. Otherwise
-        // each client sends as fast as it can, and they count down a shared counter.
+        // each client sends as fast as it can, and a shared counter enforces any limit on their
+        // number.
         let (pacer, remaining_operations) = match plan.rate_per_s {
             Some(per_s) => {
                 (Some(Pacer::new(Schedule { origin, per_s }, plan.operations, end)), None)

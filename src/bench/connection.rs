@@ -154,7 +154,7 @@ impl BenchConnection {
     ) -> Result<String, RequestError> {
         let time_limit = self.options.deadline + wait;
 
-        // A success or a rejection shows that the node works. Only an unknown outcome fails over.
+        // Only an unknown outcome, which includes an unreachable node, fails over.
         let reason = match timeout(time_limit, self.exchange(method, path, body)).await {
             Ok(Err(RequestError::Unknown(reason))) => reason,
             Ok(result) => return result,

@@ -189,9 +189,6 @@ pub(crate) mod tests {
         // A run may hold 5 million leases. 6,000 sessions of 1,000 leases exceed that too.
         assert_rejected(BenchPlan { live_locks: HELD_MAX + 1, ..plan() }, "--live");
         let workload = Workload::RenewSessions;
-
-        // Each lease or session must be renewed at least every 150 s. At one renewal per second,
-        // 1,000 clients are too many, while the 64 sessions of `plan()` are not.
         assert_rejected(
             BenchPlan { workload, leases_per_session: 1_000, sessions: 6_000, ..plan() },
             "leases",
@@ -201,6 +198,9 @@ pub(crate) mod tests {
         let idle = BenchPlan { workload: Workload::Idle, ..plan() };
         assert_eq!(idle.check(), Ok(()));
         assert_rejected(BenchPlan { operations: Some(1), ..idle }, "idle");
+
+        // Each lease or session must be renewed at least every 150 s. At one renewal per second,
+        // 1,000 clients are too many, while the 64 sessions of `plan()` are not.
         assert_rejected(
             BenchPlan { workload: Workload::Renew, rate_per_s: Some(1), clients: 1_000, ..plan() },
             "--rate",

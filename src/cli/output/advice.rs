@@ -117,8 +117,7 @@ fn suggestions(error: &CliError) -> Vec<Suggestion> {
 
 /// Suggests `--wait` with a suitable value. Returns `None` if the wait would be too long.
 fn suggest_wait(error: &CliError, problem: &Problem) -> Option<Suggestion> {
-    // This is the time for which freezes or a delay block the lock, whatever its holders do. A
-    // lock-delay or minimum hold time has a lower limit, because the user is told how to end it.
+    // This is the time for which freezes or a delay block the lock, whatever its holders do.
     let blocked_ms = unavailable_ms(error, problem);
     if blocked_ms > FREEZE_MS_MAX || delay_ms(problem) > DELAY_MS_MAX {
         return None;

@@ -144,7 +144,6 @@ fn message_from_fields(problem: &Problem, extensions: &ProblemExtensions) -> Opt
             problem.limit?
         ),
         "deadlock" => describe_deadlock(problem)?,
-        // Only a waiter that lost its connection needs an explanation beyond the server's text.
         "lease-gone" if problem.how.as_deref() == Some("abandoned") => format!(
             "the request was removed from the queue of {}, because its connection was lost for \
              longer than the grace period",

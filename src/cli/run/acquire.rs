@@ -352,7 +352,8 @@ impl RunArgs {
                 WaitEnd::Interrupted(error) => return Err(error),
             };
 
-            // The lock may have been granted, but without a lease id nothing can release it.
+            // The lock may have been granted, but without a lease id this process cannot release
+            // it.
             if let ClientError::Unknown(reason) = &failure.error {
                 let ttl = span(self.ttl);
                 let message = format!("{reason}; if the lock was granted, it expires after {ttl}");

@@ -153,9 +153,9 @@ fn mirror_status(status: ExitStatus, had_terminal: bool) -> CliError {
         return CliError::status(u8::try_from(128 + signal_number).unwrap_or(1));
     };
 
-    // A signal that is no request to terminate, such as SIGSEGV, is a crash, and this process only
-    // reports it in the exit code. Like a shell, it does not mention SIGPIPE, which is the normal
-    // end of a writer in a pipeline.
+    // This process terminates by the same signal only if that is a request to terminate. Any other,
+    // such as SIGSEGV or SIGKILL, becomes an exit code. Like a shell, it does not mention SIGPIPE,
+    // which is the normal end of a writer in a pipeline.
     if !is_termination(signal) {
         if signal != Signal::PIPE {
             log_line(&format!("the command was killed by signal {signal_number}"));

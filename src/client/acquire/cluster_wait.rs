@@ -280,7 +280,8 @@ impl Client {
             }
         };
 
-        // The node has responded, so later requests try it first.
+        // The node has responded, so later requests try it first, unless another node is the known
+        // leader.
         self.nodes.promote(node);
 
         // Waiting may resolve any conflict, including a different permit limit. The next acquires

@@ -67,7 +67,6 @@ fn read_identity(has_https: bool) -> Result<Identity, BadIdentity> {
     let certificate = read_pem("OARLOCK_CERT")?;
     let key = read_pem("OARLOCK_KEY")?;
 
-    // A client certificate is unusable without its private key, and vice versa.
     let certified = match (&certificate, &key) {
         (Some(certificate), Some(key)) => Some(Certified { certificate, key }),
         (None, None) => None,

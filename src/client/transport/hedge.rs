@@ -280,7 +280,6 @@ where
             return Err(error);
         }
 
-        // The time is up, or there is no endpoint to try. The error lists each node's failure.
         if now >= config.deadline || nodes.count() == 0 {
             call.log_unfinished_attempts();
             return Err(call.attempt_log.error(nodes));
@@ -484,7 +483,7 @@ impl<F> HedgedCall<'_, F> {
                     self.record_unanswered_copy();
                 }
 
-                // Later requests try the node that has responded first.
+                // Later requests try this node first, unless another node is the known leader.
                 self.winner = Some(node);
                 self.nodes.promote(node);
                 Some((node, value))

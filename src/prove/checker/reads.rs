@@ -10,7 +10,8 @@ use super::token_index::{HighestTokenIndex, LowestGrantIndex};
 use crate::grant_facts::GrantMap;
 use crate::history::{Call, LockState, Mode, Operation, Outcome, Response};
 
-/// Checks that each read of a lock is linearizable, and shows only holders that can coexist.
+/// Checks that each read of a lock has a token ceiling that fits the time of the read, and shows
+/// only holders that can coexist.
 pub(super) fn check_reads(operations: &[Operation], grants: &GrantMap<'_>) -> Result<(), String> {
     // All locks share one sequence of tokens, so a read is compared with the grants of every lock.
     let received_tokens = HighestTokenIndex::new(

@@ -25,7 +25,6 @@ pub(super) async fn run(mut worker: Worker) {
         let (first, second) = tokio::join!(worker.acquire(0, &spec), worker.acquire(1, &spec));
         let Some(held) = first.or(second) else { continue };
 
-        // Hold the lock for a random time below 40 ms.
         worker.sleep_below(40).await;
         if worker.once_in(4) {
             // Send another duplicate while the lock is held.

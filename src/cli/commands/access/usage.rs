@@ -192,7 +192,6 @@ fn largest_user_table(usage: &Usage, screen: &Screen) -> String {
     let mut rows = Vec::new();
     for resource in Resource::ALL {
         let label = resource.label();
-        // A resource that no identity uses has no largest user.
         let Some((name, largest)) = largest_user(usage, resource) else { continue };
 
         let (share_cell, total_cell) = if let Some(shared) = usage.limits.get(label) {

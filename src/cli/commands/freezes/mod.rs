@@ -173,7 +173,6 @@ pub(crate) async fn freeze(globals: &GlobalArgs, args: FreezeArgs) -> Result<(),
 /// Changes the end or the reason of an active freeze, for `oarlock freeze --edit`.
 async fn edit(globals: &GlobalArgs, args: FreezeArgs) -> Result<(), CliError> {
     let for_ms = args.for_ms();
-    // Without a new end or a new reason, there is nothing to change.
     if for_ms == TtlMs::Absent && args.reason.is_none() {
         return Err(CliError::usage("--edit requires --for, --until-lifted or --reason"));
     }

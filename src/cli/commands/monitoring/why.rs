@@ -140,7 +140,6 @@ pub(crate) async fn why(globals: &GlobalArgs, mut args: WhyArgs) -> Result<(), C
     // The additions are for people, and JSON keeps the server's texts. If one of their requests
     // fails, the text stays as it is.
     for result in &mut results {
-        // Only a terminal gets local times, so that the text in a pipe keeps the server's.
         if globals.screen().is_some() {
             use_local_times(&client, result).await;
         }

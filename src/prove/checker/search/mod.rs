@@ -161,7 +161,8 @@ impl<'a> Search<'a> {
             if let Some(Boundary::Invocation(step)) = boundary {
                 attempts += 1;
 
-                // The search can take exponential time. Giving up proves no violation.
+                // The search can take exponential time. If it gives up, the history may still be
+                // valid.
                 if attempts > attempts_max {
                     let reason = format!("no verdict after {attempts_max} attempts");
                     return Err(SearchError::Unknown(reason));

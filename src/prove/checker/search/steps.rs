@@ -212,7 +212,7 @@ impl<'a> LockHistory<'a> {
                 }
             }
             // The immediate rejection of a single lock is a read of some of its holders. Holders
-            // whose grant no client received are not in the model, so none may remain.
+            // whose grant no client received are not in the model, so the list can be empty.
             Outcome::Failed(rejection) if lock_requests.len() == 1 && *wait_ms == 0 => {
                 let holders = self.grants_with_tokens(rejection.holders.iter().copied());
                 if !holders.is_empty() {

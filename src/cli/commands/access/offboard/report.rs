@@ -176,7 +176,6 @@ pub(super) fn text(report: &OffboardReport) -> String {
         let _ = writeln!(text, "  {name}: {}", permissions.join(" "));
     }
 
-    // These remarks are about the consequences of a removal, so they need one.
     if has_removals {
         text += "Sessions and named holders lose these locks, and end when their TTL expires.\n\
                  The history of grants remains until newer grants replace it.\n";

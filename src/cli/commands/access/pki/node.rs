@@ -249,7 +249,6 @@ fn write_configurations(dir: &Path, cluster_name: &str) -> Result<Vec<u64>, CliE
         members.iter().all(|member| is_loopback(&member.host) || member.host.starts_with("127."));
     if !is_single_machine {
         for member in members.extract_if(.., |member| is_loopback(&member.host)) {
-            // An earlier file would describe a cluster without the other nodes.
             let stale_file = node_file(dir, member.id, "toml");
             // The node's file from an earlier run would describe a cluster without the other nodes.
             if stale_file.exists() {

@@ -104,7 +104,8 @@ pub(super) async fn examine(globals: &GlobalArgs) -> Vec<Check> {
         from_metrics(snapshots, &reports).named("snapshots"),
         builds(&reports).named("builds"),
     ]);
-    // These checks are omitted if the cluster's feature level or the nodes' clocks are unknown.
+    // The first of these checks is omitted unless a pin keeps the feature level from rising, and
+    // the second if no clock could be read.
     checks.extend(level(globals, &reports).await.map(|finding| finding.named("level")));
     checks.extend(clock_skew.map(|finding| finding.named("date")));
     checks.extend(metric_alerts::examine(&node_metrics, &usage));

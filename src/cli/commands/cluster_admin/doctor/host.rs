@@ -242,9 +242,9 @@ fn compare_clocks(monotonic: Duration, raw: Duration, boot: Duration) -> Finding
          boot clock"
     );
 
-    // Only the boot clock advances during a suspension, so a difference from it shows a pause and
-    // not a wrong rate, which is only a warning. Only the raw clock is never slewed (sped up or
-    // slowed down), so a difference from it shows that leases are timed at a wrong rate.
+    // Only the boot clock advances during a suspension, so a difference from it shows a pause. That
+    // is only a warning. Only the raw clock is never slewed (sped up or slowed down), so a
+    // difference from it shows that leases are timed at a wrong rate.
     if boot_ppm > CLOCKS_FAIL_PPM {
         warn(
             observation,

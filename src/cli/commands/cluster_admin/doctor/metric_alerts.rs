@@ -31,7 +31,7 @@ pub(super) fn examine(nodes: &[NodeMetrics<'_>], usage: &Usage) -> Vec<Check> {
     }
 
     let mut checks = vec![utilization(nodes, usage).named("limits")];
-    // A check that returns `None` has nothing to examine, as in a cluster without JWT issuers.
+    // A check that returns `None` has nothing to report, as in a cluster without JWT issuers.
     checks.extend(rejections(usage).map(|finding| finding.named("quotas")));
     checks.push(tokens(nodes).named("tokens"));
     checks.extend(issuers(nodes).map(|finding| finding.named("issuers")));

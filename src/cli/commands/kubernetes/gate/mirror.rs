@@ -115,7 +115,7 @@ impl NamespaceMirror<'_> {
 
             // This sync also covers the events that arrived while it waited for its permits. It is
             // then no mere poll, and neither is a sync after a failure, which may still owe the
-            // write for an earlier event. Only a mere poll may skip writing an unchanged state.
+            // write for an earlier event. A mere poll does not write an unchanged state.
             let has_event = self.namespace.changed.notified().now_or_never().is_some();
             let is_poll = poll_permit.is_some() && !has_event && !last_sync_failed;
             let result = Box::pin(self.sync(is_poll)).await;

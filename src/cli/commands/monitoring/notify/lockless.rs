@@ -107,8 +107,6 @@ async fn poll_lock(watcher: &EventWatcher<'_>) -> Option<InspectedLock> {
 /// Returns the reason why the lock is blocked, if this instance is the one that has to post in the
 /// meantime.
 fn reason_to_post(inspected: &InspectedLock, instance_id: &str) -> Option<String> {
-    // The holder is a notifier, which posts. Notifiers of every release write their cursor as soon
-    // as they acquire the lock.
     let lock = &inspected.lock;
     // If the current holder has written a cursor (its position in the event stream) as the value,
     // it is a notifier, which posts. Notifiers of every release do so as soon as they acquire the
