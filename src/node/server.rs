@@ -397,7 +397,6 @@ fn audit(
     machine: &MachineHandle,
     metrics: &Arc<Metrics>,
 ) -> io::Result<Arc<Audit>> {
-    // An empty path disables the audit log.
     if config.audit_file.as_os_str().is_empty() {
         return Ok(Audit::off(Arc::clone(metrics)));
     }
@@ -449,7 +448,6 @@ fn register_handlers(
     let _ = handlers.raft.set(Arc::new(raft));
 
     let weak_service = Arc::downgrade(service);
-    // A join does not keep the service alive, and fails if the service is gone.
     let _ = handlers.join.set(Box::new(move |request| {
         let weak_service = Weak::clone(&weak_service);
         Box::pin(async move {

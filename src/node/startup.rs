@@ -67,7 +67,6 @@ impl FirstStart {
                  cluster"
             );
         }
-        // A node without an identity has never been a member, so this is its first start.
         if store.identity.is_none() {
             systemd::report_first_start();
         }

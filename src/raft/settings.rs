@@ -45,9 +45,7 @@ pub fn build(
     Box::pin(SeededRuntime::scope(seed, build_raft))
 }
 
-/// Builds openraft's configuration, with a snapshot after every `snapshot_log_entries` entries. The
-/// lag threshold is twice that: openraft needs it to be larger, or a follower could still count as
-/// lagging after it has received a snapshot.
+/// Builds openraft's configuration, with a snapshot after every `snapshot_log_entries` entries.
 pub(crate) fn config(timing: Timing, snapshot_log_entries: u64) -> Config {
     // Retry at every heartbeat, without a growing backoff. Replication to a returning member then
     // resumes within two heartbeats, even if another member is lost at that time.

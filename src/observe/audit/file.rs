@@ -158,7 +158,7 @@ impl AuditFile {
         {
             rotation.rotate_if_due(metadata.len());
         }
-        // The file is closed after an error, and a rotation has moved it away from its path.
+        // An error may have closed the file, or a rotation may have moved it away from its path.
         if self.needs_reopen()? {
             self.reopen()?;
         }

@@ -160,7 +160,7 @@ pub fn explain_rejection(reason: &str, has_data: bool) -> NodeRejectedError {
         // This node wrote the reason itself, and included the next step.
         reason.to_owned()
     } else if let Some(cluster) = reason.strip_prefix(REPLACED) {
-        // The reason ends with the cluster id. It also looks like a removal, so it is tested first.
+        // The reason ends with the cluster id.
         format!(
             "a restore has replaced this node's cluster{cluster}, and both clusters would grant \
              the same locks. To add this host to the restored cluster, empty its data directory \

@@ -556,7 +556,7 @@ impl RemoteEnd {
 
         // The member responds at its address, which makes its process the incumbent: the one that
         // may act as that member. Record it before the reports, because the peer may be waiting to
-        // admit this node in the same way. A welcome has no restart number, hence the zero.
+        // admit this node in the same way. A welcome has no incarnation number, hence the zero.
         self.attempts_since_welcome.store(0, Ordering::Relaxed);
         if let Some(state) = welcome.mark
             && self.sets_incumbent()

@@ -152,7 +152,6 @@ impl Network {
                 offset += chunk_bytes;
             }
         }
-        // Every chunk was answered, and the peer still wants more.
         Err(io::Error::other("the peer requested data beyond the end of the snapshot"))
     }
 }
@@ -252,7 +251,7 @@ where
             }
         };
 
-        // The pacer delays the next request briefly, so that openraft merges more entries into it.
+        // The pacer may delay the next request, so that openraft merges more entries into it.
         // `input` is `None` once openraft has no further requests.
         let next_request = async {
             match &mut self.input {
@@ -275,7 +274,7 @@ where
     async fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) -> RpcResult<()> {
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
-        // This is what the follower has on its disk if it accepts the request.
+        // This is what the follower confirms if it accepts the request.
         let acknowledged = AppendAck { vote: request.vote, last, committed: request.leader_commit };
 
         let request = Request::Append(request.into());
@@ -312,7 +311,7 @@ where
         let waited = now - self.progress_at;
         self.progress_at = now;
 
-        // openraft backs off after `unreachable`, while `broken` is an ordinary network error.
+        // openraft backs off at once after `unreachable`, and after `broken` only if it recurs.
         let response = match response {
             Ok(Response::Append(response)) => response,
             Ok(other) => return Err(unreachable(&other.unexpected())),

@@ -64,8 +64,8 @@ impl StaleRecords {
     /// Copies the credential and issuer records that have changed since `cached_revision`. They are
     /// not parsed here, because no log entry can be applied while this runs.
     fn since(cached_revision: Option<Revision>, machine: &Machine) -> Self {
-        // The changes are unknown on the first load and after a snapshot. Everything is then
-        // reloaded.
+        // The changes are unknown on the first load, after a snapshot, and if the cache is too far
+        // behind. Everything is then reloaded.
         let changed_keys =
             cached_revision.and_then(|revision| machine.records_changed_since(revision));
         let is_full_reload = changed_keys.is_none();

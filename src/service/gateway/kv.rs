@@ -217,8 +217,8 @@ impl<R: Replicator> Service<R> {
     /// An error of the closure is returned immediately.
     ///
     /// After a conflict, the leader keeps the keys latched ("parked"), which makes other writers
-    /// wait until the next commit. A closure that only renews TTLs may use more keys than fit into
-    /// one transaction, and is then committed in parts.
+    /// wait until the next commit, or until the latches time out. A closure that only renews TTLs
+    /// may use more keys than fit into one transaction, and is then committed in parts.
     pub async fn compute<T, F: Future<Output = Result<TxnDecision<T>, ServiceError>>>(
         &self,
         context: &RequestContext,

@@ -56,8 +56,8 @@ impl<R: Replicator> Service<R> {
             UpkeepTarget::Holder(id) => {
                 replicator.with_machine(|machine| machine.named_holder(id)).is_some()
             }
-            // A key has no lease id. Its payload shows whether the caller holds it, or another
-            // client.
+            // The client of a key does not know its lease id. The payload shows whether the caller
+            // holds it, or another client.
             UpkeepTarget::Key(name, is_own) => {
                 let now = replicator.lease_now();
                 let view =

@@ -130,7 +130,8 @@ impl<R: Replicator> LeaderService<R> {
                     drop(waiter);
                     return Ok(self.response(ResponseBody::Outcome(lease_gone(*ended))));
                 }
-                // The event did not contain the whole result, so the next round attaches to get it.
+                // The lease is detached, or the event lacks part of the result, so the next round
+                // attaches.
                 WaitEnd::Woken(Wake::AttachFirst) => {
                     waiter.register_again();
                     registered = Some(waiter);

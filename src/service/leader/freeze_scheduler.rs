@@ -325,8 +325,8 @@ impl<R: Replicator> LeaderService<R> {
                 Ok(None) => {
                     failed.delayed.remove(&id);
                 }
-                // The state machine has rejected the freeze. The backoff keeps retries out of the
-                // log.
+                // The state machine has rejected the freeze. Each retry costs a log entry, so the
+                // next one waits for the backoff.
                 Ok(Some(reason)) => {
                     tracing::warn!(
                         plan = id,

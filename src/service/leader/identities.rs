@@ -101,7 +101,6 @@ impl<R: Replicator> LeaderService<R> {
         plan.identity_records.sort_by_key(|(_, value)| value.is_some());
         let added = request.edits.iter().filter(|edit| !stored.contains_key(&edit.name)).count();
         let deleted = plan.identity_records.iter().filter(|(_, value)| value.is_none()).count();
-        // A request that adds no identity is never rejected for the limit.
         if added > 0 && stored.len() + added > IDENTITIES_MAX + deleted {
             return Err(CredentialError::Invalid(format!(
                 "a cluster stores the settings of at most {IDENTITIES_MAX} identities; remove \

@@ -251,7 +251,7 @@ impl<'a> RequestInfo<'a> {
                     .since_cluster_level(LEVEL_OF_ACCOUNTS)
             }
             CredentialRequest::ChangeIdentities(identities) => {
-                // Each identity takes several writes, so a large change gets a longer deadline.
+                // Each identity can take several writes, so a large change gets a longer deadline.
                 let count = identities.edits.len() + identities.remove.len();
                 let write_time = identities_write_time(count, identities.prune);
                 let info = Self::credential_change("change-identities", Effect::IdempotentWrite);

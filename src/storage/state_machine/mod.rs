@@ -116,7 +116,8 @@ const HASHES_KEPT: usize = 64;
 
 impl SharedMachine {
     /// Creates the state that openraft, the readers and the flusher thread share. The callbacks and
-    /// the thread are set later. `was_rebuilt` is whether startup found no usable state store.
+    /// the thread are set later. `was_rebuilt` is whether startup found no usable state store,
+    /// although the node is not new.
     pub(crate) fn new(
         state: MachineState,
         snapshots: Arc<Snapshots>,

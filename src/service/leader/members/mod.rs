@@ -134,8 +134,8 @@ impl<R: Replicator> LeaderService<R> {
                 return Err(ServiceError::Overloaded("no node IDs are left".to_owned()));
             };
 
-            // Ids are never reused, so one below `next` is taken, and a large gap could exhaust
-            // them.
+            // Ids are never reused, so all below `next` count as taken, and a large gap could
+            // exhaust them.
             let node_id = requested_id.unwrap_or(next);
             if node_id < next {
                 return Ok(MembershipResponse::Rejected(MembershipError::IdUsed { next }));
