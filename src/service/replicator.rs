@@ -231,8 +231,9 @@ pub trait Replicator: Send + Sync + 'static {
         change: MemberChange,
     ) -> impl Future<Output = Result<Result<(), MembershipError>, ProposeError>> + Send;
 
-    /// Also tries to reach a member at the address that it reports. Without that member, there may
-    /// be no quorum to commit its address change.
+    /// Adds an address at which to dial a member. The leader calls this when a member reports a new
+    /// address, because without that member there may be no quorum to commit the change. The
+    /// default does nothing, for test replicators that have no peer connections.
     fn expect_at(&self, _member: NodeId, _peer_address: &str) {}
 
     /// Watches the leadership.

@@ -205,14 +205,15 @@ impl ProcessTree {
         self.signal_remaining(signal)
     }
 
-    /// Sends a signal to the process groups that the most recent one did not reach. A process that
-    /// is started in response to a signal, for example to clean up, is in an already signalled
-    /// group and is spared. Returns the live processes that cannot be signalled because they belong
-    /// to another user.
+    /// Sends a signal to the process groups that have received none since the start of the last
+    /// call to `signal`. A process that is started in response to a signal, for example to clean
+    /// up, is in an already signalled group and is spared. Returns the live processes that cannot
+    /// be signalled because they belong to another user.
     pub(super) fn signal_remaining(&mut self, signal: Signal) -> ForeignProcesses {
         let processes = self.scan();
         if processes.is_empty() {
             // The scan failed, so the group in which the command started is the only known target.
+            // This ignores `signalled_groups`, so that group may get a second signal.
             let _ = send_to_group(self.command_group, signal);
         }
 

@@ -73,6 +73,8 @@ impl Machine {
             if known_unblocked == Some(lease_id) {
                 return NextWaiter::Waiter(lease_id);
             }
+            // `None` means that no freeze blocks the waiter. Otherwise, `checks` is the number of
+            // locks of its request that were examined to find that it is blocked.
             let Some(checks) = self.checks_until_blocked(lease_id) else {
                 return NextWaiter::Waiter(lease_id);
             };

@@ -152,6 +152,7 @@ impl RaftReplicator {
     /// Watches the commits of this node while it leads. Never returns.
     pub(super) async fn watch_commits(&self) {
         let mut ticks = ticks_every(self.heartbeat_interval);
+        // A lost quorum is not a stall, but takes one leader lease to detect. Three leave a margin.
         let threshold_min = STALL_MIN.max(3 * self.leader_lease);
         let mut previous_stall = None;
         loop {

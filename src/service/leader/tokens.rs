@@ -190,8 +190,9 @@ impl<R: Replicator> LeaderService<R> {
         let expired = expired.map(|(expires_at, id)| (*expires_at, id));
         let mut ids = retention.surplus(expired, expired_count, now);
 
-        // Deleting every credential would disable authentication. Without a valid administrator,
-        // the credential that expired last is therefore retained.
+        // Deleting every credential would disable authentication. Only a valid administrator is
+        // sure to remain, because the last one cannot be revoked. Without one (`None` excludes no
+        // credential from the search), the credential that expired last is retained.
         let selects_all_expired = !ids.is_empty() && ids.len() == expired_count;
         if selects_all_expired && !credentials.index.has_admin(now, None) {
             ids.pop();

@@ -93,6 +93,8 @@ impl<'a> CommandInfo<'a> {
     /// internal commands), and whether it may be sent again after a lost response.
     /// `RetryPolicy::Never` is for a command whose delayed duplicate could undo a later change.
     /// Commands that only keep a lease or a wait alive are audited only if they are denied.
+    /// `rejected_action` names the command in the audit line of a rejection. `other_bytes` counts
+    /// the strings and values that no other field covers, to estimate the size in the log.
     pub fn of(command: &'a Command) -> Self {
         match &command.operation {
             Operation::Acquire(acquire) => Self::acquire(acquire),
@@ -145,6 +147,8 @@ impl<'a> CommandInfo<'a> {
             Operation::ReleaseHolder(release) => Self::release_holder(release),
             Operation::Edit(edit) => Self::edit(edit),
             Operation::Advance => Self::new("advance", None, RetryPolicy::Idempotent),
+            // A late duplicate would detach connected waiters, but the gateway never sends this
+            // command. Only a new leader proposes it, before it accepts any client command.
             Operation::DetachAll => Self::new("detach-all", None, RetryPolicy::Idempotent),
         }
     }

@@ -40,12 +40,15 @@ impl Lease {
     /// Adds the lease to a grant. Its own TTL and maximum hold time count from now.
     ///
     /// `anchor` has the fields of the lease that already holds the grant for the same named holder.
+    /// The lease ends at `claim_until` unless its client has received the grant by then.
     fn join(&mut self, anchor: &Inheritance, now: LeaseTime, claim_until: Option<LeaseTime>) {
         let claim_until = claim_until.map(Box::new);
         self.state = LeaseState::Held(GrantState { renewed_at: now, claim_until, ..anchor.grant });
         self.mode = anchor.mode;
+        // If this lease is lost, the lock must stay closed for as long as either client requested.
         self.lock_delay = self.lock_delay.max(anchor.lock_delay);
-        // That role only restricts a waiter. From now on, this is an ordinary lease of a command.
+        // `JoinOnly` only restricts a waiter. From now on, this is an ordinary `Inside` lease: one
+        // that lasts while a client runs a command, as with `oarlock run`.
         if self.role() == Some(HolderRole::JoinOnly) {
             self.set_role(HolderRole::Inside);
         }
@@ -53,15 +56,16 @@ impl Lease {
         let max_hold = self.options().and_then(|options| options.max_hold);
         self.set_latest_end(max_hold.map_or(NewEnd::Never, NewEnd::After), now);
 
-        // A command must not outlast the maximum hold time of the grant that it joins.
+        // A command must not outlast the maximum hold time of the grant that it joins. A kept
+        // (persistent) lease is meant to outlive commands, and has only its own limit.
         if self.is_inside()
             && let Some(end) = anchor.latest_end
         {
             if let LeaseState::Held(held) = &mut self.state {
                 held.expires_at = earlier(held.expires_at, Some(end));
             }
-            // The end of a kept (persistent) anchor can be edited, so each renewal looks it up. Any
-            // other end is copied.
+            // The end of a kept anchor can be edited, so each renewal looks it up. Any other end is
+            // copied.
             if !anchor.is_kept {
                 self.limit_hold(end);
             }

@@ -225,6 +225,8 @@ pub(crate) async fn handle_request<R: Replicator>(
         // The cluster requires no credentials.
         Ok(None) => validate_and_dispatch(app, request, may_wait).await,
         Ok(Some(caller)) => {
+            // Only this branch holds a copy of `app`. Without the box, that copy would add to the
+            // size of every request's future.
             let app = app.with_caller(caller);
             Box::pin(validate_and_dispatch(&app, request, may_wait)).await
         }

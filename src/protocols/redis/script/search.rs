@@ -141,7 +141,9 @@ enum Replacement<'a> {
     Lookup(&'a Table),
 }
 
-/// `string.gsub(text, pattern, replacement, count_max)`, for a string or a table.
+/// `string.gsub(text, pattern, replacement, count_max)`, for a replacement that is a string or a
+/// table. `environment.lua` handles a function, because the engine cannot stop Lua code that was
+/// called from Rust.
 fn replace_all(call: &Call<'_>) -> mlua::Result<MultiValue> {
     let text = call.string(1)?.as_bytes();
     let pattern = call.string(2)?.as_bytes();

@@ -232,7 +232,8 @@ impl<R: Replicator> LeaderService<R> {
         let node_id = join.token.node_id;
         let status = self.replicator.status();
 
-        // An address change is sent as a join request without a secret.
+        // An address change is sent as a join request without a secret. `move_member` instead
+        // requires the cluster id, and the instance id that the membership has for that node.
         if join.token.secret == NO_SECRET {
             return self.move_member(join, &status).await;
         }
