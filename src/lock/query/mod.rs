@@ -239,7 +239,7 @@ impl Machine {
     pub fn is_reserved(&self, name: &LockName) -> bool {
         let Some(lock) = self.locks().get(name) else { return false };
         let Some((_, first_holder)) = self.table().holders(lock).next() else { return false };
-        let Some(lease) = self.leases().get(&first_holder) else { return false };
+        let Some(lease) = self.live_lease(first_holder) else { return false };
         let lease = self.visible_lease(lease);
         let LeaseState::Held(held) = &lease.state else { return false };
 
