@@ -159,7 +159,14 @@ pub(super) fn read_list_acquire<'de, R: SeqAccess<'de>>(
         return Ok(acquire);
     }
 
-    let mut extras = AcquireExtras { options: read_options(reader)?, ..AcquireExtras::default() };
+    let mut extras = AcquireExtras {
+        options: read_options(reader)?,
+        holder: None,
+        take_over: None,
+        any_count: None,
+        job_start: None,
+        encoding: EncodingChoice::Oldest,
+    };
     if encoding == CommandEncoding::AcquireExtended {
         (extras.holder, extras.take_over, extras.any_count) = read(reader)?;
         // All three may be absent. The fields alone would then select an older encoding, and the

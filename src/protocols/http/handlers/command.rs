@@ -206,8 +206,16 @@ fn with_extras(
         acquire.metadata = with_override_reason(acquire.metadata, reason);
     }
 
-    let extras =
-        AcquireExtras { options, holder, take_over, any_count, ..AcquireExtras::default() };
+    // Every field is listed, so that a new one cannot be forgotten here. `finish` adds the start of
+    // a scheduled job, and only the decoder chooses an encoding.
+    let extras = AcquireExtras {
+        options,
+        holder,
+        take_over,
+        any_count,
+        job_start: None,
+        encoding: AcquireExtras::default().encoding,
+    };
     Ok(acquire.with_extras(extras))
 }
 
