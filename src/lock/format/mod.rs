@@ -8,8 +8,11 @@
 //! an operation therefore needed a new *encoding* of that operation. An acquire has five, each of
 //! them with or without an account.
 //!
-//! No other module has to know that. All of them use one [`Command`] with one [`Acquire`], and one
-//! flat [`LeaseExtras`]. This module implements `Serialize` and `Deserialize` for those types:
+//! Other modules never name an encoding. All of them use one [`Command`] with one [`Acquire`], and
+//! one flat [`LeaseExtras`]. They do see whether an acquire fits the oldest encoding, which has one
+//! lock and no extras: [`Acquire::plain_claim`] limits three optimizations to that case.
+//!
+//! This module implements `Serialize` and `Deserialize` for those types:
 //!
 //! ```text
 //!  protocols, service, batcher, audit, rules          log, peers, rows
@@ -49,13 +52,15 @@
 //!
 //! A type that derives `Serialize`, such as `Claim`, is stored as it is: its fields are frozen, and
 //! an enum can only get variants at its end. A type that this module takes apart, such as
-//! [`AcquireOptions`], can get a field. The patterns here list every field, so the new one does not
-//! compile until it has an encoding, a level and a place in the fingerprint. A command that does
-//! not use the field must keep its encoding and its fingerprint.
+//! [`AcquireOptions`], can get a field. The patterns that write, read and hash it list every field,
+//! so the compiler points to them. It does not point to the feature level of an option, nor to its
+//! layer in `lease`. A command that does not use the field must keep its encoding and its
+//! fingerprint.
 //!
 //! [`Command`]: crate::command::Command
 //! [`Command::level`]: crate::command::Command::level
 //! [`Acquire`]: crate::command::Acquire
+//! [`Acquire::plain_claim`]: crate::command::Acquire::plain_claim
 //! [`EncodingChoice`]: crate::command::EncodingChoice
 //! [`AcquireOptions`]: crate::acquire_options::AcquireOptions
 //! [`LeaseExtras`]: crate::state::lease::LeaseExtras

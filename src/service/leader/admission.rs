@@ -6,8 +6,14 @@
 //!
 //! 1. Authorization. The request was authorized for the locks that it names. This step covers the
 //!    locks that only the state knows: the others of its named holder.
-//! 2. The feature level. The cluster must support what the command uses.
+//! 2. The feature level. A command with acquire options, a named holder, an edit or the removal of
+//!    a waiter fails with `NotUpgraded` if the cluster does not support it.
 //! 3. Charging. The command gets the account of its caller, and must fit into the quotas.
+//!
+//! Step 2 only selects the error, and skips all other commands (see [`checked_level`]). The log is
+//! protected by the batcher, which checks the level of every command. Most of the skipped commands
+//! work at every level. A plain transaction does not, and relies on the batcher, whose rejection
+//! reaches the client as the retryable `Overloaded`. A check here would change that released error.
 
 use std::borrow::Cow;
 
