@@ -130,9 +130,9 @@ impl Replicator for Follower {
         &self,
         to: NodeId,
         by: Option<String>,
-        call: RpcRequest,
+        request: RpcRequest,
     ) -> Result<RpcResponse, ForwardError> {
-        self.sent.lock().unwrap_or_else(PoisonError::into_inner).push((to, call.clone()));
+        self.sent.lock().unwrap_or_else(PoisonError::into_inner).push((to, request.clone()));
         self.by.lock().unwrap_or_else(PoisonError::into_inner).push(by.clone());
         if self.is_cut_off.load(Ordering::Relaxed) {
             return Err(ForwardError::NotSent("no connection".to_owned()));
@@ -142,11 +142,11 @@ impl Replicator for Follower {
             Some(ForwardFailure::NotSent) => Err(ForwardError::NotSent("refused".to_owned())),
             Some(ForwardFailure::BrokenBefore) => Err(ForwardError::Broken("reset".to_owned())),
             Some(ForwardFailure::BrokenAfter) => {
-                let _lost = self.leader.call_of_peer(by, call).await;
+                let _lost = self.leader.call_of_peer(by, request).await;
                 Err(ForwardError::Broken("reset".to_owned()))
             }
             Some(ForwardFailure::Hangs) => std::future::pending().await,
-            None => self.leader.call_of_peer(by, call).await.map_err(ForwardError::Remote),
+            None => self.leader.call_of_peer(by, request).await.map_err(ForwardError::Remote),
         }
     }
 
@@ -163,9 +163,9 @@ impl Service<SingleNode> {
     async fn call_of_peer(
         &self,
         by: Option<String>,
-        call: RpcRequest,
+        request: RpcRequest,
     ) -> Result<RpcResponse, ServiceError> {
-        ReplicationCallbacks::call(self, by, call).await
+        ReplicationCallbacks::call(self, by, request).await
     }
 }
 
@@ -254,17 +254,17 @@ fn release(id: u128) -> Command {
 
 async fn submit<R: Replicator>(
     service: &Service<R>,
-    call: RpcRequest,
+    request: RpcRequest,
 ) -> Result<Outcome, ServiceError> {
-    let deadline = deadline_of(&call);
-    match service.call(call, deadline).await?.body {
+    let deadline = deadline_of(&request);
+    match service.call(request, deadline).await?.body {
         ResponseBody::Outcome(outcome) => Ok(outcome),
         other => panic!("not an outcome: {other:?}"),
     }
 }
 
-async fn granted<R: Replicator>(service: &Service<R>, call: RpcRequest) -> Grant {
-    match submit(service, call).await {
+async fn granted<R: Replicator>(service: &Service<R>, request: RpcRequest) -> Grant {
+    match submit(service, request).await {
         Ok(Outcome::Granted(grant)) => *grant,
         other => panic!("not granted: {other:?}"),
     }
@@ -272,10 +272,10 @@ async fn granted<R: Replicator>(service: &Service<R>, call: RpcRequest) -> Grant
 
 fn start<R: Replicator>(
     service: &Arc<Service<R>>,
-    call: RpcRequest,
+    request: RpcRequest,
 ) -> JoinHandle<Result<Outcome, ServiceError>> {
     let service = Arc::clone(service);
-    tokio::spawn(async move { submit(&service, call).await })
+    tokio::spawn(async move { submit(&service, request).await })
 }
 
 /// Lets every task run until it waits. Takes one millisecond of paused time.
@@ -524,9 +524,9 @@ async fn rejection_after_ambiguous_attempt_is_unknown() {
     // In a batch, each command is judged separately.
     pair.follower.failures.lock().expect("no panic").push_back(ForwardFailure::BrokenBefore);
     let RpcRequest::Propose(held) = acquire(103, 0, Some(9)) else { panic!("a command") };
-    let call = RpcRequest::ProposeAll(vec![held, release(100)]);
-    let reply = pair.local.call(call, REQUEST_DEADLINE).await.expect("outcomes");
-    let ResponseBody::Outcomes(all) = reply.body else { panic!("{reply:?}") };
+    let request = RpcRequest::ProposeAll(vec![held, release(100)]);
+    let response = pair.local.call(request, REQUEST_DEADLINE).await.expect("outcomes");
+    let ResponseBody::Outcomes(all) = response.body else { panic!("{response:?}") };
     assert!(
         matches!(&all[..], [Err(ServiceError::Unknown(_)), Ok(Outcome::Released(_))]),
         "{all:?}"
@@ -662,8 +662,8 @@ async fn stale_read_on_partitioned_follower_has_unknown_age() {
     let pair = follower_of(&[]);
     pair.follower.is_cut_off.store(true, Ordering::Relaxed);
     let read = crate::rpc::typed::lock(name(), 0);
-    let (reply, age) = pair.local.read_stale(&Caller::default(), read).await.expect("an answer");
-    assert_eq!((reply.body.name, age), (name(), None));
+    let (response, age) = pair.local.read_stale(&Caller::default(), read).await.expect("an answer");
+    assert_eq!((response.body.name, age), (name(), None));
 }
 
 #[tokio::test(start_paused = true)]
@@ -674,7 +674,7 @@ async fn fence_check_follows_log_not_leader_clock() {
     let grant = granted(&service, acquire_for(100, 101, 0, None)).await;
     sleep(Duration::from_millis(150)).await;
     let fence = || RpcRequest::Read(Query::Fence { name: name(), token: grant.token });
-    let answered = |reply: RpcResponse| match reply.body {
+    let answered = |response: RpcResponse| match response.body {
         ResponseBody::Fence(held) => held.is_some(),
         other => panic!("not a fence: {other:?}"),
     };
@@ -687,8 +687,9 @@ async fn fence_check_follows_log_not_leader_clock() {
 }
 
 /// Returns the acquire that a request proposes.
-fn acquire_in(call: RpcRequest) -> Acquire {
-    let RpcRequest::Propose(Command { operation: Operation::Acquire(acquire), .. }) = call else {
+fn acquire_in(request: RpcRequest) -> Acquire {
+    let RpcRequest::Propose(Command { operation: Operation::Acquire(acquire), .. }) = request
+    else {
         panic!("the request is not an acquire")
     };
     acquire

@@ -49,7 +49,7 @@ impl fmt::Display for CodecError {
                 "format {found} was written by a newer oarlock (this release supports format \
                  {VERSION}); upgrade this node"
             ),
-            Self::Payload(why) => write!(f, "cannot decode the record: {why}"),
+            Self::Payload(reason) => write!(f, "cannot decode the record: {reason}"),
         }
     }
 }
@@ -63,8 +63,8 @@ impl From<CodecError> for std::io::Error {
 }
 
 /// Creates an `InvalidData` error, the kind that this crate uses for corrupt or unusable data.
-pub fn invalid(why: impl Into<String>) -> std::io::Error {
-    std::io::Error::new(std::io::ErrorKind::InvalidData, why.into())
+pub fn invalid(reason: impl Into<String>) -> std::io::Error {
+    std::io::Error::new(std::io::ErrorKind::InvalidData, reason.into())
 }
 
 /// Initial buffer capacity for a message or a log entry. An entry with one command fits without

@@ -178,15 +178,19 @@ impl World {
 
     /// Retries the request at the leader until `is_done` accepts the membership, or until the
     /// timeout.
-    fn change(&mut self, call: &MembershipRequest, is_done: impl Fn(&BTreeMap<u64, bool>) -> bool) {
+    fn change(
+        &mut self,
+        request: &MembershipRequest,
+        is_done: impl Fn(&BTreeMap<u64, bool>) -> bool,
+    ) {
         for _ in 0..TIMEOUT_MS / RETRY_MS {
             if is_done(&self.members()) {
                 return;
             }
             if let Some((_, process)) = self.leader() {
-                let (service, call) = (Arc::clone(&process.service), call.clone());
+                let (service, request) = (Arc::clone(&process.service), request.clone());
                 process.handle.spawn(async move {
-                    service.call(RpcRequest::Members(call), Duration::from_secs(5)).await.is_ok()
+                    service.call(RpcRequest::Members(request), Duration::from_secs(5)).await.is_ok()
                 });
             }
             self.run(RETRY_MS);

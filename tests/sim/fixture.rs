@@ -71,9 +71,9 @@ impl Fixture {
     pub(crate) fn start(&self, command: &Command) -> Arc<Mutex<Option<RpcResponse>>> {
         let answer = Arc::new(Mutex::new(None));
         let (handle, service) = self.cluster.listeners.service(1).expect("node 1 runs");
-        let (call, answered) = (RpcRequest::Propose(command.clone()), Arc::clone(&answer));
+        let (request, answered) = (RpcRequest::Propose(command.clone()), Arc::clone(&answer));
         handle.spawn(async move {
-            let reply = service.call(call, Duration::from_millis(TIMEOUT_MS)).await;
+            let reply = service.call(request, Duration::from_millis(TIMEOUT_MS)).await;
             *lock(&answered) = Some(reply.expect("an answer"));
         });
         answer

@@ -15,7 +15,7 @@ pub(super) fn read<T>(
     let text = text::decode(bytes).map_err(|error| error.to_string())?;
     let invisible: Vec<String> = invisible::warnings(text).collect();
     match parse(text) {
-        Err(why) if !invisible.is_empty() => Err(format!("{why}; {}", invisible.join(" "))),
+        Err(reason) if !invisible.is_empty() => Err(format!("{reason}; {}", invisible.join(" "))),
         parsed => {
             for warning in &invisible {
                 warn(warning);

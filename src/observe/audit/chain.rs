@@ -199,7 +199,7 @@ pub struct ChainBreak {
     /// Counted from 1 within the file.
     pub line_in_file: u64,
     /// Describes the problem, for display.
-    pub why: String,
+    pub reason: String,
 }
 
 /// The reason why [`verify`] could not confirm the hash chain of an audit log file.
@@ -232,14 +232,14 @@ pub fn verify(mut file: impl BufRead, before: Option<&Head>) -> Result<VerifyRep
             Ok(_) => {}
             // A node writes only UTF-8, so the file was readable but has been modified.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                let why = "the record is not valid UTF-8".to_owned();
-                return Err(VerifyError::Broken(ChainBreak { line_in_file, why }));
+                let reason = "the record is not valid UTF-8".to_owned();
+                return Err(VerifyError::Broken(ChainBreak { line_in_file, reason }));
             }
             Err(error) => return Err(VerifyError::Unreadable(error)),
         }
 
         let parsed = verify_line(head.as_ref(), &line)
-            .map_err(|why| VerifyError::Broken(ChainBreak { line_in_file, why }))?;
+            .map_err(|reason| VerifyError::Broken(ChainBreak { line_in_file, reason }))?;
 
         if line_in_file == 1 {
             report.first_line = parsed.head.line;

@@ -156,7 +156,7 @@ async fn rotation_before_crash_does_not_hide_missing_tail() {
     fs::write(&old, &text[..cut]).expect("written");
     let cut = verify_file(&old, None).expect("it is whole in itself");
     let broken = verify_file(&path, Some(&cut.head)).expect_err("something is between them");
-    assert!(broken.line_in_file == 1 && broken.why.contains("sequence number"), "{broken:?}");
+    assert!(broken.line_in_file == 1 && broken.reason.contains("sequence number"), "{broken:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

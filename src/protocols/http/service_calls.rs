@@ -42,8 +42,8 @@ struct WaiterKey {
 
 impl WaiterKey {
     /// Returns `None` unless the request is an acquire that may wait in a queue.
-    fn of(call: &RpcRequest) -> Option<Self> {
-        let RpcRequest::Propose(command) = call else { return None };
+    fn of(request: &RpcRequest) -> Option<Self> {
+        let RpcRequest::Propose(command) = request else { return None };
         let lease_id = CommandInfo::of(command).queueing?.lease_id;
         Some(Self { lease_id, dedup_key: DedupKey::of(command) })
     }
@@ -58,8 +58,8 @@ fn duplicate_key(command: &Command) -> Option<DedupKey> {
     DedupKey::of(command).filter(|key| matches!(key, DedupKey::Request(_)))
 }
 
-fn is_grant(reply: &RpcResponse) -> bool {
-    matches!(reply.body, ResponseBody::Outcome(Outcome::Granted(_)))
+fn is_grant(response: &RpcResponse) -> bool {
+    matches!(response.body, ResponseBody::Outcome(Outcome::Granted(_)))
 }
 
 impl<R: Replicator> App<R> {
@@ -74,8 +74,8 @@ impl<R: Replicator> App<R> {
         &self,
         typed: impl Into<TypedRequest<T>>,
     ) -> Result<RpcResponse<T>, ApiError> {
-        let TypedRequest { call, decoder } = typed.into();
-        Ok(decoder.of(self.call(call).await?)?)
+        let TypedRequest { request, decoder } = typed.into();
+        Ok(decoder.of(self.call(request).await?)?)
     }
 
     /// Sends a request to the leader, as part of the connection's batch if there is one.
@@ -83,18 +83,20 @@ impl<R: Replicator> App<R> {
     /// If the batch fails, the command is retried individually within what remains of its deadline.
     /// The batch may have been applied despite the error. In that case a retry that fails as "not
     /// applied" proves nothing, so the outcome is reported as unknown.
-    async fn call(&self, call: RpcRequest) -> Result<RpcResponse, ApiError> {
+    async fn call(&self, request: RpcRequest) -> Result<RpcResponse, ApiError> {
         // An acquire that may wait would delay the whole batch. It is batched only as a copy
         // without the wait, and only if its lock looks free.
-        let waiter = WaiterKey::of(&call);
-        let immediate = waiter.as_ref().and_then(|_| self.without_needless_wait(&call));
-        let batchable = if waiter.is_some() { immediate.as_ref() } else { Some(&call) };
+        let waiter = WaiterKey::of(&request);
+        let immediate = waiter.as_ref().and_then(|_| self.without_needless_wait(&request));
+        let batchable = if waiter.is_some() { immediate.as_ref() } else { Some(&request) };
         let mut retry = None;
         let mut is_ambiguous = false;
         if let (Some(batch), Some(batchable)) = (&self.batch, batchable) {
             let stopwatch = Stopwatch::start();
             match batch.propose(&self.request, batchable).await {
-                Some(Ok(reply)) if waiter.is_none() || is_grant(&reply) => return Ok(reply),
+                Some(Ok(response)) if waiter.is_none() || is_grant(&response) => {
+                    return Ok(response);
+                }
                 Some(Err(error)) => {
                     let remaining = self.request.deadline().saturating_sub(stopwatch.time());
                     if remaining.is_zero() {
@@ -107,10 +109,10 @@ impl<R: Replicator> App<R> {
                 Some(Ok(_)) | None => {}
             }
         }
-        let request = retry.as_ref().unwrap_or(&self.request);
+        let context = retry.as_ref().unwrap_or(&self.request);
         // The leader makes a duplicate of a queued request wait with its original. On a multiplexed
         // connection that would block other responses, so the duplicate is abandoned.
-        let key = match &call {
+        let key = match &request {
             RpcRequest::Propose(command) if self.is_multiplexed => duplicate_key(command),
             _ => None,
         };
@@ -126,7 +128,7 @@ impl<R: Replicator> App<R> {
         };
         let result = tokio::select! {
             biased;
-            result = Box::pin(self.service.call_as(request, call)) => result,
+            result = Box::pin(self.service.call_as(context, request)) => result,
             error = abandoned => return Err(error),
         };
         Ok(result.map_err(|error| {
@@ -143,9 +145,9 @@ impl<R: Replicator> App<R> {
     /// A batch cannot contain an acquire that may wait, because its response would delay all
     /// others. Most such acquires find their lock free, and would each cost an RPC. The copy has
     /// the same request id and lease id, so the original cannot take effect in addition to it.
-    fn without_needless_wait(&self, call: &RpcRequest) -> Option<RpcRequest> {
+    fn without_needless_wait(&self, request: &RpcRequest) -> Option<RpcRequest> {
         self.batch.as_ref()?;
-        let RpcRequest::Propose(command) = call else { return None };
+        let RpcRequest::Propose(command) = request else { return None };
         let acquire = match &command.operation {
             Operation::Acquire(acquire) if acquire.plain_claim().is_some() => acquire,
             _ => return None,

@@ -246,8 +246,10 @@ impl AsyncRead for WatchedStream {
             Ok(()) | Err(_) => {
                 // A client that only half-closes does so right after its request, and still reads
                 // the response. A later EOF is a disconnect.
-                let is_long = |since| Instant::now() >= since + HALF_CLOSE_WINDOW;
-                self.client.record_eof(self.idle_since.is_some_and(is_long));
+                let is_disconnect = self
+                    .idle_since
+                    .is_some_and(|since| Instant::now() >= since + HALF_CLOSE_WINDOW);
+                self.client.record_eof(is_disconnect);
             }
         }
         Poll::Ready(Ok(()))

@@ -109,7 +109,7 @@ async fn start_run(node: &Node) {
     let holder = Some(AsHolder { id, kind: LeaseKind::Inside, only_if_held: false });
     let acquire = request.with_extras(AcquireExtras { holder, ..AcquireExtras::default() });
     let taken = service.send(&RequestContext::default(), typed::acquire(acquire)).await;
-    assert!(taken.is_ok_and(|reply| reply.body.is_ok()));
+    assert!(taken.is_ok_and(|response| response.body.is_ok()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -220,9 +220,9 @@ async fn chunks_of_large_state_are_deleted_with_it() {
     let node = node();
     let count = async || {
         let (prefix, after) = ("terraform-state/".to_owned(), None);
-        let call = RpcRequest::Read(Query::Locks { prefix, after, limit: 1_000 });
-        let reply = node.0.0.call(call, REQUEST_DEADLINE).await;
-        let ResponseBody::Locks(page) = reply.expect("a response").body else { panic!("locks") };
+        let request = RpcRequest::Read(Query::Locks { prefix, after, limit: 1_000 });
+        let response = node.0.0.call(request, REQUEST_DEADLINE).await;
+        let ResponseBody::Locks(page) = response.expect("a response").body else { panic!("locks") };
         page.locks.len()
     };
     for (length, locks) in [(300_000, 5), (200_000, 4), (10, 1), (300_000, 5)] {
@@ -300,8 +300,8 @@ async fn lock_held_through_another_protocol_returns_holder_info() {
         metadata: Metadata::default(),
         extras: None,
     });
-    let call = RpcRequest::Propose(acquire);
-    let held = node.0.0.call(call, REQUEST_DEADLINE).await;
+    let request = RpcRequest::Propose(acquire);
+    let held = node.0.0.call(request, REQUEST_DEADLINE).await;
     held.expect("it is granted");
     let (status, holder) = node.send("LOCK", NAME, info("one")).await;
     let holder: Value = serde_json::from_str(&holder).expect("JSON");

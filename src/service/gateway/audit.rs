@@ -127,17 +127,17 @@ impl<R: Replicator> Service<R> {
     pub(crate) fn audit<'a>(
         &'a self,
         caller: &'a Caller,
-        call: &RpcRequest,
+        request: &RpcRequest,
     ) -> Option<AuditGuard<'a, R>> {
         let listener = self.call_listener.get()?;
 
         // Nothing is reported while authentication is disabled, but a request that creates the
         // first credential enables it.
-        if !self.requires_credentials() && !matches!(call, RpcRequest::Tokens(_)) {
+        if !self.requires_credentials() && !matches!(request, RpcRequest::Tokens(_)) {
             return None;
         }
-        let mut subject = subject(call);
-        if let RpcRequest::Schedules(ScheduleRequest::Remove { id }) = call {
+        let mut subject = subject(request);
+        if let RpcRequest::Schedules(ScheduleRequest::Remove { id }) = request {
             // Log the frozen name instead of the id, which is client input and means nothing once
             // the schedule is removed.
             let plan = record(self.replicator.as_ref(), &key_of(id)).as_ref().and_then(read);

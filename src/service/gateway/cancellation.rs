@@ -32,11 +32,11 @@ impl<'a> Cancellable<'a> {
     /// Returns `None` if the request is not affected by a cancellation.
     pub(super) fn new(
         context: &'a RequestContext,
-        call: &RpcRequest,
+        request: &RpcRequest,
         observer: &'a dyn Observer,
     ) -> Option<Self> {
         let cancellation = context.cancellation()?;
-        RequestInfo::of(call).stops_at_cancel().then_some(Self { cancellation, observer })
+        RequestInfo::of(request).stops_at_cancel().then_some(Self { cancellation, observer })
     }
 
     /// Rule 1: whether the request must not be sent.
@@ -98,12 +98,12 @@ impl<'a> Cancellable<'a> {
 
 /// Returns the commands of a request that may have acquired a lock.
 pub(crate) fn acquiring_commands<'a>(
-    call: &'a RpcRequest,
+    request: &'a RpcRequest,
     response: Option<&Result<RpcResponse, ServiceError>>,
 ) -> Vec<&'a Command> {
     // If a batch has a result for each command, those that granted nothing are left out. Without
     // results, any acquiring command may have succeeded.
-    match (call, response) {
+    match (request, response) {
         (RpcRequest::Propose(command) | RpcRequest::LatchedTxn { command, .. }, _)
             if acquires_lock(command) =>
         {

@@ -276,7 +276,7 @@ impl<R: Replicator> Service<R> {
         context: &RequestContext,
         typed: impl Into<TypedRequest<T>>,
     ) -> Result<RpcResponse<T>, ServiceError> {
-        let TypedRequest { call: request, decoder } = typed.into();
+        let TypedRequest { request, decoder } = typed.into();
         decoder.of(self.call_as(context, request).await?)
     }
 

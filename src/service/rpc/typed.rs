@@ -29,7 +29,7 @@ pub(super) const UNEXPECTED_RESPONSE: &str = "the leader's response does not mat
 /// A request to the lock service, paired with a decoder for its response, so that the protocol
 /// handler receives a `T` instead of matching on every kind of response.
 pub struct TypedRequest<T> {
-    pub call: RpcRequest,
+    pub request: RpcRequest,
     pub decoder: ResponseDecoder<T>,
 }
 
@@ -42,7 +42,7 @@ pub struct TypedQuery<T> {
 
 impl<T> From<TypedQuery<T>> for TypedRequest<T> {
     fn from(TypedQuery { query, decoder }: TypedQuery<T>) -> Self {
-        Self { call: RpcRequest::Read(query), decoder }
+        Self { request: RpcRequest::Read(query), decoder }
     }
 }
 
@@ -84,7 +84,7 @@ macro_rules! decoder {
 macro_rules! proposal {
     ($command:expr, $outcome:pat => $value:expr) => {
         TypedRequest {
-            call: RpcRequest::Propose($command.into()),
+            request: RpcRequest::Propose($command.into()),
             decoder: decoder!(
                 ResponseBody::Outcome($outcome) => Ok($value),
                 ResponseBody::Outcome(Outcome::Rejected(rejection)) => Err(rejection),
@@ -191,7 +191,7 @@ pub fn holder(id: HolderId) -> TypedQuery<Option<Box<HolderView>>> {
 /// Proposes any command and returns its raw outcome.
 pub fn outcome(command: Command) -> TypedRequest<Outcome> {
     TypedRequest {
-        call: RpcRequest::Propose(command),
+        request: RpcRequest::Propose(command),
         decoder: decoder!(ResponseBody::Outcome(outcome) => outcome),
     }
 }
@@ -278,34 +278,34 @@ pub(crate) fn latched_txn(request: RpcRequest) -> TypedRequest<LatchedTxnResult>
         ResponseBody::Outcome(outcome) => LatchedTxnResult::Applied(outcome),
         ResponseBody::Conflict { id, views } => LatchedTxnResult::Conflict { id, views },
     );
-    TypedRequest { call: request, decoder }
+    TypedRequest { request, decoder }
 }
 
 /// Requests a log index that covers every acknowledged write.
 pub(crate) fn position() -> TypedRequest<u64> {
     TypedRequest {
-        call: RpcRequest::Position,
+        request: RpcRequest::Position,
         decoder: decoder!(ResponseBody::Position(index) => index),
     }
 }
 
 pub fn alarms() -> TypedRequest<Vec<Alarm>> {
     TypedRequest {
-        call: RpcRequest::Alarms,
+        request: RpcRequest::Alarms,
         decoder: decoder!(ResponseBody::Alarms(alarms) => alarms),
     }
 }
 
 pub fn transfer_leader(to: Option<NodeId>) -> TypedRequest<TransferResult> {
     TypedRequest {
-        call: RpcRequest::TransferLeader(to),
+        request: RpcRequest::TransferLeader(to),
         decoder: decoder!(ResponseBody::Transfer(result) => result),
     }
 }
 
 pub fn members(change: MembershipRequest) -> TypedRequest<MembershipResponse> {
     TypedRequest {
-        call: RpcRequest::Members(change),
+        request: RpcRequest::Members(change),
         decoder: decoder!(ResponseBody::Members(response) => response),
     }
 }
@@ -320,7 +320,7 @@ pub fn invite(
         ResponseBody::Members(MembershipResponse::Rejected(error)) => Err(error),
     );
     TypedRequest {
-        call: RpcRequest::Members(MembershipRequest::Invite { node_id, ttl_ms }),
+        request: RpcRequest::Members(MembershipRequest::Invite { node_id, ttl_ms }),
         decoder,
     }
 }
@@ -332,7 +332,7 @@ pub(crate) fn tokens(change: CredentialRequest) -> TypedRequest<Result<bool, Cre
         ResponseBody::Tokens(CredentialResponse::Revoked { existed }) => Ok(existed),
         ResponseBody::Tokens(CredentialResponse::Rejected(error)) => Err(error),
     );
-    TypedRequest { call: RpcRequest::Tokens(change), decoder }
+    TypedRequest { request: RpcRequest::Tokens(change), decoder }
 }
 
 pub(crate) fn issuer(
@@ -342,7 +342,7 @@ pub(crate) fn issuer(
         ResponseBody::Tokens(CredentialResponse::IssuerChanged(change)) => Ok(change),
         ResponseBody::Tokens(CredentialResponse::Rejected(error)) => Err(error),
     );
-    TypedRequest { call: RpcRequest::Tokens(change), decoder }
+    TypedRequest { request: RpcRequest::Tokens(change), decoder }
 }
 
 pub(crate) fn identities(
@@ -352,12 +352,13 @@ pub(crate) fn identities(
         ResponseBody::Tokens(CredentialResponse::IdentitiesChanged(changes)) => Ok(changes),
         ResponseBody::Tokens(CredentialResponse::Rejected(error)) => Err(error),
     );
-    TypedRequest { call: RpcRequest::Tokens(CredentialRequest::ChangeIdentities(request)), decoder }
+    let change = CredentialRequest::ChangeIdentities(request);
+    TypedRequest { request: RpcRequest::Tokens(change), decoder }
 }
 
 pub(crate) fn plans(change: ScheduleRequest) -> TypedRequest<ScheduleResponse> {
     TypedRequest {
-        call: RpcRequest::Schedules(change),
+        request: RpcRequest::Schedules(change),
         decoder: decoder!(ResponseBody::Schedules(response) => response),
     }
 }
@@ -378,7 +379,7 @@ mod tests {
             Ok(RpcResponse { now: LeaseTime(7), body: Ok(2) })
         );
         let rejected = read(ResponseBody::Outcome(Outcome::Rejected(Rejection::SessionUnknown)));
-        assert_eq!(rejected.map(|reply| reply.body), Ok(Err(Rejection::SessionUnknown)));
+        assert_eq!(rejected.map(|response| response.body), Ok(Err(Rejection::SessionUnknown)));
         for other in [ResponseBody::Outcome(Outcome::Done), ResponseBody::Position(3)] {
             assert!(read(other).is_err_and(|error| !error.is_not_done()));
         }

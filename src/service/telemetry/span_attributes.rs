@@ -26,8 +26,8 @@ pub(crate) fn step(step: TraceStep, leadership: &watch::Receiver<Leadership>) ->
 
 /// Records the command of a request. Returns whether the lock name was recorded, so that it is not
 /// recorded again from the response.
-pub(crate) fn of_call(call: &RpcRequest, record: impl Fn(SpanAttribute<'_>)) -> bool {
-    match call {
+pub(crate) fn of_call(request: &RpcRequest, record: impl Fn(SpanAttribute<'_>)) -> bool {
+    match request {
         RpcRequest::Propose(command) | RpcRequest::LatchedTxn { command, .. } => {
             of_command(command, record)
         }

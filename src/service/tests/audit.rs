@@ -17,7 +17,7 @@ fn record_audit<R: Replicator>(service: &Service<R>) -> AuditLines {
     let reported = Arc::clone(&lines_seen);
     service.on_call(Box::new(move |called| {
         let end = match called.end {
-            CallEnd::Answered(reply) => match &reply.body {
+            CallEnd::Answered(response) => match &response.body {
                 ResponseBody::Outcome(Outcome::Granted(_)) => "granted".to_owned(),
                 ResponseBody::Outcome(Outcome::Rejected(_)) => "rejected".to_owned(),
                 _ => "answered".to_owned(),

@@ -11,12 +11,12 @@ use crate::rpc::batch::split_response;
 async fn idempotent_batch_is_retried_after_lost_response() {
     let pair = follower_of(&[ForwardFailure::BrokenAfter]);
     let RpcRequest::Propose(first) = acquire(101, 0, Some(5)) else { panic!("a command") };
-    let call = RpcRequest::ProposeAll(vec![
+    let request = RpcRequest::ProposeAll(vec![
         first,
         Command::from(Operation::Renew { lease_id: LeaseId(101) }),
     ]);
-    let reply = pair.local.call(call, REQUEST_DEADLINE).await.expect("outcomes");
-    let ResponseBody::Outcomes(all) = reply.body else { panic!("{reply:?}") };
+    let response = pair.local.call(request, REQUEST_DEADLINE).await.expect("outcomes");
+    let ResponseBody::Outcomes(all) = response.body else { panic!("{response:?}") };
     assert!(matches!(&all[0], Ok(Outcome::Granted(grant)) if grant.lease_id == LeaseId(101)));
 }
 
@@ -45,17 +45,17 @@ async fn waiters_ahead_is_reported_only_for_new_request_on_held_lock() {
 fn only_possible_grants_in_batch_count_as_undelivered() {
     let commands =
         [acquire(101, 0, None), acquire(102, 0, None), RpcRequest::Propose(release(103))];
-    let commands = commands.map(|call| match call {
+    let commands = commands.map(|request| match request {
         RpcRequest::Propose(command) => command,
         other => panic!("{other:?}"),
     });
-    let call = RpcRequest::ProposeAll(commands.to_vec());
+    let request = RpcRequest::ProposeAll(commands.to_vec());
     let unknown = || Err(ServiceError::unknown("lost"));
     let results = vec![unknown(), Err(ServiceError::NoLeader), unknown()];
     let result =
         Ok(RpcResponse { now: LeaseTime::default(), body: ResponseBody::Outcomes(results) });
-    assert_eq!(acquiring_commands(&call, Some(&result)), [&commands[0]]);
-    assert_eq!(acquiring_commands(&call, None), [&commands[0], &commands[1]]);
+    assert_eq!(acquiring_commands(&request, Some(&result)), [&commands[0]]);
+    assert_eq!(acquiring_commands(&request, None), [&commands[0], &commands[1]]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -40,12 +40,12 @@ pub(super) fn is_held(node: &SingleNode) -> bool {
 pub(super) async fn cancel_during_election(
     node: &SingleNode,
     service: &Service<SingleNode>,
-    call: RpcRequest,
+    request: RpcRequest,
 ) -> Result<(), ServiceError> {
     let cancellation = Cancellation::default();
-    let request = RequestContext::default().until(&cancellation);
+    let context = RequestContext::default().until(&cancellation);
     node.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
-    let (result, ()) = tokio::join!(service.call_as(&request, call), async {
+    let (result, ()) = tokio::join!(service.call_as(&context, request), async {
         sleep(Duration::from_millis(400)).await;
         cancellation.cancel();
         sleep(Duration::from_secs(1)).await;
@@ -57,14 +57,14 @@ pub(super) async fn cancel_during_election(
 #[tokio::test(start_paused = true)]
 async fn acquire_cancelled_during_election_is_not_sent() {
     let (node, service) = leader();
-    for call in [
+    for request in [
         acquire(101, 0, None),
         acquire(102, 0, Some(5)),
         acquire(103, 60_000, None),
         step(Precondition::Free, put("a")),
         step(Precondition::Anything, put("a")),
     ] {
-        let result = cancel_during_election(&node, &service, call).await;
+        let result = cancel_during_election(&node, &service, request).await;
         assert_eq!(result, Err(ServiceError::NoLeader));
         assert!(!is_held(&node));
     }
@@ -95,7 +95,7 @@ async fn cancelled_release_is_sent_unless_it_could_hit_later_holder() {
 /// The leader grants a lock, the response is lost, and the client disconnects.
 #[tokio::test(start_paused = true)]
 async fn undelivered_grant_is_released_or_counted() {
-    for (call, is_released) in [
+    for (request, is_released) in [
         (acquire(101, 0, None), true),
         (acquire(101, 0, Some(5)), false),
         (step(Precondition::Free, put("a")), false),
@@ -106,8 +106,8 @@ async fn undelivered_grant_is_released_or_counted() {
         let follower = Arc::clone(&pair.follower);
         let local = Service::new(follower, observer, counting_ids(), Options::default());
         let cancellation = Cancellation::default();
-        let request = RequestContext::default().until(&cancellation);
-        let (result, ()) = tokio::join!(local.call_as(&request, call), async {
+        let context = RequestContext::default().until(&cancellation);
+        let (result, ()) = tokio::join!(local.call_as(&context, request), async {
             cancellation.cancel();
         });
         assert_eq!(result.is_err_and(|error| error.is_not_done()), is_released);

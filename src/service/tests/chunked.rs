@@ -52,9 +52,9 @@ async fn scan_of_all_locks_yields_between_chunks() {
     node.apply(release(0)).expect("it is applied");
     let started = Instant::now();
     let submit = async |query| {
-        let reply =
+        let response =
             service.call(RpcRequest::Read(query), REQUEST_DEADLINE).await.expect("an answer");
-        reply.body
+        response.body
     };
     let ResponseBody::Grant(Some(grant)) = submit(Query::Token(Token(39_000))).await else {
         panic!("it is held")

@@ -61,9 +61,9 @@ async fn persistent_acquire_is_retried_and_granted_once() {
     let pair = follower_of(&[ForwardFailure::BrokenAfter]);
     let follower = Arc::clone(&pair.follower);
     let local = Service::new(follower, Arc::new(NoopObserver), counting_ids(), Options::default());
-    let reply =
+    let response =
         local.call_as(&RequestContext::default(), acquire_as(101, KEPT)).await.expect("a reply");
-    assert!(matches!(reply.body, ResponseBody::Outcome(Outcome::Granted(_))), "{reply:?}");
+    assert!(matches!(response.body, ResponseBody::Outcome(Outcome::Granted(_))), "{response:?}");
     assert_eq!(lease_count(&pair.leader_node), 1);
 }
 
@@ -94,10 +94,10 @@ async fn release_by_name_with_request_id_is_retried_after_lost_response() {
     pair.leader_node.apply(acquire).expect("the pipeline holds the lock");
     let follower = Arc::clone(&pair.follower);
     let local = Service::new(follower, Arc::new(NoopObserver), counting_ids(), Options::default());
-    let call = release_by_name(Some(RequestId(7)));
-    let reply = local.call_as(&RequestContext::default(), call).await.expect("a reply");
-    let ResponseBody::Outcome(Outcome::HolderReleased { ended, .. }) = reply.body else {
-        panic!("{reply:?}")
+    let request = release_by_name(Some(RequestId(7)));
+    let response = local.call_as(&RequestContext::default(), request).await.expect("a reply");
+    let ResponseBody::Outcome(Outcome::HolderReleased { ended, .. }) = response.body else {
+        panic!("{response:?}")
     };
     assert_eq!((ended.len(), pair.follower.sent().len()), (1, 2));
 }
@@ -128,9 +128,9 @@ async fn holder_requests_are_rejected_below_their_feature_level() {
     let (replicator, service) = ScriptedLeader::new(Vec::new());
     replicator.level.store(LEVEL_OF_OPTIONS, Ordering::Relaxed);
     let reads = [Query::Holder(holder()), Query::FreezesOf(name())].map(RpcRequest::Read);
-    for call in [acquire_as(101, KEPT), release_all()].into_iter().chain(reads) {
-        assert!(call.level() > LEVEL_OF_OPTIONS, "an older leader could not read {call:?}");
-        let result = service.call_as(&RequestContext::default(), call).await;
+    for request in [acquire_as(101, KEPT), release_all()].into_iter().chain(reads) {
+        assert!(request.level() > LEVEL_OF_OPTIONS, "an older leader could not read {request:?}");
+        let result = service.call_as(&RequestContext::default(), request).await;
         assert_eq!(result, Err(ServiceError::NotUpgraded));
     }
     assert!(ServiceError::NotUpgraded.to_string().contains("upgrade all nodes"));

@@ -42,33 +42,34 @@ async fn new_leader_finishes_interrupted_removal() {
 
 #[tokio::test(start_paused = true)]
 async fn leaving_record_is_written_before_membership_change() {
-    for call in [
+    for request in [
         MembershipRequest::Remove { node_id: 1, force: false },
         MembershipRequest::Replace { old: 1, new: 2 },
     ] {
         let (_solo, service) = leader();
-        let reply =
-            service.call(RpcRequest::Members(call), REQUEST_DEADLINE).await.expect("answered");
+        let response =
+            service.call(RpcRequest::Members(request), REQUEST_DEADLINE).await.expect("answered");
         // The change is rejected, but the record stays, because another removal may be in progress.
-        let rejected = matches!(reply.body, ResponseBody::Members(MembershipResponse::Rejected(_)));
-        assert!(rejected, "{:?}", reply.body);
+        let rejected =
+            matches!(response.body, ResponseBody::Members(MembershipResponse::Rejected(_)));
+        assert!(rejected, "{:?}", response.body);
         assert!(is_there(&service, "leaving/1") && !is_there(&service, "removed/1"));
     }
     // A node that is not a member leaves no record.
     let (_solo, service) = leader();
-    let call = RpcRequest::Members(MembershipRequest::Remove { node_id: 9, force: false });
-    service.call(call, REQUEST_DEADLINE).await.expect("answered");
+    let request = RpcRequest::Members(MembershipRequest::Remove { node_id: 9, force: false });
+    service.call(request, REQUEST_DEADLINE).await.expect("answered");
     assert!(!is_there(&service, "leaving/9") && !is_there(&service, "removed/9"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn join_with_unsafe_address_is_rejected_and_can_be_retried() {
     let (_solo, service) = leader();
-    let submit = async |call| {
-        let reply =
-            service.call(RpcRequest::Members(call), REQUEST_DEADLINE).await.expect("answered");
-        let ResponseBody::Members(reply) = reply.body else { panic!("{reply:?}") };
-        reply
+    let submit = async |request| {
+        let response =
+            service.call(RpcRequest::Members(request), REQUEST_DEADLINE).await.expect("answered");
+        let ResponseBody::Members(response) = response.body else { panic!("{response:?}") };
+        response
     };
     let invite = MembershipRequest::Invite { node_id: None, ttl_ms: 60_000 };
     let MembershipResponse::Invited { token, .. } = submit(invite).await else {

@@ -58,7 +58,7 @@ async fn leader_reauthorizes_forwarded_request() {
     assert!(!pair.local.requires_credentials());
     let rejected = submit(&pair.local, acquire(7, 0, None)).await;
     assert!(matches!(rejected, Err(ServiceError::Unauthenticated(_))), "{rejected:?}");
-    let by = |by: &str, call: RpcRequest| pair.leader.call_of_peer(Some(by.to_owned()), call);
+    let by = |by: &str, request: RpcRequest| pair.leader.call_of_peer(Some(by.to_owned()), request);
     assert!(by(&id, acquire(7, 0, None)).await.is_ok());
     let other = RpcRequest::Propose(
         Operation::DeleteValue { name: LockName::new("x").expect("a name") }.into(),
@@ -121,13 +121,13 @@ async fn forwarded_request_carries_credential_id() {
         .identify(PresentedCredential::Token(&token_text), format_args!("a test"))
         .expect("known there as well");
     assert_eq!(caller.name(), "one");
-    let call = acquire(7, 0, None);
-    let reply = pair
+    let request = acquire(7, 0, None);
+    let response = pair
         .local
-        .call_as(&RequestContext::new(caller.clone()), call)
+        .call_as(&RequestContext::new(caller.clone()), request)
         .await
         .expect("let in by both");
-    assert!(matches!(reply.body, ResponseBody::Outcome(Outcome::Granted(_))), "{reply:?}");
+    assert!(matches!(response.body, ResponseBody::Outcome(Outcome::Granted(_))), "{response:?}");
     let by = pair.follower.by.lock().unwrap_or_else(PoisonError::into_inner).clone();
     assert_eq!(by, [Some(id)]);
 }
@@ -227,7 +227,7 @@ async fn break_glass_token_grants_access_and_is_audited() {
     assert_eq!(*lines_seen.lock().unwrap_or_else(PoisonError::into_inner), ["GET /v1/tokens"]);
 
     // The leader trusts a member, but not with commands that only the cluster itself proposes.
-    let by = |call| pair.leader.call_of_peer(Some("break-glass".to_owned()), call);
+    let by = |request| pair.leader.call_of_peer(Some("break-glass".to_owned()), request);
     assert!(by(acquire(9, 0, None)).await.is_ok());
     let rejected = by(RpcRequest::Propose(Operation::Advance.into())).await;
     assert!(matches!(rejected, Err(ServiceError::Forbidden(_))), "{rejected:?}");

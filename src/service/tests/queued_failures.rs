@@ -309,9 +309,10 @@ async fn late_grant_is_expired_in_log_before_response() {
     let late = Failure::Late(Duration::from_mins(2));
     let (replicator, service) =
         ScriptedLeader::without_expiry(vec![Some(late)], Options::default());
-    let reply = service.leader.serve_as(None, &acquire(101, 0, None)).await.expect("answered");
-    let ResponseBody::Outcome(Outcome::Rejected(Rejection::LeaseGone(ended))) = reply.body else {
-        panic!("{reply:?}");
+    let response = service.leader.serve_as(None, &acquire(101, 0, None)).await.expect("answered");
+    let ResponseBody::Outcome(Outcome::Rejected(Rejection::LeaseGone(ended))) = response.body
+    else {
+        panic!("{response:?}");
     };
     assert_eq!(ended.end_reason, EndReason::Expired);
     let known = replicator.node.with_machine(|machine| machine.lease(ended.lease_id));

@@ -52,8 +52,8 @@ async fn credential<R: Replicator>(service: &Service<R>, wanted: NewCredential) 
 }
 
 /// Changes the lock of an acquire.
-fn on(name: &str, call: RpcRequest) -> RpcRequest {
-    let mut acquire = acquire_in(call);
+fn on(name: &str, request: RpcRequest) -> RpcRequest {
+    let mut acquire = acquire_in(request);
     claim_of(&mut acquire).name = LockName::new(name).expect("a name");
     RpcRequest::Propose(acquire.into())
 }
@@ -64,8 +64,8 @@ fn take(id: u128, request: Option<u128>) -> RpcRequest {
 }
 
 /// An acquire whose lease belongs to a session.
-fn under(session: u128, call: RpcRequest) -> RpcRequest {
-    let mut acquire = acquire_in(call);
+fn under(session: u128, request: RpcRequest) -> RpcRequest {
+    let mut acquire = acquire_in(request);
     acquire.lifetime = LeaseLifetime::Session(SessionId(session));
     RpcRequest::Propose(acquire.into())
 }
@@ -88,7 +88,7 @@ fn is_over(result: &Result<RpcResponse, ServiceError>) -> bool {
 async fn quota_limits_locks_and_sessions() {
     let (_solo, service) = leader();
     let one = credential(&service, bounded(Some(2), Some(1))).await;
-    let by = async |call| service.call_of_peer(Some(one.clone()), call).await;
+    let by = async |request| service.call_of_peer(Some(one.clone()), request).await;
     assert!(by(take(1, Some(91))).await.is_ok() && by(take(2, None)).await.is_ok());
     let rejected = by(take(3, None)).await;
     assert!(is_over(&rejected), "{rejected:?}");
@@ -119,7 +119,7 @@ async fn quota_limits_locks_and_sessions() {
 async fn quota_usage_survives_leader_change() {
     let (node, service) = leader();
     let one = credential(&service, bounded(Some(3), Some(1))).await;
-    let by = async |call| service.call_of_peer(Some(one.clone()), call).await;
+    let by = async |request| service.call_of_peer(Some(one.clone()), request).await;
     assert!(by(take(1, None)).await.is_ok() && by(open(71)).await.is_ok());
     for id in 20..30 {
         let held = by(on("lock-1", take(id, None))).await.expect("an answer");
@@ -131,7 +131,7 @@ async fn quota_usage_survives_leader_change() {
     // A second service on the same state simulates a new leader.
     let options = Options::default();
     let next = Service::new(Arc::clone(&node), Arc::new(NoopObserver), counting_ids(), options);
-    let by = async |call| next.call_of_peer(Some(one.clone()), call).await;
+    let by = async |request| next.call_of_peer(Some(one.clone()), request).await;
     assert!(is_over(&by(take(4, None)).await) && is_over(&by(open(72)).await));
     let close = Command::from(Operation::CloseSession { session_id: SessionId(71) });
     assert!(by(RpcRequest::Propose(close)).await.is_ok());
@@ -147,8 +147,10 @@ async fn batched_commands_are_charged_individually() {
         let RpcRequest::Propose(command) = take(id, None) else { panic!("a command") };
         command
     });
-    let reply = service.call_of_peer(Some(one), RpcRequest::ProposeAll(commands.to_vec())).await;
-    let ResponseBody::Outcomes(results) = reply.expect("an answer").body else { panic!("results") };
+    let response = service.call_of_peer(Some(one), RpcRequest::ProposeAll(commands.to_vec())).await;
+    let ResponseBody::Outcomes(results) = response.expect("an answer").body else {
+        panic!("results")
+    };
     let [Ok(_), Ok(_), Err(ServiceError::OverQuota { limit: 2, .. })] = &results[..] else {
         panic!("{results:?}")
     };
@@ -158,7 +160,7 @@ async fn batched_commands_are_charged_individually() {
 async fn request_over_quota_creates_no_log_entry() {
     let (node, service) = leader();
     let one = credential(&service, bounded(Some(1), None)).await;
-    let by = async |call| service.call_of_peer(Some(one.clone()), call).await;
+    let by = async |request| service.call_of_peer(Some(one.clone()), request).await;
     assert!(by(take(1, None)).await.is_ok());
     // Every entry advances the state machine's clock. The leader proposes an `Advance` now, and the
     // next one in a second.
@@ -169,9 +171,9 @@ async fn request_over_quota_creates_no_log_entry() {
     assert!(is_over(&by(take(2, None)).await));
     let command =
         |id| if let RpcRequest::Propose(command) = take(id, None) { Some(command) } else { None };
-    let reply =
+    let response =
         by(RpcRequest::ProposeAll((3..6).filter_map(command).collect())).await.expect("a reply");
-    let ResponseBody::Outcomes(results) = reply.body else { panic!("{reply:?}") };
+    let ResponseBody::Outcomes(results) = response.body else { panic!("{response:?}") };
     let is_over = |result: &Result<_, _>| matches!(result, Err(ServiceError::OverQuota { .. }));
     assert!(results.len() == 3 && results.iter().all(is_over), "{results:?}");
     assert_eq!(clock(), before);
@@ -183,7 +185,7 @@ async fn request_over_quota_creates_no_log_entry() {
 async fn retry_without_request_id_is_charged_once() {
     let (_solo, service) = leader();
     let one = credential(&service, bounded(None, Some(1))).await;
-    let by = async |call| service.call_of_peer(Some(one.clone()), call).await;
+    let by = async |request| service.call_of_peer(Some(one.clone()), request).await;
     assert!(by(open(1)).await.is_ok());
     let again = by(open(1)).await;
     assert!(again.is_ok(), "{again:?}");
@@ -194,7 +196,8 @@ async fn retry_without_request_id_is_charged_once() {
 async fn retry_that_overtakes_original_is_charged_once() {
     let (replicator, service) = ScriptedLeader::new(Vec::new());
     let one = credential(&service, bounded(Some(1), None)).await;
-    let by = async |call| ReplicationCallbacks::call(&*service, Some(one.clone()), call).await;
+    let by =
+        async |request| ReplicationCallbacks::call(&*service, Some(one.clone()), request).await;
     let retry = || on("lock-1", take(2, Some(91)));
     let second = Duration::from_secs(1);
     replicator.then(Failure::Delayed(second));
@@ -223,7 +226,8 @@ async fn retry_that_overtakes_original_is_charged_once() {
 async fn abandoned_unapplied_request_is_not_charged() {
     let (replicator, service) = ScriptedLeader::new(Vec::new());
     let one = credential(&service, bounded(Some(1), None)).await;
-    let by = async |call| ReplicationCallbacks::call(&*service, Some(one.clone()), call).await;
+    let by =
+        async |request| ReplicationCallbacks::call(&*service, Some(one.clone()), request).await;
     replicator.then(Failure::Hangs);
     let disconnected = tokio::time::timeout(Duration::from_millis(10), by(take(1, None))).await;
     assert!(disconnected.is_err());
@@ -235,7 +239,8 @@ async fn abandoned_unapplied_request_is_not_charged() {
 async fn quotas_are_not_enforced_below_their_feature_level() {
     let (replicator, service) = ScriptedLeader::new(Vec::new());
     let one = credential(&service, bounded(Some(1), None)).await;
-    let by = async |call| ReplicationCallbacks::call(&*service, Some(one.clone()), call).await;
+    let by =
+        async |request| ReplicationCallbacks::call(&*service, Some(one.clone()), request).await;
     replicator.level.store(LEVEL_OF_QUOTAS - 1, Ordering::Relaxed);
     assert!(by(take(1, None)).await.is_ok() && by(take(2, None)).await.is_ok());
     replicator.level.store(LEVEL_OF_QUOTAS, Ordering::Relaxed);
@@ -247,7 +252,8 @@ async fn quotas_are_not_enforced_below_their_feature_level() {
 async fn locks_from_below_level_7_still_count_towards_the_quota() {
     let (replicator, service) = ScriptedLeader::new(Vec::new());
     let one = credential(&service, bounded(Some(2), None)).await;
-    let by = async |call| ReplicationCallbacks::call(&*service, Some(one.clone()), call).await;
+    let by =
+        async |request| ReplicationCallbacks::call(&*service, Some(one.clone()), request).await;
     replicator.level.store(LEVEL_OF_ACCOUNTS - 1, Ordering::Relaxed);
     assert!(by(take(1, None)).await.is_ok());
     replicator.level.store(LEVEL_OF_ACCOUNTS, Ordering::Relaxed);
@@ -280,9 +286,11 @@ async fn payload_quota_counts_net_growth_and_commands_in_flight() {
         let ops = vec![TxnOp { name, precondition: Precondition::Anything, mutation }];
         Command::from(Txn::new(ops))
     };
-    let by = async |call| service.call_of_peer(Some(one.clone()), call).await;
-    let reply = by(RpcRequest::ProposeAll(vec![set("a", 1, 60), set("b", 2, 60)])).await;
-    let ResponseBody::Outcomes(results) = reply.expect("a response").body else { panic!("a list") };
+    let by = async |request| service.call_of_peer(Some(one.clone()), request).await;
+    let response = by(RpcRequest::ProposeAll(vec![set("a", 1, 60), set("b", 2, 60)])).await;
+    let ResponseBody::Outcomes(results) = response.expect("a response").body else {
+        panic!("a list")
+    };
     assert!(
         matches!(results[..], [Ok(_), Err(ServiceError::OverQuota { limit: 100, .. })]),
         "{results:?}"
@@ -297,7 +305,7 @@ async fn payload_quota_counts_net_growth_and_commands_in_flight() {
 async fn rejection_names_exceeded_resource_if_two_quotas_are_equal() {
     let (_node, service) = leader();
     let one = credential(&service, bounded(Some(2), Some(2))).await;
-    let by = async |call| service.call_of_peer(Some(one.clone()), call).await;
+    let by = async |request| service.call_of_peer(Some(one.clone()), request).await;
     let over_quota = |resource: Resource| {
         Err(ServiceError::OverQuota { what: resource.unit().to_owned(), limit: 2 })
     };

@@ -48,8 +48,8 @@ fn count(node: &SingleNode, prefix: &str) -> usize {
 }
 
 async fn invite(service: &Service<SingleNode>) -> Result<ResponseBody, ServiceError> {
-    let call = RpcRequest::Members(MembershipRequest::Invite { node_id: None, ttl_ms: 1_000 });
-    service.call(call, REQUEST_DEADLINE).await.map(|reply| reply.body)
+    let request = RpcRequest::Members(MembershipRequest::Invite { node_id: None, ttl_ms: 1_000 });
+    service.call(request, REQUEST_DEADLINE).await.map(|response| response.body)
 }
 
 #[tokio::test(start_paused = true)]
@@ -107,7 +107,7 @@ async fn expired_invitations_are_evicted_from_full_record_table() {
     put(&node, "member-id", "20000");
     put_invitations(&node, RECORDS_MAX - 2, LeaseTime(0));
     let remove = RpcRequest::Members(MembershipRequest::Remove { node_id: 15_000, force: false });
-    let removed = service.call(remove, REQUEST_DEADLINE).await.map(|reply| reply.body);
+    let removed = service.call(remove, REQUEST_DEADLINE).await.map(|response| response.body);
     assert_eq!(removed, Ok(ResponseBody::Members(MembershipResponse::Changed)));
     assert!(matches!(
         invite(&service).await,

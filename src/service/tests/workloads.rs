@@ -133,10 +133,10 @@ impl Fixture {
         self.service.authenticate(PresentedCredential::Token(jwt), &"a test").await
     }
 
-    async fn propose(&self, jwt: &str, call: RpcRequest) -> Result<Outcome, ServiceError> {
-        let request = RequestContext::new(self.caller(jwt).await?);
-        let reply = self.service.call_as(&request, call).await?;
-        let ResponseBody::Outcome(outcome) = reply.body else { panic!("{reply:?}") };
+    async fn propose(&self, jwt: &str, request: RpcRequest) -> Result<Outcome, ServiceError> {
+        let context = RequestContext::new(self.caller(jwt).await?);
+        let response = self.service.call_as(&context, request).await?;
+        let ResponseBody::Outcome(outcome) = response.body else { panic!("{response:?}") };
         Ok(outcome)
     }
 }

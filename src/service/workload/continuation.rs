@@ -129,8 +129,8 @@ impl Continuation<'_> {
     /// Decides whether an expired JWT may send this request. It may only continue running work, so
     /// just single commands and reads are considered. Batches, administration and requests between
     /// nodes are always rejected.
-    pub(crate) fn decide(&self, call: &RpcRequest) -> Verdict {
-        match call {
+    pub(crate) fn decide(&self, request: &RpcRequest) -> Verdict {
+        match request {
             RpcRequest::Propose(command)
             | RpcRequest::LatchedTxn {
                 command: command @ Command { operation: Operation::Transact(_), .. },

@@ -90,7 +90,7 @@ impl ClientEnv {
     pub(crate) async fn call(
         &self,
         node: u64,
-        call: RpcRequest,
+        request: RpcRequest,
         time_limit: Duration,
         random: &mut Random,
     ) -> Result<RpcResponse, Observation> {
@@ -99,9 +99,9 @@ impl ClientEnv {
             return Err(Observation::Refused("no connection".to_owned()));
         };
         let (reply, answered) = oneshot::channel();
-        let deadline = deadline_of(&call);
+        let deadline = deadline_of(&request);
         let task = handle.spawn(async move {
-            let _gone = reply.send(service.call(call, deadline).await);
+            let _gone = reply.send(service.call(request, deadline).await);
         });
         let _hangup = AbortOnDrop(task.abort_handle());
         let answered = async {

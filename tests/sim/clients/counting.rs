@@ -17,9 +17,9 @@ impl Client {
     /// Reads the key, then increments or deletes it on condition that it has not changed.
     pub(super) async fn count(&mut self) {
         let name = LockName::new(&format!("{KEYS}count")).expect("a name");
-        let call = RpcRequest::Read(Query::Keys(vec![name.clone()]));
+        let request = RpcRequest::Read(Query::Keys(vec![name.clone()]));
         let mut found = None;
-        self.send_request(call, REQUEST_TIMEOUT, |reply| {
+        self.send_request(request, REQUEST_TIMEOUT, |reply| {
             let ResponseBody::Keys(views) = &reply.body else { return refused(reply) };
             found = views.first().cloned();
             match &views[..] {

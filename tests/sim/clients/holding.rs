@@ -64,24 +64,24 @@ impl Client {
             return self.renew_session().await;
         };
         let _in_flight = self.env.coverage.renewing();
-        let call = RpcRequest::Propose(Operation::Renew { lease_id }.into());
+        let request = RpcRequest::Propose(Operation::Renew { lease_id }.into());
         let conclude = |reply: &RpcResponse| match outcome(reply) {
             Some(Outcome::Renewed(_)) => Observation::Renewed { lease_id, ttl_ms },
             other => conclude_rejection(lease_id, other),
         };
-        self.send_request(call, REQUEST_TIMEOUT, conclude).await;
+        self.send_request(request, REQUEST_TIMEOUT, conclude).await;
     }
 
     async fn check_fence(&mut self, grant: &Grant) {
         let (name, token) = (grant.name.clone(), grant.token);
-        let call = RpcRequest::Read(Query::Fence { name: name.clone(), token });
+        let request = RpcRequest::Read(Query::Fence { name: name.clone(), token });
         let conclude = move |reply: &RpcResponse| match &reply.body {
             ResponseBody::Fence(holder) => {
                 Observation::Fence { name, token, held: holder.is_some() }
             }
             other => Observation::Refused(format!("{other:?}")),
         };
-        self.send_request(call, REQUEST_TIMEOUT, conclude).await;
+        self.send_request(request, REQUEST_TIMEOUT, conclude).await;
     }
 
     /// Writes a value that is unique within the run.
@@ -149,10 +149,10 @@ impl Client {
         }
         let name = name_of(self.random.within(0, self.locks));
         if self.random.per_mille(300) {
-            let call = RpcRequest::Propose(Operation::DeleteValue { name }.into());
+            let request = RpcRequest::Propose(Operation::DeleteValue { name }.into());
             let conclude =
                 |reply: &RpcResponse| Observation::Refused(format!("{:?}", outcome(reply)));
-            self.send_request(call, REQUEST_TIMEOUT, conclude).await;
+            self.send_request(request, REQUEST_TIMEOUT, conclude).await;
             return;
         }
         if self.random.per_mille(300) {
@@ -179,7 +179,7 @@ impl Client {
     /// by then.
     async fn remove_waiter(&mut self, name: LockName) {
         let mut first = None;
-        let call =
+        let request =
             RpcRequest::Read(Query::LockWithWaiterIds { name: name.clone(), waiters_max: 10 });
         let conclude = |reply: &RpcResponse| match &reply.body {
             ResponseBody::LockWithWaiterIds(view, waiters) => {
@@ -188,7 +188,7 @@ impl Client {
             }
             other => Observation::Refused(format!("{other:?}")),
         };
-        self.send_request(call, REQUEST_TIMEOUT, conclude).await;
+        self.send_request(request, REQUEST_TIMEOUT, conclude).await;
         let Some(waiter) = first else { return };
         let command = Command::from(Operation::ForceRelease {
             name,
@@ -236,16 +236,16 @@ impl Client {
         if self.random.per_mille(300) {
             return Some(ForceTarget::All);
         }
-        let call = RpcRequest::Read(Query::Lock { name: name.clone(), waiters_max: 0 });
-        let observed = self.send_request(call, REQUEST_TIMEOUT, conclude_look).await;
+        let request = RpcRequest::Read(Query::Lock { name: name.clone(), waiters_max: 0 });
+        let observed = self.send_request(request, REQUEST_TIMEOUT, conclude_look).await;
         let Observation::Look(view) = observed else { return None };
         view.holders.first().map(|holder| ForceTarget::Token(holder.token))
     }
 
     pub(super) async fn look(&mut self) {
         let name = name_of(self.random.within(0, self.locks));
-        let call = RpcRequest::Read(Query::Lock { name, waiters_max: 10 });
-        self.send_request(call, REQUEST_TIMEOUT, conclude_look).await;
+        let request = RpcRequest::Read(Query::Lock { name, waiters_max: 10 });
+        self.send_request(request, REQUEST_TIMEOUT, conclude_look).await;
     }
 }
 

@@ -44,8 +44,8 @@ pub(crate) async fn probe(env: ClientEnv, number: u64, mut random: Random) {
     let observed = Observation::Granted { label, first_sent_at: sent_at, repeats: false, grants };
     env.report(number, sent_at, observed);
     env.report(number, env.now.ms(), Observation::Releasing { lease_id });
-    let call = RpcRequest::Propose(Operation::Release { lease_id }.into());
-    let released = env.call(node, call, REQUEST_TIMEOUT, &mut random).await;
+    let request = RpcRequest::Propose(Operation::Release { lease_id }.into());
+    let released = env.call(node, request, REQUEST_TIMEOUT, &mut random).await;
     if !matches!(released.as_ref().map(outcome), Ok(Some(Outcome::Released(_)))) {
         let why = format!("progress: {} was not released: {released:?}", name_of(number));
         crate::trace::lock(&env.oracle).report_violation(why);

@@ -14,12 +14,12 @@ impl Client {
     pub(super) async fn renew_session(&mut self) {
         let Some((session_id, ttl_ms)) = self.session else { return };
         let _in_flight = self.env.coverage.renewing();
-        let call = RpcRequest::Propose(Operation::RenewSession { session_id }.into());
+        let request = RpcRequest::Propose(Operation::RenewSession { session_id }.into());
         let conclude = |reply: &RpcResponse| match outcome(reply) {
             Some(Outcome::SessionRenewed(_)) => Observation::Session { session_id, ttl_ms },
             other => Observation::Refused(format!("{other:?}")),
         };
-        self.send_request(call, REQUEST_TIMEOUT, conclude).await;
+        self.send_request(request, REQUEST_TIMEOUT, conclude).await;
     }
 
     /// Opens a session, or renews, closes or abandons the current one.
@@ -29,14 +29,14 @@ impl Client {
             0..6 => self.renew_session().await,
             6..8 => {
                 self.session = None;
-                let call = RpcRequest::Propose(Operation::CloseSession { session_id }.into());
+                let request = RpcRequest::Propose(Operation::CloseSession { session_id }.into());
                 let conclude = |reply: &RpcResponse| match outcome(reply) {
                     Some(Outcome::SessionClosed { .. }) => {
                         Observation::SessionClosed { session_id }
                     }
                     other => Observation::Refused(format!("{other:?}")),
                 };
-                self.send_request(call, REQUEST_TIMEOUT, conclude).await;
+                self.send_request(request, REQUEST_TIMEOUT, conclude).await;
             }
             _ => self.session = None,
         }

@@ -75,13 +75,13 @@ impl Client {
     /// Sends a request to a random node once, and reports the observation.
     pub(super) async fn send_request(
         &mut self,
-        call: RpcRequest,
+        request: RpcRequest,
         time_limit: Duration,
         conclude: impl FnOnce(&RpcResponse) -> Observation,
     ) -> Observation {
         let node = self.node();
-        let (sent_at, about) = (self.env.now.ms(), Effect::of(&call));
-        let answer = self.env.call(node, call, time_limit, &mut self.random).await;
+        let (sent_at, about) = (self.env.now.ms(), Effect::of(&request));
+        let answer = self.env.call(node, request, time_limit, &mut self.random).await;
         let observed = match answer {
             Ok(reply) => conclude(&reply),
             Err(observed) => observed,

@@ -227,7 +227,7 @@ impl Cluster {
     }
 
     /// Sends the request to a random running member.
-    fn send_request(&mut self, call: MembershipRequest) {
+    fn send_request(&mut self, request: MembershipRequest) {
         let running: Vec<u64> = self
             .nodes
             .iter()
@@ -239,10 +239,10 @@ impl Cluster {
         }
         let node = *self.random.pick(&running);
         if let Some((handle, service)) = self.listeners.service(node) {
-            let call = RpcRequest::Members(call);
-            handle.spawn(
-                async move { Service::call(&service, call, REQUEST_DEADLINE).await.is_ok() },
-            );
+            let request = RpcRequest::Members(request);
+            handle.spawn(async move {
+                Service::call(&service, request, REQUEST_DEADLINE).await.is_ok()
+            });
         }
     }
 

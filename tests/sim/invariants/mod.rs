@@ -104,8 +104,8 @@ pub(crate) enum Effect {
 }
 
 impl Effect {
-    pub(crate) fn of(call: &RpcRequest) -> Option<Self> {
-        let RpcRequest::Propose(command) = call else { return None };
+    pub(crate) fn of(request: &RpcRequest) -> Option<Self> {
+        let RpcRequest::Propose(command) = request else { return None };
         match &command.operation {
             // The label of a named holder or of a job does not identify one request.
             Operation::Acquire(it) if it.holder().is_some() || it.job_start().is_some() => None,

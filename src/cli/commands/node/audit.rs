@@ -134,7 +134,7 @@ pub(crate) fn run(globals: &GlobalArgs, command: &AuditCommand) -> Result<(), Cl
         let verified = match chain::verify(BufReader::new(file), previous_head.as_ref()) {
             Ok(verified) => verified,
             Err(VerifyError::Unreadable(error)) => return Err(read_error(&path, &error)),
-            Err(VerifyError::Broken(ChainBreak { line_in_file, why: reason })) => {
+            Err(VerifyError::Broken(ChainBreak { line_in_file, reason })) => {
                 return Err(CliError::rejected(format!(
                     "{}: the first invalid record is on line {line_in_file}: {reason}",
                     path.display()

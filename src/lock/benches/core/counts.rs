@@ -20,8 +20,8 @@ fn baseline_path() -> PathBuf {
 pub(crate) fn compare(save: bool) -> ExitCode {
     let counts = match count() {
         Ok(counts) => counts,
-        Err(why) => {
-            eprintln!("{why}");
+        Err(reason) => {
+            eprintln!("{reason}");
             return ExitCode::from(2);
         }
     };

@@ -76,17 +76,17 @@ pub(crate) async fn acquire<R: Replicator>(
     }
 
     let context = AcquireContext::of(&acquire);
-    let reply = app.call_leader(typed::outcome(acquire)).await?;
-    if let Some(queued) = context.in_background(&reply.body, &lock) {
+    let response = app.call_leader(typed::outcome(acquire)).await?;
+    if let Some(queued) = context.in_background(&response.body, &lock) {
         return Ok(JsonResponse { status: StatusCode::ACCEPTED, json: encode(&queued) });
     }
     // The request is a duplicate of a queued one that this node had not applied yet when it checked
     // above.
-    if let Outcome::Queued(_) | Outcome::QueuedMany(_) = &reply.body {
+    if let Outcome::Queued(_) | Outcome::QueuedMany(_) = &response.body {
         return Err(ApiError::already_queued());
     }
 
-    let (grant, now) = acquire_result::granted(app, reply, &context).await?;
+    let (grant, now) = acquire_result::granted(app, response, &context).await?;
     Ok(JsonResponse::ok(encode(&translate::named_lease(&grant, now))))
 }
 

@@ -144,8 +144,8 @@ async fn existing_lock_with_confusable_name_remains_usable() {
             metadata: Metadata::default(),
             extras: None,
         };
-        let call = RpcRequest::Propose(acquire.into());
-        node.service.call(call, REQUEST_DEADLINE).await.expect("a grant");
+        let request = RpcRequest::Propose(acquire.into());
+        node.service.call(request, REQUEST_DEADLINE).await.expect("a grant");
         let path = "/v1/locks/pr%E2%80%8Bod%20";
         assert_eq!(node.get(path).await.ok()["held"], true);
         node.post(&format!("/v1/leases/{lease_id}/renew"), "").await.ok();

@@ -62,8 +62,8 @@ fn acquire(lease: u128) -> RpcRequest {
 }
 
 /// Responds with the size of the batch as the lease time. The client `denied` may not send batches.
-fn respond(by: Option<&str>, call: RpcRequest) -> Result<RpcResponse, ServiceError> {
-    let (now, body) = match call {
+fn respond(by: Option<&str>, request: RpcRequest) -> Result<RpcResponse, ServiceError> {
+    let (now, body) = match request {
         RpcRequest::Propose(_) => (1, ResponseBody::Outcome(Outcome::Done)),
         RpcRequest::ProposeAll(_) if by == Some("denied") => {
             return Err(ServiceError::Forbidden("one of them".into()));
@@ -91,10 +91,11 @@ type Calls = Arc<Mutex<Vec<(Option<String>, usize)>>>;
 fn calls(node: &Node) -> Calls {
     let seen = Calls::default();
     let calls = Arc::clone(&seen);
-    let handler = move |by: Option<String>, call: RpcRequest| {
-        let count = if let RpcRequest::ProposeAll(commands) = &call { commands.len() } else { 1 };
+    let handler = move |by: Option<String>, request: RpcRequest| {
+        let count =
+            if let RpcRequest::ProposeAll(commands) = &request { commands.len() } else { 1 };
         lock(&calls).push((by.clone(), count));
-        async move { respond(by.as_deref(), call) }.boxed()
+        async move { respond(by.as_deref(), request) }.boxed()
     };
     assert!(node.handlers.call.set(Box::new(handler)).is_ok());
     seen
@@ -149,7 +150,7 @@ async fn disconnected_client_drops_only_its_acquire_from_batch() {
     // A release is sent although its client has disconnected.
     let calls = [acquire(0), release(1), acquire(2), acquire(3)];
     let mut all: Vec<_> =
-        calls.into_iter().map(|call| Box::pin(peers.forward(2, None, call))).collect();
+        calls.into_iter().map(|request| Box::pin(peers.forward(2, None, request))).collect();
     for forwarded in &mut all {
         assert!(forwarded.now_or_never().is_none());
     }

@@ -47,10 +47,10 @@ fn serve_calls(node: &Node) -> (Arc<Semaphore>, mpsc::Receiver<Seen>) {
     let permits = Arc::new(Semaphore::new(0));
     let (seen, seeing) = mpsc::channel(4096);
     let gate = Arc::clone(&permits);
-    let result = move |_by: Option<String>, call: RpcRequest| {
+    let result = move |_by: Option<String>, request: RpcRequest| {
         let (gate, seen) = (Arc::clone(&gate), seen.clone());
         async move {
-            let RpcRequest::Read(Query::Locks { limit, .. }) = call else {
+            let RpcRequest::Read(Query::Locks { limit, .. }) = request else {
                 return Err(ServiceError::NoLeader);
             };
             assert_ne!(limit, u32::MAX, "a handler that panics");

@@ -31,7 +31,7 @@ type Sample<'a> = (&'a [u8], u64);
 
 /// The bounded store of lock events that are older than the ring.
 #[derive(Debug)]
-pub(super) struct Archive {
+pub(super) struct EventArchive {
     /// Ordered by revision.
     events: Vec<Event>,
     events_max: usize,
@@ -39,7 +39,7 @@ pub(super) struct Archive {
     evicted: BTreeMap<Vec<u8>, u64>,
 }
 
-impl Archive {
+impl EventArchive {
     pub(super) fn new(events_max: usize) -> Self {
         Self { events: Vec::new(), events_max: events_max.max(1), evicted: BTreeMap::new() }
     }
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn flood_of_unique_names_stays_within_limits_and_its_own_prefix() {
-        let mut archive = Archive::new(256);
+        let mut archive = EventArchive::new(256);
         for revision in 1..=20_000 {
             archive.add(vec![reopened(revision, &format!("teams/shop/job-{revision}"))]);
             assert!(archive.events.len() <= 256 && archive.evicted.len() <= EVICTED_PREFIXES_MAX);

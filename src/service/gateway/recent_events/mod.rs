@@ -36,7 +36,7 @@ use oarlock_core::event::{Event, EventKind};
 use oarlock_core::ids::{LeaseId, LockName};
 use tokio::sync::watch;
 
-use self::archive::Archive;
+use self::archive::EventArchive;
 pub use self::cursor::Cursor;
 use self::readers::Readers;
 pub use self::readers::{Interest, InterestKind};
@@ -94,7 +94,7 @@ struct Buffer {
     ring_start_revision: u64,
     /// The revision of the next event.
     next_revision: u64,
-    archive: Archive,
+    archive: EventArchive,
     readers: Readers,
 }
 
@@ -162,7 +162,7 @@ impl RecentEvents {
             start_revision: next_revision,
             ring_start_revision: next_revision,
             next_revision,
-            archive: Archive::new(events_max / RING_TO_ARCHIVE),
+            archive: EventArchive::new(events_max / RING_TO_ARCHIVE),
             readers: Readers::default(),
         };
         Self {

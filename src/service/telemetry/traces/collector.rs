@@ -68,9 +68,9 @@ impl Collector {
         };
         let was_unreachable = self.is_unreachable.swap(failure.is_some(), Ordering::Relaxed);
         match failure {
-            Some(why) if !was_unreachable => tracing::warn!(
+            Some(reason) if !was_unreachable => tracing::warn!(
                 collector = self.authority,
-                why,
+                why = reason,
                 "cannot send traces to the collector; dropping them until it recovers"
             ),
             None if was_unreachable => {
