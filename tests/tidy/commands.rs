@@ -35,8 +35,7 @@ fn unmatched_filters(files: &[File]) -> Vec<String> {
             for command in line.split("cargo test").skip(1) {
                 let (target, filters) = parts(command);
                 for filter in filters {
-                    let matches =
-                        |test: &String| test.starts_with(&target) && test.contains(filter);
+                    let matches = |test: &String| test.contains(&target) && test.contains(filter);
                     if !tests.iter().any(matches) {
                         let line = number + 1;
                         violations
@@ -49,8 +48,8 @@ fn unmatched_filters(files: &[File]) -> Vec<String> {
     violations
 }
 
-/// Returns the module prefix of a command's test target, and its filters. Arguments with variables
-/// are ignored.
+/// Returns the module path of a command's test target within its package, and its filters.
+/// Arguments with variables are ignored.
 fn parts(command: &str) -> (String, Vec<&str>) {
     let command = command.split(['`', '"']).next().unwrap_or_default();
     let mut words = command.split_whitespace().take_while(|word| *word != "--");

@@ -146,7 +146,9 @@ fn declared(file: &File, is_root: bool) -> Vec<String> {
 fn code_map(files: &[File], planned: &[&str]) -> Vec<String> {
     let text = text_of(files, "docs/internals/architecture.md");
     let rows = text.lines().filter_map(|line| line.strip_prefix("| `src/")?.split_once("` |"));
-    let mapped: BTreeSet<&str> = rows.map(|(name, _)| name).collect();
+    // Other tables of the page list files.
+    let mapped: BTreeSet<&str> =
+        rows.map(|(name, _)| name).filter(|name| !name.contains('/')).collect();
     let dirs: BTreeSet<&str> = files
         .iter()
         .filter_map(|file| Some(file.path.strip_prefix("src/")?.split_once('/')?.0))
