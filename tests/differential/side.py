@@ -66,6 +66,12 @@ class Side:
 
             return receive
 
+        # A node closes the connections that a revoked token has used, at a moment of its choosing.
+        if request.method != "GET" and request.path.startswith(("/v1/tokens", "/v1/identities")):
+            for connection, _ in self._idle.values():
+                connection.close()
+            self._idle.clear()
+
         # A connection that has left the fast path does not return to it.
         is_fast = is_fast_path(request) and request.transport is Transport.PLAIN
         return self._send_reusing(self.gateway, "fast" if is_fast else "hyper", self.translate(encode_http(request)))
