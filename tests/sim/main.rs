@@ -51,6 +51,7 @@ mod node;
 mod oracle;
 mod panics;
 mod random;
+mod reads;
 mod run;
 mod seeds;
 mod slow_commits;
