@@ -63,9 +63,10 @@ fn force_release_prints_command_that_ends_lock_delay() {
     let (_, command) = output.split_once("end the lock-delay: ").expect("advice");
     let force = "oarlock force-release revoke/a --reason x --lock-delay 10m";
     assert_contains(&shell.run_expecting(0, &format!("{force} --token 999999999")), "no effect");
-    assert_contains(&shell.run_expecting(0, &format!("{force} --all")), "lock-delay to 10 min");
+    let changed = shell.run_expecting(0, &format!("{force} --all"));
+    assert_contains(&changed, "revoke/a: changed the rest of the lock-delay to 10 min");
     let ended = shell.run_expecting(0, command);
-    assert_contains(&ended, "no matching holder to release; --lock-delay ended the lock-delay");
+    assert_contains(&ended, "revoke/a: ended the lock-delay\n");
     assert!(!ended.contains("you can end"), "{ended}");
     assert_contains(&shell.run_expecting(0, command), "no effect");
     shell.run_expecting(0, "oarlock acquire revoke/a");

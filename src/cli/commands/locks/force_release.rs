@@ -104,9 +104,7 @@ fn describe(
     let result = match (args.waiter, forced.released.len()) {
         (Some(id), 0) => format!("waiter {id} is not in the queue; nothing was removed"),
         (Some(id), _) => format!("removed waiter {id}"),
-        (None, 0) => {
-            format!("no matching holder to release; {}", delay_effect(args, before, after))
-        }
+        (None, 0) => describe_without_revocation(args, before, after),
         (None, 1) => "force-released 1 holder".to_owned(),
         (None, count) => format!("force-released {count} holders"),
     };
@@ -132,18 +130,21 @@ fn describe(
     text
 }
 
-/// Describes what `--lock-delay` did in a force release that revoked no grant. The flag can still
-/// replace a delay that is already running, during which nobody can acquire the lock.
-fn delay_effect(
+/// Describes a force release that revoked no grant. `--lock-delay` can still replace a delay that
+/// is already running. The operator then expects no holder, so only the new delay is reported.
+fn describe_without_revocation(
     args: &ForceReleaseArgs,
     before: Option<&InspectedLock>,
     after: Option<&InspectedLock>,
 ) -> String {
-    let Some(requested_ms) = args.lock_delay.map(ms) else { return "nothing changed".to_owned() };
+    let Some(requested_ms) = args.lock_delay.map(ms) else {
+        return "no matching holder to release; nothing changed".to_owned();
+    };
 
     // Only a comparison of the two states shows the effect.
     let (Some(before), Some(after)) = (before, after) else {
-        return "--lock-delay may have replaced a running lock-delay or minimum hold time"
+        return "--lock-delay may have replaced a running lock-delay or minimum hold time, and no \
+                holder was revoked; check with `oarlock inspect`"
             .to_owned();
     };
 
@@ -155,13 +156,13 @@ fn delay_effect(
     let is_applied = delay_left_ms(after).unwrap_or(0) <= requested_ms;
     let had_effect = was_delayed && (args.all || names_last_holder) && is_applied;
     if !had_effect {
-        return "--lock-delay had no effect".to_owned();
+        return "no matching holder to release; --lock-delay had no effect".to_owned();
     }
 
     let delay = DelayCause::of(before).name();
     match requested_ms {
-        0 => format!("--lock-delay ended the {delay}"),
-        _ => format!("--lock-delay changed the rest of the {delay} to {}", span_ms(requested_ms)),
+        0 => format!("ended the {delay}"),
+        _ => format!("changed the rest of the {delay} to {}", span_ms(requested_ms)),
     }
 }
 
