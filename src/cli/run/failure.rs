@@ -16,7 +16,7 @@ use oarlock_client::wire::{FailedLeaseStatus, FailureResponse, Lease, WorkResult
 use oarlock_client::{Client, ClientError, LockGuard};
 use tokio::time::timeout_at;
 
-use crate::cli::flags::holder::quoted;
+use crate::cli::flags::holder::{self, quoted};
 use crate::cli::output::time_format::span;
 use crate::cli::run::finish::{
     LockLoss, as_loss, describe_expiry, describe_failed_keep, release_by, release_deadline,
@@ -167,7 +167,7 @@ impl Failure {
         for (lease, result) in leases.iter().zip(response.leases) {
             let name = &lease.lock;
             if result.status == FailedLeaseStatus::Kept {
-                let release = format!("oarlock release {}", quoted(name));
+                let release = release_command(name);
                 log_line(&format!("{name} stays locked, because {reason}; release it: {release}"));
             } else if let Some(problem) = result.problem {
                 let error = ClientError::Refused(Box::new(problem));
@@ -199,6 +199,16 @@ impl Failure {
         };
         format!("{names} is not released, so that any lock-delay applies; it {expiry}: {cause}")
     }
+}
+
+/// Returns the command that releases a kept lock. A release under a holder name leaves the lock
+/// alone, so the command must not inherit a name if it is pasted into the same shell.
+fn release_command(lock: &str) -> String {
+    let command = format!("oarlock release {}", quoted(lock));
+    if std::env::var_os(holder::VARIABLE).is_some_and(|name| !name.is_empty()) {
+        return format!("env -u {} {command}", holder::VARIABLE);
+    }
+    command
 }
 
 #[cfg(test)]

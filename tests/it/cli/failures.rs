@@ -92,12 +92,25 @@ fn kept_lock_is_released_only_without_holder_name() {
     assert!(shell.json("inspect keeper/db")["holders"][0]["remaining_ms"].is_null());
 
     let advice = "`oarlock release keeper/db` with the identity of that job";
-    assert_contains(&as_pipeline(0, "release keeper/db"), advice);
+    let printed = as_pipeline(0, "release keeper/db");
+    assert_contains(&printed, "keeper/db was not released: it is kept after a failure");
+    assert!(printed.contains(advice) && !printed.contains("nothing to release"), "{printed}");
+    assert_contains(&as_pipeline(0, "release"), "does not free a lock that `--on-failure keep`");
     let inspected = shell.run_expecting(0, "oarlock inspect keeper/db");
     assert!(inspected.contains(advice) && !inspected.contains("oarlock.kept"), "{inspected}");
 
     assert_eq!(shell.run_expecting(0, "oarlock release keeper/db"), "keeper/db is released\n");
     assert_contains(&shell.run_expecting(2, "oarlock release keeper/db"), "no kept lock");
+}
+
+#[test]
+fn printed_command_releases_kept_lock_despite_inherited_holder_name() {
+    let shell = Shell::new();
+    let as_pipeline =
+        |code, line: &str| shell.run_expecting(code, &format!("export OARLOCK_AS=paster; {line}"));
+    let printed = as_pipeline(1, "oarlock run paster/db --on-failure keep -- false");
+    let (_, release) = printed.split_once("release it: ").expect("the lock is kept");
+    assert_eq!(as_pipeline(0, release), "paster/db is released\n");
 }
 
 #[test]

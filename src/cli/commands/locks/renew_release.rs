@@ -18,11 +18,15 @@ use crate::cli::flags::duration::{self, ms};
 use crate::cli::flags::holder::{HolderArgs, needed_by, quoted};
 use crate::cli::flags::parsers::{lease_id, lock_name};
 use crate::cli::output::escape::escape_line;
-use crate::cli::output::rejection::{held_by, release_advice};
+use crate::cli::output::rejection::{held_by, keeper, release_advice};
 use crate::cli::output::time_format::span_ms;
 
 /// Maximum time by which reading a lock may delay a usage error.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Follows a release of all locks of a named holder that released nothing. A kept lock no longer
+/// carries the holder's name, so the CLI cannot tell whether the holder has left one behind.
+const KEPT_LOCK_HINT: &str = "  this does not free a lock that `--on-failure keep` has kept; for \
+                              that, run `oarlock release LOCK` without --as and OARLOCK_AS\n";
 
 /// Renew a lease, or all locks of a named holder
 ///
@@ -297,12 +301,20 @@ pub(super) async fn show_released(
             lock.holders.iter().any(|holder| has_holder_name(&holder.metadata, holder_name))
                 || lock.waiters.iter().any(|waiter| has_holder_name(&waiter.metadata, holder_name));
         if !is_name_in_use {
-            text = format!("{holder_name} had nothing to release\n");
+            text = match keeper(&lock.holders) {
+                Some(_) => format!(
+                    "{name} was not released: it is kept after a failure, and a release as \
+                     {holder_name} leaves it alone\n"
+                ),
+                None => format!("{holder_name} had nothing to release\n"),
+            };
         }
 
         for line in describe_other_clients(&lock, holder_name) {
             let _ = writeln!(text, "  {}", escape_line(&line));
         }
+    } else if result.released.is_empty() && name.is_none() {
+        text.push_str(KEPT_LOCK_HINT);
     } else if result.running > 0
         && let Some(name) = name
         && let Ok(lock) = client.inspect(name, false).await
