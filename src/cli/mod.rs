@@ -159,9 +159,9 @@ enum CliCommand {
     /// Manage the members of the cluster
     ///
     /// Adding a node takes three steps. `members add` prints a join token. On the new host,
-    /// `OARLOCK_JOIN_TOKEN=… oarlock serve --config node4.toml` starts the node as a learner, which
-    /// replicates the log but does not vote. Once it has caught up, `members promote` makes it a
-    /// voter.
+    /// `OARLOCK_JOIN_TOKEN=… oarlock serve --config /etc/oarlock/oarlock.toml` starts the node as
+    /// a learner, which replicates the log but does not vote. Once it has caught up,
+    /// `members promote` makes it a voter.
     ///
     /// `members remove` removes a node permanently, and its ID is never reused. `members replace`
     /// promotes one node and removes another in a single change.

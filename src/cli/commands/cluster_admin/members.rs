@@ -294,10 +294,12 @@ fn is_transient(kind: &str) -> bool {
 fn describe_join_token(invitation: &Invitation) -> String {
     let Invitation { node_id, join_token, expires_in_ms, .. } = invitation;
     format!(
-        "node {node_id} can join within {}. In its configuration, set node_id = {node_id}; with \
-         TLS, install all files that `oarlock pki node {node_id}` creates. Then run on that \
-         host:\n\n  \
-         OARLOCK_JOIN_TOKEN={join_token} oarlock serve --config node{node_id}.toml\n\n\
+        "node {node_id} can join within {}. With TLS, install all files that `oarlock pki node \
+         {node_id}` creates, including node-{node_id}.toml as /etc/oarlock/oarlock.toml. Without \
+         TLS, write that file with node_id = {node_id}. Then start the node with the join \
+         token:\n\n  \
+         OARLOCK_JOIN_TOKEN={join_token} oarlock serve --config /etc/oarlock/oarlock.toml\n\n\
+         With systemd, put the variable in /etc/oarlock/environment and start the service.\n\
          This join token is shown only once, and admits one node. Keep it secret.\n",
         span_ms(*expires_in_ms)
     )
@@ -357,5 +359,17 @@ mod tests {
         assert_eq!(exit_code_after(0).await, unknown);
         assert_eq!(exit_code_after(1).await, unknown);
         assert_eq!(exit_code_after(2).await, CliError::rejected("").exit_code);
+    }
+
+    #[test]
+    fn join_command_uses_configuration_that_pki_installs() {
+        let fields = serde_json::json!({
+            "node_id": 4, "join_token": "secret", "expires_in_ms": 900_000,
+        });
+        let text = describe_join_token(&serde_json::from_value(fields).expect("an invitation"));
+        let command =
+            "OARLOCK_JOIN_TOKEN=secret oarlock serve --config /etc/oarlock/oarlock.toml\n";
+        assert!(text.contains(command), "{text}");
+        assert!(text.contains("node-4.toml as /etc/oarlock/oarlock.toml"), "{text}");
     }
 }
