@@ -11,6 +11,7 @@ import threading
 import time
 import unittest
 import warnings
+from unittest import mock
 
 from cluster import WithCluster
 from mock_node import eventually, refusing, with_escalation
@@ -307,24 +308,30 @@ class AsyncLocks(WithCluster):
 
     @with_escalation(12, 60)
     def test_200_concurrent_locks_are_renewed(self, ttl: float) -> None:
+        timeout = 5 * ttl
+
         async def run() -> None:
-            client = AsyncClient(self.endpoints, timeout=60)
+            client = AsyncClient(self.endpoints, timeout=timeout)
             locks = [client.lock(f"{self.name}/{number}", ttl=ttl) for number in range(200)]
             await asyncio.gather(*(lock.acquire() for lock in locks))
-            # Wait until each lock has been renewed once, after about a third of the TTL.
-            renewals = asyncio.gather(*map(self.renewed, locks))
-            await asyncio.wait_for(renewals, 60)
+            await self.wait_until_renewed(locks)
             await asyncio.gather(*(lock.release() for lock in locks))
 
-        asyncio.run(run())
+        # On a busy host, 200 requests take longer than the hedging delay. Their copies would slow
+        # this process down further, until no request completes.
+        with mock.patch("oarlock._nodes.HEDGE_DELAY", timeout):
+            asyncio.run(run())
 
-    async def renewed(self, lock: AsyncLock) -> None:
-        """Waits until the remaining time of the lock increases, which shows a renewal."""
-        before = lock.remaining()
-        while (left := lock.remaining()) <= before:
+    async def wait_until_renewed(self, locks: list[AsyncLock]) -> None:
+        """Waits until each deadline has moved. Without a renewal, `LockLost` ends the wait."""
+        # One task polls all locks. A task per lock would starve the renewals of the GIL.
+        deadlines = [lock._last.leases[0].until for lock in locks]
+        for lock, deadline in zip(locks, deadlines):
+            while lock._last.leases[0].until <= deadline:
+                lock.raise_if_lost()
+                await asyncio.sleep(0.05)
+        for lock in locks:
             lock.raise_if_lost()
-            before = left
-            await asyncio.sleep(0.05)
 
     def test_200_waiters_leave_the_queue_when_they_are_cancelled(self) -> None:
         async def run() -> None:
