@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use serde_json::json;
 
 use crate::cluster::soak;
-use crate::support::cluster::{Cluster, eventually};
+use crate::support::cluster::{Cluster, STABLE_LEADER, eventually};
 use crate::support::prometheus::{self, Scenario, Scrape, scrape, value};
 use crate::support::requires::{MOUNTS, PROMTOOL, require};
 use crate::support::small_disks::SmallDisks;
@@ -23,6 +23,8 @@ use crate::support::yaml;
 const LEASES_PER_SESSION_MAX: usize = 1_000;
 /// The number of locks per acquire request.
 const LOCKS_PER_REQUEST: usize = 64;
+/// The number of times that the disk of node 3 is made to hang before the test gives up.
+const HANG_ATTEMPTS_MAX: usize = 5;
 
 /// C source of a preload library that delays each `fdatasync`. The file at `$SYNC_MS` holds the
 /// delay in milliseconds, and can be changed during a delay.
@@ -110,8 +112,65 @@ fn isolate(cluster: &mut Cluster, id: u64) {
     });
 }
 
+fn make_node_1_leader(cluster: &Cluster) {
+    let moved = cluster.retry_request("POST", "/v1/cluster/leader", r#"{"node_id":1}"#);
+    assert_eq!(moved.status, 200, "{moved:?}");
+}
+
+/// Records the log of node 3 growing while none of its syncs completes, and then repairs its disk.
+///
+/// A node accepts no entry of a new term before it has synced its vote. An election during the hang
+/// therefore stops the log of node 3 until the disk works again, and the scenario has to restart.
+fn hung_disk_scenario(cluster: &Cluster, sync_ms: &Path) -> Scenario {
+    for _ in 0..HANG_ATTEMPTS_MAX {
+        // Start with node 3 as a follower that has synced the vote of the current term.
+        make_node_1_leader(cluster);
+        let term = eventually("node 1 responds", || sample(&scrape(cluster), 1, "oarlock_term"));
+        write_entries(cluster, 1);
+        eventually("node 3 has caught up", || {
+            let now = scrape(cluster);
+            let last_index = |id| sample(&now, id, "oarlock_log_last_index");
+            (last_index(3)? >= last_index(1)?).then_some(())
+        });
+
+        fs::write(sync_ms, "1000000000").expect("written");
+        let scrapes = scrape_around_growth_without_sync(cluster, term);
+        fs::write(sync_ms, "0").expect("written");
+
+        if let Some((before, after)) = scrapes {
+            let fires = &["OarlockSlowSync"];
+            return Scenario { name: "a disk hangs", before, after, minutes: 20, fires };
+        }
+    }
+    panic!("an election interrupted each of {HANG_ATTEMPTS_MAX} attempts");
+}
+
+/// Writes entries until the log of node 3 grows between two scrapes without a completed sync.
+/// Returns these scrapes, or `None` if an election has ended `term`.
+fn scrape_around_growth_without_sync(cluster: &Cluster, term: f64) -> Option<(Scrape, Scrape)> {
+    eventually("the log of node 3 grows without a sync", || {
+        let before = scrape(cluster);
+        write_entries(cluster, 3);
+        let after = scrape(cluster);
+        if sample(&after, 1, "oarlock_term")? > term {
+            return Some(None);
+        }
+
+        // A sync that began before the hang can still complete.
+        let growth = |name| Some(sample(&after, 3, name)? - sample(&before, 3, name)?);
+        let is_hung =
+            growth("oarlock_log_last_index")? > 0.0 && growth("oarlock_fsync_seconds_count")? < 1.0;
+        is_hung.then_some(Some((before, after)))
+    })
+}
+
+/// Returns an unlabelled metric of one node, or `None` if the node did not respond to the scrape.
+fn sample(scrape: &Scrape, id: u64, name: &str) -> Option<f64> {
+    scrape.get(&format!("{name}{{job=\"oarlock\",instance=\"node{id}\"}}")).copied()
+}
+
 fn start(dir: &Path) -> (Cluster, SmallDisks) {
-    let mut cluster = Cluster::configured("");
+    let mut cluster = Cluster::configured(STABLE_LEADER);
     let audits = dir.join("audits");
     let disks = SmallDisks::mount(std::slice::from_ref(&audits), 1);
     let config = fs::read_to_string(cluster.config(1)).expect("a config");
@@ -164,8 +223,7 @@ fn every_alert_fires_only_in_its_scenario() {
     });
     disks.clear(&audits);
 
-    let moved = cluster.retry_request("POST", "/v1/cluster/leader", r#"{"node_id":1}"#);
-    assert_eq!(moved.status, 200, "{moved:?}");
+    make_node_1_leader(&cluster);
     let sync_ms = dir.path().join("sync_ms");
     let grows = |name: &str, more: f64| {
         let before = value(&cluster, 3, name);
@@ -177,10 +235,7 @@ fn every_alert_fires_only_in_its_scenario() {
     record("a disk is slow", &["OarlockSlowSync"], 20, &|| {
         grows("oarlock_fsync_seconds_count", 2.0);
     });
-    fs::write(&sync_ms, "1000000000").expect("written");
-    grows("oarlock_log_last_index", 1.0);
-    record("a disk hangs", &["OarlockSlowSync"], 20, &|| grows("oarlock_log_last_index", 1.0));
-    fs::write(&sync_ms, "0").expect("written");
+    scenarios.push(hung_disk_scenario(&cluster, &sync_ms));
     let now = scrape(&cluster);
 
     let mut cluster = cluster;
