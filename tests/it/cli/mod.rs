@@ -11,6 +11,7 @@ mod doctor;
 mod failures;
 mod first_use;
 mod force_release;
+mod gate;
 mod habits;
 mod id_token;
 mod message_independence;
