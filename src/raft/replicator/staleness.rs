@@ -31,8 +31,12 @@ const BEACONS_PENDING_MAX: usize = 64;
 /// than they are for this long after an outage.
 const REFERENCE_WINDOW: Duration = Duration::from_secs(5);
 
-/// Minimum lease time between two reference beacons, which bounds their number.
+/// Lease time between two reference beacons, which bounds their number.
 const REFERENCE_SPACING: Duration = Duration::from_millis(100);
+
+/// Time by which a reference beacon may be early. The default heartbeat interval equals
+/// [`REFERENCE_SPACING`], so jitter would otherwise skip many beacons, and stretch the window.
+const REFERENCE_JITTER: Duration = Duration::from_millis(10);
 
 /// The process is treated as paused if it did not run for this many heartbeats.
 const PAUSED_HEARTBEATS: u32 = 4;
@@ -140,9 +144,11 @@ impl StalenessTracker {
             sent_at = sent_at.min(*reference_arrived_at + elapsed);
         }
 
-        // Keep a bounded number of references, spread over the last few seconds.
+        // Keep a bounded number of references, spread over the last few seconds. They are evicted
+        // by count and not by age, so that they outlast a pause.
         let is_reference_due = self.references.back().is_none_or(|(reference_time, _)| {
-            lease_time_between(*reference_time, beacon.lease_time) >= REFERENCE_SPACING
+            let elapsed = lease_time_between(*reference_time, beacon.lease_time);
+            elapsed + REFERENCE_JITTER >= REFERENCE_SPACING
         });
         if is_reference_due {
             self.references.push_back((beacon.lease_time, arrived_at));
@@ -305,8 +311,10 @@ mod tests {
         // The leader had no quorum for two seconds.
         tracker.receive_beacon(sent(1, 1_100), at(2_100));
         assert_eq!(age_ms(&mut tracker, at(2_100)), 2_000);
+        // The beacons are alternately 99 and 101 ms apart.
         for beat in (1_200..7_000).step_by(100) {
-            tracker.receive_beacon(sent(1, beat), at(beat + 1_000));
+            let lease_ms = beat - (beat / 100 + 1) % 2;
+            tracker.receive_beacon(sent(1, lease_ms), at(lease_ms + 1_000));
         }
         assert_eq!(age_ms(&mut tracker, at(7_900)), 0);
         assert!(tracker.references.len() <= 51, "{}", tracker.references.len());
