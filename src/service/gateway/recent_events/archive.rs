@@ -17,6 +17,8 @@ use super::{common_prefix, key_of, watched_lock};
 
 /// Number of events that are sampled for one eviction.
 const SAMPLES: usize = 256;
+/// 2^32 divided by the golden ratio. The high bits of its multiples are evenly spread.
+const GOLDEN_RATIO_HASH: u32 = 0x9E37_79B9;
 /// A prefix is busy if it has this many samples, which is 3 % of the archive.
 const BUSY_SAMPLES: usize = 8;
 /// A busy prefix keeps the events that this many of its latest samples represent.
@@ -49,12 +51,17 @@ impl EventArchive {
     }
 
     /// Adds the events that watchers receive, and discards the others.
-    pub(super) fn add(&mut self, events: Vec<Event>) {
-        for event in events.into_iter().filter(|event| watched_lock(&event.kind).is_some()) {
+    pub(super) fn add(&mut self, mut events: Vec<Event>) {
+        events.retain(|event| watched_lock(&event.kind).is_some());
+
+        let mut remaining = events.into_iter();
+        while remaining.len() > 0 {
             if self.events.len() >= self.events_max {
                 self.evict();
             }
-            self.events.push(event);
+            // An eviction always makes room for at least one event.
+            let room = self.events_max - self.events.len();
+            self.events.extend(remaining.by_ref().take(room));
         }
     }
 
@@ -80,11 +87,7 @@ impl EventArchive {
     /// Makes room by evicting the older events of the busy prefixes, which have the most events, so
     /// that quiet prefixes keep theirs. It always evicts at least one event.
     fn evict(&mut self) {
-        // An evenly spaced sample is enough to find the busy prefixes.
-        let step = self.events.len().div_ceil(SAMPLES);
-        let sampled_events = self.events.iter().step_by(step);
-        let samples = sampled_events.map(|event| (event_key(event), event.revision.0)).collect();
-        let busy = busy_prefixes(samples);
+        let busy = busy_prefixes(sample(&self.events));
 
         self.events.retain(|event| {
             let key = event_key(event);
@@ -137,6 +140,19 @@ fn event_key(event: &Event) -> &[u8] {
     watched_lock(&event.kind).map(key_of).unwrap_or_default()
 }
 
+/// Samples one event from each of up to [`SAMPLES`] equal parts of `events`.
+///
+/// The position within a part is pseudorandom. Tasks that take turns produce periodic events, so a
+/// fixed position could always meet the same few locks, and the eviction would free little space.
+fn sample(events: &[Event]) -> Vec<Sample<'_>> {
+    let parts = events.chunks(events.len().div_ceil(SAMPLES));
+    let sampled_events = parts.zip(0_u32..).map(|(part, number)| {
+        let position = number.wrapping_mul(GOLDEN_RATIO_HASH) >> 24;
+        &part[position as usize % part.len()]
+    });
+    sampled_events.map(|event| (event_key(event), event.revision.0)).collect()
+}
+
 /// Returns busy prefixes that together cover at least half of the samples, each with the last
 /// revision to evict. Longer prefixes are chosen first, so `teams/shop/` is evicted rather than
 /// `teams/`.
@@ -187,6 +203,14 @@ mod tests {
         }
         assert!(archive.complete_from(b"teams/shop/job-1") > 19_000);
         assert_eq!(archive.complete_from(b"teams/search/"), 0);
+    }
+
+    #[test]
+    fn eviction_frees_half_of_archive_when_tasks_take_turns() {
+        let mut archive = EventArchive::new(4_096);
+        let turn = |revision: u64| reopened(revision, &format!("load/task-{}", revision % 64));
+        archive.add((1..=4_097).map(turn).collect());
+        assert!(archive.events.len() <= 2_048, "{} events are left", archive.events.len());
     }
 
     #[test]
