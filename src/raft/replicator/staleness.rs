@@ -35,7 +35,8 @@ const REFERENCE_WINDOW: Duration = Duration::from_secs(5);
 const REFERENCE_SPACING: Duration = Duration::from_millis(100);
 
 /// Time by which a reference beacon may be early. The default heartbeat interval equals
-/// [`REFERENCE_SPACING`], so jitter would otherwise skip many beacons, and stretch the window.
+/// [`REFERENCE_SPACING`], so jitter would otherwise skip many beacons, and stretch the window. With
+/// a shorter interval, the window can shrink by up to a tenth.
 const REFERENCE_JITTER: Duration = Duration::from_millis(10);
 
 /// The process is treated as paused if it did not run for this many heartbeats.
