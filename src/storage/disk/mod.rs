@@ -24,7 +24,9 @@
 //! data directory.
 
 pub mod directory;
-#[cfg(feature = "proof")]
+// Also compiled for the unit tests, so that the module's own tests need no second build.
+#[cfg(any(test, feature = "proof"))]
+#[cfg_attr(not(feature = "proof"), expect(dead_code, reason = "only its own tests use it"))]
 pub mod faults;
 pub mod reserve;
 
