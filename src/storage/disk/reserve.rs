@@ -190,11 +190,15 @@ struct Noise(u64);
 
 impl Noise {
     fn fill(&mut self, block: &mut [u8]) {
-        for word in block.chunks_exact_mut(8) {
+        // A test build does not inline iterators. With one, each new node would spend most of a
+        // second of CPU time in this loop.
+        let (mut words, _) = block.as_chunks_mut::<8>();
+        while let [word, rest @ ..] = words {
             self.0 ^= self.0 << 13;
             self.0 ^= self.0 >> 7;
             self.0 ^= self.0 << 17;
-            word.copy_from_slice(&self.0.to_le_bytes());
+            *word = self.0.to_le_bytes();
+            words = rest;
         }
     }
 }
