@@ -426,8 +426,13 @@ impl World {
             let mut next = Vec::new();
             world.connections(flaw, &mut next)?;
             world.operator_actions(&mut next);
-            next.retain(|it| *it != world && visited.insert(it.clone()));
-            queue.extend(next);
+            for successor in next {
+                // Most successors are known already, so they are not cloned.
+                if successor != world && !visited.contains(&successor) {
+                    visited.insert(successor.clone());
+                    queue.push_back(successor);
+                }
+            }
         }
         Ok(visited.len())
     }
