@@ -21,7 +21,7 @@ RUN .ci/install-tools debian && rm -r /var/lib/apt/lists/*
 # The checkout belongs to the user of the host, and Git would refuse to read it as root.
 RUN git config --system safe.directory '*'
 # Where `.ci/run tools` installs programs, for commands other than .ci/run.
-ENV PATH=/oarlock/target/node/bin:$PATH:/oarlock/target/tools/bin
+ENV PATH=/oarlock/target/preferred/bin:$PATH:/oarlock/target/tools/bin
 # The container's own file system is an overlay, which cannot hold the overlays of Docker and of the tests.
 VOLUME /tmp /var/lib/docker
 ENTRYPOINT [".ci/container-init"]

@@ -13,8 +13,9 @@ fi
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 mkdir -p "$target"
-export PYTHONPATH=$PWD/tests/support PYTHONDONTWRITEBYTECODE=1
-PATH=$target/node/bin:$PATH:$target/tools/bin
+# Python caches its bytecode outside the checkout, so that no process compiles the client again.
+export PYTHONPATH=$PWD/tests/support PYTHONPYCACHEPREFIX=$target/bytecode
+PATH=$target/preferred/bin:$PATH:$target/tools/bin
 
 fail() {
     echo "$*" >&2
@@ -69,7 +70,7 @@ pip_install() {
             python3 -m venv "$shared"
         fi
     ) 9>"$shared.lock"
-    "$shared/bin/pip" --python "$1" install --quiet --disable-pip-version-check "${@:2}"
+    "$shared/bin/pip" --python "$1" install --quiet --no-compile --disable-pip-version-check "${@:2}"
 }
 
 # Usage: use_venv NAME PIP_ARGUMENT…. Sets `venv` to a virtual environment in the target directory,

@@ -4,7 +4,7 @@
 . "$(dirname "${BASH_SOURCE[0]}")/../../support/prelude.sh"
 
 use_binary
-use_venv packages --no-compile build==1.2.2 setuptools==80.9.0
+use_venv packages build==1.2.2 setuptools==80.9.0
 root=$PWD
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

@@ -46,6 +46,7 @@ class Host:
             "LANG": "C.UTF-8",
             "OARLOCK_ENDPOINTS": self.lab.cluster.endpoints,
             "PATH": f"{self.directory}:{ROOT}/clients/shell:{os.environ['PATH']}",
+            "PYTHONPYCACHEPREFIX": os.environ["PYTHONPYCACHEPREFIX"],
             "TRIAL_COPY": self.name,
             "TRIAL_JOURNAL": str(self.lab.journal.path),
             "TRIAL_ORDER": str(self._order_file),

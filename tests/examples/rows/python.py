@@ -37,7 +37,7 @@ def write_program(host: Host, name: str, code: str, replacements: dict[str, str]
     for placeholder, replacement in replacements.items():
         code = replace(code, placeholder, replacement)
     host.write(name, f"{code}\n".replace("\nfrom oarlock ", "\nimport work\nfrom oarlock ", 1))
-    host.variables |= {"PYTHONPATH": f"{ROOT}/clients/python/src:{WORK}", "PYTHONDONTWRITEBYTECODE": "1"}
+    host.variables["PYTHONPATH"] = f"{ROOT}/clients/python/src:{WORK}"
 
 
 def readme_program(

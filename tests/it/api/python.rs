@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::{fs, thread};
 
+use crate::support::PYTHON_BYTECODE_DIR;
 use crate::support::cluster::Cluster;
 use crate::support::requires::{PYTHON, require};
 use crate::support::signals::with_default_signals;
@@ -74,7 +75,7 @@ fn python() -> Command {
     }
     python
         .env("PYTHONPATH", Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/python/src"))
-        .env("PYTHONDONTWRITEBYTECODE", "1")
+        .env("PYTHONPYCACHEPREFIX", PYTHON_BYTECODE_DIR)
         .stdin(Stdio::null());
     python
 }

@@ -10,3 +10,6 @@ pub(crate) mod signals;
 pub(crate) mod small_disks;
 pub(crate) mod stop_guard;
 pub(crate) mod yaml;
+
+/// The directory in which Python caches bytecode, instead of in the checkout.
+pub(crate) const PYTHON_BYTECODE_DIR: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/bytecode");
