@@ -13,8 +13,11 @@ fi
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 mkdir -p "$target"
-# Python caches its bytecode outside the checkout, so that no process compiles the client again.
-export PYTHONPATH=$PWD/tests/support PYTHONPYCACHEPREFIX=$target/bytecode
+export PYTHONPATH=$PWD/tests/support
+# Python caches its bytecode outside the checkout. It then ignores the bytecode that comes with the
+# standard library, so the cache must be written even if the host has turned that off.
+export PYTHONPYCACHEPREFIX=$target/bytecode
+unset PYTHONDONTWRITEBYTECODE
 PATH=$target/preferred/bin:$PATH:$target/tools/bin
 
 fail() {
@@ -74,16 +77,18 @@ pip_install() {
 }
 
 # Usage: use_venv NAME PIP_ARGUMENT…. Sets `venv` to a virtual environment in the target directory,
-# which is created again whenever the arguments change.
+# which is created again whenever the arguments or the version of Python change.
 use_venv() {
     venv=$target/python-$1
+    local wanted
     shift
+    wanted="$(python3 --version) $*"
     (
         flock 9
-        if [ "$(cat "$venv/arguments" 2>/dev/null)" != "$*" ]; then
+        if [ "$(cat "$venv/arguments" 2>/dev/null)" != "$wanted" ]; then
             python3 -m venv --clear --without-pip "$venv"
             pip_install "$venv/bin/python" "$@"
-            echo "$*" >"$venv/arguments"
+            echo "$wanted" >"$venv/arguments"
         fi
     ) 9>"$venv.lock"
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::{fs, thread};
 
-use crate::support::PYTHON_BYTECODE_DIR;
+use crate::support::PYTHON_BYTECODE_CACHE;
 use crate::support::cluster::Cluster;
 use crate::support::requires::{PYTHON, require};
 use crate::support::signals::with_default_signals;
@@ -75,7 +75,7 @@ fn python() -> Command {
     }
     python
         .env("PYTHONPATH", Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/python/src"))
-        .env("PYTHONPYCACHEPREFIX", PYTHON_BYTECODE_DIR)
+        .envs(PYTHON_BYTECODE_CACHE)
         .stdin(Stdio::null());
     python
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::protocols::compatibility::ALL_PROTOCOLS;
-use crate::support::PYTHON_BYTECODE_DIR;
+use crate::support::PYTHON_BYTECODE_CACHE;
 use crate::support::cluster::{Cluster, STABLE_LEADER};
 use crate::support::host_network;
 use crate::support::requires::{CHROMIUM, PYTHON, require};
@@ -21,7 +21,7 @@ fn passes_at(node: &str, class: &str, variables: &[(&str, &str)]) {
     let output = Command::new("python3")
         .args(["-m", "unittest", class])
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients/page"))
-        .env("PYTHONPYCACHEPREFIX", PYTHON_BYTECODE_DIR)
+        .envs(PYTHON_BYTECODE_CACHE)
         .env("OARLOCK_NODE", node)
         .env("OARLOCK_BIN", env!("CARGO_BIN_EXE_oarlock"))
         .envs(variables.iter().copied())

@@ -11,5 +11,9 @@ pub(crate) mod small_disks;
 pub(crate) mod stop_guard;
 pub(crate) mod yaml;
 
-/// The directory in which Python caches bytecode, instead of in the checkout.
-pub(crate) const PYTHON_BYTECODE_DIR: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/bytecode");
+/// The variables that make Python cache its bytecode outside the checkout, even if the host has
+/// turned the cache off. Python ignores a variable that is empty.
+pub(crate) const PYTHON_BYTECODE_CACHE: [(&str, &str); 2] = [
+    ("PYTHONPYCACHEPREFIX", concat!(env!("CARGO_TARGET_TMPDIR"), "/bytecode")),
+    ("PYTHONDONTWRITEBYTECODE", ""),
+];

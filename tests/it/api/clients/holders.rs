@@ -21,7 +21,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time::{sleep, timeout};
 
 use super::links::{Fault, Links};
-use crate::support::PYTHON_BYTECODE_DIR;
+use crate::support::PYTHON_BYTECODE_CACHE;
 use crate::support::cluster::{Cluster, eventually};
 use crate::support::requires::{PYTHON, require};
 
@@ -199,7 +199,7 @@ fn start_python(
         .args([PYTHON_MODES[number % PYTHON_MODES.len()], &endpoints.join(","), LOCK])
         .args([TTL.as_secs().to_string(), until.as_secs().to_string()])
         .env("PYTHONPATH", format!("{root}/clients/python/src"))
-        .env("PYTHONPYCACHEPREFIX", PYTHON_BYTECODE_DIR)
+        .envs(PYTHON_BYTECODE_CACHE)
         .stdin(Stdio::null())
         .stdout(File::options().create(true).append(true).open(&path).expect("a file"))
         .stderr(Stdio::null())
