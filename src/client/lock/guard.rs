@@ -302,8 +302,8 @@ impl Future for UntilLost {
 /// Waits until the keep-alive task reports a loss, or fails to report anything in time.
 async fn wait_for_loss(mut state: watch::Receiver<GuardState>) -> Loss {
     loop {
-        let GuardState { assume_lost_at, loss, .. } = state.borrow_and_update().clone();
-        if let Some(loss) = loss {
+        let published = state.borrow_and_update().clone();
+        if let Some(loss) = published.loss {
             return loss;
         }
 
@@ -316,10 +316,10 @@ async fn wait_for_loss(mut state: watch::Receiver<GuardState>) -> Loss {
                     return Loss::NotRenewed(reason.to_owned());
                 }
             }
-            () = loss_timer::reached(assume_lost_at) => {
+            () = loss_timer::reached(published.assume_lost_at) => {
                 let reason = "the process was paused, or the runtime that renews the lock is busy; \
                               use `spawn_blocking` for blocking work";
-                return Loss::NotRenewed(reason.to_owned());
+                return published.loss_by_timeout(reason.to_owned());
             }
         }
     }
@@ -371,5 +371,29 @@ impl Renewals {
 
         let state = self.0.borrow_and_update();
         if state.loss.is_some() { None } else { Some(state.lease_deadline) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The loss that the guard reports if the keep-alive task misses its time.
+    async fn loss_without_report(is_at_max_hold: bool) -> Loss {
+        let now = since_boot();
+        let (_stalled_task, state) = watch::channel(GuardState {
+            lease_deadline: Trust::new(now, 0, Some(1_000)),
+            assume_lost_at: Some(now),
+            is_at_max_hold,
+            loss: None,
+            competing_request: None,
+        });
+        wait_for_loss(state).await
+    }
+
+    #[tokio::test]
+    async fn stalled_renewal_task_does_not_hide_max_hold() {
+        assert!(matches!(loss_without_report(true).await, Loss::MaxHoldOver));
+        assert!(matches!(loss_without_report(false).await, Loss::NotRenewed(_)));
     }
 }

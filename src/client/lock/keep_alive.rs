@@ -89,6 +89,9 @@ pub(crate) struct GuardState {
     /// Time at which the locks are treated as lost even without a report from the task, whose
     /// runtime may be busy.
     pub(crate) assume_lost_at: Option<Duration>,
+    /// Whether renewals succeed but no longer extend the deadline, because the lease has a maximum
+    /// hold time.
+    pub(crate) is_at_max_hold: bool,
     pub(crate) loss: Option<Loss>,
     /// Another client's request for one of the locks.
     pub(crate) competing_request: Option<Wanted>,
@@ -109,7 +112,19 @@ impl GuardState {
             assume_lost_at = Some(lost_at + head_start);
         }
 
-        Self { lease_deadline, assume_lost_at, loss: None, competing_request }
+        Self {
+            lease_deadline,
+            assume_lost_at,
+            is_at_max_hold: false,
+            loss: None,
+            competing_request,
+        }
+    }
+
+    /// The loss to report when the time for a renewal has run out, whichever timer notices it first.
+    /// At the maximum hold time, `obstacle` is irrelevant, because no renewal would have helped.
+    pub(crate) fn loss_by_timeout(&self, obstacle: String) -> Loss {
+        if self.is_at_max_hold { Loss::MaxHoldOver } else { Loss::NotRenewed(obstacle) }
     }
 }
 
@@ -276,9 +291,6 @@ impl KeepAlive {
         // The last deadline that a renewal has extended, and the time of that renewal.
         let mut extended_deadline = self.state.borrow().lease_deadline;
         let mut extended_at = since_boot();
-        // Set when renewals succeed but no longer extend the deadline, because the lease has a
-        // maximum hold time. The loss is then reported with that reason.
-        let mut is_at_max_hold = false;
 
         loop {
             // Align the renewals of this client's locks, so that they are batched. The phase is
@@ -287,7 +299,7 @@ impl KeepAlive {
             sleep_until(align_renewal(since_boot(), plan.renew_at, phase)).await;
 
             let sent_at = since_boot();
-            let (lease_deadline, competing_request) = match self.renew(plan, is_at_max_hold).await {
+            let (lease_deadline, competing_request) = match self.renew(plan).await {
                 Ok(renewed) => renewed,
                 Err(loss) => return loss,
             };
@@ -297,7 +309,7 @@ impl KeepAlive {
             // latency, so that a slow response is not mistaken for a capped deadline.
             let latency = now.saturating_sub(sent_at);
             let elapsed = sent_at.saturating_sub(extended_at).saturating_sub(2 * latency);
-            is_at_max_hold = is_capped(extended_deadline, lease_deadline, elapsed);
+            let is_at_max_hold = is_capped(extended_deadline, lease_deadline, elapsed);
             if !is_at_max_hold {
                 extended_deadline = lease_deadline;
                 extended_at = now;
@@ -306,14 +318,14 @@ impl KeepAlive {
             // The notice is the time between the report of a loss and the deadline. Passing it on
             // keeps it from shrinking as a capped deadline approaches.
             plan = RenewalPlan::new(now, lease_deadline, self.stop_before, plan.notice);
-            self.state.send_replace(GuardState::new(lease_deadline, competing_request, plan));
+            let state = GuardState::new(lease_deadline, competing_request, plan);
+            self.state.send_replace(GuardState { is_at_max_hold, ..state });
         }
     }
 
     /// Performs one renewal. Attempts overlap, so an unresponsive one does not delay the next. The
-    /// lock is lost if none succeeds by `plan.lost_at`. `is_at_max_hold` says that the lease's
-    /// maximum hold time caps its deadline, which is then the reason for the loss.
-    async fn renew(&self, plan: RenewalPlan, is_at_max_hold: bool) -> Result<Renewed, Loss> {
+    /// lock is lost if none succeeds by `plan.lost_at`.
+    async fn renew(&self, plan: RenewalPlan) -> Result<Renewed, Loss> {
         let hedge_delay = plan.hedge_delay();
         let mut attempts = JoinSet::new();
         let mut next_attempt_at = Instant::now();
@@ -325,10 +337,7 @@ impl KeepAlive {
                 // reported the loss, and a late response must not undo that.
                 biased;
                 () = sleep_until(plan.lost_at.unwrap_or(Duration::MAX)) => {
-                    if is_at_max_hold {
-                        return Err(Loss::MaxHoldOver);
-                    }
-                    return Err(Loss::NotRenewed(last_error));
+                    return Err(self.state.borrow().loss_by_timeout(last_error));
                 }
                 Some(result) = attempts.join_next() => match result {
                     Ok(Ok(renewed)) => return Ok(renewed),
