@@ -121,7 +121,7 @@ impl GuardState {
         }
     }
 
-    /// The loss to report when the time for a renewal has run out, whichever timer notices it first.
+    /// The loss to report when the time for a renewal has run out, whichever timer notices it.
     /// At the maximum hold time, `obstacle` is irrelevant, because no renewal would have helped.
     pub(crate) fn loss_by_timeout(&self, obstacle: String) -> Loss {
         if self.is_at_max_hold { Loss::MaxHoldOver } else { Loss::NotRenewed(obstacle) }

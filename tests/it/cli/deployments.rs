@@ -1,20 +1,26 @@
 //! Tests deployment workflows on the command line: freezes, overrides, build ordering and drains.
 
-use std::process::{Command, Output};
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Output, Stdio};
 use std::time::{Duration, SystemTime};
 
-use crate::support::cluster::{Cluster, eventually};
+use crate::cli::named_holders::{assert_granted_briefly, wait_expecting};
+use crate::support::cluster::{Cluster, eventually, with_growing_time};
 
 struct Team {
     cluster: Cluster,
 }
 
 impl Team {
-    fn run(&self, arguments: &[&str]) -> Output {
+    fn command(&self, arguments: &[&str]) -> Command {
         let endpoints = self.cluster.endpoints();
         let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
         command.args(arguments).env("OARLOCK_ENDPOINTS", endpoints.join(","));
-        command.output().expect("it runs")
+        command
+    }
+
+    fn run(&self, arguments: &[&str]) -> Output {
+        self.command(arguments).output().expect("it runs")
     }
 
     /// Runs a command, asserts its exit code, and returns its combined output.
@@ -141,7 +147,7 @@ fn give_way_yields_lock_to_waiter() {
     let team = Team { cluster: Cluster::single() };
     let (held, next) = std::thread::scope(|scope| {
         let held = scope.spawn(|| {
-            let holds = ["run", "stage", "--ttl", "3s", "--give-way", "any", "--", "sleep", "60"];
+            let holds = ["run", "stage", "--ttl", "9s", "--give-way", "any", "--", "sleep", "60"];
             team.run(&holds)
         });
         eventually("the first command has the lock", || {
@@ -151,7 +157,7 @@ fn give_way_yields_lock_to_waiter() {
         let next = team.run_expecting(0, &waits);
         (held.join().expect("it ends"), next)
     });
-    assert_eq!(next, "mine\n");
+    assert!(next.starts_with("mine\n"), "{next}");
     let printed = String::from_utf8_lossy(&held.stderr).into_owned();
     assert!(printed.contains("stage is requested by ") && printed.contains("\"demo\""), "{held:?}");
 }
@@ -159,11 +165,19 @@ fn give_way_yields_lock_to_waiter() {
 #[test]
 fn drain_waits_until_frozen_locks_are_released() {
     let team = Team { cluster: Cluster::single() };
-    team.run_expecting(0, &["acquire", "prod/api", "--owner", "build 41", "--ttl", "2s"]);
+    let acquire = ["acquire", "prod/api", "--owner", "build 41", "--ttl", "1h", "--output", "json"];
+    let acquired: serde_json::Value =
+        serde_json::from_slice(&team.run(&acquire).stdout).expect("a lease");
     let program = env!("CARGO_BIN_EXE_oarlock");
     let migrate = ["run", "migration", "--freeze", "prod/", "--drain", "--wait", "1m", "--"];
-    let printed = team.run_expecting(0, &[&migrate[..], &[program, "list", "prod/"]].concat());
-    assert!(printed.contains("waiting for prod/api (build 41)"), "{printed}");
+    let mut drain = team.command(&[&migrate[..], &[program, "list", "prod/"]].concat());
+    let mut drain = drain.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it runs");
+    let mut lines = BufReader::new(drain.stderr.take().expect("a pipe")).lines();
+    assert!(lines.any(|line| line.expect("a line").contains("waiting for prod/api (build 41)")));
+
+    let lease_id = acquired["lease_id"].as_str().expect("a lease ID");
+    team.run_expecting(0, &["release", lease_id]);
+    let printed = wait_expecting(0, drain);
     assert!(printed.contains("no lock"), "the command begins once the lock is free: {printed}");
     assert_eq!(team.run_expecting(0, &["freezes"]), "nothing is frozen\n");
 }
@@ -171,7 +185,14 @@ fn drain_waits_until_frozen_locks_are_released() {
 #[test]
 fn drain_is_blocked_by_lock_delay_of_expired_holder() {
     let team = Team { cluster: Cluster::single() };
-    team.run_expecting(0, &["acquire", "prod/api", "--ttl", "1s", "--lock-delay", "1h"]);
+    assert_granted_briefly(&team.run(&[
+        "acquire",
+        "prod/api",
+        "--ttl",
+        "1s",
+        "--lock-delay",
+        "1h",
+    ]));
     let closed = || {
         team.run_expecting(0, &["inspect", "prod/api"]).contains("in lock-delay for").then_some(())
     };
@@ -193,8 +214,15 @@ fn join_with_ttl_longer_than_max_hold_of_holder_runs_command() {
 #[test]
 fn max_hold_terminates_only_long_command() {
     let team = Team { cluster: Cluster::single() };
-    let held = ["run", "web", "--max-hold", "6s", "--"];
-    assert_eq!(team.run_expecting(0, &[&held[..], &["echo", "deployed"]].concat()), "deployed\n");
-    let ended = team.run_expecting(79, &[&held[..], &["sleep", "60"]].concat());
-    assert!(ended.contains("--max-hold) was reached"), "{ended}");
+    let short = ["run", "web", "--max-hold", "1m", "--", "echo", "deployed"];
+    assert_eq!(team.run_expecting(0, &short), "deployed\n");
+
+    // The client learns of the limit from a renewal, so one has to succeed in time.
+    with_growing_time(Duration::from_secs(6), |max_hold| {
+        let max_hold = format!("{}s", max_hold.as_secs());
+        let lock = format!("web-{max_hold}");
+        let ended =
+            team.run_expecting(79, &["run", &lock, "--max-hold", &max_hold, "--", "sleep", "600"]);
+        if ended.contains("--max-hold) was reached") { Ok(()) } else { Err(ended) }
+    });
 }

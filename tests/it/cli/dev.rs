@@ -95,13 +95,19 @@ fn dev_exits_with_reason_when_node_cannot_start() {
 fn dev_cluster_serves_locks_and_stops_on_sigterm() {
     let mut dev = start_dev();
     let api = format!("127.0.0.1:{}", dev.port);
-    let body = r#"{"owner":"me","ttl_ms":60000}"#;
-    let response =
-        send_request(&api, "POST", "/v1/locks/deploy/prod", body, Duration::from_secs(30));
-    assert_eq!(response.expect("a response").status, 200);
+    // `dev` has the default election timeout, so a busy host causes elections, which fail requests.
+    let body =
+        r#"{"owner":"me","ttl_ms":600000,"request_id":"0b7c6a52-3f0e-4d19-9a41-6e2d8c5f7b13"}"#;
+    eventually("the lock is granted", || {
+        let response =
+            send_request(&api, "POST", "/v1/locks/deploy/prod", body, Duration::from_secs(30));
+        (response.expect("a response").status == 200).then_some(())
+    });
     let endpoints = format!("{api},127.0.0.1:{}", dev.port + 10);
-    let status = oarlock().args(["status", "--endpoint", &endpoints]).output().expect("it runs");
-    assert!(status.status.success(), "{status:?}");
+    eventually("the cluster is healthy", || {
+        let status = oarlock().args(["status", "--endpoint", &endpoints]).output();
+        status.expect("it runs").status.success().then_some(())
+    });
     let rejected = oarlock().args(["acquire", "deploy/prod", "--endpoint", &endpoints]).output();
     let rejected = rejected.expect("it runs");
     assert_eq!(rejected.status.code(), Some(1));

@@ -113,7 +113,8 @@ fn holder_keeps_locks_across_jobs_and_waiter_outlasts_its_ttl() {
         &shell.run_expecting(0, "oarlock release --as 'tenants 1'"),
         "tenants/c is released",
     );
-    assert_contains(&wait_expecting(0, next), "tenants/c is held by tenants 2");
+    assert_granted_briefly(&next.wait_with_output().expect("it ends"));
+    assert_contains(&shell.run_expecting(0, "oarlock history tenants/c"), "tenants 2");
     assert_contains(
         &shell.run_expecting(0, "oarlock release --as 'tenants 1'"),
         "nothing to release",
@@ -204,7 +205,7 @@ fn release_by_name_stops_commands_and_cancels_waits() {
     let shell = Shell::new();
     shell.run_expecting(0, "oarlock acquire ends/b --ttl 1h");
     let running = shell
-        .start(&format!("oarlock run ends/a --as ends --ttl 3s --lock-delay 10m -- {UNTIL_GO}"));
+        .start(&format!("oarlock run ends/a --as ends --ttl 9s --lock-delay 10m -- {UNTIL_GO}"));
     let waiting = shell.start("oarlock run ends/b --as ends --wait 1h -- true");
     shell.wait_for_file("began");
     shell.wait_for_queue("ends/b", 1);

@@ -197,24 +197,29 @@ fn lose_lock(cluster: &Cluster, case: &str, ttl: Duration) -> Result<(), String>
 fn force_release_terminates_command_or_warns() {
     let cluster = Cluster::shared();
     let go = cluster.dir.path().join("go");
-    let force = |name: &str| {
-        let path = format!("/v1/locks/{name}?all=true&reason=test");
-        eventually("it is held", || is_held(&cluster, name).then_some(()));
+    let start_and_force = |lock: &str, on_lost: &str| {
+        let began = cluster.dir.path().join(on_lost);
+        let script = format!(
+            "echo $$ > {}; until [ -e {} ]; do sleep 0.05; done; exit 3",
+            began.display(),
+            go.display()
+        );
+        let arguments = [lock, "--ttl", "3s", "--on-lost", on_lost];
+        let wrapper = oarlock_run(cluster.api(1), &arguments, &script).spawn().expect("it runs");
+        // A lock that is lost any earlier keeps the command from starting.
+        pid(&began);
+        let path = format!("/v1/locks/{lock}?all=true&reason=test");
         assert_eq!(cluster.retry_request("DELETE", &path, "").status, 200);
+        wrapper
     };
-    let ended = oarlock_run(cluster.api(1), &["run/ended", "--ttl", "3s"], "exec sleep 60").spawn();
-    force("run/ended");
-    let output = ended.expect("it runs").wait_with_output().expect("it ends");
+
+    let output = start_and_force("run/ended", "end").wait_with_output().expect("it ends");
     assert_eq!(output.status.code(), Some(79), "{output:?}");
     assert!(text(&output.stderr).contains("run/ended: the lock was lost"), "{output:?}");
-    let script = format!("until [ -e {} ]; do sleep 0.05; done; exit 3", go.display());
-    let arguments = ["run/warned", "--ttl", "3s", "--on-lost", "warn"];
-    let mut warned = oarlock_run(cluster.api(1), &arguments, &script).spawn().expect("it runs");
-    force("run/warned");
-    let mut stderr = warned.stderr.take().expect("a pipe");
-    let mut bytes = [0; 200];
-    let count = stderr.read(&mut bytes).expect("a warning");
-    assert!(text(&bytes[..count]).contains("the command continues"));
+
+    let mut warned = start_and_force("run/warned", "warn");
+    let mut lines = BufReader::new(warned.stderr.take().expect("a pipe")).lines();
+    assert!(lines.any(|line| line.expect("a line").contains("the command continues")));
     fs::write(&go, "").expect("go");
     assert_eq!(warned.wait().expect("it ends").code(), Some(3));
 }
@@ -255,7 +260,7 @@ fn signal_is_forwarded_and_lock_is_held_until_children_exit() {
 fn time_limit_kills_command_that_ignores_signals() {
     let cluster = Cluster::shared();
     let file = cluster.dir.path().join("command");
-    let arguments = ["run/stubborn", "--ttl", "3s", "--at-most", "2s"];
+    let arguments = ["run/stubborn", "--ttl", "1m", "--stop-before", "1s", "--at-most", "2s"];
     let mut wrapper = oarlock_run(cluster.api(1), &arguments, &ignores_signals(&file));
     let mut wrapper = wrapper.spawn().expect("it runs");
     let command = pid(&file);
