@@ -1,8 +1,9 @@
 """Counts the work of one acquire and release at the client, the leader and each follower.
 
 The workload is src/node/benches/counts, whose counts do not depend on the speed of the machine. The run
-fails if a count exceeds its baseline by more than 5 %. Instructions depend on the compiler, so they are
-compared only if the baseline is from the same one. docs/internals/performance.md explains the figures.
+fails if a count differs from its baseline by more than 5 %. A lower count fails too, because an outdated
+baseline would hide the next regression. Instructions depend on the compiler, so they are compared only if
+the baseline is from the same one. docs/internals/performance.md explains the figures.
 """
 
 import argparse
@@ -16,7 +17,7 @@ from pathlib import Path
 
 import callgrind
 
-REGRESSION_RATIO = 1.05
+TOLERANCE = 0.05
 
 # The threads in the order of their start. Node 2 is the gateway of the workloads at a follower.
 PARTICIPANTS = ["leader", "follower 2", "follower 3", "client"]
@@ -94,7 +95,7 @@ def compare(figures: Figures, baseline: Figures, has_same_compiler: bool) -> lis
 
         print(f"{name:<60} {now:>12.2f} {before:>12.2f} {now / before:>6.2f}")
         is_comparable = has_same_compiler or not name.endswith("instructions")
-        if is_comparable and now > before * REGRESSION_RATIO:
+        if is_comparable and abs(now / before - 1) > TOLERANCE:
             problems.append(f"{name}: {now / before:.2f} times the baseline")
     return problems
 
@@ -116,7 +117,7 @@ def main() -> None:
 
     problems = compare(figures, baseline["figures"], has_same_compiler)
     if problems:
-        sys.exit("\n".join([*problems, "If the additional work is intended, run this command again with --save."]))
+        sys.exit("\n".join([*problems, "If the change is intended, run this command again with --save."]))
 
 
 if __name__ == "__main__":
