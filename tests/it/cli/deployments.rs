@@ -173,7 +173,11 @@ fn drain_waits_until_frozen_locks_are_released() {
     let mut drain = team.command(&[&migrate[..], &[program, "list", "prod/"]].concat());
     let mut drain = drain.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it runs");
     let mut lines = BufReader::new(drain.stderr.take().expect("a pipe")).lines();
-    assert!(lines.any(|line| line.expect("a line").contains("waiting for prod/api (build 41)")));
+    let mut messages = String::new();
+    while !messages.contains("waiting for prod/api (build 41)") {
+        let Some(line) = lines.next() else { panic!("the drain did not wait: {messages}") };
+        messages += &line.expect("a line");
+    }
 
     let lease_id = acquired["lease_id"].as_str().expect("a lease ID");
     team.run_expecting(0, &["release", lease_id]);
@@ -221,8 +225,10 @@ fn max_hold_terminates_only_long_command() {
     with_growing_time(Duration::from_secs(6), |max_hold| {
         let max_hold = format!("{}s", max_hold.as_secs());
         let lock = format!("web-{max_hold}");
-        let ended =
-            team.run_expecting(79, &["run", &lock, "--max-hold", &max_hold, "--", "sleep", "600"]);
+        let ended = team.run_expecting(
+            79,
+            &["run", &lock, "--ttl", "10m", "--max-hold", &max_hold, "--", "sleep", "600"],
+        );
         if ended.contains("--max-hold) was reached") { Ok(()) } else { Err(ended) }
     });
 }

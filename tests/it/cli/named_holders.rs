@@ -8,7 +8,7 @@ use oarlock_client::{Client, ClientError, Options, blocking};
 use serde_json::Value;
 
 use crate::cli::run::{is_held, pid, signal, text};
-use crate::support::cluster::{Cluster, eventually};
+use crate::support::cluster::{Cluster, eventually, with_growing_time};
 use crate::support::shared_cluster::SharedCluster;
 
 /// Runs shell scripts in a dedicated directory, with `oarlock` on the `PATH` and the shared cluster
@@ -90,15 +90,33 @@ pub(crate) fn assert_contains(text: &str, part: &str) {
 pub(crate) const UNTIL_GO: &str = "sh -c 'echo $$ > began; until [ -e go ]; do sleep 0.05; done'";
 
 #[test]
-fn holder_keeps_locks_across_jobs_and_waiter_outlasts_its_ttl() {
+fn waiter_outlasts_its_ttl() {
+    let shell = Shell::new();
+    with_growing_time(Duration::from_secs(1), |ttl| {
+        let ttl_s = ttl.as_secs();
+        let lock = format!("outlasts/{ttl_s}");
+        shell.run_expecting(0, &format!("oarlock acquire {lock} --as first-{ttl_s} --ttl 1h"));
+        let next = shell
+            .start(&format!("oarlock acquire {lock} --as next-{ttl_s} --ttl {ttl_s}s --wait 2h"));
+        eventually("the wait is longer than its TTL", || {
+            let waited_ms =
+                shell.json(&format!("inspect {lock}"))["waiters"][0]["waiting_ms"].as_u64()?;
+            (waited_ms > ttl_s * 1_500).then_some(())
+        });
+
+        shell.run_expecting(0, &format!("oarlock release --as first-{ttl_s}"));
+        let output = next.wait_with_output().expect("it ends");
+        if output.status.success() { Ok(()) } else { Err(text(&output.stderr)) }
+    });
+}
+
+#[test]
+fn holder_keeps_locks_across_jobs() {
     let shell = Shell::new();
     let all = "tenants/a tenants/b tenants/c";
     let first = shell.json(&format!("acquire {all} --as 'tenants 1' --ttl 1h"));
-    let next = shell.start(&format!("oarlock acquire {all} --as 'tenants 2' --ttl 1s --wait 2h"));
-    eventually("the wait is longer than its TTL", || {
-        let waited = shell.json("inspect tenants/a")["waiters"][0]["waiting_ms"].as_u64()?;
-        (waited > 1_500).then_some(())
-    });
+    let next = shell.start(&format!("oarlock acquire {all} --as 'tenants 2' --ttl 1h --wait 2h"));
+    shell.wait_for_queue("tenants/a", 1);
     let again = shell.json(&format!("acquire {all} --as 'tenants 1' --reason 'job 2'"));
     assert_eq!(again["leases"][1]["token"], first["leases"][1]["token"]);
     assert_eq!(again["leases"][1]["ttl_ms"], 3_600_000, "a repeat without --ttl keeps the TTL");
@@ -113,8 +131,7 @@ fn holder_keeps_locks_across_jobs_and_waiter_outlasts_its_ttl() {
         &shell.run_expecting(0, "oarlock release --as 'tenants 1'"),
         "tenants/c is released",
     );
-    assert_granted_briefly(&next.wait_with_output().expect("it ends"));
-    assert_contains(&shell.run_expecting(0, "oarlock history tenants/c"), "tenants 2");
+    assert_contains(&wait_expecting(0, next), "tenants/c is held by tenants 2");
     assert_contains(
         &shell.run_expecting(0, "oarlock release --as 'tenants 1'"),
         "nothing to release",

@@ -200,7 +200,7 @@ fn force_release_terminates_command_or_warns() {
     let start_and_force = |lock: &str, on_lost: &str| {
         let began = cluster.dir.path().join(on_lost);
         let script = format!(
-            "echo $$ > {}; until [ -e {} ]; do sleep 0.05; done; exit 3",
+            "echo $$ > {}; for _ in $(seq 1200); do [ -e {} ] && exit 3; sleep 0.05; done",
             began.display(),
             go.display()
         );
