@@ -32,7 +32,7 @@ WORKLOADS = {
     "multi-lock form, at a follower": "multi-lock 2 64 200 70000",
 }
 
-# Unoptimized code runs ten times as many instructions, so it gets one short workload.
+# Unoptimized code runs about five times as many instructions, so it gets one short workload.
 QUICK_WORKLOADS = {"shared connection": "shared 1 64 40 500"}
 
 # The figures per pair, by names such as "shared connection: leader: allocations".
