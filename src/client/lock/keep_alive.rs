@@ -122,9 +122,9 @@ impl GuardState {
     }
 
     /// The loss to report when the time for a renewal has run out, whichever timer notices it.
-    /// At the maximum hold time, `obstacle` is irrelevant, because no renewal would have helped.
-    pub(crate) fn loss_by_timeout(&self, obstacle: String) -> Loss {
-        if self.is_at_max_hold { Loss::MaxHoldOver } else { Loss::NotRenewed(obstacle) }
+    /// At the maximum hold time, `reason` is irrelevant, because no renewal would have helped.
+    pub(crate) fn loss_by_timeout(&self, reason: String) -> Loss {
+        if self.is_at_max_hold { Loss::MaxHoldOver } else { Loss::NotRenewed(reason) }
     }
 }
 
