@@ -94,10 +94,11 @@ fn waiter_outlasts_its_ttl() {
     let shell = Shell::new();
     with_growing_time(Duration::from_secs(1), |ttl| {
         let ttl_s = ttl.as_secs();
-        let lock = format!("outlasts/{ttl_s}");
-        shell.run_expecting(0, &format!("oarlock acquire {lock} --as first-{ttl_s} --ttl 1h"));
+        let lock = format!("outlasts/{ttl_s}/a");
+        let locks = format!("{lock} outlasts/{ttl_s}/b");
+        shell.run_expecting(0, &format!("oarlock acquire {locks} --as first-{ttl_s} --ttl 1h"));
         let next = shell
-            .start(&format!("oarlock acquire {lock} --as next-{ttl_s} --ttl {ttl_s}s --wait 2h"));
+            .start(&format!("oarlock acquire {locks} --as next-{ttl_s} --ttl {ttl_s}s --wait 2h"));
         eventually("the wait is longer than its TTL", || {
             let waited_ms =
                 shell.json(&format!("inspect {lock}"))["waiters"][0]["waiting_ms"].as_u64()?;
