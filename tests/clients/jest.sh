@@ -11,9 +11,10 @@ tools=$target/jest-tools
 if [ ! -e "$tools/complete" ]; then
     rm -rf "$tools"
     mkdir -p "$tools/debs"
-    [ -n "$(apt-cache madison jest)" ] || apt_get update
-    mapfile -t packages < <(apt-cache depends --recurse --important jest | grep -E '^(node-|libjs-|handlebars|jest)')
-    (cd "$tools/debs" && apt-get download -qq esbuild "${packages[@]}" 2>/dev/null)
+    [ -n "$(with_apt_lock apt-cache madison jest)" ] || apt_get update
+    dependencies=$(with_apt_lock apt-cache depends --recurse --important jest)
+    mapfile -t packages < <(grep -E '^(node-|libjs-|handlebars|jest)' <<<"$dependencies")
+    (cd "$tools/debs" && apt_get download esbuild "${packages[@]}")
     find "$tools/debs" -name '*.deb' -print0 | xargs -0 -I{} dpkg-deb -x {} "$tools"
     # Only Debian's build of Node searches /usr/share/nodejs. Every build searches node_modules.
     mv "$tools/usr/share/nodejs" "$tools/usr/share/node_modules"

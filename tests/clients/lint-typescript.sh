@@ -9,9 +9,9 @@ use_venv typescript deno==2.9.8
 # Debian ships Node's type declarations in the nodejs package, which may be older than the installed
 # Node. Extract the package instead of installing it.
 if [ ! -d "$venv/debian" ]; then
-    [ -n "$(apt-cache madison nodejs)" ] || apt_get update
-    version=$(apt-cache madison nodejs | awk 'NR == 1 { print $3 }')
-    (cd "$venv" && apt-get download -qq "nodejs=$version" 2>/dev/null && dpkg-deb -x nodejs_*.deb debian)
+    [ -n "$(with_apt_lock apt-cache madison nodejs)" ] || apt_get update
+    version=$(with_apt_lock apt-cache madison nodejs | awk 'NR == 1 { print $3 }')
+    (cd "$venv" && apt_get download "nodejs=$version" && dpkg-deb -x nodejs_*.deb debian)
 fi
 
 export DENO_NO_UPDATE_CHECK=1 DENO_DIR="$venv/cache" NO_COLOR=1

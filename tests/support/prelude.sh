@@ -51,9 +51,14 @@ use_cluster() {
     fi
 }
 
-# Usage: apt_get ARGUMENT…. apt fails if it is already running, so concurrent scripts take turns.
+# Usage: with_apt_lock COMMAND…. apt fails if it is already running, so concurrent scripts take turns.
+with_apt_lock() {
+    flock "$target/apt.lock" "$@"
+}
+
+# Usage: apt_get ARGUMENT…
 apt_get() {
-    flock "$target/apt.lock" apt-get -o DPkg::Lock::Timeout=300 -qq "$@" >/dev/null
+    with_apt_lock apt-get -o DPkg::Lock::Timeout=300 -qq "$@" >/dev/null
 }
 
 # Usage: install_debian PACKAGE…
