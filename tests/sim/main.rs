@@ -66,7 +66,7 @@ use seeds::{Seeds, run_all};
 
 /// The seeds of the two tiers, and the simulated seconds of faults in each run.
 const FIRST_TIER_SEEDS: Range<u64> = 1..3;
-const SECOND_TIER_SEEDS: Range<u64> = 3..8;
+const SECOND_TIER_SEEDS: Range<u64> = 3..13;
 const SHORT_SECONDS: u64 = 5;
 
 /// Simulated seconds of faults for seeds given in the environment.
@@ -139,7 +139,7 @@ fn seeds() {
 }
 
 #[test]
-#[ignore = "slow: simulates five runs"]
+#[ignore = "slow: simulates ten runs"]
 fn short_runs_of_the_second_tier_preserve_guarantees() {
     let list = SECOND_TIER_SEEDS.collect();
     run_all(&Seeds { list, length: length(SHORT_SECONDS), threads: threads() });
