@@ -38,14 +38,14 @@ async def debian_files(*packages: str) -> Path:
     """
     directory = Path(os.environ["CARGO_TARGET_DIR"], "example-drivers", packages[0])
     # Other scripts may update the package lists at the same time. tests/support/prelude.sh takes the same lock.
-    in_turn = ("flock", Path(os.environ["CARGO_TARGET_DIR"], "apt.lock"))
+    with_apt_lock = ("flock", Path(os.environ["CARGO_TARGET_DIR"], "apt.lock"))
     async with _extraction:
         if not directory.exists():
             directory.parent.mkdir(parents=True, exist_ok=True)
-            if not await run(*in_turn, "apt-cache", "madison", packages[0]):
-                await run(*in_turn, "apt-get", "update", "-qq")
+            if not await run(*with_apt_lock, "apt-cache", "madison", packages[0]):
+                await run(*with_apt_lock, "apt-get", "update", "-qq")
             with tempfile.TemporaryDirectory(dir=directory.parent) as download:
-                await run(*in_turn, "apt-get", "download", "-qq", *packages, cwd=download)
+                await run(*with_apt_lock, "apt-get", "download", "-qq", *packages, cwd=download)
                 for archive in list(Path(download).glob("*.deb")):
                     await run("dpkg-deb", "--extract", archive, Path(download, "files"))
                 Path(download, "files/usr/share").rename(directory)
