@@ -7,6 +7,7 @@
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
+use core::cmp::Reverse;
 
 /// The size at which a block is split. A lookup reads the keys of at most seven of its handles.
 const BLOCK_MAX: usize = 64;
@@ -17,7 +18,10 @@ const BLOCK_MAX: usize = 64;
 pub(crate) struct SortedIndex<K, H> {
     /// Keyed by a lower bound on the block's keys, which is above all keys of earlier blocks. No
     /// block is empty.
-    blocks: BTreeMap<K, Vec<H>>,
+    ///
+    /// The order is reversed because a `BTreeMap` searches each of its nodes from the front, and
+    /// request ids that start with the time belong to the latest block.
+    blocks: BTreeMap<Reverse<K>, Vec<H>>,
     len: usize,
 }
 
@@ -33,7 +37,7 @@ impl<K: Copy + Default + Ord, H: Copy + Eq> SortedIndex<K, H> {
     }
 
     pub(crate) fn get(&self, key: K, key_of: impl Fn(H) -> K) -> Option<H> {
-        let (_, block) = self.blocks.range(..=key).next_back()?;
+        let (_, block) = self.blocks.range(Reverse(key)..).next()?;
         let offset = block.binary_search_by_key(&key, |handle| key_of(*handle)).ok()?;
         block.get(offset).copied()
     }
@@ -41,11 +45,11 @@ impl<K: Copy + Default + Ord, H: Copy + Eq> SortedIndex<K, H> {
     /// Inserts a handle whose key is not in the index.
     pub(crate) fn insert(&mut self, handle: H, key_of: impl Fn(H) -> K) {
         let key = key_of(handle);
-        let block = match self.blocks.range_mut(..=key).next_back() {
+        let block = match self.blocks.range_mut(Reverse(key)..).next() {
             Some((_, block)) => block,
             // The key is below all blocks, so it starts a new first block. Blocks are keyed by a
             // lower bound, and the default is the lowest key.
-            None => self.blocks.entry(K::default()).or_default(),
+            None => self.blocks.entry(Reverse(K::default())).or_default(),
         };
         let offset = block.partition_point(|other| key_of(*other) < key);
         block.insert(offset, handle);
@@ -58,7 +62,7 @@ impl<K: Copy + Default + Ord, H: Copy + Eq> SortedIndex<K, H> {
             let upper = upper.to_vec();
             *block = lower.to_vec();
             if let Some(first) = upper.first() {
-                self.blocks.insert(key_of(*first), upper);
+                self.blocks.insert(Reverse(key_of(*first)), upper);
             }
         }
     }
@@ -66,7 +70,9 @@ impl<K: Copy + Default + Ord, H: Copy + Eq> SortedIndex<K, H> {
     /// Removes a handle. Reads no keys, so the caller may already have dropped its item. Does
     /// nothing if the handle is not in the index.
     pub(crate) fn remove(&mut self, key: K, handle: H) {
-        let Some((&lower_bound, block)) = self.blocks.range_mut(..=key).next_back() else { return };
+        let Some((&lower_bound, block)) = self.blocks.range_mut(Reverse(key)..).next() else {
+            return;
+        };
         let Some(offset) = block.iter().position(|other| *other == handle) else { return };
 
         block.remove(offset);

@@ -63,7 +63,8 @@ impl TombstoneLog {
 
     /// Returns the request id of a tombstone that has one.
     fn request_id_at(&self, pos: TombstonePos) -> RequestId {
-        self.at(pos).and_then(TombstoneRef::request_id).unwrap_or_default()
+        let chunk = self.chunk(pos.chunk(self.first));
+        chunk.and_then(|chunk| chunk.request_id(pos.offset())).unwrap_or_default()
     }
 }
 
