@@ -51,7 +51,8 @@ impl Machine {
         self.dirty.meta = Some(self.meta());
     }
 
-    /// Returns the number of dirty rows, excluding the [`Meta`] row.
+    /// Returns the number of dirty rows, excluding the [`Meta`] row. A lock or lease that was deleted
+    /// and created again counts twice.
     pub fn changed_row_count(&self) -> usize {
         self.dirty.len()
     }

@@ -7,8 +7,8 @@
 //! Locks and leases change with almost every command, so they are tracked by slot id, which needs
 //! no search. All other rows are tracked by key.
 
+use alloc::collections::BTreeMap;
 use alloc::collections::btree_map::Entry;
-use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 use crate::collections::block_deque::BlockDeque;
@@ -87,8 +87,9 @@ pub(crate) struct DirtySlots<K> {
     first: SlotId,
     /// Maps each slot to the sequence number of its mark, or to `NO_SLOT`.
     numbers: BlockVec<SlotId>,
-    /// Keys of deleted items whose rows the store may have.
-    deleted_keys: BTreeSet<K>,
+    /// Keys of deleted items whose rows the store may have. A newer item may have the same key, so
+    /// these are drained before any mark in `live`.
+    deleted_keys: BlockDeque<K>,
 }
 
 impl<K> Default for DirtySlots<K> {
@@ -97,17 +98,16 @@ impl<K> Default for DirtySlots<K> {
             live: BlockDeque::default(),
             first: 0,
             numbers: BlockVec::default(),
-            deleted_keys: BTreeSet::new(),
+            deleted_keys: BlockDeque::default(),
         }
     }
 }
 
 impl<K: Ord + Clone> DirtySlots<K> {
-    /// Marks a new item. The store may still have the row of an earlier item with the same key.
+    /// Marks a new item. If the store has the row of an earlier item with the same key, that key is
+    /// in `deleted_keys`.
     pub(crate) fn created(&mut self, slot_id: SlotId, key: &K) {
-        let may_be_stored = !self.deleted_keys.is_empty() && self.deleted_keys.remove(key);
-        let origin = if may_be_stored { Origin::Flushed } else { Origin::Fresh };
-        self.mark(slot_id, origin, key);
+        self.mark(slot_id, Origin::Fresh, key);
     }
 
     pub(crate) fn changed(&mut self, slot_id: SlotId, key: &K) {
@@ -117,40 +117,46 @@ impl<K: Ord + Clone> DirtySlots<K> {
     /// Marks the row for deletion if the store may have it.
     pub(crate) fn deleted(&mut self, slot_id: SlotId, key: &K) {
         if self.unmark(slot_id) != Some(Origin::Fresh) {
-            self.deleted_keys.insert(key.clone());
+            self.deleted_keys.push_back(key.clone());
         }
     }
 
+    /// Returns the number of marks. A key that was deleted and created again has two.
     pub(crate) fn len(&self) -> usize {
         self.live.len().saturating_add(self.deleted_keys.len())
     }
 
-    /// Drains at most `at_most` marks and returns them in key order, with the slots of the items
-    /// that still exist. The oldest marks are drained first, because a new item is often deleted
-    /// soon and then needs no write.
+    /// Drains at most `at_most` marks and returns their keys in order, with the slots of the items
+    /// that exist. Deletions are drained first. The oldest other marks follow, because a new item
+    /// is often deleted soon and then needs no write.
     ///
     /// A mark says that the stored row of an item is out of date.
     pub(crate) fn take(&mut self, at_most: usize) -> Vec<(K, Option<SlotId>)> {
-        let count = self.live.len().min(at_most);
         let mut taken = Vec::with_capacity(at_most.min(self.len()));
-        for _ in 0..count {
-            let Some(mark) = self.live.pop_front() else { break };
-            self.numbers.set(index(mark.slot_id), NO_SLOT);
-            taken.push((mark.key, Some(mark.slot_id)));
-        }
-
-        // Marks are numbered consecutively from `first`. Restarting at 0 keeps the numbers small.
-        // There are no more marks than slots, so the count fits.
-        let count = SlotId::try_from(count).unwrap_or(NO_SLOT);
-        self.first = if self.live.is_empty() { 0 } else { self.first.saturating_add(count) };
-
-        // Deleted items have no slot, and fill the rest of the batch.
-        while taken.len() < at_most {
-            let Some(key) = self.deleted_keys.pop_first() else { break };
+        while taken.len() < at_most
+            && let Some(key) = self.deleted_keys.pop_front()
+        {
             taken.push((key, None));
         }
 
-        taken.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
+        while taken.len() < at_most
+            && let Some(mark) = self.live.pop_front()
+        {
+            self.numbers.set(index(mark.slot_id), NO_SLOT);
+            self.first = self.first.saturating_add(1);
+            taken.push((mark.key, Some(mark.slot_id)));
+        }
+        // Restarting at 0 keeps the numbers small.
+        if self.live.is_empty() {
+            self.first = 0;
+        }
+
+        // The row of a new item replaces that of a deleted one with the same key, so the deletion
+        // is sorted behind it and dropped.
+        taken.sort_unstable_by(|(key, slot_id), (other_key, other_slot_id)| {
+            key.cmp(other_key).then(other_slot_id.cmp(slot_id))
+        });
+        taken.dedup_by(|(key, _), (previous_key, _)| key == previous_key);
         taken
     }
 
@@ -205,17 +211,37 @@ mod tests {
 
     use super::*;
 
-    /// Reference model: one ordered map from key to mark.
+    /// Items with versions, and a store that receives their rows.
     #[derive(Default)]
-    struct ReferenceModel(BTreeMap<u8, Origin>);
+    struct Items {
+        marks: DirtySlots<u8>,
+        /// The slot and the version of each existing item.
+        live: BTreeMap<u8, (SlotId, usize)>,
+        stored: BTreeMap<u8, usize>,
+    }
 
-    impl ReferenceModel {
-        fn deleted(&mut self, key: u8) {
-            if self.0.get(&key) == Some(&Origin::Fresh) {
-                self.0.remove(&key);
-            } else {
-                self.0.insert(key, Origin::Flushed);
+    impl Items {
+        /// Writes at most `at_most` rows. Each must differ from the stored one.
+        fn flush(&mut self, at_most: usize) {
+            let marks_before = self.marks.len();
+            let taken = self.marks.take(at_most);
+            assert_eq!(self.marks.len(), marks_before.saturating_sub(at_most));
+            assert!(taken.is_sorted_by(|(key, _), (next_key, _)| key < next_key));
+
+            for (key, slot_id) in taken {
+                if let Some(slot_id) = slot_id {
+                    let (live_slot_id, version) = self.live[&key];
+                    assert_eq!(slot_id, live_slot_id);
+                    assert_ne!(self.stored.insert(key, version), Some(version));
+                } else {
+                    assert!(self.stored.remove(&key).is_some(), "the store never had {key}");
+                }
             }
+        }
+
+        fn is_stored(&self) -> bool {
+            let rows = self.live.iter().map(|(key, (_, version))| (key, version));
+            rows.eq(&self.stored)
         }
     }
 
@@ -223,48 +249,38 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn dirty_slots_match_reference_model(
+        fn store_has_all_items_whenever_no_mark_is_left(
             steps in prop::collection::vec((0..12_u8, 0..9_u8), 0..300),
         ) {
+            let mut items = Items::default();
             // Start high enough that the sequence numbers are exhausted during the test.
-            let mut marks = DirtySlots { first: NO_SLOT - 5, ..DirtySlots::default() };
-            let mut reference = ReferenceModel::default();
-            // The slots of existing items. The most recently freed slot is reused first.
-            let mut slot_ids: BTreeMap<u8, SlotId> = BTreeMap::new();
+            items.marks.first = NO_SLOT - 5;
+            // The most recently freed slot is reused first.
             let mut free_slots: Vec<SlotId> = (0..12).collect();
-            for (key, operation) in steps {
-                match (operation, slot_ids.get(&key).copied()) {
+            for (version, (key, operation)) in steps.into_iter().enumerate() {
+                match (operation, items.live.get(&key).copied()) {
                     (0..5, None) => {
-                        let slot_id = free_slots.pop().expect("as many places as keys");
-                        slot_ids.insert(key, slot_id);
-                        marks.created(slot_id, &key);
-                        reference.0.entry(key).or_insert(Origin::Fresh);
+                        let slot_id = free_slots.pop().expect("as many slots as keys");
+                        items.live.insert(key, (slot_id, version));
+                        items.marks.created(slot_id, &key);
                     }
-                    (0..3, Some(slot_id)) => {
-                        marks.changed(slot_id, &key);
-                        reference.0.entry(key).or_insert(Origin::Flushed);
+                    (0..3, Some((slot_id, _))) => {
+                        items.live.insert(key, (slot_id, version));
+                        items.marks.changed(slot_id, &key);
                     }
-                    (3..8, Some(slot_id)) => {
-                        slot_ids.remove(&key);
+                    (3..8, Some((slot_id, _))) => {
+                        items.live.remove(&key);
                         free_slots.push(slot_id);
-                        marks.deleted(slot_id, &key);
-                        reference.deleted(key);
+                        items.marks.deleted(slot_id, &key);
                     }
-                    (8, _) => {
-                        let taken = marks.take(usize::from(key));
-                        prop_assert!(taken.len() == usize::from(key) || marks.len() == 0);
-                        prop_assert!(taken.is_sorted());
-                        for (key, slot_id) in taken {
-                            prop_assert_eq!(slot_id, slot_ids.get(&key).copied());
-                            prop_assert!(reference.0.remove(&key).is_some());
-                        }
-                    }
+                    (8, _) => items.flush(usize::from(key)),
                     _ => {}
                 }
-                prop_assert_eq!(marks.len(), reference.0.len());
+                prop_assert!(items.marks.len() <= items.live.len() + items.stored.len());
+                prop_assert_eq!(items.marks.len() == 0, items.is_stored());
             }
-            let all: Vec<u8> = marks.take(usize::MAX).into_iter().map(|(key, _)| key).collect();
-            prop_assert!(all.iter().eq(reference.0.keys()));
+            items.flush(usize::MAX);
+            prop_assert!(items.is_stored());
         }
     }
 }

@@ -221,8 +221,14 @@ impl Pair {
     fn flush(&mut self) -> Comparison {
         let dirty = self.machine.changed_row_count();
         let first_part = self.machine.take_some_changes(2);
-        let counts = (first_part.len(), self.machine.changed_row_count());
-        same("the sizes of a partial flush", &counts, &(dirty.min(2), dirty.saturating_sub(2)))?;
+        // A lock that was deleted and created again counts twice, but is one row.
+        let remaining = self.machine.changed_row_count();
+        if first_part.len() > 2 || remaining > dirty.saturating_sub(2) {
+            let taken = first_part.len();
+            return Err(format!(
+                "a partial flush took {taken} of {dirty} rows, and left {remaining}"
+            ));
+        }
 
         for (key, row) in first_part.into_iter().chain(self.machine.take_changes()) {
             match row {
