@@ -146,10 +146,13 @@ impl<K: GeneratedId, V> IdMap<K, V> {
         self.nodes.get_mut(slot_id).map(|node| &mut node.value)
     }
 
-    /// Inserts a value and returns the one that it replaces.
-    pub(crate) fn insert(&mut self, id: K, value: V) -> Option<V> {
-        if let Some(existing) = self.get_mut(&id) {
-            return Some(core::mem::replace(existing, value));
+    /// Inserts or replaces a value, and returns its slot.
+    pub(crate) fn insert(&mut self, id: K, value: V) -> SlotId {
+        if let Some(slot_id) = self.find(id)
+            && let Some(existing) = self.at_mut(slot_id)
+        {
+            *existing = value;
+            return slot_id;
         }
 
         // Keep twice as many buckets as nodes: most lookups are for new ids, and should hit an
@@ -161,7 +164,7 @@ impl<K: GeneratedId, V> IdMap<K, V> {
         let bucket = bucket(SearchKey::of(id), self.buckets.len());
         let slot_id = self.nodes.insert(Node { id, next: self.first_node(bucket), value });
         self.buckets.set(bucket, slot_id);
-        None
+        slot_id
     }
 
     /// Adds a bucket by splitting an existing one.
@@ -199,22 +202,20 @@ impl<K: GeneratedId, V> IdMap<K, V> {
         // Find the node and its predecessor. If the list ends first, the id is not in the map.
         let mut previous = None;
         let mut slot_id = self.first_node(bucket);
-        loop {
-            let node = self.nodes.get(slot_id)?;
-            if node.id == *id {
-                break;
-            }
+        let mut node = self.nodes.get(slot_id)?;
+        while node.id != *id {
             previous = Some(slot_id);
             slot_id = node.next;
+            node = self.nodes.get(slot_id)?;
         }
 
         // Unlink the node. Without a predecessor, it was the head of the list.
-        let node = self.nodes.remove(slot_id)?;
+        let next = node.next;
         match previous.and_then(|previous| self.nodes.get_mut(previous)) {
-            Some(previous) => previous.next = node.next,
-            None => self.buckets.set(bucket, node.next),
+            Some(previous) => previous.next = next,
+            None => self.buckets.set(bucket, next),
         }
-        Some(node.value)
+        self.nodes.remove(slot_id).map(|node| node.value)
     }
 
     /// Iterates in id order, which requires sorting all entries first.
@@ -270,7 +271,11 @@ mod tests {
             let mut ordered = BTreeMap::new();
             for (number, (id, operation)) in steps.into_iter().enumerate() {
                 match operation {
-                    0 | 1 => prop_assert_eq!(map.insert(id, number), ordered.insert(id, number)),
+                    0 | 1 => {
+                        let slot_id = map.insert(id, number);
+                        ordered.insert(id, number);
+                        prop_assert_eq!(map.find(id), Some(slot_id));
+                    }
                     2 | 3 => prop_assert_eq!(map.remove(&id), ordered.remove(&id)),
                     _ => prop_assert_eq!(map.get_mut(&id), ordered.get_mut(&id)),
                 }

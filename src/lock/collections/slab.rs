@@ -64,9 +64,11 @@ impl<T> Slab<T> {
     }
 
     pub(crate) fn remove(&mut self, slot_id: SlotId) -> Option<T> {
-        let item = self.items.get_mut(index(slot_id))?.take()?;
-        self.free_slots.push(slot_id);
-        Some(item)
+        let slot = self.items.get_mut(index(slot_id))?;
+        if slot.is_some() {
+            self.free_slots.push(slot_id);
+        }
+        slot.take()
     }
 
     /// Iterates in slot order, which is not deterministic across nodes.

@@ -36,11 +36,7 @@ impl Machine {
         if let Some(session_id) = lease.session_id() {
             self.sessions.join(session_id, lease_id);
         }
-        if !self.table.insert(lease_id, lease) {
-            return None;
-        }
-
-        let lease_slot = self.table.leases.find(lease_id).must_exist()?;
+        let lease_slot = self.table.insert(lease_id, lease)?;
         self.deadlines.follow(&self.table.leases, lease_slot);
         Some(lease_slot)
     }
@@ -58,7 +54,7 @@ impl Machine {
         self.deadlines.forget(&self.table.leases, lease_slot);
         self.dirty.leases.deleted(lease_slot, &lease_id);
         let account = self.discharge(&QuotaItem::Lease(lease_id));
-        let lease = self.table.remove(lease_id).must_exist()?;
+        let lease = self.table.remove(lease_id, lease_slot).must_exist()?;
 
         if let Some(session_id) = lease.session_id() {
             self.sessions.leave(session_id, lease_id);
@@ -69,19 +65,13 @@ impl Machine {
     /// Modifies a lease and updates all indexes. `change` must not move the lease to another lock.
     pub(crate) fn rewrite_lease(&mut self, lease_id: LeaseId, change: impl FnOnce(&mut Lease)) {
         let Some(lease_slot) = self.table.leases.find(lease_id).must_exist() else { return };
-        let Some(mut lease) = self.table.remove(lease_id).must_exist() else { return };
+        let Some(mut lease) = self.table.remove(lease_id, lease_slot).must_exist() else { return };
         change(&mut lease.lease);
 
         // The insert reuses the slot that the removal has freed, so the lease's entries in the
         // deadline heap and the dirty set stay valid.
-        let is_inserted = self.table.insert(lease_id, lease);
-        debug_assert!(is_inserted, "an edited lease could not be reinserted into its lock");
-        debug_assert_eq!(
-            self.table.leases.find(lease_id),
-            Some(lease_slot),
-            "the deadline of the lease would be lost"
-        );
-        if is_inserted {
+        if let Some(new_slot) = self.table.insert(lease_id, lease).must_exist() {
+            debug_assert_eq!(new_slot, lease_slot, "the deadline of the lease would be lost");
             self.lease_changed(lease_slot, lease_id);
         }
     }
@@ -206,7 +196,7 @@ impl Machine {
         self.deadlines.forget(&self.table.leases, lease_slot);
         self.dirty.leases.deleted(lease_slot, &lease_id);
 
-        let lease = self.table.remove(lease_id).must_exist()?;
+        let lease = self.table.remove(lease_id, lease_slot).must_exist()?;
         if let Some(session_id) = lease.session_id() {
             self.sessions.leave(session_id, lease_id);
         }

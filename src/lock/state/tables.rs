@@ -10,6 +10,7 @@ use core::ops::{Deref, DerefMut, RangeInclusive};
 use crate::collections::id_map::IdMap;
 use crate::collections::slab::{NO_SLOT, SlotId};
 use crate::collections::sorted_index::SortedIndex;
+use crate::must_exist::MustExist;
 use crate::state::freeze_index::FreezeIndex;
 use crate::state::lease::{Lease, LeaseState, Membership};
 use crate::state::lock_table::{Lock, LockTable};
@@ -84,23 +85,22 @@ pub(crate) struct Tables {
 }
 
 impl Tables {
-    /// Inserts a new lease and adds it to its lock. The caller updates the lock's revision. Returns
-    /// `false` and changes nothing if the lease conflicts with the holders or its ticket is taken.
-    pub(crate) fn insert(&mut self, lease_id: LeaseId, lease_entry: LeaseEntry) -> bool {
-        self.leases.insert(lease_id, lease_entry);
-        let inserted = self.join(lease_id);
-        if !inserted {
+    /// Inserts a new lease, adds it to its lock, and returns its slot. The caller updates the lock's
+    /// revision. Returns `None` and changes nothing if the lease conflicts with the holders or its
+    /// ticket is taken.
+    #[inline]
+    pub(crate) fn insert(&mut self, lease_id: LeaseId, lease_entry: LeaseEntry) -> Option<SlotId> {
+        let slot_id = self.leases.insert(lease_id, lease_entry);
+        if !self.join(lease_id, slot_id) {
             self.leases.remove(&lease_id);
+            return None;
         }
-        inserted
+        Some(slot_id)
     }
 
     /// Adds a lease that is in `leases` to its lock and to the indexes. Returns `false` and changes
     /// nothing if the lock does not admit it.
-    fn join(&mut self, lease_id: LeaseId) -> bool {
-        let slot_id = self.leases.find(lease_id);
-        debug_assert!(slot_id.is_some(), "a lease must be stored before it joins its lock");
-        let Some(slot_id) = slot_id else { return false };
+    fn join(&mut self, lease_id: LeaseId, slot_id: SlotId) -> bool {
         let Some(lease) = self.leases.at(slot_id) else { return false };
         let Some(lock) = self.locks.at_mut(lease.lock) else { return false };
 
@@ -174,10 +174,16 @@ impl Tables {
         true
     }
 
-    /// Removes a lease, also from its lock. The lock stays even if it is idle then.
-    pub(crate) fn remove(&mut self, lease_id: LeaseId) -> Option<LeaseEntry> {
-        let slot_id = self.leases.find(lease_id)?;
-        let lease = self.leases.remove(&lease_id)?;
+    /// Removes the lease in a slot, also from its lock. The lock stays even if it is idle then.
+    #[inline]
+    pub(crate) fn remove(&mut self, lease_id: LeaseId, slot_id: SlotId) -> Option<LeaseEntry> {
+        self.leave(lease_id, slot_id);
+        self.leases.remove(&lease_id)
+    }
+
+    /// Reverses [`Self::join`].
+    fn leave(&mut self, lease_id: LeaseId, slot_id: SlotId) {
+        let Some(lease) = self.leases.at(slot_id).must_exist() else { return };
 
         if let Some(request_id) = lease.request_id() {
             self.requests.remove(request_id, slot_id);
@@ -242,7 +248,6 @@ impl Tables {
                 }
             }
         }
-        Some(lease)
     }
 
     /// Returns the held or waiting lease that a request created.
