@@ -34,20 +34,19 @@ impl fmt::Display for ValidationError {
 
 /// Parses an id of 32 lower-case hexadecimal digits.
 fn number_of(digits: &[u8]) -> Option<u128> {
-    if digits.len() != 32 {
+    let digits: &[u8; 32] = digits.try_into().ok()?;
+    // Without an early exit, the compiler can vectorize both steps.
+    let is_digit = |digit: &u8| matches!(digit, b'0'..=b'9' | b'a'..=b'f');
+    if !digits.iter().fold(true, |are_all, digit| are_all & is_digit(digit)) {
         return None;
     }
 
-    let mut id = 0_u128;
-    for digit in digits {
-        let value = match digit {
-            b'0'..=b'9' => digit - b'0',
-            b'a'..=b'f' => digit - b'a' + 10,
-            _ => return None,
-        };
-        id = id << 4 | u128::from(value);
+    let value = |digit: u8| digit.wrapping_sub(if digit <= b'9' { b'0' } else { b'a' - 10 });
+    let mut bytes = [0; 16];
+    for (byte, [high, low]) in bytes.iter_mut().zip(digits.as_chunks().0) {
+        *byte = value(*high) << 4 | value(*low);
     }
-    Some(id)
+    Some(u128::from_be_bytes(bytes))
 }
 
 /// Writes 32 digits. Nearly every response has an id, and `{:032x}` is slow for a `u128`.

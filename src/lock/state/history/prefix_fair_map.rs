@@ -66,12 +66,12 @@ impl<T> PrefixFairMap<T> {
     }
 
     pub(crate) fn get(&self, name: &LockName) -> Option<&T> {
-        let (nearest_name, value) = self.entries.get(self.nearest(name))?;
+        let (nearest_name, value) = self.entries.get(self.nearest(bytes(name)))?;
         (nearest_name == name).then_some(value)
     }
 
     pub(crate) fn get_mut(&mut self, name: &LockName) -> Option<&mut T> {
-        let nearest = self.nearest(name);
+        let nearest = self.nearest(bytes(name));
         let (nearest_name, value) = self.entries.get_mut(nearest)?;
         (nearest_name == name).then_some(value)
     }
@@ -83,20 +83,20 @@ impl<T> PrefixFairMap<T> {
     pub(crate) fn insert(&mut self, name: LockName, value: T) {
         // The only entry of a map needs no fork.
         let mut index = 0;
-        if let Some(bit) = self.branch_bit(&name) {
+        if let Some(bit) = self.branch_bit(bytes(&name)) {
             // Descend to the subtree from which the name branches off, and count the name in each
             // fork on the way.
             let mut branch = self.root();
             while let Some(fork) = self.fork_of(branch)
                 && fork.bit < bit
             {
-                let is_high = has_bit(&name, fork.bit);
+                let is_high = has_bit(bytes(&name), fork.bit);
                 self.set_low_len(branch, fork.low_len.saturating_add(usize::from(!is_high)));
                 branch = branch.side(fork, is_high);
             }
 
             // A new fork has that subtree on one side, and only the name on the other.
-            let is_high = has_bit(&name, bit);
+            let is_high = has_bit(bytes(&name), bit);
             let low_len = if is_high { branch.len } else { 1 };
             self.forks.insert(branch.fork, Fork { bit, low_len });
             index = branch.first.saturating_add(if is_high { branch.len } else { 0 });
@@ -108,7 +108,7 @@ impl<T> PrefixFairMap<T> {
     /// itself be the victim. On a tie the walk takes the side of the new name, or otherwise the low
     /// side.
     pub(crate) fn evict_for(&mut self, name: &LockName) -> Option<LockName> {
-        let mut subtree = self.larger_subtree(name)?;
+        let mut subtree = self.larger_subtree(bytes(name))?;
         while let Some(fork) = self.fork_of(subtree) {
             let high_len = subtree.len.saturating_sub(fork.low_len);
             subtree = subtree.side(fork, high_len > fork.low_len);
@@ -118,7 +118,7 @@ impl<T> PrefixFairMap<T> {
 
     /// Returns the first subtree next to the path of a new name that has more entries than the new
     /// name's side would have.
-    fn larger_subtree(&self, name: &LockName) -> Option<Branch> {
+    fn larger_subtree(&self, name: &[u8]) -> Option<Branch> {
         let bit = self.branch_bit(name)?;
         let mut branch = self.root();
         while let Some(fork) = self.fork_of(branch)
@@ -155,7 +155,7 @@ impl<T> PrefixFairMap<T> {
     }
 
     /// Returns the index of an entry that shares the longest bit prefix with `name`.
-    fn nearest(&self, name: &LockName) -> usize {
+    fn nearest(&self, name: &[u8]) -> usize {
         let mut branch = self.root();
         while let Some(fork) = self.fork_of(branch) {
             branch = branch.side(fork, has_bit(name, fork.bit));
@@ -164,9 +164,10 @@ impl<T> PrefixFairMap<T> {
     }
 
     /// Returns the bit at which a new name branches off the tree, or `None` if the map is empty.
-    fn branch_bit(&self, name: &LockName) -> Option<usize> {
+    fn branch_bit(&self, name: &[u8]) -> Option<usize> {
         let (nearest, _) = self.entries.get(self.nearest(name))?;
-        let pairs = name.as_str().bytes().zip(nearest.as_str().bytes());
+        let nearest = bytes(nearest);
+        let pairs = name.iter().zip(nearest);
         let equal_bytes = pairs.take_while(|(one, other)| one == other).count();
         let equal_bits =
             (byte_at(name, equal_bytes) ^ byte_at(nearest, equal_bytes)).leading_zeros();
@@ -189,12 +190,16 @@ impl<T> PrefixFairMap<T> {
     }
 }
 
-/// Names are padded with zeros. No name ends with a zero byte, so any two names differ in some bit.
-fn byte_at(name: &LockName, index: usize) -> u8 {
-    name.as_str().as_bytes().get(index).copied().unwrap_or(0)
+fn bytes(name: &LockName) -> &[u8] {
+    name.as_str().as_bytes()
 }
 
-fn has_bit(name: &LockName, bit: usize) -> bool {
+/// Names are padded with zeros. No name ends with a zero byte, so any two names differ in some bit.
+fn byte_at(name: &[u8], index: usize) -> u8 {
+    name.get(index).copied().unwrap_or(0)
+}
+
+fn has_bit(name: &[u8], bit: usize) -> bool {
     byte_at(name, bit / 8) & (0x80 >> (bit % 8)) != 0
 }
 
@@ -208,7 +213,8 @@ mod tests {
     fn reference_victim(kept: &[LockName], new: &LockName) -> LockName {
         let mut subtree: Vec<&LockName> = kept.iter().chain([new]).collect();
         for bit in 0..64 {
-            let (high, low): (Vec<_>, Vec<_>) = subtree.iter().partition(|name| has_bit(name, bit));
+            let (high, low): (Vec<_>, Vec<_>) =
+                subtree.iter().partition(|name| has_bit(bytes(name), bit));
             let rank = |side: &[&LockName]| (side.len(), side.contains(&new));
             subtree = if rank(&high) > rank(&low) { high } else { low };
         }
