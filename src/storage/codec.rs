@@ -14,6 +14,8 @@
 
 use std::fmt;
 
+use bincode::enc::write::Writer;
+use bincode::error::EncodeError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -81,8 +83,19 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 /// Appends the encoding of a value.
 pub fn encode_into<T: Serialize>(value: &T, bytes: &mut Vec<u8>) {
     let config = bincode::config::standard();
-    let result = bincode::serde::encode_into_std_write(value, bytes, config);
+    let result = bincode::serde::encode_into_writer(value, Appender(bytes), config);
     assert!(result.is_ok(), "encoding an in-memory value failed: {result:?}");
+}
+
+/// Appends to a vector. Unlike bincode's adapter for `io::Write`, it does not count every write.
+struct Appender<'a>(&'a mut Vec<u8>);
+
+impl Writer for Appender<'_> {
+    #[inline]
+    fn write(&mut self, bytes: &[u8]) -> Result<(), EncodeError> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
 }
 
 /// Decodes exactly one value. Trailing bytes are an error.

@@ -80,16 +80,24 @@ pub(crate) fn hash(parts: &[&[u8]]) -> u64 {
     let mut state = 0xcbf2_9ce4_8422_2325_u64;
     for part in parts {
         state = (state ^ part.len() as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        for chunk in part.chunks(8) {
-            let mut word = [0; 8];
-            word[..chunk.len()].copy_from_slice(chunk);
-            state = (state ^ u64::from_le_bytes(word)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            state ^= state >> 29;
+        let (words, remainder) = part.as_chunks();
+        for word in words {
+            state = mix(state, *word);
+        }
+        if !remainder.is_empty() {
+            let mut padded = [0; 8];
+            padded[..remainder.len()].copy_from_slice(remainder);
+            state = mix(state, padded);
         }
     }
     state = (state ^ (state >> 33)).wrapping_mul(0xff51_afd7_ed55_8ccd);
     state = (state ^ (state >> 33)).wrapping_mul(0xc4ce_b9fe_1a85_ec53);
     state ^ (state >> 33)
+}
+
+fn mix(state: u64, word: [u8; 8]) -> u64 {
+    let product = (state ^ u64::from_le_bytes(word)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    product ^ (product >> 29)
 }
 
 #[cfg(test)]
