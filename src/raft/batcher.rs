@@ -32,6 +32,7 @@ use oarlock_storage::state_machine::RaftHandle;
 use oarlock_storage::types::{Callback, CommittedLeaderId, Outcomes, Proposal, TypeConfig};
 use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
+use smallvec::SmallVec;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
@@ -396,13 +397,14 @@ impl Batcher {
         // Examine the commands before the mutex is locked, which `is_deferrable` needs too.
         let count = commands.as_ref().len();
         let mut needed_level = feature_levels::FIRST;
-        let mut total_bytes = 0;
+        let mut sizes = SmallVec::<[usize; 1]>::with_capacity(count);
         let mut is_limited = false;
         for (command, _) in commands.as_ref() {
             needed_level = needed_level.max(command.level());
-            total_bytes += command_bytes(command);
+            sizes.push(command_bytes(command));
             is_limited |= !capacity::is_exempt(command);
         }
+        let total_bytes = sizes.iter().sum();
         // The feature level is the version of the replicated rules. Every release supports the
         // first one, so only a newer command depends on the level that all members have in common.
         let is_newer = needed_level > feature_levels::FIRST;
@@ -431,9 +433,7 @@ impl Batcher {
             return Err(ProposeError::NotDone(Alarm::LogBehind.detail()));
         }
 
-        for (command, reply) in commands {
-            // A single command, which is the common case, is not measured twice.
-            let bytes = if count == 1 { total_bytes } else { command_bytes(&command) };
+        for ((command, reply), bytes) in commands.into_iter().zip(sizes) {
             pending.push(QueuedCommand { at, command, bytes, is_deferrable, reply });
         }
         let delay = pending.next_entry_after();
