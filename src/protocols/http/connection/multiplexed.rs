@@ -97,7 +97,10 @@ pub(crate) async fn serve<R: Replicator>(
                     let app = contexts.for_request(is_only_request);
                     let is_numbered =
                         request.as_ref().is_ok_and(|request| request.number.is_some());
-                    inflight.push(is_numbered, Box::pin(handle(app, peer, authorization, request)));
+                    // With `Box::pin`, the 3 KiB of the future would be built on the stack and copied.
+                    let response =
+                        Box::write(Box::new_uninit(), handle(app, peer, authorization, request));
+                    inflight.push(is_numbered, Box::into_pin(response));
                 }
                 let may_read = inflight.has_capacity() && !input.has_ended;
                 if !may_read || input.poll_more(stream, context).is_pending() {

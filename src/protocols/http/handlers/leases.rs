@@ -53,7 +53,7 @@ pub(crate) async fn release<R: Replicator>(
     Ok(encode(&wire::Released {
         released: true,
         lease_id: ended.lease_id.to_string(),
-        lock: ended.name.to_string(),
+        lock: ended.name.shown().to_owned(),
         token: ended.token.map(|token| token.0),
     }))
 }

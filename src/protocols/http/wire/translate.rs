@@ -80,11 +80,11 @@ pub(crate) fn lease(grant: &Grant, now: LeaseTime) -> wire::Lease {
     let (mode, permits, limit) = mode(grant.mode);
     wire::Lease {
         lease_id: grant.lease_id.to_string(),
-        lock: grant.name.to_string(),
+        lock: grant.name.shown().to_owned(),
         mode,
         permits,
         limit,
-        owner: grant.owner.to_string(),
+        owner: grant.owner.as_str().to_owned(),
         token: grant.token.0,
         ttl_ms: grant.ttl_ms,
         remaining_ms: remaining(grant.deadline, now),
