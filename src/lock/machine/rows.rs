@@ -51,17 +51,17 @@ impl Machine {
         self.dirty.meta = Some(self.meta());
     }
 
-    /// Returns the number of dirty rows, excluding the [`Meta`] row. A lock or lease that was deleted
-    /// and created again counts twice.
+    /// Returns the number of dirty rows, excluding the [`Meta`] row. A lock or lease that was
+    /// deleted and created again counts twice.
     pub fn changed_row_count(&self) -> usize {
         self.dirty.len()
     }
 
     /// Drains at most `at_most` dirty rows other than [`Meta`].
     pub(crate) fn take_dirty_keys(&mut self, at_most: usize) -> DirtyKeys {
-        let locks = self.dirty.locks.take(at_most);
+        let locks = self.dirty.locks.take(at_most, |name| self.table.locks.find(name));
         let remaining = at_most.saturating_sub(locks.len());
-        let leases = self.dirty.leases.take(remaining);
+        let leases = self.dirty.leases.take(remaining, |id| self.table.leases.find(*id));
         let others = self.dirty.take(remaining.saturating_sub(leases.len()));
         DirtyKeys { locks, leases, others }
     }

@@ -17,7 +17,7 @@ use crate::collections::slab::{NO_SLOT, SlotId, index};
 use crate::state::row_key::{Meta, RowKey};
 use crate::types::ids::{LeaseId, LockName};
 
-/// Whether the store may already have a row with a dirty key (`Flushed`), or the row was created
+/// Whether the store may already have the row of a dirty item (`Flushed`), or the item was created
 /// since the last flush (`Fresh`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Origin {
@@ -87,8 +87,7 @@ pub(crate) struct DirtySlots<K> {
     first: SlotId,
     /// Maps each slot to the sequence number of its mark, or to `NO_SLOT`.
     numbers: BlockVec<SlotId>,
-    /// Keys of deleted items whose rows the store may have. A newer item may have the same key, so
-    /// these are drained before any mark in `live`.
+    /// Keys of deleted items whose rows the store may have. A newer item may have the same key.
     deleted_keys: BlockDeque<K>,
 }
 
@@ -104,8 +103,8 @@ impl<K> Default for DirtySlots<K> {
 }
 
 impl<K: Ord + Clone> DirtySlots<K> {
-    /// Marks a new item. If the store has the row of an earlier item with the same key, that key is
-    /// in `deleted_keys`.
+    /// Marks a new item. This must be its first mark: otherwise the item counts as stored, and each
+    /// item with that key would add to `deleted_keys`.
     pub(crate) fn created(&mut self, slot_id: SlotId, key: &K) {
         self.mark(slot_id, Origin::Fresh, key);
     }
@@ -126,17 +125,26 @@ impl<K: Ord + Clone> DirtySlots<K> {
         self.live.len().saturating_add(self.deleted_keys.len())
     }
 
-    /// Drains at most `at_most` marks and returns their keys in order, with the slots of the items
-    /// that exist. Deletions are drained first. The oldest other marks follow, because a new item
-    /// is often deleted soon and then needs no write.
+    /// Drains the marks of at most `at_most` keys, and returns these in order, with the slots of
+    /// the items that exist. `find` returns the slot of the item with a key.
     ///
-    /// A mark says that the stored row of an item is out of date.
-    pub(crate) fn take(&mut self, at_most: usize) -> Vec<(K, Option<SlotId>)> {
+    /// Deleted keys are drained first, so that no key is written twice. The oldest other marks
+    /// follow, because a new item is often deleted soon and then needs no write.
+    pub(crate) fn take(
+        &mut self,
+        at_most: usize,
+        find: impl Fn(&K) -> Option<SlotId>,
+    ) -> Vec<(K, Option<SlotId>)> {
         let mut taken = Vec::with_capacity(at_most.min(self.len()));
         while taken.len() < at_most
             && let Some(key) = self.deleted_keys.pop_front()
         {
-            taken.push((key, None));
+            // The row of a newer item with the same key replaces the deleted one.
+            let slot_id = find(&key);
+            if let Some(slot_id) = slot_id {
+                self.unmark(slot_id);
+            }
+            taken.push((key, slot_id));
         }
 
         while taken.len() < at_most
@@ -151,12 +159,7 @@ impl<K: Ord + Clone> DirtySlots<K> {
             self.first = 0;
         }
 
-        // The row of a new item replaces that of a deleted one with the same key, so the deletion
-        // is sorted behind it and dropped.
-        taken.sort_unstable_by(|(key, slot_id), (other_key, other_slot_id)| {
-            key.cmp(other_key).then(other_slot_id.cmp(slot_id))
-        });
-        taken.dedup_by(|(key, _), (previous_key, _)| key == previous_key);
+        taken.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
         taken
     }
 
@@ -221,21 +224,22 @@ mod tests {
     }
 
     impl Items {
-        /// Writes at most `at_most` rows. Each must differ from the stored one.
+        /// Writes at most `at_most` rows. Each must be current, and differ from the stored one.
         fn flush(&mut self, at_most: usize) {
-            let marks_before = self.marks.len();
-            let taken = self.marks.take(at_most);
-            assert_eq!(self.marks.len(), marks_before.saturating_sub(at_most));
+            let taken = self.marks.take(at_most, |key| Some(self.live.get(key)?.0));
+            assert!(taken.len() == at_most || (taken.len() < at_most && self.marks.len() == 0));
             assert!(taken.is_sorted_by(|(key, _), (next_key, _)| key < next_key));
 
             for (key, slot_id) in taken {
-                if let Some(slot_id) = slot_id {
-                    let (live_slot_id, version) = self.live[&key];
-                    assert_eq!(slot_id, live_slot_id);
-                    assert_ne!(self.stored.insert(key, version), Some(version));
-                } else {
-                    assert!(self.stored.remove(&key).is_some(), "the store never had {key}");
-                }
+                let item = self.live.get(&key);
+                assert_eq!(slot_id, item.map(|(slot_id, _)| *slot_id));
+
+                let version = item.map(|(_, version)| *version);
+                let previous_version = match version {
+                    Some(version) => self.stored.insert(key, version),
+                    None => self.stored.remove(&key),
+                };
+                assert_ne!(previous_version, version, "the write of {key} was needless");
             }
         }
 

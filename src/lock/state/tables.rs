@@ -85,9 +85,9 @@ pub(crate) struct Tables {
 }
 
 impl Tables {
-    /// Inserts a new lease, adds it to its lock, and returns its slot. The caller updates the lock's
-    /// revision. Returns `None` and changes nothing if the lease conflicts with the holders or its
-    /// ticket is taken.
+    /// Inserts a new lease, adds it to its lock, and returns its slot. The caller updates the
+    /// lock's revision. Returns `None` and changes nothing if the lease conflicts with the holders
+    /// or its ticket is taken.
     #[inline]
     pub(crate) fn insert(&mut self, lease_id: LeaseId, lease_entry: LeaseEntry) -> Option<SlotId> {
         let slot_id = self.leases.insert(lease_id, lease_entry);
@@ -177,6 +177,7 @@ impl Tables {
     /// Removes the lease in a slot, also from its lock. The lock stays even if it is idle then.
     #[inline]
     pub(crate) fn remove(&mut self, lease_id: LeaseId, slot_id: SlotId) -> Option<LeaseEntry> {
+        debug_assert_eq!(self.leases.id_at(slot_id), Some(lease_id), "the slot is outdated");
         self.leave(lease_id, slot_id);
         self.leases.remove(&lease_id)
     }

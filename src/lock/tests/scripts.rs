@@ -92,11 +92,10 @@ impl Run {
                 "the rebuilt replica has different rows"
             );
         }
-        let marked = self.machine.changed_row_count();
         let early = self.machine.take_some_changes(2);
-        // A lock that was deleted and created again counts twice, but is one row.
-        assert!(early.len() <= 2, "a partial flush stays within its limit");
-        assert!(self.machine.changed_row_count() <= marked.saturating_sub(2));
+        let has_more = self.machine.changed_row_count() > 0;
+        let expected_len = if has_more { 2 } else { early.len().min(2) };
+        assert_eq!(early.len(), expected_len, "a partial flush takes up to its limit");
         self.flushed.clear();
         for (key, row) in early.into_iter().chain(self.machine.take_changes()) {
             self.flushed.push(key.clone());

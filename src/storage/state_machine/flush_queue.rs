@@ -2,9 +2,10 @@
 //!
 //! Applying an entry marks the changed rows as dirty. They are collected in batches of at most
 //! `batch_rows_max` rows, and the flusher writes the batches in order. Entries are still applied
-//! between two batches, so in general the state store mixes rows from different log positions. The
-//! batch that empties the dirty set carries the current position and becomes a *checkpoint*. Only
-//! at a checkpoint does the store equal the state at one entry, so snapshots are taken only there.
+//! between two batches, so in general the state store mixes rows from different log positions. Once
+//! the count of dirty rows is within that limit, the next batch takes them all, carries the current
+//! position, and becomes a *checkpoint*. Only at a checkpoint does the store equal the state at one
+//! entry, so snapshots are taken only there.
 //!
 //! Rows are normally collected by the thread that applies entries, at the flusher's request. The
 //! flusher has a low scheduling priority, and could be preempted while it holds the mutex that
@@ -38,7 +39,7 @@ pub(crate) type ChangedRow = (RowKey, Option<Row>);
 /// A batch of dirty rows in key order, ready to be written to the state store.
 pub(crate) struct RowBatch {
     pub(crate) rows: Vec<ChangedRow>,
-    /// Set if this batch emptied the dirty set.
+    /// Set if this batch is a checkpoint.
     pub(crate) checkpoint: Option<BatchCheckpoint>,
 }
 

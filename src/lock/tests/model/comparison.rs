@@ -219,22 +219,21 @@ impl Pair {
 
     /// Stores the dirty rows, in two parts, and checks that the store then has the entire state.
     fn flush(&mut self) -> Comparison {
-        let dirty = self.machine.changed_row_count();
         let first_part = self.machine.take_some_changes(2);
-        // A lock that was deleted and created again counts twice, but is one row.
-        let remaining = self.machine.changed_row_count();
-        if first_part.len() > 2 || remaining > dirty.saturating_sub(2) {
-            let taken = first_part.len();
-            return Err(format!(
-                "a partial flush took {taken} of {dirty} rows, and left {remaining}"
-            ));
-        }
+        let has_more = self.machine.changed_row_count() > 0;
+        let expected_len = if has_more { 2 } else { first_part.len().min(2) };
+        same("the size of a partial flush", &first_part.len(), &expected_len)?;
 
         for (key, row) in first_part.into_iter().chain(self.machine.take_changes()) {
-            match row {
-                Some(row) => self.stored_rows.insert(key, row),
-                None => self.stored_rows.remove(&key),
-            };
+            if let Some(row) = row {
+                self.stored_rows.insert(key, row);
+                continue;
+            }
+            // Deleted locks and leases wait in a queue, which only the stored rows keep bounded.
+            let was_stored = self.stored_rows.remove(&key).is_some();
+            if !was_stored && matches!(key, RowKey::Lock(_) | RowKey::Lease(_)) {
+                return Err(format!("a flush deletes {key:?}, which the store never had"));
+            }
         }
         if !self.machine.rows().eq(self.stored_rows.clone()) {
             return Err("the flushed rows differ from the state".to_owned());
