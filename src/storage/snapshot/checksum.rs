@@ -107,6 +107,7 @@ mod tests {
     #[test]
     fn row_hash_is_stable() {
         assert_eq!(hash(&[b"oarlock", b"lock"]), 1_751_022_419_613_795_047);
+        assert_eq!(hash(&[b"", b"one word", b"two words and a bit"]), 10_981_710_409_112_158_976);
         assert_ne!(hash(&[b"oar", b"lock"]), hash(&[b"oarl", b"ock"]));
         assert_ne!(hash(&[b"a"]), hash(&[b"a\0"]));
     }
