@@ -97,7 +97,7 @@ pub(crate) async fn serve<R: Replicator>(
                     let app = contexts.for_request(is_only_request);
                     let is_numbered =
                         request.as_ref().is_ok_and(|request| request.number.is_some());
-                    // With `Box::pin`, the 3 KiB of the future would be built on the stack and copied.
+                    // Unlike `Box::pin`, this builds the large future in its box, without copies.
                     let response =
                         Box::write(Box::new_uninit(), handle(app, peer, authorization, request));
                     inflight.push(is_numbered, Box::into_pin(response));
