@@ -92,6 +92,7 @@ impl Run {
                 "the rebuilt replica has different rows"
             );
         }
+        let counted = self.machine.changed_row_count();
         let early = self.machine.take_some_changes(2);
         let has_more = self.machine.changed_row_count() > 0;
         let expected_len = if has_more { 2 } else { early.len().min(2) };
@@ -104,6 +105,10 @@ impl Run {
                 None => self.stored.remove(&key),
             };
         }
+        // A lock that was deleted and created again counts twice.
+        let flushed = self.flushed.iter().filter(|key| **key != RowKey::Meta).count();
+        assert!((flushed..=2 * flushed).contains(&counted), "{flushed} rows count as {counted}");
+
         self.machine.check().unwrap_or_else(|broken| panic!("broken invariant: {broken}"));
         assert!(
             self.machine.rows().eq(self.stored.clone()),
