@@ -2,10 +2,9 @@
 //!
 //! Applying an entry marks the changed rows as dirty. They are collected in batches of at most
 //! `batch_rows_max` rows, and the flusher writes the batches in order. Entries are still applied
-//! between two batches, so in general the state store mixes rows from different log positions. Once
-//! the count of dirty rows is within that limit, the next batch takes them all, carries the current
-//! position, and becomes a *checkpoint*. Only at a checkpoint does the store equal the state at one
-//! entry, so snapshots are taken only there.
+//! between two batches, so in general the state store mixes rows from different log positions. The
+//! batch that empties the dirty set carries the current position and becomes a *checkpoint*. Only
+//! at a checkpoint does the store equal the state at one entry, so snapshots are taken only there.
 //!
 //! Rows are normally collected by the thread that applies entries, at the flusher's request. The
 //! flusher has a low scheduling priority, and could be preempted while it holds the mutex that
@@ -39,7 +38,7 @@ pub(crate) type ChangedRow = (RowKey, Option<Row>);
 /// A batch of dirty rows in key order, ready to be written to the state store.
 pub(crate) struct RowBatch {
     pub(crate) rows: Vec<ChangedRow>,
-    /// Set if this batch is a checkpoint.
+    /// Set if this batch emptied the dirty set.
     pub(crate) checkpoint: Option<BatchCheckpoint>,
 }
 
@@ -175,11 +174,12 @@ impl MachineState {
             .position
             .last_log_id
             .is_some_and(|id| id.index.is_multiple_of(HASH_CHECK_INTERVAL));
-        self.is_flush_requested || (is_hash_index && self.fits_in_one_batch())
+        self.is_flush_requested || (is_hash_index && self.may_fit_in_one_batch())
     }
 
-    fn fits_in_one_batch(&self) -> bool {
-        self.machine.changed_row_count() <= self.batch_rows_max
+    fn may_fit_in_one_batch(&self) -> bool {
+        // A row can be counted twice.
+        self.machine.changed_row_count() / 2 <= self.batch_rows_max
     }
 
     /// Moves dirty rows into a new batch.
@@ -187,14 +187,15 @@ impl MachineState {
     /// This must be the only function that collects rows. If rows reached the store by two paths or
     /// out of order, an older version could overwrite a newer one, and no checksum would reveal it.
     fn take_batch(&mut self) {
+        let mut rows = self.machine.take_some_changes(self.batch_rows_max);
         // Any request stays open, so further batches follow until one is a checkpoint.
-        if !self.fits_in_one_batch() {
-            let rows = self.machine.take_some_changes(self.batch_rows_max);
+        if self.machine.changed_row_count() > 0 {
             self.batches.push_back(RowBatch { rows, checkpoint: None });
             return;
         }
 
-        let rows = self.machine.take_changes();
+        // Only the `Meta` row is left, which is the first in key order.
+        rows.splice(..0, self.machine.take_changes());
         let position = self.position.clone();
         let replies = std::mem::take(&mut self.replies);
         let checkpoint = Some(BatchCheckpoint { position, replies });
@@ -313,7 +314,7 @@ impl MachineState {
         }
     }
 
-    /// Returns the number of rows that are dirty or queued.
+    /// Returns an upper bound on the number of rows that are dirty or queued.
     pub(crate) fn unflushed_rows(&self) -> usize {
         let queued_rows: usize = self.batches.iter().map(|batch| batch.rows.len()).sum();
         self.machine.changed_row_count() + queued_rows

@@ -335,7 +335,7 @@ impl MachineHandle {
         SnapshotWaitGuard(Arc::clone(&self.shared))
     }
 
-    /// Returns the number of rows that must be written to produce a snapshot of the current state.
+    /// Estimates how many rows must be written to produce a snapshot of the current state.
     pub fn rows_to_snapshot(&self) -> u64 {
         let unflushed_rows = self.shared.lock().unflushed_rows() as u64;
         unflushed_rows.saturating_add(self.shared.rows_remaining.load(Ordering::Relaxed))

@@ -1,6 +1,7 @@
 //! Tests of applying entries, and helpers for the submodules, which check the state store, the
 //! snapshots and recovery.
 
+mod checkpoints;
 mod golden;
 mod interleavings;
 mod load;

@@ -1,0 +1,68 @@
+//! Tests of when a batch of dirty rows becomes a checkpoint.
+
+use oarlock_core::command::{
+    Acquire, Claim, Claims, Command, Entry, LEVEL, LeaseLifetime, Mode, Operation,
+};
+use oarlock_core::ids::{LeaseId, Owner};
+use oarlock_core::machine::Machine;
+use oarlock_core::time::{LeaseTime, LockDelay};
+
+use super::{at, lock_name};
+use crate::state_machine::flush_queue::{FlushTask, MachineState, RowBatch, StoreStatus};
+
+const LOCKS: u64 = 10;
+/// An index at which the members compare their state hashes.
+const HASH_INDEX: u64 = 1_024;
+
+fn lease_id(round: u64, lock: u64) -> LeaseId {
+    LeaseId(u128::from(round) << 64 | u128::from(lock))
+}
+
+fn acquire(round: u64, lock: u64) -> Command {
+    let claim = Claim {
+        lease_id: lease_id(round, lock),
+        name: lock_name(lock),
+        mode: Mode::Exclusive,
+        lock_delay: LockDelay::new(0).expect("a lock-delay"),
+    };
+    let owner = Owner::new("tester").expect("an owner");
+    Command::from(Acquire::new(Claims::One(claim), owner, LeaseLifetime::Forever))
+}
+
+fn apply_to_each_lock(machine: &mut Machine, command: impl Fn(u64) -> Command) {
+    let commands = (0..LOCKS).map(|lock| (LeaseTime(1), command(lock))).collect();
+    machine.apply(&Entry { level: LEVEL, wall_ms: 1, commands }).expect("a known level");
+}
+
+/// Returns a state whose locks were stored, then released, and then acquired again.
+fn with_recreated_locks() -> Machine {
+    let mut machine = Machine::new();
+    apply_to_each_lock(&mut machine, |lock| acquire(1, lock));
+    machine.take_changes();
+
+    let release = |lock| Command::from(Operation::Release { lease_id: lease_id(1, lock) });
+    apply_to_each_lock(&mut machine, release);
+    apply_to_each_lock(&mut machine, |lock| acquire(2, lock));
+    machine
+}
+
+fn batch_at_hash_index(batch_rows_max: usize) -> RowBatch {
+    let machine = with_recreated_locks();
+    let mut state = MachineState::new(machine, at(HASH_INDEX), StoreStatus::Ready, batch_rows_max);
+    state.on_applied();
+    let Some(FlushTask::Flush(batch)) = state.next(false) else { panic!("no batch is queued") };
+    batch
+}
+
+#[test]
+fn recreated_locks_do_not_prevent_checkpoint_at_hash_index() {
+    let changes = with_recreated_locks().take_changes();
+    // The `Meta` row does not count towards the limit.
+    let row_count = changes.len() - 1;
+
+    let batch = batch_at_hash_index(row_count);
+    assert!(batch.checkpoint.is_some());
+    assert_eq!(batch.rows, changes);
+
+    assert!(batch_at_hash_index(row_count - 1).checkpoint.is_none(), "one row is still dirty");
+}
