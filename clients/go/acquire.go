@@ -49,13 +49,13 @@ func (c *Client) acquire(ctx context.Context, spec *lockSpec) (*Lock, error) {
 		if held.state() == nil {
 			return &Lock{held: held}, nil
 		}
+		if spec.tick != nil {
+			return nil, spec.lostBeforeRun("")
+		}
 		// The lock was lost before the caller saw it: OnWait blocked, or the host was suspended.
 		c.warn("lock %s was lost before it was used; acquiring it again", held.names)
-		// The cluster may still have the leases, which would block the next request. A scheduled
-		// run keeps them, because their release would record a success.
-		if spec.tick == nil {
-			c.releaseQuietly(held.leases)
-		}
+		// The cluster may still have the leases, which would block the next request.
+		c.releaseQuietly(held.leases)
 	}
 }
 
@@ -175,6 +175,8 @@ func (a *acquisition) sendUntilFinal() (err error) {
 		switch {
 		case rejection.Type == typeWaitTimeout && left > legacyWaitMax && sinceBoot() < a.until:
 			// Below feature level 7, a longer wait ends after an hour.
+		case rejection.isEnded() && a.spec.tick != nil:
+			return a.spec.lostBeforeRun(rejection.How)
 		case rejection.isEnded() && rejection.How == "released":
 			// The program cancelled the wait by releasing the lease id.
 			return err
@@ -212,7 +214,7 @@ func (a *acquisition) send(wait time.Duration) (*heldLeases, error) {
 	held := newHeldLeases(a.callerCtx, a.client, a.spec, leases)
 	if err := held.confirm(a.ctx); err != nil {
 		held.drop()
-		a.client.releaseQuietly(leases)
+		a.releaseUnused(leases)
 		return nil, err
 	}
 	held.keepAlive()
@@ -229,7 +231,7 @@ func (a *acquisition) exchange(request *request, wait time.Duration) (*reply, er
 	if wait > 0 {
 		return a.client.nodes.wait(ctx, request, a.recordEvent)
 	}
-	return a.client.tryAcquire(ctx, a.spec, request, a.client.releaseLate)
+	return a.client.tryAcquire(ctx, a.spec, request, a.releaseLate)
 }
 
 // acquireContext limits an acquire request to the rest of its wait, plus the client's timeout.
@@ -277,7 +279,9 @@ func (a *acquisition) abandon() {
 	switch {
 	case a.held != nil:
 		a.held.drop()
-		a.client.releaseQuietly(a.held.leases)
+		a.releaseUnused(a.held.leases)
+	case a.spec.tick != nil:
+		// If the request never arrived, a resend would take the tick away from the other hosts.
 	case !errors.Is(a.err, ErrUnknown):
 		// Nothing was sent, or the cluster rejected the request.
 	case len(a.leaseIDs) == len(a.spec.claims) && !a.spec.acquireOptions.Any:
@@ -331,9 +335,17 @@ func queuedLeases(leaseIDs map[string]string) []*lease {
 }
 
 // releaseLate releases the leases that a slow node granted after the call had already failed.
-func (c *Client) releaseLate(late *reply) {
+func (a *acquisition) releaseLate(late *reply) {
 	if leases, err := leasesOf(late); err == nil {
-		c.releaseQuietly(leases)
+		a.releaseUnused(leases)
+	}
+}
+
+// releaseUnused releases a grant that the caller will not get. The grant of a scheduled job is left
+// to expire, because the cluster would record its release as a successful run.
+func (a *acquisition) releaseUnused(leases []*lease) {
+	if a.spec.tick == nil {
+		a.client.releaseQuietly(leases)
 	}
 }
 

@@ -1,8 +1,10 @@
 package oarlock
 
 import (
+	"context"
 	"errors"
 	"reflect"
+	"strings"
 	"testing"
 	"time"
 )
@@ -73,4 +75,48 @@ func TestOnceRejectsOptionsThatAllowMultipleRuns(t *testing.T) {
 	}
 	_, err := client.Once(ctx, "a", 0, nothing)
 	wants(t, err, ErrSettings, "period")
+}
+
+func TestCancelledOnceIsNeitherResentNorReleased(t *testing.T) {
+	cancellable, cancel := context.WithCancel(ctx)
+	defer cancel()
+	node := newNode(t, func(request *received) responder {
+		if cancellable.Err() != nil {
+			return healthy(request)
+		}
+		cancel()
+		return nil
+	})
+	ran, err := newClient(t, node.endpoint).Once(cancellable, "a", time.Hour, nothing)
+	if ran || !errors.Is(err, context.Canceled) {
+		t.Fatal(ran, err)
+	}
+	if acquires, releases := node.requests("POST", "/locks/"), node.requests("DELETE", ""); len(acquires) != 1 || len(releases) != 0 {
+		t.Fatalf("sent %d acquires and %d releases", len(acquires), len(releases))
+	}
+}
+
+func TestOnceReportsLossBeforeTheWorkAndReleasesNothing(t *testing.T) {
+	expiring := sends(200, "application/json", grant(0))
+	gone := rejects(problem(typeLeaseGone, 410).with(fields{"how": "expired"}))
+	for name, renewal := range map[string]responder{"slow renewal": expiring, "rejected renewal": gone} {
+		node := newNode(t, healthy)
+		node.set(func(request *received) responder {
+			switch {
+			case request.method == "DELETE":
+				return healthy(request)
+			case strings.HasSuffix(request.path, "/renew"):
+				return renewal
+			case len(node.requests("POST", "/locks/")) == 1:
+				return expiring
+			}
+			return rejects(problem(typeTickDone, 409))
+		})
+		if ran, err := newClient(t, node.endpoint).Once(ctx, "a", time.Hour, nothing); ran || !errors.Is(err, ErrLost) {
+			t.Error(name, ran, err)
+		}
+		if len(node.requests("DELETE", "")) != 0 {
+			t.Error(name, "released the lock")
+		}
+	}
 }

@@ -16,9 +16,10 @@ from functools import partial
 from unittest import mock
 
 from cluster import WithCluster
-from mock_node import CUT, Node, Reply, lease, problem, with_escalation
+from mock_node import CUT, TEST_TIMEOUT, Node, Reply, lease, problem, with_escalation
 
 from oarlock import AsyncClient, Client, LockHeld, LockLost, Terms, _ticks
+from oarlock._acquisition import Acquisition
 
 #: A period so long that a test is unlikely to cross the start of the next tick.
 YEAR = 366 * 86_400
@@ -70,6 +71,50 @@ class Requests(unittest.TestCase):
         self.assertFalse(self.client.once("a", 600, self.fail))
         first, second, last = (request.body for request in self.node.received)
         self.assertEqual((second, last), (first, {**first, "wait_ms": 1}))
+
+    def test_cancelled_start_releases_nothing(self) -> None:
+        grant, is_cancelled = self.node.handler, threading.Event()
+
+        async def run() -> None:
+            loop = asyncio.get_running_loop()
+
+            def cancel() -> None:
+                start.cancel()
+                is_cancelled.set()
+
+            def handler(request):
+                if not is_cancelled.is_set():
+                    loop.call_soon_threadsafe(cancel)
+                    is_cancelled.wait(TEST_TIMEOUT)
+                return grant(request)
+
+            self.node.handler = handler
+            start = asyncio.ensure_future(AsyncClient(self.node.endpoint).once("a", 600, self.fail))
+            await start
+
+        self.assertRaises(asyncio.CancelledError, asyncio.run, run())
+        self.assertEqual([request.method for request in self.node.received], ["POST"])
+
+    def test_start_that_is_interrupted_after_its_grant_releases_nothing(self) -> None:
+        with mock.patch.object(Acquisition, "granted", side_effect=KeyboardInterrupt):
+            self.assertRaises(KeyboardInterrupt, self.client.once, "a", 600, self.fail)
+        self.assertEqual([request.method for request in self.node.received], ["POST"])
+
+    def test_loss_before_the_work_raises_and_releases_nothing(self) -> None:
+        expiring = Reply(200, {**lease(ttl_ms=0), "released": True})
+        for renewal in (expiring, problem("lease-gone", 410, how="expired")):
+
+            def handler(request, renewal=renewal):
+                if request.path.endswith("/renew"):
+                    return renewal
+                is_resent = "once" in request.body and request is not self.node.received[0]
+                return problem("tick-done", 409) if is_resent else expiring
+
+            with self.subTest(renewal=renewal.status):
+                self.node.received.clear()
+                self.node.handler = handler
+                self.assertRaises(LockLost, self.client.once, "a", 600, self.fail)
+                self.assertEqual(self.node.requests("DELETE", ""), [])
 
     def test_blocking_client_rejects_coroutines(self) -> None:
         async def work(*_: object) -> None:

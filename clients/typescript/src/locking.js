@@ -2,6 +2,9 @@
 //
 // After a disconnect, the cluster retains a waiter for a grace period. A caller that gives up
 // therefore leaves the queue explicitly, by releasing the lease id from its `queued` event.
+//
+// The start of a scheduled job is never undone. The cluster would record a release as a successful
+// run, so a grant that does not reach the job is left to expire.
 
 "use strict";
 
@@ -13,7 +16,7 @@ const { markSelfConflict } = require("./held.js");
 const { LEGACY_WAIT_MAX, legacyAcquire, needsFallback } = require("./legacy.js");
 const { HeldLeases, leasesOf } = require("./renewal.js");
 const { withRequestId } = require("./requests.js");
-const { throwIfTickTaken } = require("./ticks.js");
+const { lostBeforeRun, throwIfTickTaken } = require("./ticks.js");
 const { notifyReleased, tryAcquire, waitForGrant } = require("./waiting.js");
 const { warn } = require("./warn.js");
 
@@ -94,7 +97,17 @@ class Acquisition {
     // An aborted wait rejects. Its lease ids are already in `ids`.
     const holding = await this.granted.catch(() => undefined);
     holding?.leases.forEach((lease) => ids.add(lease.id));
-    await releaseLeases(this.#nodes, ids, this.#timeout);
+    await this.#releaseUnused(ids);
+  }
+
+  /**
+   * Releases leases that the caller will not get, except those of a scheduled job.
+   * @param {Iterable<string>} ids
+   */
+  async #releaseUnused(ids) {
+    if (this.#spec.tick === undefined) {
+      await releaseLeases(this.#nodes, ids, this.#timeout);
+    }
   }
 
   /**
@@ -107,8 +120,11 @@ class Acquisition {
     try {
       await holding.confirm();
     } catch (error) {
-      await cleanUp(releaseLeases(this.#nodes, holding.leases.map(({ id }) => id), this.#timeout));
+      await cleanUp(this.#releaseUnused(holding.leases.map(({ id }) => id)));
       throw error;
+    }
+    if (this.#spec.tick !== undefined && holding.state !== "held") {
+      throw lostBeforeRun(this.#spec.names);
     }
     return holding;
   }
@@ -227,6 +243,9 @@ async function acquire(nodes, spec, timeout, signal, onQueued) {
       }
       if (error instanceof LockHeld) {
         markSelfConflict(error, nodes.cluster);
+      }
+      if (spec.tick !== undefined && error instanceof Refused && LEASE_ENDED.includes(error.type)) {
+        throw lostBeforeRun(spec.names);
       }
       if (!mayRequeue(error)) {
         throw error;

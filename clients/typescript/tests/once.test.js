@@ -3,8 +3,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { Client, LockHeld } from "../src/index.mjs";
-import { CUT, problem, start } from "./mock-node.js";
+import { Client, LockHeld, LockLost } from "../src/index.mjs";
+import { CUT, healthy, lease, problem, start } from "./mock-node.js";
 
 const nothing = () => {};
 
@@ -51,6 +51,34 @@ test("once makes a hedged rejection final for the same tick", async (t) => {
   const [first, ...later] = node.received.map(({ body }) => body);
   assert.deepEqual(later, [first, { ...first, wait_ms: 1 }]);
 });
+
+test("aborted once releases nothing", async (t) => {
+  const stop = new AbortController();
+  const node = await start(t, (received) => {
+    stop.abort();
+    return healthy(received);
+  });
+  const client = new Client({ endpoints: node.endpoint });
+  const starting = client.once("a", 600, { signal: stop.signal }, assert.fail);
+  await assert.rejects(starting, { name: "AbortError" });
+  assert.deepEqual(node.received.map(({ method }) => method), ["POST"]);
+});
+
+const EXPIRING = { status: 200, body: lease(0, { released: true }) };
+for (const renewal of [EXPIRING, problem("lease-gone", 410, { how: "expired" })]) {
+  test(`once reports a loss before the work, with renewal status ${renewal.status}`, async (t) => {
+    const node = await start(t, (received) => {
+      if (received.path.endsWith("/renew")) {
+        return renewal;
+      }
+      const isResent = received.body.once && received !== node.received[0];
+      return isResent ? problem("tick-done", 409) : EXPIRING;
+    });
+    const client = new Client({ endpoints: node.endpoint });
+    await assert.rejects(client.once("a", 600, () => assert.fail("the job ran")), LockLost);
+    assert.deepEqual(node.requests("DELETE", ""), []);
+  });
+}
 
 test("invalid arguments of once do not consume the tick", async (t) => {
   const node = await start(t);

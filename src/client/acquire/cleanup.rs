@@ -4,6 +4,10 @@
 //! it without the client having a lease id. The client then resends the request with the same
 //! request id, which returns the original leases, and releases them. It sends nothing if the nodes
 //! have rejected every copy, because the cleanup would then execute the request.
+//!
+//! The start of a scheduled job is never cleaned up. A resend could take the tick away from the
+//! other hosts, and the cluster would record the release as a successful run. A grant that does not
+//! reach the job is left to expire.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -119,7 +123,7 @@ impl<'a, F: Fn() -> WithTerms<AcquireManyRequest>> PendingAcquire<'a, F> {
         record_lease_id(&mut queued_leases, queued);
     }
 
-    /// Disables the cleanup, because the caller has the outcome.
+    /// Disables the cleanup, for example because the caller has the outcome.
     pub(crate) fn disarm(&mut self) {
         self.is_disarmed = true;
     }

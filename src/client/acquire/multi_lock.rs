@@ -85,6 +85,10 @@ impl Client {
         // When dropped, `pending` leaves the queue and releases any grant. A success or a definite
         // failure disarms it.
         let mut pending = PendingAcquire::new(self, id_source, route, || request.clone());
+        if request.terms.once.is_some() {
+            // A release would record a successful run of a job that has not started.
+            pending.disarm();
+        }
         let on_queued = |queued: Queued| {
             pending.record_queued(&queued);
             on_queued(queued);

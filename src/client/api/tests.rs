@@ -461,6 +461,49 @@ async fn dropped_acquire_is_resent_only_if_a_copy_may_take_effect() {
 }
 
 #[tokio::test]
+async fn dropped_scheduled_start_is_not_cleaned_up() {
+    for is_legacy in [false, true] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let client = client(vec![listener.local_addr().expect("an address").to_string()]);
+        let unanswered_attempt = async {
+            if is_legacy {
+                let (mut stream, _) = listener.accept().await.expect("a client");
+                read_request(&mut stream).await.expect("a complete request");
+                respond(&mut stream, 400, BAD_REQUEST).await.expect("written");
+            }
+            let (mut stream, _) = listener.accept().await.expect("a client");
+            read_request(&mut stream).await.expect("a complete request");
+            stream
+        };
+
+        let _stream = tokio::select! {
+            biased;
+            result = Box::pin(client.once("a", Duration::from_secs(10))) => panic!("{result:?}"),
+            stream = unanswered_attempt => stream,
+        };
+        assert_eq!(*client.pending_cleanups.borrow(), 0, "legacy: {is_legacy}");
+    }
+}
+
+#[tokio::test]
+async fn scheduled_start_that_loses_its_lock_fails_without_release() {
+    let expiring = GRANT.replace(r#""remaining_ms":990"#, r#""remaining_ms":10"#);
+    let grant = (200, format!(r#"{{"leases":[{expiring}]}}"#));
+    for renewal in [(200, expiring), rejection_at_level("lease-gone", 410, 7)] {
+        // The third response would be that to a release.
+        let (address, node) = node(vec![grant.clone(), renewal, (400, BAD_REQUEST.into())]).await;
+        let client = client(vec![address]);
+        let result = client.once("a", Duration::from_secs(10)).await;
+        assert!(
+            matches!(result, Err(ClientError::Unknown(_) | ClientError::Refused(_))),
+            "{result:?}"
+        );
+        client.given_back().await;
+        assert!(!node.is_finished(), "the lock was released");
+    }
+}
+
+#[tokio::test]
 async fn scheduled_start_keeps_its_time_after_rate_rejection() {
     let (address, node) = node(vec![rate_rejection(), (409, TICK_DONE.into())]).await;
     let result = client(vec![address]).once("a", Duration::from_secs(10)).await;

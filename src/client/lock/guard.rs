@@ -67,25 +67,44 @@ impl Client {
     pub async fn keep(
         &self,
         leases: Vec<Lease>,
-        mut trust: Trust,
+        trust: Trust,
         stop_before: Option<Duration>,
     ) -> Result<LockGuard, ClientError> {
-        let lease_ids: Arc<[String]> = leases.iter().map(|lease| lease.lease_id.clone()).collect();
-
-        // `trust` is the local deadline of the leases. Its allowance for clock drift grows with the
-        // time in the queue, so after a long wait little may be left. A renewal resets it.
-        if needs_initial_renewal(&leases, trust) {
-            match Box::pin(renew_all(self.clone(), Arc::clone(&lease_ids))).await {
-                Ok((lease_deadline, _competing_request)) => trust = lease_deadline,
-                Err(error) => {
-                    // The caller gets no guard that could release the locks. If this fails too,
-                    // they are free after their TTL.
-                    let _ = timeout(RELEASE_TIMEOUT, release_all(self, &lease_ids)).await;
-                    return Err(error);
-                }
+        match self.confirm_grant(&leases, trust).await {
+            Ok(trust) => Ok(self.start_guard(leases, trust, stop_before)),
+            Err(error) => {
+                // The caller gets no guard that could release the locks. If this fails too, they
+                // are free after their TTL.
+                let lease_ids = lease_ids_of(&leases);
+                let _ = timeout(RELEASE_TIMEOUT, release_all(self, &lease_ids)).await;
+                Err(error)
             }
         }
+    }
 
+    /// Renews new leases if little of their local deadline `trust` is left, and returns the
+    /// deadline. Its allowance for clock drift grows with the time in the queue.
+    pub(crate) async fn confirm_grant(
+        &self,
+        leases: &[Lease],
+        trust: Trust,
+    ) -> Result<Trust, ClientError> {
+        if !needs_initial_renewal(leases, trust) {
+            return Ok(trust);
+        }
+        let (lease_deadline, _competing_request) =
+            Box::pin(renew_all(self.clone(), lease_ids_of(leases))).await?;
+        Ok(lease_deadline)
+    }
+
+    /// Starts the task that renews the leases, and returns their guard.
+    pub(crate) fn start_guard(
+        &self,
+        leases: Vec<Lease>,
+        trust: Trust,
+        stop_before: Option<Duration>,
+    ) -> LockGuard {
+        let lease_ids = lease_ids_of(&leases);
         let (keep_alive, state) = KeepAlive::new(self.clone(), lease_ids, trust, stop_before);
         let (release_sender, release_receiver) = oneshot::channel();
         let tokens = leases.iter().map(|lease| lease.token).collect();
@@ -93,15 +112,19 @@ impl Client {
 
         // `HeldGuard` registers the grants, so that an error can say that this process holds the
         // lock.
-        Ok(LockGuard {
+        LockGuard {
             client: self.clone(),
             _held_guard: HeldGuard::new(&leases),
             leases,
             state,
             release_sender: Mutex::new(Some(release_sender)),
             releases_on_drop: AtomicBool::new(true),
-        })
+        }
     }
+}
+
+fn lease_ids_of(leases: &[Lease]) -> Arc<[String]> {
+    leases.iter().map(|lease| lease.lease_id.clone()).collect()
 }
 
 /// Whether the local deadline leaves less than 90 % of the leases' remaining time. That happens

@@ -2,15 +2,17 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use crate::acquire::id_source::IdSource;
 use crate::client::Client;
 use crate::clock::ms;
 use crate::error::{AcquireError, ClientError};
+use crate::lease_deadline::Trust;
 use crate::lock::builder::TTL;
 use crate::lock::default_owner;
 use crate::lock::guard::LockGuard;
 use crate::wire::{
-    AcquireManyRequest, ClaimRequest, HOLDER_KEY, ONCE_KEY, Once, Problem, ProblemExtensions,
-    Terms, TtlMs, WithTerms,
+    AcquireManyRequest, ClaimRequest, HOLDER_KEY, Lease, ONCE_KEY, Once, Problem,
+    ProblemExtensions, Terms, TtlMs, WithTerms,
 };
 
 impl Client {
@@ -21,6 +23,9 @@ impl Client {
     /// a start may be. The result is an error if no program does the job: the lock is
     /// frozen, reserved or in its lock-delay, or the run of this tick lost it (`tick-failed`). To
     /// rerun a failed tick, take the lock with [`Client::lock`]; that does not count as a tick.
+    ///
+    /// If this future fails or is dropped after the cluster has granted the lock, the lock is left
+    /// to expire, because a release would record a successful run.
     ///
     /// A cluster below feature level 7 keeps the lock closed for [`shortest_hold`] instead.
     ///
@@ -61,12 +66,16 @@ impl Client {
         let is_legacy = result.as_ref().is_err_and(|failure| failure.error.may_be_unsupported());
         if is_legacy {
             let options = Terms { min_hold_ms: Some(ms(shortest_hold(every))), ..Terms::default() };
-            result = self.acquire_locks(WithTerms { request, terms: options }, |_| {}).await;
+
+            // `acquire_locks` cannot tell that this form starts a job, and would clean it up.
+            let id_source = IdSource::of(&mut request.request_id);
+            let legacy_request = WithTerms { request, terms: options };
+            result = self.acquire_all(&legacy_request, id_source, |_| {}).await;
         }
 
         match result {
             Ok((granted, lease_deadline)) => {
-                let guard = self.keep(granted.leases, lease_deadline, None).await?;
+                let guard = self.keep_for_job(granted.leases, lease_deadline).await?;
                 Ok(Some(guard))
             }
             Err(AcquireError { error: ClientError::Refused(problem), extensions })
@@ -76,6 +85,23 @@ impl Client {
             }
             Err(failure) => Err(failure.error),
         }
+    }
+
+    /// Like [`Client::keep`], but does not release a lock under which the job cannot start.
+    async fn keep_for_job(
+        &self,
+        leases: Vec<Lease>,
+        lease_deadline: Trust,
+    ) -> Result<LockGuard, ClientError> {
+        let lease_deadline = self.confirm_grant(&leases, lease_deadline).await?;
+        let guard = self.start_guard(leases, lease_deadline, None);
+        if !guard.is_held() {
+            guard.stop_renewing();
+            let reason = "the lock may have expired before its job could start; to run this tick, \
+                          acquire the lock without `once`";
+            return Err(ClientError::Unknown(reason.to_owned()));
+        }
+        Ok(guard)
     }
 }
 

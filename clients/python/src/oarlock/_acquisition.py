@@ -66,6 +66,8 @@ class Acquisition:
         self._spec = spec
         self._timeout = timeout
         self._listener = listener
+        #: Whether the caller has received the grant.
+        self._is_delivered = False
         #: The task that cancels the wait or releases the locks.
         self._ending: asyncio.Task[Any] | None = None
 
@@ -102,7 +104,9 @@ class Acquisition:
         if self.acquiring.was_cancelled or (self._ending is not None and self.acquiring.succeeded):
             names = self._spec.names
             raise WaitEnded(f"the wait for lock {names} was cancelled by release()")
-        return self.acquiring.result()
+        holding = self.acquiring.result()
+        self._is_delivered = True
+        return holding
 
     def end(self, finalizers: dict[Acquisition, Finalizer]) -> Work[None]:
         """Cancels the wait or releases the locks. Only the first call has an effect.
@@ -174,6 +178,10 @@ class Acquisition:
         if acquiring.cancelled() or acquiring.exception() is not None:
             return
         holding = acquiring.result()
+        if self._spec.tick is not None and not self._is_delivered:
+            # The job has not run, and a release would record a success. Only stop the renewals.
+            holding.release()
+            return
         try:
             await release(holding, self._timeout)
         except LockLost:

@@ -7,6 +7,9 @@ time remains.
 
 After a disconnect, the cluster retains a waiter for a grace period. A caller that gives up
 therefore leaves the queue explicitly, by releasing the lease id from its `queued` event.
+
+The start of a scheduled job is never undone. The cluster would record a release as a successful
+run, so a grant that does not reach the job is left to expire.
 """
 
 from __future__ import annotations
@@ -99,6 +102,8 @@ async def acquire(
 
 def _check_requeue(spec: AcquireSpec, rejected: Refused, ends: float) -> None:
     """Raises unless the rejected request can be sent again with a new request ID."""
+    if spec.tick is not None and rejected.type in _LEASE_ENDED:
+        raise _ticks.lost_before_run(spec.names, rejected.problem.get("how")) from rejected
     if not may_requeue(rejected):
         raise rejected
     if _clock.monotonic() >= ends:
@@ -155,8 +160,11 @@ async def _acquire_once(
         try:
             await holding.confirm()
         except BaseException:
-            await _clean_up(_release_leases(nodes, holding.lease_ids, timeout))
+            if spec.tick is None:
+                await _clean_up(_release_leases(nodes, holding.lease_ids, timeout))
             raise
+        if spec.tick is not None and holding.state != "held":
+            raise _ticks.lost_before_run(spec.names)
         return holding
 
     async def undo() -> None:
@@ -174,7 +182,7 @@ async def _acquire_once(
         holding = await asyncio.shield(taking)
     except asyncio.CancelledError:
         cancelled.set()
-        if sent.is_set():
+        if sent.is_set() and spec.tick is None:
             await _clean_up(undo())
         else:
             taking.cancel()
