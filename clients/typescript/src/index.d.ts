@@ -302,7 +302,8 @@ export class Client {
    *
    * Throws `LockHeld` if no host does the job: the lock is frozen, reserved or in its lock-delay,
    * or the run of this tick lost it. To rerun a tick, use `lock`, which does not count as one.
-   * `OARLOCK_AS` has no effect.
+   * Throws `LockLost` if this host lost the lock, also before `work` could start. `OARLOCK_AS` has no
+   * effect.
    */
   once(name: string, every: Duration, work: (lock: Lock) => unknown): Promise<boolean>;
   once(
@@ -730,6 +731,9 @@ export interface PooledConnection {
  * Runs `work` in one PostgreSQL transaction, on one connection of a `pg.Pool`, and returns its
  * result after the commit. The transaction starts with the check of `sqlFence`, and is rolled back if
  * that or `work` throws. `work` must send its statements through `connection`, and not the pool.
+ *
+ * `work` must not send `COMMIT` or `ROLLBACK`, because its later statements would not be fenced. If
+ * it does, the call throws after `work` has returned. To nest a transaction, use a savepoint.
  *
  * To get all methods of the connection in TypeScript, annotate it: `(connection: PoolClient) => …`.
  */

@@ -15,6 +15,12 @@ const STATEMENTS = {
 const STALE_STATE = "OL001";
 /** The message of a stale token, from the current scripts or from those of release 0.2. */
 const STALE_MESSAGE = /oarlock: (stale fencing token|(the )?token .* is stale, the newest is)/;
+/** The SQLSTATEs of `RELEASE SAVEPOINT` outside a transaction, and in a later transaction. */
+const ENDED_STATES = ["25P01", "3B001"];
+/** The SQLSTATE of any statement after an earlier one has failed. */
+const FAILED_STATE = "25P02";
+const ROLLED_BACK = "the transaction was rolled back, because one of its statements failed; let " +
+  "that error propagate from work, or use a savepoint";
 /** How many layers of errors are searched. An ORM wraps the error of its driver. */
 const CAUSES_MAX = 5;
 
@@ -70,7 +76,9 @@ async function fencedTransaction(pool, lock, token, work) {
   try {
     await connection.query("BEGIN");
     await sqlFence("postgresql", (sql, values) => connection.query(sql, values), lock, token);
+    await connection.query("SAVEPOINT oarlock_fence");
     const result = await work(connection);
+    await releaseSavepoint(connection);
     await commit(connection);
     return result;
   } catch (error) {
@@ -83,15 +91,32 @@ async function fencedTransaction(pool, lock, token, work) {
   }
 }
 
+/**
+ * The check protects only the writes of its own transaction. If `work` has ended that transaction,
+ * `COMMIT` would still succeed, but the savepoint no longer exists.
+ * @param {import("./index.js").PooledConnection} connection
+ */
+async function releaseSavepoint(connection) {
+  try {
+    await connection.query("RELEASE SAVEPOINT oarlock_fence");
+  } catch (/** @type {any} */ cause) {
+    if (ENDED_STATES.includes(cause?.code)) {
+      throw new Error(
+        "work ended the fenced transaction, so its later statements were not fenced; use a " +
+          "savepoint instead of BEGIN, COMMIT and ROLLBACK",
+        { cause },
+      );
+    }
+    throw cause?.code === FAILED_STATE ? new Error(ROLLED_BACK, { cause }) : cause;
+  }
+}
+
 /** @param {import("./index.js").PooledConnection} connection */
 async function commit(connection) {
   // After a failed statement, PostgreSQL turns COMMIT into ROLLBACK and reports no error.
   const { command } = await connection.query("COMMIT");
   if (command === "ROLLBACK") {
-    throw new Error(
-      "the transaction was rolled back, because one of its statements failed; let that error " +
-        "propagate from work, or use a savepoint",
-    );
+    throw new Error(ROLLED_BACK);
   }
 }
 

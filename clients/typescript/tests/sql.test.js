@@ -77,7 +77,15 @@ test("fenced transaction commits before it returns the result", async () => {
     (connection) => connection.query("INSERT"),
   );
   assert.deepEqual(result, { command: "INSERT" });
-  assert.deepEqual(pool.calls, ["BEGIN", "SELECT", "INSERT", "COMMIT", "release"]);
+  assert.deepEqual(pool.calls, [
+    "BEGIN",
+    "SELECT",
+    "SAVEPOINT",
+    "INSERT",
+    "RELEASE",
+    "COMMIT",
+    "release",
+  ]);
 });
 
 test("fenced transaction with a stale token runs no work", async () => {
@@ -90,6 +98,16 @@ test("fenced transaction with a stale token runs no work", async () => {
 test("fenced transaction fails if its commit becomes a rollback", async () => {
   const pool = recordingPool({ COMMIT: () => ({ command: "ROLLBACK" }) });
   await assert.rejects(fencedTransaction(pool, "ledger", 7, () => {}), /was rolled back/);
+});
+
+test("fenced transaction fails if its savepoint cannot be released", async () => {
+  const messages = { "25P01": /work ended/, "3B001": /work ended/, "25P02": /was rolled back/ };
+  for (const [code, message] of Object.entries(messages)) {
+    const cause = Object.assign(new Error("from the driver"), { code });
+    const pool = recordingPool({ RELEASE: () => Promise.reject(cause) });
+    await assert.rejects(fencedTransaction(pool, "ledger", 7, () => {}), { message, cause });
+    assert.deepEqual(pool.calls.slice(-3), ["RELEASE", "ROLLBACK", "release"]);
+  }
 });
 
 test("fenced transaction discards a connection that the server has closed", async () => {
