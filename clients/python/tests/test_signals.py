@@ -154,6 +154,80 @@ class Asyncio(WithFake):
         asyncio.run(resign(mock.AsyncMock(spec=AsyncLock)))
 
 
+class Blocks(WithFake):
+    """A lock object is acquired again before the `with` block of its earlier grant has exited."""
+
+    def test_block_does_not_release_the_grant_of_another_thread(self) -> None:
+        lock = self.client.lock("a", ttl=LONG)
+        # Start the thread first, so that it cannot inherit the context of the block.
+        thread = ThreadPoolExecutor(1)
+        self.addCleanup(thread.shutdown)
+        thread.submit(bool).result()
+
+        stack = contextlib.ExitStack()
+        for acquire, release in (
+            (lock.acquire, lock.release),
+            (lambda: stack.enter_context(lock), stack.close),
+        ):
+            with lock:
+                thread.submit(lock.release).result()
+                thread.submit(acquire).result()
+            self.assertTrue(self.client.inspect("a")["held"])
+            thread.submit(release).result()
+            self.assertFalse(self.client.inspect("a")["held"])
+
+    def test_cancelled_block_leaves_the_grant_and_the_scope_of_the_next_block(self) -> None:
+        async def run() -> None:
+            lock = self.async_client.lock("a", ttl=LONG, cancel_on_loss=True)
+            entered, may_exit = asyncio.Queue(), asyncio.Event()
+
+            async def work() -> None:
+                async with lock:
+                    try:
+                        entered.put_nowait(None)
+                        await asyncio.Event().wait()
+                    finally:
+                        await may_exit.wait()
+
+            first = asyncio.ensure_future(work())
+            await entered.get()
+            await lock.release()
+            second = asyncio.ensure_future(work())
+            await entered.get()
+
+            may_exit.set()
+            await asyncio.wait({first})
+            self.assertTrue((await self.async_client.inspect("a"))["held"])
+            self.assertRaisesRegex(LockLost, "released by another task", first.result)
+            await lock.release()
+            with self.assertRaisesRegex(LockLost, "released by another task"):
+                await asyncio.wait_for(second, TEST_TIMEOUT)
+
+        asyncio.run(run())
+
+    def test_block_releases_the_grant_that_it_has_acquired_again(self) -> None:
+        with self.client.lock("a", ttl=LONG) as lock:
+            lock.release()
+            with lock:
+                pass
+            lock.acquire()
+        self.assertFalse(self.client.inspect("a")["held"])
+
+        async def run() -> None:
+            async with self.async_client.lock("a", ttl=LONG) as lock:
+                await lock.release()
+                await asyncio.shield(lock.acquire())
+            self.assertFalse((await self.async_client.inspect("a"))["held"])
+
+        asyncio.run(run())
+
+    def test_block_may_exit_in_another_thread(self) -> None:
+        lock = self.client.lock("a", ttl=LONG)
+        with contextlib.ExitStack() as stack:
+            self.threads.submit(stack.enter_context, lock).result()
+        self.assertFalse(self.client.inspect("a")["held"])
+
+
 class Order(WithNodes):
     """The next holder can start as soon as a node has received the release."""
 

@@ -16,6 +16,7 @@ from typing import Any, Callable, Generic, Literal, TypeVar, cast
 from . import _clock, _holders, _requests
 from ._acquisition import Acquisition
 from ._base import BaseClient, BaseLock, Feed, check_not_generator, check_work, claims_of
+from ._blocks import Block
 from ._durations import Duration, seconds
 from ._engine import Watchdog
 from ._errors import LockLost, OarlockError
@@ -377,7 +378,8 @@ class AsyncLock(BaseLock):
         self._on_lost = on_lost
         self._on_wait = on_wait
         self._cancel_on_loss = cancel_on_loss
-        self._scope: _CancelScope | None = None
+        #: With `cancel_on_loss`, the scope of each open block, by its acquisition.
+        self._scopes: dict[Acquisition | None, _CancelScope] = {}
 
     async def acquire(self) -> AsyncLock:
         """Acquires the lock and returns this object.
@@ -389,13 +391,13 @@ class AsyncLock(BaseLock):
             raise RuntimeError(
                 "cancel_on_loss needs a block to cancel; use `async with`, not acquire()"
             )
-        (await self._take()).outlives_object = True
+        (await self._take(self._blocks.current())).outlives_object = True
         return self
 
-    async def _take(self) -> Acquisition:
+    async def _take(self, block: Block | None) -> Acquisition:
         acquisition = self._client._acquisition(self._spec, _queue_listener(self._on_wait))
         try:
-            self._begin(acquisition)
+            self._begin(acquisition, block)
             await _wait(acquisition.watchdog)
             holding = acquisition.granted()
             self._signals.follow(acquisition)
@@ -420,13 +422,14 @@ class AsyncLock(BaseLock):
         task is cancelled.
         """
         # Identify the caller now, because `wait_for` and `shield` run the coroutine in a new task.
-        return self._release(is_by_block=self._scope is not None and self._scope.is_current())
+        scope = self._scopes.get(self._acquisition)
+        return self._release(None, is_by_block=scope is not None and scope.is_current())
 
-    async def _release(self, is_by_block: bool) -> None:
-        if acquisition := self._to_end():
+    async def _release(self, block: Block | None, is_by_block: bool) -> None:
+        if acquisition := self._to_end(block):
             try:
-                if self._scope is not None:
-                    self._scope.before_release(is_by_block)
+                if scope := self._scopes.get(acquisition):
+                    scope.before_release(is_by_block)
                 self._finished(acquisition)
                 work = acquisition.end(self._finalizers)
                 await _wait_for_event(work.ended, acquisition.end_seconds_max())
@@ -442,10 +445,13 @@ class AsyncLock(BaseLock):
                 raise
 
     async def __aenter__(self) -> AsyncLock:
-        holding = (await self._take()).granted()
+        block = Block()
+        acquisition = await self._take(block)
+        holding = acquisition.granted()
+        self._blocks.enter(block)
         if self._cancel_on_loss:
-            self._scope = _CancelScope()
-            _EndNotifier(holding, self._scope.cancel, ("lost", "released")).check()
+            scope = self._scopes[acquisition] = _CancelScope()
+            _EndNotifier(holding, scope.cancel, ("lost", "released")).check()
         return self
 
     async def __aexit__(
@@ -454,12 +460,15 @@ class AsyncLock(BaseLock):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        scope, self._scope = self._scope, None
+        block = self._blocks.exit()
+        acquisition = None if block is None else block.acquisition
+        scope = self._scopes.pop(acquisition, None)
         if scope is not None and scope.close() and isinstance(error, asyncio.CancelledError):
             # The end of the lock caused the cancellation, so the caller gets `LockLost` instead.
-            holding = self._granted()
+            holding = None if acquisition is None else acquisition.holding
+            assert holding is not None, "a scope starts after the grant"
             with contextlib.suppress(LockLost):
-                await self.release()
+                await self._release(block, is_by_block=True)
             if holding.state == "lost":
                 raise lost(holding) from None
             message = (
@@ -467,7 +476,7 @@ class AsyncLock(BaseLock):
             )
             raise LockLost(message, how="released") from None
         try:
-            await self.release()
+            await self._release(block, is_by_block=True)
         except LockLost:
             # Do not mask an exception from the body of the `async with` statement.
             if error is None:
