@@ -95,6 +95,22 @@ class Kubectl(GateTest):
                 self.shell.fails("kubectl --namespace shop delete service/web")
                 self.assertEqual(running(old), before)
 
+    def test_frozen_apply_cannot_add_change_or_remove_a_top_level_field(self) -> None:
+        old = core_object("ServiceAccount", "web", imagePullSecrets=[{"name": "old"}])
+        self.shell(self.apply(old))
+        self.addCleanup(api, "DELETE", path_of(old))
+        self.addCleanup(self.mark_frozen, None)
+        self.mark_frozen()
+        for new in [
+            old | {"automountServiceAccountToken": False},
+            old | {"imagePullSecrets": [{"name": "new"}]},
+            core_object("ServiceAccount", "web"),
+        ]:
+            self.assertIn(MESSAGE, self.shell.fails(self.apply(new)))
+
+        metadata = {"name": "web", "annotations": {"team": "shop"}}
+        self.shell(self.apply(old | {"metadata": metadata}))
+
     def test_frozen_apply_does_not_revert_a_patch(self) -> None:
         self.shell(self.apply(OLD[0]))
         self.mark_frozen()
@@ -340,6 +356,17 @@ class Helm4(GateTest):
         self.assertEqual(self.image(), "web:9090")
         self.assertEqual(api("GET", path_of(OLD[0])), {})
 
+    def test_frozen_automatic_rollback_of_a_holder_changes_nothing(self) -> None:
+        self.shell(self.upgrade(release(8080, "6"), "--labels oarlock/token=6"))
+        self.mark_frozen(holder="7")
+        # No pod becomes ready, so the upgrade times out after it has written all objects.
+        options = "--labels oarlock/token=7 --atomic --timeout 1s"
+        output = self.shell.fails(self.upgrade(release(9090, "7"), options))
+        [port] = api("GET", path_of(NEW[2]))["spec"]["ports"]
+        self.assertEqual((self.image(), port["targetPort"]), ("web:9090", 9090))
+        self.assertEqual(self.statuses(), ["deployed", "failed"])
+        self.assertIn("a rollback restores", output)
+
     def test_strict_namespace_admits_only_the_release_of_the_holder(self) -> None:
         self.shell(self.upgrade(OLD, "--labels oarlock/token=6"))
         before = running(OLD)
@@ -372,6 +399,25 @@ class Helm4(GateTest):
             )
             self.assertIn(STALE, self.shell.fails(stale))
             self.assertEqual(running(OLD), before)
+
+    def test_killed_upgrade_is_repaired_by_deleting_its_record(self) -> None:
+        def upgrade(port: int, token: str) -> str:
+            return self.upgrade(release(port, token), f"--labels oarlock/token={token}")
+
+        self.shell(block(FENCING, "Install"))
+        eventually("fencing is in force", lambda: self.rejection("x"))
+        self.shell(upgrade(8080, "41"))
+        # No pod becomes ready, so Helm waits until it is killed.
+        self.shell(f"{upgrade(9090, '42')} --wait & upgrade=$!")
+        eventually("Helm has written the workload", lambda: self.token() == 42)
+        self.shell('kill -KILL "$upgrade"; wait "$upgrade" || true')
+        self.assertIn("another operation", self.shell.fails(upgrade(8080, "43")))
+        self.assertIn(STALE, self.shell.fails(self.helm("rollback web 1")))
+
+        self.shell(block(FENCING, "Recover from a killed Helm upgrade"))
+        self.assertEqual(self.statuses(), ["deployed"])
+        self.shell(upgrade(8080, "43"))
+        self.assertEqual(self.image(), "web:8080")
 
     def replacing_options(self) -> str:
         return "--force-replace --server-side=false"

@@ -107,14 +107,18 @@ spec:
       expression: >-
         request.operation == 'CREATE' ||
         (request.operation == 'UPDATE' && variables.metadata.labels.?status.orValue('') == 'uninstalling')
+    - name: startsHelmRollback
+      expression: variables.isHelmRecord && variables.metadata.labels.?status.orValue('') == 'pending-rollback'
 
-    # Renewing a certificate changes the values of a Secret, but removes no key.
+    # Renewing a certificate changes the values of a Secret, but removes no key. Metadata is not compared,
+    # because controllers also apply annotations, and to objects that they do not own.
     - name: changesContent
       expression: >-
         variables.resource == '/secrets'
         ? oldObject.?data.orValue({}).exists(key, !object.?data[?key].hasValue())
         : variables.resource != 'autoscaling/horizontalpodautoscalers' &&
-        ['spec', 'data', 'binaryData', 'rules', 'subjects'].exists(field, object[?field] != oldObject[?field])
+        [dyn(object), dyn(oldObject)].exists(version, version.exists(field,
+        !(field in ['metadata', 'status']) && object[?field] != oldObject[?field]))
 
     # Whether a deployment tool has written the object, so that it can prune or replace it.
     - name: isTrackedByGitOps
@@ -167,11 +171,12 @@ spec:
         : variables.metadata.?annotations[?'oarlock/token'].orValue('')
     # `kubectl replace --force` has already deleted the workload when it sends its manifest. Helm has
     # shown its token on the record. It uninstalls even if it cannot mark the record, which then stays usable.
+    # A rollback restores an old token, so it would fail at the workloads after it has changed the other objects.
     - name: needsToken
       expression: >-
         variables.isWorkload
         ? !(request.operation == 'CREATE' && variables.fieldManager == 'kubectl-replace')
-        : variables.isHelmRecord ? variables.isStrict || request.operation == 'UPDATE'
+        : variables.isHelmRecord ? variables.isStrict || request.operation == 'UPDATE' || variables.startsHelmRollback
         : variables.isStrict && !variables.isHelm
     - name: isFromHolder
       expression: >-
@@ -188,7 +193,9 @@ spec:
     - expression: variables.frozen == '' || !variables.deploys || variables.isFromHolder || variables.isExempt
       messageExpression: >-
         string(variables.frozen).replace('immutable', 'Immutable') + (
-        variables.isHelmRecord
+        variables.startsHelmRollback
+        ? ' (a rollback restores an old fencing token; a holder of the lock can deploy the earlier version instead)'
+        : variables.isHelmRecord
         ? ' (only a holder of the lock can deploy, with --labels oarlock/token=$OARLOCK_TOKEN)'
         : request.operation == 'DELETE'
         ? ' (a holder of the lock can delete it, after it has written its fencing token into oarlock/token)'
