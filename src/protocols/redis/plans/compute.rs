@@ -159,54 +159,31 @@ fn move_item(
     template: &Put,
     overlay: &mut KeyOverlay<'_>,
 ) -> Result<Reply, KeyNotLoaded> {
-    // Check the destination's type first, so that a type error does not lose the item. Without a
-    // source, the reply is nil whatever that type is.
-    if overlay.key(source)? != KeyState::Free {
-        let length = StructureOp::List(lists::length).run_on(destination, &[], None, overlay)?;
-        if matches!(length, Reply::Error(_)) {
-            return Ok(length);
-        }
-    }
-
-    // Popping the only item first would delete the list, and with it its TTL.
-    if source == destination {
-        return rotate(from_side, to_side, source, template, overlay);
-    }
-
     let pop = StructureOp::ListEnd(lists::pop, from_side);
-    let item = match pop.run_on(source, &[], Some(template), overlay)? {
-        Reply::Bulk(item) => item,
-        nil_or_error => return Ok(nil_or_error),
+    let index = Bytes::from_static(if from_side == ListSide::Left { b"0" } else { b"-1" });
+    let Reply::Bulk(item) =
+        StructureOp::List(lists::item).run_on(source, &[index], None, overlay)?
+    else {
+        // There is no item, so the pop changes nothing. It replies with nil or a type error.
+        return pop.run_on(source, &[], Some(template), overlay);
     };
 
+    // One edit keeps the TTL of a list with a single item, and needs no room for a copy of the item.
+    if source == destination {
+        if from_side == to_side {
+            return Ok(Reply::Bulk(item));
+        }
+        let rotate = StructureOp::ListEnd(lists::rotate, from_side);
+        return rotate.run_on(source, &[], Some(template), overlay);
+    }
+
+    // Only the push can fail, so it comes first. Otherwise its error would lose the item.
     let push = StructureOp::ListEnd(lists::push, to_side);
-    match push.run_on(destination, std::slice::from_ref(&item), Some(template), overlay)? {
-        error_reply @ Reply::Error(_) => Ok(error_reply),
-        _ => Ok(Reply::Bulk(item)),
+    let pushed = push.run_on(destination, &[item], Some(template), overlay)?;
+    if matches!(pushed, Reply::Error(_)) {
+        return Ok(pushed);
     }
-}
-
-/// Moves an item within one list. It pushes before it pops, so that the list is never empty and
-/// keeps its TTL.
-fn rotate(
-    from_side: ListSide,
-    to_side: ListSide,
-    name: &LockName,
-    template: &Put,
-    overlay: &mut KeyOverlay<'_>,
-) -> Result<Reply, KeyNotLoaded> {
-    let index = Bytes::from_static(if from_side == ListSide::Left { b"0" } else { b"-1" });
-    let reply = StructureOp::List(lists::item).run_on(name, &[index], None, overlay)?;
-
-    // Moving an item to the side where it is already changes nothing.
-    if let Reply::Bulk(item) = &reply
-        && from_side != to_side
-    {
-        let item = std::slice::from_ref(item);
-        StructureOp::ListEnd(lists::push, to_side).run_on(name, item, Some(template), overlay)?;
-        StructureOp::ListEnd(lists::pop, from_side).run_on(name, &[], Some(template), overlay)?;
-    }
-    Ok(reply)
+    pop.run_on(source, &[], Some(template), overlay)
 }
 
 /// Stores the weighted intersection of all other keys under the first key, and replies with its

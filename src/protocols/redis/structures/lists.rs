@@ -52,6 +52,16 @@ pub(crate) fn pop(items: &mut Items, arguments: &[Bytes], side: ListSide) -> Com
     Ok(Reply::Array(popped.map(Reply::Bulk).collect()))
 }
 
+/// Moves the item at one end to the other end, and replies with it.
+pub(crate) fn rotate(items: &mut Items, _: &[Bytes], from_side: ListSide) -> CommandResult {
+    let Some(item) = take(items, from_side) else { return Ok(Reply::Nil) };
+    match from_side {
+        ListSide::Left => items.push_back(item.clone()),
+        ListSide::Right => items.push_front(item.clone()),
+    }
+    Ok(Reply::Bulk(item))
+}
+
 pub(crate) fn length(items: &mut Items, _: &[Bytes]) -> CommandResult {
     Ok(Reply::count(items.len()))
 }

@@ -170,6 +170,20 @@ async fn rotated_list_keeps_ttl() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn move_at_size_limit_loses_no_item() {
+    let node = node();
+    let mut client = node.connect();
+    let item = "x".repeat(9_000);
+    for list in ["source", "full"] {
+        assert_eq!(client.call(&["rpush", list, &item]).await, ":1");
+    }
+
+    assert!(client.call(&["rpoplpush", "source", "full"]).await.starts_with("-ERR"));
+    client.assert_replies("rpoplpush full full\r\n", &format!("$9000\r\n{item}\r\n")).await;
+    client.assert_replies("llen source\r\nllen full\r\n", ":1\r\n:1\r\n").await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn lock_of_another_protocol_reads_as_empty_with_finite_ttl() {
     let node = node();
     let lock = LockName::new("redis/0/k").expect("a name");
@@ -198,4 +212,9 @@ async fn lock_of_another_protocol_reads_as_empty_with_finite_ttl() {
             "-WRONGTYPE Operation against a key holding the wrong kind of value\r\n",
         )
         .await;
+
+    // The list that reads as empty accepts no item, which must stay where it is.
+    assert_eq!(client.call(&["rpush", "source", "a"]).await, ":1");
+    assert!(client.call(&["rpoplpush", "source", "k"]).await.starts_with("-WRONGTYPE"));
+    assert_eq!(client.call(&["llen", "source"]).await, ":1");
 }
