@@ -115,11 +115,11 @@ fn list(lua: &Lua, items: impl IntoIterator<Item = Reply>, budget: &Budget) -> m
     Ok(Value::Table(list))
 }
 
-/// Converts the result of a script to a reply.
-pub(super) fn to_reply(value: &Value, budget: &Budget) -> mlua::Result<Reply> {
+/// Converts the result of a script to a reply. Returns `None` if it is too large or too deeply
+/// nested.
+pub(super) fn to_reply(value: &Value, budget: &Budget) -> mlua::Result<Option<Reply>> {
     let mut builder = ReplyBuilder { bytes_left: REPLY_BYTES_MAX, budget };
-    let reply = builder.value(value, REPLY_DEPTH_MAX)?;
-    Ok(reply.unwrap_or_else(|| Reply::Error("ERR the result of the script is too large".into())))
+    builder.value(value, REPLY_DEPTH_MAX)
 }
 
 /// The state of a conversion to a reply. Its methods return `None` if the result is too large or

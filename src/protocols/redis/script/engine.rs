@@ -210,7 +210,10 @@ impl Engine {
                 // The script's `pcall` has caught an error. Under the small limits of a first,
                 // short run, that may be a failed allocation, so the run ends and is repeated.
                 b"caught" if budget.limits() != Limits::SHORT => (Value::Nil, false),
-                b"return" => return Ok(convert::to_reply(&output[0], budget)?),
+                b"return" => {
+                    let reply = convert::to_reply(&output[0], budget)?;
+                    return reply.ok_or_else(result_too_large);
+                }
                 b"error" => return Err(runtime_error(source, &output)),
                 // The event is `memory`, or `caught` in a short run.
                 _ => return Err(OverBudget::Memory.into()),
@@ -321,6 +324,12 @@ fn without_shebang(source: &[u8]) -> &[u8] {
 /// Drops the stack trace that mlua appends to messages.
 fn first_line(text: &str) -> &str {
     text.lines().next().unwrap_or_default()
+}
+
+/// Returns the error for a result that does not fit into a reply. It discards the script's writes,
+/// because the client would take the error to mean that nothing has changed.
+fn result_too_large() -> ScriptError {
+    Abort::OverLimit(Reply::error("ERR the result of the script is too large")).into()
 }
 
 /// Formats the error that a script has raised. `output` has its message and its position, which is
