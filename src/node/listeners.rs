@@ -11,7 +11,6 @@ use oarlock_protocols::net::connections::ConnectionTable;
 use oarlock_protocols::net::csrf::TrustedHosts;
 use oarlock_protocols::net::listener::{self, Limits};
 use oarlock_protocols::redis::Redis;
-use oarlock_raft::clock;
 use oarlock_raft::replicator::RaftReplicator;
 use oarlock_raft::transport::local_node::LocalNode;
 use oarlock_raft::transport::server::{self, Handlers};
@@ -273,7 +272,7 @@ pub(super) async fn serve_clients(
         // The sockets could not listen, and the node is stopping.
         let Some(Listeners { api, redis }) = listeners.await else { return };
         let redis_server = redis.map(|listener| {
-            let protocol = Redis::new(Arc::clone(service), clock::wall_ms);
+            let protocol = Redis::new(Arc::clone(service));
             let limits = add_listener("redis-connections", config.connections_max);
             listener::serve(listener, protocol, limits, tls.clone(), closing.cancelled())
         });

@@ -202,7 +202,7 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
     let addresses = own_addresses(config, local.node_id);
     startup::warn_of_other_ports(config, addresses.as_ref());
     spawn_membership_tasks(&mut tasks, &service, &replicator, &peers, addresses);
-    spawn_service_tasks(&mut tasks, &service, &audit);
+    spawn_service_tasks(&mut tasks, &service, &audit, !config.redis_address.is_empty());
     tasks.spawn(disk::watch(Arc::clone(host), Arc::clone(&replicator), Arc::clone(metrics)));
     tasks.spawn(disk::measure(log.clone(), machine.snapshots(), Arc::clone(metrics)));
 
@@ -248,6 +248,7 @@ fn spawn_service_tasks(
     tasks: &mut JoinSet<()>,
     service: &Arc<Service<RaftReplicator>>,
     audit: &Arc<Audit>,
+    serves_redis: bool,
 ) {
     if audit.is_on() {
         let observer = Arc::clone(audit);
@@ -262,7 +263,7 @@ fn spawn_service_tasks(
     service.fetch_keys_with(Box::new(|document| Box::pin(issuer_documents::download(document))));
 
     let task_service = Arc::clone(service);
-    tasks.spawn(async move { task_service.watch_clocks().await });
+    tasks.spawn(async move { task_service.watch_clocks(serves_redis).await });
     let task_service = Arc::clone(service);
     tasks.spawn(async move { task_service.watch_credential_expiry().await });
     let task_service = Arc::clone(service);

@@ -35,6 +35,12 @@ impl Identities {
         rights: &[String],
         quotas: &[(Resource, u32)],
     ) -> (String, Caller) {
+        self.edit(name, rights, quotas).await;
+        self.token(name, Vec::new()).await
+    }
+
+    /// Replaces the permissions of an identity, and sets these quotas.
+    pub(crate) async fn edit(&self, name: &str, rights: &[String], quotas: &[(Resource, u32)]) {
         let quotas = quotas.iter().map(|(resource, quota)| (*resource, Some(*quota))).collect();
         let edits = vec![IdentityEdit {
             name: name.to_owned(),
@@ -45,7 +51,6 @@ impl Identities {
         let change = IdentitiesRequest { edits, ..IdentitiesRequest::default() };
         let changed = self.service.change_identities(&self.admin, change).await;
         assert!(matches!(changed, Ok(IdentitiesResponse::Accepted(_))), "{changed:?}");
-        self.token(name, Vec::new()).await
     }
 
     async fn token(&self, name: &str, rights: Vec<Permission>) -> (String, Caller) {

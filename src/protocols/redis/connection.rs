@@ -62,11 +62,10 @@ impl<R: Replicator> Clone for Redis<R> {
 }
 
 impl<R: Replicator> Redis<R> {
-    /// `wall_ms` returns milliseconds since the Unix epoch. It is needed for absolute expiry times,
-    /// as in EXPIREAT.
-    pub fn new(service: Arc<Service<R>>, wall_ms: fn() -> u64) -> Self {
+    /// Creates the protocol, and starts the task that deletes the chunks of deleted values.
+    pub fn new(service: Arc<Service<R>>) -> Self {
         tokio::spawn(super::orphans::sweep(Arc::downgrade(&service)));
-        Self(Arc::new(ListenerState::new(service, wall_ms)))
+        Self(Arc::new(ListenerState::new(service)))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -43,16 +43,16 @@ const CACHE_ENTRIES_MAX: usize = 1_000;
 /// client ids exactly.
 const NODE_ID_SHIFT: u32 = 40;
 
+/// The largest SCAN cursor. Clients in JavaScript and Lua can represent it exactly.
+const CURSOR_MAX: u128 = 1 << 52;
+
 /// State that all Redis connections of a listener share, such as the lock service and the SCAN
 /// cursors.
 pub(super) struct ListenerState<R: Replicator> {
     pub(super) service: Arc<Service<R>>,
-    /// Returns milliseconds since the Unix epoch.
-    pub(super) wall_ms: fn() -> u64,
     /// Monotonic clock for request quotas and latency metrics.
     pub(super) clock: Stopwatch,
     next_id: AtomicI64,
-    next_cursor: AtomicU64,
     /// Maps each SCAN cursor to the last lock name that it covered.
     pub(super) cursors: LruCache<u64, LockName>,
     /// Scripts by SHA-1 digest.
@@ -62,7 +62,7 @@ pub(super) struct ListenerState<R: Replicator> {
 }
 
 impl<R: Replicator> ListenerState<R> {
-    pub(super) fn new(service: Arc<Service<R>>, wall_ms: fn() -> u64) -> Self {
+    pub(super) fn new(service: Arc<Service<R>>) -> Self {
         let subscribers = Arc::default();
         let clients = Arc::default();
         service.on_client_query(query_handler(&subscribers, &clients));
@@ -71,10 +71,8 @@ impl<R: Replicator> ListenerState<R> {
         let id_base = i64::try_from(service.status().node_id).unwrap_or_default() << NODE_ID_SHIFT;
         Self {
             service,
-            wall_ms,
             clock: Stopwatch::start(),
             next_id: AtomicI64::new(id_base + 1),
-            next_cursor: AtomicU64::new(1),
             cursors: LruCache::default(),
             scripts: LruCache::default(),
             subscribers,
@@ -82,8 +80,11 @@ impl<R: Replicator> ListenerState<R> {
         }
     }
 
-    pub(super) fn next_cursor(&self) -> u64 {
-        self.next_cursor.fetch_add(1, Ordering::Relaxed)
+    /// Returns a new SCAN cursor, which is never 0. It is random, so that another node or a later
+    /// process does not mistake it for one of its own, and skip keys.
+    pub(super) fn new_cursor(&self) -> u64 {
+        let random = self.service.mint_lease_id().0 % CURSOR_MAX;
+        u64::try_from(random).unwrap_or_default() + 1
     }
 }
 
@@ -373,7 +374,7 @@ impl<R: Replicator> Session<R> {
             database: self.info.database,
             owner: &self.owner,
             lease_ids: self,
-            wall_ms: (self.shared.wall_ms)(),
+            wall_ms: self.shared.service.cluster_wall_ms(),
             subscribers: &self.shared.subscribers,
         }
     }

@@ -36,7 +36,7 @@ fn node() -> Node {
     let service = single_node::serve(&solo);
     let expiring = Arc::clone(&service);
     tokio::spawn(async move { expiring.expire().await });
-    let redis = Redis::new(Arc::clone(&service), || 1_800_000_000_000);
+    let redis = Redis::new(Arc::clone(&service));
     Node { solo, service, redis }
 }
 
@@ -270,4 +270,24 @@ async fn command_accepts_thousands_of_keys() {
         client.send(format!("${}\r\n{key}\r\n", key.len()).as_bytes()).await;
     }
     client.assert_receives(":2\r\n", "DEL").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn scan_cursor_of_another_process_is_rejected() {
+    let first = node();
+    let (solo, service) = (Arc::clone(&first.solo), Arc::clone(&first.service));
+    let second = Node { solo, redis: Redis::new(Arc::clone(&service)), service };
+    let sets: String =
+        (0..10_500).flat_map(|key| ["set ".to_owned(), format!("k{key} 1\r\n")]).collect();
+    first.connect().assert_replies(&sets, &"+OK\r\n".repeat(10_500)).await;
+
+    // Each listener starts a scan, whose reply has its cursor in the third line.
+    let mut cursors = Vec::new();
+    for node in [&first, &second] {
+        let mut client = node.connect();
+        client.send(b"scan 0 match none\r\nquit\r\n").await;
+        cursors.push(client.read_until_closed().await.lines().nth(2).expect("a cursor").to_owned());
+    }
+    let reply = second.connect().call(&["scan", &cursors[0]]).await;
+    assert!(reply.starts_with("-ERR invalid cursor"), "{cursors:?}: {reply}");
 }

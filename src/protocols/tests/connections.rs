@@ -106,7 +106,7 @@ impl Change {
 async fn world_with_clock() -> World {
     let world = World::empty().await;
     let service = Arc::clone(&world.service);
-    tokio::spawn(async move { service.watch_clocks().await });
+    tokio::spawn(async move { service.watch_clocks(true).await });
     world
 }
 
@@ -114,7 +114,7 @@ struct Connection(DuplexStream);
 
 impl Connection {
     async fn open(world: &World, jwt: &str) -> (Self, String) {
-        let mut connection = Self(connect(Redis::new(Arc::clone(&world.service), || 0)));
+        let mut connection = Self(connect(Redis::new(Arc::clone(&world.service))));
         let reply = connection.send(&format!("AUTH {jwt}")).await;
         (connection, reply)
     }

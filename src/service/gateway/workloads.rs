@@ -13,6 +13,7 @@ use crate::access::verified_jwts::ProvenIdentity;
 use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{KeyFetch, ResponseBody, RpcRequest};
+use crate::rpc::request_info::LEVEL_OF_WORKLOADS;
 use crate::workload::cluster_clock::TimeRange;
 use crate::workload::issuer::Issuer;
 use crate::workload::jwt::{JwtError, JwtRestriction, UnverifiedJwt};
@@ -43,15 +44,17 @@ impl NextKeyFetches {
 }
 
 impl<R: Replicator> Service<R> {
-    /// Returns the wall-clock time by which JWTs expire, in Unix milliseconds.
+    /// Returns the wall-clock time of JWTs and of Redis clients, in Unix milliseconds.
     pub fn cluster_wall_ms(&self) -> u64 {
         self.access.cluster_clock.estimate_ms(self.replicator.as_ref())
     }
 
-    /// Keeps [`Service::cluster_wall_ms`] up to date while the cluster has issuers. Never returns.
-    pub async fn watch_clocks(&self) {
+    /// Keeps [`Service::cluster_wall_ms`] up to date while it is needed. Never returns.
+    pub async fn watch_clocks(&self, serves_redis: bool) {
         loop {
-            if !self.access.credentials.current().issuers.is_empty() {
+            let is_needed = serves_redis || !self.access.credentials.current().issuers.is_empty();
+            // Below this level, a member may not know the request for its clock.
+            if is_needed && self.replicator.writes_level(LEVEL_OF_WORKLOADS) {
                 self.access.cluster_clock.update(self.replicator.as_ref()).await;
             }
             sleep(CLOCK_CHECK_INTERVAL).await;

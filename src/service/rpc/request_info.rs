@@ -34,7 +34,7 @@ const LEVEL_OF_LATCHES: u16 = 5;
 const LEVEL_OF_STATE_HASHES: u16 = 5;
 const LEVEL_OF_ALARMS: u16 = 6;
 const LEVEL_OF_CLIENT_QUERIES: u16 = 6;
-const LEVEL_OF_WORKLOADS: u16 = 7;
+pub(crate) const LEVEL_OF_WORKLOADS: u16 = 7;
 
 /// The properties of one request. Borrows from the request and does not allocate.
 #[derive(Debug, Clone, Copy)]

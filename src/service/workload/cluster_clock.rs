@@ -1,9 +1,12 @@
-//! The wall-clock time by which JWTs expire: the median of the voters' clocks.
+//! The wall-clock time of JWTs and of Redis clients: the median of the voters' clocks.
 //!
 //! A node whose own clock is a day ahead would reject every JWT, and end running deployments. A
-//! node whose clock is behind would accept expired JWTs. Each node therefore polls the voters'
-//! clocks, and advances their median with its monotonic clock until the next poll. A minority of
-//! wrong clocks has no effect. Learners do not count, so a node that reaches a quorum has a result.
+//! node whose clock is behind would accept expired JWTs. Redis scripts that store deadlines from
+//! `TIME` assume a single clock, and would take over a held lock at a node whose clock is ahead.
+//!
+//! Each node therefore polls the voters' clocks, and advances their median with its monotonic clock
+//! until the next poll. A minority of wrong clocks has no effect. Learners do not count, so a node
+//! that reaches a quorum has a result.
 //!
 //! An even number of clocks, as while one of three nodes is down, has two middle values. The
 //! previous result then breaks the tie. A node that has just started has none, and its own clock
@@ -83,8 +86,8 @@ impl ClusterClock {
         self.latest().map(ClockPoll::now)
     }
 
-    /// Returns the earliest possible time, or this node's own time before the first poll. It is for
-    /// timestamps and reports; only [`Self::now`] may decide whether a JWT is accepted.
+    /// Returns the earliest possible time, or this node's own time before the first poll. Only
+    /// [`Self::now`] may decide whether a JWT is accepted.
     pub(crate) fn estimate_ms(&self, replicator: &impl Replicator) -> u64 {
         match self.now() {
             Some(now) => now.earliest_ms,
@@ -93,7 +96,7 @@ impl ClusterClock {
     }
 
     /// Polls the wall clocks of the voters and stores their median, unless the latest poll is
-    /// recent. JWTs expire by that time, so that one wrong clock has no effect.
+    /// recent.
     pub(crate) async fn update(&self, replicator: &impl Replicator) {
         let started_at = Instant::now();
         let own_ms = replicator.wall_ms();

@@ -24,7 +24,7 @@ pub(super) fn run_connections(inputs: &[&[u8]]) -> Vec<Vec<u8>> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
     runtime.block_on(async {
-        let redis = Redis::new(single_node::service(), || 1_800_000_000_000);
+        let redis = Redis::new(single_node::service());
         let mut all = Vec::new();
         for input in inputs {
             let received =

@@ -2,4 +2,6 @@
 
 pub(crate) mod compatibility;
 mod failover;
+mod redis_client;
+mod redis_clock;
 mod redis_pubsub;

@@ -34,7 +34,7 @@ pub(crate) async fn handle<R: Replicator>(
 ) -> Option<CommandResult> {
     let (name, arguments) = request.split_first()?;
     // `echo` handles the commands that need no connection state, such as PING and ECHO.
-    if let Some(reply) = echo(request, (session.shared.wall_ms)()) {
+    if let Some(reply) = echo(request, session.shared.service.cluster_wall_ms()) {
         // A subscribed RESP2 client can send only PING, and expects the reply in the format of a
         // message.
         return Some(Ok(if session.is_resp2_subscriber() { pong(arguments) } else { reply }));

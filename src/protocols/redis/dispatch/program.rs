@@ -147,7 +147,7 @@ impl<R: Replicator> Program<R> {
             database: self.database,
             owner: &self.owner,
             lease_ids: self,
-            wall_ms: (self.listener.wall_ms)(),
+            wall_ms: self.listener.service.cluster_wall_ms(),
             subscribers: &self.listener.subscribers,
         };
         let mut attempt = Attempt { context, overlay: KeyOverlay::new(keys), limits, searches };

@@ -277,7 +277,7 @@ async fn scan<R: Replicator>(
     // In the reply, the cursor 0 means that the scan is complete.
     let mut next_cursor = 0;
     if let Some(last_name) = after {
-        next_cursor = session.shared.next_cursor();
+        next_cursor = session.shared.new_cursor();
         cursors.insert(next_cursor, last_name);
     }
     Ok(Reply::Array(vec![Reply::bulk(next_cursor.to_string().as_bytes()), Reply::Array(keys)]))

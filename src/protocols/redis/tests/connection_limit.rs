@@ -50,7 +50,7 @@ async fn listen(service: &Arc<Service<SingleNode>>, connections_max: usize) -> S
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
     let limits = Limits::of(&ConnectionTable::default(), connections_max);
-    let redis = Redis::new(Arc::clone(service), || 0);
+    let redis = Redis::new(Arc::clone(service));
     tokio::spawn(serve(listener, redis, limits, None, std::future::pending()));
     address
 }

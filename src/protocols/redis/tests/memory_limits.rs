@@ -102,7 +102,7 @@ fn queued_command_does_not_retain_input_buffer() {
 
 #[tokio::test(start_paused = true)]
 async fn watch_records_only_enough_keys_to_fail_exec() {
-    let listener = Arc::new(ListenerState::new(node().service, || 0));
+    let listener = Arc::new(ListenerState::new(node().service));
     let mut session = Session::new(listener, peer()).await;
     for prefix in ["a", "b"] {
         let keys = (0..200).map(|number| Bytes::from(format!("{prefix}{number}")));
@@ -124,7 +124,7 @@ async fn script_exists_finds_scripts_of_another_node_among_many_digests() {
     client.assert_replies(&load, &format!("$40\r\n{digest}\r\n")).await;
 
     // A second listener has an empty cache.
-    let redis = Redis::new(Arc::clone(&node.service), || 0);
+    let redis = Redis::new(Arc::clone(&node.service));
     let mut other = Node { redis, ..node }.connect();
     let unknown = "0".repeat(40);
     let digests = [unknown.as_str(), &digest, "invalid"].repeat(30);

@@ -111,7 +111,7 @@ async fn run_as_script(
     node: &Node,
     script: impl Fn(&mut Attempt<'_>) -> Result<Reply, Interruption> + Send + Sync + 'static,
 ) -> CommandResult {
-    let listener = Arc::new(ListenerState::new(node.service.clone(), || 0));
+    let listener = Arc::new(ListenerState::new(node.service.clone()));
     let session = Session::new(listener, peer()).await;
     program::run(&session, ProgramKind::Script, [name_of("k")].into(), Ok(()), script).await
 }

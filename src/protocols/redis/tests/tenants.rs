@@ -8,6 +8,7 @@ use super::*;
 use crate::net::test_identities::Identities;
 
 const OVER_QUOTA: &str = "-ERR this identity has reached its quota";
+const SUBSCRIBED: &str = "*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n";
 const RELEASE: &str =
     "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0";
 const REDISSON_LOCK: &str = "if redis.call('exists', KEYS[1]) == 0 or redis.call('hexists', \
@@ -135,6 +136,8 @@ async fn script_over_its_limits_writes_nothing() {
     let mut client = node.connect();
     let reply = client.call(&["eval", "redis.call('incr', 'n') while true do end", "0"]).await;
     assert!(reply.contains("script aborted after"), "{reply}");
+    let nested = "redis.call('incr', 'n') local t = {} t[1] = t return t";
+    assert!(client.call(&["eval", nested, "0"]).await.contains("too large"));
     // This script exceeds the limits of the first attempt, whose write must not count.
     let long = "local n = redis.call('incr', 'n') for _ = 1, 3000 do end return n";
     assert_eq!(client.call(&["eval", long, "0"]).await, ":1");
@@ -170,6 +173,54 @@ async fn byte_quota_counts_only_live_large_values() {
     assert_eq!(client.call(&["del", "k"]).await, ":1");
     assert_eq!(client.call(&["set", "other", &fits]).await, "+OK", "before the next sweep");
     assert_eq!(stored_parts(&node).await, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn replacing_value_of_another_identity_counts_toward_byte_quota() {
+    let node = node();
+    let identities = Identities::new(&node.service).await;
+    let mut limited = team(&node, &identities, "1", &[(Resource::PayloadBytes, 1_000)]).await;
+    let (token, _) = identities.create("other", &["acquire:redis/".to_owned()], &[]).await;
+    let mut other = node.connect();
+    other.assert_replies(&format!("auth {token}\r\nselect 1\r\n"), "+OK\r\n+OK\r\n").await;
+
+    assert_eq!(other.call(&["set", "k", &value(2_000)]).await, "+OK");
+    assert!(limited.call(&["set", "k", &value(1_500)]).await.starts_with(OVER_QUOTA));
+    for length in [900, 800] {
+        assert_eq!(limited.call(&["set", "k", &value(length)]).await, "+OK");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscription_ends_with_permission_that_was_added_after_auth() {
+    let node = node();
+    let identities = Identities::new(&node.service).await;
+    let (shop, redis) = ("acquire:shop/".to_owned(), "acquire:redis/".to_owned());
+    let (token, _) = identities.create("team", std::slice::from_ref(&shop), &[]).await;
+    let mut client = node.connect();
+    assert_eq!(client.call(&["auth", &token]).await, "+OK");
+
+    identities.edit("team", &[shop.clone(), redis], &[]).await;
+    client.assert_replies("subscribe c\r\n", SUBSCRIBED).await;
+    identities.edit("team", &[shop], &[]).await;
+    timeout(Duration::from_secs(1), client.read_until_closed()).await.expect("an end");
+}
+
+#[tokio::test(start_paused = true)]
+async fn lagging_subscriber_receives_no_message_after_losing_its_permission() {
+    let node = node();
+    let identities = Identities::new(&node.service).await;
+    let mut publisher = team(&node, &identities, "1", &[]).await;
+    let mut subscriber = team(&node, &identities, "2", &[]).await;
+    subscriber.assert_replies("subscribe c\r\n", SUBSCRIBED).await;
+
+    // These messages fill the connection's buffer, so the node waits until the subscriber reads.
+    for _ in 0..300 {
+        assert_eq!(publisher.call(&["publish", "c", &value(4_000)]).await, ":1");
+    }
+    identities.edit("team2", &["acquire:shop/".to_owned()], &[]).await;
+    publisher.call(&["publish", "c", "secret"]).await;
+    assert!(!subscriber.read_until_closed().await.contains("secret"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -233,8 +284,7 @@ async fn script_whose_keys_missed_a_new_key_does_not_report_success() {
     use crate::redis::session::{ListenerState, Session};
 
     let node = node();
-    let session =
-        Session::new(Arc::new(ListenerState::new(node.service.clone(), || 0)), peer()).await;
+    let session = Session::new(Arc::new(ListenerState::new(node.service.clone())), peer()).await;
     let name = |text| LockName::new(text).expect("a name");
     let guard = [name("redis/scripts/search-0")].into();
     let keys: KeySnapshot =

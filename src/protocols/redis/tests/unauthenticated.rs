@@ -16,7 +16,7 @@ async fn unauthenticated_client_has_small_input_limit() {
     let solo = SingleNode::new();
     let service =
         single_node::serve_with(&solo, Options { auth_required: true, ..Options::default() });
-    let redis = Redis::new(Arc::clone(&service), || 1_800_000_000_000);
+    let redis = Redis::new(Arc::clone(&service));
     let node = Node { solo, service, redis };
     let admin = NewCredential {
         name: "admin".to_owned(),
