@@ -157,6 +157,10 @@ impl Caller {
         Self { own_key: Some(Arc::new(key)), ..self.clone() }
     }
 
+    pub(crate) fn with_identity(&self, identity: Arc<Identity>) -> Self {
+        Self { identity: Some(identity), ..self.clone() }
+    }
+
     /// Whether both callers are anonymous, or share the same cached credential and JWT.
     pub fn is_same(&self, other: &Self) -> bool {
         self.identity.as_ref().map(Arc::as_ptr) == other.identity.as_ref().map(Arc::as_ptr)

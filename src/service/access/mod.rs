@@ -104,6 +104,15 @@ impl<R: Replicator> Access<R> {
         &self,
         caller: &Caller,
     ) -> Result<Option<Arc<Credential>>, ServiceError> {
+        let identity = self.valid_identity(caller)?;
+        Ok(identity.map(|identity| Arc::clone(&identity.credential)))
+    }
+
+    /// Like [`Self::valid_credential`], with the credential's account.
+    pub(super) fn valid_identity(
+        &self,
+        caller: &Caller,
+    ) -> Result<Option<Arc<Identity>>, ServiceError> {
         if !self.credentials.is_required() {
             return Ok(None);
         }
@@ -138,7 +147,7 @@ impl<R: Replicator> Access<R> {
         if let Some(jwt) = &caller.jwt {
             self.verify_again(jwt, &identity.credential.id)?;
         }
-        Ok(Some(Arc::clone(&current.credential)))
+        Ok(Some(current))
     }
 
     /// Checks that a JWT still proves the credential with this id, and can at least continue running

@@ -44,6 +44,18 @@ impl<R: Replicator> Service<R> {
         Ok(StreamPermit { _slot: slot, _charge: charge })
     }
 
+    /// Returns the caller with the permissions that its credential has now.
+    ///
+    /// A stream ends when its caller loses a permission. A connection that authenticates only once
+    /// can gain permissions later, so it must open its streams with this caller.
+    pub fn with_latest_permissions(&self, caller: &Caller) -> Caller {
+        match self.access.valid_identity(caller) {
+            Ok(Some(identity)) => caller.with_identity(identity),
+            // An invalid credential is rejected when the stream is authorized.
+            Ok(None) | Err(_) => caller.clone(),
+        }
+    }
+
     /// Returns the number of open streams, and their limit.
     pub(crate) fn streams_open(&self) -> LimitUsage {
         let limit = self.options.streams_max;

@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use oarlock_core::event::{Event, EventKind};
 use oarlock_core::outcome::{EndReason, LeaseEnd};
 use oarlock_service::Service;
@@ -133,6 +134,8 @@ impl Subscription {
         caller: &Caller,
         subscribers: &Arc<SubscriberCounts>,
     ) -> Result<Self, ServiceError> {
+        let caller = &service.with_latest_permissions(caller);
+
         // A permission to inspect or acquire any Redis key is enough. A subscription also counts
         // towards the caller's limit of open streams.
         service.permit_partial(
@@ -210,6 +213,12 @@ impl Subscription {
         out: &mut Vec<u8>,
     ) -> Result<(), &'static str> {
         loop {
+            // A subscriber that lags always finds events, and never reaches the wait below.
+            let end = self.end.get_mut().unwrap_or_else(PoisonError::into_inner);
+            if let Some(reason) = end.as_mut().now_or_never() {
+                return Err(reason);
+            }
+
             match self.cursor.read() {
                 // Events have left the buffer before this subscriber has read them.
                 FoundEvents::Gap { .. } => return Err("the client is reading too slowly"),
@@ -224,7 +233,6 @@ impl Subscription {
                     }
                 }
                 FoundEvents::Nothing => {
-                    let end = self.end.get_mut().unwrap_or_else(PoisonError::into_inner);
                     tokio::select! {
                         biased;
                         reason = end => return Err(reason),
