@@ -129,7 +129,7 @@ impl Machine {
             Operation::OpenSession(_) => demand.sessions = 1,
             Operation::Transact(txn) => {
                 demand.locks = count(self.new_leases(account, txn));
-                demand.payload_bytes = count(self.payload_growth(txn));
+                demand.payload_bytes = count(self.payload_growth(account, txn));
             }
             // Replacing a value adds none.
             Operation::SetValue { name, .. } => demand.values = self.value(name).is_none().into(),
@@ -142,8 +142,8 @@ impl Machine {
         Some(demand)
     }
 
-    /// Returns the net number of payload bytes that a transaction adds.
-    fn payload_growth(&self, txn: &Txn) -> usize {
+    /// Returns the net number of payload bytes that a transaction adds to the account.
+    fn payload_growth(&self, account: AccountId, txn: &Txn) -> usize {
         let mut old_bytes = 0_usize;
         let mut new_bytes = 0_usize;
         for op in &txn.ops {
@@ -151,14 +151,20 @@ impl Machine {
                 KeyState::Held { attached, .. } => Some(&attached.payload),
                 KeyState::Free | KeyState::Other(_) => None,
             };
-            let new_payload = match op.mutation.effect(old_payload) {
+            let effect = op.mutation.effect(old_payload);
+            let new_payload = match effect {
                 TxnEffect::Grant(put) => Some(&put.payload),
                 TxnEffect::Write { payload, .. } => payload.or(old_payload),
                 TxnEffect::Nothing => old_payload,
                 TxnEffect::Release => None,
             };
-            old_bytes = old_bytes.saturating_add(bytes_of(old_payload));
             new_bytes = new_bytes.saturating_add(bytes_of(new_payload));
+
+            // Ending the lease of another account frees none of this account's bytes.
+            let ends_lease = matches!(effect, TxnEffect::Grant(_) | TxnEffect::Release);
+            if !ends_lease || self.is_held_by(account, &op.name) {
+                old_bytes = old_bytes.saturating_add(bytes_of(old_payload));
+            }
         }
         new_bytes.saturating_sub(old_bytes)
     }
@@ -323,7 +329,7 @@ impl Machine {
     }
 
     /// Whether any holder of the lock is charged to the account.
-    fn is_held_by(&self, account: AccountId, name: &LockName) -> bool {
+    pub fn is_held_by(&self, account: AccountId, name: &LockName) -> bool {
         let Some(lock) = self.locks().get(name) else { return false };
         let mut holders = self.table().holders(lock);
         holders.any(|(_, lease_id)| self.charged_to(&QuotaItem::Lease(lease_id)) == Some(account))

@@ -7,6 +7,7 @@
 //! protocol adapters create chunks. They delete them after a rejection, and give them a TTL.
 
 use oarlock_core::command::{Command, Mutation, NewTtl, TxnOp};
+use oarlock_core::ids::AccountId;
 use oarlock_core::query::KeyView;
 use oarlock_core::query::utilization::LimitUsage;
 
@@ -57,9 +58,10 @@ impl<R: Replicator> LeaderService<R> {
             total <= 2 * u64::from(quota)
         } else {
             // A commit that does not enlarge the value is allowed even above the quota.
-            let deleted =
-                self.stored_bytes(chunks.clone().filter(|op| op.mutation == Mutation::Release));
-            let kept = self.stored_bytes(chunks.filter(|op| op.mutation != Mutation::Release));
+            let account = identity.account.id();
+            let is_release = |op: &&TxnOp| op.mutation == Mutation::Release;
+            let deleted = self.charged_bytes(account, chunks.clone().filter(is_release));
+            let kept = self.charged_bytes(account, chunks.filter(|op| !is_release(op)));
             kept + amount <= deleted || total.saturating_sub(deleted) <= u64::from(quota)
         };
         if !is_allowed {
@@ -73,11 +75,18 @@ impl<R: Replicator> LeaderService<R> {
         Ok(Some(charge))
     }
 
-    /// Returns the total size of the payloads with which the locks of these operations are held.
-    fn stored_bytes<'a>(&self, ops: impl Iterator<Item = &'a TxnOp> + Clone) -> u64 {
+    /// Returns the total size of the payloads with which the account holds the locks of these
+    /// operations.
+    fn charged_bytes<'a>(
+        &self,
+        account: AccountId,
+        ops: impl Iterator<Item = &'a TxnOp> + Clone,
+    ) -> u64 {
         let names = ops.map(|op| &op.name);
         let now = self.replicator.lease_now();
-        let views = self.replicator.with_machine(|machine| machine.keys(names, now));
+        let views = self.replicator.with_machine(|machine| {
+            machine.keys(names.filter(|name| machine.is_held_by(account, name)), now)
+        });
 
         let mut bytes = 0;
         for view in &views {
