@@ -23,6 +23,7 @@ use crate::state::lock_table::{BuildSequence, LatestBuild, Lock, LockLookup};
 use crate::types::acquire_options::{AcquireOptions, FreezeBypass};
 use crate::types::command::Acquire;
 use crate::types::ids::{LeaseId, LockName, Pipeline, Reason};
+use crate::types::level_rules::Rules;
 use crate::types::limits::count;
 use crate::types::outcome::{EndReason, Rejection};
 
@@ -39,9 +40,10 @@ impl Acquire {
 }
 
 impl AcquireOptions {
-    /// Takes the build of a repeated request, unless it is an older one of the same pipeline.
-    pub(crate) fn adopt_build(&mut self, repeated: &Self) {
-        if self.pipeline == repeated.pipeline {
+    /// Takes the build of a repeated request, if it has one. Older feature levels keep a higher
+    /// build of the same pipeline.
+    pub(crate) fn adopt_build(&mut self, repeated: &Self, rules: Rules) {
+        if self.pipeline == repeated.pipeline && !rules.stores_requested_builds() {
             self.build = self.build.max(repeated.build);
         } else if repeated.build.is_some() {
             self.build = repeated.build;
@@ -311,13 +313,26 @@ impl Machine {
     /// so the caller does not need to grant waiters.
     pub(crate) fn record_build(&mut self, lease_id: LeaseId, ctx: &mut ApplyContext) {
         let Some(lease) = self.live_lease(lease_id) else { return };
-        let Some(build) = lease.build() else { return };
-        let lock_slot = lease.lock;
-        let sequence = BuildSequence::new(&lease.name, lease.pipeline());
+        if let Some(options) = lease.options().filter(|options| options.build.is_some()).cloned() {
+            self.record_requested_build(lease_id, &options, ctx);
+        }
+    }
 
-        let overrides = lease.options().is_some_and(AcquireOptions::overrides);
-        let is_older = self.newest_build_of(&lease.name, lease.pipeline()) > Some(build);
-        if is_older && !overrides && ctx.rules.stores_builds_on_claim() {
+    /// Like [`Self::record_build`], with the build and the override of a request for that lease.
+    pub(crate) fn record_requested_build(
+        &mut self,
+        lease_id: LeaseId,
+        options: &AcquireOptions,
+        ctx: &mut ApplyContext,
+    ) {
+        let Some(build) = options.build else { return };
+        let Some(lease) = self.live_lease(lease_id) else { return };
+        let lock_slot = lease.lock;
+        let pipeline = options.pipeline.as_ref();
+        let sequence = BuildSequence::new(&lease.name, pipeline);
+
+        let is_older = self.newest_build_of(&lease.name, pipeline) > Some(build);
+        if is_older && !options.overrides() && ctx.rules.stores_builds_on_claim() {
             return;
         }
 

@@ -195,6 +195,10 @@ pub(crate) const LEVEL_OF_COUNTED_TICKS: u16 = 8;
 /// of locks. Below it, such a request is rejected at the quota.
 pub(crate) const LEVEL_OF_JOINS_BEYOND_QUOTA: u16 = 8;
 
+/// From this level on, a duplicate by name stores the build of its own request. Below it, every
+/// duplicate and retry stores the lease's highest build again, with the override of the first request.
+pub(crate) const LEVEL_OF_REQUESTED_BUILDS: u16 = 8;
+
 /// From this level on, the history is bounded by its bytes too. Below it, only by its grants.
 pub(crate) const LEVEL_OF_HISTORY_BYTES: u16 = 8;
 

@@ -207,6 +207,11 @@ impl Rules {
         self.level >= level::LEVEL_OF_JOINS_BEYOND_QUOTA
     }
 
+    /// Whether a duplicate by name stores the build of its own request, and not that of its lease.
+    pub(crate) fn stores_requested_builds(self) -> bool {
+        self.level >= level::LEVEL_OF_REQUESTED_BUILDS
+    }
+
     /// Whether the history evicts grants to stay within a number of bytes.
     pub(crate) fn bounds_history_bytes(self) -> bool {
         self.level >= level::LEVEL_OF_HISTORY_BYTES

@@ -177,12 +177,17 @@ impl Machine {
                     lease.set_latest_end(end, now);
                     lease.change_options(|own| {
                         own.except.clone_from(&options.except);
-                        own.adopt_build(options);
+                        own.adopt_build(options, rules);
                     });
                 });
             }
             self.renew(lease_id, ctx)?;
-            self.record_build(lease_id, ctx);
+
+            if !rules.stores_requested_builds() {
+                self.record_build(lease_id, ctx);
+            } else if !is_retry {
+                self.record_requested_build(lease_id, options, ctx);
+            }
         }
 
         // A client adds the reported wait to its local lease deadline, and this request did not

@@ -184,10 +184,15 @@ impl ReferenceModel {
 
     /// Stores the build of a held lease. From level 6 on, only an override lowers the number.
     pub(super) fn record_build(&mut self, id: LeaseId) {
-        let Lease { name, options, .. } = self.lease(id).clone();
-        let is_older = options.build < self.newest_build_of(&name, options.pipeline.as_ref());
-        if self.level < 6 || options.overrides() || !is_older {
-            self.store_build(id, &options);
+        let options = self.lease(id).options.clone();
+        self.record_build_in(id, &options);
+    }
+
+    /// Like `record_build`, for the build in the options of a request for that lease.
+    pub(super) fn record_build_in(&mut self, id: LeaseId, options: &Options) {
+        let newest = self.newest_build_of(&self.lease(id).name, options.pipeline.as_ref());
+        if self.level < 6 || options.overrides() || options.build >= newest {
+            self.store_build(id, options);
         }
     }
 

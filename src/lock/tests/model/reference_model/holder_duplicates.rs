@@ -114,7 +114,13 @@ impl ReferenceModel {
                 self.replace_lease(lease);
             }
             self.renew(*id)?;
-            self.record_build(*id);
+
+            // From level 8 on, only the request decides on the stored build, and only once.
+            if self.level < 8 {
+                self.record_build(*id);
+            } else if !is_retry {
+                self.record_build_in(*id, &request.options);
+            }
         }
 
         // A client adds the reported wait to its deadline, and this request did not wait (P3).
@@ -122,11 +128,13 @@ impl ReferenceModel {
         Ok(granted(request, grants.collect()))
     }
 
-    /// A held lease takes the build of a duplicate, unless that is older in the same pipeline.
+    /// A held lease takes the build of a duplicate. Below level 8, it keeps a higher one of the same
+    /// pipeline.
     fn adopt_build(&mut self, own: &mut Options, requested: &Options) {
         let changes_pipeline = requested.build.is_some() && requested.pipeline != own.pipeline;
         self.reach_if(changes_pipeline && own.build > requested.build, "changed its pipeline");
-        if changes_pipeline || requested.build > own.build {
+        let replaces_any = self.level >= 8 && requested.build.is_some();
+        if replaces_any || changes_pipeline || requested.build > own.build {
             own.build = requested.build;
             own.pipeline.clone_from(&requested.pipeline);
         }
