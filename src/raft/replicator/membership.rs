@@ -298,7 +298,7 @@ impl RaftReplicator {
     async fn write(&self, change: ChangeMembers<NodeId, Member>) -> ChangeResult {
         match self.raft.change_membership(change, false).await {
             Ok(_) => Ok(Ok(())),
-            Err(error) => map_write_error(error, self.node_id),
+            Err(error) => map_write_error(error),
         }
     }
 
@@ -371,29 +371,19 @@ fn live_matched_index(
 
 /// Converts openraft's error for a membership change to the service's result.
 ///
-/// The inner error rejects the change itself. The outer error means that this node could not decide
-/// it, so the request may be retried at the leader.
-fn map_write_error(error: WriteError, own_id: NodeId) -> ChangeResult {
-    let error = match error {
-        RaftError::Fatal(_) => return Err(ProposeError::NotDone(STOPPING)),
-        RaftError::APIError(error) => error,
+/// The inner error rejects the change itself. After any other error, the outcome is unknown: a change
+/// can take two entries, and the next leader completes it if the first one was committed.
+fn map_write_error(error: WriteError) -> ChangeResult {
+    let RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) = error else {
+        return Err(ProposeError::Unknown("the leader was lost before the change was committed"));
     };
 
-    match error {
-        // This node has just rejected the request, so it is of no use as a redirect target.
-        ClientWriteError::ForwardToLeader(forward) => {
-            Err(ProposeError::NotLeader(forward.leader_id.filter(|id| *id != own_id)))
+    // Any error without a counterpart is reported as "another change is in progress".
+    Ok(Err(match error {
+        ChangeMembershipError::LearnerNotFound(learner) => {
+            MembershipError::NoSuchMember(learner.node_id)
         }
-        // Any error without a counterpart is reported as "another change is in progress".
-        ClientWriteError::ChangeMembershipError(error) => Ok(Err(match error {
-            ChangeMembershipError::LearnerNotFound(learner) => {
-                MembershipError::NoSuchMember(learner.node_id)
-            }
-            ChangeMembershipError::EmptyMembership(_) => MembershipError::TooFew { left: 0 },
-            _ => MembershipError::Busy,
-        })),
-        ClientWriteError::LogEntryDiscarded(_) | ClientWriteError::PreconditionFailed(_) => {
-            Err(ProposeError::Unknown("the leader was lost before the change was committed"))
-        }
-    }
+        ChangeMembershipError::EmptyMembership(_) => MembershipError::TooFew { left: 0 },
+        _ => MembershipError::Busy,
+    }))
 }

@@ -36,7 +36,9 @@ use crate::replicator::{ForwardError, Leadership, Replicator};
 use crate::request::RequestContext;
 use crate::rpc::command_info::{RetryPolicy, acquires_lock};
 use crate::rpc::error::ServiceError;
-use crate::rpc::messages::{NodeId, REQUEST_DEADLINE, ResponseBody, RpcRequest, RpcResponse};
+use crate::rpc::messages::{
+    MembershipResponse, NodeId, REQUEST_DEADLINE, ResponseBody, RpcRequest, RpcResponse,
+};
 use crate::rpc::request_info::RequestInfo;
 use crate::rpc::typed::TypedRequest;
 use crate::telemetry::span_attributes;
@@ -184,6 +186,13 @@ impl PendingRequest<'_> {
                 if may_still_arrive && may_be_granted_later(command, outcome) =>
             {
                 return Err(ServiceError::unknown(EARLIER_ATTEMPT_IN_FLIGHT));
+            }
+            // The change that makes the leader busy can be the earlier attempt, which the leader
+            // then completes.
+            (_, ResponseBody::Members(MembershipResponse::Rejected(_))) => {
+                return Err(ServiceError::unknown(
+                    "the response to a membership change was lost, and its retry was rejected",
+                ));
             }
             // Each command of a batch is judged separately.
             (RpcRequest::ProposeAll(commands), ResponseBody::Outcomes(results)) => {

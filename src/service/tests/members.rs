@@ -108,3 +108,16 @@ async fn join_with_unsafe_address_is_rejected_and_can_be_retried() {
     let joined = submit(join(102, good, "node-2:7400")).await;
     assert!(matches!(joined, MembershipResponse::Joined(_)), "{joined:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn rejected_retry_of_membership_change_has_unknown_outcome() {
+    let pair = follower_of(&[ForwardFailure::BrokenAfter]);
+    // The leader of this test rejects a forced removal as busy.
+    let remove = || RpcRequest::Members(MembershipRequest::Remove { node_id: 1, force: true });
+
+    let retried = pair.local.call(remove(), REQUEST_DEADLINE).await;
+    assert!(matches!(retried, Err(ServiceError::Unknown(_))), "{retried:?}");
+
+    let first = pair.local.call(remove(), REQUEST_DEADLINE).await.expect("answered").body;
+    assert!(matches!(first, ResponseBody::Members(MembershipResponse::Rejected(_))), "{first:?}");
+}
