@@ -105,15 +105,24 @@ fn any_differs(leader: NodeId, hashes: &MemberHashes) -> bool {
     hashes.keys().any(|&id| agree(hashes, leader, id) == Some(false))
 }
 
-/// Returns whether a voter that differed in the previous check could not be compared in this one.
-/// The previous result then remains in force.
-fn is_inconclusive(
-    previous: &HashCheckResult,
+/// Like [`evaluate`], but a voter that differed in the previous check still counts as different
+/// until it can be compared again.
+fn reevaluate(
+    previous: HashCheckResult,
     leader: NodeId,
     hashes: &MemberHashes,
     voters: &BTreeSet<NodeId>,
-) -> bool {
-    previous.different.iter().any(|&id| voters.contains(&id) && agree(hashes, leader, id).is_none())
+) -> HashCheckResult {
+    let mut unverified = previous.different.clone();
+    unverified.retain(|&id| voters.contains(&id) && agree(hashes, leader, id).is_none());
+
+    // Without that voter, only a quorum that agrees with the leader can settle the matter.
+    if !unverified.is_empty() && !quorum_agrees_with(leader, hashes, voters) {
+        return previous;
+    }
+    let mut result = evaluate(leader, hashes, voters);
+    result.different.extend(unverified);
+    result
 }
 
 impl RaftReplicator {
@@ -154,9 +163,7 @@ impl RaftReplicator {
         let is_comparable = hashes.keys().all(|&id| agree(&hashes, self.node_id, id).is_some());
 
         let previous = lock(&self.hash_check).clone();
-        if !is_inconclusive(&previous, self.node_id, &hashes, &voters) {
-            self.apply_hash_check(evaluate(self.node_id, &hashes, &voters)).await;
-        }
+        self.apply_hash_check(reevaluate(previous, self.node_id, &hashes, &voters)).await;
         is_comparable
     }
 
@@ -266,18 +273,18 @@ mod tests {
     }
 
     #[test]
-    fn hash_check_is_inconclusive_if_diverged_member_is_unresponsive() {
+    fn alarm_about_unresponsive_member_ends_only_when_a_quorum_agrees() {
         let voters = BTreeSet::from([1, 2, 3]);
         let before =
             HashCheckResult { different: BTreeSet::from([2]), lacks_quorum: true, successor: None };
         let own = (1, vec![(1_024, 5)]);
-        let silent = |sums: MemberHashes| is_inconclusive(&before, 1, &sums, &voters);
-        assert!(silent(MemberHashes::from([own.clone()])));
-        assert!(silent(MemberHashes::from([own.clone(), (2, vec![(9, 5)])])), "no common entry");
-        assert!(
-            !silent(MemberHashes::from([own.clone(), (2, vec![(1_024, 5)])])),
-            "node 2 has a matching hash again"
-        );
+        let after = |other| reevaluate(before.clone(), 1, &[own.clone(), other].into(), &voters);
+        assert_eq!(after((3, vec![])), before);
+        assert_eq!(after((2, vec![(9, 5)])), before, "no common entry");
+        assert_eq!(after((2, vec![(1_024, 5)])), HashCheckResult::default(), "it matches again");
+        let outvoted = HashCheckResult { lacks_quorum: false, ..before.clone() };
+        assert_eq!(after((3, vec![(1_024, 5)])), outvoted);
+
         assert!(any_differs(1, &MemberHashes::from([own.clone(), (2, vec![(1_024, 7)])])));
         assert!(!any_differs(1, &MemberHashes::from([own, (2, vec![(1_024, 5)])])));
     }
