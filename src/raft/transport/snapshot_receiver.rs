@@ -83,7 +83,14 @@ impl PartialSnapshot {
     /// Verifies the complete file, and passes it to Raft.
     async fn install(self, raft: &Arc<dyn RaftPeer>) -> io::Result<Response> {
         let Self { vote, meta, file, .. } = self;
-        let snapshot = blocking(move || file.finish()).await?;
+        let snapshot = blocking(move || file.finish()).await.inspect_err(|error| {
+            // The leader verifies its file only when it starts, and would send the same bytes again.
+            tracing::error!(
+                %error,
+                "cannot store the leader's snapshot; if it is corrupt, restart the leader, which \
+                 then quarantines that file"
+            );
+        })?;
         if *snapshot.meta() != meta {
             return Err(io::Error::other(
                 "the received snapshot does not match its announced metadata",

@@ -5,9 +5,10 @@ use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use crate::monitoring::alerts::slow_disk;
-use crate::support::cluster::{Cluster, SMALL_RESERVE, eventually};
+use crate::support::cluster::{Cluster, SMALL_RESERVE, STABLE_LEADER, eventually};
 use crate::support::requires::{BTRFS, require};
 use crate::support::small_disks::SmallDisks;
 
@@ -56,6 +57,38 @@ fn follower_behind_purged_log_catches_up_by_snapshot() {
     });
     let status = cluster.get(follower, "/v1/cluster").expect("a response");
     assert!(status.number("snapshot_index") > 0, "it came by snapshot: {status:?}");
+}
+
+#[test]
+#[ignore = "slow: restarts two nodes and transfers snapshots"]
+fn follower_reports_corrupt_snapshot_and_catches_up_after_restart_of_leader() {
+    let mut cluster = Cluster::with(&format!("{STABLE_LEADER}\nsnapshot_log_entries = 100000"));
+    let leader = cluster.leader(None);
+    let follower = leader % 3 + 1;
+    cluster.kill(follower);
+
+    // Each backup writes a snapshot, and the log is purged up to the previous one.
+    for round in 0..2 {
+        fill(&cluster, round * 10..round * 10 + 10);
+        let mut backup = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+        backup.arg("backup").arg(cluster.dir.path().join(format!("{round}.backup")));
+        let output = backup.args(["--endpoint", cluster.api(leader)]).output().expect("it runs");
+        assert!(output.status.success(), "{output:?}");
+    }
+    let snapshots = fs::read_dir(cluster.data(leader).join("snapshots")).expect("a directory");
+    let paths = snapshots.map(|entry| entry.expect("an entry").path());
+    let latest = paths.max_by_key(|path| fs::metadata(path).and_then(|it| it.modified()).ok());
+    let file = fs::File::options().write(true).open(latest.expect("a snapshot")).expect("it opens");
+    let middle = file.metadata().expect("a size").len() / 2;
+    file.write_all_at(b"corrupt", middle).expect("written");
+
+    cluster.restart(follower);
+    eventually("the follower names the remedy", || {
+        cluster.log(follower).contains("restart the leader").then_some(())
+    });
+    cluster.kill(leader);
+    cluster.restart(leader);
+    cluster.wait_ready(follower);
 }
 
 #[test]
@@ -138,7 +171,7 @@ fn emptied_node_does_not_vote_and_explains_rejoin() {
 }
 
 fn copy(from: &Path, to: &Path) {
-    let status = std::process::Command::new("cp").arg("-r").args([from, to]).status();
+    let status = Command::new("cp").arg("-r").args([from, to]).status();
     assert!(status.expect("cp runs").success());
 }
 
@@ -217,7 +250,7 @@ fn new_data_directory_has_mode_700() {
 #[test]
 fn second_process_on_data_directory_is_rejected() {
     let cluster = Cluster::single();
-    let output = std::process::Command::new(env!("CARGO_BIN_EXE_oarlock"))
+    let output = Command::new(env!("CARGO_BIN_EXE_oarlock"))
         .args(["serve", "--config"])
         .arg(cluster.dir.path().join("node1.toml"))
         .stdin(std::process::Stdio::null())
