@@ -153,10 +153,10 @@ fn sync_recursively(path: &Path) -> io::Result<()> {
         if entry.is_dir() {
             // sled has one subdirectory: `blobs`.
             for blob in std::fs::read_dir(&entry)? {
-                File::open(blob?.path())?.sync_all()?;
+                sync_if_exists(&blob?.path())?;
             }
         }
-        File::open(&entry)?.sync_all()?;
+        sync_if_exists(&entry)?;
     }
 
     File::open(path)?.sync_all()?;
@@ -164,6 +164,14 @@ fn sync_recursively(path: &Path) -> io::Result<()> {
         File::open(parent)?.sync_all()?;
     }
     Ok(())
+}
+
+/// Fsyncs a file that was listed earlier. sled deletes outdated blobs and snapshots in the background.
+fn sync_if_exists(path: &Path) -> io::Result<()> {
+    match if_exists(File::open(path))? {
+        Some(file) => file.sync_all(),
+        None => Ok(()),
+    }
 }
 
 /// Opens a database, and retries while its file is locked.
@@ -189,6 +197,17 @@ pub(crate) fn open_unlocked(config: &sled::Config) -> sled::Result<sled::Db> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sync_skips_files_that_were_deleted_after_the_listing() {
+        let dir = tempfile::tempdir().expect("a directory");
+        std::fs::create_dir(dir.path().join("blobs")).expect("a directory");
+        // A dangling link is listed, but cannot be opened, like a file that has just been deleted.
+        for name in ["blobs/1", "snap.1"] {
+            std::os::unix::fs::symlink("deleted", dir.path().join(name)).expect("a link");
+        }
+        sync_recursively(dir.path()).expect("a sync");
+    }
 
     #[test]
     fn guard_maps_quota_to_full_disk_and_panic_to_corruption() {
