@@ -2,15 +2,12 @@
 //! time without a grant around each restart. With `--from`, it tests a rolling upgrade instead.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
 use oarlock_jepsen::poll::Poller;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use crate::closed_loop::{ClosedLoopClients, longest_gap};
 use crate::cluster::{Cluster, ClusterConfig};
@@ -22,9 +19,6 @@ const GAP_MAX: Duration = Duration::from_millis(250);
 
 /// Duration of the load before and after each restart, so that grants surround any gap.
 const QUIET_PERIOD: Duration = Duration::from_secs(1);
-
-/// Timeout of the Redis request that verifies an upgrade.
-const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 pub(crate) struct RollingArgs {
@@ -76,12 +70,10 @@ impl RollingArgs {
             windows.push(restart(&mut cluster, node).await?);
             print_progress(&format!("restart {number} of {}: node {}", self.restarts, node + 1));
         }
+        let level = wait_for_highest_level(&cluster).await?;
+        print_progress(&format!("all nodes are at feature level {level}"));
         tokio::time::sleep(QUIET_PERIOD).await;
-        let summary = self.check(&windows, &load.stop().await?)?;
-        if self.from.is_some() {
-            check_redis_set(&cluster.redis()).await?;
-        }
-        Ok(summary)
+        self.check(&windows, &load.stop().await?)
     }
 
     fn check(&self, windows: &[(Instant, Instant)], grants: &[Instant]) -> Result<String, String> {
@@ -113,23 +105,29 @@ async fn restart(cluster: &mut Cluster, node: usize) -> Result<(Instant, Instant
     Ok((started, Instant::now() + QUIET_PERIOD))
 }
 
-/// Checks that the upgrade took effect, by sending each node a Redis `SET` that only the new
-/// release supports.
-async fn check_redis_set(redis: &[String]) -> Result<(), String> {
-    for address in redis {
-        let request = async {
-            let mut stream = TcpStream::connect(address).await?;
-            stream.write_all(b"SET upgraded 1 PX 60000\r\n").await?;
-            let mut reply = [0; 5];
-            stream.read_exact(&mut reply).await?;
-            Ok::<_, io::Error>(String::from_utf8_lossy(&reply).into_owned())
-        };
-        let reply = timeout(TIMEOUT, request).await;
-        if !matches!(&reply, Ok(Ok(reply)) if reply == "+OK\r\n") {
-            return Err(format!("after the upgrade, {address} answers a Redis client: {reply:?}"));
+/// Waits until every node has applied the highest feature level that it supports, and returns that
+/// level. Only then has an upgrade taken effect.
+async fn wait_for_highest_level(cluster: &Cluster) -> Result<u16, String> {
+    let poller = Poller::new(Duration::from_mins(1));
+    let mut reached = 0;
+    for node in cluster.members() {
+        loop {
+            let level = cluster.client(node).level().await;
+            if let Ok(level) = &level
+                && level.level == level.highest
+            {
+                reached = level.level;
+                break;
+            }
+            if !poller.pause().await {
+                return Err(format!(
+                    "node {} has not reached its feature level: {level:?}",
+                    node + 1
+                ));
+            }
         }
     }
-    Ok(())
+    Ok(reached)
 }
 
 async fn leader(cluster: &Cluster) -> Result<usize, String> {
