@@ -84,12 +84,14 @@ async fn is_job_done_elsewhere(
 ) -> bool {
     // While a lock is frozen or kept after a failure, no other machine does the job.
     let is_held = matches!(problem.kind.as_str(), "lock-held" | "wait-timeout");
-    if !is_held || is_kept(problem) {
+    if !is_held || !extensions.freezes.is_empty() || is_kept(problem) {
         return false;
     }
 
+    // A waiter is no evidence, because another lock can block it for any time.
+    let has_holder = problem.holders.as_ref().is_some_and(|holders| !holders.is_empty());
     let is_closed = problem.why.as_ref().is_some_and(|why| why.cause == Cause::LockDelay);
-    if !is_closed {
+    if has_holder && !is_closed {
         return true;
     }
 

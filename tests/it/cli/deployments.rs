@@ -66,6 +66,31 @@ fn freeze_blocks_deployments_until_lifted() {
 }
 
 #[test]
+fn job_is_skipped_only_while_another_client_does_it() {
+    let team = Team { cluster: Cluster::single() };
+    let skip = |code, lock, wait| {
+        team.run_expecting(code, &["run", lock, "--wait", wait, "--if-held", "skip", "--", "true"])
+    };
+    team.run_expecting(0, &["acquire", "held", "--ttl", "10m"]);
+    skip(0, "held", "100ms");
+
+    // This waiter blocks the lock `free`, but does no work while it waits for `held`.
+    let mut waiter = team.command(&["acquire", "free", "held", "--wait", "5m"]);
+    let mut waiter = waiter.stderr(Stdio::null()).spawn().expect("it starts");
+    eventually("it waits", || {
+        (team.cluster.get(1, "/v1/locks/free").ok()?.number("queue_length") == 1).then_some(())
+    });
+    skip(75, "free", "0s");
+    skip(75, "free", "100ms");
+    waiter.kill().expect("it is still waiting");
+    waiter.wait().expect("it ends");
+
+    team.run_expecting(0, &["freeze", "held", "--for", "1h"]);
+    skip(75, "held", "0s");
+    skip(75, "held", "100ms");
+}
+
+#[test]
 fn older_build_is_rejected_after_newer_build() {
     let team = Team { cluster: Cluster::single() };
     team.run_expecting(0, &["run", "web", "--build", "12", "--", "true"]);
