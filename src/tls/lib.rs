@@ -1,5 +1,4 @@
-//! TLS for client and peer connections. It uses rustls with the ring provider, and supports only
-//! TLS 1.3.
+//! TLS for client and peer connections. It uses rustls, and supports only TLS 1.3.
 //!
 //! This crate is internal to oarlock. Its API may change in any release.
 //!
