@@ -16,7 +16,6 @@ from typing import Any, Callable, Generic, Literal, TypeVar, cast
 from . import _clock, _holders, _requests
 from ._acquisition import Acquisition
 from ._base import BaseClient, BaseLock, Feed, check_not_generator, check_work, claims_of
-from ._blocks import Block
 from ._durations import Duration, seconds
 from ._engine import Watchdog
 from ._errors import LockLost, OarlockError
@@ -378,8 +377,7 @@ class AsyncLock(BaseLock):
         self._on_lost = on_lost
         self._on_wait = on_wait
         self._cancel_on_loss = cancel_on_loss
-        #: With `cancel_on_loss`, the scope of each open block, by its acquisition.
-        self._scopes: dict[Acquisition | None, _CancelScope] = {}
+        self._scope: _CancelScope | None = None
 
     async def acquire(self) -> AsyncLock:
         """Acquires the lock and returns this object.
@@ -391,13 +389,13 @@ class AsyncLock(BaseLock):
             raise RuntimeError(
                 "cancel_on_loss needs a block to cancel; use `async with`, not acquire()"
             )
-        (await self._take(self._blocks.current())).outlives_object = True
+        (await self._take()).outlives_object = True
         return self
 
-    async def _take(self, block: Block | None) -> Acquisition:
+    async def _take(self) -> Acquisition:
         acquisition = self._client._acquisition(self._spec, _queue_listener(self._on_wait))
         try:
-            self._begin(acquisition, block)
+            self._begin(acquisition)
             await _wait(acquisition.watchdog)
             holding = acquisition.granted()
             self._signals.follow(acquisition)
@@ -422,14 +420,13 @@ class AsyncLock(BaseLock):
         task is cancelled.
         """
         # Identify the caller now, because `wait_for` and `shield` run the coroutine in a new task.
-        scope = self._scopes.get(self._acquisition)
-        return self._release(None, is_by_block=scope is not None and scope.is_current())
+        return self._release(is_by_block=self._scope is not None and self._scope.is_current())
 
-    async def _release(self, block: Block | None, is_by_block: bool) -> None:
-        if acquisition := self._to_end(block):
+    async def _release(self, is_by_block: bool) -> None:
+        if acquisition := self._to_end():
             try:
-                if scope := self._scopes.get(acquisition):
-                    scope.before_release(is_by_block)
+                if self._scope is not None:
+                    self._scope.before_release(is_by_block)
                 self._finished(acquisition)
                 work = acquisition.end(self._finalizers)
                 await _wait_for_event(work.ended, acquisition.end_seconds_max())
@@ -445,13 +442,10 @@ class AsyncLock(BaseLock):
                 raise
 
     async def __aenter__(self) -> AsyncLock:
-        block = Block()
-        acquisition = await self._take(block)
-        holding = acquisition.granted()
-        self._blocks.enter(block)
+        holding = (await self._take()).granted()
         if self._cancel_on_loss:
-            scope = self._scopes[acquisition] = _CancelScope()
-            _EndNotifier(holding, scope.cancel, ("lost", "released")).check()
+            self._scope = _CancelScope()
+            _EndNotifier(holding, self._scope.cancel, ("lost", "released")).check()
         return self
 
     async def __aexit__(
@@ -460,15 +454,12 @@ class AsyncLock(BaseLock):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        block = self._blocks.exit()
-        acquisition = None if block is None else block.acquisition
-        scope = self._scopes.pop(acquisition, None)
+        scope, self._scope = self._scope, None
         if scope is not None and scope.close() and isinstance(error, asyncio.CancelledError):
             # The end of the lock caused the cancellation, so the caller gets `LockLost` instead.
-            holding = None if acquisition is None else acquisition.holding
-            assert holding is not None, "a scope starts after the grant"
+            holding = self._granted()
             with contextlib.suppress(LockLost):
-                await self._release(block, is_by_block=True)
+                await self.release()
             if holding.state == "lost":
                 raise lost(holding) from None
             message = (
@@ -476,7 +467,7 @@ class AsyncLock(BaseLock):
             )
             raise LockLost(message, how="released") from None
         try:
-            await self._release(block, is_by_block=True)
+            await self.release()
         except LockLost:
             # Do not mask an exception from the body of the `async with` statement.
             if error is None:

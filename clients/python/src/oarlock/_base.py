@@ -15,7 +15,6 @@ from typing import Any, Callable, Generic, Literal, TypeVar
 from . import _clock, _holders, _legacy, _requests
 from ._acquisition import Acquisition, Finalizer
 from ._attempt import Reply
-from ._blocks import Block, OpenBlocks
 from ._durations import Duration, seconds
 from ._engine import Watchdog, Work, engine
 from ._identity import Identity
@@ -293,25 +292,19 @@ class BaseLock:
         #: only reference to them.
         self._finalizers: dict[Acquisition, Finalizer] = {}
         self._signals = SignalState()
-        self._blocks = OpenBlocks()
 
     def __repr__(self) -> str:
         state = "not held" if self._last is None else self._last.state
         return f"<{type(self).__name__} {self._spec.names}: {state}>"
 
-    def _begin(self, acquisition: Acquisition, block: Block | None) -> None:
-        """Marks this object as in use by `acquisition`, or raises if it is already in use.
-
-        The exit of `block` will end the acquisition.
-        """
+    def _begin(self, acquisition: Acquisition) -> None:
+        """Marks this object as in use by `acquisition`, or raises if it is already in use."""
         if self._busy.setdefault(os.getpid(), acquisition) is not acquisition:
             raise RuntimeError(
                 f"this lock object already holds or waits for {self._spec.names}; release it "
                 "first, or create another with client.lock(...)"
             )
         self._acquisition = acquisition
-        if block is not None:
-            block.acquisition = acquisition
         self._finalizers[acquisition] = Finalizer(acquisition)
         # The signals switch to a later acquisition only when it is granted.
         if self._signals.acquisition is None:
@@ -322,9 +315,9 @@ class BaseLock:
         if self._busy.get(os.getpid()) is acquisition:
             del self._busy[os.getpid()]
 
-    def _to_end(self, block: Block | None) -> Acquisition | None:
-        """Returns the acquisition that the exit of `block`, or else `release()`, must end."""
-        acquisition = self._acquisition if block is None else block.acquisition
+    def _to_end(self) -> Acquisition | None:
+        """Returns the acquisition that `release()` must end, if this process has one."""
+        acquisition = self._acquisition
         if acquisition is None or not acquisition.is_open:
             return None
         # If the release is interrupted before it is scheduled, the finalizer completes it.

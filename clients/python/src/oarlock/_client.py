@@ -22,7 +22,6 @@ from ._base import (
     check_work,
     claims_of,
 )
-from ._blocks import Block
 from ._durations import Duration, seconds
 from ._engine import Watchdog
 from ._errors import LockLost, OarlockError
@@ -177,8 +176,7 @@ class Client(BaseClient):
 
         Raises `LockHeld` if no host does the job: the lock is frozen, reserved or in its
         lock-delay, or the run of this tick lost it. To rerun a tick, use `lock`, which does not
-        count as one. Raises `LockLost` if this host lost the lock, also before `work` could start.
-        `OARLOCK_AS` has no effect.
+        count as one. `OARLOCK_AS` has no effect.
         """
         check_work(work)
         check_blocking(work, "work")
@@ -431,14 +429,14 @@ class Lock(BaseLock):
         An interrupted call removes the request from the queue immediately. Raises `WaitEnded` if a
         signal handler or another thread calls `release()` during the wait.
         """
-        self._take(self._blocks.current()).outlives_object = True
+        self._take().outlives_object = True
         return self
 
-    def _take(self, block: Block | None) -> Acquisition:
+    def _take(self) -> Acquisition:
         places: _Places = Mailbox()
         acquisition = self._client._acquisition(self._spec, places.put)
         try:
-            self._begin(acquisition, block)
+            self._begin(acquisition)
             _wait(acquisition.watchdog, places, self._on_wait)
             acquisition.granted()
             self._signals.follow(acquisition)
@@ -458,10 +456,7 @@ class Lock(BaseLock):
         Also cancels a pending `acquire()`. Does nothing if the lock is neither held nor awaited, or
         in a forked child of the process that holds it.
         """
-        self._release(None)
-
-    def _release(self, block: Block | None) -> None:
-        if acquisition := self._to_end(block):
+        if acquisition := self._to_end():
             try:
                 self._finished(acquisition)
                 work = acquisition.end(self._finalizers)
@@ -477,9 +472,7 @@ class Lock(BaseLock):
                 raise
 
     def __enter__(self) -> Lock:
-        block = Block()
-        self._take(block)
-        self._blocks.enter(block)
+        self._take()
         return self
 
     def __exit__(
@@ -489,7 +482,7 @@ class Lock(BaseLock):
         trace: TracebackType | None,
     ) -> None:
         try:
-            self._release(self._blocks.exit())
+            self.release()
         except LockLost:
             # Do not mask an exception from the body of the `with` statement.
             if error is None:
