@@ -131,18 +131,34 @@ impl ExpiryUnit {
 
     /// Converts an expiry argument to the remaining milliseconds, which are zero or negative if the
     /// time has passed. Returns `None` on overflow.
-    pub(super) fn remaining_ms(self, number: i64, wall_ms: u64) -> Option<i64> {
-        let wall_ms = i64::try_from(wall_ms).ok()?;
-        let (ms, is_absolute) = match self {
-            Self::Seconds => (number.checked_mul(1_000)?, false),
-            Self::Milliseconds => (number, false),
-            Self::AtSeconds => (number.checked_mul(1_000)?, true),
-            Self::AtMilliseconds => (number, true),
+    pub(super) fn remaining_ms(
+        self,
+        number: i64,
+        wall_ms: Option<u64>,
+    ) -> Result<Option<i64>, Reply> {
+        let ms = match self {
+            Self::Seconds | Self::AtSeconds => number.checked_mul(1_000),
+            Self::Milliseconds | Self::AtMilliseconds => Some(number),
         };
+        let Some(ms) = ms else { return Ok(None) };
+
+        if matches!(self, Self::AtSeconds | Self::AtMilliseconds) {
+            let wall_ms = wall_ms.ok_or_else(time_unknown)?;
+            return Ok(ms.checked_sub_unsigned(wall_ms));
+        }
         // Redis stores the absolute time, so it rejects a duration for which that overflows.
-        let timestamp = if is_absolute { ms } else { ms.checked_add(wall_ms)? };
-        timestamp.checked_sub(wall_ms)
+        let fits = ms.checked_add_unsigned(wall_ms.unwrap_or_default()).is_some();
+        Ok(fits.then_some(ms))
     }
+}
+
+/// Builds the error for a command that needs the wall-clock time while this node does not know it.
+pub(super) fn time_unknown() -> Reply {
+    Reply::Rejected(
+        "LOADING this node has not yet found a majority of the voters whose clocks agree; retry, or \
+         try another node"
+            .to_owned(),
+    )
 }
 
 /// Converts remaining milliseconds to a TTL, capped at the state machine's maximum of ten years.

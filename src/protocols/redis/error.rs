@@ -26,7 +26,7 @@ const CODES: [&str; 10] = [
 /// Returns the metric label of a reply: its error code, `other` for an unlisted code such as one
 /// from a script, or `none` if it is not an error.
 pub(super) fn code(reply: &Reply) -> &'static str {
-    let Reply::Error(text) = reply else { return "none" };
+    let (Reply::Error(text) | Reply::Rejected(text)) = reply else { return "none" };
     let code = text.split(' ').next().unwrap_or_default();
     CODES.into_iter().find(|known| *known == code).unwrap_or("other")
 }

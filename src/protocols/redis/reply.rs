@@ -14,6 +14,9 @@ pub(super) enum Reply {
     Status(Cow<'static, str>),
     /// The message starts with an error code such as `ERR`.
     Error(String),
+    /// An error in a case where Redis would succeed, such as at a size limit. No script or
+    /// transaction expects it after its earlier writes, so it aborts them, and they write nothing.
+    Rejected(String),
     Integer(i64),
     Bulk(Bytes),
     /// A formatted float. RESP2 sends it as a bulk string.
@@ -51,6 +54,10 @@ impl Reply {
         Self::Error(text.into())
     }
 
+    pub(super) fn is_error(&self) -> bool {
+        matches!(self, Self::Error(_) | Self::Rejected(_))
+    }
+
     pub(super) fn bulk(bytes: &[u8]) -> Self {
         Self::Bulk(Bytes::copy_from_slice(bytes))
     }
@@ -65,7 +72,7 @@ impl Reply {
     pub(super) fn and(self, next: Self) -> Self {
         match (self, next) {
             (Self::Integer(one), Self::Integer(other)) => Self::Integer(one + other),
-            (error @ Self::Error(_), _) => error,
+            (error, _) if error.is_error() => error,
             (_, next) => next,
         }
     }
@@ -74,7 +81,7 @@ impl Reply {
     pub(super) fn size_bytes(&self) -> usize {
         let content_bytes = match self {
             Self::Status(text) => text.len(),
-            Self::Error(text) | Self::Double(text) => text.len(),
+            Self::Error(text) | Self::Rejected(text) | Self::Double(text) => text.len(),
             Self::Bulk(bytes) => bytes.len(),
             Self::Integer(_) | Self::Nil | Self::NilArray => 0,
             Self::Array(items) | Self::Set(items) | Self::Push(items) => {
@@ -91,7 +98,7 @@ impl Reply {
     pub(super) fn write(&self, version: RespVersion, out: &mut Vec<u8>) {
         match self {
             Self::Status(text) => line(b'+', text.as_bytes(), out),
-            Self::Error(text) => line(b'-', text.as_bytes(), out),
+            Self::Error(text) | Self::Rejected(text) => line(b'-', text.as_bytes(), out),
             Self::Integer(number) => line(b':', number.to_string().as_bytes(), out),
             Self::Bulk(bytes) => {
                 line(b'$', bytes.len().to_string().as_bytes(), out);
@@ -142,7 +149,7 @@ impl Reply {
 /// Rejects a reply of this size if it exceeds [`REPLY_BYTES_MAX`].
 pub(super) fn check_size(bytes: usize) -> Result<(), Reply> {
     if bytes > REPLY_BYTES_MAX {
-        return Err(Reply::Error(format!(
+        return Err(Reply::Rejected(format!(
             "ERR a reply must be at most {REPLY_BYTES_MAX} bytes long; read fewer values at once"
         )));
     }

@@ -148,6 +148,9 @@ impl<K: Ord + Clone, V: Clone> LruCache<K, V> {
 pub(super) struct Transaction {
     pub(super) queue: Option<CommandQueue>,
     pub(super) watched: BTreeMap<LockName, KeyView>,
+    /// Set if a WATCH has failed, for example at a quota. EXEC then replies as if a key had changed.
+    /// WATCH cannot fail in Redis, so some clients ignore its reply.
+    pub(super) has_failed_watch: bool,
 }
 
 /// The commands that a Redis connection has queued since MULTI, to be run atomically by EXEC.
@@ -197,6 +200,9 @@ impl<R: Replicator> LeaseIds for Session<R> {
 impl<R: Replicator> Session<R> {
     /// Creates the state of a new connection, and registers it for CLIENT LIST.
     pub(super) async fn new(shared: Arc<ListenerState<R>>, peer: Peer) -> Self {
+        // A node that has just started would otherwise reject TIME until its next periodic poll.
+        Box::pin(shared.service.poll_clocks_if_unknown()).await;
+
         let id = shared.next_id.fetch_add(1, Ordering::Relaxed);
         // `client` tracks disconnects and process pauses, after which a command may be obsolete.
         let client = Client::new(&shared.service.pauses, &peer.slot);
@@ -342,7 +348,7 @@ impl<R: Replicator> Session<R> {
     /// Whether a stopping node can close the connection without breaking a transaction, or failing
     /// a client that has connected for a single command, as redis-cli does.
     pub(super) fn is_at_rest(&self) -> bool {
-        let Transaction { queue, watched } = &self.transaction;
+        let Transaction { queue, watched, .. } = &self.transaction;
         self.has_started_work && queue.is_none() && watched.is_empty()
     }
 
@@ -374,7 +380,7 @@ impl<R: Replicator> Session<R> {
             database: self.info.database,
             owner: &self.owner,
             lease_ids: self,
-            wall_ms: self.shared.service.cluster_wall_ms(),
+            wall_ms: self.shared.service.agreed_wall_ms(),
             subscribers: &self.shared.subscribers,
         }
     }

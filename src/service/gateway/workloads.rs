@@ -44,17 +44,38 @@ impl NextKeyFetches {
 }
 
 impl<R: Replicator> Service<R> {
-    /// Returns the wall-clock time of JWTs and of Redis clients, in Unix milliseconds.
+    /// Returns the wall-clock time by which JWTs expire, in Unix milliseconds.
     pub fn cluster_wall_ms(&self) -> u64 {
         self.access.cluster_clock.estimate_ms(self.replicator.as_ref())
     }
 
-    /// Keeps [`Service::cluster_wall_ms`] up to date while it is needed. Never returns.
+    /// Returns the wall-clock time that all nodes show, in Unix milliseconds, or `None` while this
+    /// node cannot tell which clocks are wrong.
+    pub fn agreed_wall_ms(&self) -> Option<u64> {
+        match self.access.cluster_clock.now() {
+            Some(now) => now.agreed_ms(),
+            None if self.can_poll_clocks() => None,
+            None => Some(self.replicator.wall_ms()),
+        }
+    }
+
+    /// Polls the voters' clocks now, unless a poll has already succeeded.
+    pub async fn poll_clocks_if_unknown(&self) {
+        if self.access.cluster_clock.now().is_none() && self.can_poll_clocks() {
+            self.access.cluster_clock.update(self.replicator.as_ref()).await;
+        }
+    }
+
+    /// Whether every member understands the request for its clock.
+    fn can_poll_clocks(&self) -> bool {
+        self.replicator.writes_level(LEVEL_OF_WORKLOADS)
+    }
+
+    /// Polls the voters' clocks periodically, while JWTs or Redis clients need them. Never returns.
     pub async fn watch_clocks(&self, serves_redis: bool) {
         loop {
             let is_needed = serves_redis || !self.access.credentials.current().issuers.is_empty();
-            // Below this level, a member may not know the request for its clock.
-            if is_needed && self.replicator.writes_level(LEVEL_OF_WORKLOADS) {
+            if is_needed && self.can_poll_clocks() {
                 self.access.cluster_clock.update(self.replicator.as_ref()).await;
             }
             sleep(CLOCK_CHECK_INTERVAL).await;

@@ -11,7 +11,8 @@
 //! An even number of clocks, as while one of three nodes is down, has two middle values. The
 //! previous result then breaks the tie. A node that has just started has none, and its own clock
 //! may be the wrong one, so it keeps both values until more voters respond. For the same reason, it
-//! judges no JWT before its first poll has reached a majority.
+//! judges no JWT before its first poll has reached a majority. Redis clients get no time in either
+//! case.
 
 use std::sync::{PoisonError, RwLock};
 use std::time::Duration;
@@ -39,6 +40,15 @@ pub(crate) struct ClusterClock(RwLock<Option<ClockPoll>>);
 pub(crate) struct TimeRange {
     pub(crate) earliest_ms: u64,
     pub(crate) latest_ms: u64,
+}
+
+impl TimeRange {
+    /// Returns the time, unless the bounds are further apart than synchronized clocks can seem.
+    pub(crate) fn agreed_ms(self) -> Option<u64> {
+        let spread = Duration::from_millis(self.latest_ms.saturating_sub(self.earliest_ms));
+        // A peer reads its clock at any time until the poll times out.
+        (spread <= POLL_TIMEOUT).then_some(self.earliest_ms)
+    }
 }
 
 /// The result of a poll that reached a majority of the voters.
@@ -86,8 +96,8 @@ impl ClusterClock {
         self.latest().map(ClockPoll::now)
     }
 
-    /// Returns the earliest possible time, or this node's own time before the first poll. Only
-    /// [`Self::now`] may decide whether a JWT is accepted.
+    /// Returns the earliest possible time, or this node's own time before the first poll. It is for
+    /// timestamps and reports; only [`Self::now`] may decide on a JWT or a lock.
     pub(crate) fn estimate_ms(&self, replicator: &impl Replicator) -> u64 {
         match self.now() {
             Some(now) => now.earliest_ms,

@@ -184,6 +184,9 @@ impl<R: Replicator> Session<R> {
                 Route::Unplanned => {
                     self.flush(&mut batch, out).await;
                     let replies = self.execute_unplanned(&request).await;
+                    if replies.is_err() {
+                        self.transaction.record_failure(&request);
+                    }
                     // The command may have changed the client's name, database or subscriptions.
                     self.update_registry();
                     for reply in &replies.unwrap_or_else(|error_reply| vec![error_reply]) {

@@ -49,7 +49,7 @@ pub(crate) fn plan(
         ScriptEffect::Delete => Mutation::Release,
         ScriptEffect::Expire(unit) => {
             let expiry = integer(other_arguments.first()?).ok()?;
-            let remaining_ms = unit.remaining_ms(expiry, context.wall_ms)?;
+            let remaining_ms = unit.remaining_ms(expiry, context.wall_ms).ok()??;
             Mutation::Write { payload: None, ttl: ttl(remaining_ms)? }
         }
     };

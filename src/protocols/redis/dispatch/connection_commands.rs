@@ -4,7 +4,7 @@ use bytes::Bytes;
 use oarlock_service::access::PresentedCredential;
 use oarlock_service::replicator::Replicator;
 
-use crate::redis::arguments::{integer, is, wrong_arity};
+use crate::redis::arguments::{integer, is, time_unknown, wrong_arity};
 use crate::redis::error;
 use crate::redis::glob::is_match;
 use crate::redis::plans::commands::DATABASES;
@@ -34,7 +34,7 @@ pub(crate) async fn handle<R: Replicator>(
 ) -> Option<CommandResult> {
     let (name, arguments) = request.split_first()?;
     // `echo` handles the commands that need no connection state, such as PING and ECHO.
-    if let Some(reply) = echo(request, session.shared.service.cluster_wall_ms()) {
+    if let Some(reply) = echo(request, session.shared.service.agreed_wall_ms()) {
         // A subscribed RESP2 client can send only PING, and expects the reply in the format of a
         // message.
         return Some(Ok(if session.is_resp2_subscriber() { pong(arguments) } else { reply }));
@@ -103,7 +103,7 @@ pub(crate) fn is_known(request: &[Bytes]) -> bool {
 
 /// Handles PING, ECHO and TIME, which scripts and transactions may also use. Returns `None` for
 /// other commands.
-pub(crate) fn echo(request: &[Bytes], wall_ms: u64) -> Option<Reply> {
+pub(crate) fn echo(request: &[Bytes], wall_ms: Option<u64>) -> Option<Reply> {
     let (name, arguments) = request.split_first()?;
     if is(name, "TIME") {
         return Some(if arguments.is_empty() { time(wall_ms) } else { wrong_arity(name) });
@@ -120,7 +120,8 @@ pub(crate) fn echo(request: &[Bytes], wall_ms: u64) -> Option<Reply> {
     })
 }
 
-fn time(wall_ms: u64) -> Reply {
+fn time(wall_ms: Option<u64>) -> Reply {
+    let Some(wall_ms) = wall_ms else { return time_unknown() };
     let seconds = wall_ms / 1_000;
     let microseconds = wall_ms % 1_000 * 1_000;
     Reply::Array(vec![bulk_text(&seconds.to_string()), bulk_text(&microseconds.to_string())])

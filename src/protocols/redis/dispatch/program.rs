@@ -147,7 +147,7 @@ impl<R: Replicator> Program<R> {
             database: self.database,
             owner: &self.owner,
             lease_ids: self,
-            wall_ms: self.listener.service.cluster_wall_ms(),
+            wall_ms: self.listener.service.agreed_wall_ms(),
             subscribers: &self.listener.subscribers,
         };
         let mut attempt = Attempt { context, overlay: KeyOverlay::new(keys), limits, searches };
@@ -159,10 +159,15 @@ impl<R: Replicator> Program<R> {
         if !overlay.assumed().is_empty() {
             return Err(Interruption::Guessed(overlay.assumed().to_vec()));
         }
-        let reply = result?;
 
         // The commit need not check the keys that had no influence on the result.
         let unused = self.unused(keys, |name| overlay.has_accessed(name));
+        // A rejection writes nothing, but can rest on a stale read like any other result.
+        if let Err(Interruption::Aborted(Abort::Rejected(reply))) = result {
+            let writes = WriteSet { unused, ..WriteSet::default() };
+            return Ok(Completed { reply, writes, has_read_ttl: false });
+        }
+        let reply = result?;
         let has_read_ttl = overlay.has_read_ttl();
         Ok(Completed { reply, writes: WriteSet { unused, ..overlay.changes() }, has_read_ttl })
     }
@@ -312,7 +317,7 @@ impl<R: Replicator> Execution<'_, R> {
                     return Ok(TxnDecision::Reads(self.keys_to_read(&names, &keys)));
                 }
                 // A program that exceeds a limit writes nothing, so it is not upkeep.
-                Err(Interruption::Aborted(Abort::OverLimit(reply))) => {
+                Err(Interruption::Aborted(Abort::OverLimit(reply) | Abort::Rejected(reply))) => {
                     self.check_quota()?;
                     let unused = self.program.unused(&keys, |_| false);
                     let writes = WriteSet { unused, ..WriteSet::default() };

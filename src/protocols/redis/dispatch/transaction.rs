@@ -91,6 +91,15 @@ impl Transaction {
         Some(queue.add(request))
     }
 
+    /// Takes note of a command that has failed outside a transaction.
+    pub(crate) fn record_failure(&mut self, request: &[Bytes]) {
+        if let [name, _first_key, ..] = request
+            && is(name, "WATCH")
+        {
+            self.has_failed_watch = true;
+        }
+    }
+
     fn intercept_outside_transaction(&mut self, name: &Bytes) -> Option<Reply> {
         if is(name, "MULTI") {
             self.queue = Some(CommandQueue::default());
@@ -136,7 +145,7 @@ fn check(request: &[Bytes]) -> Result<(), Reply> {
 
     // Only the kind of the command matters here, so `echo` needs no clock.
     let is_unwatch = request.first().is_some_and(|name| is(name, "UNWATCH"));
-    if is_unwatch || connection_commands::echo(request, 0).is_some() {
+    if is_unwatch || connection_commands::echo(request, None).is_some() {
         return Ok(());
     }
 
@@ -156,7 +165,7 @@ pub(crate) async fn handle<R: Replicator>(
     if is(name, "WATCH") {
         Some(watch(session, name, keys).await)
     } else if is(name, "UNWATCH") {
-        session.transaction.watched.clear();
+        session.transaction = Transaction::default();
         Some(Ok(Reply::ok()))
     } else if is(name, "EXEC") {
         Some(exec(session).await)
@@ -167,7 +176,10 @@ pub(crate) async fn handle<R: Replicator>(
 
 /// Runs the queued commands, and ends the transaction whatever their result is.
 async fn exec<R: Replicator>(session: &mut Session<R>) -> CommandResult {
-    let Transaction { queue, watched } = std::mem::take(&mut session.transaction);
+    let Transaction { queue, watched, has_failed_watch } = std::mem::take(&mut session.transaction);
+    if has_failed_watch {
+        return Ok(Reply::NilArray);
+    }
     // An exceeded quota is no error yet, because the transaction may only renew or release locks.
     let quota = admission::count_program(session);
 
@@ -213,6 +225,9 @@ fn run_all(commands: &[QueuedCommand], attempt: &mut Attempt<'_>) -> Result<Repl
 
         // As in Redis, an error reply of one command does not stop the others.
         let reply = command.run(attempt)?;
+        if matches!(reply, Reply::Rejected(_)) {
+            return Err(Interruption::Aborted(Abort::Rejected(reply)));
+        }
         reply_bytes += reply.size_bytes();
         if let Err(too_large) = check_size(reply_bytes) {
             return Err(Interruption::Aborted(Abort::OverLimit(too_large)));

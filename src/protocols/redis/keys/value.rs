@@ -57,7 +57,7 @@ pub(crate) fn text(payload: &Payload) -> Option<&[u8]> {
 /// Decodes a string value, or returns the error reply for another type or a large value.
 pub(crate) fn string(payload: &Payload) -> Result<&[u8], Reply> {
     text(payload).ok_or_else(|| match payload.as_bytes().first() {
-        Some(&LARGE_VALUE) => Reply::Error(format!(
+        Some(&LARGE_VALUE) => Reply::Rejected(format!(
             "ERR a value larger than {VALUE_BYTES_MAX} bytes can be read only with GET, outside \
              scripts and transactions"
         )),
@@ -132,7 +132,7 @@ pub(crate) fn wrong_type() -> Reply {
 }
 
 pub(crate) fn too_long(length: usize, length_max: usize) -> Reply {
-    Reply::Error(format!("ERR a value must be at most {length_max} bytes long, got {length}"))
+    Reply::Rejected(format!("ERR a value must be at most {length_max} bytes long, got {length}"))
 }
 
 /// Wraps an encoded value in a payload. Its type tag does not count toward the size limit.

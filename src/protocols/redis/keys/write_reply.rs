@@ -81,7 +81,7 @@ pub(crate) fn write(
     overlay: &mut KeyOverlay<'_>,
 ) -> Result<Reply, KeyNotLoaded> {
     Ok(match WriteReply::One.run(std::slice::from_ref(op), overlay)? {
-        error_reply @ Reply::Error(_) => error_reply,
+        error_reply if error_reply.is_error() => error_reply,
         _ => reply,
     })
 }
@@ -99,7 +99,7 @@ pub(crate) fn holder(contention: &Contention) -> String {
 fn held_elsewhere(contention: &Contention) -> Reply {
     let name = contention.name.as_str();
     let holder = holder(contention);
-    Reply::Error(format!(
+    Reply::Rejected(format!(
         "ERR the lock {name} is {holder} through another protocol, so Redis commands cannot \
          change it"
     ))

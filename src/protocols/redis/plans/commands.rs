@@ -34,8 +34,9 @@ pub(crate) struct Context<'a> {
     pub(crate) database: u8,
     pub(crate) owner: &'a Owner,
     pub(crate) lease_ids: &'a dyn LeaseIds,
-    /// Milliseconds since the Unix epoch, for absolute expiry times.
-    pub(crate) wall_ms: u64,
+    /// Milliseconds since the Unix epoch, for absolute expiry times. `None` while the clocks of the
+    /// nodes give no clear result.
+    pub(crate) wall_ms: Option<u64>,
     pub(crate) subscribers: &'a SubscriberCounts,
 }
 
@@ -79,7 +80,7 @@ impl Context<'_> {
     pub(crate) fn name(&self, key: &[u8]) -> Result<LockName, Reply> {
         let length = key.len();
         if length > KEY_BYTES_MAX {
-            return Err(Reply::Error(format!(
+            return Err(Reply::Rejected(format!(
                 "ERR a key must be at most {KEY_BYTES_MAX} bytes long, got {length}"
             )));
         }
@@ -93,7 +94,7 @@ impl Context<'_> {
         }
 
         names::from_key(prefix, &shortened(key)).map_err(|invalid| {
-            Reply::Error(format!("ERR the key is not a valid lock name: {invalid}"))
+            Reply::Rejected(format!("ERR the key is not a valid lock name: {invalid}"))
         })
     }
 
@@ -145,7 +146,7 @@ fn parse_expiry(
     command: &str,
 ) -> Result<Option<NewTtl>, Reply> {
     let number = integer(number)?;
-    match unit.remaining_ms(number, context.wall_ms) {
+    match unit.remaining_ms(number, context.wall_ms)? {
         Some(remaining_ms) if number > 0 => Ok(ttl(remaining_ms)),
         _ => Err(invalid_expiry(command)),
     }
@@ -251,7 +252,7 @@ pub(crate) fn put_all(
 
     // The command is atomic, so it must fit into one transaction.
     if ops.len() > STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 {
-        return Err(Reply::Error(format!(
+        return Err(Reply::Rejected(format!(
             "ERR a command can use at most {STEPS_PER_TRANSACT_MAX_AT_LEVEL_5} keys"
         )));
     }
@@ -340,7 +341,7 @@ pub(crate) fn expire_in(
     unit: ExpiryUnit,
 ) -> Result<Plan, Reply> {
     // Unlike SET, these commands accept a time that is not positive. It deletes the key.
-    let Some(remaining_ms) = unit.remaining_ms(integer(&arguments[1])?, context.wall_ms) else {
+    let Some(remaining_ms) = unit.remaining_ms(integer(&arguments[1])?, context.wall_ms)? else {
         return Err(invalid_expiry(command));
     };
     let ttl = ttl(remaining_ms);
@@ -483,7 +484,7 @@ pub(crate) fn intersect(context: &Context<'_>, arguments: &[Bytes]) -> Result<Pl
     };
     // Each input is read in full, so their number is limited.
     if key_count > INTERSECTED_MAX {
-        return Err(Reply::Error(format!(
+        return Err(Reply::Rejected(format!(
             "ERR ZINTERSTORE can read at most {INTERSECTED_MAX} keys"
         )));
     }
@@ -536,7 +537,7 @@ pub(crate) fn object(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan,
 
 pub(crate) fn publish(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
     if arguments.iter().map(Bytes::len).sum::<usize>() > MESSAGE_BYTES_MAX {
-        return Err(Reply::Error(format!(
+        return Err(Reply::Rejected(format!(
             "ERR a channel name and its message must total at most {MESSAGE_BYTES_MAX} bytes"
         )));
     }

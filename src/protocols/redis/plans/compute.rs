@@ -180,7 +180,7 @@ fn move_item(
     // Only the push can fail, so it comes first. Otherwise its error would lose the item.
     let push = StructureOp::ListEnd(lists::push, to_side);
     let pushed = push.run_on(destination, &[item], Some(template), overlay)?;
-    if matches!(pushed, Reply::Error(_)) {
+    if pushed.is_error() {
         return Ok(pushed);
     }
     pop.run_on(source, &[], Some(template), overlay)
@@ -265,7 +265,7 @@ fn pop(
     for (name, key) in names.iter().zip(keys) {
         match command.run_on(name, &[], Some(template), overlay)? {
             Reply::Nil => {}
-            error_reply @ Reply::Error(_) => return Ok(error_reply),
+            error_reply if error_reply.is_error() => return Ok(error_reply),
             item => return Ok(Reply::Array(vec![Reply::Bulk(key.clone()), item])),
         }
     }

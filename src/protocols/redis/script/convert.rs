@@ -39,17 +39,19 @@ pub(super) fn copy(lua: &Lua, list: &Table) -> mlua::Result<Table> {
     Ok(copy)
 }
 
-/// Converts the arguments of `redis.call` to a command, or returns an error message.
+/// Converts the arguments of `redis.call` to a command, or returns an error reply.
 pub(super) fn command(
     lua: &Lua,
     values: &MultiValue,
     budget: &Budget,
-) -> mlua::Result<Result<Vec<Bytes>, &'static str>> {
+) -> mlua::Result<Result<Vec<Bytes>, Reply>> {
     // The instruction count misses work in Rust, so the script pays for it in steps. An exhausted
     // budget is the outer error, which aborts the script.
     budget.charge(STEPS_PER_COMMAND + values.len() * 2 * STEPS_PER_VALUE)?;
     if values.is_empty() {
-        return Ok(Err("ERR Please specify at least one argument for this redis lib call"));
+        return Ok(Err(Reply::error(
+            "ERR Please specify at least one argument for this redis lib call",
+        )));
     }
 
     let mut bytes_left = COMMAND_BYTES_MAX;
@@ -59,13 +61,17 @@ pub(super) fn command(
             Value::String(text) => Bytes::copy_from_slice(&text.as_bytes()),
             Value::Integer(number) => number.to_string().into(),
             Value::Number(number) => decimal(lua, *number)?,
-            _ => return Ok(Err("ERR Lua redis lib command arguments must be strings or integers")),
+            _ => {
+                return Ok(Err(Reply::error(
+                    "ERR Lua redis lib command arguments must be strings or integers",
+                )));
+            }
         };
 
         budget.charge(argument.len() * STEPS_PER_ARGUMENT_BYTE)?;
         // The copies are outside Lua's memory limit, so the command has limits of its own.
         if arguments.len() == ARGUMENTS_MAX || !take(&mut bytes_left, argument.len()) {
-            return Ok(Err("ERR a command in the script is too long"));
+            return Ok(Err(Reply::Rejected("ERR a command in the script is too long".to_owned())));
         }
         arguments.push(argument);
     }
@@ -83,7 +89,7 @@ fn decimal(lua: &Lua, number: f64) -> mlua::Result<Bytes> {
 pub(super) fn to_lua(lua: &Lua, reply: Reply, budget: &Budget) -> mlua::Result<Value> {
     match reply {
         Reply::Status(text) => table_with_field(lua, "ok", &text, budget),
-        Reply::Error(text) => table_with_field(lua, "err", &text, budget),
+        Reply::Error(text) | Reply::Rejected(text) => table_with_field(lua, "err", &text, budget),
         Reply::Integer(number) => Ok(Value::Integer(number)),
         Reply::Bulk(text) => string(lua, &text, budget),
         Reply::Double(text) => string(lua, text.as_bytes(), budget),

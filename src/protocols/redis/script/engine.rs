@@ -255,9 +255,12 @@ impl Engine {
     ) -> Result<(Value, bool), ScriptError> {
         let reply = match convert::command(&self.lua, values, &self.budget)? {
             Ok(arguments) => command(arguments, &self.budget)?,
-            Err(text) => Reply::Error(text.into()),
+            Err(error_reply) => error_reply,
         };
-        let is_error = matches!(reply, Reply::Error(_));
+        if matches!(reply, Reply::Rejected(_)) {
+            return Err(Abort::Rejected(reply).into());
+        }
+        let is_error = reply.is_error();
         Ok((convert::to_lua(&self.lua, reply, &self.budget)?, is_error))
     }
 

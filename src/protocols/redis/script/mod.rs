@@ -49,6 +49,8 @@ pub(super) enum Abort {
     NeedsKeys(KeyNotLoaded),
     /// It exceeded its [`Limits`]. The reply is for a client whose script gets no higher ones.
     OverLimit(Reply),
+    /// One of its commands has replied with [`Reply::Rejected`].
+    Rejected(Reply),
 }
 
 impl From<KeyNotLoaded> for Abort {
@@ -113,7 +115,7 @@ pub(super) fn check(source: &Bytes) -> Result<(), Reply> {
     }
     match with_engine(|engine| engine.compile(source)) {
         Ok(_) | Err(ScriptError::Aborted(Abort::NeedsKeys(_))) => Ok(()),
-        Err(ScriptError::Aborted(Abort::OverLimit(reply))) => Err(reply),
+        Err(ScriptError::Aborted(Abort::OverLimit(reply) | Abort::Rejected(reply))) => Err(reply),
         Err(ScriptError::Error(text)) => Err(Reply::Error(text)),
     }
 }

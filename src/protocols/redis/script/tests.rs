@@ -19,7 +19,7 @@ fn run(
 ) -> Result<Reply, KeyNotLoaded> {
     let mut command = |words, _: &Budget| Ok(command(words)?);
     match super::run(source, keys, arguments, Limits::FULL, &mut command) {
-        Ok(reply) | Err(Abort::OverLimit(reply)) => Ok(reply),
+        Ok(reply) | Err(Abort::OverLimit(reply) | Abort::Rejected(reply)) => Ok(reply),
         Err(Abort::NeedsKeys(not_loaded)) => Err(not_loaded),
     }
 }
@@ -114,7 +114,9 @@ fn eval(source: &str) -> Reply {
 /// Runs a script that must fail, and returns its error message without the digest.
 fn error(source: &str) -> String {
     match eval(source) {
-        Reply::Error(text) => text.replace(&format!(" script: {}", digest(source.as_bytes())), ""),
+        Reply::Error(text) | Reply::Rejected(text) => {
+            text.replace(&format!(" script: {}", digest(source.as_bytes())), "")
+        }
         reply => panic!("{source}: {reply:?}"),
     }
 }

@@ -80,7 +80,12 @@ impl StructureOp {
             // the caller is a holder and then query the TTL, so this makes them wait instead of
             // fail.
             KeyState::Other(_) if template.is_none() => (self.empty(), None),
-            KeyState::Other(_) => return Ok(self.type_error(arguments)),
+            KeyState::Other(_) => {
+                return Ok(match self.type_error(arguments) {
+                    Reply::Error(text) => Reply::Rejected(text),
+                    other => other,
+                });
+            }
         };
 
         let reply = match self.run(&mut structure, arguments) {

@@ -184,6 +184,28 @@ async fn move_at_size_limit_loses_no_item() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn size_limit_discards_all_writes_of_script_or_transaction() {
+    let node = node();
+    let mut client = node.connect();
+    let item = "x".repeat(9_000);
+    for list in ["source", "full"] {
+        assert_eq!(client.call(&["rpush", list, &item]).await, ":1");
+    }
+
+    for script in [
+        "redis.call('rpush', 'full', redis.call('lpop', 'source'))",
+        "redis.pcall('publish', 'channel', redis.call('lpop', 'source')) return 1",
+    ] {
+        let reply = client.call(&["eval", script, "0"]).await;
+        assert!(reply.contains("at most"), "{script}: {reply}");
+    }
+    client.assert_replies("multi\r\ndel source\r\n", "+OK\r\n+QUEUED\r\n").await;
+    assert_eq!(client.call(&["rpush", "full", &item]).await, "+QUEUED");
+    assert!(client.call(&["exec"]).await.contains("at most"));
+    client.assert_replies("llen source\r\nllen full\r\n", ":1\r\n:1\r\n").await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn lock_of_another_protocol_reads_as_empty_with_finite_ttl() {
     let node = node();
     let lock = LockName::new("redis/0/k").expect("a name");
@@ -216,5 +238,7 @@ async fn lock_of_another_protocol_reads_as_empty_with_finite_ttl() {
     // The list that reads as empty accepts no item, which must stay where it is.
     assert_eq!(client.call(&["rpush", "source", "a"]).await, ":1");
     assert!(client.call(&["rpoplpush", "source", "k"]).await.starts_with("-WRONGTYPE"));
+    let script = "redis.call('rpush', 'k', redis.call('lpop', 'source'))";
+    assert!(client.call(&["eval", script, "0"]).await.starts_with("-WRONGTYPE"));
     assert_eq!(client.call(&["llen", "source"]).await, ":1");
 }

@@ -301,3 +301,17 @@ async fn script_whose_keys_missed_a_new_key_does_not_report_success() {
     assert_eq!(searches.verify(&session, token(0)).await, Ok(()), "created after the commit");
     assert!(searches.verify(&session, token(u64::MAX)).await.is_err(), "created before it");
 }
+
+#[tokio::test(start_paused = true)]
+async fn transaction_after_rejected_watch_is_not_executed() {
+    let node = node();
+    let identities = Identities::new(&node.service).await;
+    let mut client = team(&node, &identities, "1", &[(Resource::Requests, 8)]).await;
+    while client.call(&["get", "k"]).await == "$-1" {}
+    assert!(client.call(&["watch", "k"]).await.starts_with(OVER_QUOTA));
+
+    sleep(Duration::from_secs(1)).await;
+    let transaction = "multi\r\nset k 1\r\nexec\r\n";
+    client.assert_replies(transaction, "+OK\r\n+QUEUED\r\n*-1\r\n").await;
+    client.assert_replies(transaction, "+OK\r\n+QUEUED\r\n*1\r\n+OK\r\n").await;
+}
