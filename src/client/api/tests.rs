@@ -128,6 +128,29 @@ async fn rejection_is_final_and_has_problem_type() {
 }
 
 #[tokio::test]
+async fn membership_change_that_meets_its_own_lost_attempt_is_retried() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let client = client(vec![listener.local_addr().expect("an address").to_string()]);
+    let promoted = (200, r#"{"node_id":4,"is_now":"voter"}"#.to_owned());
+    let responses = [None, Some(rejection_at_level("members-busy", 409, 8)), Some(promoted)];
+    tokio::spawn(async move {
+        for response in responses {
+            let (mut stream, _) = listener.accept().await.expect("a client");
+            read_request(&mut stream).await.expect("a liveness probe");
+            stream
+                .write_all(b"HTTP/1.1 200 x\r\ncontent-length: 0\r\n\r\n")
+                .await
+                .expect("written");
+            read_request(&mut stream).await.expect("a complete request");
+            if let Some((status, body)) = response {
+                respond(&mut stream, status, &body).await.expect("written");
+            }
+        }
+    });
+    assert_eq!(client.promote(4).await.expect("the third response").is_now, "voter");
+}
+
+#[tokio::test]
 async fn quota_error_after_ambiguous_attempt_is_unknown() {
     let (silent, _) = node(vec![(0, String::new())]).await;
     let (refusing, _) = node(vec![(429, AT_QUOTA.to_owned())]).await;

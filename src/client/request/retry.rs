@@ -364,6 +364,11 @@ impl Client {
             let (node, mut connection) =
                 self.live_connection(request.lane, deadline, &mut attempt_log).await?;
             let error = match self.attempt_on(&mut connection, request, deadline).await {
+                // The change that keeps the cluster busy can be this request's earlier attempt, so
+                // the rejection does not show that nothing was applied.
+                Ok(response) if attempt_log.is_ambiguous && is_members_busy(&response) => {
+                    AttemptError::Busy(response)
+                }
                 Ok(response) => {
                     self.nodes.return_to_pool(node, connection);
                     return Ok(response);
@@ -422,4 +427,9 @@ impl Client {
             Err(_elapsed) => Err(AttemptError::Ambiguous(no_response_message(started_at))),
         }
     }
+}
+
+/// Whether a response rejects a membership change because another one is in progress.
+fn is_members_busy((status, body): &RawResponse) -> bool {
+    matches!(response_error(*status, body), ClientError::Refused(problem) if problem.kind == "members-busy")
 }
