@@ -116,11 +116,12 @@ fn reevaluate(
     let mut unverified = previous.different.clone();
     unverified.retain(|&id| voters.contains(&id) && agree(hashes, leader, id).is_none());
 
-    // Without that voter, only a quorum that agrees with the leader can settle the matter.
-    if !unverified.is_empty() && !quorum_agrees_with(leader, hashes, voters) {
+    // Without that voter, only another mismatch or a quorum that agrees with the leader is news.
+    let mut result = evaluate(leader, hashes, voters);
+    let is_conclusive = result.lacks_quorum || quorum_agrees_with(leader, hashes, voters);
+    if !unverified.is_empty() && !is_conclusive {
         return previous;
     }
-    let mut result = evaluate(leader, hashes, voters);
     result.different.extend(unverified);
     result
 }
@@ -284,6 +285,8 @@ mod tests {
         assert_eq!(after((2, vec![(1_024, 5)])), HashCheckResult::default(), "it matches again");
         let outvoted = HashCheckResult { lacks_quorum: false, ..before.clone() };
         assert_eq!(after((3, vec![(1_024, 5)])), outvoted);
+        let second_mismatch = [own.clone(), (3, vec![(1_024, 7)])].into();
+        assert!(reevaluate(outvoted, 1, &second_mismatch, &voters).lacks_quorum);
 
         assert!(any_differs(1, &MemberHashes::from([own.clone(), (2, vec![(1_024, 7)])])));
         assert!(!any_differs(1, &MemberHashes::from([own, (2, vec![(1_024, 5)])])));
