@@ -256,7 +256,7 @@ pub(super) struct RunArgs {
 enum IfHeld {
     /// Exit with 75
     Fail,
-    /// Exit with 0 if the lock has a holder or is in its minimum hold time, and is neither frozen nor kept after a failure
+    /// Exit with 0 if a holder or a minimum hold time blocks the job, but no freeze or kept lock
     Skip,
 }
 

@@ -17,6 +17,7 @@ impl RunArgs {
         // `--if-held skip` reports success, but only if another client is doing the job or has just
         // done it.
         if self.if_held == IfHeld::Skip
+            && !self.is_frozen(&error.extensions)
             && let Some(problem) = error.problem.as_deref()
             && is_job_done_elsewhere(client, problem, &error.extensions).await
         {
@@ -40,6 +41,12 @@ impl RunArgs {
             (_, exit_code) => exit_code,
         };
         CliError { exit_code, ..error }
+    }
+
+    /// Whether a freeze blocks this job. A timeout also lists the freezes that the job bypasses.
+    fn is_frozen(&self, extensions: &ProblemExtensions) -> bool {
+        let bypasses = self.options.override_reason.is_some() || self.options.under.is_some();
+        !bypasses && !extensions.freezes.is_empty()
     }
 
     /// Fails a `--ci` job that was superseded without having sent its pipeline, unless the newer
@@ -84,7 +91,7 @@ async fn is_job_done_elsewhere(
 ) -> bool {
     // While a lock is frozen or kept after a failure, no other machine does the job.
     let is_held = matches!(problem.kind.as_str(), "lock-held" | "wait-timeout");
-    if !is_held || !extensions.freezes.is_empty() || is_kept(problem) {
+    if !is_held || is_kept(problem) {
         return false;
     }
 

@@ -88,6 +88,8 @@ fn job_is_skipped_only_while_another_client_does_it() {
     team.run_expecting(0, &["freeze", "held", "--for", "1h"]);
     skip(75, "held", "0s");
     skip(75, "held", "100ms");
+    let bypassing = ["run", "held", "--override", "fix", "--wait", "100ms", "--if-held", "skip"];
+    team.run_expecting(0, &[&bypassing[..], &["--", "true"]].concat());
 }
 
 #[test]
