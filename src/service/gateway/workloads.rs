@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use oarlock_core::machine::Machine;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::Service;
@@ -52,11 +53,15 @@ impl<R: Replicator> Service<R> {
     /// Returns the wall-clock time that all nodes show, in Unix milliseconds, or `None` while this
     /// node cannot tell which clocks are wrong.
     pub fn agreed_wall_ms(&self) -> Option<u64> {
-        match self.access.cluster_clock.now() {
-            Some(now) => now.agreed_ms(),
-            None if self.can_poll_clocks() => None,
-            None => Some(self.replicator.wall_ms()),
+        if let Some(now) = self.access.cluster_clock.now() {
+            return now.agreed_ms();
         }
+
+        // An older cluster cannot compare its clocks. The level of a node that is still catching up
+        // is not that of its cluster.
+        let is_older_cluster = self.readiness().is_ok()
+            && self.replicator.with_machine(Machine::level) < LEVEL_OF_WORKLOADS;
+        is_older_cluster.then(|| self.replicator.wall_ms())
     }
 
     /// Polls the voters' clocks now, unless a poll has already succeeded.

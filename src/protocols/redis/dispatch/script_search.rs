@@ -78,7 +78,7 @@ impl Searches {
             // Each pattern costs a listing and a restart of the script, and a match cannot be
             // interrupted, so both the number and the length are limited.
             if self.by_pattern.len() >= PATTERNS_MAX || pattern.len() > PATTERN_BYTES_MAX {
-                return Ok(Some(Reply::Error(format!(
+                return Ok(Some(Reply::Rejected(format!(
                     "ERR a script can call KEYS with at most {PATTERNS_MAX} different patterns of \
                      {PATTERN_BYTES_MAX} bytes"
                 ))));
@@ -87,7 +87,7 @@ impl Searches {
         };
         // The listing has stopped early, because more keys would not fit into a script's memory.
         if listing.len() > FOUND_KEYS_MAX {
-            return Ok(Some(Reply::Error(format!(
+            return Ok(Some(Reply::Rejected(format!(
                 "ERR more than {FOUND_KEYS_MAX} keys match; use SCAN outside a script"
             ))));
         }

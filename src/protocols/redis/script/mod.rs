@@ -121,7 +121,7 @@ pub(super) fn check(source: &Bytes) -> Result<(), Reply> {
 }
 
 pub(super) fn source_too_long() -> Reply {
-    Reply::Error(format!("ERR script is longer than {SOURCE_BYTES_MAX} bytes"))
+    Reply::Rejected(format!("ERR script is longer than {SOURCE_BYTES_MAX} bytes"))
 }
 
 /// Returns the SHA-1 digest by which EVALSHA identifies a script, as 40 lower-case hex digits.

@@ -193,6 +193,7 @@ async fn size_limit_discards_all_writes_of_script_or_transaction() {
     }
 
     for script in [
+        "redis.call('keys', redis.call('lpop', 'source'))",
         "redis.call('rpush', 'full', redis.call('lpop', 'source'))",
         "redis.pcall('publish', 'channel', redis.call('lpop', 'source')) return 1",
     ] {
