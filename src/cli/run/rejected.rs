@@ -45,8 +45,9 @@ impl RunArgs {
 
     /// Whether a freeze blocks this job. A timeout also lists the freezes that the job bypasses.
     fn is_frozen(&self, extensions: &ProblemExtensions) -> bool {
-        let bypasses = self.options.override_reason.is_some() || self.options.under.is_some();
-        !bypasses && !extensions.freezes.is_empty()
+        // `--override` bypasses all freezes, and `--under` bypasses one.
+        let bypassed_freezes = usize::from(self.options.under.is_some());
+        self.options.override_reason.is_none() && extensions.freezes.len() > bypassed_freezes
     }
 
     /// Fails a `--ci` job that was superseded without having sent its pipeline, unless the newer

@@ -85,11 +85,19 @@ fn job_is_skipped_only_while_another_client_does_it() {
     waiter.kill().expect("it is still waiting");
     waiter.wait().expect("it ends");
 
-    team.run_expecting(0, &["freeze", "held", "--for", "1h"]);
+    let frozen = team.run_expecting(0, &["freeze", "held", "--for", "1h"]);
+    let lease = frozen.lines().find_map(|line| line.split_once("--lease ")).expect("its lease").1;
     skip(75, "held", "0s");
     skip(75, "held", "100ms");
-    let bypassing = ["run", "held", "--override", "fix", "--wait", "100ms", "--if-held", "skip"];
-    team.run_expecting(0, &[&bypassing[..], &["--", "true"]].concat());
+
+    let bypass = |code, flag, value| {
+        let options = ["run", "held", flag, value, "--wait", "100ms", "--if-held", "skip"];
+        team.run_expecting(code, &[&options[..], &["--", "true"]].concat())
+    };
+    bypass(0, "--under", lease);
+    team.run_expecting(0, &["freeze", "held", "--for", "2h", "--owner", "another team"]);
+    bypass(75, "--under", lease);
+    bypass(0, "--override", "fix");
 }
 
 #[test]
