@@ -57,10 +57,11 @@ impl<R: Replicator> Service<R> {
             return now.agreed_ms();
         }
 
-        // An older cluster cannot compare its clocks. The level of a node that is still catching up
+        // An older cluster cannot compare its clocks. The level of a node that has never caught up
         // is not that of its cluster.
-        let is_older_cluster = self.readiness().is_ok()
-            && self.replicator.with_machine(Machine::level) < LEVEL_OF_WORKLOADS;
+        let has_caught_up = self.replicator.staleness().is_some();
+        let is_older_cluster =
+            has_caught_up && self.replicator.with_machine(Machine::level) < LEVEL_OF_WORKLOADS;
         is_older_cluster.then(|| self.replicator.wall_ms())
     }
 

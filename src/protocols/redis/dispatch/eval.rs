@@ -335,9 +335,8 @@ fn run_plan(plan: &Plan, overlay: &mut KeyOverlay<'_>, budget: &Budget) -> Resul
 fn unknown_in_script(request: &[Bytes]) -> Reply {
     match &request[0] {
         name if is(name, "KEYS") => wrong_arity(name),
-        name if is(name, "SCAN") => Reply::Rejected(
-            "ERR scripts cannot call SCAN in oarlock; use KEYS, or SCAN outside a script"
-                .to_owned(),
+        name if is(name, "SCAN") => Reply::error(
+            "ERR scripts cannot call SCAN in oarlock; use KEYS, or SCAN outside a script",
         ),
         _ => Reply::error("ERR Unknown Redis command called from script"),
     }
