@@ -206,4 +206,8 @@ ROWS = [
 
 WITHOUT_TRIALS = [
     WithoutTrials("docs/recipes/kubernetes/argo-rollouts.yaml", "acquires no lock; tests/kubernetes sends its request"),
+    WithoutTrials(
+        f"{FENCING}#Recover from a killed Helm upgrade",
+        "sends one request, which is safe to repeat; tests/kubernetes runs it after a real killed upgrade",
+    ),
 ]
