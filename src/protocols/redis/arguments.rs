@@ -130,7 +130,8 @@ impl ExpiryUnit {
     }
 
     /// Converts an expiry argument to the remaining milliseconds, which are zero or negative if the
-    /// time has passed. Returns `None` on overflow.
+    /// time has passed. Returns `None` on overflow. Fails for an absolute time if `wall_ms` is
+    /// unknown.
     pub(super) fn remaining_ms(
         self,
         number: i64,

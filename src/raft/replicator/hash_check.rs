@@ -116,7 +116,8 @@ fn reevaluate(
     let mut unverified = previous.different.clone();
     unverified.retain(|&id| voters.contains(&id) && agree(hashes, leader, id).is_none());
 
-    // Without that voter, only another mismatch or a quorum that agrees with the leader is news.
+    // While that voter cannot be compared, the result changes only if another voter differs, or if
+    // a quorum agrees with the leader.
     let mut result = evaluate(leader, hashes, voters);
     let is_conclusive = result.lacks_quorum || quorum_agrees_with(leader, hashes, voters);
     if !unverified.is_empty() && !is_conclusive {

@@ -57,8 +57,8 @@ impl<R: Replicator> Service<R> {
             return now.agreed_ms();
         }
 
-        // An older cluster cannot compare its clocks. The level of a node that has never caught up
-        // is not that of its cluster.
+        // A cluster at an older feature level cannot poll its clocks, so each node uses its own. A
+        // joining node has such a level too, until it has caught up with the leader.
         let has_caught_up = self.replicator.staleness().is_some();
         let is_older_cluster =
             has_caught_up && self.replicator.with_machine(Machine::level) < LEVEL_OF_WORKLOADS;

@@ -80,6 +80,7 @@ impl StructureOp {
             // the caller is a holder and then query the TTL, so this makes them wait instead of
             // fail.
             KeyState::Other(_) if template.is_none() => (self.empty(), None),
+            // Redis would accept this write, so the error must abort a script or transaction.
             KeyState::Other(_) => {
                 return Ok(match self.type_error(arguments) {
                     Reply::Error(text) => Reply::Rejected(text),
