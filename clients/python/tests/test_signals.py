@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
@@ -148,6 +149,13 @@ class Asyncio(WithFake):
         asyncio.run(run(lambda release: release))
         asyncio.run(run(lambda release: asyncio.wait_for(release, TEST_TIMEOUT)))
         asyncio.run(run(asyncio.shield))
+
+    def test_release_is_a_coroutine_function(self) -> None:
+        # Frameworks await the result of a hook only if it passes this check.
+        for cancel_on_loss in (False, True):
+            lock = self.async_client.lock("a", cancel_on_loss=cancel_on_loss)
+            self.assertTrue(inspect.iscoroutinefunction(lock.release))
+            self.assertEqual(lock.release.__name__, "release")
 
     def test_release_of_a_mock_can_be_awaited(self) -> None:
         asyncio.run(resign(mock.create_autospec(AsyncLock, instance=True)))

@@ -6,9 +6,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import inspect
 import math
-import sys
 from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping
 from types import TracebackType
 from typing import Any, Callable, Generic, Literal, TypeVar, cast
@@ -30,7 +30,6 @@ from ._ticks import TickTakenError
 from ._types import ClusterState, Event, Grant, HolderState, Leader, LockState, Place
 
 T = TypeVar("T")
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 def _call_in_loop(
@@ -353,12 +352,23 @@ class AsyncNamedHolder:
         return _holders.released(reply)
 
 
-def _mark_coroutine_function(function: Function) -> Function:
-    """Makes `unittest.mock` treat a function that returns a coroutine like an `async def`."""
-    if sys.version_info >= (3, 12):
-        return inspect.markcoroutinefunction(function)
-    vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
-    return function
+def _current_task() -> asyncio.Task[Any] | None:
+    try:
+        return asyncio.current_task()
+    except RuntimeError:
+        # The caller is a thread without an event loop.
+        return None
+
+
+class _WithCaller(functools.partial[Coroutine[Any, Any, None]]):
+    """Passes the calling task to a coroutine function.
+
+    An `async def` cannot find that task, because `wait_for` and `shield` run it in a new one. This
+    is a `partial` so that `inspect.iscoroutinefunction` is still true before Python 3.12.
+    """
+
+    def __call__(self) -> Coroutine[Any, Any, None]:
+        return super().__call__(_current_task())
 
 
 class AsyncLock(BaseLock):
@@ -378,6 +388,9 @@ class AsyncLock(BaseLock):
         self._on_wait = on_wait
         self._cancel_on_loss = cancel_on_loss
         self._scope: _CancelScope | None = None
+        if cancel_on_loss:
+            release = _WithCaller(AsyncLock._release, self)
+            vars(self)["release"] = functools.update_wrapper(release, self.release)
 
     async def acquire(self) -> AsyncLock:
         """Acquires the lock and returns this object.
@@ -411,22 +424,20 @@ class AsyncLock(BaseLock):
                 await _wait_for_event(ended, acquisition.end_seconds_max())
             raise
 
-    @_mark_coroutine_function
-    def release(self) -> Coroutine[Any, Any, None]:
+    async def release(self) -> None:
         """Releases the lock. Raises `LockLost` if the lock had already been lost.
 
         Also cancels a pending `acquire()`. Does nothing if the lock is neither held nor awaited, or
         in a forked child of the process that holds it. The release completes even if the calling
         task is cancelled.
         """
-        # Identify the caller now, because `wait_for` and `shield` run the coroutine in a new task.
-        return self._release(is_by_block=self._scope is not None and self._scope.is_current())
+        await self._release(_current_task())
 
-    async def _release(self, is_by_block: bool) -> None:
+    async def _release(self, caller: asyncio.Task[Any] | None) -> None:
         if acquisition := self._to_end():
             try:
                 if self._scope is not None:
-                    self._scope.before_release(is_by_block)
+                    self._scope.before_release(caller)
                 self._finished(acquisition)
                 work = acquisition.end(self._finalizers)
                 await _wait_for_event(work.ended, acquisition.end_seconds_max())
@@ -530,17 +541,9 @@ class _CancelScope:
             else:
                 self._has_cancelled = self._task.cancel()
 
-    def is_current(self) -> bool:
-        """Returns whether the caller is the task that runs the body."""
-        try:
-            return asyncio.current_task() is self._task
-        except RuntimeError:
-            # The caller is a thread without an event loop.
-            return False
-
-    def before_release(self, is_by_block: bool) -> None:
+    def before_release(self, caller: asyncio.Task[Any] | None) -> None:
         """Cancels the task before the release is sent, unless the task itself releases the lock."""
-        if is_by_block or self.is_current():
+        if self._task in (caller, _current_task()):
             self._is_open = False
         elif asyncio.get_running_loop() is self._task.get_loop():
             # `Task.cancel` is not thread-safe. `_EndNotifier` handles a release on another loop.

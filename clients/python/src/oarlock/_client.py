@@ -176,7 +176,8 @@ class Client(BaseClient):
 
         Raises `LockHeld` if no host does the job: the lock is frozen, reserved or in its
         lock-delay, or the run of this tick lost it. To rerun a tick, use `lock`, which does not
-        count as one. `OARLOCK_AS` has no effect.
+        count as one. Raises `LockLost` if this host lost the lock, also before `work` could start.
+        `OARLOCK_AS` has no effect.
         """
         check_work(work)
         check_blocking(work, "work")
