@@ -1,5 +1,7 @@
 //! The exit code of `oarlock run` when it does not get its locks.
 
+use std::fmt::Write as _;
+
 use oarlock_client::Client;
 use oarlock_client::stream::Cause;
 use oarlock_client::wire::{Problem, ProblemExtensions};
@@ -7,6 +9,7 @@ use oarlock_client::wire::{Problem, ProblemExtensions};
 use crate::cli::CliError;
 use crate::cli::cluster::legacy_builds::{self, UNKNOWN_PIPELINE};
 use crate::cli::cluster::lock_request::LockRequest;
+use crate::cli::output::escape::escape_line;
 use crate::cli::output::rejection::{NOT_DONE, RETRY_LATER, UNKNOWN, is_kept};
 use crate::cli::run::{HELD, IfHeld, LOST, NO_CLUSTER, NOT_ALLOWED, RunArgs, SUPERSEDED, skip};
 
@@ -17,7 +20,7 @@ impl RunArgs {
         // `--if-held skip` reports success, but only if another client is doing the job or has just
         // done it.
         if self.if_held == IfHeld::Skip
-            && !self.is_frozen(&error.extensions)
+            && !self.is_frozen_or_kept(&error.extensions)
             && let Some(problem) = error.problem.as_deref()
             && is_job_done_elsewhere(client, problem, &error.extensions).await
         {
@@ -40,14 +43,20 @@ impl RunArgs {
             (_, NOT_DONE | UNKNOWN) => NO_CLUSTER,
             (_, exit_code) => exit_code,
         };
-        CliError { exit_code, ..error }
+        CliError { exit_code, ..with_other_blocked_locks(error) }
     }
 
-    /// Whether a freeze blocks this job. A timeout also lists the freezes that the job bypasses.
-    fn is_frozen(&self, extensions: &ProblemExtensions) -> bool {
-        // `--override` bypasses all freezes, and `--under` bypasses one.
-        let bypassed_freezes = usize::from(self.options.under.is_some());
-        self.options.override_reason.is_none() && extensions.freezes.len() > bypassed_freezes
+    /// Whether so many locks are frozen or kept after a failure that no machine can do this job.
+    fn is_frozen_or_kept(&self, extensions: &ProblemExtensions) -> bool {
+        let offered = self.names.len() as u64;
+        let usable = offered.saturating_sub(extensions.frozen_or_kept.len() as u64);
+        if usable < self.options.any.unwrap_or(offered) {
+            return true;
+        }
+
+        // Older nodes list only the freezes of one lock, including those that the job bypasses.
+        let has_bypass = self.options.under.is_some() || self.options.override_reason.is_some();
+        !has_bypass && !extensions.freezes.is_empty()
     }
 
     /// Fails a `--ci` job that was superseded without having sent its pipeline, unless the newer
@@ -81,6 +90,16 @@ impl RunArgs {
         }
         skip::skipped(&error.message)
     }
+}
+
+/// Adds the frozen or kept locks that the message, which describes one lock, does not mention.
+fn with_other_blocked_locks(error: CliError) -> CliError {
+    let described = error.problem.as_ref().and_then(|problem| problem.lock.as_ref());
+    let mut message = error.message.clone();
+    for lock in error.extensions.frozen_or_kept.iter().filter(|lock| Some(*lock) != described) {
+        let _ = write!(message, "\n{} is frozen, or kept after a failure", escape_line(lock));
+    }
+    error.with_message(message)
 }
 
 /// Whether a rejection shows that another client is doing the job or has just done it, which is the

@@ -96,6 +96,10 @@ pub struct ProblemExtensions {
     /// For `frozen` and `wait-timeout`: the freezes that cover the lock, the widest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub freezes: Vec<Freeze>,
+    /// For `lock-held` and `wait-timeout`: the requested locks that are kept after a failure, or
+    /// that have a freeze which the request does not bypass. Older nodes omit it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub frozen_or_kept: Vec<String>,
     /// For `superseded`: the build that was granted the lock or waits for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newer_build: Option<u64>,

@@ -7,11 +7,11 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use oarlock_core::acquire_options::AcquireOptions;
-use oarlock_core::command::{Acquire, Command, LEVEL};
+use oarlock_core::command::{Acquire, Command, LEVEL, RETAINED_KEY};
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{AccountId, LeaseId, LockName, SessionId, Token};
 use oarlock_core::machine::Machine;
-use oarlock_core::outcome::{Freeze, Rejection};
+use oarlock_core::outcome::{Freeze, HOLDERS_SHOWN_MAX, Rejection};
 use oarlock_core::query::overview::{Overview, OverviewSearch, StateFilter};
 use oarlock_core::query::recent_grants::{HistoryScope, RecentGrants, RecentSearch};
 use oarlock_core::query::{LeaseView, SessionView, WaiterView};
@@ -180,6 +180,15 @@ impl<R: Replicator> Service<R> {
     /// that blocks it, if any.
     pub fn kept_out(&self, name: &LockName, options: &AcquireOptions) -> (bool, Option<u64>) {
         self.replicator.with_machine(|machine| machine.kept_out(name, options))
+    }
+
+    /// Whether a lock is kept after a failure, or a freeze blocks a request with these options,
+    /// according to the local state.
+    pub fn is_frozen_or_kept(&self, name: &LockName, options: &AcquireOptions) -> bool {
+        let (is_frozen, _newer_build) = self.kept_out(name, options);
+        let view = self.replicator.with_machine(|machine| machine.lock(name, HOLDERS_SHOWN_MAX, 0));
+        let mut metadata = view.holders.iter().flat_map(|holder| holder.metadata.entries());
+        is_frozen || metadata.any(|(key, _)| key == RETAINED_KEY)
     }
 
     /// Whether an acquire would be granted immediately, according to the local state.

@@ -98,6 +98,37 @@ fn job_is_skipped_only_while_another_client_does_it() {
     team.run_expecting(0, &["freeze", "held", "--for", "2h", "--owner", "another team"]);
     bypass(75, "--under", lease);
     bypass(0, "--override", "fix");
+
+    // The lease of a lifted freeze bypasses nothing.
+    team.run_expecting(0, &["thaw", "--lease", lease]);
+    bypass(75, "--under", lease);
+}
+
+#[test]
+fn job_is_not_skipped_if_any_of_its_locks_is_frozen_or_kept() {
+    let team = Team { cluster: Cluster::single() };
+    let skip = |code, arguments: &[&str]| {
+        team.run_expecting(
+            code,
+            &[&["run", "--if-held", "skip"], arguments, &["--", "true"]].concat(),
+        )
+    };
+    team.run_expecting(0, &["acquire", "held", "--ttl", "10m"]);
+    team.run_expecting(0, &["freeze", "frozen", "--for", "1h"]);
+    team.run_expecting(1, &["run", "kept", "--on-failure", "keep", "--", "false"]);
+
+    for wait in ["0s", "100ms"] {
+        skip(0, &["held", "free", "--wait", wait]);
+        skip(0, &["held", "frozen", "--wait", wait, "--override", "fix"]);
+        for blocked in ["frozen", "kept"] {
+            skip(75, &[blocked, "held", "--wait", wait]);
+            let printed = skip(75, &["held", blocked, "--wait", wait]);
+            assert!(printed.contains(&format!("{blocked} is frozen, or kept")), "{printed}");
+
+            // The holder of the other lock of the pool does the job.
+            skip(0, &["held", blocked, "--wait", wait, "--any"]);
+        }
+    }
 }
 
 #[test]

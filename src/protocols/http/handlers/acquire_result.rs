@@ -1,9 +1,11 @@
 //! Converts the outcome of an acquire to its grants, or to an error that explains the rejection.
 
+use std::slice;
 use std::time::Duration;
 
 use oarlock_client::stream::Cause;
 use oarlock_client::wire;
+use oarlock_core::acquire_options::{AcquireOptions, FreezeBypass};
 use oarlock_core::command::{Command, Operation};
 use oarlock_core::ids::{LockName, Pipeline};
 use oarlock_core::named::HolderId;
@@ -29,6 +31,7 @@ pub(crate) struct AcquireContext {
     locks: Vec<LockName>,
     holder: Option<HolderId>,
     takes_over: bool,
+    bypass: Option<Box<FreezeBypass>>,
     pipeline: Option<Pipeline>,
     job: Option<ScheduledJob>,
 }
@@ -38,11 +41,27 @@ impl AcquireContext {
         let CommandInfo { claims, holder, takes_over, .. } = CommandInfo::of(command);
         let multiple = if claims.len() > 1 { claims } else { &[] };
         let locks = multiple.iter().map(|claim| claim.name.clone()).collect();
-        let (pipeline, job) = match &command.operation {
-            Operation::Acquire(acquire) => (acquire.pipeline().cloned(), ScheduledJob::of(acquire)),
-            _ => (None, None),
+        let acquire = match &command.operation {
+            Operation::Acquire(acquire) => Some(acquire),
+            _ => None,
         };
-        Self { locks, holder: holder.cloned(), takes_over: takes_over.is_some(), pipeline, job }
+        Self {
+            locks,
+            holder: holder.cloned(),
+            takes_over: takes_over.is_some(),
+            bypass: acquire.and_then(|acquire| acquire.options()?.bypass.clone()),
+            pipeline: acquire.and_then(|acquire| acquire.pipeline().cloned()),
+            job: acquire.and_then(ScheduledJob::of),
+        }
+    }
+
+    /// Lists the requested locks that are frozen or kept after a failure. A rejection describes
+    /// only the lock `reported`, which can hide that no client is able to do the job.
+    fn frozen_or_kept<R: Replicator>(&self, app: &App<R>, reported: &LockName) -> Vec<String> {
+        let requested = if self.locks.is_empty() { slice::from_ref(reported) } else { &self.locks };
+        let options = AcquireOptions { bypass: self.bypass.clone(), ..AcquireOptions::default() };
+        let blocked = requested.iter().filter(|name| app.service.is_frozen_or_kept(name, &options));
+        blocked.map(LockName::to_string).collect()
     }
 
     /// Returns the body of the 202 response if the request was queued in the background.
@@ -105,7 +124,8 @@ async fn acquire_error<R: Replicator>(
             let name = Box::pin(first_unavailable(app, &context.locks))
                 .await
                 .unwrap_or_else(|| ended.name.clone());
-            return wait_timeout(app, &LeaseEnd { name, ..ended.clone() }).await;
+            let error = wait_timeout(app, &LeaseEnd { name, ..ended.clone() }).await;
+            return error.with_frozen_or_kept(context.frozen_or_kept(app, &ended.name));
         }
         Rejection::LeaseGone(ended) if ended.end_reason == EndReason::Superseded => {
             let build = app.service.superseding_build(ended, context.pipeline.as_ref()).await;
@@ -129,6 +149,7 @@ async fn acquire_error<R: Replicator>(
     if !matches!(rejection, Rejection::LockHeld(_)) {
         return error;
     }
+    let error = error.with_frozen_or_kept(context.frozen_or_kept(app, &contention.name));
 
     // Tell the client if only the last holder's minimum hold time keeps the lock closed.
     let is_in_min_hold = is_in_min_hold(app, contention).await;

@@ -129,6 +129,12 @@ impl ApiError {
         self
     }
 
+    /// Adds the requested locks that are frozen or kept after a failure.
+    pub(crate) fn with_frozen_or_kept(mut self, locks: Vec<String>) -> Self {
+        self.0.problem.extensions.frozen_or_kept = locks;
+        self
+    }
+
     /// Adds the newer build that supersedes the request.
     pub(crate) fn with_newer_build(mut self, build: u64) -> Self {
         self.0.problem.extensions.newer_build = Some(build);
