@@ -318,6 +318,10 @@ async fn cancel(client: &Client, request: &LockRequest, positions: &QueuePositio
     if !client.has_unresolved_copy() {
         return true;
     }
+    // A tick never queues. Its grant is left to expire, because a release would record a run.
+    if request.tick.is_some() {
+        return false;
+    }
 
     let mut known_positions = positions.subscribe();
     let lock_count = request.names.len();

@@ -36,6 +36,9 @@ use crate::cli::signals::Signals;
 
 /// Longest time between two attempts of a tick that waits for the previous run.
 const TICK_RETRY_MAX: Duration = Duration::from_secs(5);
+/// What follows when a start has taken its tick, and then cannot start the command.
+const TICK_NOT_STARTED: &str = "the command did not start, so this scheduled run fails when its lock \
+                                expires; to rerun it then, omit --once-per";
 
 /// The state that all acquire attempts of one `oarlock run` share.
 pub(super) struct AcquireContext<'a> {
@@ -132,6 +135,17 @@ impl RunArgs {
             report_losses(client, holder_name, lock.leases()).await;
         }
         Ok((lock, caller, sent_options.build))
+    }
+
+    /// Gives up the locks of a command that did not start. Those of a scheduled run are left to
+    /// expire, because a release would tell the other machines that the job is done.
+    pub(super) async fn give_up(&self, lock: LockGuard) {
+        if self.once_per.is_some() {
+            lock.stop_renewing();
+            log_line(TICK_NOT_STARTED);
+        } else {
+            release(lock).await;
+        }
     }
 
     /// Whether the holder name, if there is one, only comes from `OARLOCK_AS`. With `--held`, the
@@ -362,8 +376,16 @@ impl RunArgs {
                     // The guard renews the leases, and reports a loss `stop_before` ahead of their
                     // expiry. That margin must fit into the granted leases, which can be shorter
                     // than `--ttl`.
-                    let stop_before = self.fit_stop_before(stop_before, &leases);
-                    return Ok(client.keep(leases, trust, Some(stop_before)).await?);
+                    let stop_before = Some(self.fit_stop_before(stop_before, &leases));
+                    if self.once_per.is_none() {
+                        return Ok(client.keep(leases, trust, stop_before).await?);
+                    }
+                    return client.keep_for_job(leases, trust, stop_before).await.map_err(
+                        |error| {
+                            let message = format!("{error}\n{TICK_NOT_STARTED}");
+                            CliError::from(error).with_message(message)
+                        },
+                    );
                 }
                 WaitEnd::Failed(failure) => failure,
                 WaitEnd::Interrupted(error) => return Err(error),

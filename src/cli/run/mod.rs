@@ -362,12 +362,12 @@ pub(super) async fn run(globals: &GlobalArgs, mut args: RunArgs) -> Result<(), C
     // A lease that joins a named holder's grant can be shorter than `--ttl`.
     let stop_before = args.fit_stop_before(stop_before, lock.leases());
 
-    // Until the command has started, a failure releases everything that was acquired.
+    // Until the command has started, a failure gives up everything that was acquired.
     let begin_freeze = Box::pin(args.freeze.begin(&args, &lock, &caller, &mut context));
     let freeze = match setup.children.reap_during(begin_freeze).await {
         Ok(freeze) => freeze,
         Err(error) => {
-            release(lock).await;
+            args.give_up(lock).await;
             return Err(args.exit_without_lock(&client, error).await);
         }
     };
@@ -378,7 +378,7 @@ pub(super) async fn run(globals: &GlobalArgs, mut args: RunArgs) -> Result<(), C
     {
         Ok(supervisor) => supervisor,
         Err(error) => {
-            release(lock).await;
+            args.give_up(lock).await;
             lift_freeze(freeze).await;
             return Err(error);
         }

@@ -75,7 +75,13 @@ impl Client {
 
         match result {
             Ok((granted, lease_deadline)) => {
-                let guard = self.keep_for_job(granted.leases, lease_deadline).await?;
+                let guard = self.keep_for_job(granted.leases, lease_deadline, None).await?;
+                if !guard.is_held() {
+                    guard.stop_renewing();
+                    let reason = "the lock may have expired before its job could start; to run \
+                                  this tick, acquire the lock without `once`";
+                    return Err(ClientError::Unknown(reason.to_owned()));
+                }
                 Ok(Some(guard))
             }
             Err(AcquireError { error: ClientError::Refused(problem), extensions })
@@ -87,21 +93,17 @@ impl Client {
         }
     }
 
-    /// Like [`Client::keep`], but does not release a lock under which the job cannot start.
-    async fn keep_for_job(
+    /// Like [`Client::keep`], for the grant of a tick. If the first renewal fails, the lock is left
+    /// to expire, because a release would record a successful run. For the same reason, call
+    /// [`LockGuard::stop_renewing`] if the job does not start.
+    pub async fn keep_for_job(
         &self,
         leases: Vec<Lease>,
-        lease_deadline: Trust,
+        trust: Trust,
+        stop_before: Option<Duration>,
     ) -> Result<LockGuard, ClientError> {
-        let lease_deadline = self.confirm_grant(&leases, lease_deadline).await?;
-        let guard = self.start_guard(leases, lease_deadline, None);
-        if !guard.is_held() {
-            guard.stop_renewing();
-            let reason = "the lock may have expired before its job could start; to run this tick, \
-                          acquire the lock without `once`";
-            return Err(ClientError::Unknown(reason.to_owned()));
-        }
-        Ok(guard)
+        let trust = self.confirm_grant(&leases, trust).await?;
+        Ok(self.start_guard(leases, trust, stop_before))
     }
 }
 

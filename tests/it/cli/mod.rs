@@ -28,4 +28,5 @@ mod shared_cluster_operations;
 mod standby;
 mod terminal;
 mod ticks;
+mod unstarted_ticks;
 mod untrusted_text;
