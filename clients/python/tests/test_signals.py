@@ -155,7 +155,14 @@ class Asyncio(WithFake):
         for cancel_on_loss in (False, True):
             lock = self.async_client.lock("a", cancel_on_loss=cancel_on_loss)
             self.assertTrue(inspect.iscoroutinefunction(lock.release))
+            self.assertTrue(inspect.ismethod(lock.release))
             self.assertEqual(lock.release.__name__, "release")
+
+    def test_release_calls_the_method_of_the_class(self) -> None:
+        lock = self.async_client.lock("a", cancel_on_loss=True)
+        with mock.patch.object(AsyncLock, "release", autospec=True) as release:
+            asyncio.run(lock.release())
+        release.assert_awaited_once_with(lock)
 
     def test_release_of_a_mock_can_be_awaited(self) -> None:
         asyncio.run(resign(mock.create_autospec(AsyncLock, instance=True)))

@@ -10,7 +10,7 @@ import functools
 import inspect
 import math
 from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping
-from types import TracebackType
+from types import MethodType, TracebackType
 from typing import Any, Callable, Generic, Literal, TypeVar, cast
 
 from . import _clock, _holders, _requests
@@ -367,8 +367,8 @@ class _WithCaller(functools.partial[Coroutine[Any, Any, None]]):
     is a `partial` so that `inspect.iscoroutinefunction` is still true before Python 3.12.
     """
 
-    def __call__(self) -> Coroutine[Any, Any, None]:
-        return super().__call__(_current_task())
+    def __call__(self, lock: AsyncLock) -> Coroutine[Any, Any, None]:
+        return super().__call__(lock, _current_task())
 
 
 class AsyncLock(BaseLock):
@@ -389,8 +389,8 @@ class AsyncLock(BaseLock):
         self._cancel_on_loss = cancel_on_loss
         self._scope: _CancelScope | None = None
         if cancel_on_loss:
-            release = _WithCaller(AsyncLock._release, self)
-            vars(self)["release"] = functools.update_wrapper(release, self.release)
+            release = functools.wraps(AsyncLock.release)(_WithCaller(AsyncLock._release_by))
+            vars(self)["release"] = MethodType(release, self)
 
     async def acquire(self) -> AsyncLock:
         """Acquires the lock and returns this object.
@@ -431,13 +431,10 @@ class AsyncLock(BaseLock):
         in a forked child of the process that holds it. The release completes even if the calling
         task is cancelled.
         """
-        await self._release(_current_task())
-
-    async def _release(self, caller: asyncio.Task[Any] | None) -> None:
         if acquisition := self._to_end():
             try:
                 if self._scope is not None:
-                    self._scope.before_release(caller)
+                    self._scope.before_release()
                 self._finished(acquisition)
                 work = acquisition.end(self._finalizers)
                 await _wait_for_event(work.ended, acquisition.end_seconds_max())
@@ -451,6 +448,12 @@ class AsyncLock(BaseLock):
                 # A signal handler raised, possibly before the release was scheduled.
                 acquisition.end(self._finalizers)
                 raise
+
+    async def _release_by(self, caller: asyncio.Task[Any] | None) -> None:
+        """Replaces `release` on a lock with `cancel_on_loss`, whose block may release it."""
+        if self._scope is not None:
+            self._scope.allow_release_by(caller)
+        await type(self).release(self)
 
     async def __aenter__(self) -> AsyncLock:
         holding = (await self._take()).granted()
@@ -541,11 +544,15 @@ class _CancelScope:
             else:
                 self._has_cancelled = self._task.cancel()
 
-    def before_release(self, caller: asyncio.Task[Any] | None) -> None:
-        """Cancels the task before the release is sent, unless the task itself releases the lock."""
-        if self._task in (caller, _current_task()):
+    def allow_release_by(self, caller: asyncio.Task[Any] | None) -> None:
+        """Ends the scope if the caller of `release` is the task that runs the body."""
+        if caller is self._task:
             self._is_open = False
-        elif asyncio.get_running_loop() is self._task.get_loop():
+
+    def before_release(self) -> None:
+        """Cancels the task before the release is sent, unless the task itself releases the lock."""
+        self.allow_release_by(_current_task())
+        if asyncio.get_running_loop() is self._task.get_loop():
             # `Task.cancel` is not thread-safe. `_EndNotifier` handles a release on another loop.
             self.cancel()
 
