@@ -247,6 +247,11 @@ pub(crate) async fn acquire(
     clear_progress(&positions);
     let message = match timeout(CANCEL_TIMEOUT, cancel(client, final_retry, &positions)).await {
         Ok(true) => "interrupted; the request was canceled".to_owned(),
+        Ok(false) if request.tick.is_some() => {
+            "interrupted; if this start took the scheduled run, the run fails when its lock \
+             expires; to rerun it then, omit --once-per"
+                .to_owned()
+        }
         Ok(false) | Err(_) => format!(
             "interrupted, but no node confirmed that the request was canceled; check {} with \
              `oarlock inspect`",

@@ -125,8 +125,9 @@ fn job_is_not_skipped_if_any_of_its_locks_is_frozen_or_kept() {
             let printed = skip(75, &["held", blocked, "--wait", wait]);
             assert!(printed.contains(&format!("{blocked} is frozen, or kept")), "{printed}");
 
-            // The holder of the other lock of the pool does the job.
+            // A pool does not need the blocked lock, but only its first lock can show a holder.
             skip(0, &["held", blocked, "--wait", wait, "--any"]);
+            skip(75, &[blocked, "held", "--wait", wait, "--any"]);
         }
     }
 }
