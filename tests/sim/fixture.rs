@@ -93,8 +93,13 @@ impl Fixture {
         let (oracle, now) = (Arc::clone(&self.oracle), self.cluster.now.clone());
         move || {
             let (sent_at, what) = (now.ms(), Observation::Closing { label });
-            let closing =
-                ClientResponse { client: 0, sent_at, responded_at: sent_at, about: None, what };
+            let closing = ClientResponse {
+                client: 0,
+                sent_at,
+                responded_at: sent_at,
+                about: Vec::new(),
+                what,
+            };
             lock(&oracle).on_response(&closing);
             close.send(lease_id).expect("the request still waits");
         }

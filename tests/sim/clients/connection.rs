@@ -155,16 +155,16 @@ impl ClientEnv {
 
     /// Reports an observation to the oracle.
     pub(crate) fn report(&self, client: u64, sent_at: u64, what: Observation) {
-        self.report_effect(client, sent_at, None, what);
+        self.report_effect(client, sent_at, Vec::new(), what);
     }
 
-    /// Like `report`, with the requested effect, so that the `rejections` invariant can check that
+    /// Like `report`, with the requested effects, so that the `rejections` invariant can check that
     /// a rejected effect never happens.
     pub(crate) fn report_effect(
         &self,
         client: u64,
         sent_at: u64,
-        about: Option<Effect>,
+        about: Vec<Effect>,
         what: Observation,
     ) {
         let answer = ClientResponse { client, sent_at, responded_at: self.now.ms(), about, what };

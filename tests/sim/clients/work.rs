@@ -210,7 +210,7 @@ impl Client {
         let conclude = |answer: Result<RpcResponse, Observation>| {
             let observed =
                 answer.map_or_else(|observed| observed, |reply| conclude_claim(request, &reply));
-            let about = Some(Effect::Claim(request.label.clone()));
+            let about = vec![Effect::Claim(request.label.clone())];
             env.report_effect(self.id, sent_at, about, observed.clone());
             observed
         };

@@ -38,7 +38,7 @@ pub(crate) use counts::KEYS;
 pub(crate) use named::{ByName, HOLDER_TTL_MS, NAMED, is_of_holders};
 use oarlock_core::command::{Command, Mode, Operation};
 use oarlock_core::event::{Event, EventKind};
-use oarlock_core::ids::{LeaseId, LockName, Metadata, SessionId, Token};
+use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, SessionId, Token};
 use oarlock_core::outcome::{EndReason, FailedLease, Grant, LeaseEnd, Outcome, ValueInfo};
 use oarlock_core::query::LockView;
 use oarlock_core::time::LeaseTime;
@@ -114,8 +114,8 @@ pub(crate) struct ClientResponse {
     pub(crate) client: u64,
     pub(crate) sent_at: u64,
     pub(crate) responded_at: u64,
-    /// The requested effect, if a rejection guarantees that it never happens.
-    pub(crate) about: Option<Effect>,
+    /// The requested effects for which a rejection guarantees that they never happen.
+    pub(crate) about: Vec<Effect>,
     pub(crate) what: Observation,
 }
 
@@ -129,22 +129,27 @@ pub(crate) enum Effect {
 }
 
 impl Effect {
-    pub(crate) fn of(request: &RpcRequest) -> Option<Self> {
-        let RpcRequest::Propose(command) = request else { return None };
+    pub(crate) fn of(request: &RpcRequest) -> Vec<Self> {
+        let RpcRequest::Propose(command) = request else { return Vec::new() };
+        let claim = |owner: &Owner| Self::Claim(owner.as_str().to_owned());
         match &command.operation {
             // The label of a named holder or of a job does not identify one request.
-            Operation::Acquire(it) if it.holder().is_some() || it.job_start().is_some() => None,
-            Operation::Transact(it) if it.holder.is_some() => None,
-            Operation::Acquire(it) => Some(Self::Claim(it.owner.as_str().to_owned())),
-            Operation::HandOver(it) => Some(Self::Claim(it.owner.as_str().to_owned())),
-            Operation::Release { lease_id } => Some(Self::Release(*lease_id)),
-            Operation::ReportFailure(it) if !it.retains => Some(Self::Release(it.lease_ids[0])),
-            Operation::OpenSession(it) => Some(Self::Open(it.session_id)),
+            Operation::Acquire(it) if it.holder().is_some() || it.job_start().is_some() => {
+                Vec::new()
+            }
+            Operation::Transact(it) if it.holder.is_some() => Vec::new(),
+            Operation::Acquire(it) => vec![claim(&it.owner)],
+            Operation::HandOver(it) => vec![claim(&it.owner)],
+            Operation::Release { lease_id } => vec![Self::Release(*lease_id)],
+            Operation::ReportFailure(it) if !it.retains => {
+                it.lease_ids.iter().copied().map(Self::Release).collect()
+            }
+            Operation::OpenSession(it) => vec![Self::Open(it.session_id)],
             Operation::Transact(it) => {
                 let put = it.ops.iter().find_map(|step| step.put());
-                put.map(|put| Self::Claim(put.owner.as_str().to_owned()))
+                put.map(|put| claim(&put.owner)).into_iter().collect()
             }
-            _ => None,
+            _ => Vec::new(),
         }
     }
 }

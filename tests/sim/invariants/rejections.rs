@@ -43,7 +43,7 @@ impl Invariant for Rejections {
     }
 
     fn on_response(&mut self, response: &ClientResponse) -> Result<(), String> {
-        if let Some(about) = &response.about {
+        for about in &response.about {
             let why = match &response.what {
                 Observation::Refused(why) => {
                     Some(format!("{why}, at {} ms", response.responded_at))
@@ -63,5 +63,28 @@ impl Invariant for Rejections {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use oarlock_core::command::{Failure, ReportFailure};
+    use oarlock_core::ids::{LeaseId, Reason};
+    use oarlock_service::rpc::messages::RpcRequest;
+
+    use super::*;
+
+    /// Otherwise a refused release of the second lease would look like its only attempt.
+    #[test]
+    fn failure_report_is_an_attempt_to_release_each_of_its_leases() {
+        let lease_ids = [LeaseId(1), LeaseId(2)];
+        let report = ReportFailure {
+            lease_ids: lease_ids.to_vec(),
+            failure: Failure::Failed,
+            reason: Reason::new("exit code 1").expect("a reason"),
+            retains: false,
+        };
+        let effects = Effect::of(&RpcRequest::Propose(report.into()));
+        assert_eq!(effects, lease_ids.map(Effect::Release));
     }
 }
