@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
-use oarlock_client::wire::TtlMs;
+use oarlock_client::wire::{Lease, TtlMs};
 use oarlock_client::{
-    Client, ClientError, LockGuard, is_tick_taken, request_id, shortest_hold, since_boot,
+    Client, ClientError, LockGuard, Trust, is_tick_taken, request_id, shortest_hold, since_boot,
     tick_of_now,
 };
 use oarlock_core::limits::{LONG_WAIT_MS_MAX, WAIT_MS_MAX};
@@ -36,7 +36,7 @@ use crate::cli::signals::Signals;
 
 /// Longest time between two attempts of a tick that waits for the previous run.
 const TICK_RETRY_MAX: Duration = Duration::from_secs(5);
-/// What follows when a start has taken its tick, and then cannot start the command.
+/// The message for a scheduled run that has acquired its lock, but cannot start the command.
 const TICK_NOT_STARTED: &str = "the command did not start, so this scheduled run fails when its lock \
                                 expires; to rerun it then, omit --once-per";
 
@@ -373,19 +373,7 @@ impl RunArgs {
             );
             let failure = match acquire.await {
                 WaitEnd::Granted(leases, trust) => {
-                    // The guard renews the leases, and reports a loss `stop_before` ahead of their
-                    // expiry. That margin must fit into the granted leases, which can be shorter
-                    // than `--ttl`.
-                    let stop_before = Some(self.fit_stop_before(stop_before, &leases));
-                    if self.once_per.is_none() {
-                        return Ok(client.keep(leases, trust, stop_before).await?);
-                    }
-                    return client.keep_for_job(leases, trust, stop_before).await.map_err(
-                        |error| {
-                            let message = format!("{error}\n{TICK_NOT_STARTED}");
-                            CliError::from(error).with_message(message)
-                        },
-                    );
+                    return self.start_renewing(client, leases, trust, stop_before).await;
                 }
                 WaitEnd::Failed(failure) => failure,
                 WaitEnd::Interrupted(error) => return Err(error),
@@ -405,6 +393,27 @@ impl RunArgs {
                 return Err(request.to_error(failure));
             }
         }
+    }
+
+    /// Returns a guard that renews the granted leases, and reports a loss `stop_before` ahead of
+    /// their expiry.
+    async fn start_renewing(
+        &self,
+        client: &Client,
+        leases: Vec<Lease>,
+        trust: Trust,
+        stop_before: Duration,
+    ) -> Result<LockGuard, CliError> {
+        // The margin must fit into the granted leases, which can be shorter than `--ttl`.
+        let stop_before = Some(self.fit_stop_before(stop_before, &leases));
+        if self.once_per.is_none() {
+            return Ok(client.keep(leases, trust, stop_before).await?);
+        }
+
+        client.keep_for_job(leases, trust, stop_before).await.map_err(|error| {
+            let message = format!("{error}\n{TICK_NOT_STARTED}");
+            CliError::from(error).with_message(message)
+        })
     }
 }
 
