@@ -316,7 +316,8 @@ async fn confirm_rejection(
 }
 
 /// Removes the request from its queues and releases any locks that were granted in the meantime.
-/// Returns true if the cluster confirmed all of it.
+/// Returns true if the cluster confirmed all of it. The request of a scheduled run (a tick) is not
+/// cancelled once it may have reached a node.
 async fn cancel(client: &Client, request: &LockRequest, positions: &QueuePositions) -> bool {
     // If the nodes have rejected every copy, as for the request rate, a retry would execute the
     // request. A release would not return its tick or undo its take-over.

@@ -94,7 +94,8 @@ fn suggestions(error: &CliError) -> Vec<Suggestion> {
             suggestions.push(Suggestion::new("--now", "if you know that the holder has stopped"));
         }
         // A lock that is kept after a failed command never expires, and its message already says
-        // how to release it. No option helps if another requested lock is frozen or kept.
+        // how to release it. If another requested lock is frozen or kept, these options may not be
+        // enough, so none is suggested.
         "lock-held" if !is_kept(problem) && error.extensions.frozen_or_kept.is_empty() => {
             suggestions.extend(suggest_wait(error, problem));
             suggestions.push(Suggestion::new(BACKGROUND, "to queue without waiting"));
