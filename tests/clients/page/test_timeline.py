@@ -19,6 +19,16 @@ class Timeline(Page):
         """Evaluates an expression with the module spans.js bound to `it`."""
         return self.browser.evaluate(f"import('/page/intervals.js').then((it) => {expression})")
 
+    def cpu_seconds_to_draw(self, prefix: str, tracks: int) -> float:
+        """Opens the timeline of a prefix, and returns the CPU time that the page used to draw it."""
+        self.browser.open("about:blank")
+        self.browser.command("Performance.enable", timeDomain="threadTicks")
+        self.open(f"#prefix={prefix}")
+        self.browser.until(f"document.querySelectorAll('#times .track').length === {tracks}")
+        metrics = self.browser.command("Performance.getMetrics")["metrics"]
+        self.browser.command("Performance.disable")
+        return next(float(metric["value"]) for metric in metrics if metric["name"] == "TaskDuration")
+
     def test_ten_thousand_grants_render_within_a_second(self) -> None:
         names = [{"name": f"busy/{number:02}"} for number in range(LOCKS)]
         for turn in range(ROUNDS):
@@ -29,20 +39,10 @@ class Timeline(Page):
         known = call("GET", "/v1/history?prefix=busy/")["grants"]
         self.assertEqual(len(known), LOCKS * ROUNDS)
 
-        def fastest(prefix: str, tracks: int) -> float:
-            """Returns the shortest of five measurements, because the host may stall briefly."""
-            drawn = f"document.querySelectorAll('#times .track').length === {tracks}"
-            times = []
-            for _ in range(5):
-                self.open(f"#prefix={prefix}")
-                times.append(self.browser.until(drawn))
-            return min(times)
-
-        # On a slow host even the timeline of a single lock is slow, so scale the limit. Fifty
-        # locks take about six times as long as one on an idle host.
-        self.assertLess(fastest("busy/", 10), max(1.0, 15 * fastest("busy/00", 1)))
-        self.open("#prefix=busy/")
-        self.browser.until("document.querySelectorAll('#times .track').length === 10")
+        # CPU time does not depend on the host's load, and the limit scales with the host's speed.
+        one_lock = self.cpu_seconds_to_draw("busy/00", tracks=1)
+        all_locks = self.cpu_seconds_to_draw("busy/", tracks=10)
+        self.assertLess(all_locks, max(1.0, 15 * one_lock))
         bars = self.browser.evaluate("document.querySelectorAll('#times .bar').length")
         self.assertLess(bars, 5_000, "bars that nobody could tell apart are one")
         self.browser.click("#more-past")
