@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from suite.checker import check_history
 from suite.client import Event, Lock, LockOptions
 from suite.clock import StallMonitor
-from suite.failure import ConformanceError
+from suite.failure import ConformanceError, TimingError
 
 #: For each bug, the scenario that detects it and a part of the expected report.
 BUGS = {
@@ -47,6 +47,13 @@ class Checker(unittest.TestCase):
 
     def test_reported_loss_ends_the_hold(self) -> None:
         check_history([reported(1, 10, "lost 20 late", "gone 50"), reported(2, 20)], StallMonitor())
+
+    def test_only_errors_that_a_slow_host_can_cause_are_retried(self) -> None:
+        for kind, expected in [("lease-gone", TimingError), ("unknown", TimingError), ("held", ConformanceError)]:
+            with self.subTest(kind=kind):
+                with self.assertRaises(ConformanceError) as raised:
+                    reported(1, 10, f"refused {kind} 20").check()
+                self.assertIs(type(raised.exception), expected)
 
     def test_kill_or_pause_ends_the_hold(self) -> None:
         check_history([reported(1, 10, killed_at=15), reported(2, 20)], StallMonitor())

@@ -17,6 +17,9 @@ from .failure import ConformanceError, TimingError
 
 #: This variable identifies the descendants of a driver, regardless of their process group.
 MARK = "OARLOCK_CONFORMANCE"
+#: The errors of an acquire that a slow host can cause. If a grant expires before the client can use
+#: it, the Rust client and the CLI report `lease-gone`, and the other clients report `unknown`.
+SLOW_HOST_ERRORS = ("unreachable", "unknown", "lease-gone")
 
 
 @dataclass(frozen=True)
@@ -150,7 +153,7 @@ class Lock:
     def _unexpected(self, event: Event, wanted: Iterable[str]) -> ConformanceError:
         """Returns the failure for an unexpected event."""
         text = f"{self}: reported `{event}`; expected {' or '.join(wanted)}"
-        is_slow = event.kind in ("lost", "gone") or event.rest[:1] in (("unreachable",), ("unknown",))
+        is_slow = event.kind in ("lost", "gone") or (event.kind == "refused" and event.rest[0] in SLOW_HOST_ERRORS)
         return TimingError(text) if is_slow else ConformanceError(text)
 
     async def release(self) -> Event:

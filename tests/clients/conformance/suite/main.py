@@ -12,7 +12,7 @@ from testbed import binary
 
 from .context import Scenario
 from .drivers import LANGUAGES, Driver, driver
-from .runner import Runner
+from .runner import Outcome, Runner
 from .scenarios import SCENARIOS
 
 #: The seeds of a `full` run. A `quick` run uses only the first.
@@ -56,11 +56,16 @@ async def _run(chosen: list[Scenario], drivers: list[Driver], seeds: range, on_f
     task = asyncio.current_task()
     assert task is not None, "asyncio runs this in a task"
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    began, failures = time.monotonic(), 0
+    began = time.monotonic()
+    failures: list[Outcome] = []
     for seed in seeds:
         print(f"seed {seed}: {', '.join(one.name for one in drivers)}", flush=True)
         failures += await Runner(seed, on_fakes).run(chosen, drivers)
+    # The full reports are long, and the end of a CI log may not include them.
+    for outcome in failures:
+        for name, report in sorted(outcome.failed.items()):
+            print(f"{name} failed `{outcome.scenario.title}`: {report.splitlines()[0]}")
     total = len(chosen) * len(seeds)
     seconds = time.monotonic() - began
-    print(f"{total - failures} scenarios passed, {failures} failed, in {seconds:.0f} s", flush=True)
+    print(f"{total - len(failures)} scenarios passed, {len(failures)} failed, in {seconds:.0f} s", flush=True)
     return 1 if failures else 0

@@ -75,8 +75,8 @@ class Runner:
         self._slots = asyncio.Semaphore(RUNS_MAX)
         self._clusters = asyncio.Semaphore(CLUSTERS_MAX)
 
-    async def run(self, scenarios: Iterable[Scenario], drivers: Sequence[Driver]) -> int:
-        """Runs all scenarios, and returns the number of failed ones."""
+    async def run(self, scenarios: Iterable[Scenario], drivers: Sequence[Driver]) -> list[Outcome]:
+        """Runs all scenarios, and returns the failed ones."""
         outcomes = [Outcome(one, {driver.name for driver in drivers if one.applies_to(driver)}) for one in scenarios]
         jobs = [Job(outcome, driver) for outcome in outcomes for driver in drivers if driver.name in outcome.left]
         monitoring = asyncio.ensure_future(self._stalls.run())
@@ -89,7 +89,7 @@ class Runner:
                 jobs = [job for again in await asyncio.gather(*works) for job in again]
         finally:
             monitoring.cancel()
-        return sum(bool(outcome.failed) for outcome in outcomes)
+        return [outcome for outcome in outcomes if outcome.failed]
 
     async def _run_group(self, kind: str, jobs: Sequence[Job], ttl: float) -> list[Job]:
         """Runs scenarios on one cluster, and returns those that should be retried with a longer
