@@ -29,7 +29,7 @@ class Timeline(Page):
         self.browser.command("Performance.disable")
         return next(float(metric["value"]) for metric in metrics if metric["name"] == "TaskDuration")
 
-    def test_ten_thousand_grants_render_within_a_second(self) -> None:
+    def test_ten_thousand_grants_need_little_cpu_time(self) -> None:
         names = [{"name": f"busy/{number:02}"} for number in range(LOCKS)]
         for turn in range(ROUNDS):
             session = call("POST", "/v1/sessions", {"owner": f"worker {turn}", "ttl_ms": 60_000})
@@ -39,10 +39,15 @@ class Timeline(Page):
         known = call("GET", "/v1/history?prefix=busy/")["grants"]
         self.assertEqual(len(known), LOCKS * ROUNDS)
 
-        # CPU time does not depend on the host's load, and the limit scales with the host's speed.
-        one_lock = self.cpu_seconds_to_draw("busy/00", tracks=1)
+        # CPU time does not depend on the host's load, and the limit scales with the host's speed. The
+        # cost of the browser's first load goes to the large timeline, so that it cannot raise the limit.
         all_locks = self.cpu_seconds_to_draw("busy/", tracks=10)
+        one_lock = self.cpu_seconds_to_draw("busy/00", tracks=1)
+        self.assertGreater(one_lock, 0, "the browser measures CPU time")
         self.assertLess(all_locks, max(1.0, 15 * one_lock))
+
+        self.open("#prefix=busy/")
+        self.browser.until("document.querySelectorAll('#times .track').length === 10")
         bars = self.browser.evaluate("document.querySelectorAll('#times .bar').length")
         self.assertLess(bars, 5_000, "bars that nobody could tell apart are one")
         self.browser.click("#more-past")
