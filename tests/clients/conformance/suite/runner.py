@@ -128,6 +128,7 @@ class Runner:
             failed = await self._try(scenario, context, contexts)
         if failed is not None:
             if isinstance(failed, TimingError) and not is_last:
+                print(f"retrying `{scenario.title}`: {failed}", flush=True)
                 return False
             failure = f"{failed}\n{_last_lines(context)}"
         job.outcome.finish(job.driver, failure)
