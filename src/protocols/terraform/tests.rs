@@ -9,6 +9,7 @@ use oarlock_core::named::{AsHolder, LeaseKind};
 use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
 use oarlock_service::access::PresentedCredential;
 use oarlock_service::access::caller::Caller;
+use oarlock_service::accounts::Resource;
 use oarlock_service::auth::credential::Quotas;
 use oarlock_service::auth::permission::Permission;
 use oarlock_service::gateway::tokens::{CredentialKind, NewCredential};
@@ -20,6 +21,7 @@ use serde_json::{Value, json};
 use super::compression::STATE_BYTES_MAX;
 use super::*;
 use crate::net::http::HttpProtocol as _;
+use crate::net::test_identities::Identities;
 
 const NAME: &str = "/terraform/prod/network";
 
@@ -255,21 +257,89 @@ async fn chunks_of_large_state_are_deleted_with_it() {
     assert_eq!(count().await, 0, "the rejected state has left no chunks");
 }
 
+/// Creates an identity that may use Terraform, with one quota.
+async fn team_with_quota(node: &Node, quota: (Resource, u32)) -> Caller {
+    let rights = ["acquire:terraform".to_owned()];
+    Identities::new(&node.0.0).await.create("team", &rights, &[quota]).await.1
+}
+
 #[tokio::test]
 async fn byte_quota_allows_overwrite_and_rejected_state_leaves_no_chunks() {
-    use oarlock_service::accounts::Resource;
-
-    use crate::net::test_identities::Identities;
-
     let node = node();
-    let (rights, quota) = (["acquire:terraform".to_owned()], [(Resource::PayloadBytes, 100_000)]);
-    let (_, team) = Identities::new(&node.0.0).await.create("team", &rights, &quota).await;
+    let team = team_with_quota(&node, (Resource::PayloadBytes, 100_000)).await;
     // The second state is rejected at its commit, and the third during its upload.
     for (length, status) in [(120_000, 200), (140_000, 429), (300_000, 429), (120_000, 200)] {
         assert_eq!(node.send_as(&team, "POST", NAME, noise(length)).await.0, status, "{length}");
         assert_eq!(node.send_as(&team, "GET", NAME, "").await, (200, noise(120_000)));
         let stored = node.0.0.local_key_page("terraform-state/", None).await.expect("a page");
         assert_eq!(stored.keys.len(), 3, "the manifest and two chunks, after {length}");
+    }
+}
+
+#[tokio::test]
+async fn lock_holder_writes_state_above_quota_and_next_lock_is_rejected() {
+    for (quota, length) in [
+        ((Resource::Locks, 1), 10),
+        // The lock, the manifest and four chunks.
+        ((Resource::Locks, 3), 300_000),
+        ((Resource::PayloadBytes, 10_000), 20_000),
+        ((Resource::PayloadBytes, 100_000), 200_000),
+    ] {
+        let node = node();
+        let team = team_with_quota(&node, quota).await;
+        let state = noise(length);
+
+        assert_eq!(node.send_as(&team, "LOCK", NAME, info("one")).await.0, 200, "{quota:?}");
+        let written = node.send_as(&team, "POST", &format!("{NAME}?ID=one"), state.clone()).await;
+        assert_eq!(written, (200, String::new()), "{quota:?}");
+        assert_eq!(node.send_as(&team, "UNLOCK", NAME, info("one")).await.0, 200, "{quota:?}");
+        assert_eq!(node.send_as(&team, "GET", NAME, "").await, (200, state), "{quota:?}");
+
+        assert_eq!(node.send_as(&team, "LOCK", NAME, info("two")).await.0, 429, "{quota:?}");
+    }
+}
+
+#[tokio::test]
+async fn lock_holder_replaces_large_state_that_outgrows_quota() {
+    for quota in [(Resource::Locks, 6), (Resource::PayloadBytes, 240_000)] {
+        let node = node();
+        let team = team_with_quota(&node, quota).await;
+        assert_eq!(node.send_as(&team, "POST", NAME, noise(300_000)).await.0, 200, "{quota:?}");
+
+        assert_eq!(node.send_as(&team, "LOCK", NAME, info("one")).await.0, 200, "{quota:?}");
+        let written = node.send_as(&team, "POST", &format!("{NAME}?ID=one"), noise(400_000)).await;
+        assert_eq!(written, (200, String::new()), "{quota:?}");
+        assert_eq!(node.send_as(&team, "GET", NAME, "").await, (200, noise(400_000)), "{quota:?}");
+    }
+}
+
+#[tokio::test]
+async fn lock_holder_cannot_exceed_twice_the_quota() {
+    for (quota, length) in [
+        ((Resource::Locks, 2), 300_000),
+        ((Resource::PayloadBytes, 10_000), 40_000),
+        ((Resource::PayloadBytes, 100_000), 300_000),
+    ] {
+        let node = node();
+        let team = team_with_quota(&node, quota).await;
+
+        assert_eq!(node.send_as(&team, "LOCK", NAME, info("one")).await.0, 200, "{quota:?}");
+        let written = node.send_as(&team, "POST", &format!("{NAME}?ID=one"), noise(length)).await;
+        assert_eq!(written.0, 429, "{quota:?}");
+        let stored = node.0.0.local_key_page("terraform-state/", None).await.expect("a page");
+        assert_eq!(stored.keys.len(), 0, "{quota:?}");
+    }
+}
+
+#[tokio::test]
+async fn lock_of_another_state_does_not_raise_quota() {
+    for quota in [(Resource::Locks, 1), (Resource::PayloadBytes, 10_000)] {
+        let node = node();
+        let team = team_with_quota(&node, quota).await;
+
+        assert_eq!(node.send_as(&team, "LOCK", NAME, info("one")).await.0, 200, "{quota:?}");
+        let written = node.send_as(&team, "POST", "/terraform/other", noise(20_000)).await;
+        assert_eq!(written.0, 429, "{quota:?}");
     }
 }
 

@@ -38,6 +38,7 @@ impl<R: Replicator> LeaderService<R> {
         used: u64,
         amount: u64,
         shared: LimitUsage,
+        quota_factor: u32,
     ) -> Result<Option<Charge>, ServiceError> {
         const BYTES: Resource = Resource::PayloadBytes;
 
@@ -47,6 +48,7 @@ impl<R: Replicator> LeaderService<R> {
             return Ok(None);
         }
         let Some(quota) = identity.quota(BYTES) else { return Ok(None) };
+        let bytes_max = u64::from(quota) * u64::from(quota_factor);
 
         // `in_flight` is what concurrent commands have reserved, which the state does not show yet.
         let (charge, in_flight) = identity.account.hold(BYTES, amount);
@@ -55,14 +57,14 @@ impl<R: Replicator> LeaderService<R> {
         // Only the chunks of an upload are put with a TTL.
         let is_upload = chunks.clone().filter_map(TxnOp::put).any(|put| put.ttl != NewTtl::Never);
         let is_allowed = if is_upload {
-            total <= 2 * u64::from(quota)
+            total <= 2 * bytes_max
         } else {
             // A commit that does not enlarge the value is allowed even above the quota.
             let account = identity.account.id();
             let is_release = |op: &&TxnOp| op.mutation == Mutation::Release;
             let deleted = self.charged_bytes(account, chunks.clone().filter(is_release));
             let kept = self.charged_bytes(account, chunks.filter(|op| !is_release(op)));
-            kept + amount <= deleted || total.saturating_sub(deleted) <= u64::from(quota)
+            kept + amount <= deleted || total.saturating_sub(deleted) <= bytes_max
         };
         if !is_allowed {
             return Err(identity.over_quota(BYTES, quota));

@@ -37,6 +37,7 @@ mod latches;
 mod members;
 mod quota;
 mod record_gc;
+mod state_writes;
 mod system_records;
 mod tokens;
 mod waiters;

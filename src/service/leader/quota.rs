@@ -122,9 +122,12 @@ impl<R: Replicator> LeaderService<R> {
             return Ok((command.clone(), Receipt::default()));
         }
 
+        let quota_factor = self.quota_factor(payer.account.id, command);
+        let leases_max = payer.account.leases_max.map(|quota| quota.saturating_mul(quota_factor));
+
         // A command that creates nothing, such as a release, gets no account and is never rejected.
         // Its request id still occupies the deduplication table, so it is counted.
-        let charged = command.clone().charged_to(payer.account);
+        let charged = command.clone().charged_to(Account { leases_max, ..payer.account });
         let Some(account) = &charged.account else {
             let has_new_request_id = self.has_new_request_id(command);
             return Ok((charged, Receipt { has_new_request_id, ..Receipt::default() }));
@@ -146,7 +149,7 @@ impl<R: Replicator> LeaderService<R> {
         if !self.replicator.writes_level(LEVEL_OF_ACCOUNTS) {
             return Ok((charged, Receipt::default()));
         }
-        let receipt = self.check_demand(&payer.identity, command, account.id)?;
+        let receipt = self.check_demand(&payer.identity, command, account.id, quota_factor)?;
         Ok((charged, receipt))
     }
 
@@ -166,6 +169,7 @@ impl<R: Replicator> LeaderService<R> {
         identity: &Identity,
         command: &Command,
         account: AccountId,
+        quota_factor: u32,
     ) -> Result<Receipt, ServiceError> {
         let (demand, usage, cluster) = self.replicator.with_machine(|machine| {
             let demand = machine.demand(&command.operation, account);
@@ -199,12 +203,13 @@ impl<R: Replicator> LeaderService<R> {
             usage.payload_bytes,
             bytes,
             shared,
+            quota_factor,
         )? {
             Some(charge) => charge,
-            None => reserve(identity, &usage, Resource::PayloadBytes, bytes, shared)?,
+            None => reserve(identity, &usage, Resource::PayloadBytes, bytes, shared, quota_factor)?,
         };
         let freeze = match self.limit_of_new_freeze(Some(&identity.credential.id), command) {
-            Some(shared) => reserve(identity, &usage, Resource::Freezes, 1, shared)?,
+            Some(shared) => reserve(identity, &usage, Resource::Freezes, 1, shared, quota_factor)?,
             None => Charge::default(),
         };
         Ok(Receipt { _in_flight: [payload, freeze], has_new_request_id })
@@ -280,14 +285,15 @@ fn check_stored_shares(
     Ok(())
 }
 
-/// Reserves `amount` of a resource if it fits into the identity's quota and share, together with
-/// the identity's other commands in flight.
+/// Reserves `amount` of a resource if it fits into the identity's share and into `quota_factor` times
+/// its quota, together with the identity's other commands in flight.
 fn reserve(
     identity: &Identity,
     usage: &AccountUsage,
     resource: Resource,
     amount: u64,
     mut shared: LimitUsage,
+    quota_factor: u32,
 ) -> Result<Charge, ServiceError> {
     if amount == 0 {
         return Ok(Charge::default());
@@ -297,6 +303,11 @@ fn reserve(
     let (charge, in_flight) = identity.account.hold(resource, amount);
     let used = limits::amount_in(resource, usage).unwrap_or_default() + in_flight;
     shared.used += in_flight;
-    identity.check(resource, used, amount, shared)?;
+    if let Some(quota) = identity.quota(resource)
+        && used.saturating_add(amount) > u64::from(quota) * u64::from(quota_factor)
+    {
+        return Err(identity.over_quota(resource, quota));
+    }
+    identity.check_share(resource, used, amount, shared)?;
     Ok(charge)
 }

@@ -8,8 +8,10 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 
 use crate::cli::named_holders::{assert_contains, output_expecting};
+use crate::protocols::compatibility::{APPLY, configuration, terraform};
 use crate::support::cluster::{Cluster, WAIT_TIMEOUT, eventually};
 use crate::support::http::send_request;
+use crate::support::requires::{TERRAFORM, require};
 
 const EXAMPLE: &str = include_str!("../../../docs/recipes/jobs/access.toml");
 
@@ -270,4 +272,26 @@ fn offboard_leaves_freeze_of_running_command() {
     output_expecting(0, job.wait_with_output().expect("it ends"));
 
     assert_contains(&operator.run(0, "admin", "offboard shop/ --yes"), "freezes: 1");
+}
+
+#[test]
+#[ignore = "needs terraform"]
+fn terraform_at_quota_keeps_its_state_and_stops_before_the_next_change() {
+    require(&[TERRAFORM]);
+    let operator = Operator::new();
+    let created = operator.json("admin", "tokens create shop --right acquire:terraform --locks 1");
+    let token = created["access_token"].as_str().expect("a secret");
+    let project = configuration(&operator.0, 1, "shop/net");
+    let run = |code, arguments: &[&str]| {
+        let mut command = terraform(project.path(), arguments);
+        command.env("TF_HTTP_USERNAME", "shop").env("TF_HTTP_PASSWORD", token);
+        output_expecting(code, command.output().expect("it runs"))
+    };
+    fs::write(project.path().join("go"), "").expect("a file");
+    run(0, &["init", "-no-color", "-input=false"]);
+
+    // The lock uses up the quota, so the state exceeds it.
+    run(0, &APPLY);
+    assert_contains(&run(0, &["state", "list", "-no-color"]), "terraform_data.one");
+    assert_contains(&run(1, &APPLY), "Error acquiring the state lock");
 }

@@ -17,7 +17,7 @@ pub(crate) const ALL_PROTOCOLS: &str = r#"surfaces = ["lockgate", "werf", "track
 
 /// Creates a Terraform project that stores its state in the cluster. An apply creates the file
 /// `began` and blocks until the file `go` exists.
-fn configuration(cluster: &Cluster, node: u64, name: &str) -> tempfile::TempDir {
+pub(crate) fn configuration(cluster: &Cluster, node: u64, name: &str) -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("a directory");
     let address = format!("http://{}/terraform/{name}", cluster.api(node));
     let text = format!(
@@ -47,7 +47,7 @@ resource "terraform_data" "one" {{
     dir
 }
 
-fn terraform(dir: &Path, arguments: &[&str]) -> Command {
+pub(crate) fn terraform(dir: &Path, arguments: &[&str]) -> Command {
     let mut terraform = Command::new("terraform");
     terraform.args(arguments).current_dir(dir).stdin(Stdio::null());
     // Disable Terraform's online version check.
@@ -67,7 +67,7 @@ fn run(dir: &Path, arguments: &[&str]) -> String {
     text(&output)
 }
 
-const APPLY: [&str; 5] =
+pub(crate) const APPLY: [&str; 5] =
     ["apply", "-auto-approve", "-no-color", "-input=false", "-var=input=first"];
 
 #[test]
@@ -116,6 +116,10 @@ fn terraform_cannot_write_state_after_force_unlock() {
     let ended = applying.wait_with_output().expect("it ends");
     assert!(!ended.status.success(), "{}", text(&ended));
     assert!(dir.path().join("errored.tfstate").exists(), "terraform keeps what it could not write");
+
+    run(dir.path(), &["state", "push", "errored.tfstate"]);
+    let listed = run(dir.path(), &["state", "list", "-no-color"]);
+    assert!(listed.contains("terraform_data.one"), "{listed}");
 }
 
 #[test]
