@@ -15,6 +15,10 @@ const NEARLY_BYTES: u64 = 4 * 1024 * 1024;
 /// delay, the fault fills that space too.
 const RESERVE_RELEASE_DELAY: Duration = Duration::from_millis(1_500);
 
+/// An exit within this time after the disk was freed still belongs to the fault. A node reports a
+/// failed write before it exits, and notices a cleared failpoint with a delay.
+const EXIT_DELAY: Duration = Duration::from_secs(1);
+
 /// Log messages that prove the fault's effect: the node detected low space, or a write failed
 /// first.
 const LOG_MESSAGES: [&str; 2] = ["the disk is nearly full", "No space left on device"];
@@ -62,7 +66,7 @@ pub(super) async fn heal(
             // If another fault killed the node, it detects the full disk when it restarts.
             cluster.launch_if_killed(node)?;
             if has_detected(cluster, node, logged, rejected_writes[node]) {
-                restore_space(cluster, node)?;
+                restore_space(cluster, node).await?;
             } else {
                 left.push((node, logged));
             }
@@ -84,10 +88,13 @@ fn has_detected(cluster: &mut Cluster, node: usize, logged: usize, rejected_writ
     is_new(cluster.reported(node, "writes_refused"), rejected_writes)
 }
 
-fn restore_space(cluster: &mut Cluster, node: usize) -> Result<(), String> {
+async fn restore_space(cluster: &mut Cluster, node: usize) -> Result<(), String> {
     match cluster.disks() {
         Some(disks) => disks.free(node)?,
         None => cluster.failpoints(node)?.clear("disk")?,
+    }
+    if cluster.runs(node) {
+        tokio::time::sleep(EXIT_DELAY).await;
     }
     cluster.launch_if_down(node)?;
     cluster.may_exit(node, false);
