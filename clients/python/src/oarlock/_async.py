@@ -372,7 +372,11 @@ class _WithCaller(functools.partial[Coroutine[Any, Any, None]]):
 
 
 class AsyncLock(BaseLock):
-    """One lock, or multiple locks that are acquired atomically. Created by `AsyncClient`."""
+    """One lock, or multiple locks that are acquired atomically. Created by `AsyncClient`.
+
+    Give each task its own object. The end of a `with` block releases whichever grant the object
+    has by then, even one that another task has acquired.
+    """
 
     def __init__(
         self,

@@ -408,7 +408,11 @@ class NamedHolder:
 
 
 class Lock(BaseLock):
-    """One lock, or multiple locks that are acquired atomically. Created by `Client`."""
+    """One lock, or multiple locks that are acquired atomically. Created by `Client`.
+
+    Give each thread its own object. The end of a `with` block releases whichever grant the object
+    has by then, even one that another thread has acquired.
+    """
 
     def __init__(
         self,
