@@ -16,7 +16,7 @@ MINUTE = 60_000
 
 class Timeline(Page):
     def spans(self, expression: str) -> Any:
-        """Evaluates an expression with the module spans.js bound to `it`."""
+        """Evaluates an expression with the module intervals.js bound to `it`."""
         return self.browser.evaluate(f"import('/page/intervals.js').then((it) => {expression})")
 
     def cpu_seconds_to_draw(self, prefix: str, tracks: int) -> float:
@@ -39,7 +39,7 @@ class Timeline(Page):
         known = call("GET", "/v1/history?prefix=busy/")["grants"]
         self.assertEqual(len(known), LOCKS * ROUNDS)
 
-        # CPU time does not depend on the host's load, and the limit scales with the host's speed. The
+        # CPU time depends little on the host's load, and the limit scales with the host's speed. The
         # cost of the browser's first load goes to the large timeline, so that it cannot raise the limit.
         all_locks = self.cpu_seconds_to_draw("busy/", tracks=10)
         one_lock = self.cpu_seconds_to_draw("busy/00", tracks=1)

@@ -8,7 +8,7 @@ class ConformanceError(Exception):
 
 
 class TimingError(ConformanceError):
-    """The client lost a lock that it should have kept, or got no response in time.
+    """The client lost a lock that it should have kept, got an expired grant, or got no response in time.
 
     A stall of the host has the same effect, so the scenario is retried with a longer TTL.
     """
