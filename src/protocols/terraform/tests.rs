@@ -277,6 +277,16 @@ async fn byte_quota_allows_overwrite_and_rejected_state_leaves_no_chunks() {
 }
 
 #[tokio::test]
+async fn byte_quota_ignores_small_state_that_chunks_replace() {
+    let node = node();
+    let team = team_with_quota(&node, (Resource::PayloadBytes, 100_000)).await;
+    // Compressed, the first state fits into one payload. Together, they exceed the quota.
+    for length in [60_000, 120_000] {
+        assert_eq!(node.send_as(&team, "POST", NAME, noise(length)).await.0, 200, "{length}");
+    }
+}
+
+#[tokio::test]
 async fn lock_holder_writes_state_above_quota_and_next_lock_is_rejected() {
     for (quota, length) in [
         ((Resource::Locks, 1), 10),

@@ -6,7 +6,7 @@
 //! the quota, and the quota itself applies to the commit, which deletes the old chunks. Only the
 //! protocol adapters create chunks. They delete them after a rejection, and give them a TTL.
 
-use oarlock_core::command::{Command, Mutation, NewTtl, TxnOp};
+use oarlock_core::command::{Command, Mutation, NewTtl, Txn, TxnOp};
 use oarlock_core::ids::AccountId;
 use oarlock_core::query::KeyView;
 use oarlock_core::query::utilization::LimitUsage;
@@ -62,7 +62,8 @@ impl<R: Replicator> LeaderService<R> {
             // A commit that does not enlarge the value is allowed even above the quota.
             let account = identity.account.id();
             let is_release = |op: &&TxnOp| op.mutation == Mutation::Release;
-            let deleted = self.charged_bytes(account, chunks.clone().filter(is_release));
+            let deleted = self.charged_bytes(account, chunks.clone().filter(is_release))
+                + self.bytes_freed_by_puts(account, txn);
             let kept = self.charged_bytes(account, chunks.filter(|op| !is_release(op)));
             kept + amount <= deleted || total.saturating_sub(deleted) <= bytes_max
         };
@@ -75,6 +76,16 @@ impl<R: Replicator> LeaderService<R> {
             identity.check_share(BYTES, used + in_flight, amount, shared)?;
         }
         Ok(Some(charge))
+    }
+
+    /// Returns by how much the puts of a commit shrink the account's payloads, as when a manifest
+    /// replaces a value that had no chunks.
+    fn bytes_freed_by_puts(&self, account: AccountId, txn: &Txn) -> u64 {
+        let puts = txn.ops.iter().filter(|op| op.put().is_some());
+        let old_bytes = self.charged_bytes(account, puts.clone());
+        let new_bytes: usize =
+            puts.filter_map(TxnOp::put).map(|put| put.payload.as_bytes().len()).sum();
+        old_bytes.saturating_sub(new_bytes as u64)
     }
 
     /// Returns the total size of the payloads with which the account holds the locks of these
