@@ -209,7 +209,7 @@ impl<R: Replicator> LeaderService<R> {
             None => reserve(identity, &usage, Resource::PayloadBytes, bytes, shared, quota_factor)?,
         };
         let freeze = match self.limit_of_new_freeze(Some(&identity.credential.id), command) {
-            Some(shared) => reserve(identity, &usage, Resource::Freezes, 1, shared, quota_factor)?,
+            Some(shared) => reserve(identity, &usage, Resource::Freezes, 1, shared, 1)?,
             None => Charge::default(),
         };
         Ok(Receipt { _in_flight: [payload, freeze], has_new_request_id })
