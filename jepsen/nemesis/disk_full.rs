@@ -66,7 +66,7 @@ pub(super) async fn heal(
             // If another fault killed the node, it detects the full disk when it restarts.
             cluster.launch_if_killed(node)?;
             if has_detected(cluster, node, logged, rejected_writes[node]) {
-                restore_space(cluster, node).await?;
+                restore_space(cluster, node, logged).await?;
             } else {
                 left.push((node, logged));
             }
@@ -88,15 +88,26 @@ fn has_detected(cluster: &mut Cluster, node: usize, logged: usize, rejected_writ
     is_new(cluster.reported(node, "writes_refused"), rejected_writes)
 }
 
-async fn restore_space(cluster: &mut Cluster, node: usize) -> Result<(), String> {
+async fn restore_space(cluster: &mut Cluster, node: usize, logged: usize) -> Result<(), String> {
     match cluster.disks() {
         Some(disks) => disks.free(node)?,
         None => cluster.failpoints(node)?.clear("disk")?,
     }
     if cluster.runs(node) {
         tokio::time::sleep(EXIT_DELAY).await;
+
+        // The node recovers during this delay, and a crash in its recovery must fail the run.
+        let log = cluster.log_since(node, logged);
+        cluster.may_exit(node, log.lines().any(is_exit_for_full_disk));
     }
     cluster.launch_if_down(node)?;
     cluster.may_exit(node, false);
     Ok(())
+}
+
+/// Whether a log line says that a running or a starting node exits because its disk is full.
+fn is_exit_for_full_disk(line: &str) -> bool {
+    let is_exit =
+        line.contains("exiting after a fatal storage error") || line.starts_with("oarlock: ");
+    is_exit && (line.contains("No space left on device") || line.contains("no storage space"))
 }
