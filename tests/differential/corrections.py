@@ -4,8 +4,9 @@ Add an entry only together with a line in CHANGELOG.md, and keep it as narrow as
 field or a new wording needs no entry.
 
 The changelog has more corrections, which the workload does not reach. It uses no JWTs, no control
-characters that a Terraform lock info would escape, no `OARLOCK.TOKEN key value`, and no Redis command
-or script near a limit. `side.py` does not depend on whether a rejection closes the connection.
+characters that a Terraform lock info would escape, no `OARLOCK.TOKEN key value`, no Redis command
+or script near a limit, no rejected `WATCH`, and no Redis transaction on a key that another protocol
+has locked. `side.py` does not depend on whether a rejection closes the connection.
 """
 
 from collections.abc import Callable

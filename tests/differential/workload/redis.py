@@ -83,9 +83,15 @@ def pipeline(round: Round) -> None:
 def transaction(round: Round) -> None:
     # The reply to PTTL is normalized only outside of a transaction.
     templates = round.random.choices([command for command in COMMANDS if command != "PTTL K"], k=round.pick(1, 2, 4))
-    commands = [["MULTI"], *(_fill(round, template) for template in templates), [round.pick(*["EXEC"] * 5, "DISCARD")]]
+    # The HTTP API does not lock these keys. A write to a key that it has locked aborts the transaction,
+    # whereas the release applied the other commands.
+    keys = [f"{round.name}/2", f"{round.name}/3"]
+    queued = [_fill(round, template, round.random.sample(keys, 2)) for template in templates]
+    commands = [["MULTI"], *queued, [round.pick(*["EXEC"] * 5, "DISCARD")]]
+    caller = round.pick_caller()
     if round.chance(0.4):
         # The write aborts the transaction if it changes the watched key.
-        keys = [f"{round.name}/2", f"{round.name}/3"]
         commands = [["WATCH", round.pick(*keys)], _fill(round, "SET K V", keys), *commands]
-    _send(round, commands, round.pick_caller())
+        # A rejected WATCH aborts the transaction, which it did not in the release.
+        caller = round.callers.admin
+    _send(round, commands, caller)
