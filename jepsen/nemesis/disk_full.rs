@@ -97,8 +97,10 @@ async fn restore_space(cluster: &mut Cluster, node: usize, logged: usize) -> Res
         tokio::time::sleep(EXIT_DELAY).await;
 
         // The node recovers during this delay, and a crash in its recovery must fail the run.
-        let log = cluster.log_since(node, logged);
-        cluster.may_exit(node, log.lines().any(is_exit_for_full_disk));
+        if !cluster.runs(node) {
+            let log = cluster.log_since(node, logged);
+            cluster.may_exit(node, log.lines().any(is_exit_for_full_disk));
+        }
     }
     cluster.launch_if_down(node)?;
     cluster.may_exit(node, false);
