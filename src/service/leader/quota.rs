@@ -122,6 +122,7 @@ impl<R: Replicator> LeaderService<R> {
             return Ok((command.clone(), Receipt::default()));
         }
 
+        // The holder of a Terraform lock has higher quotas while it writes its state.
         let quota_factor = self.quota_factor(payer.account.id, command);
         let leases_max = payer.account.leases_max.map(|quota| quota.saturating_mul(quota_factor));
 
