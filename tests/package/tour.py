@@ -23,10 +23,12 @@ PAGE = Path(__file__).resolve().parents[2] / "docs/tour.md"
 TIMEOUT_S = 120
 # Ids, tokens and durations differ between runs, and so does the working directory.
 VARYING = re.compile(r"\S*/ledger\.txt|(\w*\d\w*( (ms|s|min|h)\b)? ?)+")
+# Appears only if a holder has run long enough to renew its lock.
+LAST_RENEWAL = re.compile(r"renewed (\S+ (ms|s|min|h) )+ago, ")
 
 
 def normalize(text: str) -> list[str]:
-    return VARYING.sub(" # ", text).split()
+    return VARYING.sub(" # ", LAST_RENEWAL.sub("", text)).split()
 
 
 class Terminal:
