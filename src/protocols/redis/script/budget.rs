@@ -10,9 +10,9 @@
 //! | steps | Our code: commands, patterns, JSON, conversions | [`Budget::charge`] |
 //! | CPU time | Lua's C code, such as a comparison of long strings | The same hook |
 //!
-//! The first two are counts, so they give the same result on every host. The clock covers only the
-//! work that cannot be counted, and [stops](Budget::off_the_clock) during the rest. Lock scripts do
-//! almost none of that work, so they stay far below the time limit.
+//! The first two are counts, so they give the same result on every host. The clock
+//! [stops](Budget::off_the_clock) during commands, string searches and `cjson.decode`. Leaving and
+//! resuming the interpreter stays on the clock, and takes a few microseconds for each command.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -37,7 +37,7 @@ const STEP_TIME_MAX: Duration = Duration::from_nanos(250);
 pub(in crate::redis) struct Limits {
     pub(super) instructions: usize,
     pub(in crate::redis) steps: usize,
-    /// Measured in thread CPU time, so that a process pause or a busy host does not fail scripts.
+    /// Measured in thread CPU time, so that waiting for a CPU does not count.
     pub(in crate::redis) cpu_time: Duration,
     /// The memory that the script may allocate, including the replies to its commands.
     pub(super) memory_bytes: usize,

@@ -378,14 +378,31 @@ fn command_whose_arguments_exceed_memory_aborts_script() {
     }
 }
 
+fn spend_cpu_time(time: Duration) {
+    let started = thread_cpu_time();
+    while thread_cpu_time().saturating_sub(started) < time {}
+}
+
+/// To the kernel of a virtual machine, a pause of that machine can look like a busy thread.
+#[test]
+fn one_pause_of_the_host_does_not_abort_script() {
+    let source = "redis.call('a') redis.call('pause') redis.call('b') return 1".into();
+    let mut command = |words: Vec<Bytes>| {
+        if words[0] == "pause" {
+            spend_cpu_time(2 * Limits::FULL.cpu_time);
+        }
+        Ok(Reply::Nil)
+    };
+    assert_eq!(run(&source, &[], &[], &mut command), Ok(Reply::Integer(1)));
+}
+
 #[test]
 fn slow_command_counts_as_cpu_time_only_if_it_does_not_pay() {
     let source = "redis.call('a') redis.call('b') return 1".into();
     let run_paying = |steps| {
         let mut slow_command = |_: Vec<Bytes>, budget: &Budget| {
             budget.charge(steps)?;
-            let started = thread_cpu_time();
-            while thread_cpu_time().saturating_sub(started) < Limits::FULL.cpu_time {}
+            spend_cpu_time(Limits::FULL.cpu_time);
             Ok(Reply::Nil)
         };
         super::super::run(&source, &[], &[], Limits::FULL, &mut slow_command)
