@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use bytes::Bytes;
 use oarlock_core::command::{Mutation, NewTtl, Precondition, Txn};
 use oarlock_core::ids::LockName;
 use oarlock_core::query::KeyView;
@@ -12,11 +13,13 @@ use super::large_values::value;
 use super::*;
 use crate::net::test_identities::Identities;
 use crate::redis::arguments::ttl;
+use crate::redis::dispatch::eval;
 use crate::redis::dispatch::program::{self, Attempt, Interruption, ProgramKind};
 use crate::redis::keys::txn_ops::{expire, txn_op};
 use crate::redis::keys::value::{payload, text};
 use crate::redis::keys::write_reply::WriteReply;
-use crate::redis::reply::{CommandResult, Reply};
+use crate::redis::reply::{CommandResult, Reply, RespVersion};
+use crate::redis::script::Limits;
 use crate::redis::session::{ListenerState, Session};
 
 const TOO_MANY_KEYS: &str = "-ERR a command or script can use at most 256 keys";
@@ -106,13 +109,38 @@ fn name_of(key: &str) -> LockName {
     LockName::new(&format!("redis/0/{key}")).expect("a name")
 }
 
+async fn new_session(node: &Node) -> Session<SingleNode> {
+    Session::new(Arc::new(ListenerState::new(node.service.clone())), peer()).await
+}
+
+/// Runs an EVAL command without the limit on a run's CPU time, and returns its reply. In an
+/// unoptimized build on a slow host, 2,000 commands can reach that limit. All other limits apply,
+/// including the one on the time of restarts.
+async fn eval_untimed(node: &Node, words: &[String]) -> String {
+    let session = new_session(node).await;
+    let request: Vec<Bytes> = words.iter().cloned().map(Bytes::from).collect();
+    let script = eval::prepare(&session, &request).await.expect("EVAL").expect("valid arguments");
+    let names = script.names(&session.context()).expect("valid keys");
+    let run = move |attempt: &mut Attempt<'_>| {
+        if attempt.limits == Limits::FULL {
+            attempt.limits.cpu_time = Duration::from_mins(1);
+        }
+        script.run(attempt)
+    };
+
+    let (Ok(reply) | Err(reply)) =
+        program::run(&session, ProgramKind::Script, names, Ok(()), run).await;
+    let mut encoded = Vec::new();
+    reply.write(RespVersion::Resp2, &mut encoded);
+    String::from_utf8_lossy(&encoded).trim_end().to_owned()
+}
+
 /// Runs a closure in place of a script that declares the key `k`.
 async fn run_as_script(
     node: &Node,
     script: impl Fn(&mut Attempt<'_>) -> Result<Reply, Interruption> + Send + Sync + 'static,
 ) -> CommandResult {
-    let listener = Arc::new(ListenerState::new(node.service.clone()));
-    let session = Session::new(listener, peer()).await;
+    let session = new_session(node).await;
     program::run(&session, ProgramKind::Script, [name_of("k")].into(), Ok(()), script).await
 }
 
@@ -146,10 +174,11 @@ async fn call_timed(node: &Node, commands: &[Vec<String>]) -> (String, Duration)
 #[tokio::test(start_paused = true)]
 async fn script_renews_redisson_batch_of_read_locks() {
     for threads in [1, 3, 9] {
-        let mut client = node().connect();
+        let node = node();
+        let mut client = node.connect();
         let locks = ReadLocks::acquire(&mut client, threads).await;
         let all_renewed = format!("+{}", "1".repeat(ReadLocks::COUNT));
-        assert_eq!(call(&mut client, &locks.renewal).await, all_renewed, "{threads} threads");
+        assert_eq!(eval_untimed(&node, &locks.renewal).await, all_renewed, "{threads} threads");
         locks.assert_renewed(&mut client).await;
     }
 }
@@ -168,7 +197,7 @@ async fn script_renews_read_locks_while_other_readers_come_and_go() {
         }
     };
     tokio::select! {
-        reply = call(&mut client, &locks.renewal) => assert!(reply.starts_with("+1"), "{reply}"),
+        reply = eval_untimed(&node, &locks.renewal) => assert!(reply.starts_with("+1"), "{reply}"),
         () = change_keys => panic!("the renewal has starved"),
     }
     locks.assert_renewed(&mut client).await;
@@ -202,12 +231,12 @@ async fn only_script_that_sets_ttls_may_exceed_one_transaction() {
     assert_eq!(client.call(&["multi"]).await, "+OK");
     assert_eq!(client.call(&["eval", expire, "0", "300"]).await, "+QUEUED");
     assert!(client.call(&["exec"]).await.starts_with(TOO_MANY_KEYS));
-    let reply = client.call(&["eval", expire, "0", "1025"]).await;
+    let reply = eval_untimed(&node, &words(&["eval", expire, "0", "1025"])).await;
     assert_eq!(reply, "-ERR a script can access at most 1024 keys");
     let first = node.service.local_key(&name_of("k0"));
     assert!(matches!(first, KeyView::Held { remaining_ms: None, .. }), "{first:?}");
 
-    assert_eq!(client.call(&["eval", expire, "0", "1024"]).await, "$-1");
+    assert_eq!(eval_untimed(&node, &words(&["eval", expire, "0", "1024"])).await, "$-1");
     assert_eq!(client.call(&["ttl", "k299"]).await, ":9");
 }
 

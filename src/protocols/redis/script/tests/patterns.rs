@@ -1,11 +1,16 @@
 //! Tests of the string searches. The oracle is Lua's own string library.
 
+use std::time::Duration;
+
 use mlua::{Function, Lua, LuaString};
 use oarlock_storage::testing::Random;
 
 use super::*;
 
 const ALL_SEARCHES: &str = include_str!("all_searches.lua");
+
+/// The limits for tests of the counted work, which must not depend on the speed of the host.
+const UNTIMED: Limits = Limits { cpu_time: Duration::from_mins(1), ..Limits::FULL };
 
 /// Pieces of patterns, including those that are malformed on their own.
 #[rustfmt::skip]
@@ -149,7 +154,7 @@ fn leading_repetition_takes_linear_time() {
 fn gsub_with_table_spends_no_instructions_per_match() {
     let text = Bytes::from("a".repeat(2_000));
     let source = Bytes::from("return #ARGV[1]:gsub('.', {a = 'bc'})");
-    let limits = Limits { instructions: 100, ..Limits::FULL };
+    let limits = Limits { instructions: 100, ..UNTIMED };
     let mut command = |_: Vec<Bytes>, _: &Budget| Ok(Reply::Nil);
     let result = super::super::run(&source, &[], &[text], limits, &mut command);
     assert_eq!(result, Ok(Reply::Integer(4_000)));
@@ -158,9 +163,8 @@ fn gsub_with_table_spends_no_instructions_per_match() {
 #[test]
 fn instructions_suffice_for_long_list_despite_wrapper_of_insert() {
     let source = Bytes::from("local t = {} for i = 1, 18000 do table.insert(t, i) end return #t");
-    let limits = Limits { cpu_time: std::time::Duration::from_secs(10), ..Limits::FULL };
     let mut command = |_: Vec<Bytes>, _: &Budget| Ok(Reply::Nil);
-    let result = super::super::run(&source, &[], &[], limits, &mut command);
+    let result = super::super::run(&source, &[], &[], UNTIMED, &mut command);
     assert_eq!(result, Ok(Reply::Integer(18_000)));
 }
 
