@@ -340,6 +340,17 @@ impl Cluster {
         self.nodes[node].may_exit = may_exit;
     }
 
+    /// Fails if any node has panicked or was terminated by a signal since the cluster started. A
+    /// fault can allow a node to exit with an error, but never to crash.
+    pub(crate) fn check_no_crash(&mut self) -> Result<(), String> {
+        for node in 0..self.machines() {
+            if let Some(crash) = self.nodes[node].machine.crash() {
+                return Err(format!("node {node} crashed: {crash}"));
+            }
+        }
+        Ok(())
+    }
+
     /// Starts a node if another fault has killed it. A node that exited on its own is not
     /// restarted, so that the caller can inspect its exit code.
     pub(crate) fn launch_if_killed(&mut self, node: usize) -> Result<(), String> {

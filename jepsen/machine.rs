@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
@@ -18,6 +19,8 @@ pub struct Machine {
     process: Option<Child>,
     /// The exit status, once it has been collected. The process id may have been reused by then.
     ended: Option<ExitStatus>,
+    /// The first signal that ended any process of this machine, apart from those of [`Self::kill`].
+    fatal_signal: Option<i32>,
 }
 
 /// Parameters of one start of a node.
@@ -33,7 +36,7 @@ pub struct StartOptions<'a> {
 impl Machine {
     /// Creates a machine whose files are `<name>.toml` and `<name>.log` in `dir`.
     pub fn new(dir: &Path, name: &str) -> Self {
-        Self { path: dir.join(name), process: None, ended: None }
+        Self { path: dir.join(name), process: None, ended: None, fatal_signal: None }
     }
 
     pub fn config(&self) -> PathBuf {
@@ -88,15 +91,33 @@ impl Machine {
     pub fn exit(&mut self) -> Option<ExitStatus> {
         if self.ended.is_none() {
             self.ended = self.process.as_mut()?.try_wait().ok()?;
+            let signal = self.ended.and_then(|status| status.signal());
+            self.fatal_signal = self.fatal_signal.or(signal);
         }
         self.ended
     }
 
     /// Sends SIGKILL unless the process has exited, and waits until it is gone.
     pub fn kill(&mut self) -> io::Result<()> {
+        // Collect an earlier exit first, so that the kill does not hide a crash.
+        self.exit();
         let Some(mut process) = self.process.take() else { return Ok(()) };
         process.kill()?;
         process.wait().map(drop)
+    }
+
+    /// Describes a panic or a fatal signal of any process that has run on this machine.
+    pub fn crash(&mut self) -> Option<String> {
+        // A process survives the panic of a task, so only the log shows every panic.
+        let log = self.log_since(0);
+        let mut lines = log.lines();
+        if let Some(location) = lines.find(|line| line.contains(" panicked at ")) {
+            let message = lines.next().unwrap_or_default();
+            return Some(format!("{location} {message}"));
+        }
+
+        self.exit();
+        self.fatal_signal.map(|signal| format!("terminated by signal {signal}"))
     }
 
     /// Length of the log in bytes.
@@ -152,6 +173,46 @@ pub fn is_stopped(process: u32) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Starts a shell script in place of a node.
+    fn start_script(machine: &mut Machine, script: &str) {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", script]);
+        machine.start(shell, StartOptions::default()).expect("it starts");
+    }
+
+    /// Runs a script until it exits. Then kills and restarts the machine, as a fault would, and
+    /// returns the crash that the machine reports.
+    fn crash_after_restart(script: &str) -> Option<String> {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut machine = Machine::new(dir.path(), "node");
+        start_script(&mut machine, script);
+        while machine.runs() {
+            std::thread::yield_now();
+        }
+        machine.kill().expect("nothing is left to kill");
+
+        start_script(&mut machine, "read line");
+        machine.kill().expect("it is killed");
+        machine.crash()
+    }
+
+    #[test]
+    fn fatal_signal_is_reported_after_restart() {
+        let crash = crash_after_restart("kill -KILL $$");
+        assert_eq!(crash.as_deref(), Some("terminated by signal 9"));
+    }
+
+    #[test]
+    fn panic_is_reported_despite_successful_exit() {
+        let crash = crash_after_restart(r"printf 'thread a panicked at a.rs:1:2:\noverflow\n' >&2");
+        assert_eq!(crash.as_deref(), Some("thread a panicked at a.rs:1:2: overflow"));
+    }
+
+    #[test]
+    fn error_exit_and_injected_kill_are_not_crashes() {
+        assert_eq!(crash_after_restart("echo 'No space left on device' >&2; exit 70"), None);
+    }
 
     #[test]
     fn process_id_is_cleared_after_exit() {

@@ -137,6 +137,8 @@ impl RunArgs {
         if ended.is_ok() {
             ended = check_final_state(&mut cluster, &plan).await;
         }
+        // A crash takes precedence, because it is the likely cause of any other failure.
+        let ended = cluster.check_no_crash().and(ended);
         let records = history.take();
         let ended = ended.and_then(|()| coverage::check(&records, self.rounds));
         let summary = format!(
