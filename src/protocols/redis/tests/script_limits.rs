@@ -418,3 +418,17 @@ async fn script_pays_for_values_of_its_commands() {
         assert!(reply.contains("steps in commands and library functions"), "{key}: {reply}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn transaction_that_exceeds_its_cpu_time_writes_nothing() {
+    let mut client = node().connect();
+    assert_eq!(client.call(&["multi"]).await, "+OK");
+    assert_eq!(client.call(&["set", "k", "v"]).await, "+QUEUED");
+    // Each script stays far below its own limits. Together, they run 200 million instructions.
+    for _ in 0..10_000 {
+        assert_eq!(client.call(&["eval", "for i = 1, 20000 do end", "0"]).await, "+QUEUED");
+    }
+
+    assert_eq!(client.call(&["exec"]).await, "-ERR transaction aborted after 250ms of CPU time");
+    assert_eq!(client.call(&["exists", "k"]).await, ":0");
+}
