@@ -13,6 +13,7 @@
 //! The first two are counts, so they give the same result on every host. The clock
 //! [stops](Budget::off_the_clock) during commands, string searches and `cjson.decode`. Leaving and
 //! resuming the interpreter stays on the clock, and takes a few microseconds for each command.
+//! `gsub` with a table also checks the clock while it searches.
 
 use std::cell::Cell;
 use std::time::Duration;
