@@ -10,6 +10,9 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::config::NodeConfig;
 
+/// Number of log lines in the report of a panic, whose message can have several lines.
+const PANIC_LINES_SHOWN: usize = 20;
+
 /// A simulated host for one oarlock node: its configuration file, its log file, and its process if
 /// one is running. Dropping it kills the process.
 #[derive(Debug)]
@@ -110,10 +113,10 @@ impl Machine {
     pub fn crash(&mut self) -> Option<String> {
         // A process survives the panic of a task, so only the log shows every panic.
         let log = self.log_since(0);
-        let mut lines = log.lines();
-        if let Some(location) = lines.find(|line| line.contains(" panicked at ")) {
-            let message = lines.next().unwrap_or_default();
-            return Some(format!("{location} {message}"));
+        let from_first_panic = log.lines().skip_while(|line| !line.contains(" panicked at "));
+        let excerpt: Vec<&str> = from_first_panic.take(PANIC_LINES_SHOWN).collect();
+        if !excerpt.is_empty() {
+            return Some(excerpt.join("\n"));
         }
 
         self.exit();
@@ -206,7 +209,7 @@ mod tests {
     #[test]
     fn panic_is_reported_despite_successful_exit() {
         let crash = crash_after_restart(r"printf 'thread a panicked at a.rs:1:2:\noverflow\n' >&2");
-        assert_eq!(crash.as_deref(), Some("thread a panicked at a.rs:1:2: overflow"));
+        assert_eq!(crash.as_deref(), Some("thread a panicked at a.rs:1:2:\noverflow"));
     }
 
     #[test]

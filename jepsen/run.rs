@@ -137,8 +137,8 @@ impl RunArgs {
         if ended.is_ok() {
             ended = check_final_state(&mut cluster, &plan).await;
         }
-        // A crash takes precedence, because it is the likely cause of any other failure.
-        let ended = cluster.check_no_crash().and(ended);
+        // A crash is reported first, because it is the likely cause of any other failure.
+        let ended = join_failures(cluster.check_no_crash(), ended);
         let records = history.take();
         let ended = ended.and_then(|()| coverage::check(&records, self.rounds));
         let summary = format!(
@@ -191,11 +191,18 @@ impl RunArgs {
             records.unknown(),
             records.reads(),
         );
-        match (verdict.as_result(), ended) {
-            (Ok(()), Ok(())) => Ok(format!("no violation found: {summary}")),
-            (Err(why), Ok(())) | (Ok(()), Err(why)) => Err(format!("{why}\nafter {summary}")),
-            (Err(why), Err(also)) => Err(format!("{why}\nand {also}\nafter {summary}")),
+        match join_failures(verdict.as_result(), ended) {
+            Ok(()) => Ok(format!("no violation found: {summary}")),
+            Err(why) => Err(format!("{why}\nafter {summary}")),
         }
+    }
+}
+
+/// Fails if either check has failed, and keeps both messages.
+fn join_failures(first: Result<(), String>, second: Result<(), String>) -> Result<(), String> {
+    match (first, second) {
+        (Err(why), Err(also)) => Err(format!("{why}\nand {also}")),
+        (first, second) => first.and(second),
     }
 }
 

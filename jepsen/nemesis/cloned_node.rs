@@ -30,6 +30,9 @@ pub(super) async fn inject(
     while clone.runs() && poller.pause().await {}
     let (ended, log) = (clone.exit(), clone.log_since(0));
     clone.kill().and_then(|()| fs::remove_dir_all(&copied)).map_err(|error| error.to_string())?;
+    if let Some(crash) = clone.crash() {
+        return Err(format!("the copy of node {node} crashed: {crash}"));
+    }
     if ended.and_then(|status| status.code()) != Some(2) || !log.contains("it is a copy") {
         return Err(format!("a copy of node {node} ended with {ended:?}:\n{log}"));
     }
