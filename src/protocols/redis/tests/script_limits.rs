@@ -424,9 +424,9 @@ async fn transaction_that_exceeds_its_cpu_time_writes_nothing() {
     let mut client = node().connect();
     assert_eq!(client.call(&["multi"]).await, "+OK");
     assert_eq!(client.call(&["set", "k", "v"]).await, "+QUEUED");
-    // Each script stays far below its own limits. Together, they run 200 million instructions.
+    // Each script stays far below its own limits. Together, they run 500 million instructions.
     for _ in 0..10_000 {
-        assert_eq!(client.call(&["eval", "for i = 1, 20000 do end", "0"]).await, "+QUEUED");
+        assert_eq!(client.call(&["eval", "for i = 1, 50000 do end", "0"]).await, "+QUEUED");
     }
 
     assert_eq!(client.call(&["exec"]).await, "-ERR transaction aborted after 250ms of CPU time");
