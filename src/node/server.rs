@@ -14,8 +14,8 @@
 //! simulation. Everything that differs between those two is behind the trait [`Host`].
 //!
 //! On shutdown, a leader first transfers leadership. The node then completes client requests, stops
-//! Raft and the background tasks, and flushes the state store. If Raft stops unexpectedly or a
-//! background task panics, the node shuts down with an error.
+//! Raft and the background tasks, closes the log, and flushes the state store. If Raft stops
+//! unexpectedly or a background task panics, the node shuts down with an error.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -88,6 +88,7 @@ pub struct Node {
     /// The background tasks, which end with the node.
     pub(crate) tasks: JoinSet<()>,
     replicator_task: JoinHandle<Result<(), NodeError>>,
+    log: LogStore,
     stop: CancellationToken,
 }
 
@@ -121,7 +122,7 @@ impl Node {
         // The node shuts down in order even after a failure, so the result is returned later.
         let supervision_result = supervise(&mut self.tasks, &self.stop, clients).await;
         let NodeParts { replicator, machine, peers, .. } = self.parts;
-        shut_down(&replicator, &mut self.tasks, machine, &self.audit).await?;
+        shut_down(&replicator, &mut self.tasks, self.log, machine, &self.audit).await?;
 
         match self.replicator_task.await {
             Ok(replicator_result) => replicator_result?,
@@ -213,7 +214,7 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
     tasks.spawn(save_joined_when_durable(Arc::clone(local), raft, log.synced(), save));
 
     let parts = NodeParts { service, replicator, machine, peers };
-    Ok(Node { parts, audit, tasks, replicator_task, stop: stop.clone() })
+    Ok(Node { parts, audit, tasks, replicator_task, log: log.clone(), stop: stop.clone() })
 }
 
 /// Awaits `serving`, and stops the node if a background task panics. Without that task, leases
@@ -483,10 +484,11 @@ async fn initialise(identity: &Identity, raft: &RaftHandle) -> Result<(), NodeEr
         .map_err(|error| NodeError::Failed(format!("cannot initialize the cluster: {error}")))
 }
 
-/// Stops Raft and the background tasks, and closes the state machine and the audit log.
+/// Stops Raft and the background tasks, and closes the log, the state machine and the audit log.
 async fn shut_down(
     replicator: &Arc<RaftReplicator>,
     tasks: &mut JoinSet<()>,
+    log: LogStore,
     machine: MachineHandle,
     audit: &Audit,
 ) -> Result<(), NodeError> {
@@ -497,6 +499,8 @@ async fn shut_down(
 
     // The audit log is completed even if closing the state machine fails.
     let closing = blocking(move || {
+        // Dropping the log is not enough: openraft does not wait for its tasks, which hold clones.
+        log.close();
         machine.close(FLUSH_DEADLINE);
         Ok(())
     });

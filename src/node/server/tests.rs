@@ -1,5 +1,7 @@
 //! Tests of the supervision and the shutdown of a node.
 
+use oarlock_storage::disk::directory::on_disk;
+use oarlock_storage::log::LogOptions;
 use tokio::net::TcpListener;
 
 use super::*;
@@ -33,6 +35,29 @@ async fn stopped_node_drops_service_and_replicator() {
     node.serve(stop.cancelled()).await.expect("an orderly shutdown");
     assert!(service.upgrade().is_none(), "the service is dropped");
     assert!(replicator.upgrade().is_none(), "the replicator is dropped");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stopped_node_closes_log_that_still_has_a_reader() {
+    let (dir, stop) = (tempfile::tempdir().expect("a directory"), CancellationToken::new());
+    let node = single_node(&dir, &stop).await;
+    let progress = node.parts.replicator.raft().wait(Some(Duration::from_mins(2)));
+    progress.applied_index_at_least(Some(1), "the first commit").await.expect("a leader");
+
+    // One of openraft's tasks can hold such a clone until the process exits.
+    let reader = node.log.clone();
+    stop.cancel();
+    node.serve(stop.cancelled()).await.expect("an orderly shutdown");
+
+    let error = reader.synced()().await.expect_err("the writer has exited");
+    assert_eq!(error.to_string(), "the log is closed");
+
+    // Closing the log writes the last commit position, which has no sync of its own.
+    let committed = reader.observer().durable().committed.expect("a committed entry");
+    let files = on_disk(&dir.path().join("log"), None).expect("the directory of the log");
+    let fatal = Arc::new(|reason: &str| panic!("{reason}"));
+    let reopened = LogStore::open(files, LogOptions::default(), Box::new(|_, _| {}), fatal);
+    assert_eq!(reopened.expect("a log").observer().durable().committed, Some(committed));
 }
 
 #[tokio::test]

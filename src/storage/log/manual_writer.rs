@@ -4,7 +4,7 @@
 //! writes are the same as in production.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use crate::disk::{Files, preallocate};
 use crate::log::shared::LogOperation;
@@ -43,8 +43,8 @@ pub(super) fn open_with(
 ) -> io::Result<(LogStore, LogWriter)> {
     let (shared, writer) = recover_parts(files, options, Box::new(|_, _| {}), fatal, prepare)?;
     writer.write_witness()?;
-    let join_guard = WriterJoinGuard { shared: Arc::clone(&shared), writer: None };
-    Ok((LogStore { shared, _join_guard: Arc::new(join_guard) }, writer))
+    let join_guard = WriterJoinGuard { shared: Arc::clone(&shared), writer: Mutex::new(None) };
+    Ok((LogStore { shared, join_guard: Arc::new(join_guard) }, writer))
 }
 
 impl ManualLogWriter {

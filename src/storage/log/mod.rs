@@ -45,7 +45,7 @@ mod writer;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
 use futures_util::FutureExt;
@@ -66,6 +66,7 @@ use crate::log::shared::{Completion, LogContents, SharedLog};
 pub use crate::log::writer::{Fatal, SyncObserver};
 use crate::log::writer::{LogWriter, PrepareSegmentFn, prepare_in_thread};
 use crate::types::{LogEntry, LogId, TypeConfig, Vote};
+use crate::util::mutex::lock;
 
 /// Minimum segment size. A smaller segment would hold little more than its header.
 const SEGMENT_BYTES_MIN: u64 = 512;
@@ -98,32 +99,37 @@ pub type SyncWaitFn = Arc<dyn Fn() -> BoxFuture<'static, io::Result<Option<LogId
 
 /// A handle to the Raft log, which implements openraft's log storage traits.
 ///
-/// Clones share the same log. Dropping the last clone blocks until the writer thread has written
-/// the queued operations and exited.
+/// Clones share the same log. Dropping the last clone blocks like [`LogStore::close`].
 #[derive(Clone)]
 pub struct LogStore {
     shared: Arc<SharedLog>,
-    _join_guard: Arc<WriterJoinGuard>,
+    join_guard: Arc<WriterJoinGuard>,
 }
 
 /// Stops and joins the writer thread when the last [`LogStore`] is dropped.
 struct WriterJoinGuard {
     shared: Arc<SharedLog>,
-    writer: Option<JoinHandle<()>>,
+    writer: Mutex<Option<JoinHandle<()>>>,
 }
 
-impl Drop for WriterJoinGuard {
-    fn drop(&mut self) {
+impl WriterJoinGuard {
+    fn stop_and_join(&self) {
         self.shared.state().is_closed = true;
         self.shared.work.notify_one();
 
         // A thread cannot join itself.
-        if let Some(writer) = self.writer.take()
+        if let Some(writer) = lock(&self.writer).take()
             && writer.thread().id() != std::thread::current().id()
         {
             // The thread has reported its panic already.
             let _ = writer.join();
         }
+    }
+}
+
+impl Drop for WriterJoinGuard {
+    fn drop(&mut self) {
+        self.stop_and_join();
     }
 }
 
@@ -149,9 +155,15 @@ impl LogStore {
     ) -> io::Result<Self> {
         let (shared, writer) = recover_parts(files, options, observe, fatal, prepare_in_thread)?;
         let thread = std::thread::Builder::new().name("log-writer".into());
-        let writer = Some(thread.spawn(move || writer.run())?);
+        let writer = Mutex::new(Some(thread.spawn(move || writer.run())?));
         let join_guard = WriterJoinGuard { shared: Arc::clone(&shared), writer };
-        Ok(Self { shared, _join_guard: Arc::new(join_guard) })
+        Ok(Self { shared, join_guard: Arc::new(join_guard) })
+    }
+
+    /// Blocks until the writer thread has synced the queued operations and the commit position, and
+    /// has exited. Other clones can still read, but their writes fail.
+    pub fn close(self) {
+        self.join_guard.stop_and_join();
     }
 
     /// Returns whether the entry with exactly this id is in the log or is the last purged entry.

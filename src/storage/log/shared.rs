@@ -204,11 +204,12 @@ impl SharedLog {
         self.submitted.send_if_modified(|submitted| std::mem::replace(submitted, latest) != latest);
     }
 
-    /// Locks the state for a submission. Fails if an error has stopped the writer.
+    /// Locks the state for a submission. Fails if the writer has failed or the log is closed.
     fn open_state(&self) -> io::Result<MutexGuard<'_, LogContents>> {
         let state = self.state();
         match &state.failure {
             Some(reason) => Err(io::Error::other(reason.clone())),
+            None if state.is_closed => Err(io::Error::other("the log is closed")),
             None => Ok(state),
         }
     }

@@ -346,7 +346,7 @@ fn locks_can_be_released_on_full_btrfs_disk() {
 #[test]
 #[ignore = "slow: waits for two shutdown deadlines"]
 fn node_with_hung_disk_serves_stale_reads_and_shuts_down() {
-    // Closing the log blocks one worker.
+    // A node with one worker uses a different runtime.
     for workers in ["worker_threads = 1", "worker_threads = 2"] {
         hang_and_stop(workers);
     }

@@ -137,7 +137,7 @@ fn raise_file_limit(config: &mut Config) {
 const STOP_MAX: Duration = Duration::from_secs(15);
 
 /// Exits the process if a shutdown takes too long. The timer runs on a separate thread, because
-/// closing the log blocks a worker thread, which may be the only one.
+/// a hung disk can block a worker thread, which may be the only one.
 async fn enforce_stop_timeout(stop: CancellationToken) {
     stop.cancelled().await;
     tokio::task::spawn_blocking(exit_when_overdue);
