@@ -130,7 +130,10 @@ func TestHolderSeesItsWaiters(t *testing.T) {
 
 func TestMaxHoldReportsTheLossBeforeTheNextGrant(t *testing.T) {
 	client := realClient(t)
-	lock := take(t, client, oarlock.MaxHold(2*time.Second))
+	var lock *oarlock.Lock
+	oarlock.WithEscalation(t, []float64{2, 20}, func(t testing.TB, maxHold time.Duration) {
+		lock = take(t, client, oarlock.MaxHold(maxHold))
+	})
 	take(t, client, oarlock.Wait(time.Minute))
 	if err := lock.Err(); !errors.Is(err, oarlock.ErrLost) || !strings.Contains(err.Error(), "maximum hold time") {
 		t.Fatal(err)

@@ -55,7 +55,7 @@ func realClient(t *testing.T) *oarlock.Client {
 }
 
 // take acquires the lock named after the test, and releases it when the test ends.
-func take(t *testing.T, client *oarlock.Client, options ...oarlock.LockOption) *oarlock.Lock {
+func take(t testing.TB, client *oarlock.Client, options ...oarlock.LockOption) *oarlock.Lock {
 	t.Helper()
 	lock, err := client.Lock(context.Background(), t.Name(), options...)
 	if err != nil {
@@ -65,7 +65,7 @@ func take(t *testing.T, client *oarlock.Client, options ...oarlock.LockOption) *
 	return lock
 }
 
-func state(t *testing.T, client *oarlock.Client) *oarlock.LockState {
+func state(t testing.TB, client *oarlock.Client) *oarlock.LockState {
 	t.Helper()
 	state, err := client.Inspect(context.Background(), t.Name())
 	if err != nil {
@@ -86,15 +86,13 @@ func untilQueued(t *testing.T, client *oarlock.Client, length int) {
 
 func TestLockIsRenewedBeyondItsTTLUntilReleased(t *testing.T) {
 	client := realClient(t)
-	// A slow host can lose a lock with a short TTL, so retry with longer ones.
-	for _, ttl := range []time.Duration{2 * time.Second, 8 * time.Second, 30 * time.Second} {
+	oarlock.WithEscalation(t, []float64{2, 8, 30}, func(t testing.TB, ttl time.Duration) {
 		// Wait, because the lease of a lock that the previous round lost outlives the loss.
 		lock := take(t, client, oarlock.TTL(ttl), oarlock.Wait(time.Minute),
 			oarlock.Metadata(map[string]string{"run": "7"}))
 		select {
 		case <-lock.Context().Done():
-			t.Logf("with a TTL of %v: %v", ttl, lock.Err())
-			continue
+			t.Fatal(lock.Err())
 		case <-time.After(ttl * 3 / 2):
 		}
 		holder := state(t, client).Holders[0]
@@ -115,9 +113,7 @@ func TestLockIsRenewedBeyondItsTTLUntilReleased(t *testing.T) {
 		if again := take(t, client); again.Token() <= lock.Token() {
 			t.Fatal("tokens grow")
 		}
-		return
-	}
-	t.Fatal("it was lost each time")
+	})
 }
 
 func TestWaiterReceivesItsPositionAndThenTheLock(t *testing.T) {
@@ -159,12 +155,15 @@ func TestTimedOutOrCancelledWaitLeavesTheQueue(t *testing.T) {
 
 func TestForceReleaseReportsTheLossBeforeTheNextGrant(t *testing.T) {
 	client := realClient(t)
-	lock := take(t, client, oarlock.TTL(3*time.Second))
-	force := oarlock.Force{Reason: "test", Token: lock.Token()}
-	tokens, err := client.ForceRelease(context.Background(), t.Name(), force)
-	if err != nil || len(tokens) != 1 || tokens[0] != lock.Token() {
-		t.Fatal(tokens, err)
-	}
+	var lock *oarlock.Lock
+	oarlock.WithEscalation(t, []float64{3, 20}, func(t testing.TB, ttl time.Duration) {
+		lock = take(t, client, oarlock.TTL(ttl))
+		force := oarlock.Force{Reason: "test", Token: lock.Token()}
+		tokens, err := client.ForceRelease(context.Background(), t.Name(), force)
+		if err != nil || len(tokens) != 1 || tokens[0] != lock.Token() {
+			t.Fatal(tokens, err)
+		}
+	})
 	take(t, client, oarlock.Wait(time.Minute))
 	if err := lock.Err(); !errors.Is(err, oarlock.ErrLost) {
 		t.Fatal(err)

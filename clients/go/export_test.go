@@ -18,3 +18,6 @@ func LimitWaits(client *Client, slots int) (count func() int) {
 
 // Eventually waits for a condition.
 var Eventually = eventually
+
+// WithEscalation runs a test with a short duration, and retries with longer ones.
+var WithEscalation = withEscalation

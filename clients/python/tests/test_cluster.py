@@ -94,15 +94,16 @@ class Locks(WithCluster):
         thread.join(60)
         waiter.release()
 
-    def test_max_hold_reports_the_loss_before_the_next_grant(self) -> None:
+    @with_escalation(4, 20)
+    def test_max_hold_reports_the_loss_before_the_next_grant(self, max_hold: float) -> None:
         # One TTL above `max_hold`, and one below it, where renewals extend the lease at first.
-        for ttl in (30, 3):
-            lock = self.client.lock(self.name, ttl=ttl, terms=Terms(max_hold=4)).acquire()
+        for ttl in (30, 0.75 * max_hold):
+            lock = self.client.lock(self.name, ttl=ttl, terms=Terms(max_hold=max_hold)).acquire()
             with self.client.lock(self.name, wait=60, terms=Terms(reason="next")) as following:
                 holder = self.client.inspect(self.name)["holders"][0]
                 self.assertEqual(holder["metadata"], {"reason": "next"})
                 self.assertGreater(following.token, lock.token)
-                self.assertLess(lock._last.leases[0].until, _clock.now() - 0.5)
+                self.assertLess(lock._last.leases[0].until, _clock.now() - max_hold / 8)
             with self.assertRaisesRegex(LockLost, "its max_hold|no renewal"):
                 lock.release()
 

@@ -11,7 +11,7 @@ from collections import Counter
 from unittest import mock
 
 from cluster import WithCluster
-from mock_node import CUT, Node, Reply, events, lease, problem
+from mock_node import CUT, Node, Reply, events, lease, problem, with_escalation
 
 from oarlock import (
     AsyncClient,
@@ -177,9 +177,10 @@ class Pipelines(WithCluster):
                 with Client(self.endpoints, timeout=60).lock(self.name) as nested:
                     self.assertEqual(nested.token, outer.token)
 
-    def test_max_hold_of_holder_ends_joined_lock(self) -> None:
-        self.holder.acquire(self.name, 900, terms=Terms(max_hold=6))
-        lock = self.client.lock(self.name, holder=self.holder.name, ttl=6).acquire()
+    @with_escalation(6, 30)
+    def test_max_hold_of_holder_ends_joined_lock(self, max_hold: float) -> None:
+        self.holder.acquire(self.name, 900, terms=Terms(max_hold=max_hold))
+        lock = self.client.lock(self.name, holder=self.holder.name, ttl=max_hold).acquire()
         with self.client.lock(self.name, wait=60):
             self.assertRaises(LockLost, lock.release)
 

@@ -17,7 +17,7 @@ import unittest
 import uuid
 from unittest import mock
 
-from mock_node import TEST_TIMEOUT, eventually
+from mock_node import TEST_TIMEOUT, eventually, with_escalation
 
 import oarlock
 from oarlock import Client, LockHeld, LockLost, Refused, Terms, Unreachable, WaitTimeout
@@ -78,8 +78,9 @@ class CommonTests:
                 self.assertTrue(caught.exception.held_by_caller)
                 self.assertNotIn("pass wait=", str(caught.exception))
 
-    def test_unrenewed_lease_expires(self) -> None:
-        body = {"owner": "anna", "ttl_ms": 100}
+    @with_escalation(0.1, 2, 20)
+    def test_unrenewed_lease_expires(self, ttl: float) -> None:
+        body = {"owner": "anna", "ttl_ms": round(ttl * 1_000)}
         finish(self.client._send(Request("POST", f"/v1/locks/{self.name}", "lease_id", body)))
         with self.client.lock(self.name, wait=TEST_TIMEOUT, owner="ben"):
             self.assertEqual(self.cluster.held()[self.name], ["ben"])

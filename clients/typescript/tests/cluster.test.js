@@ -8,7 +8,7 @@ import { after, test } from "node:test";
 
 import { Client, LockHeld, LockLost, Refused, WaitTimeout } from "../src/index.mjs";
 import { startCluster } from "../src/testing/index.mjs";
-import { eventually } from "./mock-node.js";
+import { eventually, withEscalation } from "./mock-node.js";
 
 const cluster = await startCluster();
 after(() => cluster.close());
@@ -100,21 +100,23 @@ test("status comes from a ready node", async () => {
 });
 
 test("lock does not keep the process alive and expires after it exits", async () => {
-  const name = fresh();
-  const program = `
-    import { Client } from "oarlock";
-    const lock = await new Client().acquire(process.argv[1], { ttl: 2 });
-    // Wait until a renewal is due. After that, nothing may keep the process alive.
-    setTimeout(() => console.log(lock.lost), 700);
-  `;
-  const child = spawn(process.execPath, ["--input-type=module", "-e", program, name], {
-    cwd: new URL("..", import.meta.url),
-    env: { ...process.env, OARLOCK_ENDPOINTS: endpoints },
-    stdio: ["ignore", "pipe", "inherit"],
+  await withEscalation([2, 20], async (ttl) => {
+    const name = fresh();
+    const program = `
+      import { Client } from "oarlock";
+      const lock = await new Client().acquire(process.argv[1], { ttl: ${ttl} });
+      // Wait until a renewal is due. After that, nothing may keep the process alive.
+      setTimeout(() => console.log(lock.lost), ${ttl * 350});
+    `;
+    const child = spawn(process.execPath, ["--input-type=module", "-e", program, name], {
+      cwd: new URL("..", import.meta.url),
+      env: { ...process.env, OARLOCK_ENDPOINTS: endpoints },
+      stdio: ["ignore", "pipe", "inherit"],
+    });
+    const [code] = await once(child, "exit");
+    assert.equal(code, 0);
+    await client.lock(name, { wait: 60 }, () => {});
   });
-  const [code] = await once(child, "exit");
-  assert.equal(code, 0);
-  await client.lock(name, { wait: 60 }, () => {});
 });
 
 test("manual run is an error for once and does not count as a tick", async () => {

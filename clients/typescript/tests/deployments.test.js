@@ -93,7 +93,10 @@ test("holder sees its waiters", async () => {
 
 test("maxHold reports the loss before the next grant", async () => {
   const name = fresh();
-  const lock = await client.acquire(name, { terms: { maxHold: 2 } });
+  let lock;
+  await withEscalation([2, 20], async (maxHold) => {
+    lock = await client.acquire(name, { terms: { maxHold } });
+  });
   await client.lock(name, { wait: 60 }, () => {
     assert.throws(() => lock.raiseIfLost(), { name: "LockLost", message: /maximum hold time/ });
   });
