@@ -52,10 +52,14 @@ func (c *Client) acquire(ctx context.Context, spec *lockSpec) (*Lock, error) {
 		if spec.tick != nil {
 			return nil, spec.lostBeforeRun("")
 		}
-		// The lock was lost before the caller saw it: OnWait blocked, or the host was suspended.
-		c.warn("lock %s was lost before it was used; acquiring it again", held.names)
-		// The cluster may still have the leases, which would block the next request.
+		// The lock was lost before the caller saw it: OnWait blocked, the host was suspended, or the
+		// responses were slow. The cluster may still have the leases, which would block other requests.
 		c.releaseQuietly(held.leases)
+		if sinceBoot()-until >= c.timeout {
+			return nil, &LostError{Lock: held.leases[0].Lock, message: fmt.Sprintf(
+				"lock %s was lost before it could be used; retry, or use a longer TTL", held.names)}
+		}
+		c.warn("lock %s was lost before it was used; acquiring it again", held.names)
 	}
 }
 
