@@ -65,7 +65,7 @@ func take(t testing.TB, client *oarlock.Client, options ...oarlock.LockOption) *
 	return lock
 }
 
-func state(t testing.TB, client *oarlock.Client) *oarlock.LockState {
+func state(t *testing.T, client *oarlock.Client) *oarlock.LockState {
 	t.Helper()
 	state, err := client.Inspect(context.Background(), t.Name())
 	if err != nil {
@@ -86,34 +86,35 @@ func untilQueued(t *testing.T, client *oarlock.Client, length int) {
 
 func TestLockIsRenewedBeyondItsTTLUntilReleased(t *testing.T) {
 	client := realClient(t)
+	var lock *oarlock.Lock
 	oarlock.WithEscalation(t, []float64{2, 8, 30}, func(t testing.TB, ttl time.Duration) {
 		// Wait, because the lease of a lock that the previous round lost outlives the loss.
-		lock := take(t, client, oarlock.TTL(ttl), oarlock.Wait(time.Minute),
+		lock = take(t, client, oarlock.TTL(ttl), oarlock.Wait(time.Minute),
 			oarlock.Metadata(map[string]string{"run": "7"}))
 		select {
 		case <-lock.Context().Done():
 			t.Fatal(lock.Err())
 		case <-time.After(ttl * 3 / 2):
 		}
-		holder := state(t, client).Holders[0]
-		if holder.Token != lock.Token() || holder.Metadata["run"] != "7" {
-			t.Fatalf("%+v", holder)
-		}
-		_, err := client.Lock(context.Background(), t.Name())
-		if !errors.Is(err, oarlock.ErrHeld) || !strings.Contains(err.Error(), "this process") ||
-			!strings.Contains(holder.Owner, fmt.Sprint(os.Getpid())) {
-			t.Fatal(err)
-		}
-		if err := lock.Release(context.Background()); err != nil {
-			t.Fatal(err)
-		}
-		if state(t, client).Held {
-			t.Fatal("it is still held")
-		}
-		if again := take(t, client); again.Token() <= lock.Token() {
-			t.Fatal("tokens grow")
-		}
 	})
+	holder := state(t, client).Holders[0]
+	if holder.Token != lock.Token() || holder.Metadata["run"] != "7" {
+		t.Fatalf("%+v", holder)
+	}
+	_, err := client.Lock(context.Background(), t.Name())
+	if !errors.Is(err, oarlock.ErrHeld) || !strings.Contains(err.Error(), "this process") ||
+		!strings.Contains(holder.Owner, fmt.Sprint(os.Getpid())) {
+		t.Fatal(err)
+	}
+	if err := lock.Release(context.Background()); err != nil {
+		t.Fatal(err)
+	}
+	if state(t, client).Held {
+		t.Fatal("it is still held")
+	}
+	if again := take(t, client); again.Token() <= lock.Token() {
+		t.Fatal("tokens grow")
+	}
 }
 
 func TestWaiterReceivesItsPositionAndThenTheLock(t *testing.T) {

@@ -21,7 +21,7 @@ logging.getLogger("oarlock").setLevel(logging.CRITICAL)
 TEST_TIMEOUT = 60.0
 
 
-def with_escalation(*durations: float) -> Callable[..., Any]:
+def with_escalation(*durations: float, retry_on: type[Exception] = Exception) -> Callable[..., Any]:
     """Runs a test with a short duration in seconds, such as a TTL, and retries with longer ones.
 
     A busy host can miss any short deadline. A real bug also fails with the longest duration.
@@ -33,7 +33,7 @@ def with_escalation(*durations: float) -> Callable[..., Any]:
             for duration in durations[:-1]:
                 try:
                     return test(self, duration)
-                except Exception as error:
+                except retry_on as error:
                     print(f"{self.id()} failed with {duration} s: {error!r}", file=sys.stderr)
                 self.tearDown()
                 self.doCleanups()

@@ -23,6 +23,7 @@ from oarlock import (
     Client,
     LockHeld,
     LockLost,
+    OarlockError,
     Refused,
     Terms,
     WaitTimeout,
@@ -94,7 +95,7 @@ class Locks(WithCluster):
         thread.join(60)
         waiter.release()
 
-    @with_escalation(4, 20)
+    @with_escalation(4, 20, retry_on=OarlockError)
     def test_max_hold_reports_the_loss_before_the_next_grant(self, max_hold: float) -> None:
         # One TTL above `max_hold`, and one below it, where renewals extend the lease at first.
         for ttl in (30, 0.75 * max_hold):

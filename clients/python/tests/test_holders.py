@@ -19,6 +19,7 @@ from oarlock import (
     LockHeld,
     LockLost,
     NotHeld,
+    OarlockError,
     Refused,
     Terms,
     _holders,
@@ -177,7 +178,7 @@ class Pipelines(WithCluster):
                 with Client(self.endpoints, timeout=60).lock(self.name) as nested:
                     self.assertEqual(nested.token, outer.token)
 
-    @with_escalation(6, 30)
+    @with_escalation(6, 30, retry_on=OarlockError)
     def test_max_hold_of_holder_ends_joined_lock(self, max_hold: float) -> None:
         self.holder.acquire(self.name, 900, terms=Terms(max_hold=max_hold))
         lock = self.client.lock(self.name, holder=self.holder.name, ttl=max_hold).acquire()
