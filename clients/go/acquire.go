@@ -41,12 +41,13 @@ type acquisition struct {
 // acquire acquires the locks, waiting for up to spec.wait.
 func (c *Client) acquire(ctx context.Context, spec *lockSpec) (*Lock, error) {
 	until := spec.waitsUntil()
-	for {
+	for isRetry := false; ; isRetry = true {
 		held, err := c.runAcquisition(ctx, spec, until)
 		if err != nil {
 			return nil, c.markSelfConflict(err)
 		}
-		if held.state() == nil {
+		loss := held.state()
+		if loss == nil {
 			return &Lock{held: held}, nil
 		}
 		if spec.tick != nil {
@@ -55,9 +56,9 @@ func (c *Client) acquire(ctx context.Context, spec *lockSpec) (*Lock, error) {
 		// The lock was lost before the caller saw it: OnWait blocked, the host was suspended, or the
 		// responses were slow. The cluster may still have the leases, which would block other requests.
 		c.releaseQuietly(held.leases)
-		if sinceBoot()-until >= c.timeout {
-			return nil, &LostError{Lock: held.leases[0].Lock, message: fmt.Sprintf(
-				"lock %s was lost before it could be used; retry, or use a longer TTL", held.names)}
+		// One pause can use up all the time although the cluster is healthy, so retry at least once.
+		if isRetry && sinceBoot()-until >= c.timeout {
+			return nil, loss
 		}
 		c.warn("lock %s was lost before it was used; acquiring it again", held.names)
 	}

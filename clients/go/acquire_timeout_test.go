@@ -20,12 +20,38 @@ func TestAcquireEndsIfEveryGrantIsLostBeforeUse(t *testing.T) {
 			limited, cancel := context.WithTimeout(ctx, 3*timeout)
 			defer cancel()
 
+			started := time.Now()
 			_, err := client.Lock(limited, "a", Wait(wait))
 
-			wants(t, err, ErrLost, "before it could be used")
-			if len(node.requests("DELETE", "leases")) == 0 {
-				t.Fatal("the lost lease was not released")
+			wants(t, err, ErrLost, "no renewal")
+			if elapsed := time.Since(started); elapsed < wait+timeout {
+				t.Fatalf("the acquire ended after only %v", elapsed)
+			}
+			grants, releases := node.requests("POST", "locks"), node.requests("DELETE", "leases")
+			if len(releases) < len(grants) {
+				t.Fatalf("%d of %d lost leases were released", len(releases), len(grants))
 			}
 		})
 	}
+}
+
+func TestAcquireIsRetriedAfterOnWaitOutlastsWaitAndTimeout(t *testing.T) {
+	withEscalation(t, []float64{0.5, 3, 12}, func(t testing.TB, limit time.Duration) {
+		node, onWait := grantsDuring(t, limit, func(node *node) {
+			started, handler := time.Now(), node.handler
+			node.set(forceReleased)
+			eventually(t, "the lease, the wait and the timeout have ended", func() bool {
+				return time.Since(started) > 2*limit
+			})
+			node.set(handler)
+		})
+		client := newClient(t, node.endpoint)
+		client.timeout = limit
+
+		lock := mustLock(t, client, Wait(limit), TTL(limit), onWait)
+
+		if lock.Token() != 8 {
+			t.Fatalf("got token %d instead of the second grant", lock.Token())
+		}
+	})
 }

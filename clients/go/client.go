@@ -93,6 +93,9 @@ func (c *Client) warn(format string, values ...any) {
 // With the Wait option it joins the queue, and the error matches ErrWaitTimeout when the wait times
 // out. Locks are not reentrant.
 //
+// A lock that is lost before Lock can return it is acquired again, at least once. If the losses
+// outlast the wait plus the client's timeout, the error matches ErrLost.
+//
 // If ctx is done first, the client leaves the queue immediately and releases any concurrent grant.
 //
 // The lock's context is a child of ctx, but the lock itself is held until Release. Therefore limit
@@ -117,7 +120,8 @@ func (c *Client) Locks(ctx context.Context, claims []Claim, options ...LockOptio
 }
 
 // Do acquires a lock, calls work, and releases the lock. It returns the error of work. If the lock
-// was lost, it returns an ErrLost whose message includes the error of work.
+// was lost, it returns an ErrLost whose message includes the error of work. If Lock fails, even with
+// ErrLost, work is not called.
 func (c *Client) Do(
 	ctx context.Context, name string, work func(*Lock) error, options ...LockOption,
 ) error {

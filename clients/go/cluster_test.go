@@ -65,7 +65,7 @@ func take(t testing.TB, client *oarlock.Client, options ...oarlock.LockOption) *
 	return lock
 }
 
-func state(t *testing.T, client *oarlock.Client) *oarlock.LockState {
+func state(t testing.TB, client *oarlock.Client) *oarlock.LockState {
 	t.Helper()
 	state, err := client.Inspect(context.Background(), t.Name())
 	if err != nil {
@@ -86,35 +86,42 @@ func untilQueued(t *testing.T, client *oarlock.Client, length int) {
 
 func TestLockIsRenewedBeyondItsTTLUntilReleased(t *testing.T) {
 	client := realClient(t)
-	var lock *oarlock.Lock
+	// A slow host can cause a loss at any step, but no violation. A retry must not hide those.
+	reportViolation := t.Errorf
 	oarlock.WithEscalation(t, []float64{2, 8, 30}, func(t testing.TB, ttl time.Duration) {
 		// Wait, because the lease of a lock that the previous round lost outlives the loss.
-		lock = take(t, client, oarlock.TTL(ttl), oarlock.Wait(time.Minute),
+		lock := take(t, client, oarlock.TTL(ttl), oarlock.Wait(time.Minute),
 			oarlock.Metadata(map[string]string{"run": "7"}))
 		select {
 		case <-lock.Context().Done():
 			t.Fatal(lock.Err())
 		case <-time.After(ttl * 3 / 2):
 		}
+		holders := state(t, client).Holders
+		second, err := client.Lock(context.Background(), t.Name())
+		if err == nil {
+			defer second.Release(context.Background())
+		}
+		if lock.Err() != nil {
+			t.Fatal(lock.Err())
+		}
+		if len(holders) != 1 || holders[0].Token != lock.Token() || holders[0].Metadata["run"] != "7" ||
+			!strings.Contains(holders[0].Owner, fmt.Sprint(os.Getpid())) {
+			reportViolation("unexpected holders: %+v", holders)
+		}
+		if !errors.Is(err, oarlock.ErrHeld) || !strings.Contains(err.Error(), "this process") {
+			reportViolation("unexpected result of a second acquire: %v", err)
+		}
+		if err := lock.Release(context.Background()); err != nil {
+			t.Fatal(err)
+		}
+		if state(t, client).Held {
+			reportViolation("the lock is still held after its release")
+		}
+		if again := take(t, client); again.Token() <= lock.Token() {
+			reportViolation("token %d follows token %d", again.Token(), lock.Token())
+		}
 	})
-	holder := state(t, client).Holders[0]
-	if holder.Token != lock.Token() || holder.Metadata["run"] != "7" {
-		t.Fatalf("%+v", holder)
-	}
-	_, err := client.Lock(context.Background(), t.Name())
-	if !errors.Is(err, oarlock.ErrHeld) || !strings.Contains(err.Error(), "this process") ||
-		!strings.Contains(holder.Owner, fmt.Sprint(os.Getpid())) {
-		t.Fatal(err)
-	}
-	if err := lock.Release(context.Background()); err != nil {
-		t.Fatal(err)
-	}
-	if state(t, client).Held {
-		t.Fatal("it is still held")
-	}
-	if again := take(t, client); again.Token() <= lock.Token() {
-		t.Fatal("tokens grow")
-	}
 }
 
 func TestWaiterReceivesItsPositionAndThenTheLock(t *testing.T) {
