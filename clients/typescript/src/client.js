@@ -90,7 +90,7 @@ class Client {
    */
   async lock(name, options, work) {
     const [terms, run] = workOf(options, work);
-    return await within(await this.acquire(name, terms), run);
+    return await within(await this.acquire(name, terms), unlessLost(run));
   }
 
   /**
@@ -102,7 +102,7 @@ class Client {
    */
   async locks(names, options, work) {
     const [terms, run] = workOf(options, work);
-    return await within(await this.acquireAll(names, terms), run);
+    return await within(await this.acquireAll(names, terms), unlessLost(run));
   }
 
   /**
@@ -255,6 +255,20 @@ function workOf(options, work) {
   }
   checkNotGenerator(run);
   return [/** @type {O | undefined} */ (terms), /** @type {(lock: Lock) => T} */ (run)];
+}
+
+/**
+ * Wraps work so that it does not start under a lock that is already lost, as after slow responses.
+ * `once` has this check in its acquire, because it must not release a tick whose job has not run.
+ * @template T
+ * @param {(lock: Lock) => T} work
+ * @returns {(lock: Lock) => T}
+ */
+function unlessLost(work) {
+  return (lock) => {
+    lock.raiseIfLost();
+    return work(lock);
+  };
 }
 
 /**

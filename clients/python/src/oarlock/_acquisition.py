@@ -23,6 +23,7 @@ from ._nodes import Nodes
 from ._renewal import HeldLeases
 from ._requests import AcquireSpec
 from ._settings import Settings
+from ._ticks import lost_before_run
 
 
 class Finalizer:
@@ -99,12 +100,20 @@ class Acquisition:
         holding = self.holding
         return holding is None or holding.state != "held"
 
-    def granted(self) -> HeldLeases:
-        """Returns the leases of a finished acquire, or raises its error."""
+    def granted(self, *, starts_block: bool = False) -> HeldLeases:
+        """Returns the leases of a finished acquire, or raises its error.
+
+        The leases may already be lost, after slow responses or if the caller's thread was busy. A
+        `with` block must not start then, so `starts_block` raises `LockLost`.
+        """
         if self.acquiring.was_cancelled or (self._ending is not None and self.acquiring.succeeded):
             names = self._spec.names
             raise WaitEnded(f"the wait for lock {names} was cancelled by release()")
         holding = self.acquiring.result()
+        if starts_block and holding.state == "lost":
+            if self._spec.tick is not None:
+                raise lost_before_run(self._spec.names, holding.how)
+            raise lost(holding)
         self._is_delivered = True
         return holding
 

@@ -163,8 +163,6 @@ async def _acquire_once(
             if spec.tick is None:
                 await _clean_up(_release_leases(nodes, holding.lease_ids, timeout))
             raise
-        if spec.tick is not None and holding.state != "held":
-            raise _ticks.lost_before_run(spec.names)
         return holding
 
     async def undo() -> None:
