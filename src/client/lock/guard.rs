@@ -20,7 +20,6 @@ use tokio::time::timeout;
 
 use crate::acquire::self_conflict::HeldGuard;
 use crate::client::Client;
-use crate::clock::since_boot;
 use crate::error::ClientError;
 use crate::lease_deadline::Trust;
 use crate::lock::keep_alive::{
@@ -31,6 +30,9 @@ use crate::wire::{FailureRequest, FailureResponse, Lease, Wanted, WorkResult};
 
 /// Time limit for releasing locks whose initial renewal failed.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The reason of a loss that the keep-alive task has not reported in time.
+const OVERDUE_REASON: &str = "the process was paused, or the runtime that renews the lock is busy; \
+                              use `spawn_blocking` for blocking work";
 
 /// Holds one or more locks, which a background task renews on the runtime that acquired them.
 ///
@@ -176,7 +178,7 @@ impl LockGuard {
         }
 
         // The keep-alive task reports nothing while its runtime is blocked, so check the clock too.
-        state.assume_lost_at.is_none_or(|assume_lost_at| since_boot() < assume_lost_at)
+        !state.is_overdue()
     }
 
     /// Reports other clients that wait for these locks, so that the application can yield. The
@@ -317,8 +319,17 @@ impl Future for UntilLost {
         let poll = future.as_mut().poll(context);
         if poll.is_ready() {
             *slot = None;
+            return poll;
         }
-        poll
+
+        // The timer's thread may not have run yet, after a late grant or a pause. Without this
+        // check, a biased `select!` would run one more step of the work.
+        let published = state.borrow();
+        if published.is_overdue() {
+            let timeout = || published.loss_by_timeout(OVERDUE_REASON.to_owned());
+            return Poll::Ready(published.loss.clone().unwrap_or_else(timeout));
+        }
+        Poll::Pending
     }
 }
 
@@ -340,9 +351,7 @@ async fn wait_for_loss(mut state: watch::Receiver<GuardState>) -> Loss {
                 }
             }
             () = loss_timer::reached(published.assume_lost_at) => {
-                let reason = "the process was paused, or the runtime that renews the lock is busy; \
-                              use `spawn_blocking` for blocking work";
-                return published.loss_by_timeout(reason.to_owned());
+                return published.loss_by_timeout(OVERDUE_REASON.to_owned());
             }
         }
     }
@@ -399,19 +408,37 @@ impl Renewals {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::task::Waker;
 
-    /// The loss that the guard reports if the keep-alive task misses its time.
-    async fn loss_without_report(is_at_max_hold: bool) -> Loss {
+    use super::*;
+    use crate::clock::since_boot;
+
+    /// The state of a guard whose keep-alive task has missed its time.
+    fn overdue_state(is_at_max_hold: bool) -> GuardState {
         let now = since_boot();
-        let (_stalled_task, state) = watch::channel(GuardState {
+        GuardState {
             lease_deadline: Trust::new(now, 0, Some(1_000)),
             assume_lost_at: Some(now),
             is_at_max_hold,
             loss: None,
             competing_request: None,
-        });
+        }
+    }
+
+    async fn loss_without_report(is_at_max_hold: bool) -> Loss {
+        let (_stalled_task, state) = watch::channel(overdue_state(is_at_max_hold));
         wait_for_loss(state).await
+    }
+
+    #[test]
+    fn overdue_lock_is_lost_at_the_first_poll() {
+        // Repeat, because the timer's thread can win the race.
+        for _ in 0..100 {
+            let (_stalled_task, state) = watch::channel(overdue_state(false));
+            let mut lost = UntilLost { state, wait: Mutex::default() };
+            let poll = Pin::new(&mut lost).poll(&mut Context::from_waker(Waker::noop()));
+            assert!(matches!(poll, Poll::Ready(Loss::NotRenewed(_))), "{poll:?}");
+        }
     }
 
     #[tokio::test]

@@ -121,6 +121,11 @@ impl GuardState {
         }
     }
 
+    /// Whether the locks count as lost by now, even without a report from the task.
+    pub(crate) fn is_overdue(&self) -> bool {
+        self.assume_lost_at.is_some_and(|assume_lost_at| since_boot() >= assume_lost_at)
+    }
+
     /// The loss to report when the time for a renewal has run out, whichever timer notices it.
     /// At the maximum hold time, `reason` is irrelevant, because no renewal would have helped.
     pub(crate) fn loss_by_timeout(&self, reason: String) -> Loss {
