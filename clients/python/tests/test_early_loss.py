@@ -52,3 +52,22 @@ class BusyCaller(WithCluster):
         waiter = client.lock(self.name, wait=TEST_TIMEOUT, terms=terms, on_wait=on_wait)
         with self.assertRaises(LockLost), waiter:
             self.fail("the block ran")
+
+    @with_escalation(1, 5, 20)
+    def test_job_does_not_start_if_event_loop_is_busy_past_max_hold(self, max_hold: float) -> None:
+        client = Client(self.endpoints)
+
+        async def job(_lock) -> None:
+            self.fail("the job ran")
+
+        async def block_event_loop() -> None:
+            eventually("the grant", lambda: client.inspect(self.name)["held"])
+            eventually("the grant has ended", lambda: not client.inspect(self.name)["held"])
+
+        async def start_tick() -> None:
+            terms = Terms(max_hold=max_hold)
+            once = AsyncClient(self.endpoints).once(self.name, 3600, job, terms=terms)
+            await asyncio.gather(once, block_event_loop())
+
+        with self.assertRaisesRegex(LockLost, "before its job could start"):
+            asyncio.run(start_tick())

@@ -154,8 +154,15 @@ class Client {
    */
   async campaign(name, options = {}) {
     checkFields(options, CAMPAIGN_OPTIONS, "campaign options");
-    // Candidates that inherited one holder name would share the lock, and all of them would lead.
-    return await this.acquire(name, { ...options, wait: Infinity, as: false });
+    for (;;) {
+      // Candidates that inherited one holder name would share the lock, and all of them would lead.
+      const leadership = await this.acquire(name, { ...options, wait: Infinity, as: false });
+      if (!leadership.lost) {
+        return leadership;
+      }
+      // The caller's `abort` listeners would miss this loss. The release throws it as `LockLost`.
+      await leadership.release().catch(() => {});
+    }
   }
 
   /** @param {string} name */

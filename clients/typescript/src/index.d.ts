@@ -287,10 +287,13 @@ export class Client {
     work: (lock: Lock) => Promise<T> | T,
   ): Promise<T>;
 
-  /** Acquires a lock, which is held until `release()` or the end of an `await using` block. */
+  /**
+   * Acquires a lock, which is held until `release()` or the end of an `await using` block. Call
+   * `raiseIfLost()` before the work: an `abort` listener misses a loss that has already happened.
+   */
   acquire(name: string, options?: LockOptions): Promise<Lock>;
 
-  /** Acquires multiple locks atomically. The order of the names cannot cause a deadlock. */
+  /** Like `acquire`, for multiple locks atomically. Their order cannot cause a deadlock. */
   acquireAll(names: Iterable<string | Claim>, options?: AcquireOptions): Promise<Lock>;
 
   /**

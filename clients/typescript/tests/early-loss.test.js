@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { Client, LockLost } from "../src/index.mjs";
-import { eventually, lease, start } from "./mock-node.js";
+import { eventually, healthy, lease, start } from "./mock-node.js";
 
 /** Grants and renewals succeed, but leave no time to use the lock. */
 function late({ path }) {
@@ -20,6 +20,16 @@ for (const [method, names] of [["lock", "a"], ["locks", ["a"]]]) {
     await eventually("the lease is released", () => node.requests("DELETE", "leases").length > 0);
   });
 }
+
+test("campaign continues if its grant is already lost", async (t) => {
+  const node = await start(t, (received) => {
+    const isFirstGrant = node.requests("DELETE", "leases").length === 0;
+    return isFirstGrant ? late(received) : healthy(received);
+  });
+  const leadership = await new Client({ endpoints: node.endpoint }).campaign("a");
+  assert.equal(leadership.lost, false);
+  await leadership.release();
+});
 
 test("acquire returns a lock that reports the loss", async (t) => {
   const node = await start(t, late);
