@@ -10,7 +10,7 @@
 //	return sendInvoices(lock.Context(), lock.Token())
 //
 // The client renews a lock in the background until it is released. If the lock is lost, its context
-// is cancelled before another client can acquire the lock.
+// is cancelled. Lock.Context describes when that leaves time to stop.
 //
 // Package oarlock/fence rejects stale fencing tokens, and package oarlock/oarlocktest supports the
 // tests of applications.

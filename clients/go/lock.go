@@ -31,9 +31,12 @@ type Lock struct {
 func (l *Lock) isZero() bool { return l == nil || l.held == nil }
 
 // Context returns a context for the work under the lock. It is cancelled when the lock is released
-// or lost; after a loss, there is still time to stop before another client can acquire the lock. It
-// is a child of the context that was passed to Client.Lock. Lock.Err returns the cause, as does
-// context.Cause from Go 1.20.
+// or lost. It is a child of the context that was passed to Client.Lock. Lock.Err returns the cause,
+// as does context.Cause from Go 1.20.
+//
+// If renewals fail, there is still time to stop before another client can acquire the lock. However,
+// another client may already hold the lock after a pause of the process, a release by lease ID, or a
+// force release with a shortened lock-delay.
 func (l *Lock) Context() context.Context {
 	if l.isZero() {
 		ctx, cancel := withCause(context.Background())
