@@ -12,6 +12,7 @@ import re
 import shutil
 import socket
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection
@@ -23,7 +24,8 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
 import testbed
 from testbed import HOST, TIMEOUT_S, Node, eventually
 
-DAY_MS = 86_400_000
+HOUR_MS = 3_600_000
+DAY_MS = 24 * HOUR_MS
 
 # The feature levels that introduced each kind of state (docs/compatibility.md).
 LEVEL_PAYLOADS = 3
@@ -33,6 +35,10 @@ LEVEL_NAMED_HOLDERS = 6
 LEVEL_INCARNATIONS = 6
 LEVEL_TICKS_AND_HOLDER_REQUESTS = 7
 LEVEL_IDENTITIES = 7
+LEVEL_PIPELINES_AND_FAILURES = 8
+LEVEL_EARLY_TICKS = 8
+LEVEL_CLOSED_CONNECTIONS = 8
+LEVEL_EXTENDED_JWTS = 8
 
 # The public key of the recorded JWT issuer.
 ISSUER_KEY = {
@@ -57,6 +63,13 @@ class Cluster(testbed.Cluster):
 
     def acquire(self, lock: str, token: str | None = None, **fields: object) -> dict[str, Any]:
         return self.request("POST", f"/v1/locks/{lock}", fields, token)
+
+    def report_failure(self, lease_id: str, result: str, *, keep: bool = False) -> None:
+        report = {"lease_ids": [lease_id], "result": result, "reason": "exit code 3", "keep": keep}
+        (lease,) = self.request("POST", "/v1/failures", report)["leases"]
+        # The response has status 200 even if the report was rejected for this lease.
+        if lease["status"] != ("kept" if keep else "released"):
+            raise RuntimeError(f"the failure report was not applied: {lease}")
 
     def post_concurrently(self, paths: list[str], body: object, token: str) -> None:
         """Sends all requests before it reads the first response."""
@@ -128,7 +141,7 @@ def write_basic_state(cluster: Cluster) -> str:
 
 
 def write_payloads(cluster: Cluster) -> list[str]:
-    """Writes two Redis keys. Like the next three functions, returns the GET paths that show the result."""
+    """Writes two Redis keys. Like the other writers of a feature, returns the GET paths that show the result."""
     cluster.redis_set(b"binary", b"\x00\xff\r\n")
     cluster.redis_set(b"expiring", b"worker-7", b"PX", b"%d" % DAY_MS)
     return ["/v1/locks?prefix=redis/"]
@@ -163,6 +176,64 @@ def write_ticks_and_holder_requests(cluster: Cluster) -> list[str]:
     return ["/v1/locks/cron/nightly", "/v1/holders?as=run-19"]
 
 
+def write_pipelines_and_failures(cluster: Cluster) -> list[str]:
+    """Writes the builds of two pipelines on one lock, and each result of a failure report."""
+    lease_id = cluster.acquire("ci/site", owner="ci", ttl_ms=DAY_MS, build=12, pipeline="docs")["lease_id"]
+    cluster.request("DELETE", f"/v1/leases/{lease_id}")
+    cluster.acquire("ci/site", owner="ci", ttl_ms=DAY_MS, build=3, pipeline="shop")
+
+    # Only the stopped job starts its lock-delay.
+    job = {"owner": "ci", "ttl_ms": DAY_MS, "lock_delay_ms": HOUR_MS}
+    for result in ("failed", "stopped"):
+        cluster.report_failure(cluster.request("POST", f"/v1/locks/job/{result}", job)["lease_id"], result)
+
+    def keep_failed_build(build: int) -> None:
+        # With a pipeline, the kept lease has both the layers `TaggedOptions` and `Retained`.
+        lease = cluster.acquire("job/kept", owner="ci", ttl_ms=DAY_MS, build=build, pipeline="schema")
+        cluster.report_failure(lease["lease_id"], "failed", keep=True)
+
+    keep_failed_build(1)
+    cluster.request("DELETE", f"/v1/kept/job/kept?request_id={'fedcba9876543210' * 2}")
+    # A retry of the release must not end this second lease.
+    keep_failed_build(2)
+    jobs = ("job/failed", "job/stopped", "job/kept")
+    return ["/v1/locks/ci/site", *(f"/v1/{view}/{lock}" for view in ("locks", "history") for lock in jobs)]
+
+
+def write_early_tick(cluster: Cluster) -> list[str]:
+    """Starts a job twice in one period, so that the second run takes the tick of the next period.
+
+    The starts must be at least 90 % of the period apart, and a node ignores a start time that is
+    more than half a period from its own clock. The period is therefore about a day, and chosen so
+    that the current time is in its middle. The starts are then at 4 % and at 96 % of the period.
+    """
+    now_ms = time.time_ns() // 1_000_000
+    period_ms = int(now_ms / (now_ms // DAY_MS + 0.5))
+    distance_ms = period_ms * 46 // 100
+    for started_ms in (now_ms - distance_ms, now_ms + distance_ms):
+        once = {"period_ms": period_ms, "started_ms": started_ms}
+        lease_id = cluster.acquire("cron/early", owner="host-1", ttl_ms=DAY_MS, once=once)["lease_id"]
+        cluster.request("DELETE", f"/v1/leases/{lease_id}")
+    return ["/v1/locks/cron/early"]
+
+
+def write_closed_waiter(cluster: Cluster) -> list[str]:
+    """Closes the connection of a waiter, so that the leader logs `DetachClosed`."""
+
+    def queue_length() -> int:
+        return int(cluster.request("GET", "/v1/locks/queue/closed")["queue_length"])
+
+    cluster.acquire("queue/closed", owner="keeper", ttl_ms=None)
+    waiter = {"owner": "exited", "ttl_ms": DAY_MS, "wait_ms": HOUR_MS, "grace_ms": 300_000}
+    with closing(HTTPConnection(cluster.node(1).endpoint, timeout=TIMEOUT_S)) as connection:
+        connection.request("POST", "/v1/locks/queue/closed", json.dumps(waiter))
+        eventually("the waiter is queued", lambda: queue_length() == 1)
+
+    # After a plain `Detach`, the waiter would stay for all five minutes of its grace period.
+    eventually("the closed waiter has left the queue", lambda: queue_length() == 0, timeout_s=60)
+    return ["/v1/locks/queue/closed"]
+
+
 def write_access_tokens(cluster: Cluster, level: int) -> None:
     """Creates two access tokens, which turns authentication on."""
     cluster.admin_token = cluster.request("POST", "/v1/tokens/init", {"name": "admin"})["access_token"]
@@ -174,21 +245,28 @@ def write_access_tokens(cluster: Cluster, level: int) -> None:
     cluster.request("POST", "/v1/sessions", {"owner": "ci", "ttl_ms": DAY_MS}, token)
 
 
-def write_identities(cluster: Cluster) -> list[str]:
-    """Writes an issuer, two identities, and state that is charged to the account of one of them."""
+def write_identities(cluster: Cluster, level: int) -> list[str]:
+    """Writes an issuer, identities, and state that is charged to the account of one of them."""
     issuer = {"name": "k8s", "url": "https://issuer.example", "keys": {"keys": [ISSUER_KEY]}}
     cluster.request("POST", "/v1/issuers", issuer)
     jwt = {"issuer": "k8s", "audience": "oarlock:locks/mail", "claims": {"/kubernetes.io/namespace": "mail"}}
     quotas = {"locks": 30, "connections": 20, "cpu_ms_per_second": 100, "payload_bytes": 4096, "freezes": 2}
-    identities = [
+    identities: list[dict[str, object]] = [
         {"name": "mail", "rights": ["acquire:mail/"], "jwt": jwt},
         {"name": "search", "rights": ["acquire:search/", "inspect:search/"], "quotas": quotas},
     ]
+    if level >= LEVEL_EXTENDED_JWTS:
+        extended = {"jwt": jwt | {"audience": "oarlock:locks/network"}, "jwt_extension_ms": 2 * HOUR_MS}
+        identities.append({"name": "network", "rights": ["acquire:network/"], **extended})
     cluster.request("POST", "/v1/identities", {"identities": identities})
 
     token = cluster.request("POST", "/v1/tokens", {"name": "search"})["access_token"]
     cluster.acquire("search/deploy", token, owner="ci", ttl_ms=None, build=7)
     cluster.acquire("search/reindex", token, owner="host-1", ttl_ms=DAY_MS, once={"period_ms": DAY_MS})
+    if level >= LEVEL_PIPELINES_AND_FAILURES:
+        # The account is charged for the build number of a pipeline, and for a kept lock.
+        lease = cluster.acquire("search/schema", token, owner="ci", ttl_ms=DAY_MS, build=5, pipeline="schema")
+        cluster.report_failure(lease["lease_id"], "failed", keep=True)
     write_compact_entry(cluster, token)
     return ["/v1/issuers", "/v1/identities"]
 
@@ -226,17 +304,20 @@ def record(cluster: Cluster, output: Path) -> None:
 
     # A restore drops the access tokens, and a named holder belongs to the token that created it.
     # This state is written first, so that the test can read it from a restored cluster.
-    writers = {
-        LEVEL_PAYLOADS: write_payloads,
-        LEVEL_FREEZES_AND_BUILDS: write_freezes_and_builds,
-        LEVEL_NAMED_HOLDERS: write_named_holders,
-        LEVEL_TICKS_AND_HOLDER_REQUESTS: write_ticks_and_holder_requests,
-    }
-    paths = [path for since, write in writers.items() if level >= since for path in write(cluster)]
+    writers = [
+        (LEVEL_PAYLOADS, write_payloads),
+        (LEVEL_FREEZES_AND_BUILDS, write_freezes_and_builds),
+        (LEVEL_NAMED_HOLDERS, write_named_holders),
+        (LEVEL_TICKS_AND_HOLDER_REQUESTS, write_ticks_and_holder_requests),
+        (LEVEL_PIPELINES_AND_FAILURES, write_pipelines_and_failures),
+        (LEVEL_EARLY_TICKS, write_early_tick),
+        (LEVEL_CLOSED_CONNECTIONS, write_closed_waiter),
+    ]
+    paths = [path for since, write in writers if level >= since for path in write(cluster)]
     features = {path: cluster.request("GET", path) for path in paths}
     write_access_tokens(cluster, level)
     if level >= LEVEL_IDENTITIES:
-        features |= {path: cluster.request("GET", path) for path in write_identities(cluster)}
+        features |= {path: cluster.request("GET", path) for path in write_identities(cluster, level)}
 
     responses = {
         "features": features,

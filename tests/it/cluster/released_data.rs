@@ -15,14 +15,16 @@ use std::time::{Duration, UNIX_EPOCH};
 use oarlock_core::acquire_options::AcquireOptions;
 use oarlock_core::command::{
     Acquire, Claim, Claims, Command, Entry, JobStart, LEVEL, LeaseLifetime, Mode, Operation,
+    ReleaseRetained,
 };
 use oarlock_core::history::PastGrant;
-use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Pipeline, SessionId};
+use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Pipeline, RequestId, SessionId};
 use oarlock_core::machine::Machine;
 use oarlock_core::outcome::{EndReason, Holder, Outcome, Rejection};
 use oarlock_core::query::history_search::HistorySearch;
 use oarlock_core::query::listing::PageBuilder;
 use oarlock_core::query::{KeyView, LockView, SessionView, WaiterView};
+use oarlock_core::snapshot::RowKey;
 use oarlock_core::time::{Grace, LockDelay, Period, Ttl, Wait};
 use oarlock_service::auth::credential::{AuthMethod, Credential, RECORDS};
 use oarlock_service::auth::index::CredentialIndex;
@@ -39,8 +41,14 @@ use serde_json::{Map, Value, json};
 use crate::cluster::backups::{restored, restored_with};
 
 /// Each released commit, with the feature level of its recording.
-const RELEASES: [(&str, u16); 5] =
-    [("7118416", 1), ("4e98346", 4), ("31b3107", 5), ("0a61229", 6), ("90e2901", 7)];
+const RELEASES: [(&str, u16); 6] = [
+    ("7118416", 1),
+    ("4e98346", 4),
+    ("31b3107", 5),
+    ("0a61229", 6),
+    ("90e2901", 7),
+    ("dfcfce9", 8),
+];
 
 /// Recordings from this feature level on contain Redis keys and `features.json`.
 const LEVEL_OF_PAYLOADS: u16 = 3;
@@ -57,16 +65,27 @@ const LEVEL_OF_HOLDER_REQUESTS: u16 = 7;
 /// Recordings from this feature level on contain the tick of a scheduled job, beside a build number.
 const LEVEL_OF_TICKS: u16 = 7;
 
+/// Recordings from this feature level on contain the builds of pipelines, and failure reports.
+const LEVEL_OF_PIPELINES_AND_FAILURES: u16 = 8;
+
+/// Recordings from this feature level on contain a run that took the tick of the next period.
+const LEVEL_OF_EARLY_TICKS: u16 = 8;
+
+/// Recordings from this feature level on contain a waiter that has closed its connection.
+const LEVEL_OF_CLOSED_CONNECTIONS: u16 = 8;
+
 const NODES: [&str; 3] = ["node1", "node2", "node3"];
 
 /// Log segments are preallocated to this size. The recorded segments omit their trailing zeros.
 const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
 
 /// Response fields whose values depend on the time of the request.
-const TIMERS: [&str; 5] = ["held_ms", "renewed_ms_ago", "remaining_ms", "waiting_ms", "ends_in_ms"];
+const TIMERS: [&str; 6] =
+    ["held_ms", "renewed_ms_ago", "remaining_ms", "waiting_ms", "ends_in_ms", "lock_delay_ms"];
 
-/// Response fields that a restore changes on purpose, and `why`, whose text is not stable.
-const NOT_RESTORED: [&str; 3] = ["token_ceiling", "revision", "why"];
+/// Response fields that a restore changes on purpose, and `why` and `note`, whose texts are not
+/// stable.
+const NOT_RESTORED: [&str; 4] = ["token_ceiling", "revision", "why", "note"];
 
 fn recordings_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released")
@@ -96,6 +115,8 @@ impl Recording {
     fn locks(&self) -> Value {
         let mut locks = self.response("locks.json")["locks"].take();
         for lock in locks.as_array_mut().expect("a list of locks") {
+            let fields = lock.as_object_mut().expect("an object");
+            fields.retain(|name, _| !TIMERS.contains(&name.as_str()));
             for list in ["holders", "waiters"] {
                 for client in lock[list].as_array_mut().expect("a list of clients") {
                     let fields = client.as_object_mut().expect("an object");
@@ -199,6 +220,18 @@ impl NodeData {
             assert!(applied.is_ok(), "entry {index} is rejected: {applied:?}");
         }
     }
+
+    /// Returns the state after the last log entry.
+    fn latest_state(&self) -> Machine {
+        let mut machine = self.stored.clone();
+        self.apply(&mut machine, self.applied + 1..);
+        machine
+    }
+
+    /// Returns the commands in the log, oldest first.
+    fn commands(&self) -> impl Iterator<Item = &Command> {
+        self.log.iter().flat_map(|(_, entry)| &entry.commands).map(|(_, command)| command)
+    }
 }
 
 fn rfc3339(wall_ms: u64) -> String {
@@ -286,6 +319,9 @@ fn access_token_json(credential: &Credential) -> Value {
     if let Some(conditions) = credential.jwt_conditions() {
         object["jwt"] = json!(conditions);
     }
+    if credential.jwt_extension_ms > 0 {
+        object["jwt_extension_ms"] = json!(credential.jwt_extension_ms);
+    }
     object
 }
 
@@ -338,6 +374,45 @@ fn assert_matches_recording(machine: &Machine, recording: &Recording) {
     }
     if recording.level >= LEVEL_OF_IDENTITIES {
         assert_account_usage(machine, recording);
+    }
+    if recording.level >= LEVEL_OF_PIPELINES_AND_FAILURES {
+        assert_pipeline_builds(machine, commit);
+        assert_failure_reports(machine, commit);
+    }
+    if recording.level >= LEVEL_OF_EARLY_TICKS {
+        let early_tick = RowKey::EarlyTick(lock_name("cron/early"));
+        assert!(machine.rows().any(|(key, _)| key == early_tick), "{commit}: no early tick");
+    }
+}
+
+/// Checks the build number of each pipeline. The values repeat those of `record.py`.
+fn assert_pipeline_builds(machine: &Machine, commit: &str) {
+    let builds = [
+        ("ci/site", "docs", 12),
+        ("ci/site", "shop", 3),
+        ("job/kept", "schema", 2),
+        ("search/schema", "schema", 5),
+    ];
+    for (lock, pipeline, build) in builds {
+        let pipeline = Pipeline::new(pipeline).expect("a pipeline");
+        let stored = machine.newest_build_of(&lock_name(lock), Some(&pipeline));
+        assert_eq!(stored, Some(build), "{commit}: {pipeline:?} on {lock}");
+    }
+
+    let is_charged = machine.rows().any(|(key, _)| matches!(key, RowKey::PipelineBuildAccount(_)));
+    assert!(is_charged, "{commit}: no build of a pipeline has an account");
+}
+
+/// Checks that the history shows how each job of `record.py` has ended, and that only the stopped
+/// job has started its lock-delay.
+fn assert_failure_reports(machine: &Machine, commit: &str) {
+    for (result, has_lock_delay) in [("failed", false), ("stopped", true)] {
+        let name = lock_name(&format!("job/{result}"));
+        assert_eq!(machine.lock_delay_until(&name).is_some(), has_lock_delay, "{commit}: {result}");
+
+        let page = machine.search_history(&mut HistorySearch::new(name, None, 1_000), usize::MAX);
+        let grants = page.break_value().expect("a complete page").grants;
+        assert_eq!(metadata_json(&grants[0].metadata)["oarlock.result"], result, "{commit}");
     }
 }
 
@@ -409,6 +484,10 @@ fn assert_restores(recording: &Recording, nodes: u64, source: &[&str]) {
     assert!(grant.number("token") > token_floor, "{grant:?}");
 }
 
+fn lock_name(name: &str) -> LockName {
+    LockName::new(name).expect("a lock")
+}
+
 fn acquire(lease_id: u128, name: &str) -> Acquire {
     Acquire {
         claims: Claims::One(Claim {
@@ -440,9 +519,7 @@ fn every_recording_is_listed_in_releases() {
 async fn released_data_directory_opens_with_recorded_state() {
     for recording in Recording::all() {
         for node in NODES {
-            let data = NodeData::open(&recording, node).await;
-            let mut machine = data.stored.clone();
-            data.apply(&mut machine, data.applied + 1..);
+            let mut machine = NodeData::open(&recording, node).await.latest_state();
             assert_matches_recording(&machine, &recording);
 
             // After the upgrade, the cluster applies entries of the latest feature level.
@@ -486,15 +563,13 @@ async fn released_log_replays_to_stored_state_and_backup() {
 async fn released_request_id_deduplicates_release_by_name() {
     for recording in Recording::all().filter(|each| each.level >= LEVEL_OF_HOLDER_REQUESTS) {
         let data = NodeData::open(&recording, "node1").await;
-        let mut machine = data.stored.clone();
-        data.apply(&mut machine, data.applied + 1..);
-        let mut logged = data.log.iter().flat_map(|(_, entry)| &entry.commands);
-        let release = logged.find(|(_, command)| match &command.operation {
+        let mut machine = data.latest_state();
+        let release = data.commands().find(|command| match &command.operation {
             Operation::RenewHolder(renew) => renew.request_id.is_some(),
             Operation::ReleaseHolder(release) => release.request_id.is_some(),
             _ => false,
         });
-        let commands = vec![(machine.now(), release.expect("a release by name").1.clone())];
+        let commands = vec![(machine.now(), release.expect("a release by name").clone())];
 
         let retry = Entry { level: recording.level, wall_ms: 0, commands };
         let outcomes = machine.apply(&retry).expect("a known level").outcomes;
@@ -507,9 +582,7 @@ async fn released_request_id_deduplicates_release_by_name() {
 #[tokio::test]
 async fn released_builds_and_ticks_apply_at_latest_level() {
     for recording in Recording::all().filter(|each| each.level >= LEVEL_OF_TICKS) {
-        let data = NodeData::open(&recording, "node1").await;
-        let mut machine = data.stored.clone();
-        data.apply(&mut machine, data.applied + 1..);
+        let mut machine = NodeData::open(&recording, "node1").await.latest_state();
 
         // These locks and values repeat those of `record.py`. Build 42 still holds its lock.
         let older_build = |lease_id, pipeline: Option<&str>| {
@@ -546,6 +619,76 @@ async fn released_builds_and_ticks_apply_at_latest_level() {
         );
         assert!(are_expected, "{}: {outcomes:?}", recording.commit);
         assert_eq!(machine.check(), Ok(()), "{}", recording.commit);
+    }
+}
+
+#[tokio::test]
+async fn released_kept_lock_is_freed_only_by_new_release() {
+    for recording in Recording::all().filter(|each| each.level >= LEVEL_OF_PIPELINES_AND_FAILURES) {
+        let data = NodeData::open(&recording, "node1").await;
+        let mut machine = data.latest_state();
+        let logged = data.commands().find_map(|command| match &command.operation {
+            Operation::ReleaseRetained(release) => Some(ReleaseRetained::clone(release)),
+            _ => None,
+        });
+        let retry = logged.expect("a release of a kept lock");
+        let new_release = ReleaseRetained { request_id: RequestId(1), ..retry.clone() };
+
+        // A later failure has kept the lock again, so the retry must leave it held.
+        for (release, holder_count) in [(retry, 1), (new_release, 0)] {
+            let commands = vec![(machine.now(), Command::from(release))];
+            let applied = machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands });
+            let outcomes = applied.expect("a known level").outcomes;
+            let has_one_end =
+                matches!(&outcomes[0], Outcome::HolderReleased { ended, .. } if ended.len() == 1);
+            assert!(has_one_end, "{}: {outcomes:?}", recording.commit);
+
+            let lock = machine.lock(&lock_name("job/kept"), 1, 1);
+            assert_eq!(lock.holder_count, holder_count, "{}", recording.commit);
+        }
+    }
+}
+
+#[tokio::test]
+async fn released_early_run_keeps_tick_of_next_period() {
+    for recording in Recording::all().filter(|each| each.level >= LEVEL_OF_EARLY_TICKS) {
+        let data = NodeData::open(&recording, "node1").await;
+        let machine = data.latest_state();
+        let name = lock_name("cron/early");
+
+        // The period depends on the time of the recording, so it comes from the log.
+        let starts = data.commands().filter_map(|command| match &command.operation {
+            Operation::Acquire(acquire) if acquire.claims()[0].name == name => {
+                acquire.extras.as_ref()?.job_start
+            }
+            _ => None,
+        });
+        let JobStart { period, wall_ms } = starts.last().expect("the early start");
+
+        // The run started at 96 % of its period. If it had taken the tick of that period, a start
+        // in the second half of the next period could run.
+        let in_next_period = JobStart { period, wall_ms: wall_ms + period.ms() * 3 / 4 };
+        let rejection = machine.tick_is_new(&name, in_next_period);
+        assert!(matches!(rejection, Err(Rejection::TickTaken { .. })), "{}", recording.commit);
+
+        let in_later_period = JobStart { period, wall_ms: wall_ms + period.ms() * 3 / 2 };
+        assert!(machine.tick_is_new(&name, in_later_period).is_ok(), "{}", recording.commit);
+    }
+}
+
+#[tokio::test]
+async fn released_closed_waiter_leaves_queue_in_replay() {
+    for recording in Recording::all().filter(|each| each.level >= LEVEL_OF_CLOSED_CONNECTIONS) {
+        let data = NodeData::open(&recording, "node1").await;
+        let is_logged = data
+            .commands()
+            .any(|command| matches!(command.operation, Operation::DetachClosed { .. }));
+        assert!(is_logged, "{}: the log has no `DetachClosed`", recording.commit);
+
+        // The waiter has asked for a grace period of five minutes, which outlasts the log.
+        let mut machine = Machine::new();
+        data.apply(&mut machine, ..);
+        assert!(machine.queue(&lock_name("queue/closed")).is_empty(), "{}", recording.commit);
     }
 }
 
