@@ -47,7 +47,7 @@ jepsen command *arguments:
     target/dist/oarlock-jepsen "$@"
 
 # Do a rolling upgrade from an earlier release under load, including the rollback of one node.
-upgrade from="90e2901" clients="32":
+upgrade from="dfcfce9" clients="32":
     cargo build --release --locked --bin oarlock --bin oarlock-jepsen
     released=$(tests/released/build {{from}}) && target/release/oarlock-jepsen rolling --restarts 3 --clients {{clients}} --lenient --from "$released"
 

@@ -26,7 +26,9 @@ ORIGINALS = {
 }
 GATE = {"enabled": True, "namespaces": {"shop": "prod/shop"}}
 # The latest release. Its chart must stay upgradable.
-RELEASE = "90e2901"
+RELEASE = "dfcfce9"
+# Its chart lacks many values, which are then also missing after `--reuse-values`.
+RELEASE_0_3_0 = "90e2901"
 # Argo CD passes the cluster's kinds to `helm template`. Helm and Flux discover them.
 CLUSTER_KINDS = ["--api-versions", "batch/v1/Job"]
 RECOMMENDED_LABELS = [
@@ -127,10 +129,10 @@ def render(
 
 
 @functools.cache
-def released_chart() -> str:
+def released_chart(commit: str) -> str:
     # That chart links to other files under cluster/.
-    plane.run(f"git archive {RELEASE}:cluster --prefix {RELEASE}/ | tar -xC {LAB}")
-    return f"{LAB}/{RELEASE}/helm/oarlock"
+    plane.run(f"git archive {commit}:cluster --prefix {commit}/ | tar -xC {LAB}")
+    return f"{LAB}/{commit}/helm/oarlock"
 
 
 def run(command: str, stdin: object = None) -> str:
@@ -415,20 +417,27 @@ class Rendering(unittest.TestCase):
         self.addCleanup(api, "DELETE", f"/api/v1/namespaces/{name}")
 
     def test_released_chart_upgrades_and_rolls_back(self) -> None:
-        self.create_namespace("released")
+        self.check_upgrade_and_rollback(RELEASE)
+
+    def test_chart_0_3_0_upgrades_and_rolls_back(self) -> None:
+        self.check_upgrade_and_rollback(RELEASE_0_3_0)
+
+    def check_upgrade_and_rollback(self, commit: str) -> None:
+        namespace = f"released-{commit}"
+        self.create_namespace(namespace)
         # No host matches the node selector, so no pod runs, and a hook would never finish.
-        options = "--namespace released --no-hooks"
+        options = f"--namespace {namespace} --no-hooks"
         run(
-            f"helm install oarlock {released_chart()} {options} --values -",
+            f"helm install oarlock {released_chart(commit)} {options} --values -",
             RELEASED_VALUES,
         )
         self.addCleanup(run, f"helm uninstall oarlock {options}")
-        expected = render(RELEASED_VALUES, *CLUSTER_KINDS, namespace="released")
+        expected = render(RELEASED_VALUES, *CLUSTER_KINDS, namespace=namespace)
         # `--reuse-values` hides the defaults of all values that are new.
         for values in ["--reuse-values", "--values -"]:
             run(f"helm upgrade oarlock {CHART} {options} {values}", RELEASED_VALUES)
             stored = [
-                run(f"helm get {part} oarlock --namespace released")
+                run(f"helm get {part} oarlock --namespace {namespace}")
                 for part in ["manifest", "hooks"]
             ]
             documents = yaml.safe_load_all("\n".join(stored))

@@ -10,7 +10,14 @@ from kubelet import IPV4, IPV6, Kubelet, jobs
 from plane import LAB, api
 from shell import Shell, block
 from shop import workload
-from test_chart import CHART, CLUSTER_KINDS, apply, released_chart, render
+from test_chart import (
+    CHART,
+    CLUSTER_KINDS,
+    RELEASE_0_3_0,
+    apply,
+    released_chart,
+    render,
+)
 from testbed import eventually
 
 PAGE = "operations/helm.md"
@@ -188,7 +195,8 @@ class Release(unittest.TestCase):
         self.addCleanup(lambda: self.assertIsNone(self.kubelet.error))
         api("POST", "/api/v1/namespaces", {"metadata": {"name": "argo"}})
         self.addCleanup(plane.delete_namespace, "argo")
-        self.assertTrue(argo_sync({}, released_chart()))
+        # The upgrade must replace the pods, and the latest release may have the same pods.
+        self.assertTrue(argo_sync({}, released_chart(RELEASE_0_3_0)))
         released = self.uids()
         with jobs(self.kubelet):
             self.assertTrue(argo_sync({}))
