@@ -5,19 +5,16 @@ from __future__ import annotations
 import argparse
 import contextlib
 import socket
-import subprocess
 import sys
 import threading
 import time
 import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 from clients import CLIENTS, HOST, Ports
-from testbed import ALL_PROTOCOLS, ONE_THREAD, STABLE_TIMEOUTS, TIMEOUT_S, Cluster, Node, eventually, reserve_port
+from testbed import ALL_PROTOCOLS, ONE_THREAD, STABLE_TIMEOUTS, TIMEOUT_S, Cluster, LoadBalancer, Node, eventually
 
-HAPROXY_CONFIG = Path(__file__).parents[3] / "cluster/haproxy.cfg"
 #: Pause of a client between two cycles, which leaves CPU time for the nodes.
 PAUSE_S = 0.05
 #: Times for which a node stays down. HAProxy marks it down after 2 to 3 s, so some nodes return just
@@ -52,32 +49,6 @@ class Worker(threading.Thread):
                 print(f"{self.name} failed: {traceback.format_exception_only(error)[-1]}", end="", flush=True)
 
 
-@contextlib.contextmanager
-def load_balancer(cluster: Cluster) -> Iterator[Ports]:
-    """Runs HAProxy with the shipped configuration, in which only the addresses are replaced."""
-    ports = Ports(http=reserve_port(cluster.cleanup), redis=reserve_port(cluster.cleanup))
-    replacements = {"bind :7400": f"bind {HOST}:{ports.http}", "bind :7402": f"bind {HOST}:{ports.redis}"}
-    for node in cluster.nodes:
-        replacements[f"10.0.0.{node.id}:7400"] = node.endpoint
-        replacements[f"10.0.0.{node.id}:7402 port 7400"] = f"{HOST}:{node.redis_port} port {node.port}"
-    config = HAPROXY_CONFIG.read_text()
-    for old, new in replacements.items():
-        assert old in config, f"{HAPROXY_CONFIG} does not contain {old}"
-        config = config.replace(old, new)
-    path = cluster.directory / "haproxy.cfg"
-    path.write_text(config)
-
-    with (
-        (cluster.directory / "haproxy.log").open("wb") as log,
-        subprocess.Popen(["haproxy", "-f", path], stdout=log, stderr=log) as haproxy,
-    ):
-        try:
-            eventually("HAProxy listens", lambda: socket.create_connection((HOST, ports.redis))).close()
-            yield ports
-        finally:
-            haproxy.kill()
-
-
 def wait_for_next_cycle(workers: list[Worker]) -> None:
     before = {worker: worker.cycles + worker.failures for worker in workers}
 
@@ -87,18 +58,12 @@ def wait_for_next_cycle(workers: list[Worker]) -> None:
     eventually("every client has finished a cycle", have_all_continued)
 
 
-def reboot_host(cluster: Cluster, node: Node) -> None:
+def reboot_host(balancer: LoadBalancer, node: Node) -> None:
     """Drops all packets to the client ports of a stopped node, until HAProxy has marked it down.
 
     An attempt to connect then takes 1 s instead of microseconds. If HAProxy still sends connections to
     the node, some are therefore in progress when it closes the node's sessions.
     """
-
-    def is_marked_down() -> bool:
-        log = (cluster.directory / "haproxy.log").read_text()
-        servers = (f"api/node{node.id}", f"redis/node{node.id}")
-        return all(log.rfind(f"{server} is DOWN") > log.rfind(f"{server} is UP") for server in servers)
-
     with contextlib.ExitStack() as listeners:
         for port in (node.port, node.redis_port):
             listener = listeners.enter_context(socket.socket())
@@ -107,10 +72,10 @@ def reboot_host(cluster: Cluster, node: Node) -> None:
             listener.bind((HOST, port))
             listener.listen()
 
-        eventually("HAProxy has marked the node down", is_marked_down)
+        eventually("HAProxy has marked the node down", lambda: balancer.is_marked_down(node))
 
 
-def restart(cluster: Cluster, node: Node, downtime_s: float | None) -> float:
+def restart(cluster: Cluster, balancer: LoadBalancer, node: Node, downtime_s: float | None) -> float:
     """Restarts a node as an operator does. Returns the seconds that it took to stop."""
     role = "leader" if node is cluster.leader() else "follower"
     print(f"restarting node {node.id}, a {role}", flush=True)
@@ -118,7 +83,7 @@ def restart(cluster: Cluster, node: Node, downtime_s: float | None) -> float:
     node.stop()
     stop_s = time.monotonic() - started
     if downtime_s is None:
-        reboot_host(cluster, node)
+        reboot_host(balancer, node)
     else:
         time.sleep(downtime_s)
     cluster.heal()
@@ -128,8 +93,9 @@ def restart(cluster: Cluster, node: Node, downtime_s: float | None) -> float:
 def run(cluster: Cluster, rounds: int) -> bool:
     """Returns whether all restarts went unnoticed."""
     stops_s: list[float] = []
+    balancer = LoadBalancer(cluster)
+    ports = Ports(http=balancer.http_port, redis=balancer.redis_port)
     with contextlib.ExitStack() as cleanup:
-        ports = cleanup.enter_context(load_balancer(cluster))
         workers = [Worker(client, ports) for client in CLIENTS]
         for worker in workers:
             worker.start()
@@ -139,7 +105,7 @@ def run(cluster: Cluster, rounds: int) -> bool:
 
         wait_for_next_cycle(workers)
         for number, node in enumerate(cluster.nodes * rounds):
-            stops_s.append(restart(cluster, node, DOWNTIMES_S[number % len(DOWNTIMES_S)]))
+            stops_s.append(restart(cluster, balancer, node, DOWNTIMES_S[number % len(DOWNTIMES_S)]))
             wait_for_next_cycle(workers)
 
     cycles: Counter[str] = Counter()

@@ -10,6 +10,7 @@ All calls block. Asynchronous tests wrap them in `in_thread`, and poll with `eve
 
     cluster.py    a group of nodes, its credentials and the CLI
     node.py       one process: its configuration, signals and HTTP API
+    balancer.py   HAProxy in front of a cluster
     ports.py      ports that no concurrent test run uses
     waiting.py    polling for conditions
     strict.py     unittest, with a failure for each test that does not run
@@ -17,6 +18,7 @@ All calls block. Asynchronous tests wrap them in `in_thread`, and poll with `eve
 Shell scripts source `../prelude.sh` and call `use_cluster`, which runs `../with-cluster`.
 """
 
+from .balancer import LoadBalancer
 from .cluster import ALL_PROTOCOLS, ONE_THREAD, STABLE_TIMEOUTS, Cluster, create_certificates
 from .node import ENVIRONMENT, Node, RejectedError, Response, Settings, binary
 from .ports import HOST, reserve_port
@@ -30,6 +32,7 @@ __all__ = [
     "STABLE_TIMEOUTS",
     "TIMEOUT_S",
     "Cluster",
+    "LoadBalancer",
     "Node",
     "RejectedError",
     "Response",
