@@ -5,7 +5,7 @@
 # mypy needs the types of pytest for the client's pytest plugin.
 use_venv tools ruff==0.17.7 mypy==2.4.1 pytest==9.2.0
 
-formatted=(clients/python cluster/package docs/site jepsen tests/clients/{conformance,hosts,restarts}
+formatted=(clients/python cluster/package docs/site jepsen tests/clients/{conformance,hosts,late_requests,restarts}
     tests/{counts,differential,examples,figures,kubernetes,noisy_neighbour,package,released,support,systemd,workloads})
 typed=(clients/python cluster/package docs/site tests/clients/conformance
     tests/{counts,differential,examples,figures,noisy_neighbour,package,released,support})
