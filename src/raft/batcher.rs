@@ -10,9 +10,15 @@
 //!
 //! A timestamp is valid only in the leadership that issued it. When a leadership ends, commands
 //! that are still queued fail with `ProposeError::NotLeader` and are never proposed under the next
-//! one. They also fail when the leader loses its quorum, so that clients can retry elsewhere
-//! without waiting for their deadlines. A queued command was certainly not applied. The outcome of
-//! a command in an entry that is in flight is unknown until Raft commits that entry.
+//! one. A queued command was certainly not applied. The outcome of a command in an entry that is in
+//! flight is unknown until Raft commits that entry.
+//!
+//! # Loss of the quorum
+//!
+//! A leader can lose its quorum and regain it in the same term. Meanwhile, the batcher is
+//! *suspended*: it fails all commands, so that clients can retry elsewhere without waiting for their
+//! deadlines. That includes the detaches of waiters that disconnect, which nothing retries. The
+//! batcher therefore resumes as a new leadership begins, with `DetachAll`.
 
 mod capacity;
 
@@ -92,6 +98,7 @@ impl EntryLog for RaftHandle {
 type WaitersAhead = Box<dyn Fn(&Acquire) -> Option<usize> + Send + Sync>;
 
 type ReplySender = oneshot::Sender<Result<Outcome, ProposeError>>;
+type OutcomeReceiver = oneshot::Receiver<Result<Outcome, ProposeError>>;
 
 /// A timestamped command, its estimated size, and the channel for its outcome.
 struct QueuedCommand {
@@ -125,7 +132,8 @@ enum NextEntry {
 struct PendingCommands {
     clock: LeaseClock,
     leader: Option<CommittedLeaderId>,
-    /// Whether client commands are accepted. False until the leadership's `DetachAll` is applied.
+    /// Whether client commands are accepted. False at the start of a leadership and after a loss of
+    /// the quorum, until `DetachAll` is applied.
     is_open: bool,
     items: VecDeque<QueuedCommand>,
     /// Estimated encoded size of `items`.
@@ -179,6 +187,15 @@ impl PendingCommands {
     fn push(&mut self, item: QueuedCommand) {
         self.bytes += item.bytes;
         self.items.push_back(item);
+    }
+
+    /// Stops accepting commands, and fails the queued ones as not applied.
+    fn close(&mut self) {
+        self.is_open = false;
+        self.bytes = 0;
+        for item in std::mem::take(&mut self.items) {
+            send_reply(item.reply, Err(ProposeError::NotLeader(None)));
+        }
     }
 
     /// Removes as many commands from the front of the queue as fit into one entry.
@@ -245,7 +262,7 @@ impl Batcher {
         leader: CommittedLeaderId,
         base: LeaseTime,
         level: u16,
-    ) -> oneshot::Receiver<Result<Outcome, ProposeError>> {
+    ) -> OutcomeReceiver {
         let (reply, receiver) = oneshot::channel();
         let lease_end = (self.lease_end)();
 
@@ -267,13 +284,24 @@ impl Batcher {
         pending.is_open = pending.leader == Some(leader);
     }
 
-    /// Proposes another `DetachAll`, because the previous one detached only some of the waiters.
-    /// `reply` receives the outcome of the last one.
-    fn continue_detaching(&self, leader: CommittedLeaderId, reply: Option<ReplySender>) {
+    /// Proposes `DetachAll` if the batcher is suspended and the quorum has returned. As after
+    /// [`Self::begin`], the caller waits for the outcome and then calls [`Self::open`].
+    pub(crate) fn resume(&self, leader: CommittedLeaderId) -> Option<OutcomeReceiver> {
+        if lock(&self.pending).is_open || !self.has_leader_lease() {
+            return None;
+        }
+        let (reply, receiver) = oneshot::channel();
+        self.detach_all(leader, Some(reply));
+        Some(receiver)
+    }
+
+    /// Proposes `DetachAll` during a leadership. One command detaches a limited number of waiters,
+    /// so it may be repeated. `reply` receives the outcome of the last one.
+    fn detach_all(&self, leader: CommittedLeaderId, reply: Option<ReplySender>) {
         let lease_end = (self.lease_end)();
         let mut pending = lock(&self.pending);
 
-        // The leadership may have ended while the previous entry was in flight.
+        // The leadership may have ended meanwhile.
         let at = match pending.clock.read(clock::now(), lease_end) {
             Some(at) if pending.leader == Some(leader) => at,
             Some(_) | None => {
@@ -292,38 +320,20 @@ impl Batcher {
     pub(crate) fn end(&self) {
         let mut pending = lock(&self.pending);
         pending.leader = None;
-        pending.is_open = false;
         pending.clock.stop();
-        pending.bytes = 0;
-        let dropped = std::mem::take(&mut pending.items);
-        drop(pending);
+        pending.close();
+    }
 
-        for item in dropped {
-            send_reply(item.reply, Err(ProposeError::NotLeader(None)));
+    /// Suspends the batcher if the leader lease has expired. Without a quorum the entries in flight
+    /// do not complete, so the commands behind them would wait indefinitely.
+    pub(crate) fn suspend_if_quorum_lost(&self) {
+        if !self.has_leader_lease() {
+            lock(&self.pending).close();
         }
     }
 
-    /// Fails the queued commands as not applied if the leader lease has expired.
-    ///
-    /// Without a quorum the entries in flight do not complete, so the commands behind them would
-    /// wait indefinitely. Commands that have no waiting caller stay queued, because nothing would
-    /// retry them.
-    pub(crate) fn reject_if_quorum_lost(&self) {
-        if clock::now() <= (self.lease_end)() {
-            return;
-        }
-
-        let mut pending = lock(&self.pending);
-        let waiting = std::mem::take(&mut pending.items);
-        let (rejected, kept): (VecDeque<_>, VecDeque<_>) =
-            waiting.into_iter().partition(|item| item.reply.is_some());
-        pending.bytes = kept.iter().map(|item| item.bytes).sum();
-        pending.items = kept;
-        drop(pending);
-
-        for item in rejected {
-            send_reply(item.reply, Err(ProposeError::NotLeader(None)));
-        }
+    fn has_leader_lease(&self) -> bool {
+        clock::now() <= (self.lease_end)()
     }
 
     /// Returns the current lease time, or `None` if this node is not the leader.
@@ -532,6 +542,14 @@ impl InflightEntry {
         let Outcomes(outcomes) = match result {
             Ok(response) => response.data,
             Err(error) => {
+                // Raft rejects entries as soon as the leader lease expires. If the quorum returns
+                // before the next heartbeat, nothing else would suspend the batcher.
+                let mut pending = lock(&self.batcher.pending);
+                if pending.leader == Some(self.leader) {
+                    pending.close();
+                }
+                drop(pending);
+
                 let error = propose_error(&error);
                 for reply in replies {
                     send_reply(reply, Err(error.clone()));
@@ -548,7 +566,7 @@ impl InflightEntry {
             // A new leader marks the waiters of its predecessor as disconnected, a limited number
             // per command. If some remain, the command is proposed again, and the reply waits.
             if outcome == Outcome::DetachedSome {
-                self.batcher.continue_detaching(self.leader, reply);
+                self.batcher.detach_all(self.leader, reply);
             } else {
                 send_reply(reply, Ok(outcome));
             }

@@ -228,7 +228,7 @@ impl RaftReplicator {
             ticks.tick().await;
             // The tracker detects a pause of this process from a gap between these calls.
             lock(&self.staleness_tracker).wake(clock::now());
-            self.batcher.reject_if_quorum_lost();
+            self.batcher.suspend_if_quorum_lost();
 
             // The lease clock runs only on the leader.
             let Some(lease_time) = self.batcher.lease_now() else { continue };
@@ -285,6 +285,7 @@ impl RaftReplicator {
             }
 
             tokio::select! {
+                () = self.resume_after_outages(serving_as) => {}
                 changed = metrics.changed() => if changed.is_err() { return; },
                 // Never fails: `self` owns the sender.
                 _ = transferring.changed() => {}
@@ -511,7 +512,7 @@ impl Replicator for RaftReplicator {
     }
 
     fn propose_detached(&self, command: Command) {
-        // If this node is not the leader, the next leader detaches all waiters anyway.
+        // Without the leadership or a quorum, the next command to be applied is `DetachAll` anyway.
         let _ = self.batcher.submit(command, None);
     }
 

@@ -198,8 +198,8 @@ pub trait Replicator: Send + Sync + 'static {
         true
     }
 
-    /// Proposes a command without waiting for its outcome. Preserves the order of proposals, and
-    /// does nothing if this node is not the leader.
+    /// Proposes a command without waiting for its outcome. Preserves the order of proposals. If
+    /// the command is lost, all waiters are detached before another command is accepted.
     fn propose_detached(&self, command: Command);
 
     /// Waits until a read of the local state is linearizable: a quorum has confirmed this node's
@@ -236,7 +236,8 @@ pub trait Replicator: Send + Sync + 'static {
     /// default does nothing, for test replicators that have no peer connections.
     fn expect_at(&self, _member: NodeId, _peer_address: &str) {}
 
-    /// Watches the leadership.
+    /// Watches the leadership. The receivers are also notified, with an unchanged value, when this
+    /// leader has regained its quorum and detached all waiters. Connected ones must attach again.
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
     /// Reads the local state machine. The closure must be brief, because it blocks `apply`.

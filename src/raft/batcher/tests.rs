@@ -19,7 +19,6 @@ use super::capacity::{QUEUED_BYTES_MAX, QUEUED_COMMANDS_MAX};
 use super::*;
 
 type ResultCallback = Callback<ClientWriteResult<TypeConfig>>;
-type OutcomeReceiver = oneshot::Receiver<Result<Outcome, ProposeError>>;
 
 /// An entry in flight.
 struct ProposedEntry {
@@ -132,6 +131,16 @@ impl Fixture {
         first.complete();
         assert_eq!(begun.await, Ok(Ok(Outcome::Done)));
         self.batcher.open(leader(term));
+    }
+
+    /// Resumes the suspended batcher of the first leadership.
+    async fn resume(&mut self) {
+        let detached = self.batcher.resume(leader(1)).expect("it is suspended");
+        let first = self.next().await;
+        assert_eq!(first.commands(), [&Command::from(Operation::DetachAll)]);
+        first.complete();
+        assert_eq!(detached.await, Ok(Ok(Outcome::Done)));
+        self.batcher.open(leader(1));
     }
 
     async fn next(&mut self) -> ProposedEntry {
@@ -469,6 +478,8 @@ async fn rejected_proposal_is_not_applied_and_discarded_entry_is_unknown() {
     let rejected = ClientWriteError::ForwardToLeader(ForwardToLeader::empty());
     fixture.next().await.end(Err(rejected));
     assert_eq!(outcome.await, Ok(not_leader()));
+    // The rejected entry may have had a detach, so it has suspended the batcher.
+    fixture.resume().await;
     let outcome = fixture.submit(release(1));
     let entry = fixture.next().await;
     entry.end(Err(ClientWriteError::LogEntryDiscarded(ForwardToLeader::empty())));
@@ -584,22 +595,30 @@ fn assert_accepts_internal_commands(fixture: &Fixture) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn quorum_loss_fails_queued_commands() {
+async fn quorum_loss_fails_all_commands_until_waiters_are_detached() {
     let mut fixture = Fixture::open().await;
     let proposed = fixture.submit(release(0));
     let entry = fixture.next().await;
     let waiting = fixture.submit(release(1));
-    let detach = Command::from(Operation::Detach { lease_id: LeaseId(1) });
-    fixture.batcher.submit(detach.clone(), None).expect("taken");
-    fixture.batcher.reject_if_quorum_lost();
+    fixture.batcher.suspend_if_quorum_lost();
+    assert!(fixture.batcher.resume(leader(1)).is_none(), "it is not suspended");
     fixture.assert_no_entry().await;
+
+    let lost_at = fixture.batcher.lease_now();
     *fixture.lease_length.lock().expect("unpoisoned") = Duration::ZERO;
-    fixture.batcher.reject_if_quorum_lost();
+    fixture.batcher.suspend_if_quorum_lost();
     assert_eq!(waiting.await, Ok(not_leader()), "it was never proposed");
+    assert!(fixture.batcher.resume(leader(1)).is_none(), "there is no quorum");
+
     // The quorum returns under the same leader, and the entry in flight is applied once.
+    *fixture.lease_length.lock().expect("unpoisoned") = YEAR;
     entry.complete();
     assert_eq!(proposed.await, Ok(Ok(Outcome::Done)));
-    assert_eq!(fixture.next().await.commands(), [&detach], "nobody repeats a detach");
+    assert_eq!(fixture.batcher.submit(release(2), None), not_leader());
+    fixture.resume().await;
+    assert!(fixture.batcher.lease_now() >= lost_at, "the lease clock continues");
+    let _outcome = fixture.submit(release(2));
+    assert_eq!(fixture.next().await.commands(), [&release(2)]);
 }
 
 #[tokio::test(start_paused = true)]

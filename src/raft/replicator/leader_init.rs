@@ -1,4 +1,5 @@
-//! The steps that a newly elected leader takes before it serves clients.
+//! The steps that a leader takes before it serves clients: after its election, and after it has
+//! regained its quorum.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use oarlock_service::replicator::ProposeError;
 use oarlock_storage::types::CommittedLeaderId;
 use openraft::async_runtime::WatchReceiver;
 
-use super::RaftReplicator;
+use super::{RaftReplicator, ticks_every};
 
 /// Delay before the first command of a leadership is proposed again after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -60,6 +61,26 @@ impl RaftReplicator {
                 Ok(Err(_)) | Err(_) => self.batcher.end(),
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Commits `DetachAll` whenever the quorum returns to the leadership `serving_as`. Never
+    /// returns.
+    ///
+    /// The detach of a waiter that disconnected during the outage is lost. That waiter would get
+    /// the lock, and hold it for its whole TTL.
+    pub(super) async fn resume_after_outages(&self, serving_as: Option<CommittedLeaderId>) {
+        let Some(leader) = serving_as else { return std::future::pending().await };
+        let mut ticks = ticks_every(self.heartbeat_interval);
+        loop {
+            ticks.tick().await;
+            if let Some(detached) = self.batcher.resume(leader)
+                && let Ok(Ok(_)) = detached.await
+            {
+                self.batcher.open(leader);
+                // The notification makes the waiters that are still connected attach again.
+                self.leadership.send_modify(|_| {});
+            }
         }
     }
 

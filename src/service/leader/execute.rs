@@ -7,12 +7,13 @@ use oarlock_core::ids::{LeaseId, LockName};
 use oarlock_core::outcome::{EndReason, Grant, LeaseEnd, Outcome, Rejection};
 use oarlock_core::query::LeaseView;
 use oarlock_core::time::{LeaseTime, ms};
+use tokio::sync::watch;
 
 use crate::leader::LeaderService;
 use crate::leader::admission::Admission;
 use crate::leader::quota::{Grouping, Receipt};
 use crate::leader::waiters::{Waiter, Wake};
-use crate::replicator::{ProposeError, Replicator};
+use crate::replicator::{Leadership, ProposeError, Replicator};
 use crate::rpc::batch::is_expired;
 use crate::rpc::command_info::CommandInfo;
 use crate::rpc::error::ServiceError;
@@ -29,6 +30,8 @@ enum WaitEnd {
     Woken(Wake),
     /// The request timed out, but its lease stays queued for another client of the same holder.
     OwnTimeout(Box<LeaseEnd>),
+    /// This node has regained its quorum or its leadership, and has detached all waiters.
+    Detached,
     LeaderLost,
     Draining,
 }
@@ -46,7 +49,7 @@ impl WaitEnd {
         match self {
             Self::Woken(Wake::Granted(_)) => "granted",
             Self::Woken(Wake::Ended(_)) => "ended",
-            Self::Woken(Wake::AttachFirst) => "attach",
+            Self::Woken(Wake::AttachFirst) | Self::Detached => "attach",
             Self::OwnTimeout(_) => "outwaited",
             Self::LeaderLost => "leader-lost",
             Self::Draining => "draining",
@@ -64,11 +67,11 @@ impl<R: Replicator> LeaderService<R> {
         let CommandInfo { lock, queueing, persistent_holder, .. } = CommandInfo::of(command);
         // The clients of a named holder share one persistent lease, which may wait for longer than
         // this request does. The request then needs a deadline of its own.
-        let own_deadline = match (queueing, persistent_holder) {
-            (Some(wait), Some(_)) => Some(self.replicator.lease_now().plus_ms(ms(wait.at_most))),
-            _ => None,
-        };
-        let term = self.leadership.borrow().term;
+        let own_deadline = queueing
+            .filter(|_| persistent_holder.is_some())
+            .map(|wait| self.replicator.lease_now().plus_ms(ms(wait.at_most)));
+        // Subscribe now, because the wait must also see a change during the proposal.
+        let mut leadership = self.replicator.leadership();
         let mut registered = match queueing {
             Some(queueing) => Some(self.register_waiter(queueing.lease_id, queueing.lease_id)?),
             None => None,
@@ -114,7 +117,8 @@ impl<R: Replicator> LeaderService<R> {
                 }
             };
 
-            match self.wait(&mut waiter, lock, queued.position, term, own_deadline).await {
+            match self.wait(&mut waiter, lock, queued.position, &mut leadership, own_deadline).await
+            {
                 WaitEnd::Woken(Wake::Granted(grant)) => {
                     waiter.settle();
                     if let Some(estimate_ms) = estimate_ms {
@@ -137,6 +141,7 @@ impl<R: Replicator> LeaderService<R> {
                     waiter.register_again();
                     registered = Some(waiter);
                 }
+                WaitEnd::Detached => registered = Some(waiter),
                 WaitEnd::LeaderLost => {
                     waiter.settle();
                     return Err(ServiceError::unknown(LEADER_LOST));
@@ -266,13 +271,13 @@ impl<R: Replicator> LeaderService<R> {
         self.hold_times.estimate_ms(name, view.holders.first(), position, now)
     }
 
-    /// Waits until the waiter is woken, or this node can no longer serve it in `term`.
+    /// Waits until the waiter is woken or detached, or this node can no longer serve it.
     async fn wait(
         &self,
         waiter: &mut Waiter<'_, R>,
         lock: Option<&LockName>,
         position: u64,
-        term: u64,
+        leadership: &mut watch::Receiver<Leadership>,
         own_deadline: Option<LeaseTime>,
     ) -> WaitEnd {
         let span = span_attributes::step(TraceStep::Wait, &self.leadership);
@@ -281,7 +286,6 @@ impl<R: Replicator> LeaderService<R> {
             span.record(SpanAttribute::Lock(name));
         }
 
-        let mut leadership = self.replicator.leadership();
         let mut shutdown = self.shutdown.clone();
         let lease_id = waiter.lease_id;
         // Only a request that shares its lease with other clients has its own deadline. For any
@@ -296,8 +300,9 @@ impl<R: Replicator> LeaderService<R> {
         let end = tokio::select! {
             biased;
             wake = waiter.woken() => wake.map_or(WaitEnd::LeaderLost, WaitEnd::Woken),
-            _ = leadership.wait_for(|current| !current.serving_here || current.term != term) => {
-                WaitEnd::LeaderLost
+            changed = leadership.changed() => {
+                let is_serving = changed.is_ok() && leadership.borrow_and_update().serving_here;
+                if is_serving { WaitEnd::Detached } else { WaitEnd::LeaderLost }
             }
             _ = shutdown.wait_for(|phase| phase.is_stopping()) => WaitEnd::Draining,
             ended = own_timeout => WaitEnd::OwnTimeout(ended),
