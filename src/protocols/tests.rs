@@ -3,8 +3,11 @@
 //! Each case states the proof that its request needs, independently of the service's code. Further
 //! tests compare the cases with the `OpenAPI` document, the routes and the table of Redis commands,
 //! so a new request or option fails until it has a case.
+//!
+//! `disconnects` does the same for the requests of a client that has disconnected.
 
 mod connections;
+mod disconnects;
 mod extended_jwts;
 mod foreign_requests;
 mod native_requests;

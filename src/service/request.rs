@@ -46,8 +46,8 @@ impl RequestContext {
     }
 
     /// Starts a series of calls whose responses the client awaits together. After one call misses
-    /// its deadline, later reads and acquires fail immediately, because the client would not wait
-    /// for each of them to time out.
+    /// its deadline, later calls fail immediately, because the client would not wait for each of
+    /// them to time out. Only the writes that continue after a disconnect are still sent.
     pub fn begin_series(&mut self) {
         self.is_overdue = Some(AtomicBool::new(false));
     }
@@ -55,6 +55,11 @@ impl RequestContext {
     /// Returns the time limit of each call, excluding any wait in a lock's queue.
     pub fn deadline(&self) -> Duration {
         self.deadline
+    }
+
+    /// Whether the client has disconnected.
+    pub fn is_cancelled(&self) -> bool {
+        self.cancellation.as_ref().is_some_and(Cancellation::is_cancelled)
     }
 
     pub(crate) fn cancellation(&self) -> Option<&Cancellation> {

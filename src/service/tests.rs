@@ -6,6 +6,7 @@ mod batches;
 mod cancellation;
 mod chunked;
 mod closed_clients;
+mod conditions;
 mod failures;
 mod holders;
 pub(crate) mod issuer;
@@ -61,7 +62,13 @@ enum ForwardFailure {
     /// The request is applied, but its response is lost.
     BrokenAfter,
     Hangs,
+    /// No failure. This lets a later request fail.
+    Arrives,
+    /// The request arrives after [`STALL_TIME`].
+    Stalls,
 }
+
+const STALL_TIME: Duration = Duration::from_secs(1);
 
 /// A follower whose forwarded requests fail as scripted. Later requests reach the leader.
 struct Follower {
@@ -148,7 +155,13 @@ impl Replicator for Follower {
                 Err(ForwardError::Broken("reset".to_owned()))
             }
             Some(ForwardFailure::Hangs) => std::future::pending().await,
-            None => self.leader.call_of_peer(by, request).await.map_err(ForwardError::Remote),
+            Some(ForwardFailure::Stalls) => {
+                sleep(STALL_TIME).await;
+                self.leader.call_of_peer(by, request).await.map_err(ForwardError::Remote)
+            }
+            Some(ForwardFailure::Arrives) | None => {
+                self.leader.call_of_peer(by, request).await.map_err(ForwardError::Remote)
+            }
         }
     }
 
@@ -555,7 +568,8 @@ async fn force_release_of_all_holders_is_not_retried() {
     let command = Command::from(Operation::ForceRelease {
         name: name(),
         target: ForceTarget::All,
-        lock_delay: None,
+        // The tests of `conditions` cover the form without a lock-delay.
+        lock_delay: Some(LockDelay::NONE),
         reason: Reason::new("stuck").expect("a reason"),
     });
     let result = submit(&pair.local, RpcRequest::Propose(command)).await;

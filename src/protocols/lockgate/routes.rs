@@ -173,10 +173,7 @@ impl<R: Replicator> Lockgate<R> {
         request: &RequestContext,
         handle: &LockHandle,
     ) -> Response {
-        // A client sends a release only once, possibly just before it exits. Only an acquire is
-        // therefore cancelled when the client disconnects.
-        let request = request.detached();
-        let locks = LockgateLocks { service: &self.service, request: &request };
+        let locks = LockgateLocks { service: &self.service, request };
 
         let result = match prefixed_name(prefix, &handle.lock_name) {
             Ok(name) if action == LockAction::Renew => locks.renew(&handle.uuid, &name).await,

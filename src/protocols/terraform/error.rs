@@ -29,6 +29,12 @@ impl TerraformError {
         Self(Box::new(typed_response(StatusCode::CONFLICT, JSON, error_info(message))))
     }
 
+    /// Reports that another client has replaced the state during this request.
+    pub(super) fn being_written() -> Self {
+        let message = "this state is being written by other clients; retry";
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
+    }
+
     /// Whether the request may have been applied despite this error.
     pub(super) fn may_be_applied(&self) -> bool {
         self.0.status() == StatusCode::GATEWAY_TIMEOUT

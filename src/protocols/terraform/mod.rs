@@ -4,6 +4,7 @@
 //!          ├─> lock_info    the JSON that describes a lock's holder
 //!          ├─> compression  zlib encoding of states
 //!          ├─> chunks       splits large states
+//!          ├─> late_write   stores the state of a client that has died
 //!          └─> states ─> service::keys
 //! ```
 //!
@@ -24,6 +25,7 @@
 mod chunks;
 mod compression;
 mod error;
+mod late_write;
 mod lock_info;
 mod routes;
 mod states;

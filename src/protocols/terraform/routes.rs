@@ -18,8 +18,9 @@ use percent_encoding::percent_decode_str;
 use super::chunks::COMPRESSED_BYTES_MAX;
 use super::compression::{self, STATE_BYTES_MAX};
 use super::error::TerraformError;
+use super::late_write::LateWrite;
 use super::lock_info::LockInfo;
-use super::states::Backend;
+use super::states::{Backend, Replaces};
 use crate::net::http::{
     self, AuthResult, BodyLimits, HttpProtocol, HttpRequest, JSON, TEXT, typed_response,
 };
@@ -78,9 +79,7 @@ impl<R: Replicator> Terraform<R> {
         let lock = lock_name("terraform/", name)?;
         let state = lock_name("terraform-state/", name)?;
 
-        // Only a lock request is cancelled when its client disconnects. A late unlock or state
-        // write is safe to complete, because it specifies the lock that it applies to.
-        let request = if action == StateAction::Lock { auth? } else { auth?.detached() };
+        let request = auth?;
         let backend = Backend { service: &self.0, request: &request, lock, state };
 
         match action {
@@ -180,7 +179,8 @@ async fn unlock<R: Replicator>(backend: &Backend<'_, R>, body: Body) -> Result<(
     let id = LockInfo::read(&body)?.id;
     // An expired JWT is not admitted if the lock is free, but then there is nothing to release.
     let Some(admitted) = backend.admit_upkeep(&id).await? else { return Ok(()) };
-    backend.with_request(&admitted).unlock(Some(&id)).await
+    // The request names its lock by id, so it continues after a disconnect.
+    backend.with_request(&admitted.detached()).unlock(Some(&id)).await
 }
 
 async fn read<R: Replicator>(backend: &Backend<'_, R>) -> Result<Response, TerraformError> {
@@ -229,7 +229,7 @@ async fn write<R: Replicator>(
         Some(_) => pool.admit_over_quota(caller, None),
         None => pool.admit(caller, None)?,
     };
-    let compressed = compression::compress(&work, state).await?.ok_or_else(|| {
+    let compressed = compression::compress(&work, state.clone()).await?.ok_or_else(|| {
         let message = format!(
             "the compressed state exceeds {COMPRESSED_BYTES_MAX} bytes; store it elsewhere, and \
              use this address only as lock_address"
@@ -237,7 +237,14 @@ async fn write<R: Replicator>(
         TerraformError::new(StatusCode::PAYLOAD_TOO_LARGE, &message)
     })?;
 
-    backend.write(id.as_deref(), &compressed, writer).await
+    let result = backend.write(id.as_deref(), &compressed, writer, Replaces::Any).await;
+    match &id {
+        Some(lock_id) if result.is_err() && backend.request.is_cancelled() => {
+            let late_write = LateWrite { lock_id, state, compressed: &compressed, writer };
+            late_write.store(backend, &work).await
+        }
+        Some(_) | None => result,
+    }
 }
 
 /// Returns the writer's lock id from the `ID` query parameter.

@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use axum::http::StatusCode;
 use oarlock_core::command::{Mutation, NewTtl, Precondition, Put, Txn, TxnOp};
-use oarlock_core::ids::{LockName, Owner, Payload};
+use oarlock_core::ids::{LockName, Owner, Payload, Token};
 use oarlock_core::named::HolderId;
 use oarlock_core::query::KeyView;
 use oarlock_core::time::PayloadTtl;
 use oarlock_service::Service;
 use oarlock_service::auth::permission::{Action, Scope};
 use oarlock_service::gateway::continuation::KeySearch;
-use oarlock_service::gateway::kv::KeySnapshot;
+use oarlock_service::gateway::kv::{KeySnapshot, token_of};
 use oarlock_service::gateway::upkeep::UpkeepTarget;
 use oarlock_service::replicator::Replicator;
 use oarlock_service::request::RequestContext;
@@ -30,6 +30,14 @@ const CHUNK_TTL_MS: u64 = 10 * 60 * 1_000;
 const CHUNKS_PER_READ: usize = 16;
 /// Number of attempts to read a chunked state while other clients keep replacing it.
 const READ_ATTEMPTS_MAX: usize = 5;
+
+/// The stored state that a write may replace.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Replaces {
+    Any,
+    /// Only the state with this fencing token. `None` means that no state is stored.
+    Version(Option<Token>),
+}
 
 /// One Terraform state and its lock, accessed on behalf of one request.
 pub(super) struct Backend<'a, R: Replicator> {
@@ -174,8 +182,15 @@ impl<R: Replicator> Backend<'_, R> {
             }
             // Chunks are missing because another client replaced the state meanwhile. Retry.
         }
-        let message = "this state is being written by other clients; retry";
-        Err(TerraformError::new(StatusCode::SERVICE_UNAVAILABLE, message))
+        Err(TerraformError::being_written())
+    }
+
+    /// Reads the fencing tokens of the lock and of the stored state. Each version of a state has
+    /// its own token.
+    pub(super) async fn tokens(&self) -> Result<(Option<Token>, Option<Token>), TerraformError> {
+        let Self { service, request, lock, state } = self;
+        let keys = service.read_keys(request, [lock.clone(), state.clone()].into()).await?;
+        Ok((token_of(view(&keys, lock)), token_of(view(&keys, state))))
     }
 
     /// Reads the payloads of these locks, in order. Locks without a payload are skipped.
@@ -258,6 +273,7 @@ impl<R: Replicator> Backend<'_, R> {
         id: Option<&str>,
         compressed: &[u8],
         anonymous: &Owner,
+        replaces: Replaces,
     ) -> Result<(), TerraformError> {
         let Self { service, request, lock, state } = self;
         let ChunkedState { payload, chunks } =
@@ -266,6 +282,11 @@ impl<R: Replicator> Backend<'_, R> {
         // One transaction replaces the state, makes its chunks permanent, and deletes the old ones.
         let commit = |keys: &KeySnapshot, changes: &mut BTreeMap<LockName, Mutation>| {
             let writer = self.writer(keys, id, anonymous)?;
+            if let Replaces::Version(token) = replaces
+                && token != token_of(view(keys, state))
+            {
+                return Err(TerraformError::being_written());
+            }
             changes.extend(release_chunks(keys, state));
             let persist = Mutation::Write { payload: None, ttl: NewTtl::Never };
             changes.extend(chunks.iter().map(|(name, _)| (name.clone(), persist.clone())));
@@ -290,8 +311,8 @@ impl<R: Replicator> Backend<'_, R> {
         result
     }
 
-    /// Deletes the chunks of a rejected state, unless `manifest` is the stored state after all. If
-    /// this fails, the chunks expire.
+    /// Deletes the chunks of a rejected state, also after a disconnect, unless `manifest` is the
+    /// stored state after all. If this fails, the chunks expire.
     async fn discard(&self, chunks: Vec<LockName>, manifest: Payload) {
         let mut ops = Vec::new();
         for name in chunks {
@@ -306,7 +327,7 @@ impl<R: Replicator> Backend<'_, R> {
             precondition: Precondition::IsNot(manifest),
             mutation: Mutation::Nothing,
         });
-        self.service.propose_all(self.request, [Txn::new(ops)].into()).await;
+        self.service.propose_all(&self.request.detached(), [Txn::new(ops)].into()).await;
     }
 
     /// Deletes the state. The lock must be free.

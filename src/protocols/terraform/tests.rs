@@ -1,5 +1,7 @@
 //! Tests with the requests that Terraform sends, against an in-memory single-node cluster.
 
+mod late_writes;
+
 use axum::body::Body;
 use axum::http::Request as HttpRequest;
 use http_body_util::BodyExt as _;

@@ -5,7 +5,7 @@ use super::world::{Transport, World, build, github};
 use super::{cases, check};
 
 #[rustfmt::skip]
-const TERRAFORM: &[(Needs, &str)] = &[
+pub(super) const TERRAFORM: &[(Needs, &str)] = &[
     (ValidJwt, r#"LOCK /terraform/free {"ID":"apply"}"#),
     (ValidJwt, r#"LOCK /terraform/free?as=job {"ID":"apply"}"#),
     (ValidJwt, r#"LOCK /terraform-lock/net {"ID":"other"}"#),
@@ -36,7 +36,7 @@ const TERRAFORM: &[(Needs, &str)] = &[
 ];
 
 #[rustfmt::skip]
-const LOCKGATE: &[(Needs, &str)] = &[
+pub(super) const LOCKGATE: &[(Needs, &str)] = &[
     (ValidJwt, r#"POST /lockgate/ci/acquire {"lockName":"a"}"#),
     (ValidJwt, r#"POST /lockgate/ci/acquire {"lockName":"b","opts":{"shared":true,"acquirerId":"me"}}"#),
     (ValidJwt, r#"POST /werf/ci/locker/acquire {"lockName":"a"}"#),
@@ -48,7 +48,7 @@ const LOCKGATE: &[(Needs, &str)] = &[
 ];
 
 #[rustfmt::skip]
-const TRACKER: &[(Needs, &str)] = &[
+pub(super) const TRACKER: &[(Needs, &str)] = &[
     (ValidJwt, r#"POST /api/v1alpha1/lock {"service":"mail"}"#),
     (ValidJwt, r#"PUT /api/v1alpha1/lock/$TRACKER {"service":"mail"}"#),
     (ValidJwt, "GET /api/v1alpha1/locks/list"),

@@ -210,15 +210,15 @@ fn combinations(is_list: bool) -> Vec<Case> {
 }
 
 /// An operation of the `OpenAPI` document.
-struct Operation {
+pub(super) struct Operation {
     /// The method and the path pattern.
-    name: String,
+    pub(super) name: String,
     parameters: Vec<String>,
     fields: Vec<String>,
 }
 
 impl Operation {
-    fn all() -> Vec<Self> {
+    pub(super) fn all() -> Vec<Self> {
         let document: Value =
             serde_json::from_str(include_str!("../http/openapi.json")).expect("JSON");
         let mut all = Vec::new();
@@ -240,7 +240,7 @@ impl Operation {
         all
     }
 
-    fn matches(&self, request: &str) -> bool {
+    pub(super) fn matches(&self, request: &str) -> bool {
         let (method, target, _) = split(request);
         let name = format!("{method} {}", target.split('?').next().unwrap_or_default());
         let mut pairs = self.name.split('/').zip(name.split('/'));

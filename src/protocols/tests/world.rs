@@ -175,13 +175,17 @@ impl World {
             Jwt::RetiredKey => world.rotate_key().await,
             Jwt::Revoked => {
                 world.administer("DELETE /v1/tokens/oidc-shop").await;
-                // The waits end, which detaches them.
-                world.waits.shutdown().await;
-                sleep(Duration::from_millis(1)).await;
+                world.end_waits().await;
             }
             Jwt::Valid | Jwt::Expired | Jwt::ExpiredForADay => {}
         }
         (world, token)
+    }
+
+    /// Ends the requests that wait, which detaches their leases.
+    pub(super) async fn end_waits(&mut self) {
+        self.waits.shutdown().await;
+        sleep(Duration::from_millis(1)).await;
     }
 
     /// Returns a JWT that expires `left_s` seconds from now.
@@ -208,11 +212,15 @@ impl World {
         self.key = new_key();
     }
 
-    pub(super) async fn put_issuer(&self, url: &str) {
+    /// Returns the issuer's public key as a JSON Web Key Set.
+    pub(super) fn key_set(&self) -> Value {
         let (x, y) = self.key.public_key().as_ref()[1..].split_at(32);
         let [x, y] = [x, y].map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
-        let keys = json!({"keys": [{"kty": "EC", "crv": "P-256", "x": x, "y": y}]});
-        let issuer = json!({"name": "ci", "url": url, "keys": keys});
+        json!({"keys": [{"kty": "EC", "crv": "P-256", "x": x, "y": y}]})
+    }
+
+    pub(super) async fn put_issuer(&self, url: &str) {
+        let issuer = json!({"name": "ci", "url": url, "keys": self.key_set()});
         self.administer(&format!("POST /v1/issuers {issuer}")).await;
     }
 
@@ -280,7 +288,7 @@ impl World {
         (read_status(&mut stream).await, String::new())
     }
 
-    fn expand(&self, request: &str) -> String {
+    pub(super) fn expand(&self, request: &str) -> String {
         let replace = |text: String, (name, value): &(&str, String)| text.replace(name, value);
         self.placeholders.iter().fold(request.to_owned(), replace)
     }

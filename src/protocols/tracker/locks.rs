@@ -57,8 +57,8 @@ impl<R: Replicator> TrackerLocks<'_, R> {
 
     /// Releases the lock with this id. The caller need not be the client that created it.
     pub(super) async fn unlock(&self, id: &str) -> Result<(), TrackerError> {
-        // Scripts unlock as they exit and may not wait for the response, so a disconnect must not
-        // cancel the request.
+        // Scripts unlock as they exit and may not wait for the response. The request names its lock
+        // by id, so it continues after a disconnect.
         let service = self.service;
         let request = &self.continue_with(id).await?.detached();
         let locks = TrackerLocks { service, request, wall_ms: self.wall_ms };

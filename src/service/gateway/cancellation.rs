@@ -1,14 +1,12 @@
 //! Handles requests whose client has disconnected.
 //!
-//! If a lock is granted after its client has gone, nobody releases it, and it blocks all other
-//! clients until it expires. Two rules limit this:
+//! A write that takes effect after its client has gone can end the grant of a later holder, or
+//! acquire a lock that nobody releases. Two rules prevent this:
 //!
-//! 1. After a cancellation, the gateway sends no request that acquires a lock.
+//! 1. After a cancellation, the gateway sends no write, unless its [`DisconnectPolicy`] is
+//!    `Continue`.
 //! 2. When a cancelled request is granted anyway, the gateway releases the leases that no client
 //!    could find again. Other grants are counted as undelivered.
-//!
-//! All other requests continue after a cancellation. This includes a release, unless it could end
-//! the grant of a later holder.
 
 use oarlock_core::command::{Command, Operation};
 use oarlock_core::ids::{LeaseId, LockName};
@@ -16,13 +14,13 @@ use oarlock_core::outcome::{Outcome, TxnOpResult};
 
 use crate::request::{Cancellation, RequestContext};
 use crate::rpc::command_info::{CommandInfo, acquires_lock};
+use crate::rpc::disconnect_policy::DisconnectPolicy;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
 use crate::rpc::request_info::RequestInfo;
 use crate::telemetry::observer::Observer;
 
-/// Handles a client's disconnect during one request, so that no lock stays granted to a client that
-/// is no longer there to release it.
+/// Handles a client's disconnect during one write.
 pub(super) struct Cancellable<'a> {
     cancellation: &'a Cancellation,
     observer: &'a dyn Observer,
@@ -36,7 +34,8 @@ impl<'a> Cancellable<'a> {
         observer: &'a dyn Observer,
     ) -> Option<Self> {
         let cancellation = context.cancellation()?;
-        RequestInfo::of(request).stops_at_cancel().then_some(Self { cancellation, observer })
+        let stops = request.disconnect_policy() != DisconnectPolicy::Continue;
+        stops.then_some(Self { cancellation, observer })
     }
 
     /// Rule 1: whether the request must not be sent.
@@ -52,7 +51,7 @@ impl<'a> Cancellable<'a> {
         response: &Result<RpcResponse, ServiceError>,
     ) -> Vec<LeaseId> {
         // The request has certainly acquired nothing.
-        if !may_hold(response) {
+        if !RequestInfo::of(request).commands.iter().any(acquires_lock) || !may_hold(response) {
             return Vec::new();
         }
 

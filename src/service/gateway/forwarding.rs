@@ -17,7 +17,8 @@
 //! - Any other request fails with `ServiceError::Unknown`.
 //!
 //! Every request ends by its deadline. If the leader may have received a write by then, the error
-//! is `ServiceError::Unknown`. The `cancellation` module covers clients that disconnect.
+//! is `ServiceError::Unknown`. The `cancellation` and `conditions` modules cover clients that
+//! disconnect.
 
 use std::time::Duration;
 
@@ -30,11 +31,13 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::cancellation::Cancellable;
+use super::conditions::{self, Condition};
 use crate::Service;
 use crate::accounts::Resource;
 use crate::replicator::{ForwardError, Leadership, Replicator};
 use crate::request::RequestContext;
 use crate::rpc::command_info::{RetryPolicy, acquires_lock};
+use crate::rpc::disconnect_policy::DisconnectPolicy;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
     MembershipResponse, NodeId, REQUEST_DEADLINE, ResponseBody, RpcRequest, RpcResponse,
@@ -49,6 +52,10 @@ use crate::telemetry::traces::{self, SpanAttribute, TraceStep};
 /// backoff that carried over from the lost leader would outlast the failover.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
+
+/// Number of conflicts after which a write is forwarded without an added condition. A key that many
+/// clients overwrite would otherwise starve some of them.
+const CONFLICTS_MAX: usize = 2;
 
 const DEADLINE_EXCEEDED: &str = "no response within the deadline";
 const EARLIER_ATTEMPT_IN_FLIGHT: &str =
@@ -348,11 +355,11 @@ impl<R: Replicator> Service<R> {
 
         let has_lock_name = span_attributes::of_call(&request, traces::record);
         let may_wait = RequestInfo::of(&request).wait().is_some();
-        // After one call of a series has timed out, the client no longer waits for reads and
-        // acquires. Releases are still worth sending.
+        // After one call of a series has timed out, the client no longer waits for the others.
+        // A release by id or by value is still worth sending.
         let is_too_late = context.is_overdue()
             && (matches!(request, RpcRequest::Read(_))
-                || RequestInfo::of(&request).stops_at_cancel());
+                || request.disconnect_policy() != DisconnectPolicy::Continue);
         let mut pending = PendingRequest {
             cancellable: Cancellable::new(context, &request, self.observer()),
             request,
@@ -483,6 +490,8 @@ impl<R: Replicator> Service<R> {
             let result = if leader == self.node_id {
                 let credential_id = pending.credential_id.as_deref();
                 self.leader.serve_as(credential_id, &pending.request).await
+            } else if let Some(write) = conditions::write_by_name(&pending.request).cloned() {
+                Box::pin(self.forward_by_name(leader, &write, pending, &mut leadership)).await
             } else {
                 Box::pin(self.forward(leader, pending, &mut leadership)).await
             };
@@ -549,19 +558,11 @@ impl<R: Replicator> Service<R> {
         pending: &PendingRequest<'_>,
         leadership: &mut watch::Receiver<Leadership>,
     ) -> Result<RpcResponse, ServiceError> {
-        let attempt = async {
-            let span = span_attributes::step(TraceStep::Forward, &self.leadership);
-            span.record(SpanAttribute::Leader(leader));
-            let credential_id = pending.credential_id.clone();
-            let request = pending.request.clone();
-            let result = self.replicator.forward(leader, credential_id, request).await;
-            span_attributes::of_forward_result(&result, |attribute| span.record(attribute));
-            result
-        };
+        let attempt = self.send_to(leader, pending.credential_id.clone(), pending.request.clone());
 
         // A request that cannot be retried has only this chance of a definite result.
         if RequestInfo::of(&pending.request).retry_policy() == RetryPolicy::Never {
-            return attempt.await.map_err(remote_error);
+            return attempt.await;
         }
 
         // A hung leader may keep the connection open, so the attempt is abandoned when a new leader
@@ -573,7 +574,7 @@ impl<R: Replicator> Service<R> {
         let mut shutdown = self.shutdown.subscribe();
         tokio::select! {
             biased;
-            result = attempt => result.map_err(remote_error),
+            result = attempt => result,
             _ = leadership.wait_for(has_other_leader) => {
                 Err(ServiceError::unknown("the leader changed before it responded"))
             }
@@ -581,6 +582,65 @@ impl<R: Replicator> Service<R> {
                 Err(ServiceError::Leaving)
             }
         }
+    }
+
+    /// Like [`Self::forward`], for a write that has only the name of its lock. It is restricted to
+    /// the grant that the lock has while the client is connected (see [`conditions`]).
+    async fn forward_by_name(
+        &self,
+        leader: NodeId,
+        write: &Command,
+        pending: &mut PendingRequest<'_>,
+        leadership: &mut watch::Receiver<Leadership>,
+    ) -> Result<RpcResponse, ServiceError> {
+        let mut conflicts = 0;
+        loop {
+            // A timeout during the read means that nothing was applied.
+            pending.is_in_flight = false;
+            let condition = if conflicts < CONFLICTS_MAX {
+                let read = self.read_condition(leader, pending.credential_id.clone(), write);
+                tokio::select! {
+                    biased;
+                    condition = read => condition,
+                    _ = leadership.wait_for(|current| current.leader_id != Some(leader)) => None,
+                }
+            } else {
+                Some(Condition::Unavailable)
+            };
+
+            // The read may show the next holder, if the client has disconnected meanwhile. Yield so
+            // that the protocol's task can cancel the request first.
+            yield_now().await;
+            let Some(condition) = condition.filter(|_| !pending.is_cancelled()) else {
+                return Err(ServiceError::NoLeader);
+            };
+
+            pending.is_in_flight = true;
+            let request = match condition {
+                Condition::Added(request) => request,
+                Condition::NoEffect(response) => return Ok(response),
+                Condition::Unavailable => return self.forward(leader, pending, leadership).await,
+            };
+            let response = self.send_to(leader, pending.credential_id.clone(), request).await?;
+            match conditions::unless_conflict(write, response)? {
+                Some(response) => return Ok(response),
+                None => conflicts += 1,
+            }
+        }
+    }
+
+    /// Sends a request to a peer, and records it in the trace.
+    async fn send_to(
+        &self,
+        leader: NodeId,
+        credential_id: Option<String>,
+        request: RpcRequest,
+    ) -> Result<RpcResponse, ServiceError> {
+        let span = span_attributes::step(TraceStep::Forward, &self.leadership);
+        span.record(SpanAttribute::Leader(leader));
+        let result = self.replicator.forward(leader, credential_id, request).await;
+        span_attributes::of_forward_result(&result, |attribute| span.record(attribute));
+        result.map_err(remote_error)
     }
 }
 

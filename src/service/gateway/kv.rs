@@ -33,12 +33,13 @@ use oarlock_core::named::HolderId;
 use oarlock_core::outcome::{LeaseEnd, Outcome, Rejection, TxnOpResult};
 use oarlock_core::query::KeyView;
 use oarlock_core::time::LeaseTime;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::Service;
 use crate::replicator::Replicator;
 use crate::request::RequestContext;
 use crate::rpc::batch;
+use crate::rpc::disconnect_policy::DisconnectPolicy;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{RpcRequest, RpcResponse};
 use crate::rpc::typed::{self, LatchedTxnResult};
@@ -162,14 +163,20 @@ impl<R: Replicator> Service<R> {
             return results;
         }
 
-        // A batch is denied as a whole, so each transaction is then sent again on its own, from a
-        // copy. Without authentication there is no denial, and no copy is needed.
-        let copies = if self.requires_credentials() { txns.clone() } else { smallvec![] };
+        // A batch is denied as a whole, and stops as a whole at a disconnect. Each transaction that
+        // could succeed on its own is then sent again, from a copy.
+        let may_be_denied = self.requires_credentials();
+        let copy_of = |txn: &Txn| (may_be_denied || outlives_client(txn)).then(|| txn.clone());
+        let copies: Vec<Option<Txn>> = txns.iter().map(copy_of).collect();
         let request = RpcRequest::ProposeAll(txns.into_iter().map(Command::from).collect());
+        let stops = request.disconnect_policy() != DisconnectPolicy::Continue;
         let mut results = batch::split_response(self.call_as(context, request).await, count).body;
 
-        for (txn, result) in copies.into_iter().zip(&mut results) {
-            if batch::needs_own_rpc(result) {
+        let has_stopped = stops && context.is_cancelled();
+        for (copy, result) in copies.into_iter().zip(&mut results) {
+            let Some(txn) = copy else { continue };
+            let was_dropped = has_stopped && *result == Err(ServiceError::NoLeader);
+            if batch::needs_own_rpc(result) || (was_dropped && outlives_client(&txn)) {
                 *result = self.propose_txn(context, txn).await;
             }
         }
@@ -444,6 +451,10 @@ impl Progress {
         }
         ServiceError::Unknown(format!("only some of the keys may have been renewed ({error})"))
     }
+}
+
+fn outlives_client(txn: &Txn) -> bool {
+    DisconnectPolicy::of_txn(txn) == DisconnectPolicy::Continue
 }
 
 /// Whether the keys that a closure has used are too many for one transaction.

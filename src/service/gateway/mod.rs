@@ -12,7 +12,8 @@
 //! - [`upkeep`]: exempts renewals and releases from the rate quota.
 //! - `catch_up`: waits for the leader's state before an unknown token or lease is rejected.
 //! - `forwarding`: deadlines, leader discovery, retries and ambiguous failures. Start here.
-//! - `cancellation`: prevents grants to clients that have disconnected.
+//! - `cancellation`: stops the writes of clients that have disconnected.
+//! - `conditions`: restricts a forwarded write by name to the grant that this node has read.
 //! - `closed_clients`: shortens the grace period of a waiter whose client has exited.
 //! - [`kv`]: read-modify-write transactions for Redis, Terraform and Tracker.
 //! - [`tokens`], [`issuers`], `schedules`, `advertise`, [`backups`]: administrative requests.
@@ -38,6 +39,7 @@ pub(super) mod cancellation;
 pub(super) mod catch_up;
 mod client_queries;
 mod closed_clients;
+mod conditions;
 pub mod continuation;
 pub mod duplicates;
 pub(super) mod forwarding;

@@ -111,7 +111,7 @@ impl<R: Replicator> LeaderService<R> {
 }
 
 /// Returns a copy of a force release that has another target.
-fn with_target(force_release: &Command, new_target: ForceTarget) -> Command {
+pub(crate) fn with_target(force_release: &Command, new_target: ForceTarget) -> Command {
     let mut command = force_release.clone();
     if let Operation::ForceRelease { target, .. } = &mut command.operation {
         *target = new_target;

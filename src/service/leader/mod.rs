@@ -52,6 +52,7 @@ use oarlock_core::outcome::Outcome;
 use oarlock_core::query::utilization::LimitUsage;
 use tokio::sync::{Mutex, watch};
 
+pub(crate) use self::force_release::with_target;
 pub(crate) use self::identities::IDENTITIES_MAX;
 pub(crate) use self::issuers::ISSUER_RECORDS_MAX;
 pub(crate) use self::tokens::CREDENTIALS_MAX;

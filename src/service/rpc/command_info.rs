@@ -17,6 +17,7 @@ use oarlock_core::named::{
 };
 
 use crate::auth::permission::Action;
+use crate::rpc::disconnect_policy::DisconnectPolicy;
 
 /// The properties of one command. Borrows from the command and does not allocate.
 #[derive(Debug, Clone, Copy, Default)]
@@ -34,6 +35,7 @@ pub struct CommandInfo<'a> {
     /// which no client may propose.
     pub required_action: Option<Action>,
     pub retry: RetryPolicy,
+    pub disconnect: DisconnectPolicy,
     /// Whether the command can grow the state. A node with a full disk rejects such commands.
     pub grows_state: bool,
     /// Set if the command may wait in a lock's queue.
@@ -92,6 +94,7 @@ impl<'a> CommandInfo<'a> {
     /// Classifies a command: its names in traces and in the audit log, its permission (`None` for
     /// internal commands), and whether it may be sent again after a lost response.
     /// `RetryPolicy::Never` is for a command whose delayed duplicate could undo a later change.
+    /// A command has the strictest [`DisconnectPolicy`] unless it states another one.
     /// Commands that only keep a lease or a wait alive are audited only if they are denied.
     /// `rejected_action` names the command in the audit line of a rejection. `other_bytes` counts
     /// the strings and values that no other field covers, to estimate the size in the log.
@@ -105,30 +108,24 @@ impl<'a> CommandInfo<'a> {
                 action: "wait",
                 is_audited: false,
                 queueing: queueing(Some(*lease_id), WAIT_MS_MAX),
+                disconnect: DisconnectPolicy::Stop,
                 ..Self::new("attach", ACQUIRE, RetryPolicy::Idempotent)
             },
-            Operation::Detach { .. } | Operation::DetachClosed { .. } => Self {
-                action: "wait",
-                is_audited: false,
-                ..Self::new("detach", ACQUIRE, RetryPolicy::Idempotent)
-            },
-            Operation::Renew { .. } => {
-                Self { is_audited: false, ..Self::new("renew", ACQUIRE, RetryPolicy::Idempotent) }
+            Operation::Detach { .. } | Operation::DetachClosed { .. } => {
+                Self { action: "wait", is_audited: false, ..Self::by_id("detach", ACQUIRE) }
             }
-            Operation::Release { .. } => Self::new("release", ACQUIRE, RetryPolicy::Idempotent),
+            Operation::Renew { .. } => Self { is_audited: false, ..Self::by_id("renew", ACQUIRE) },
+            Operation::Release { .. } => Self::by_id("release", ACQUIRE),
             Operation::ForceRelease { name, target, reason, .. } => Self {
                 rejected_action: Some("force-release"),
                 lock: Some(name),
                 other_bytes: reason.as_str().len(),
-                ..Self::new("force-release", Some(Action::Force), retry_of_force(*target))
+                ..Self::force_release(*target)
             },
-            Operation::RenewSession { .. } => Self {
-                is_audited: false,
-                ..Self::new("renew-session", ACQUIRE, RetryPolicy::Idempotent)
-            },
-            Operation::CloseSession { .. } => {
-                Self::new("close-session", ACQUIRE, RetryPolicy::Idempotent)
+            Operation::RenewSession { .. } => {
+                Self { is_audited: false, ..Self::by_id("renew-session", ACQUIRE) }
             }
+            Operation::CloseSession { .. } => Self::by_id("close-session", ACQUIRE),
             Operation::SetValue { name, value, .. } => Self::set_value(name, value.as_ref()),
             Operation::DeleteValue { name } => Self {
                 rejected_action: Some("delete-value"),
@@ -166,6 +163,22 @@ impl<'a> CommandInfo<'a> {
         }
     }
 
+    /// Classifies a command that only ends or renews something that its client has named by an id
+    /// or a token. Neither a duplicate nor a late copy of it can affect anything else.
+    fn by_id(label: &'static str, required_action: Option<Action>) -> Self {
+        let info = Self::new(label, required_action, RetryPolicy::Idempotent);
+        Self { disconnect: DisconnectPolicy::Continue, ..info }
+    }
+
+    fn force_release(target: ForceTarget) -> Self {
+        let action = Some(Action::Force);
+        match target {
+            ForceTarget::Token(_) | ForceTarget::Waiter(_) => Self::by_id("force-release", action),
+            // A delayed duplicate could take the lock from a new holder.
+            ForceTarget::All => Self::new("force-release", action, RetryPolicy::Never),
+        }
+    }
+
     /// Classifies an acquire, which may be for several locks.
     fn acquire(acquire: &'a Acquire) -> Self {
         // All leases of an acquire are granted together, so the first stands for all when the
@@ -173,6 +186,7 @@ impl<'a> CommandInfo<'a> {
         let lease_id = acquire.claims().first().map(|claim| claim.lease_id);
         let info = Self {
             rejected_action: Some("acquire"),
+            disconnect: DisconnectPolicy::Stop,
             grows_state: true,
             queueing: queueing(lease_id, acquire.wait.ms()),
             request_id: acquire.request_id,
@@ -201,6 +215,7 @@ impl<'a> CommandInfo<'a> {
         if let Some(take_over) = &extras.take_over {
             self.action = "take-over";
             self.takes_over = Some(&take_over.reason);
+            self.disconnect = DisconnectPolicy::StopInFlight;
             self.other_bytes += take_over.reason.as_str().len();
         }
         self.rejected_action = Some(self.action);
@@ -228,6 +243,8 @@ impl<'a> CommandInfo<'a> {
         if let LeaseKind::Kept { ttl, is_background } = holder.kind {
             // The holder's name deduplicates the command, even without a request id.
             self.retry = RetryPolicy::Idempotent;
+            // A late copy could change the TTL or the lease of the next job with that name.
+            self.disconnect = DisconnectPolicy::StopInFlight;
             self.persistent_holder = Some(&holder.id);
             self.affected_holder = ttl.affects_other_leases().then_some(&holder.id);
             // The lease waits in the queue without a connection, so the request returns at once.
@@ -276,7 +293,7 @@ impl<'a> CommandInfo<'a> {
     /// A node with a full disk accepts a report as it does a release, which the report replaces.
     fn report_failure(report: &'a ReportFailure) -> Self {
         let other_bytes = report.lease_ids.len() * LEASE_ID_BYTES + report.reason.as_str().len();
-        Self { other_bytes, ..Self::new("report-failure", ACQUIRE, RetryPolicy::Idempotent) }
+        Self { other_bytes, ..Self::by_id("report-failure", ACQUIRE) }
     }
 
     fn release_retained(release: &'a ReleaseRetained) -> Self {
@@ -306,7 +323,9 @@ impl<'a> CommandInfo<'a> {
             metadata: Some(&hand_over.metadata),
             ..Self::new("hand-over", ACQUIRE, RetryPolicy::Idempotent)
         };
-        let Some(holder) = &hand_over.holder else { return info };
+        let Some(holder) = &hand_over.holder else {
+            return Self { disconnect: DisconnectPolicy::Stop, ..info };
+        };
 
         let affected_holder = holder.ttl.affects_other_leases().then_some(&holder.id);
         Self { affected_holder, ..info }.of_holder(&holder.id)
@@ -315,6 +334,7 @@ impl<'a> CommandInfo<'a> {
     fn open_session(open: &'a OpenSession) -> Self {
         Self {
             rejected_action: Some("open-session"),
+            disconnect: DisconnectPolicy::Stop,
             grows_state: true,
             request_id: open.request_id,
             owner: Some(&open.owner),
@@ -355,6 +375,7 @@ impl<'a> CommandInfo<'a> {
 
         let info = Self {
             rejected_action: Some("transact"),
+            disconnect: DisconnectPolicy::of_txn(txn),
             grows_state: writes_payload,
             steps: &txn.ops,
             other_bytes: txn.messages.iter().map(Message::bytes).sum(),
@@ -402,27 +423,8 @@ pub(crate) fn checked_level(command: &Command) -> Option<u16> {
 pub(crate) fn acquires_lock(command: &Command) -> bool {
     match &command.operation {
         Operation::Acquire(_) | Operation::HandOver(_) => true,
-        Operation::Transact(txn) => txn.holder.is_some() || !only_releases(txn),
+        Operation::Transact(txn) => txn.ops.iter().any(|op| op.put().is_some()),
         _ => false,
-    }
-}
-
-/// Whether a transaction only releases locks, each on the condition that its holder is unchanged.
-fn only_releases(txn: &Txn) -> bool {
-    txn.ops.iter().all(|op| match op.mutation {
-        Mutation::Nothing => true,
-        Mutation::Release => {
-            matches!(op.precondition, Precondition::Is(_) | Precondition::Seen { .. })
-        }
-        Mutation::Put(_) | Mutation::Write { .. } => false,
-    })
-}
-
-/// A delayed duplicate that targets all holders could take the lock from a new holder.
-fn retry_of_force(target: ForceTarget) -> RetryPolicy {
-    match target {
-        ForceTarget::Token(_) | ForceTarget::Waiter(_) => RetryPolicy::Idempotent,
-        ForceTarget::All => RetryPolicy::Never,
     }
 }
 

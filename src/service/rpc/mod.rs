@@ -21,10 +21,12 @@
 //! - [`batch`]: splits the response to a batch of commands.
 //! - [`command_info`]: the permission, retry policy and audit name of each command.
 //! - `request_info`: the same for each request, with its feature level.
+//! - [`disconnect_policy`]: the rule that keeps a late request from harming the next holder.
 
 pub mod alarm;
 pub mod batch;
 pub mod command_info;
+pub mod disconnect_policy;
 pub mod error;
 pub mod messages;
 pub(crate) mod request_info;

@@ -10,15 +10,16 @@ use std::time::Duration;
 
 use oarlock_core::command::{
     Command, LEVEL_OF_ACCOUNTS, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_OPTIONS, LEVEL_OF_WAITER_REMOVAL,
-    Operation,
 };
 use oarlock_core::feature_level::{LEVEL_OF_CLOSED_CONNECTIONS, LEVEL_OF_EXTENDED_JWTS};
 use oarlock_core::ids::LockName;
 
+use crate::auth::credential::{CERTIFICATE, WORKLOAD};
 use crate::auth::identity::level_of;
 use crate::auth::permission::Action;
 use crate::auth::route_actions;
-use crate::rpc::command_info::{CommandInfo, RetryPolicy, acquires_lock, checked_level};
+use crate::rpc::command_info::{CommandInfo, RetryPolicy, checked_level};
+use crate::rpc::disconnect_policy::DisconnectPolicy;
 use crate::rpc::messages::{
     CredentialRequest, MembershipRequest, Query, REQUEST_DEADLINE, RpcRequest, ScheduleRequest,
     identities_write_time,
@@ -26,7 +27,7 @@ use crate::rpc::messages::{
 
 /// The feature levels from which nodes can decode a request. Peers of other releases rely on them.
 const FIRST_LEVEL: u16 = 1;
-const LEVEL_OF_BATCHES: u16 = 3;
+pub(crate) const LEVEL_OF_BATCHES: u16 = 3;
 const LEVEL_OF_KEYS: u16 = 3;
 const LEVEL_OF_KEY_PAGES: u16 = 4;
 const LEVEL_OF_BACKUP_PERMISSION: u16 = 5;
@@ -43,6 +44,8 @@ pub(crate) struct RequestInfo<'a> {
     pub(crate) commands: &'a [Command],
     pub(crate) permission: RequiredPermission<'a>,
     pub(crate) effect: Effect,
+    /// Whether the request, which has no commands, is a write that continues after a disconnect.
+    outlives_client: bool,
     /// The request's name in the audit log, unless it has commands.
     action: &'static str,
     /// Whether every such request is audited, apart from its commands.
@@ -147,13 +150,14 @@ impl<'a> RequestInfo<'a> {
             RpcRequest::WallClock => {
                 Self::new("read", Nothing, Effect::ReadsNode).since(LEVEL_OF_WORKLOADS)
             }
-            RpcRequest::FetchKeys(_) => {
-                Self::new("read", Nothing, Effect::IdempotentWrite).since(LEVEL_OF_WORKLOADS)
-            }
+            RpcRequest::FetchKeys(_) => Self::new("read", Nothing, Effect::IdempotentWrite)
+                .since(LEVEL_OF_WORKLOADS)
+                .outliving_client(),
 
             // Only the gateway of the waiting request has its lease id.
             RpcRequest::ClientClosed(_) => Self::new("wait", Nothing, Effect::IdempotentWrite)
-                .since(LEVEL_OF_CLOSED_CONNECTIONS),
+                .since(LEVEL_OF_CLOSED_CONNECTIONS)
+                .outliving_client(),
         }
     }
 
@@ -162,6 +166,7 @@ impl<'a> RequestInfo<'a> {
             commands: &[],
             permission,
             effect,
+            outlives_client: false,
             action,
             is_audited: false,
             own_level: FIRST_LEVEL,
@@ -172,6 +177,12 @@ impl<'a> RequestInfo<'a> {
 
     fn audited(self) -> Self {
         Self { is_audited: true, ..self }
+    }
+
+    /// Marks a write that only ends something that its client has named by an id, or that has no
+    /// client.
+    fn outliving_client(self) -> Self {
+        Self { outlives_client: true, ..self }
     }
 
     /// Sets the feature level that the receiver must support.
@@ -221,7 +232,9 @@ impl<'a> RequestInfo<'a> {
             MembershipRequest::Remove { .. } => ("remove-member", admin, Effect::IdempotentWrite),
             MembershipRequest::Replace { .. } => ("replace-member", admin, Effect::IdempotentWrite),
         };
-        Self::new(action, permission, effect).audited()
+        // A node id is never reused, so a late removal cannot hit another node.
+        let outlives_client = matches!(change, MembershipRequest::Remove { .. });
+        Self { outlives_client, ..Self::new(action, permission, effect).audited() }
     }
 
     /// Classifies a change of credentials, identities or issuers. `since` gives the feature level
@@ -253,8 +266,12 @@ impl<'a> RequestInfo<'a> {
                 Self::credential_change("create-token", Effect::Write)
                     .since_cluster_level(LEVEL_OF_EXTENDED_JWTS)
             }
-            CredentialRequest::Revoke { .. } => {
-                Self::credential_change("revoke-token", Effect::IdempotentWrite)
+            // The id of an access token is random. Any other id is the name of an identity, which
+            // may have a new credential by the time that a late request arrives.
+            CredentialRequest::Revoke { id } => {
+                let is_name = id.starts_with(CERTIFICATE) || id.starts_with(WORKLOAD);
+                let info = Self::credential_change("revoke-token", Effect::IdempotentWrite);
+                Self { outlives_client: !is_name, ..info }
             }
             CredentialRequest::ChangeIdentities(identities) if identities.dry_run => {
                 Self::credential_change("check-identities", Effect::IdempotentWrite)
@@ -303,6 +320,7 @@ impl<'a> RequestInfo<'a> {
             ScheduleRequest::Remove { .. } => {
                 Self::new("remove-plan", AnyLock(route_actions::UNPLAN), Effect::IdempotentWrite)
                     .since_cluster_level(LEVEL_OF_OPTIONS)
+                    .outliving_client()
             }
         };
         info.audited()
@@ -360,18 +378,6 @@ impl<'a> RequestInfo<'a> {
         self.wait().unwrap_or(self.write_time)
     }
 
-    /// Whether the request must not be sent after its client has disconnected.
-    pub(crate) fn stops_at_cancel(&self) -> bool {
-        self.commands.iter().any(|command| match &command.operation {
-            // By now, a later job may have acquired a lock under the same holder name. A release of
-            // abandoned leases spares that lock.
-            Operation::ReleaseHolder(release) => !release.only_abandoned,
-            // By now, a later job may have failed and kept the lock.
-            Operation::ReleaseRetained(_) => true,
-            _ => acquires_lock(command),
-        })
-    }
-
     /// Returns the feature level that the whole cluster must have reached for the request itself,
     /// apart from its commands.
     pub(crate) fn own_cluster_level(&self) -> Option<u16> {
@@ -380,6 +386,16 @@ impl<'a> RequestInfo<'a> {
 }
 
 impl RpcRequest {
+    /// Returns what happens to this request after its client has disconnected.
+    pub fn disconnect_policy(&self) -> DisconnectPolicy {
+        let info = RequestInfo::of(self);
+        if info.outlives_client || !info.changes_state() {
+            return DisconnectPolicy::Continue;
+        }
+        let of_commands = info.commands.iter().map(|command| CommandInfo::of(command).disconnect);
+        of_commands.max().unwrap_or_default()
+    }
+
     /// The lowest feature level at which a node can decode this request. A request is sent only to
     /// nodes that advertise at least this level.
     pub fn level(&self) -> u16 {

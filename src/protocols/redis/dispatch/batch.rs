@@ -255,7 +255,9 @@ impl<R: Replicator> Session<R> {
         let context = self.context();
         let plan = if let Some(plan) = table::plan(&context, request) {
             plan
-        } else if let Some(plan) = compare_scripts::plan(&self.shared.scripts, &context, request) {
+        } else if !self.must_authenticate()
+            && let Some(plan) = compare_scripts::plan(&self.shared.scripts, &context, request)
+        {
             Ok(plan)
         } else {
             return Route::Unplanned;

@@ -3,10 +3,14 @@
 //! Such a script is replaced by one conditional write. This avoids both Lua and the preceding read,
 //! and lets the write be batched with neighboring commands. If the condition fails, nothing has
 //! changed, and the script runs normally to produce its reply.
+//!
+//! The write also shows the service that the client has named its lock by value, so such a release
+//! continues after a disconnect. A script that runs in Lua does not.
 
 use bytes::Bytes;
 use oarlock_core::command::{Mutation, Precondition};
 
+use super::eval;
 use crate::redis::arguments::{integer, is, ttl};
 use crate::redis::keys::txn_ops::txn_op;
 use crate::redis::keys::value::payload;
@@ -27,11 +31,12 @@ pub(crate) fn plan(
         return None;
     };
 
-    // A script is examined when it enters this node's cache. Until then, it runs in Lua.
+    // A script is examined when it enters this node's cache. For an unknown digest, that happens
+    // when the script first runs in Lua.
     let cached = if is(command, "EVALSHA") {
         scripts.get(std::str::from_utf8(script).ok()?)?
     } else if is(command, "EVAL") && script.len() <= script::SOURCE_BYTES_MAX {
-        scripts.get(&script::digest(script))?
+        eval::cache(scripts, script).1
     } else {
         return None;
     };

@@ -36,7 +36,7 @@ use crate::redis::plans::plan::Plan;
 use crate::redis::plans::table;
 use crate::redis::reply::{CommandResult, Reply};
 use crate::redis::script::{self, Abort, Budget, Limits, Script};
-use crate::redis::session::Session;
+use crate::redis::session::{LruCache, Session};
 
 /// Lock name prefix of stored scripts.
 const SCRIPTS_PREFIX: &str = "redis/scripts/";
@@ -159,19 +159,20 @@ async fn resolve_source<R: Replicator>(
     if script.len() > script::SOURCE_BYTES_MAX {
         return Err(script::source_too_long());
     }
-    cache(session, script);
+    cache(&session.shared.scripts, script);
     Ok(script.clone())
 }
 
-/// Adds a script to this node's cache, and returns its digest.
-fn cache<R: Replicator>(session: &Session<R>, source: &[u8]) -> String {
-    let scripts = &session.shared.scripts;
+/// Adds a script to this node's cache, and returns it with its digest.
+pub(super) fn cache(scripts: &LruCache<String, Script>, source: &[u8]) -> (String, Script) {
     let digest = script::digest(source);
-    if scripts.get(&digest).is_none() {
+    let script = scripts.get(&digest).unwrap_or_else(|| {
         // A slice would retain the connection's whole input buffer.
-        scripts.insert(digest.clone(), Script::new(Bytes::copy_from_slice(source)));
-    }
-    digest
+        let script = Script::new(Bytes::copy_from_slice(source));
+        scripts.insert(digest.clone(), script.clone());
+        script
+    });
+    (digest, script)
 }
 
 /// Returns the lock that stores a script, or `None` if `digest` is not a SHA-1 digest.
@@ -216,7 +217,7 @@ async fn find_sources<R: Replicator>(
 
     for (digest, source) in digests.iter().zip(&mut sources) {
         if let Some(stored) = stored_script(&snapshot, digest) {
-            cache(session, &stored);
+            cache(&session.shared.scripts, &stored);
             *source = Some(stored);
         }
     }
@@ -366,7 +367,7 @@ async fn script<R: Replicator>(
     match arguments {
         [source] if is(subcommand, "LOAD") => {
             compile(session, source).await?;
-            let digest = cache(session, source);
+            let (digest, _) = cache(&session.shared.scripts, source);
             // The client may send its EVALSHA to another node, so the cluster stores the script
             // too.
             store_script(session, &digest, source).await;

@@ -78,7 +78,7 @@ async fn disconnected_owner_releases_only_its_own_lock() {
     let mut other = node.connect();
     let release = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end";
     let client_timeout = Duration::from_millis(400);
-    // The first iteration runs Lua. In the second, the script is a conditional write.
+    // In the first iteration, the node has not cached the script yet.
     for _ in 0..2 {
         other.assert_replies("set k a nx\r\n", "+OK\r\n").await;
         node.disconnect_during_election("del k\r\n", client_timeout).await;

@@ -1,0 +1,90 @@
+//! Stores the state of a Terraform process that has died since it sent it.
+//!
+//! Other writes stop when their client disconnects. But Terraform writes its state after it has
+//! changed the infrastructure, so the node may have the only record of those changes. A complete
+//! write under a lock that is still held is therefore stored.
+//!
+//! Terraform may instead have given up on this request, repeated it at another node, and written
+//! again. A late write therefore never replaces a newer state. A connected client may do that, as
+//! `terraform state push -force` does.
+
+use axum::http::StatusCode;
+use bytes::Bytes;
+use oarlock_core::ids::Owner;
+use oarlock_service::gateway::work_pool::Work;
+use oarlock_service::replicator::Replicator;
+use serde::Deserialize;
+
+use super::compression;
+use super::error::TerraformError;
+use super::states::{Backend, Replaces};
+
+/// Another late write can replace the stored state between the comparison and the commit.
+const ATTEMPTS_MAX: usize = 3;
+
+/// A state that Terraform has sent under the lock with the id `lock_id`.
+pub(super) struct LateWrite<'a> {
+    pub(super) lock_id: &'a str,
+    pub(super) state: Bytes,
+    pub(super) compressed: &'a [u8],
+    pub(super) writer: &'a Owner,
+}
+
+/// The field by which Terraform orders the versions of a state. `OpenTofu` does not encrypt it.
+#[derive(Deserialize)]
+struct StateVersion {
+    serial: u64,
+}
+
+impl LateWrite<'_> {
+    /// Stores the state, unless the lock has ended or the stored state is newer.
+    pub(super) async fn store<R: Replicator>(
+        &self,
+        backend: &Backend<'_, R>,
+        work: &Work<'_>,
+    ) -> Result<(), TerraformError> {
+        let request = backend.request.detached();
+        let backend = backend.with_request(&request);
+        let serial = serial_of(work, self.state.clone()).await?;
+
+        let mut attempts = 1;
+        loop {
+            // The tokens are read first. If the state changes afterwards, the commit fails.
+            let (lock_token, state_token) = backend.tokens().await?;
+            let stored_serial = stored_serial(&backend, work).await?;
+            let is_stored_newer = match (stored_serial, serial) {
+                (Some(stored), Some(own)) if stored != own => stored > own,
+                // The serials do not tell. A state that was stored before the lock was acquired is
+                // certainly older.
+                _ => state_token > lock_token,
+            };
+            if is_stored_newer {
+                let message = "the client has disconnected, and the stored state is newer";
+                return Err(TerraformError::new(StatusCode::CONFLICT, message));
+            }
+
+            let replaces = Replaces::Version(state_token);
+            match backend.write(Some(self.lock_id), self.compressed, self.writer, replaces).await {
+                Err(_) if attempts < ATTEMPTS_MAX => attempts += 1,
+                result => return result,
+            }
+        }
+    }
+}
+
+async fn stored_serial<R: Replicator>(
+    backend: &Backend<'_, R>,
+    work: &Work<'_>,
+) -> Result<Option<u64>, TerraformError> {
+    let Some(compressed) = backend.read().await? else { return Ok(None) };
+    let Some(state) = compression::decompress(work, compressed.into()).await? else {
+        return Ok(None);
+    };
+    serial_of(work, state.into()).await
+}
+
+/// Returns `None` for a state without a serial. The backend stores any content.
+async fn serial_of(work: &Work<'_>, state: Bytes) -> Result<Option<u64>, TerraformError> {
+    let version = work.run(move || serde_json::from_slice::<StateVersion>(&state).ok()).await?;
+    Ok(version.map(|version| version.serial))
+}

@@ -1,0 +1,69 @@
+//! What happens to a request whose client has disconnected.
+//!
+//! A client that times out closes its connection, and repeats its request at another node. The first
+//! copy may still wait at a paused node, or on a stalled link to the leader. If it is a release that
+//! has only the name of a lock, it would later end the grant of the next holder. One rule prevents
+//! this:
+//!
+//! **A write acts only on the grant or version that its client has named, or that the node has read
+//! while the client was still connected.**
+//!
+//! ```text
+//!  the request waits        what stops it
+//!  at the gateway           the gateway does not send it      gateway/cancellation
+//!  on the way to the leader the gateway has added a condition gateway/conditions
+//!                           the leader rejects it as late     `late_requests` in the peer transport
+//! ```
+//!
+//! A request that the network delays on its way to the gateway looks like a new one. Only the
+//! client can make that safe, by naming its target.
+
+use oarlock_core::command::{Mutation, Precondition, Txn, TxnOp};
+
+/// How a request is treated after its client has disconnected. The variants are ordered by
+/// strictness, and a batch has the strictest policy of its commands.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DisconnectPolicy {
+    /// The request only reads, or it ends or renews something that the client has named by an id, a
+    /// token or a value. A client may send a release just before it exits.
+    Continue,
+    /// The gateway does not send the request. A copy that it has already sent harms no other
+    /// holder, because the request only creates something, or has a condition.
+    Stop,
+    /// The request acts on whatever has its name when it arrives. The gateway does not send it, and
+    /// the leader rejects a copy that was delayed between the nodes.
+    #[default]
+    StopInFlight,
+}
+
+impl DisconnectPolicy {
+    /// Classifies a transaction on keys.
+    ///
+    /// `Precondition::Seen` does not let a release continue. The gateway has built it from its own
+    /// read, which may have followed the disconnect.
+    pub(crate) fn of_txn(txn: &Txn) -> Self {
+        if txn.ops.iter().any(is_blind_write) {
+            return Self::StopInFlight;
+        }
+
+        let only_releases_by_value = txn.ops.iter().all(|op| match op.mutation {
+            Mutation::Nothing => true,
+            Mutation::Release => matches!(op.precondition, Precondition::Is(_)),
+            // A new TTL is no mere renewal: it can shorten the one that the client has set since.
+            Mutation::Put(_) | Mutation::Write { .. } => false,
+        });
+        if only_releases_by_value && txn.messages.is_empty() { Self::Continue } else { Self::Stop }
+    }
+}
+
+/// Whether an operation changes its key whoever holds it, as the Redis command `DEL` does.
+pub(crate) fn is_blind_write(op: &TxnOp) -> bool {
+    let accepts_any_holder = match op.precondition {
+        Precondition::Anything | Precondition::Held | Precondition::IsNot(_) => true,
+        Precondition::Free
+        | Precondition::Is(_)
+        | Precondition::Seen { .. }
+        | Precondition::Other => false,
+    };
+    accepts_any_holder && op.mutation != Mutation::Nothing
+}
