@@ -26,6 +26,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, Shared};
 use futures_util::{FutureExt, TryFutureExt};
 use oarlock_service::replicator::ForwardError;
+use oarlock_service::rpc::disconnect_policy::DisconnectPolicy;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::messages::{NodeId, RpcResponse};
 use oarlock_storage::incarnation::Incarnation;
@@ -38,6 +39,7 @@ use tokio::time::{sleep, timeout};
 use crate::transport::admission::{ConnectionGuard, displaced};
 use crate::transport::frame::{self, FrameReader};
 use crate::transport::handshake::{self, HandshakeResult};
+use crate::transport::late_requests::TimedIds;
 use crate::transport::local_node::{LocalNode, REJECTED_BY_PEER, is_transient};
 use crate::transport::rejection::is_permanent;
 use crate::transport::stream::Connector;
@@ -145,6 +147,7 @@ struct RemoteEnd {
     last_rejection: Mutex<String>,
     /// Attempts that were started since the peer last sent a welcome.
     attempts_since_welcome: AtomicU32,
+    timed_ids: TimedIds,
 }
 
 /// The addresses at which a peer may be found, and the instance that is expected there.
@@ -216,11 +219,12 @@ impl PeerChannel {
             location: Mutex::new(PeerLocation { address, ..PeerLocation::default() }),
             last_rejection: Mutex::default(),
             attempts_since_welcome: AtomicU32::new(0),
+            timed_ids: TimedIds::new(),
         };
         Self {
             remote: Arc::new(remote),
             attempt: Mutex::default(),
-            // Pings and one-way messages use the request id 0.
+            // One-way messages use the request id 0.
             next_request_id: AtomicU64::new(1),
         }
     }
@@ -260,10 +264,11 @@ impl PeerChannel {
         request: &Request,
         cancel_on_drop: bool,
     ) -> io::Result<PendingResponse> {
+        // A client can also disconnect while this node connects, so that time counts as a delay.
+        let id = self.request_id(request);
         let connection = self.connection().await?;
 
         // The peer would close the connection at an oversized frame, and fail all other requests.
-        let id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
         let frame = wire::request(id, request);
         if frame.len() > self.remote.purpose.frame_bytes_max() {
             let message = format!("a message of {} bytes exceeds the size limit", frame.len());
@@ -288,6 +293,18 @@ impl PeerChannel {
         pending.connection.frames.send(frame).await.map_err(|_| broken())?;
         pending.cancel_on_drop = cancel_on_drop;
         Ok(pending)
+    }
+
+    /// Returns a new request id, which is timed if the peer must not execute the request late.
+    fn request_id(&self, request: &Request) -> u64 {
+        match request {
+            Request::Call(call) | Request::CallAs(_, call)
+                if call.disconnect_policy() == DisconnectPolicy::StopInFlight =>
+            {
+                self.remote.timed_ids.next()
+            }
+            _ => self.next_request_id.fetch_add(1, Ordering::Relaxed),
+        }
     }
 
     /// Forwards a client request. Dropping the future cancels the request at the peer.
@@ -498,6 +515,8 @@ impl RemoteEnd {
     ) -> PeerConnection {
         let (frames, frame_queue) = mpsc::channel(QUEUED_FRAMES_MAX);
         let inflight: InflightRequests = Arc::new(Mutex::new(Some(BTreeMap::new())));
+        // The peer needs the transit of a ping before it can tell whether a request is late.
+        self.ping(&frames);
 
         let task = tokio::spawn({
             let frames = frames.clone();
@@ -507,7 +526,7 @@ impl RemoteEnd {
                 let result = tokio::select! {
                     result = frame::write_frames(frame_queue, writer) => result,
                     result = read_responses(reader, &inflight, &remote) => result,
-                    () = ping(frames) => Ok(()),
+                    () = remote.keep_pinging(frames) => Ok(()),
                     () = displaced(guard.as_ref()) => {
                         Err(io::Error::other("the peer was replaced by a newer process"))
                     }
@@ -522,6 +541,19 @@ impl RemoteEnd {
             }
         });
         PeerConnection { frames, inflight, task: Arc::new(TaskGuard(task.abort_handle())) }
+    }
+
+    /// Sends pings until the connection closes.
+    async fn keep_pinging(&self, frames: mpsc::Sender<Vec<u8>>) {
+        while !frames.is_closed() {
+            sleep(PING_INTERVAL).await;
+            self.ping(&frames);
+        }
+    }
+
+    fn ping(&self, frames: &mpsc::Sender<Vec<u8>>) {
+        // A full queue needs no ping: the write timeout detects a peer that stops reading.
+        let _ = frames.try_send(wire::request(self.timed_ids.next(), &Request::Ping));
     }
 
     /// Completes the handshake after the peer has responded to the hello.
@@ -638,19 +670,5 @@ async fn read_responses(
         if let Some(reply) = reply {
             let _ = reply.send(response);
         }
-    }
-}
-
-/// Sends pings until the connection closes.
-async fn ping(frames: mpsc::Sender<Vec<u8>>) {
-    let mut ticks = tokio::time::interval(PING_INTERVAL);
-    loop {
-        ticks.tick().await;
-        if frames.is_closed() {
-            return;
-        }
-
-        // A full queue needs no ping: the write timeout detects a peer that stops reading.
-        let _ = frames.try_send(wire::request(0, &Request::Ping));
     }
 }

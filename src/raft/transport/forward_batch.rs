@@ -20,6 +20,7 @@ use oarlock_service::rpc::batch::{
     BATCH_COMMANDS_MAX, needs_own_rpc, single_response, split_response,
 };
 use oarlock_service::rpc::command_info::CommandInfo;
+use oarlock_service::rpc::disconnect_policy::DisconnectPolicy;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
 use oarlock_storage::mutex::lock;
@@ -53,7 +54,11 @@ pub(super) struct ForwardBatch(Mutex<Vec<ForwardItem>>);
 /// Returns whether a command may be batched: it is frequent, and never waits at the leader.
 pub(super) fn is_batchable(command: &Command) -> bool {
     match &command.operation {
-        Operation::Acquire(_) => CommandInfo::of(command).queueing.is_none(),
+        // A batch waits for its connection, and the leader would not see that delay.
+        Operation::Acquire(_) => {
+            let info = CommandInfo::of(command);
+            info.queueing.is_none() && info.disconnect != DisconnectPolicy::StopInFlight
+        }
         Operation::Renew { .. } | Operation::RenewSession { .. } | Operation::Release { .. } => {
             true
         }

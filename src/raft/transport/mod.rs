@@ -14,7 +14,8 @@
 //! the messages.
 //!
 //! Every RPC either has a deadline or fails when pings show that the peer is unresponsive. Every
-//! queue is bounded.
+//! queue is bounded. `late_requests` keeps the leader from executing a write that a stalled link
+//! has held back.
 //!
 //! # Handshake
 //!
@@ -38,6 +39,7 @@ mod frame;
 mod handshake;
 mod heartbeat;
 mod hung_disk;
+mod late_requests;
 pub mod local_node;
 pub mod network;
 pub mod peers;

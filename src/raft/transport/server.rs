@@ -31,6 +31,7 @@ use crate::transport::admission::displaced;
 use crate::transport::frame::{self, FrameReader};
 use crate::transport::handshake::{self, DIVERGED, InboundPeer};
 use crate::transport::heartbeat;
+use crate::transport::late_requests::TransitTracker;
 use crate::transport::local_node::{LocalNode, STARTING, is_transient};
 use crate::transport::raft_peer::RaftPeer;
 use crate::transport::rejection::is_removal;
@@ -350,6 +351,7 @@ impl PeerSession {
     ) -> io::Result<()> {
         let mut tasks = JoinSet::new();
         let mut unconfirmed_peer = self.peer.as_deref();
+        let mut transit = TransitTracker::new();
         loop {
             // Finished tasks are joined first, so that they do not count against the limit.
             let (id, request) = tokio::select! {
@@ -362,6 +364,7 @@ impl PeerSession {
                 result = reader.next::<Request>(KIND_REQUEST) => result?,
             };
 
+            let is_late = transit.record_arrival(id);
             match (self.purpose, request) {
                 // The first ping also confirms that the peer has accepted this node.
                 (_, Request::Ping) => {
@@ -398,6 +401,10 @@ impl PeerSession {
                     if let Some(receive) = self.handlers.beacon.get() {
                         receive(beacon);
                     }
+                }
+
+                (Purpose::Control, Request::Call(_) | Request::CallAs(..)) if is_late => {
+                    self.reject_late(id).await;
                 }
 
                 // Any other request gets a task, so that it does not delay the following ones.
@@ -459,6 +466,13 @@ impl PeerSession {
             let _ = self.is_member.set(());
         }
         is_member
+    }
+
+    /// Rejects a forwarded request that was delayed. After this error, the gateway sends the
+    /// request again, if its client is still connected.
+    async fn reject_late(&self, id: u64) {
+        tracing::debug!(peer = self.peer_id, "rejected a late forwarded request");
+        self.send_response(id, &Response::Call(Err(ServiceError::NotLeader(None)))).await;
     }
 
     /// Spawns the task for a forwarded client request.

@@ -6,6 +6,7 @@ mod forwarding;
 mod frames;
 mod golden;
 mod hello;
+mod late_requests;
 mod rpcs;
 mod slow_follower;
 mod timeouts;

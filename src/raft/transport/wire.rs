@@ -2,7 +2,7 @@
 //!
 //! Each message is one frame whose payload is a request id followed by the encoded message. The
 //! encoding is positional, so variants and fields must never be reordered. An incompatible change
-//! requires a new `PROTOCOL`.
+//! requires a new `PROTOCOL`. An id may also be a time, as `late_requests` describes.
 
 use std::fmt;
 use std::io;
