@@ -229,8 +229,10 @@ impl From<AcquireError> for CliError {
             ClientError::Unreachable(_) => {
                 Self::unreachable(format!("{error}; check --endpoint, or run `oarlock status`"))
             }
+            // A second request that has only a name could hit the next holder.
             ClientError::Unknown(_) => Self::unknown(format!(
-                "{error}; check the result with `oarlock inspect`, or retry the command"
+                "{error}; check the result with `oarlock inspect` before you retry, and identify \
+                 the grant with --token or --lease if the command has such a flag"
             )),
             ClientError::Insecure(reason) => {
                 Self::usage(format!("{}; {INSECURE_ADVICE}", insecure_cause(&reason)))

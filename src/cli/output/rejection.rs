@@ -275,7 +275,8 @@ pub(crate) fn release_advice(lock: &str, holders: &[Holder]) -> Option<String> {
     };
     Some(escape_line(&format!(
         "a failed job keeps it locked until someone releases it: use {release}, or `oarlock \
-         force-release {lock} --all --reason TEXT`"
+         force-release {lock} --token {} --reason TEXT`",
+        holder.token
     )))
 }
 

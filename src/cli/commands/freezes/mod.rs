@@ -204,8 +204,15 @@ async fn edit(globals: &GlobalArgs, args: FreezeArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Adds advice to the rejection of a request that identified a freeze by name.
+/// Adds advice to the failure of a request that identified a freeze by name.
 fn with_selection_advice(error: ClientError) -> CliError {
+    if matches!(error, ClientError::Unknown(_)) {
+        return CliError::unknown(format!(
+            "{error}; check the result with `oarlock freezes`. A retry by name could change a newer \
+             freeze, so select yours with --lease"
+        ));
+    }
+
     let error = CliError::from(error);
     let advice = match error.kind() {
         Some("forbidden") => {

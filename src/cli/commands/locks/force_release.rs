@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
+use oarlock_client::ClientError;
 use oarlock_client::wire::{ForceReleased, InspectedLock};
 use oarlock_core::ids::WaiterId;
 use oarlock_core::limits;
@@ -85,13 +86,32 @@ pub(crate) async fn force_release(
 
     let forced = match waiter {
         Some(id) => client.remove_waiter(name, &id.to_string(), reason).await?,
-        None => client.force_release(name, *token, reason, lock_delay.map(ms)).await?,
+        None => {
+            let result = client.force_release(name, *token, reason, lock_delay.map(ms)).await;
+            result.map_err(|error| with_retry_advice(error, &args))?
+        }
     };
 
     // Show the resulting state, because the lock-delay may be longer than the operator expects.
     let after = client.inspect_all(name, false).await.ok();
     globals.show(&forced, |forced| describe(&args, forced, before.as_ref(), after.as_ref()));
     Ok(())
+}
+
+/// After an unknown outcome, the lock may have a new holder, which a second `--all` would revoke.
+fn with_retry_advice(error: ClientError, args: &ForceReleaseArgs) -> CliError {
+    let name = quoted(&args.name);
+    match error {
+        ClientError::Unknown(_) if args.all => CliError::unknown(format!(
+            "{error}; do not repeat --all, which could revoke the next holder. If `oarlock inspect \
+             {name}` still shows the same holder, run `oarlock force-release {name} --token TOKEN \
+             --reason TEXT` with its fencing token"
+        )),
+        ClientError::Unknown(_) => {
+            CliError::unknown(format!("{error}; it is safe to retry the command"))
+        }
+        error => error.into(),
+    }
 }
 
 /// Formats the result. `before` and `after` are the states of the lock, if they could be read.
