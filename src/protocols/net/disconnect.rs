@@ -13,7 +13,8 @@
 //! | in any way, during a queue wait, a watch or a hold | dropped with its connection |
 //!
 //! For this to work, a protocol must read through a [`WatchedStream`], and must keep reading while
-//! it handles a request.
+//! it handles a request. It reads ahead only a limited amount, so a disconnect behind a long pipeline
+//! is noticed late.
 
 use std::io;
 use std::net::SocketAddr;
@@ -126,7 +127,7 @@ impl Client {
 
     /// Returns true while the node catches up after a process pause. A request that is read now may
     /// have been in the socket for so long that its client has timed out.
-    pub(crate) fn may_have_timed_out(&self) -> bool {
+    fn may_have_timed_out(&self) -> bool {
         self.0.pauses.is_catching_up()
     }
 

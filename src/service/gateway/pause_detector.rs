@@ -11,10 +11,21 @@ use oarlock_core::time::ms;
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A shorter delay is treated as ordinary scheduling latency on a busy host.
-const PAUSE_MIN: Duration = Duration::from_millis(500);
-/// Time that a node needs after a pause to read the requests that have accumulated.
-const CATCH_UP: Duration = Duration::from_secs(2);
+
+/// A gap between two ticks that counts as a pause, and the time that a node then needs to read the
+/// requests that have accumulated.
+struct PauseKind {
+    gap_min: Duration,
+    catch_up: Duration,
+}
+
+/// A client with a short timeout may have given up. A shorter gap is ordinary scheduling latency on
+/// a busy host.
+const SHORT: PauseKind =
+    PauseKind { gap_min: Duration::from_millis(250), catch_up: Duration::from_millis(500) };
+/// Any client may have given up.
+const LONG: PauseKind =
+    PauseKind { gap_min: Duration::from_millis(600), catch_up: Duration::from_secs(2) };
 
 /// Detects that this process was paused, from gaps between the ticks of a timer.
 #[derive(Debug, Default)]
@@ -23,8 +34,10 @@ pub struct ProcessPauseDetector {
     started_at: OnceLock<Instant>,
     /// The time of the last tick, in milliseconds since `started_at`.
     last_tick_ms: AtomicU64,
-    /// The end of the catch-up period after the last pause, in milliseconds since `started_at`.
-    caught_up_at_ms: AtomicU64,
+    /// The ends of the catch-up periods after the last short and the last long pause, in
+    /// milliseconds since `started_at`.
+    short_ends_at_ms: AtomicU64,
+    long_ends_at_ms: AtomicU64,
 }
 
 impl ProcessPauseDetector {
@@ -41,24 +54,37 @@ impl ProcessPauseDetector {
         let started_at = *self.started_at.get_or_init(|| now);
         let now_ms = ms(now - started_at);
 
-        if self.is_tick_overdue(now_ms) {
-            self.caught_up_at_ms.store(now_ms + ms(CATCH_UP), Relaxed);
+        for (kind, ends_at_ms) in [(SHORT, &self.short_ends_at_ms), (LONG, &self.long_ends_at_ms)] {
+            if self.is_tick_overdue(&kind, now_ms) {
+                ends_at_ms.store(now_ms + ms(kind.catch_up), Relaxed);
+            }
         }
         self.last_tick_ms.store(now_ms, Relaxed);
     }
 
-    fn is_tick_overdue(&self, now_ms: u64) -> bool {
-        now_ms > self.last_tick_ms.load(Relaxed) + ms(POLL_INTERVAL + PAUSE_MIN)
+    fn is_tick_overdue(&self, kind: &PauseKind, now_ms: u64) -> bool {
+        now_ms > self.last_tick_ms.load(Relaxed) + ms(kind.gap_min)
     }
 
-    /// Whether a request that is read now may have waited during a pause.
+    /// Whether a request that is read now may have waited during a pause of any length.
     pub fn is_catching_up(&self) -> bool {
+        let ends_at_ms =
+            self.short_ends_at_ms.load(Relaxed).max(self.long_ends_at_ms.load(Relaxed));
+        self.is_after_pause(&SHORT, ends_at_ms)
+    }
+
+    /// Whether a request that is read now may have waited during a long pause.
+    pub fn is_catching_up_after_long_pause(&self) -> bool {
+        self.is_after_pause(&LONG, self.long_ends_at_ms.load(Relaxed))
+    }
+
+    fn is_after_pause(&self, kind: &PauseKind, ends_at_ms: u64) -> bool {
         // No pause can be detected before `watch` runs.
         let Some(started_at) = self.started_at.get() else { return false };
         let now_ms = ms(Instant::now() - *started_at);
 
         // Right after a pause, a request can be read before the overdue tick has run.
-        now_ms < self.caught_up_at_ms.load(Relaxed) || self.is_tick_overdue(now_ms)
+        now_ms < ends_at_ms || self.is_tick_overdue(kind, now_ms)
     }
 }
 
@@ -70,19 +96,22 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn pause_is_detected_immediately_and_until_caught_up() {
-        let pauses = ProcessPauseDetector::default();
-        assert!(!pauses.is_catching_up(), "the detector has not started");
-        pauses.tick();
-        advance(POLL_INTERVAL + PAUSE_MIN).await;
-        assert!(!pauses.is_catching_up(), "a busy machine is no pause");
-        advance(POLL_INTERVAL).await;
-        assert!(pauses.is_catching_up());
-        pauses.tick();
-        assert!(pauses.is_catching_up());
-        for _ in 0..CATCH_UP.as_millis() / POLL_INTERVAL.as_millis() {
-            advance(POLL_INTERVAL).await;
+        for (kind, is_long) in [(SHORT, false), (LONG, true)] {
+            let pauses = ProcessPauseDetector::default();
+            assert!(!pauses.is_catching_up(), "the detector has not started");
             pauses.tick();
+            advance(SHORT.gap_min).await;
+            assert!(!pauses.is_catching_up(), "a busy machine is no pause");
+
+            pauses.tick();
+            advance(kind.gap_min + Duration::from_millis(1)).await;
+            for _ in 0..kind.catch_up.as_millis() / POLL_INTERVAL.as_millis() {
+                assert!(pauses.is_catching_up());
+                assert_eq!(pauses.is_catching_up_after_long_pause(), is_long);
+                pauses.tick();
+                advance(POLL_INTERVAL).await;
+            }
+            assert!(!pauses.is_catching_up());
         }
-        assert!(!pauses.is_catching_up());
     }
 }

@@ -117,7 +117,10 @@ fn half_closed_client_gets_response_unless_queued() {
         assert_eq!(lease.status, 200, "{lease:?}");
         let rejected = send_until_response(r#"{"owner":"you","ttl_ms":600000}"#);
         assert_eq!(rejected.status, 409, "{rejected:?}");
-        let queued = send(r#"{"owner":"you","ttl_ms":600000,"wait_ms":600000,"grace_ms":0}"#);
+        let queued = eventually("a request that is not cancelled", || {
+            let result = send(r#"{"owner":"you","ttl_ms":600000,"wait_ms":600000,"grace_ms":0}"#);
+            (!result.as_ref().is_ok_and(|response| response.status == 503)).then_some(result)
+        });
         assert!(queued.is_err(), "{queued:?}");
         eventually("the queue is empty", || {
             (cluster.retry_request("GET", &path, "").number("queue_length") == 0).then_some(())

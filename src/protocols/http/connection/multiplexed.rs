@@ -165,10 +165,10 @@ impl<R: Replicator> RequestContexts<R> {
     }
 
     fn for_request(&self, is_only_request: bool) -> &App<R> {
-        if self.individual.client.may_have_timed_out() {
+        if self.individual.service.pauses.is_catching_up_after_long_pause() {
             // The node was paused, and the request may have timed out meanwhile. A client task that
             // times out leaves the connection open, so the node cannot tell which tasks are still
-            // waiting.
+            // waiting. After a short pause, most of them are.
             return &self.cancelled;
         }
         // The audit log records one line per RPC, so auditing disables batching.

@@ -94,7 +94,8 @@ async fn half_close_after_process_pause_cancels_acquires_but_not_reads() {
         let node = Node::new();
         let mut watch = Box::pin(node.service.pauses.watch());
         assert!(watch.as_mut().now_or_never().is_none(), "it has read the clock once");
-        sleep(Duration::from_secs(1)).await;
+        // Even this pause outlasts the timeout of some clients.
+        sleep(Duration::from_millis(300)).await;
         let mut client = node.connect();
         client.write_all(request.as_bytes()).await.expect("a write");
         client.shutdown().await.expect("the sending side is closed");
