@@ -130,12 +130,15 @@ const CONTINUES: &[&str] = &[
     r#"POST /lockgate/ci/renew-lease {"lockHandle":{"uuid":"$HANDLE","lockName":"a"}}"#,
     r#"POST /lockgate/ci/release {"lockHandle":{"uuid":"$HANDLE","lockName":"a"}}"#,
     "GET /api/v1alpha1/unlock/$TRACKER",
+    // Over HTTP/2, a client that cancels its stream also cancels this request.
     "POST /tracker.lock.v1alpha1.LockService/UnLock $TRACKER",
 
     "redis DELEX key IFEQ 1",
     "redis DELIFEQ key 1",
     "redis SET free 2 NX; DELIFEQ key 1",
     r#"redis EVAL "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end" 1 key 1"#,
+    // The same script, which another node has loaded. Each connection here has its own cache.
+    "redis EVALSHA 5f8576351614c8470b2702d9cad0dc1b8e8c69cb 1 key 1",
 ];
 
 /// The HTTP requests that change nothing in the cluster.
@@ -166,6 +169,7 @@ const MORE_WORK: &[&str] = &[
     r#"POST /terraform/net?ID=apply {"serial":5}"#,
     r#"POST /terraform/stored {"serial":5}"#,
     "redis SET key 1 EX 600; HSET hash a 1; RPUSH list a; SADD set a; ZADD sorted 1 a",
+    r#"redis SCRIPT LOAD "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end""#,
 ];
 
 /// A typical client timeout, which is shorter than the election.

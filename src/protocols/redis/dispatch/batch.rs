@@ -173,6 +173,12 @@ impl<R: Replicator> Session<R> {
             // The first access to a key ends the client's handshake, which a shutdown waits for.
             self.has_started_work = self.has_started_work || is_work(&request);
 
+            // A release script is recognized only from its source, which another node may have loaded.
+            if eval::has_unknown_digest(&self.shared.scripts, &request) && !self.must_authenticate()
+            {
+                Box::pin(eval::load(self, &request)).await;
+            }
+
             // A command that is not batched flushes the batch first, to keep the replies in order.
             let plan = match self.route(&request) {
                 Route::Plan(plan) => plan,

@@ -31,8 +31,7 @@ pub(crate) fn plan(
         return None;
     };
 
-    // A script is examined when it enters this node's cache. For an unknown digest, that happens
-    // when the script first runs in Lua.
+    // A script is examined when it enters this node's cache.
     let cached = if is(command, "EVALSHA") {
         scripts.get(std::str::from_utf8(script).ok()?)?
     } else if is(command, "EVAL") && script.len() <= script::SOURCE_BYTES_MAX {

@@ -175,6 +175,17 @@ pub(super) fn cache(scripts: &LruCache<String, Script>, source: &[u8]) -> (Strin
     (digest, script)
 }
 
+/// Whether a request is an EVALSHA whose script this node has not cached.
+pub(super) fn has_unknown_digest(scripts: &LruCache<String, Script>, request: &[Bytes]) -> bool {
+    let [command, digest, ..] = request else { return false };
+    is(command, "EVALSHA") && scripts.get(&*String::from_utf8_lossy(digest)).is_none()
+}
+
+/// Caches the script of an EVALSHA, if the cluster has it. The command reports any failure itself.
+pub(super) async fn load<R: Replicator>(session: &Session<R>, request: &[Bytes]) {
+    let _ = find_sources(session, &request[1..2]).await;
+}
+
 /// Returns the lock that stores a script, or `None` if `digest` is not a SHA-1 digest.
 fn lock_name_of(digest: &str) -> Option<LockName> {
     let is_digest = digest.len() == 40 && digest.bytes().all(|byte| byte.is_ascii_hexdigit());
