@@ -7,7 +7,8 @@
 //! ```text
 //!  the client sends                  the leader receives
 //!  DEL, SET, PEXPIRE                 the same, if each key is still as it was read
-//!  force release of all, or a thaw   a force release of each fencing token that was read
+//!  force release of all holders      a force release of the exclusive holder's fencing token
+//!  thaw                              a force release of each freeze's fencing token
 //! ```
 //!
 //! The leader's own clients need no condition, because no link lies between their connections and
@@ -15,10 +16,10 @@
 //! (see [`DisconnectPolicy`](crate::rpc::disconnect_policy::DisconnectPolicy)). They include a
 //! pipeline of Redis writes, whose order would change if one of them conflicted and was repeated.
 
-use oarlock_core::command::{Command, ForceTarget, Operation, Precondition, Txn};
+use oarlock_core::command::{Command, ForceTarget, Mode, Operation, Precondition, Txn};
 use oarlock_core::ids::LockName;
 use oarlock_core::limits::STEPS_PER_TRANSACT_MAX;
-use oarlock_core::outcome::{ActualKeyState, Outcome, Rejection};
+use oarlock_core::outcome::{ActualKeyState, Holder, Outcome, Rejection};
 use oarlock_core::query::KeyView;
 use oarlock_core::time::LeaseTime;
 
@@ -31,7 +32,7 @@ use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{NodeId, Query, ResponseBody, RpcRequest, RpcResponse};
 use crate::rpc::request_info::LEVEL_OF_BATCHES;
 
-/// Maximum number of grants that a force release lists by their tokens. All of its commands fit into
+/// Maximum number of freezes that a thaw lists by their tokens. All of its commands fit into
 /// one log entry.
 const TOKENS_MAX: usize = 256;
 
@@ -54,7 +55,7 @@ pub(super) fn write_by_name(request: &RpcRequest) -> Option<&Command> {
             txn.ops.len() <= STEPS_PER_TRANSACT_MAX && txn.ops.iter().any(is_blind_write)
         }
         // With an explicit lock-delay, a release by token can reopen the lock although it ends no
-        // grant. The next attempt would then revoke the waiter that this one has let in.
+        // grant. The next attempt would then revoke the waiter that was granted as a result.
         Operation::ForceRelease { target: ForceTarget::All, lock_delay: None, .. } => true,
         _ => false,
     };
@@ -106,17 +107,24 @@ impl<R: Replicator> Service<R> {
             return None;
         }
 
-        let tokens = self.replicator.with_machine(|machine| machine.tokens_of(name));
-        if tokens.is_empty() {
+        let lock = self.replicator.with_machine(|machine| machine.lock(name, TOKENS_MAX + 1, 0));
+        let Some(first_holder) = lock.holders.first() else {
             let outcome = Outcome::ForceReleased(Vec::new());
             return Some(Condition::NoEffect(response(self.replicator.lease_now(), outcome)));
-        }
-        if tokens.len() > TOKENS_MAX || !self.is_at_level(LEVEL_OF_BATCHES) {
+        };
+
+        // The holders of a shared lock must end in one command. Otherwise, a client that has joined
+        // them since the read would keep working. Freezes are independent of each other.
+        let can_end_separately = first_holder.mode == Mode::Exclusive || name.frozen().is_some();
+        let fits_into_batch =
+            lock.holders.len() <= TOKENS_MAX && self.is_at_level(LEVEL_OF_BATCHES);
+        if !can_end_separately || !fits_into_batch {
             return Some(Condition::Unavailable);
         }
 
-        let by_token = |token| with_target(force_release, ForceTarget::Token(token));
-        Some(Condition::Added(RpcRequest::ProposeAll(tokens.into_iter().map(by_token).collect())))
+        let by_token =
+            |holder: &Holder| with_target(force_release, ForceTarget::Token(holder.token));
+        Some(Condition::Added(RpcRequest::ProposeAll(lock.holders.iter().map(by_token).collect())))
     }
 }
 

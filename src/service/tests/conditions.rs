@@ -34,6 +34,17 @@ fn force_all() -> Command {
         .into()
 }
 
+fn shared_on(name: LockName, id: u128) -> Command {
+    let claim =
+        Claim { lease_id: LeaseId(id), name, mode: Mode::Shared, lock_delay: LockDelay::NONE };
+    let owner = Owner::new("me").expect("an owner");
+    Acquire::new(Claims::One(claim), owner, LeaseLifetime::Forever).into()
+}
+
+fn shared(id: u128) -> Command {
+    shared_on(name(), id)
+}
+
 fn writes_by_name() -> [Command; 6] {
     [
         write(Precondition::Anything, Mutation::Release),
@@ -123,15 +134,6 @@ async fn write_of_connected_client_succeeds_after_any_number_of_conflicts() {
 
 #[tokio::test(start_paused = true)]
 async fn follower_returns_same_outcome_as_leader() {
-    let shared = |id| {
-        let RpcRequest::Propose(mut command) = acquire(id, 0, None) else { panic!("no command") };
-        if let Operation::Acquire(Acquire { claims: Claims::One(claim), .. }) =
-            &mut command.operation
-        {
-            claim.mode = Mode::Shared;
-        }
-        command
-    };
     let held_with = |value| vec![write(Precondition::Free, put(101, value))];
     for state in [vec![], held_with("a"), held_with("other"), vec![shared(101), shared(102)]] {
         for command in writes_by_name() {
@@ -147,6 +149,37 @@ async fn follower_returns_same_outcome_as_leader() {
             assert_eq!(forwarding.holders(), direct.holders(), "{state:?} {command:?}");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn force_release_of_shared_lock_ends_holder_that_joined_after_read() {
+    let pair = follower_of(&STALL);
+    pair.apply_on_both(&shared(101));
+    let (result, ()) = tokio::join!(submit(&pair.local, RpcRequest::Propose(force_all())), async {
+        sleep(STALL_TIME / 2).await;
+        pair.apply_on_both(&shared(102));
+    });
+    assert!(matches!(&result, Ok(Outcome::ForceReleased(ended)) if ended.len() == 2), "{result:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn forwarded_thaw_lifts_only_freezes_that_were_read() {
+    let frozen = name().of_freeze();
+    let pair = follower_of(&STALL);
+    for id in [101, 102] {
+        pair.apply_on_both(&shared_on(frozen.clone(), id));
+    }
+    let mut thaw = force_all();
+    if let Operation::ForceRelease { name, .. } = &mut thaw.operation {
+        name.clone_from(&frozen);
+    }
+
+    let (result, ()) = tokio::join!(submit(&pair.local, RpcRequest::Propose(thaw)), async {
+        sleep(STALL_TIME / 2).await;
+        pair.apply_on_both(&shared_on(frozen.clone(), 103));
+    });
+    assert!(matches!(&result, Ok(Outcome::ForceReleased(ended)) if ended.len() == 2), "{result:?}");
+    assert_eq!(pair.leader_node.with_machine(|machine| machine.tokens_of(&frozen)), [Token(3)]);
 }
 
 /// A retry would end nothing, which looks like a conflict, and the next read would show a new holder.
