@@ -29,7 +29,7 @@ const TIMED: u64 = 1 << 63;
 /// disconnect.
 const TOLERANCE_US: i64 = 50_000;
 
-/// Maximum rise of the usual transit in one step. A stall causes one step, which together with the
+/// Maximum rise of the usual transit in a first step. A stall causes one step, which together with the
 /// tolerance stays within those 75 ms.
 const FIRST_STEP_US: i64 = 25_000;
 
@@ -55,8 +55,8 @@ impl TimedIds {
 ///
 /// The estimate falls immediately. It must also rise, because clocks drift and routes change, but
 /// not during the burst of old requests that follows a stall. It therefore rises only for a request
-/// that was sent after the previous rise. The step doubles while requests stay late, so a link that
-/// has become slower costs a few retries.
+/// that was sent after the previous rise. The first step is small. If the next such request is late
+/// too, the link has become slower, and the estimate rises by the smaller of the two delays.
 pub(super) struct TransitTracker {
     created_at: Instant,
     usual_us: Option<i64>,
@@ -89,7 +89,7 @@ impl TransitTracker {
         } else if was_due_at_us >= self.raised_at_us {
             *usual_us += delay_us.min(self.step_us);
             self.raised_at_us = now_us;
-            self.step_us = if is_late { self.step_us.saturating_mul(2) } else { FIRST_STEP_US };
+            self.step_us = if is_late { delay_us } else { FIRST_STEP_US };
         }
         is_late
     }
@@ -148,8 +148,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn link_that_becomes_slower_costs_few_retries() {
-        for (latency_ms, retries) in [(50, 0), (125, 2), (1_000, 6)] {
+    async fn link_that_becomes_slower_costs_two_retries() {
+        for (latency_ms, retries) in [(50, 0), (125, 2), (1_000, 2)] {
             let mut link = Link::open(0).await;
             for _ in 0..retries {
                 assert!(link.is_late_after(latency_ms).await, "{latency_ms} ms");
