@@ -208,8 +208,9 @@ async fn edit(globals: &GlobalArgs, args: FreezeArgs) -> Result<(), CliError> {
 fn with_selection_advice(error: ClientError) -> CliError {
     if matches!(error, ClientError::Unknown(_)) {
         return CliError::unknown(format!(
-            "{error}; check the result with `oarlock freezes`. A retry by name could change a newer \
-             freeze, so select yours with --lease"
+            "{error}; check the result with `oarlock freezes` before you retry, because a retry by \
+             name could affect a newer freeze. --lease selects your own freeze, and `oarlock freeze \
+             --edit --token` any one"
         ));
     }
 

@@ -203,3 +203,25 @@ fn token_to_end_lock_delay(state: &InspectedLock) -> Option<u64> {
     // While a shared lock has other holders, the last token may be one of theirs.
     if is_in_lock_delay && !state.lock.held { state.lock.last_token } else { None }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_outcome_of_force_release_of_all_advises_token() {
+        let advice = |token: Option<u64>| {
+            let args = ForceReleaseArgs {
+                name: "deploy".to_owned(),
+                token,
+                all: token.is_none(),
+                waiter: None,
+                reason: "stuck".to_owned(),
+                lock_delay: None,
+            };
+            with_retry_advice(ClientError::Unknown("timeout".to_owned()), &args).message
+        };
+        assert!(advice(None).contains("oarlock force-release deploy --token TOKEN"));
+        assert!(advice(Some(17)).contains("it is safe to retry"));
+    }
+}
