@@ -80,7 +80,7 @@ fn waiters_that_disconnect_during_quorum_loss_leave_queue() {
     fixture.cluster.step(HEALING, &Step::Resume { node: 2 });
 
     let has_only_connected = |fixture: &Fixture| queue(fixture, leader) == [LeaseId(2)];
-    assert!(fixture.runs_until(5_000, has_only_connected), "{:?}", queue(&fixture, leader));
+    assert!(fixture.runs_until(5_000, has_only_connected), "departed waiters are still queued");
     assert_eq!(term(&fixture, leader), first_term, "a new leader detaches all waiters anyway");
     assert!(!fixture.runs_until(3_000, |it| !has_only_connected(it)), "it has not attached again");
 
