@@ -84,13 +84,11 @@ pub(crate) async fn force_release(
         before = result.ok();
     }
 
-    let forced = match waiter {
-        Some(id) => client.remove_waiter(name, &id.to_string(), reason).await?,
-        None => {
-            let result = client.force_release(name, *token, reason, lock_delay.map(ms)).await;
-            result.map_err(|error| with_retry_advice(error, &args))?
-        }
+    let result = match waiter {
+        Some(id) => client.remove_waiter(name, &id.to_string(), reason).await,
+        None => client.force_release(name, *token, reason, lock_delay.map(ms)).await,
     };
+    let forced = result.map_err(|error| with_retry_advice(error, &args))?;
 
     // Show the resulting state, because the lock-delay may be longer than the operator expects.
     let after = client.inspect_all(name, false).await.ok();

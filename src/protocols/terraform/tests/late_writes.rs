@@ -26,7 +26,7 @@ fn state(serial: u64, content: &str) -> String {
 
 /// Returns text that needs several chunks even after compression.
 fn incompressible() -> String {
-    (0..6_000_u32).map(|number| oarlock_crypto::sha256_hex(&number.to_le_bytes())).collect()
+    (0..6_000_u32).map(|number| oarlock_crypto::sha256_hex(number.to_le_bytes())).collect()
 }
 
 #[tokio::test]
