@@ -601,6 +601,16 @@ impl Replicator for RaftReplicator {
         self.peers.forward(to, credential_id, request).await
     }
 
+    fn forward_since(
+        &self,
+        to: NodeId,
+        credential_id: Option<String>,
+        request: RpcRequest,
+        connected_at: Option<Instant>,
+    ) -> impl Future<Output = Result<RpcResponse, ForwardError>> + Send {
+        self.peers.forward_since(to, credential_id, request, connected_at)
+    }
+
     fn status(&self) -> ClusterStatus {
         let leadership = *self.leadership.borrow();
         let members = self.members();

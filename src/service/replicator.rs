@@ -13,6 +13,7 @@ use oarlock_core::machine::Machine;
 use oarlock_core::outcome::Outcome;
 use oarlock_core::time::LeaseTime;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::rpc::alarm::Alarm;
 use crate::rpc::error::ServiceError;
@@ -259,6 +260,19 @@ pub trait Replicator: Send + Sync + 'static {
         credential_id: Option<String>,
         request: RpcRequest,
     ) -> impl Future<Output = Result<RpcResponse, ForwardError>> + Send;
+
+    /// Like [`Self::forward`], for a request whose client was last known to be connected at
+    /// `connected_at`. The peer counts the delay of a write by name from that time. The default
+    /// ignores it, for test replicators that have no peer connections.
+    fn forward_since(
+        &self,
+        to: NodeId,
+        credential_id: Option<String>,
+        request: RpcRequest,
+        _connected_at: Option<Instant>,
+    ) -> impl Future<Output = Result<RpcResponse, ForwardError>> + Send {
+        self.forward(to, credential_id, request)
+    }
 
     /// Returns this node's view of the cluster.
     fn status(&self) -> ClusterStatus;

@@ -30,8 +30,7 @@ use oarlock_service::request::{Cancellation, RequestContext};
 use oarlock_service::telemetry::observer::Observer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
-use tokio::task::yield_now;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::connections::ConnectionSlot;
 use super::protocol::ClientStream;
@@ -41,8 +40,6 @@ use super::protocol::ClientStream;
 /// Tools that half-close do so within a few milliseconds, while the shortest timeout of common
 /// clients is 100 ms.
 const HALF_CLOSE_WINDOW: Duration = Duration::from_millis(75);
-/// Delay of a request after a process pause, so that a pending EOF is read before the request runs.
-const DELAY_AFTER_PAUSE: Duration = Duration::from_millis(20);
 
 /// Tracks whether the client of one connection is still connected. Clones share the state.
 #[derive(Debug, Clone, Default)]
@@ -125,20 +122,6 @@ impl Client {
         self.phase() == 0 || self.0.has_one_address.load(Ordering::Acquire)
     }
 
-    /// Returns true while the node catches up after a process pause. A request that is read now may
-    /// have been in the socket for so long that its client has timed out.
-    fn may_have_timed_out(&self) -> bool {
-        self.0.pauses.is_catching_up()
-    }
-
-    /// After a process pause, waits until the reader has had time to see a pending EOF. Otherwise
-    /// returns immediately.
-    pub(crate) async fn wait_for_disconnect_check(&self) {
-        if self.may_have_timed_out() {
-            Box::pin(let_reader_see_eof()).await;
-        }
-    }
-
     /// Marks the current request to be dropped at EOF, even if the client only half-closed.
     pub(crate) fn abort_on_eof(&self) {
         self.0.aborts_on_eof.store(true, Ordering::Release);
@@ -192,7 +175,8 @@ impl Client {
         if self.is_eof() {
             return;
         }
-        if is_disconnect || self.may_have_timed_out() {
+        // After a process pause, the request may have been in the socket long before its EOF.
+        if is_disconnect || self.0.pauses.is_catching_up() {
             self.cancel();
         }
         self.0.is_eof.store(true, Ordering::Release);
@@ -207,18 +191,6 @@ impl Drop for AbortDelay<'_> {
     fn drop(&mut self) {
         self.0.0.abort_delays.fetch_sub(1, Ordering::AcqRel);
     }
-}
-
-/// Waits until the runtime has polled the socket, and the connection's reader has run since.
-///
-/// One sleep is not enough on a starved host. tokio reads a new connection before it first polls
-/// the socket, so only a later poll reveals the EOF. A worker that is preempted between its poll
-/// and its timers fires the first timer without that poll, but it must poll before the second one.
-async fn let_reader_see_eof() {
-    sleep(DELAY_AFTER_PAUSE / 2).await;
-    sleep(DELAY_AFTER_PAUSE / 2).await;
-    // The reader is in the same task as the request, and is polled only while the request waits.
-    yield_now().await;
 }
 
 /// A client connection that reports EOF and read errors to its [`Client`].
@@ -303,28 +275,5 @@ impl AsyncWrite for WatchedStream {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(context)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::FutureExt as _;
-
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn request_after_process_pause_outlasts_a_starved_reader() {
-        let pauses = Arc::new(ProcessPauseDetector::default());
-        assert!(pauses.watch().now_or_never().is_none(), "the detector has read the clock once");
-        sleep(Duration::from_secs(1)).await;
-        let client = Client::new(&pauses, &ConnectionSlot::default());
-
-        // However late the task runs again, the reader gets a turn after each of the two timers.
-        let mut check = Box::pin(client.wait_for_disconnect_check());
-        for poll in 1..=3 {
-            assert!(check.as_mut().now_or_never().is_none(), "the request ran at poll {poll}");
-            sleep(Duration::from_secs(1)).await;
-        }
-        check.await;
     }
 }

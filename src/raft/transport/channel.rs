@@ -26,7 +26,6 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, Shared};
 use futures_util::{FutureExt, TryFutureExt};
 use oarlock_service::replicator::ForwardError;
-use oarlock_service::rpc::disconnect_policy::DisconnectPolicy;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::messages::{NodeId, RpcResponse};
 use oarlock_storage::incarnation::Incarnation;
@@ -34,8 +33,9 @@ use oarlock_storage::mutex::lock;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
+use crate::clock;
 use crate::transport::admission::{ConnectionGuard, displaced};
 use crate::transport::frame::{self, FrameReader};
 use crate::transport::handshake::{self, HandshakeResult};
@@ -264,8 +264,19 @@ impl PeerChannel {
         request: &Request,
         cancel_on_drop: bool,
     ) -> io::Result<PendingResponse> {
-        // A client can also disconnect while this node connects, so that time counts as a delay.
-        let id = self.request_id(request);
+        self.start_as(self.next_id(), request, cancel_on_drop).await
+    }
+
+    fn next_id(&self) -> u64 {
+        self.next_request_id.fetch_add(1, Ordering::Relaxed)
+    }
+
+    async fn start_as(
+        &self,
+        id: u64,
+        request: &Request,
+        cancel_on_drop: bool,
+    ) -> io::Result<PendingResponse> {
         let connection = self.connection().await?;
 
         // The peer would close the connection at an oversized frame, and fail all other requests.
@@ -295,22 +306,20 @@ impl PeerChannel {
         Ok(pending)
     }
 
-    /// Returns a new request id, which is timed if the peer must not execute the request late.
-    fn request_id(&self, request: &Request) -> u64 {
-        match request {
-            Request::Call(call) | Request::CallAs(_, call)
-                if call.disconnect_policy() == DisconnectPolicy::StopInFlight =>
-            {
-                self.remote.timed_ids.next()
-            }
-            _ => self.next_request_id.fetch_add(1, Ordering::Relaxed),
-        }
-    }
+    /// Forwards a client request. Dropping the future cancels the request at the peer. With
+    /// `timed_from`, the peer rejects the request if it arrives too long after that time.
+    pub(super) async fn call(
+        &self,
+        request: &Request,
+        timed_from: Option<Instant>,
+    ) -> Result<RpcResponse, ForwardError> {
+        let id = match timed_from {
+            Some(time) => self.remote.timed_ids.at(time),
+            None => self.next_id(),
+        };
 
-    /// Forwards a client request. Dropping the future cancels the request at the peer.
-    pub(super) async fn call(&self, request: &Request) -> Result<RpcResponse, ForwardError> {
         // Only the sending has a deadline. The response to an acquire can take hours.
-        let mut pending = match timeout(CONNECT_DEADLINE, self.start(request, true)).await {
+        let mut pending = match timeout(CONNECT_DEADLINE, self.start_as(id, request, true)).await {
             Ok(Ok(pending)) => pending,
             Ok(Err(error)) if error.kind() == io::ErrorKind::QuotaExceeded => {
                 return Err(ForwardError::Remote(ServiceError::Overloaded(error.to_string())));
@@ -553,7 +562,8 @@ impl RemoteEnd {
 
     fn ping(&self, frames: &mpsc::Sender<Vec<u8>>) {
         // A full queue needs no ping: the write timeout detects a peer that stops reading.
-        let _ = frames.try_send(wire::request(self.timed_ids.next(), &Request::Ping));
+        let id = self.timed_ids.at(clock::timer_now());
+        let _ = frames.try_send(wire::request(id, &Request::Ping));
     }
 
     /// Completes the handshake after the peer has responded to the hello.

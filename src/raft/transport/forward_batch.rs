@@ -54,7 +54,7 @@ pub(super) struct ForwardBatch(Mutex<Vec<ForwardItem>>);
 /// Returns whether a command may be batched: it is frequent, and never waits at the leader.
 pub(super) fn is_batchable(command: &Command) -> bool {
     match &command.operation {
-        // A batch waits for its connection, and the leader would not see that delay.
+        // The leader could not tell whether one command of a batch is late.
         Operation::Acquire(_) => {
             let info = CommandInfo::of(command);
             info.queueing.is_none() && info.disconnect != DisconnectPolicy::StopInFlight
@@ -158,7 +158,7 @@ async fn send_rpc(
     let request = Request::call(credential_id, RpcRequest::ProposeAll(commands));
     let response = tokio::select! {
         biased;
-        response = channel.call(&request) => response,
+        response = channel.call(&request, None) => response,
         // All clients have disconnected, so cancel the RPC.
         _ = join_all(senders.iter_mut().map(oneshot::Sender::closed)), if may_cancel => return,
     };

@@ -12,92 +12,113 @@
 //!
 //! # Encoding
 //!
-//! The time is the request id, in microseconds, with [`TIMED`] set. A release before 0.5.0 treats
-//! it as any other id, and never sets that bit itself, so nothing has to be negotiated.
+//! The time is part of the request id: [`TIMED`], then the milliseconds, then a counter. A release
+//! before 0.5.0 treats it as any other id, and never sets that bit itself, so nothing has to be
+//! negotiated.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use oarlock_core::time::ms;
 use tokio::time::Instant;
 
 use crate::clock;
 
-/// The bit that marks a request id as a time. Part of the peer protocol.
+/// The bit that marks a request id as timed. Part of the peer protocol.
 const TIMED: u64 = 1 << 63;
+/// The low bits of a timed id, which distinguish the requests of one millisecond. Part of the peer
+/// protocol.
+const COUNTER_BITS: u32 = 20;
 
 /// A request is late if it takes this much longer than usual. A client that closes its connection
 /// within 75 ms of its request does not count as disconnected, so a shorter delay cannot hide a
 /// disconnect.
-const TOLERANCE_US: i64 = 50_000;
+const TOLERANCE_MS: i64 = 50;
 
-/// Maximum rise of the usual transit in a first step. A stall causes one step, which together with the
-/// tolerance stays within those 75 ms.
-const FIRST_STEP_US: i64 = 25_000;
+/// Maximum rise of the usual transit after a single slow request. Together with the tolerance, it
+/// stays within those 75 ms.
+const STEP_MS: i64 = 25;
 
 /// Creates the timed request ids of one channel.
 pub(super) struct TimedIds {
     created_at: Instant,
-    last_us: AtomicU64,
+    counter: AtomicU64,
 }
 
 impl TimedIds {
     pub(super) fn new() -> Self {
-        Self { created_at: clock::timer_now(), last_us: AtomicU64::new(0) }
+        Self { created_at: clock::timer_now(), counter: AtomicU64::new(0) }
     }
 
-    /// Returns an id with the current time. Ids of the same microsecond get the following ones.
-    pub(super) fn next(&self) -> u64 {
-        self.last_us.fetch_max(micros_since(self.created_at).unsigned_abs(), Ordering::Relaxed);
-        TIMED | self.last_us.fetch_add(1, Ordering::Relaxed)
+    /// Returns a new id for a request that counts as sent at `time`.
+    pub(super) fn at(&self, time: Instant) -> u64 {
+        let sent_ms = ms(time.saturating_duration_since(self.created_at));
+        let count = self.counter.fetch_add(1, Ordering::Relaxed) % (1 << COUNTER_BITS);
+        TIMED | (sent_ms << COUNTER_BITS) | count
     }
 }
 
 /// Tracks the usual transit of the requests on one inbound connection.
 ///
-/// The estimate falls immediately. It must also rise, because clocks drift and routes change, but
-/// not during the burst of old requests that follows a stall. It therefore rises only for a request
-/// that was sent after the previous rise. The first step is small. If the next such request is late
-/// too, the link has become slower, and the estimate rises by the smaller of the two delays.
+/// The estimate falls immediately. It must also rise, because clocks drift and routes change, but a
+/// stall must not raise it far enough to hide the next one. Two rules ensure that:
+///
+/// 1. A rise applies only to the requests that are sent after it, and only those can cause the next
+///    one. The burst of old requests that follows a stall is thus judged by the earlier estimate.
+/// 2. A rise is small, unless the previous one was caused by about the same transit. The link has
+///    then become slower, which costs a request two retries.
 pub(super) struct TransitTracker {
     created_at: Instant,
-    usual_us: Option<i64>,
-    raised_at_us: i64,
-    step_us: i64,
+    usual_ms: Option<i64>,
+    last_rise: Option<Rise>,
+}
+
+/// A rise of the usual transit.
+#[derive(Clone, Copy)]
+struct Rise {
+    at_ms: i64,
+    /// The estimate before the rise.
+    from_ms: i64,
+    /// The transit of the request that caused it.
+    transit_ms: i64,
 }
 
 impl TransitTracker {
     pub(super) fn new() -> Self {
-        let created_at = clock::timer_now();
-        Self { created_at, usual_us: None, raised_at_us: 0, step_us: FIRST_STEP_US }
+        Self { created_at: clock::timer_now(), usual_ms: None, last_rise: None }
     }
 
     /// Records the arrival of a request, and returns whether it is late. A request without a timed
     /// id never is.
     pub(super) fn record_arrival(&mut self, id: u64) -> bool {
-        let Some(sent_us) = id.checked_sub(TIMED) else { return false };
-        let now_us = micros_since(self.created_at);
-        let transit_us = now_us.saturating_sub_unsigned(sent_us);
+        // Both times have at most 43 bits, so no sum or difference below can overflow.
+        let Some(timed) = id.checked_sub(TIMED) else { return false };
+        let sent_ms = (timed >> COUNTER_BITS).cast_signed();
+        let now_ms =
+            ms(clock::timer_now().saturating_duration_since(self.created_at)).cast_signed();
+        let transit_ms = now_ms - sent_ms;
 
         // The first request of a connection is a ping.
-        let usual_us = self.usual_us.get_or_insert(transit_us);
-        let delay_us = transit_us.saturating_sub(*usual_us);
-        let is_late = delay_us > TOLERANCE_US;
+        let usual_ms = self.usual_ms.unwrap_or(transit_ms).min(transit_ms);
+        self.usual_ms = Some(usual_ms);
 
-        let was_due_at_us = now_us.saturating_sub(delay_us);
-        if delay_us <= 0 {
-            *usual_us = transit_us;
-            self.step_us = FIRST_STEP_US;
-        } else if was_due_at_us >= self.raised_at_us {
-            *usual_us += delay_us.min(self.step_us);
-            self.raised_at_us = now_us;
-            self.step_us = if is_late { delay_us } else { FIRST_STEP_US };
+        if let Some(rise) = self.last_rise
+            && sent_ms + rise.from_ms < rise.at_ms
+        {
+            return transit_ms - rise.from_ms.min(usual_ms) > TOLERANCE_MS;
+        }
+
+        let is_late = transit_ms - usual_ms > TOLERANCE_MS;
+        let previous_rise = self.last_rise.take();
+        if transit_ms > usual_ms {
+            let is_steady = is_late
+                && previous_rise
+                    .is_some_and(|rise| (transit_ms - rise.transit_ms).abs() <= TOLERANCE_MS);
+            let limit_ms = if is_steady { transit_ms } else { usual_ms + STEP_MS };
+            self.usual_ms = Some(transit_ms.min(limit_ms));
+            self.last_rise = Some(Rise { at_ms: now_ms, from_ms: usual_ms, transit_ms });
         }
         is_late
     }
-}
-
-fn micros_since(start: Instant) -> i64 {
-    let elapsed = clock::timer_now().saturating_duration_since(start);
-    i64::try_from(elapsed.as_micros()).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]
@@ -124,7 +145,7 @@ mod tests {
         }
 
         async fn is_late_after(&mut self, latency_ms: u64) -> bool {
-            let id = self.ids.next();
+            let id = self.ids.at(Instant::now());
             advance(Duration::from_millis(latency_ms)).await;
             self.tracker.record_arrival(id)
         }
@@ -136,7 +157,7 @@ mod tests {
             let mut link = Link::open(latency_ms).await;
             let mut stalled = Vec::new();
             for _ in 0..30 {
-                stalled.push(link.ids.next());
+                stalled.push(link.ids.at(Instant::now()));
                 advance(Duration::from_millis(76)).await;
             }
             advance(Duration::from_millis(latency_ms)).await;
@@ -144,6 +165,26 @@ mod tests {
             assert!(stalled.into_iter().all(|id| link.tracker.record_arrival(id)));
             assert!(!link.is_late_after(latency_ms).await, "the retry is served");
             assert!(link.is_late_after(latency_ms + 51).await, "the stall has left no trace");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stall_does_not_hide_next_ones() {
+        // No request is sent between the stalls, which could lower the estimate.
+        for stalls_ms in [[1_500, 1_300, 900], [1_300, 1_500, 1_700], [900, 900, 0]] {
+            let mut link = Link::open(0).await;
+            for stall_ms in stalls_ms {
+                advance(Duration::from_millis(100)).await;
+                let mut stalled = Vec::new();
+                for _ in 0..stall_ms / 150 {
+                    stalled.push(link.ids.at(Instant::now()));
+                    advance(Duration::from_millis(150)).await;
+                }
+                assert!(
+                    stalled.into_iter().all(|id| link.tracker.record_arrival(id)),
+                    "{stalls_ms:?}"
+                );
+            }
         }
     }
 
@@ -162,7 +203,10 @@ mod tests {
     async fn clock_drift_makes_no_request_late() {
         let mut tracker = TransitTracker::new();
         for second in 0..3_600 {
-            assert!(!tracker.record_arrival(TIMED | (second * 990_000)), "after {second} s");
+            assert!(
+                !tracker.record_arrival(TIMED | ((second * 990) << COUNTER_BITS)),
+                "after {second} s"
+            );
             advance(Duration::from_secs(1)).await;
         }
     }
@@ -185,6 +229,6 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn ids_of_same_instant_differ() {
         let ids = TimedIds::new();
-        assert_ne!(ids.next(), ids.next());
+        assert_ne!(ids.at(Instant::now()), ids.at(Instant::now()));
     }
 }

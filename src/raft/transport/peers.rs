@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use oarlock_service::replicator::ForwardError;
 use oarlock_service::rpc::batch::is_checked_in_batch;
+use oarlock_service::rpc::disconnect_policy::DisconnectPolicy;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::messages::{
     JoinRequest, MembershipResponse, NodeId, RpcRequest, RpcResponse,
@@ -15,6 +16,7 @@ use oarlock_service::rpc::messages::{
 use oarlock_storage::identity::Identity;
 use oarlock_storage::mutex::lock;
 use oarlock_storage::types::Member;
+use tokio::time::Instant;
 
 use crate::transport::append_timeout::AppendTimeout;
 use crate::transport::channel::PeerChannel;
@@ -185,6 +187,18 @@ impl Peers {
         credential_id: Option<String>,
         request: RpcRequest,
     ) -> Result<RpcResponse, ForwardError> {
+        self.forward_since(to, credential_id, request, None).await
+    }
+
+    /// Like [`Self::forward`]. With `connected_at`, the peer rejects a write by name that arrives
+    /// too long after that time.
+    pub async fn forward_since(
+        &self,
+        to: NodeId,
+        credential_id: Option<String>,
+        request: RpcRequest,
+        connected_at: Option<Instant>,
+    ) -> Result<RpcResponse, ForwardError> {
         let Some(peer) = lock(&self.channels).get(&to).cloned() else {
             return Err(ForwardError::NotSent("unknown member".to_owned()));
         };
@@ -204,7 +218,9 @@ impl Peers {
             }
             request => request,
         };
-        peer.control.call(&Request::call(credential_id, request)).await
+        let timed_from =
+            connected_at.filter(|_| request.disconnect_policy() == DisconnectPolicy::StopInFlight);
+        peer.control.call(&Request::call(credential_id, request), timed_from).await
     }
 
     /// Fails unless the peer's release can decode the request. The peer would otherwise close the

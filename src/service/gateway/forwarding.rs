@@ -85,6 +85,9 @@ struct PendingRequest<'a> {
     credential_id: Option<String>,
     /// Whether the current attempt may have reached the leader.
     is_in_flight: bool,
+    /// The time of the latest check that the client is connected. `None` if the request continues
+    /// after a disconnect.
+    connected_at: Option<Instant>,
     /// The latest earlier attempt that may have been applied, or may still be.
     ambiguous: Option<AmbiguousAttempt>,
     /// The original acquire, while `request` is the attach that resumes it.
@@ -366,6 +369,7 @@ impl<R: Replicator> Service<R> {
             has_ended: false,
             credential_id: caller.id(),
             is_in_flight: false,
+            connected_at: None,
             ambiguous: None,
             resumed: None,
         };
@@ -473,7 +477,7 @@ impl<R: Replicator> Service<R> {
                 // task can cancel the request first.
                 yield_now().await;
             }
-            if pending.is_cancelled() {
+            if !self.may_send(pending).await {
                 return Err(pending.final_error(ServiceError::NoLeader));
             }
 
@@ -525,6 +529,15 @@ impl<R: Replicator> Service<R> {
         }
     }
 
+    /// Whether the next attempt may be sent, which a disconnect of its client can prevent. This must
+    /// follow every read on which a write depends.
+    async fn may_send(&self, pending: &mut PendingRequest<'_>) -> bool {
+        if pending.cancellable.is_some() {
+            pending.connected_at = Some(self.pauses.wait_for_disconnects().await);
+        }
+        !pending.is_cancelled()
+    }
+
     /// Waits until a leader is known. `None` if this node shuts down and rejects `request` first.
     async fn find_leader(
         &self,
@@ -558,7 +571,7 @@ impl<R: Replicator> Service<R> {
         pending: &PendingRequest<'_>,
         leadership: &mut watch::Receiver<Leadership>,
     ) -> Result<RpcResponse, ServiceError> {
-        let attempt = self.send_to(leader, pending.credential_id.clone(), pending.request.clone());
+        let attempt = self.send_to(leader, pending, pending.request.clone());
 
         // A request that cannot be retried has only this chance of a definite result.
         if RequestInfo::of(&pending.request).retry_policy() == RetryPolicy::Never {
@@ -611,7 +624,8 @@ impl<R: Replicator> Service<R> {
             // The read may show the next holder, if the client has disconnected meanwhile. Yield so
             // that the protocol's task can cancel the request first.
             yield_now().await;
-            let Some(condition) = condition.filter(|_| !pending.is_cancelled()) else {
+            let may_send = self.may_send(pending).await;
+            let Some(condition) = condition.filter(|_| may_send) else {
                 return Err(ServiceError::NoLeader);
             };
 
@@ -621,7 +635,7 @@ impl<R: Replicator> Service<R> {
                 Condition::NoEffect(response) => return Ok(response),
                 Condition::Unavailable => return self.forward(leader, pending, leadership).await,
             };
-            let response = self.send_to(leader, pending.credential_id.clone(), request).await?;
+            let response = self.send_to(leader, pending, request).await?;
             match conditions::unless_conflict(write, response)? {
                 Some(response) => return Ok(response),
                 None => conflicts += 1,
@@ -633,12 +647,14 @@ impl<R: Replicator> Service<R> {
     async fn send_to(
         &self,
         leader: NodeId,
-        credential_id: Option<String>,
+        pending: &PendingRequest<'_>,
         request: RpcRequest,
     ) -> Result<RpcResponse, ServiceError> {
         let span = span_attributes::step(TraceStep::Forward, &self.leadership);
         span.record(SpanAttribute::Leader(leader));
-        let result = self.replicator.forward(leader, credential_id, request).await;
+        let credential_id = pending.credential_id.clone();
+        let since = pending.connected_at;
+        let result = self.replicator.forward_since(leader, credential_id, request, since).await;
         span_attributes::of_forward_result(&result, |attribute| span.record(attribute));
         result.map_err(remote_error)
     }

@@ -8,9 +8,12 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use oarlock_core::time::ms;
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Delay of a write after a pause, so that a pending EOF is read before the write is sent.
+const DELAY_AFTER_PAUSE: Duration = Duration::from_millis(20);
 
 /// A gap between two ticks that counts as a pause, and the time that a node then needs to read the
 /// requests that have accumulated.
@@ -22,7 +25,7 @@ struct PauseKind {
 /// A client with a short timeout may have given up. A shorter gap is ordinary scheduling latency on
 /// a busy host.
 const SHORT: PauseKind =
-    PauseKind { gap_min: Duration::from_millis(250), catch_up: Duration::from_millis(500) };
+    PauseKind { gap_min: Duration::from_millis(250), catch_up: Duration::from_millis(300) };
 /// Any client may have given up.
 const LONG: PauseKind =
     PauseKind { gap_min: Duration::from_millis(600), catch_up: Duration::from_secs(2) };
@@ -78,6 +81,18 @@ impl ProcessPauseDetector {
         self.is_after_pause(&LONG, self.long_ends_at_ms.load(Relaxed))
     }
 
+    /// Returns a time up to which the protocol of the calling request has seen any disconnect. After
+    /// a pause, that requires a short wait, because an EOF may be unread in the socket.
+    pub(super) async fn wait_for_disconnects(&self) -> Instant {
+        // The time is read first, so that it precedes a pause that starts after the check.
+        let now = Instant::now();
+        if !self.is_catching_up() {
+            return now;
+        }
+        Box::pin(let_reader_see_eof()).await;
+        Instant::now()
+    }
+
     fn is_after_pause(&self, kind: &PauseKind, ends_at_ms: u64) -> bool {
         // No pause can be detected before `watch` runs.
         let Some(started_at) = self.started_at.get() else { return false };
@@ -88,8 +103,21 @@ impl ProcessPauseDetector {
     }
 }
 
+/// Waits until the runtime has polled the socket, and the connection's reader has run since.
+///
+/// One sleep is not enough on a starved host. tokio reads a new connection before it first polls
+/// the socket, so only a later poll reveals the EOF. A worker that is preempted between its poll
+/// and its timers fires the first timer without that poll, but it must poll before the second one.
+async fn let_reader_see_eof() {
+    sleep(DELAY_AFTER_PAUSE / 2).await;
+    sleep(DELAY_AFTER_PAUSE / 2).await;
+    // The reader is in the same task as the request, and is polled only while the request waits.
+    yield_now().await;
+}
+
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
     use tokio::time::advance;
 
     use super::*;
@@ -113,5 +141,20 @@ mod tests {
             }
             assert!(!pauses.is_catching_up());
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn write_after_process_pause_outlasts_a_starved_reader() {
+        let pauses = ProcessPauseDetector::default();
+        pauses.tick();
+        sleep(Duration::from_secs(1)).await;
+
+        // However late the task runs again, the reader gets a turn after each of the two timers.
+        let mut check = Box::pin(pauses.wait_for_disconnects());
+        for poll in 1..=3 {
+            assert!(check.as_mut().now_or_never().is_none(), "the write ran at poll {poll}");
+            sleep(Duration::from_secs(1)).await;
+        }
+        check.await;
     }
 }

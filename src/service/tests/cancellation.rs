@@ -92,6 +92,26 @@ async fn cancelled_release_is_sent_unless_it_could_hit_later_holder() {
     assert!(!is_held(&node));
 }
 
+/// The node resumes in the middle of a request, and runs it before the connection's reader.
+#[tokio::test(start_paused = true)]
+async fn write_after_process_pause_waits_for_unread_disconnect() {
+    let (node, service) = leader();
+    assert!(
+        service.pauses.watch().now_or_never().is_none(),
+        "the detector has read the clock once"
+    );
+    let cancellation = Cancellation::default();
+    let context = RequestContext::default().until(&cancellation);
+    sleep(Duration::from_secs(1)).await;
+
+    let (result, ()) = tokio::join!(service.call_as(&context, acquire(101, 0, None)), async {
+        settle().await;
+        cancellation.cancel();
+    });
+    assert_eq!(result, Err(ServiceError::NoLeader));
+    assert!(!is_held(&node));
+}
+
 /// The leader grants a lock, the response is lost, and the client disconnects.
 #[tokio::test(start_paused = true)]
 async fn undelivered_grant_is_released_or_counted() {

@@ -91,10 +91,7 @@ impl<R: Replicator> FastPath<'_, R> {
             self.app.client.start_request();
             // The `true` allows an acquire to wait, because no other request shares the connection.
             let result = {
-                let handler = pin!(async {
-                    self.app.client.wait_for_disconnect_check().await;
-                    handle_request(self.app, self.peer, &request, true).await
-                });
+                let handler = pin!(handle_request(self.app, self.peer, &request, true));
                 unless_abandoned(handler, |context| self.stream.poll_abandoned(context)).await
             };
             // The client has disconnected, so nobody would read a response.

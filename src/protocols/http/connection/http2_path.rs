@@ -87,7 +87,6 @@ async fn handle<R: Replicator>(
 
     // If the client cancels this request, hyper drops this future. The connection's other requests
     // continue.
-    api.app.client.wait_for_disconnect_check().await;
     let response = api.handle(request.map(Body::new)).await;
     // A body of known size is already complete, so the request ends here.
     if response.body().size_hint().exact().is_some() {

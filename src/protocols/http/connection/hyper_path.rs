@@ -169,8 +169,6 @@ async fn handle<R: Replicator>(
     // A longer write timeout applies only to the response that asks for it, such as a backup.
     peer.write_timeout.allow_slow_reader(false);
     let active_guard = ActiveRequestGuard(client.clone());
-    // After a process pause, the client may have given up already. Let the reader see its EOF.
-    client.wait_for_disconnect_check().await;
 
     request.extensions_mut().insert(peer.clone());
     let is_get = request.method() == Method::GET;

@@ -159,8 +159,6 @@ impl<R: Replicator> Session<R> {
         self.started = self.shared.clock.time();
         // The client awaits these replies together, so one timeout fails the later calls early.
         self.request.begin_series();
-        // After a process pause, the client may have given up on these commands.
-        self.client.wait_for_disconnect_check().await;
 
         let mut batch = Batch::default();
         while out.len() <= SEND_AFTER_BYTES

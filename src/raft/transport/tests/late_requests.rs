@@ -12,6 +12,7 @@ use oarlock_service::rpc::messages::RpcRequest;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::fake::{CLUSTER, MemoryNetwork, Node, identity};
 use crate::transport::local_node::LocalNode;
@@ -56,10 +57,11 @@ async fn leader_rejects_only_delayed_write_by_name() {
     let name = LockName::new("deploy").expect("a name");
     let by_name = RpcRequest::Propose(Operation::DeleteValue { name }.into());
     let by_id = RpcRequest::Propose(Operation::Release { lease_id: LeaseId(1) }.into());
+    let send = |request| peers.forward_since(2, None, request, Some(Instant::now()));
     // A busy host can delay any request, so this retries as the gateway does.
     let is_served_in_time = async || {
         for _ in 0..100 {
-            if peers.forward(2, None, by_name.clone()).await == Err(SERVED) {
+            if send(by_name.clone()).await == Err(SERVED) {
                 return true;
             }
         }
@@ -67,12 +69,16 @@ async fn leader_rejects_only_delayed_write_by_name() {
     };
     assert!(is_served_in_time().await);
 
+    let before_stall = Instant::now();
     delay.send_replace(Duration::from_millis(800));
-    let (late_by_name, late_by_id) =
-        tokio::join!(peers.forward(2, None, by_name.clone()), peers.forward(2, None, by_id));
+    let (late_by_name, late_by_id) = tokio::join!(send(by_name.clone()), send(by_id));
     assert_eq!(late_by_name, Err(ForwardError::Remote(ServiceError::NotLeader(None))));
     assert_eq!(late_by_id, Err(SERVED));
 
     delay.send_replace(Duration::ZERO);
     assert!(is_served_in_time().await);
+
+    // The gateway was paused after it had last seen its client.
+    let after_pause = peers.forward_since(2, None, by_name.clone(), Some(before_stall)).await;
+    assert_eq!(after_pause, late_by_name);
 }
