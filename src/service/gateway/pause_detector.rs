@@ -84,13 +84,12 @@ impl ProcessPauseDetector {
     /// Returns a time up to which the protocol of the calling request has seen any disconnect. After
     /// a pause, that requires a short wait, because an EOF may be unread in the socket.
     pub(super) async fn wait_for_disconnects(&self) -> Instant {
-        // The time is read first, so that it precedes a pause that starts after the check.
-        let now = Instant::now();
-        if !self.is_catching_up() {
-            return now;
+        // The time is read first, so that it precedes a pause that starts during the check.
+        let started_at = Instant::now();
+        if self.is_catching_up() {
+            Box::pin(let_reader_see_eof()).await;
         }
-        Box::pin(let_reader_see_eof()).await;
-        Instant::now()
+        started_at
     }
 
     fn is_after_pause(&self, kind: &PauseKind, ends_at_ms: u64) -> bool {
@@ -150,11 +149,12 @@ mod tests {
         sleep(Duration::from_secs(1)).await;
 
         // However late the task runs again, the reader gets a turn after each of the two timers.
+        let started_at = Instant::now();
         let mut check = Box::pin(pauses.wait_for_disconnects());
         for poll in 1..=3 {
             assert!(check.as_mut().now_or_never().is_none(), "the write ran at poll {poll}");
             sleep(Duration::from_secs(1)).await;
         }
-        check.await;
+        assert_eq!(check.await, started_at, "a disconnect during the wait may be unread");
     }
 }
