@@ -74,6 +74,7 @@ pub(super) struct TransitTracker {
 
 /// A rise of the usual transit.
 #[derive(Clone, Copy)]
+#[expect(clippy::struct_field_names, reason = "the suffix is the unit")]
 struct Rise {
     at_ms: i64,
     /// The estimate before the rise.
