@@ -26,7 +26,7 @@ use oarlock_core::time::LeaseTime;
 use crate::Service;
 use crate::leader::with_target;
 use crate::replicator::{ForwardError, Replicator};
-use crate::rpc::batch::split_response;
+use crate::rpc::batch::{BatchedResult, split_response};
 use crate::rpc::disconnect_policy::is_blind_write;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{NodeId, Query, ResponseBody, RpcRequest, RpcResponse};
@@ -164,38 +164,49 @@ fn txn_condition(txn: &Txn, views: Vec<KeyView>, now: LeaseTime) -> Condition {
 
 /// Turns the response to a request with an added condition into the response to the client's write.
 /// Returns `None` after a conflict: the lock had changed since the read, and nothing was applied.
-pub(super) fn unless_conflict(
+pub(super) fn to_client_response(
     write: &Command,
     received: RpcResponse,
 ) -> Result<Option<RpcResponse>, ServiceError> {
-    if let Operation::Transact(txn) = &write.operation {
-        let is_conflict = match &received.body {
-            ResponseBody::Outcome(Outcome::Rejected(Rejection::Unexpected {
-                op_index, ..
-            })) => (0..).zip(&txn.ops).any(|(index, op)| index == *op_index && is_blind_write(op)),
-            _ => false,
-        };
-        return Ok((!is_conflict).then_some(received));
+    match &write.operation {
+        Operation::Transact(txn) if is_txn_conflict(txn, &received) => Ok(None),
+        Operation::Transact(_) => Ok(Some(received)),
+        _ => merge_force_releases(received),
     }
+}
 
-    // A force release has one result for each token.
-    let RpcResponse { now, body: results } = split_response(Ok(received), 1);
-    let has_any_effect = |result: &Result<Outcome, ServiceError>| match result {
-        Ok(_) => true,
-        Err(error) => !error.is_not_done(),
+/// Whether a precondition that the gateway has added has failed, and not one of the client.
+fn is_txn_conflict(txn: &Txn, received: &RpcResponse) -> bool {
+    let ResponseBody::Outcome(Outcome::Rejected(Rejection::Unexpected { op_index, .. })) =
+        &received.body
+    else {
+        return false;
     };
-    let may_be_applied = results.iter().any(has_any_effect);
+    (0..).zip(&txn.ops).any(|(index, op)| index == *op_index && is_blind_write(op))
+}
+
+/// Merges the results of the force releases by token. Returns `None` if none of them ended a grant.
+fn merge_force_releases(received: RpcResponse) -> Result<Option<RpcResponse>, ServiceError> {
+    let RpcResponse { now, body: results } = split_response(Ok(received), 1);
+    let is_not_applied =
+        |result: &BatchedResult| result.as_ref().is_err_and(ServiceError::is_not_done);
+    let is_none_applied = results.iter().all(is_not_applied);
 
     let mut ended = Vec::new();
     for result in results {
         match result {
             Ok(Outcome::ForceReleased(leases)) => ended.extend(leases),
             Ok(other) => return Ok(Some(response(now, other))),
-            Err(error) if may_be_applied => return Err(ServiceError::unknown(&error.to_string())),
-            Err(error) => return Err(error),
+            Err(error) if is_none_applied => return Err(error),
+            // Some command may have been applied, so no error may claim that none was.
+            Err(error) => return Err(ServiceError::unknown(&error.to_string())),
         }
     }
-    Ok((!ended.is_empty()).then(|| response(now, Outcome::ForceReleased(ended))))
+
+    if ended.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(response(now, Outcome::ForceReleased(ended))))
 }
 
 fn response(now: LeaseTime, outcome: Outcome) -> RpcResponse {

@@ -636,7 +636,7 @@ impl<R: Replicator> Service<R> {
                 Condition::Unavailable => return self.forward(leader, pending, leadership).await,
             };
             let response = self.send_to(leader, pending, request).await?;
-            match conditions::unless_conflict(write, response)? {
+            match conditions::to_client_response(write, response)? {
                 Some(response) => return Ok(response),
                 None => conflicts += 1,
             }
