@@ -150,14 +150,13 @@ impl<'a> RequestInfo<'a> {
             RpcRequest::WallClock => {
                 Self::new("read", Nothing, Effect::ReadsNode).since(LEVEL_OF_WORKLOADS)
             }
-            RpcRequest::FetchKeys(_) => Self::new("read", Nothing, Effect::IdempotentWrite)
-                .since(LEVEL_OF_WORKLOADS)
-                .outliving_client(),
+            RpcRequest::FetchKeys(_) => {
+                Self::new("read", Nothing, Effect::IdempotentWrite).since(LEVEL_OF_WORKLOADS)
+            }
 
             // Only the gateway of the waiting request has its lease id.
             RpcRequest::ClientClosed(_) => Self::new("wait", Nothing, Effect::IdempotentWrite)
-                .since(LEVEL_OF_CLOSED_CONNECTIONS)
-                .outliving_client(),
+                .since(LEVEL_OF_CLOSED_CONNECTIONS),
         }
     }
 
@@ -179,8 +178,7 @@ impl<'a> RequestInfo<'a> {
         Self { is_audited: true, ..self }
     }
 
-    /// Marks a write that only ends something that its client has named by an id, or that has no
-    /// client.
+    /// Marks a write that only ends something that its client has named by an id.
     fn outliving_client(self) -> Self {
         Self { outlives_client: true, ..self }
     }
