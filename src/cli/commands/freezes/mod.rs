@@ -209,8 +209,8 @@ fn with_selection_advice(error: ClientError) -> CliError {
     if matches!(error, ClientError::Unknown(_)) {
         return CliError::unknown(format!(
             "{error}; check the result with `oarlock freezes` before you retry, because a retry by \
-             name could affect a newer freeze. --lease selects your own freeze, and `oarlock freeze \
-             --edit --token` any one"
+             name could affect a newer freeze. Select your own freeze with --lease, or the \
+             freeze to edit with --token"
         ));
     }
 
