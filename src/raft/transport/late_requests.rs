@@ -30,8 +30,8 @@ const TIMED: u64 = 1 << 63;
 const COUNTER_BITS: u32 = 20;
 
 /// A request is late if it takes this much longer than usual. A client that closes its connection
-/// within 75 ms of its request does not count as disconnected, so a shorter delay cannot hide a
-/// disconnect.
+/// within 75 ms of its request does not count as disconnected, so a shorter delay hides no disconnect
+/// unless the request had already waited at the gateway.
 const TOLERANCE_MS: i64 = 50;
 
 /// Maximum rise of the usual transit after a single slow request. Together with the tolerance, it

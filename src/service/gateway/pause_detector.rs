@@ -69,7 +69,7 @@ impl ProcessPauseDetector {
         now_ms > self.last_tick_ms.load(Relaxed) + ms(kind.gap_min)
     }
 
-    /// Whether a request that is read now may have waited during a pause of any length.
+    /// Whether a request that is read now may have waited during a short or a long pause.
     pub fn is_catching_up(&self) -> bool {
         let ends_at_ms =
             self.short_ends_at_ms.load(Relaxed).max(self.long_ends_at_ms.load(Relaxed));

@@ -147,7 +147,7 @@ impl<'a> CommandInfo<'a> {
             Operation::ReleaseRetained(release) => Self::release_retained(release),
             Operation::Advance => Self::new("advance", None, RetryPolicy::Idempotent),
             // A late duplicate would detach connected waiters, but the gateway never sends this
-            // command. Only a new leader proposes it, before it accepts any client command.
+            // command. Only the leader proposes it, while it accepts no client command.
             Operation::DetachAll => Self::new("detach-all", None, RetryPolicy::Idempotent),
         }
     }

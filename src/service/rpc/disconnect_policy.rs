@@ -49,7 +49,7 @@ impl DisconnectPolicy {
         let only_releases_by_value = txn.ops.iter().all(|op| match op.mutation {
             Mutation::Nothing => true,
             Mutation::Release => matches!(op.precondition, Precondition::Is(_)),
-            // A new TTL is no mere renewal: it can shorten the one that the client has set since.
+            // A late TTL could shorten the one that the client has set since.
             Mutation::Put(_) | Mutation::Write { .. } => false,
         });
         if only_releases_by_value && txn.messages.is_empty() { Self::Continue } else { Self::Stop }
