@@ -11,7 +11,7 @@ dev *arguments:
 test *arguments:
     cargo test --workspace --locked "$@"
 
-# Run all CI checks, or the named steps, without modifying any file.
+# Run the checks of a pull request, all checks with `--full`, or the named steps. No file is modified.
 verify *steps:
     .ci/run "$@"
 

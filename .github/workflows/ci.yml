@@ -1,10 +1,15 @@
-# The checks for pull requests and the main branch. The release workflow requires them too.
+# The checks for pull requests and the main branch. The nightly and the release workflow call their full form.
 name: ci
 on:
   pull_request:
   push:
     branches: [main]
   workflow_call:
+    inputs:
+      full:
+        description: Whether to run all steps of .ci/run.
+        type: boolean
+        required: true
 permissions:
   contents: read
 jobs:
@@ -22,7 +27,7 @@ jobs:
       # A runner guarantees only 14 GB, which the image, the tools and the builds can exceed.
       - name: Free disk space
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
-      - run: .ci/in-container .ci/run
+      - run: .ci/in-container .ci/run ${{ inputs.full && '--full' || '' }}
   # The README's test command, as an ordinary user without further tools.
   arm64:
     runs-on: ubuntu-24.04-arm

@@ -1,5 +1,6 @@
-# Runs many seeds of the simulation, and tests the tests: each injected bug and each mutant of the lock
-# state machine must make one fail. This takes hours, so it does not run for pull requests.
+# Runs many seeds of the simulation, the differential test and the whole conformance suite. It also tests
+# the tests: each injected bug and each mutant of the lock state machine must make one fail. This takes
+# hours, so it does not run for pull requests.
 name: weekly
 on:
   schedule:
@@ -18,6 +19,32 @@ jobs:
           persist-credentials: false
       - run: rustup toolchain install
       - run: tests/long sim 1..1001
+  differential:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
+        with:
+          persist-credentials: false
+          # The test builds an earlier release from the history.
+          fetch-depth: 0
+      - run: rustup toolchain install
+      - run: tests/long differential 1 2 3
+  conformance:
+    strategy:
+      fail-fast: false
+      matrix:
+        driver: [command, python, rust, go, typescript]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
+        with:
+          persist-credentials: false
+      - name: Free disk space
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - run: .ci/in-container .ci/run tools
+      - run: .ci/in-container tests/long conformance ${{ matrix.driver }}
   bugs:
     strategy:
       fail-fast: false

@@ -180,7 +180,7 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="tests/examples/run", description="Puts examples through five trials.")
     parser.add_argument("rows", nargs="*", metavar="ROW", help="names of rows, with * as a wildcard; default: all")
     parser.add_argument("--trial", action="append", choices=[trial.name for trial in TRIALS], help="only this trial")
-    parser.add_argument("--short", action="store_true", help="the short form, which CI runs")
+    parser.add_argument("--short", action="store_true", help="the short form, which `.ci/run --full` runs")
     parser.add_argument("--faults", action="store_true", help="check that the trials catch the patches in faults/")
     parser.add_argument("--table", action="store_true", help="only check that every example has a row")
     parser.add_argument("--jobs", type=int, default=8, help="concurrent trials; default: 8")
