@@ -176,45 +176,48 @@ impl Machine {
             self.deadlines().deferred.iter().map(|(_, name)| name.clone()).collect();
         deferred.sort_unstable();
 
-        // The chain follows the variants of `RowKey`. Each release has appended its own, so the
-        // accounts appear in five places.
-        let sessions = self.sessions().open.keys().copied().map(RowKey::Session);
-        sessions
-            .chain(self.chunk_keys(LogKind::Answers))
-            .chain(self.chunk_keys(LogKind::Recent))
-            .chain(self.names_with(|lock| lock.extras().value.is_some()).map(RowKey::Value))
-            .chain(self.history().ring.numbered().map(|(number, _)| RowKey::History(number)))
-            .chain(has_record_revision.then_some(RowKey::RecordRevision))
-            .chain(self.records().kept.keys().cloned().map(RowKey::Record))
-            .chain(self.account_keys(|item| {
+        // The list follows the variants of `RowKey`. Each release has appended its own, so the
+        // accounts appear in five places. The groups are boxed, because the compiler would generate
+        // a chain of this length again for every caller.
+        let groups: [Box<dyn Iterator<Item = RowKey> + Send>; _] = [
+            Box::new(self.sessions().open.keys().copied().map(RowKey::Session)),
+            Box::new(self.chunk_keys(LogKind::Answers)),
+            Box::new(self.chunk_keys(LogKind::Recent)),
+            Box::new(self.names_with(|lock| lock.extras().value.is_some()).map(RowKey::Value)),
+            Box::new(self.history().ring.numbered().map(|(number, _)| RowKey::History(number))),
+            Box::new(has_record_revision.then_some(RowKey::RecordRevision).into_iter()),
+            Box::new(self.records().kept.keys().cloned().map(RowKey::Record)),
+            Box::new(self.account_keys(|item| {
                 !matches!(item, QuotaItem::Holder(_) | QuotaItem::Tick(_) | QuotaItem::Build(_))
-            }))
-            .chain(deferred.into_iter().map(RowKey::PutOff))
-            .chain(self.names_with(|lock| lock.newest_build(None).is_some()).map(RowKey::Build))
-            .chain(self.thaws().kept.keys().cloned().map(RowKey::Thaw))
-            .chain(holders.keys().map(|id| RowKey::Holder(id.clone().into())))
-            .chain(self.account_keys(|item| matches!(item, QuotaItem::Holder(_))))
-            .chain(
+            })),
+            Box::new(deferred.into_iter().map(RowKey::PutOff)),
+            Box::new(self.names_with(|lock| lock.newest_build(None).is_some()).map(RowKey::Build)),
+            Box::new(self.thaws().kept.keys().cloned().map(RowKey::Thaw)),
+            Box::new(holders.keys().map(|id| RowKey::Holder(id.clone().into()))),
+            Box::new(self.account_keys(|item| matches!(item, QuotaItem::Holder(_)))),
+            Box::new(
                 self.names_with(|lock| lock.extras().new_limit.is_some()).map(RowKey::PermitLimit),
-            )
-            .chain(
+            ),
+            Box::new(
                 self.names_with(|lock| lock.extras().minimum_until.is_some()).map(RowKey::Minimum),
-            )
-            .chain(self.history().archive.all().map(|(name, _)| RowKey::Archive(name.clone())))
-            .chain(
+            ),
+            Box::new(self.history().archive.all().map(|(name, _)| RowKey::Archive(name.clone()))),
+            Box::new(
                 self.names_with(|lock| lock.extras().delay_until.is_some()).map(RowKey::LockDelay),
-            )
-            .chain(self.names_with(|lock| lock.extras().tick.is_some()).map(RowKey::Tick))
-            .chain(self.account_keys(|item| matches!(item, QuotaItem::Tick(_))))
-            .chain(delayed_holders.map(|(id, _)| RowKey::HolderDelay(id.clone().into())))
-            .chain(self.account_keys(
+            ),
+            Box::new(self.names_with(|lock| lock.extras().tick.is_some()).map(RowKey::Tick)),
+            Box::new(self.account_keys(|item| matches!(item, QuotaItem::Tick(_)))),
+            Box::new(delayed_holders.map(|(id, _)| RowKey::HolderDelay(id.clone().into()))),
+            Box::new(self.account_keys(
                 |item| matches!(item, QuotaItem::Build(sequence) if sequence.pipeline.is_none()),
-            ))
-            .chain(self.pipeline_build_keys())
-            .chain(self.account_keys(
+            )),
+            Box::new(self.pipeline_build_keys()),
+            Box::new(self.account_keys(
                 |item| matches!(item, QuotaItem::Build(sequence) if sequence.pipeline.is_some()),
-            ))
-            .chain(self.names_with(|lock| lock.extras().is_tick_early).map(RowKey::EarlyTick))
+            )),
+            Box::new(self.names_with(|lock| lock.extras().is_tick_early).map(RowKey::EarlyTick)),
+        ];
+        groups.into_iter().flatten()
     }
 
     fn pipeline_build_keys(&self) -> impl Iterator<Item = RowKey> {
