@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use oarlock_raft::replicator::RaftReplicator;
 use oarlock_service::Service;
 use oarlock_service::auth::credential::hash_of;
 use tokio::signal::unix::{SignalKind, signal};
@@ -41,7 +40,7 @@ pub(super) fn install(node: &mut Node, config: &Config) {
 }
 
 /// Passes the configured hash to the service, and logs a warning if it has changed.
-fn set_hash(service: &Service<RaftReplicator>, config: &Config) {
+fn set_hash(service: &Service, config: &Config) {
     let hash = hash_of(&config.break_glass_hash);
     let has_changed = service.set_break_glass(hash);
     if !has_changed {

@@ -8,10 +8,10 @@
 use std::io;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use oarlock_raft::transport::local_node::LocalNode;
 use oarlock_raft::transport::server::Handlers;
 use oarlock_raft::transport::stream::Connector;
-use oarlock_service::replicator::BoxFuture;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::disk::Files;
 use oarlock_storage::disk::reserve::DiskState;
@@ -53,7 +53,7 @@ pub trait Host: Send + Sync + 'static {
         identity: Identity,
         log: LogStore,
         local: Arc<LocalNode>,
-    ) -> BoxFuture<Result<Identity, NodeError>>;
+    ) -> BoxFuture<'static, Result<Identity, NodeError>>;
 
     /// Allocates the disk reserve, unless it exists.
     fn allocate_reserve(&self) -> io::Result<()>;
@@ -69,7 +69,11 @@ pub trait Host: Send + Sync + 'static {
     fn connector(&self, node_id: NodeId, is_member: bool) -> Result<Arc<dyn Connector>, NodeError>;
 
     /// Returns the task that serves inbound peer connections. It is called once.
-    fn listen_to_peers(&self, local: Arc<LocalNode>, handlers: Arc<Handlers>) -> BoxFuture<()>;
+    fn listen_to_peers(
+        &self,
+        local: Arc<LocalNode>,
+        handlers: Arc<Handlers>,
+    ) -> BoxFuture<'static, ()>;
 
     /// Returns the function that reads the wall clock, in Unix milliseconds.
     fn wall_clock(&self) -> fn() -> u64;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::OptionFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use oarlock_observe::metrics::Metrics;
 use oarlock_protocols::http;
 use oarlock_protocols::net::connections::ConnectionTable;
@@ -14,11 +14,11 @@ use oarlock_protocols::redis::Redis;
 use oarlock_raft::replicator::RaftReplicator;
 use oarlock_raft::transport::local_node::LocalNode;
 use oarlock_raft::transport::server::{self, Handlers};
-use oarlock_raft::transport::stream::{Connector, Tcp};
+use oarlock_raft::transport::stream::{Acceptor, Connector, Tcp};
 use oarlock_raft::transport::tls::{PeerTls, PeerTlsListener};
 use oarlock_service::Service;
 use oarlock_service::gateway::status::NodeState;
-use oarlock_service::replicator::{BoxFuture, Replicator as _};
+use oarlock_service::replicator::Replicator as _;
 use oarlock_service::rpc::messages::{NodeId, TransferResult};
 use oarlock_service::telemetry::traces::Traces;
 use oarlock_tls::cert_store::{CertStore, ClientAuth, TlsPaths};
@@ -192,14 +192,15 @@ impl TlsConfig {
         local: Arc<LocalNode>,
         handlers: Arc<Handlers>,
         metrics: &Arc<Metrics>,
-    ) -> BoxFuture<()> {
-        let listening = if let Some(peer_tls) = self.peers.clone() {
-            server::listen(PeerTlsListener::new(listener, peer_tls), local, handlers).boxed()
+    ) -> BoxFuture<'static, ()> {
+        let acceptor: Box<dyn Acceptor> = if let Some(peer_tls) = self.peers.clone() {
+            Box::new(PeerTlsListener::new(listener, peer_tls))
         } else if self.requires_same_user {
-            server::listen(SameUserListener::new(listener), local, handlers).boxed()
+            Box::new(SameUserListener::new(listener))
         } else {
-            server::listen(listener, local, handlers).boxed()
+            Box::new(listener)
         };
+        let listening = server::listen(acceptor, local, handlers);
 
         let mut certs = Vec::new();
         if let Some(cert_store) = &self.api {
@@ -217,7 +218,7 @@ impl TlsConfig {
 
 /// The components that the client protocols need to serve requests.
 pub(super) struct Backend<'a> {
-    pub(super) service: &'a Arc<Service<RaftReplicator>>,
+    pub(super) service: &'a Arc<Service>,
     pub(super) replicator: &'a Arc<RaftReplicator>,
     pub(super) metrics: &'a Arc<Metrics>,
     pub(super) traces: &'a Traces,
@@ -262,7 +263,8 @@ pub(super) async fn serve_clients(
     let admin_server = admin.map(|listener| {
         let app = app.clone().traced(tracer_for(&listener));
         let limits = add_listener("admin-connections", ADMIN_CONNECTIONS_MAX);
-        listener::serve(listener, http::Api::new(app), limits, tls.clone(), stop.cancelled())
+        let protocol = Arc::new(http::Api::new(app));
+        listener::serve(listener, protocol, limits, tls.clone(), stop.cancelled().boxed())
     });
     let app = if admin_server.is_some() { app.for_clients() } else { app };
 
@@ -272,14 +274,20 @@ pub(super) async fn serve_clients(
         // The sockets could not listen, and the node is stopping.
         let Some(Listeners { api, redis }) = listeners.await else { return };
         let redis_server = redis.map(|listener| {
-            let protocol = Redis::new(Arc::clone(service));
+            let protocol = Arc::new(Redis::new(Arc::clone(service)));
             let limits = add_listener("redis-connections", config.connections_max);
-            listener::serve(listener, protocol, limits, tls.clone(), closing.cancelled())
+            listener::serve(listener, protocol, limits, tls.clone(), closing.cancelled().boxed())
         });
         let protocol =
             http::Api::new(app.traced(tracer_for(&api))).mount(protocols::mount(config, service));
         let limits = add_listener("connections", config.connections_max);
-        let api_server = listener::serve(api, protocol, limits, tls.clone(), closing.cancelled());
+        let api_server = listener::serve(
+            api,
+            Arc::new(protocol),
+            limits,
+            tls.clone(),
+            closing.cancelled().boxed(),
+        );
         tokio::join!(api_server, OptionFuture::from(redis_server));
     });
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use oarlock_observe::metrics::Metrics;
-use oarlock_raft::replicator::RaftReplicator;
 use oarlock_service::Service;
 use oarlock_service::telemetry::traces::Traces;
 use oarlock_storage::disk::DirectoryLock;
@@ -120,7 +119,7 @@ fn is_restart(host: &SystemHost) -> bool {
     matches!(identity, Ok(Some(_)))
 }
 
-async fn signal_when_ready(service: Arc<Service<RaftReplicator>>, ready: CancellationToken) {
+async fn signal_when_ready(service: Arc<Service>, ready: CancellationToken) {
     let polling = async {
         while service.readiness().is_err() {
             tokio::time::sleep(READY_POLL_INTERVAL).await;

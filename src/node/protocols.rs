@@ -8,16 +8,15 @@ use oarlock_protocols::net::http::HttpProtocol;
 use oarlock_protocols::terraform::Terraform;
 use oarlock_protocols::tracker::Tracker;
 use oarlock_raft::clock;
-use oarlock_raft::replicator::RaftReplicator;
 use oarlock_service::Service;
 
 use crate::config::{Config, Protocol};
 
-pub(super) fn mount(config: &Config, service: &Arc<Service<RaftReplicator>>) -> MountedProtocols {
+pub(super) fn mount(config: &Config, service: &Arc<Service>) -> MountedProtocols {
     config.surfaces.iter().map(|protocol| adapter(*protocol, Arc::clone(service))).collect()
 }
 
-fn adapter(protocol: Protocol, service: Arc<Service<RaftReplicator>>) -> Box<dyn HttpProtocol> {
+fn adapter(protocol: Protocol, service: Arc<Service>) -> Box<dyn HttpProtocol> {
     match protocol {
         Protocol::Lockgate => Box::new(Lockgate::new(service)),
         Protocol::Werf => Box::new(Lockgate::of_werf(service)),
@@ -36,7 +35,7 @@ mod tests {
     use oarlock_service::auth::permission::Permission;
     use oarlock_service::gateway::tokens::{CredentialKind, NewCredential};
     use oarlock_service::request::RequestContext;
-    use oarlock_service::single_node::{self, SingleNode};
+    use oarlock_service::single_node::{self};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
     use super::*;
@@ -45,7 +44,7 @@ mod tests {
 
     /// A client of all mounted protocols, whose token has a rate quota.
     struct Client {
-        api: Api<SingleNode>,
+        api: Api,
         token: String,
     }
 
@@ -82,7 +81,7 @@ mod tests {
                 write_timeout: WriteTimeoutMode::default(),
             };
             let never = std::future::pending();
-            tokio::spawn(self.api.clone().connection(Box::new(server), peer, never));
+            tokio::spawn(self.api.connection(Box::new(server), peer, Box::pin(never)));
             let text = format!(
                 "{request} HTTP/1.1\r\nhost: x\r\nconnection: close\r\nauthorization: Bearer {}\r\n\
                  content-length: {}\r\n\r\n{body}",

@@ -24,6 +24,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use oarlock_observe::audit::Audit;
 use oarlock_observe::metrics::Metrics;
 use oarlock_raft::clock;
@@ -37,7 +38,7 @@ use oarlock_raft::transport::raft_peer::LocalRaft;
 use oarlock_raft::transport::server::Handlers;
 use oarlock_raft::transport::wire::PROTOCOL;
 use oarlock_raft::transport::{NetworkFactory, Peers};
-use oarlock_service::replicator::{BoxFuture, ReplicationCallbacks};
+use oarlock_service::replicator::ReplicationCallbacks;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_service::telemetry::traces::Traces;
 use oarlock_service::{Options, Service};
@@ -75,7 +76,7 @@ pub struct StartParams {
 /// Handles to the components of a running node.
 #[derive(Clone)]
 pub struct NodeParts {
-    pub service: Arc<Service<RaftReplicator>>,
+    pub service: Arc<Service>,
     pub replicator: Arc<RaftReplicator>,
     pub machine: MachineHandle,
     pub peers: Arc<Peers>,
@@ -107,7 +108,7 @@ impl Node {
     pub fn start(
         params: StartParams,
         first_start: FirstStart,
-    ) -> BoxFuture<Result<Option<Self>, NodeError>> {
+    ) -> BoxFuture<'static, Result<Option<Self>, NodeError>> {
         Box::pin(async move {
             match become_member(&params, first_start).await? {
                 Some(member) => start_components(&params, member).await.map(Some),
@@ -191,7 +192,7 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
     let options = Options { auth_required: config.auth_required, ..Options::default() };
     let id_source = Arc::clone(host);
     let new_id = Box::new(move || id_source.random_u128());
-    let service = Service::new(Arc::clone(&replicator), metrics.clone(), new_id, options);
+    let service = Service::new(replicator.clone(), metrics.clone(), new_id, options);
     let raft_peer = LocalRaft::new(raft.clone(), machine.snapshots(), log.observer());
     register_handlers(&handlers, traces, &machine, &service, &replicator, raft_peer);
 
@@ -247,7 +248,7 @@ async fn supervise(
 /// Connects the audit log to client requests, and spawns the service's periodic tasks.
 fn spawn_service_tasks(
     tasks: &mut JoinSet<()>,
-    service: &Arc<Service<RaftReplicator>>,
+    service: &Arc<Service>,
     audit: &Arc<Audit>,
     serves_redis: bool,
 ) {
@@ -279,7 +280,7 @@ fn spawn_service_tasks(
 /// older cluster of the same hosts returns.
 fn spawn_membership_tasks(
     tasks: &mut JoinSet<()>,
-    service: &Arc<Service<RaftReplicator>>,
+    service: &Arc<Service>,
     replicator: &Arc<RaftReplicator>,
     peers: &Arc<Peers>,
     addresses: Option<Member>,
@@ -288,7 +289,7 @@ fn spawn_membership_tasks(
     if let Some(Member { peer_address, api_address, .. }) = addresses {
         let service = Arc::clone(service);
         let peers = Arc::clone(peers);
-        let send_join = move |request| -> BoxFuture<_> {
+        let send_join = move |request| -> BoxFuture<'static, _> {
             let peers = Arc::clone(&peers);
             Box::pin(async move { peers.join_through_any(request).await })
         };
@@ -426,7 +427,7 @@ fn register_handlers(
     handlers: &Handlers,
     traces: &Traces,
     machine: &MachineHandle,
-    service: &Arc<Service<RaftReplicator>>,
+    service: &Arc<Service>,
     replicator: &Arc<RaftReplicator>,
     raft: LocalRaft,
 ) {

@@ -3,12 +3,12 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
+use futures_util::future::BoxFuture;
 use oarlock_observe::metrics::Metrics;
 use oarlock_raft::transport::local_node::LocalNode;
 use oarlock_raft::transport::server::Handlers;
 use oarlock_raft::transport::stream::Connector;
 use oarlock_raft::{clock, random};
-use oarlock_service::replicator::BoxFuture;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::disk::Files;
 use oarlock_storage::disk::directory::on_disk;
@@ -111,7 +111,7 @@ impl Host for SystemHost {
         identity: Identity,
         log: LogStore,
         local: Arc<LocalNode>,
-    ) -> BoxFuture<Result<Identity, NodeError>> {
+    ) -> BoxFuture<'static, Result<Identity, NodeError>> {
         let dir = self.config.data_dir.clone();
         let connector = self.tls_config.connector();
         Box::pin(
@@ -140,7 +140,11 @@ impl Host for SystemHost {
         Ok(self.tls_config.connector())
     }
 
-    fn listen_to_peers(&self, local: Arc<LocalNode>, handlers: Arc<Handlers>) -> BoxFuture<()> {
+    fn listen_to_peers(
+        &self,
+        local: Arc<LocalNode>,
+        handlers: Arc<Handlers>,
+    ) -> BoxFuture<'static, ()> {
         let Some(listener) = lock(&self.peer_listener).take() else {
             unreachable!("a node starts its peer listener once");
         };

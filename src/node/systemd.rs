@@ -59,7 +59,7 @@ pub(super) fn report_first_start() {
 /// Completes the startup when the node is ready or no quorum is running. Returns when it is ready.
 /// `serving` is cancelled when the node accepts client connections.
 pub(super) async fn report_start(
-    service: Arc<Service<RaftReplicator>>,
+    service: Arc<Service>,
     replicator: Arc<RaftReplicator>,
     serving: CancellationToken,
 ) {
@@ -86,7 +86,7 @@ pub(super) async fn report_start(
     report("READY=1\nSTATUS=ready, and caught up with the leader");
 }
 
-async fn wait_until_ready(service: &Service<RaftReplicator>, serving: &CancellationToken) {
+async fn wait_until_ready(service: &Service, serving: &CancellationToken) {
     serving.cancelled().await;
     while service.readiness().is_err() {
         sleep(POLL_INTERVAL).await;

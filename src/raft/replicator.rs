@@ -37,6 +37,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use oarlock_core::command::{Acquire, Command};
@@ -45,8 +46,7 @@ use oarlock_core::machine::Machine;
 use oarlock_core::outcome::Outcome;
 use oarlock_core::time::{LeaseTime, ms};
 use oarlock_service::replicator::{
-    Backup, BoxFuture, ClusterStatus, ForwardError, Leadership, MemberChange, ProposeError,
-    Replicator,
+    Backup, ClusterStatus, ForwardError, Leadership, MemberChange, ProposeError, Replicator,
 };
 use oarlock_service::rpc::alarm::Alarm;
 use oarlock_service::rpc::command_info::CommandInfo;
@@ -186,7 +186,7 @@ impl RaftReplicator {
 
     /// Runs the batcher and all background loops until Raft shuts down or fails. Then the node
     /// stops serving, and all queued commands fail.
-    pub fn run(self: Arc<Self>) -> BoxFuture<()> {
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(self.run_all())
     }
 
@@ -323,7 +323,7 @@ impl RaftReplicator {
 
     /// Rejects a command that would grow the state while an alarm forbids that.
     fn check_may_grow(&self, command: &Command) -> Result<(), ProposeError> {
-        let is_known = |id| self.with_machine(|machine| machine.is_duplicate_request(id));
+        let is_known = |id| self.machine.with(|machine| machine.is_duplicate_request(id));
         if let Some(alarm) = self.growth_alarms().next()
             && CommandInfo::of(command).needs_disk_space(is_known)
         {
@@ -465,46 +465,53 @@ fn as_backup(file: SnapshotFile) -> Backup {
 }
 
 impl Replicator for RaftReplicator {
-    async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
-        self.check_may_grow(&command)?;
-        let (reply, outcome) = oneshot::channel();
-        self.batcher.submit(command, Some(reply))?;
-        outcome.await.unwrap_or(Err(ProposeError::Unknown(STOPPING)))
+    fn propose(&self, command: Command) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
+        Box::pin(async move {
+            self.check_may_grow(&command)?;
+            let (reply, outcome) = oneshot::channel();
+            self.batcher.submit(command, Some(reply))?;
+            outcome.await.unwrap_or(Err(ProposeError::Unknown(STOPPING)))
+        })
     }
 
     /// Proposes the commands in order, and returns one result for each.
-    async fn propose_all(&self, commands: Vec<Command>) -> Vec<Result<Outcome, ProposeError>> {
-        // An alarm, for a nearly full disk or a diverged state, rejects only the commands that
-        // would grow the state.
-        let mut accepted = Vec::with_capacity(commands.len());
-        let mut receivers = Vec::with_capacity(commands.len());
-        for command in commands {
-            if let Err(error) = self.check_may_grow(&command) {
-                receivers.push(Err(error));
-                continue;
+    fn propose_all(
+        &self,
+        commands: Vec<Command>,
+    ) -> BoxFuture<'_, Vec<Result<Outcome, ProposeError>>> {
+        Box::pin(async move {
+            // An alarm, for a nearly full disk or a diverged state, rejects only the commands that
+            // would grow the state.
+            let mut accepted = Vec::with_capacity(commands.len());
+            let mut receivers = Vec::with_capacity(commands.len());
+            for command in commands {
+                if let Err(error) = self.check_may_grow(&command) {
+                    receivers.push(Err(error));
+                    continue;
+                }
+                let (reply, receiver) = oneshot::channel();
+                accepted.push((command, Some(reply)));
+                receivers.push(Ok(receiver));
             }
-            let (reply, receiver) = oneshot::channel();
-            accepted.push((command, Some(reply)));
-            receivers.push(Ok(receiver));
-        }
 
-        // The batcher queues either all of the accepted commands or none.
-        let submit_result = self.batcher.submit_all(accepted);
+            // The batcher queues either all of the accepted commands or none.
+            let submit_result = self.batcher.submit_all(accepted);
 
-        // A reply channel closes without a result if Raft stops while the entry is in flight. That
-        // entry may still be committed, so the outcome is unknown.
-        let mut results = Vec::with_capacity(receivers.len());
-        for receiver in receivers {
-            let result = match receiver {
-                Ok(receiver) => match &submit_result {
-                    Ok(()) => receiver.await.unwrap_or(Err(ProposeError::Unknown(STOPPING))),
-                    Err(error) => Err(error.clone()),
-                },
-                Err(error) => Err(error),
-            };
-            results.push(result);
-        }
-        results
+            // A reply channel closes without a result if Raft stops while the entry is in flight. That
+            // entry may still be committed, so the outcome is unknown.
+            let mut results = Vec::with_capacity(receivers.len());
+            for receiver in receivers {
+                let result = match receiver {
+                    Ok(receiver) => match &submit_result {
+                        Ok(()) => receiver.await.unwrap_or(Err(ProposeError::Unknown(STOPPING))),
+                        Err(error) => Err(error.clone()),
+                    },
+                    Err(error) => Err(error),
+                };
+                results.push(result);
+            }
+            results
+        })
     }
 
     fn writes_level(&self, level: u16) -> bool {
@@ -516,59 +523,66 @@ impl Replicator for RaftReplicator {
         let _ = self.batcher.submit(command, None);
     }
 
-    async fn read_barrier(&self) -> Result<(), ProposeError> {
-        match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
-            Ok(_) => Ok(()),
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
-                Err(ProposeError::NotLeader(forward.leader_id.filter(|&id| id != self.node_id)))
+    fn read_barrier(&self) -> BoxFuture<'_, Result<(), ProposeError>> {
+        Box::pin(async move {
+            match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
+                Ok(_) => Ok(()),
+                Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
+                    Err(ProposeError::NotLeader(forward.leader_id.filter(|&id| id != self.node_id)))
+                }
+                Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
+                    Err(ProposeError::NotLeader(None))
+                }
+                Err(RaftError::Fatal(_)) => Err(ProposeError::NotDone(STOPPING)),
             }
-            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
-                Err(ProposeError::NotLeader(None))
-            }
-            Err(RaftError::Fatal(_)) => Err(ProposeError::NotDone(STOPPING)),
-        }
+        })
     }
 
-    async fn transfer_leader(&self, to: Option<NodeId>) -> Result<TransferResult, ProposeError> {
-        self.transfer(to, "requested by a client").await
+    fn transfer_leader(
+        &self,
+        to: Option<NodeId>,
+    ) -> BoxFuture<'_, Result<TransferResult, ProposeError>> {
+        Box::pin(self.transfer(to, "requested by a client"))
     }
 
     fn expect_at(&self, member: NodeId, peer_address: &str) {
         self.peers.expect_at(member, peer_address);
     }
 
-    async fn change_members(
+    fn change_members(
         &self,
         change: MemberChange,
-    ) -> Result<Result<(), MembershipError>, ProposeError> {
-        self.change(change).await
+    ) -> BoxFuture<'_, Result<Result<(), MembershipError>, ProposeError>> {
+        Box::pin(self.change(change))
     }
 
     /// Returns a snapshot that includes the entry at `applied_index`, and has one built if
     /// necessary. Fails only if the node is stopping.
-    async fn backup(&self, applied_index: u64) -> Result<Backup, ProposeError> {
-        // A snapshot can contain only the entries that this node has applied.
-        let mut applied = self.machine.applied();
-        if applied.wait_for(|last| has_reached(*last, applied_index)).await.is_err() {
-            return Err(ProposeError::NotDone(STOPPING));
-        }
-
-        // A snapshot waits for the flusher, which is not throttled while this guard exists.
-        let snapshots = self.machine.snapshots();
-        let _wait_guard = self.machine.await_snapshot();
-        loop {
-            if let Some(file) = snapshots.current()
-                && has_reached(file.meta().last_log_id, applied_index)
-            {
-                return Ok(as_backup(file));
-            }
-
-            // openraft ignores the request while it is building another snapshot, so retry.
-            if self.raft.trigger().snapshot().await.is_err() {
+    fn backup(&self, applied_index: u64) -> BoxFuture<'_, Result<Backup, ProposeError>> {
+        Box::pin(async move {
+            // A snapshot can contain only the entries that this node has applied.
+            let mut applied = self.machine.applied();
+            if applied.wait_for(|last| has_reached(*last, applied_index)).await.is_err() {
                 return Err(ProposeError::NotDone(STOPPING));
             }
-            tokio::time::sleep(BACKUP_RETRY).await;
-        }
+
+            // A snapshot waits for the flusher, which is not throttled while this guard exists.
+            let snapshots = self.machine.snapshots();
+            let _wait_guard = self.machine.await_snapshot();
+            loop {
+                if let Some(file) = snapshots.current()
+                    && has_reached(file.meta().last_log_id, applied_index)
+                {
+                    return Ok(as_backup(file));
+                }
+
+                // openraft ignores the request while it is building another snapshot, so retry.
+                if self.raft.trigger().snapshot().await.is_err() {
+                    return Err(ProposeError::NotDone(STOPPING));
+                }
+                tokio::time::sleep(BACKUP_RETRY).await;
+            }
+        })
     }
 
     fn rows_to_back_up(&self) -> u64 {
@@ -579,8 +593,8 @@ impl Replicator for RaftReplicator {
         self.leadership.subscribe()
     }
 
-    fn with_machine<T>(&self, read: impl FnOnce(&Machine) -> T) -> T {
-        self.machine.with(read)
+    fn visit_machine(&self, visit: &mut dyn FnMut(&Machine)) {
+        self.machine.with(visit);
     }
 
     fn wall_ms(&self) -> u64 {
@@ -592,13 +606,13 @@ impl Replicator for RaftReplicator {
         self.batcher.lease_now().unwrap_or_else(|| self.machine.with(Machine::now))
     }
 
-    async fn forward(
+    fn forward(
         &self,
         to: NodeId,
         credential_id: Option<String>,
         request: RpcRequest,
-    ) -> Result<RpcResponse, ForwardError> {
-        self.peers.forward(to, credential_id, request).await
+    ) -> BoxFuture<'_, Result<RpcResponse, ForwardError>> {
+        Box::pin(self.peers.forward(to, credential_id, request))
     }
 
     fn forward_since(
@@ -607,8 +621,8 @@ impl Replicator for RaftReplicator {
         credential_id: Option<String>,
         request: RpcRequest,
         connected_at: Option<Instant>,
-    ) -> impl Future<Output = Result<RpcResponse, ForwardError>> + Send {
-        self.peers.forward_since(to, credential_id, request, connected_at)
+    ) -> BoxFuture<'_, Result<RpcResponse, ForwardError>> {
+        Box::pin(self.peers.forward_since(to, credential_id, request, connected_at))
     }
 
     fn status(&self) -> ClusterStatus {

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use oarlock_service::replicator::BoxFuture;
+use futures_util::future::BoxFuture;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::log::LogStore;
 use oarlock_storage::snapshot::Snapshots;
@@ -39,7 +39,7 @@ pub fn build(
     network: NetworkFactory,
     log: LogStore,
     machine: StateMachine,
-) -> BoxFuture<Result<RaftHandle, RaftError<TypeConfig, ConfigError>>> {
+) -> BoxFuture<'static, Result<RaftHandle, RaftError<TypeConfig, ConfigError>>> {
     let config = Arc::new(config(timing, snapshot_log_entries));
     let build_raft = RaftHandle::build(node_id, config, network, log, machine);
     Box::pin(SeededRuntime::scope(seed, build_raft))
@@ -80,7 +80,7 @@ pub fn run(
     seed: u64,
     snapshots: Arc<Snapshots>,
     log_bytes: impl Fn() -> u64 + Send + 'static,
-) -> BoxFuture<()> {
+) -> BoxFuture<'static, ()> {
     let raft = raft.clone();
     Box::pin(async move {
         SeededRuntime::scope(seed, async { raft.run() }).await;

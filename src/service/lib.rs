@@ -38,6 +38,7 @@
 
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
+use futures_util::future::BoxFuture;
 use oarlock_core::ids::{LeaseId, SessionId};
 use tokio::sync::{Semaphore, watch};
 
@@ -118,15 +119,15 @@ impl Default for Options {
 }
 
 /// A node's entry point for client requests, shared by all protocols.
-pub struct Service<R: Replicator> {
-    leader: LeaderService<R>,
-    replicator: Arc<R>,
+pub struct Service {
+    leader: LeaderService,
+    replicator: Arc<dyn Replicator>,
     observer: Arc<dyn Observer>,
     options: Options,
     node_id: NodeId,
     leadership: watch::Receiver<Leadership>,
     ids: SharedIds,
-    access: Arc<Access<R>>,
+    access: Arc<Access>,
     catch_ups: CatchUpRounds,
     invalid_tokens: InvalidTokenIds,
     next_key_fetches: NextKeyFetches,
@@ -136,7 +137,7 @@ pub struct Service<R: Replicator> {
     /// Recent hold times, used to estimate waits.
     pub hold_times: Arc<HoldTimes>,
     /// Queue positions for the streams of waiting clients.
-    pub queue_positions: Arc<QueuePositions<R>>,
+    pub queue_positions: Arc<QueuePositions>,
     call_listener: OnceLock<CallListener>,
     shutdown: watch::Sender<ShutdownPhase>,
     /// Detects pauses of this process. The node must run [`ProcessPauseDetector::watch`].
@@ -146,11 +147,11 @@ pub struct Service<R: Replicator> {
     this: Weak<Self>,
 }
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Creates the service. The caller must register it with the replicator as its
     /// [`ReplicationCallbacks`](replicator::ReplicationCallbacks), and run [`Service::expire`].
     pub fn new(
-        replicator: Arc<R>,
+        replicator: Arc<dyn Replicator>,
         observer: Arc<dyn Observer>,
         ids: IdSource,
         options: Options,
@@ -238,8 +239,8 @@ impl<R: Replicator> Service<R> {
     /// Runs the leader's background tasks whenever this node is the leader: lease expiry,
     /// unfinished member removals, record garbage collection, scheduled freezes and the refresh of
     /// issuers' keys. Returns only when replication stops.
-    pub async fn expire(&self) {
-        self.leader.expire().await;
+    pub fn expire(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.leader.expire())
     }
 
     /// Whether [`Service::drain`] was called.

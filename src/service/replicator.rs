@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use oarlock_core::command::Command;
 use oarlock_core::event::Event;
 use oarlock_core::machine::Machine;
@@ -154,9 +155,6 @@ pub enum ForwardError {
     Remote(ServiceError),
 }
 
-/// A boxed future, for calls through trait objects.
-pub type BoxFuture<T> = futures_util::future::BoxFuture<'static, T>;
-
 /// Callbacks from the replicator into the service. They must not block.
 pub trait ReplicationCallbacks: Send + Sync + 'static {
     /// Events and outcomes of one applied entry, in log order, on every node.
@@ -167,30 +165,31 @@ pub trait ReplicationCallbacks: Send + Sync + 'static {
         &self,
         credential_id: Option<String>,
         request: RpcRequest,
-    ) -> BoxFuture<Result<RpcResponse, ServiceError>>;
+    ) -> BoxFuture<'static, Result<RpcResponse, ServiceError>>;
 }
 
 /// The operations that the service needs from the replication layer.
+///
+/// The service holds a trait object, at the cost of one allocation per proposal or batch. With a
+/// type parameter instead, the service and all protocols would be compiled again in every crate
+/// that names a replicator.
 pub trait Replicator: Send + Sync + 'static {
     /// Proposes a command, stamped with the lease time of its arrival. Returns when this node has
     /// applied it.
-    fn propose(
-        &self,
-        command: Command,
-    ) -> impl Future<Output = Result<Outcome, ProposeError>> + Send;
+    fn propose(&self, command: Command) -> BoxFuture<'_, Result<Outcome, ProposeError>>;
 
     /// Proposes a batch of commands in order, and returns one result per command.
     fn propose_all(
         &self,
         commands: Vec<Command>,
-    ) -> impl Future<Output = Vec<Result<Outcome, ProposeError>>> + Send {
-        async move {
+    ) -> BoxFuture<'_, Vec<Result<Outcome, ProposeError>>> {
+        Box::pin(async move {
             let mut results = Vec::with_capacity(commands.len());
             for command in commands {
                 results.push(self.propose(command).await);
             }
             results
-        }
+        })
     }
 
     /// Whether the log accepts commands of this feature level. It does not while a member is unable
@@ -205,13 +204,10 @@ pub trait Replicator: Send + Sync + 'static {
 
     /// Waits until a read of the local state is linearizable: a quorum has confirmed this node's
     /// leadership after the call, and all previously committed entries are applied.
-    fn read_barrier(&self) -> impl Future<Output = Result<(), ProposeError>> + Send;
+    fn read_barrier(&self) -> BoxFuture<'_, Result<(), ProposeError>>;
 
     /// Copies the local state once it has reached `applied_index`.
-    fn backup(
-        &self,
-        applied_index: u64,
-    ) -> impl Future<Output = Result<Backup, ProposeError>> + Send;
+    fn backup(&self, applied_index: u64) -> BoxFuture<'_, Result<Backup, ProposeError>>;
 
     /// Returns the number of rows that must be flushed before a backup of the current state is
     /// complete.
@@ -223,14 +219,14 @@ pub trait Replicator: Send + Sync + 'static {
     fn transfer_leader(
         &self,
         to: Option<NodeId>,
-    ) -> impl Future<Output = Result<TransferResult, ProposeError>> + Send;
+    ) -> BoxFuture<'_, Result<TransferResult, ProposeError>>;
 
     /// Changes the membership and waits for the commit. Only one change runs at a time. A leader
     /// that is to be removed first transfers leadership, and returns the new leader in the error.
     fn change_members(
         &self,
         change: MemberChange,
-    ) -> impl Future<Output = Result<Result<(), MembershipError>, ProposeError>> + Send;
+    ) -> BoxFuture<'_, Result<Result<(), MembershipError>, ProposeError>>;
 
     /// Adds an address at which to dial a member. The leader calls this when a member reports a new
     /// address, because without that member there may be no quorum to commit the change. The
@@ -241,8 +237,9 @@ pub trait Replicator: Send + Sync + 'static {
     /// leader has regained its quorum and detached all waiters. Connected ones must attach again.
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
-    /// Reads the local state machine. The closure must be brief, because it blocks `apply`.
-    fn with_machine<T>(&self, read: impl FnOnce(&Machine) -> T) -> T;
+    /// Calls `visit` exactly once with the local state machine. A method of a trait object cannot
+    /// be generic, so callers that need a result use `with_machine`.
+    fn visit_machine(&self, visit: &mut dyn FnMut(&Machine));
 
     /// Returns the lease clock. It runs on the leader; on a follower it is the time of the last
     /// applied entry.
@@ -259,7 +256,7 @@ pub trait Replicator: Send + Sync + 'static {
         to: NodeId,
         credential_id: Option<String>,
         request: RpcRequest,
-    ) -> impl Future<Output = Result<RpcResponse, ForwardError>> + Send;
+    ) -> BoxFuture<'_, Result<RpcResponse, ForwardError>>;
 
     /// Like [`Self::forward`], for a request whose client was last known to be connected at
     /// `connected_at`. The peer counts the delay of a write by name from that time. The default
@@ -270,7 +267,7 @@ pub trait Replicator: Send + Sync + 'static {
         credential_id: Option<String>,
         request: RpcRequest,
         _connected_at: Option<Instant>,
-    ) -> impl Future<Output = Result<RpcResponse, ForwardError>> + Send {
+    ) -> BoxFuture<'_, Result<RpcResponse, ForwardError>> {
         self.forward(to, credential_id, request)
     }
 
@@ -295,4 +292,14 @@ pub trait Replicator: Send + Sync + 'static {
 
     /// Returns an upper bound on the age of the local state, or `None` if it is unknown.
     fn staleness(&self) -> Option<Duration>;
+}
+
+impl dyn Replicator + '_ {
+    /// Reads the local state machine. The closure must be brief, because it blocks `apply`.
+    pub fn with_machine<T>(&self, read: impl FnOnce(&Machine) -> T) -> T {
+        let mut read = Some(read);
+        let mut result = None;
+        self.visit_machine(&mut |machine| result = read.take().map(|read| read(machine)));
+        result.expect("the replicator visits its state machine exactly once")
+    }
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use oarlock_core::command::{Command, Entry, LEVEL};
 use oarlock_core::machine::Machine;
 use oarlock_core::outcome::Outcome;
@@ -42,21 +43,21 @@ pub struct SingleNode {
 }
 
 /// Creates a service on a new single-node cluster. Nothing expires unless the caller runs `expire`.
-pub fn service() -> Arc<Service<SingleNode>> {
+pub fn service() -> Arc<Service> {
     serve(&SingleNode::new())
 }
 
 /// Creates a service with default options on this node.
-pub fn serve(node: &Arc<SingleNode>) -> Arc<Service<SingleNode>> {
+pub fn serve(node: &Arc<SingleNode>) -> Arc<Service> {
     serve_with(node, Options::default())
 }
 
 /// Creates a service with the given options on this node.
-pub fn serve_with(node: &Arc<SingleNode>, options: Options) -> Arc<Service<SingleNode>> {
+pub fn serve_with(node: &Arc<SingleNode>, options: Options) -> Arc<Service> {
     // Sequential ids keep the tests deterministic.
     let next_id = AtomicU64::new(1);
     let ids = Box::new(move || next_id.fetch_add(1, Ordering::Relaxed).into());
-    let service = Service::new(Arc::clone(node), Arc::new(NoopObserver), ids, options);
+    let service = Service::new(node.clone(), Arc::new(NoopObserver), ids, options);
 
     let callbacks: Arc<dyn ReplicationCallbacks> = service.clone();
     node.attach(Arc::downgrade(&callbacks));
@@ -123,6 +124,11 @@ impl SingleNode {
         outcome.ok_or(ProposeError::Unknown("the command produced no outcome"))
     }
 
+    /// Reads the state machine.
+    pub fn with_machine<T>(&self, read: impl FnOnce(&Machine) -> T) -> T {
+        read(&self.machine())
+    }
+
     fn machine(&self) -> MutexGuard<'_, Machine> {
         self.machine.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -133,10 +139,12 @@ impl Replicator for SingleNode {
         level <= self.level.load(Ordering::Relaxed)
     }
 
-    async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
-        // Fails if a test has taken the leadership away.
-        self.read_barrier().await?;
-        self.apply(command)
+    fn propose(&self, command: Command) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
+        Box::pin(async move {
+            // Fails if a test has taken the leadership away.
+            self.read_barrier().await?;
+            self.apply(command)
+        })
     }
 
     fn propose_detached(&self, command: Command) {
@@ -145,53 +153,66 @@ impl Replicator for SingleNode {
         }
     }
 
-    async fn read_barrier(&self) -> Result<(), ProposeError> {
-        let leadership = *self.leadership.borrow();
-        if leadership.serving_here {
-            Ok(())
-        } else {
-            Err(ProposeError::NotLeader(leadership.leader_id))
-        }
+    fn read_barrier(&self) -> BoxFuture<'_, Result<(), ProposeError>> {
+        Box::pin(async move {
+            let leadership = *self.leadership.borrow();
+            if leadership.serving_here {
+                Ok(())
+            } else {
+                Err(ProposeError::NotLeader(leadership.leader_id))
+            }
+        })
     }
 
-    async fn transfer_leader(&self, to: Option<NodeId>) -> Result<TransferResult, ProposeError> {
-        match to {
-            Some(NODE_ID) => Ok(TransferResult::To(NODE_ID)),
-            Some(_) | None => Ok(TransferResult::NoSuchVoter),
-        }
+    fn transfer_leader(
+        &self,
+        to: Option<NodeId>,
+    ) -> BoxFuture<'_, Result<TransferResult, ProposeError>> {
+        Box::pin(async move {
+            match to {
+                Some(NODE_ID) => Ok(TransferResult::To(NODE_ID)),
+                Some(_) | None => Ok(TransferResult::NoSuchVoter),
+            }
+        })
     }
 
-    async fn backup(&self, applied_index: u64) -> Result<Backup, ProposeError> {
-        // The content is a placeholder that depends on the state. It cannot be restored.
-        let state = format!("{:?}", self.machine().totals()).into_bytes();
-        let bytes = state.len() as u64;
+    fn backup(&self, applied_index: u64) -> BoxFuture<'_, Result<Backup, ProposeError>> {
+        Box::pin(async move {
+            // The content is a placeholder that depends on the state. It cannot be restored.
+            let state = format!("{:?}", self.machine().totals()).into_bytes();
+            let bytes = state.len() as u64;
 
-        let read_at = move |buffer: &mut [u8], offset: u64| {
-            let start = usize::try_from(offset).map_err(|_| io::ErrorKind::UnexpectedEof)?;
-            let chunk =
-                state.get(start..start + buffer.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
-            buffer.copy_from_slice(chunk);
-            Ok(())
-        };
-        Ok(Backup { applied_index, bytes, read_at: Box::new(read_at) })
+            let read_at = move |buffer: &mut [u8], offset: u64| {
+                let start = usize::try_from(offset).map_err(|_| io::ErrorKind::UnexpectedEof)?;
+                let chunk =
+                    state.get(start..start + buffer.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+                buffer.copy_from_slice(chunk);
+                Ok(())
+            };
+            Ok(Backup { applied_index, bytes, read_at: Box::new(read_at) })
+        })
     }
 
     fn rows_to_back_up(&self) -> u64 {
         0
     }
 
-    async fn change_members(
+    fn change_members(
         &self,
         change: MemberChange,
-    ) -> Result<Result<(), MembershipError>, ProposeError> {
-        // Returns a different error for each kind of change, so that protocol tests can cover them.
-        Ok(match change {
-            MemberChange::Add(_) | MemberChange::Move(_) | MemberChange::Promote(NODE_ID) => Ok(()),
-            MemberChange::Promote(node_id) | MemberChange::Replace { new: node_id, .. } => {
-                Err(MembershipError::Behind { node_id, entries: Some(7) })
-            }
-            MemberChange::Remove { force: true, .. } => Err(MembershipError::Busy),
-            MemberChange::Remove { .. } => Err(MembershipError::TooFew { left: 0 }),
+    ) -> BoxFuture<'_, Result<Result<(), MembershipError>, ProposeError>> {
+        Box::pin(async move {
+            // Returns a different error for each kind of change, so that protocol tests can cover them.
+            Ok(match change {
+                MemberChange::Add(_) | MemberChange::Move(_) | MemberChange::Promote(NODE_ID) => {
+                    Ok(())
+                }
+                MemberChange::Promote(node_id) | MemberChange::Replace { new: node_id, .. } => {
+                    Err(MembershipError::Behind { node_id, entries: Some(7) })
+                }
+                MemberChange::Remove { force: true, .. } => Err(MembershipError::Busy),
+                MemberChange::Remove { .. } => Err(MembershipError::TooFew { left: 0 }),
+            })
         })
     }
 
@@ -199,8 +220,8 @@ impl Replicator for SingleNode {
         self.leadership.subscribe()
     }
 
-    fn with_machine<T>(&self, read: impl FnOnce(&Machine) -> T) -> T {
-        read(&self.machine())
+    fn visit_machine(&self, visit: &mut dyn FnMut(&Machine)) {
+        visit(&self.machine());
     }
 
     fn wall_ms(&self) -> u64 {
@@ -212,13 +233,13 @@ impl Replicator for SingleNode {
         LeaseTime(u64::try_from(micros).unwrap_or(u64::MAX))
     }
 
-    async fn forward(
+    fn forward(
         &self,
         _: NodeId,
         _: Option<String>,
         _: RpcRequest,
-    ) -> Result<RpcResponse, ForwardError> {
-        Err(ForwardError::NotSent("there is no other node".to_owned()))
+    ) -> BoxFuture<'_, Result<RpcResponse, ForwardError>> {
+        Box::pin(async move { Err(ForwardError::NotSent("there is no other node".to_owned())) })
     }
 
     /// Returns the status of a healthy cluster for tests. The addresses and the ids of the cluster

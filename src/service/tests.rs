@@ -27,6 +27,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use oarlock_core::command::{
     Acquire, Claim, Claims, Command, ForceTarget, LeaseLifetime, Mode, Operation,
 };
@@ -73,7 +74,7 @@ const STALL_TIME: Duration = Duration::from_secs(1);
 /// A follower whose forwarded requests fail as scripted. Later requests reach the leader.
 struct Follower {
     local: Arc<SingleNode>,
-    leader: Arc<Service<SingleNode>>,
+    leader: Arc<Service>,
     failures: Mutex<VecDeque<ForwardFailure>>,
     sent: Mutex<Vec<(NodeId, RpcRequest)>>,
     by: Mutex<Vec<Option<String>>>,
@@ -88,31 +89,34 @@ impl Follower {
 }
 
 impl Replicator for Follower {
-    async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
-        self.local.propose(command).await
+    fn propose(&self, command: Command) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
+        self.local.propose(command)
     }
 
     fn propose_detached(&self, command: Command) {
         self.local.propose_detached(command);
     }
 
-    async fn read_barrier(&self) -> Result<(), ProposeError> {
-        self.local.read_barrier().await
+    fn read_barrier(&self) -> BoxFuture<'_, Result<(), ProposeError>> {
+        self.local.read_barrier()
     }
 
-    async fn transfer_leader(&self, to: Option<NodeId>) -> Result<TransferResult, ProposeError> {
-        self.local.transfer_leader(to).await
+    fn transfer_leader(
+        &self,
+        to: Option<NodeId>,
+    ) -> BoxFuture<'_, Result<TransferResult, ProposeError>> {
+        self.local.transfer_leader(to)
     }
 
-    async fn change_members(
+    fn change_members(
         &self,
         change: MemberChange,
-    ) -> Result<Result<(), MembershipError>, ProposeError> {
-        self.local.change_members(change).await
+    ) -> BoxFuture<'_, Result<Result<(), MembershipError>, ProposeError>> {
+        self.local.change_members(change)
     }
 
-    async fn backup(&self, applied_index: u64) -> Result<Backup, ProposeError> {
-        self.local.backup(applied_index).await
+    fn backup(&self, applied_index: u64) -> BoxFuture<'_, Result<Backup, ProposeError>> {
+        self.local.backup(applied_index)
     }
 
     fn rows_to_back_up(&self) -> u64 {
@@ -123,8 +127,8 @@ impl Replicator for Follower {
         self.local.leadership()
     }
 
-    fn with_machine<T>(&self, inspect: impl FnOnce(&Machine) -> T) -> T {
-        self.local.with_machine(inspect)
+    fn visit_machine(&self, visit: &mut dyn FnMut(&Machine)) {
+        self.local.visit_machine(visit);
     }
 
     fn wall_ms(&self) -> u64 {
@@ -135,34 +139,36 @@ impl Replicator for Follower {
         self.local.lease_now()
     }
 
-    async fn forward(
+    fn forward(
         &self,
         to: NodeId,
         by: Option<String>,
         request: RpcRequest,
-    ) -> Result<RpcResponse, ForwardError> {
-        self.sent.lock().unwrap_or_else(PoisonError::into_inner).push((to, request.clone()));
-        self.by.lock().unwrap_or_else(PoisonError::into_inner).push(by.clone());
-        if self.is_cut_off.load(Ordering::Relaxed) {
-            return Err(ForwardError::NotSent("no connection".to_owned()));
-        }
-        let failure = self.failures.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
-        match failure {
-            Some(ForwardFailure::NotSent) => Err(ForwardError::NotSent("refused".to_owned())),
-            Some(ForwardFailure::BrokenBefore) => Err(ForwardError::Broken("reset".to_owned())),
-            Some(ForwardFailure::BrokenAfter) => {
-                let _lost = self.leader.call_of_peer(by, request).await;
-                Err(ForwardError::Broken("reset".to_owned()))
+    ) -> BoxFuture<'_, Result<RpcResponse, ForwardError>> {
+        Box::pin(async move {
+            self.sent.lock().unwrap_or_else(PoisonError::into_inner).push((to, request.clone()));
+            self.by.lock().unwrap_or_else(PoisonError::into_inner).push(by.clone());
+            if self.is_cut_off.load(Ordering::Relaxed) {
+                return Err(ForwardError::NotSent("no connection".to_owned()));
             }
-            Some(ForwardFailure::Hangs) => std::future::pending().await,
-            Some(ForwardFailure::Stalls) => {
-                sleep(STALL_TIME).await;
-                self.leader.call_of_peer(by, request).await.map_err(ForwardError::Remote)
+            let failure = self.failures.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
+            match failure {
+                Some(ForwardFailure::NotSent) => Err(ForwardError::NotSent("refused".to_owned())),
+                Some(ForwardFailure::BrokenBefore) => Err(ForwardError::Broken("reset".to_owned())),
+                Some(ForwardFailure::BrokenAfter) => {
+                    let _lost = self.leader.call_of_peer(by, request).await;
+                    Err(ForwardError::Broken("reset".to_owned()))
+                }
+                Some(ForwardFailure::Hangs) => std::future::pending().await,
+                Some(ForwardFailure::Stalls) => {
+                    sleep(STALL_TIME).await;
+                    self.leader.call_of_peer(by, request).await.map_err(ForwardError::Remote)
+                }
+                Some(ForwardFailure::Arrives) | None => {
+                    self.leader.call_of_peer(by, request).await.map_err(ForwardError::Remote)
+                }
             }
-            Some(ForwardFailure::Arrives) | None => {
-                self.leader.call_of_peer(by, request).await.map_err(ForwardError::Remote)
-            }
-        }
+        })
     }
 
     fn status(&self) -> ClusterStatus {
@@ -174,7 +180,7 @@ impl Replicator for Follower {
     }
 }
 
-impl Service<SingleNode> {
+impl Service {
     async fn call_of_peer(
         &self,
         by: Option<String>,
@@ -189,9 +195,9 @@ fn counting_ids() -> Box<dyn Fn() -> u128 + Send + Sync> {
     Box::new(move || u128::from(next.fetch_add(1, Ordering::Relaxed)))
 }
 
-fn leader_with(options: Options) -> (Arc<SingleNode>, Arc<Service<SingleNode>>) {
+fn leader_with(options: Options) -> (Arc<SingleNode>, Arc<Service>) {
     let node = SingleNode::new();
-    let service = Service::new(Arc::clone(&node), Arc::new(NoopObserver), counting_ids(), options);
+    let service = Service::new(node.clone(), Arc::new(NoopObserver), counting_ids(), options);
     let as_upcalls: Arc<dyn ReplicationCallbacks> = service.clone();
     let upcalls: Weak<dyn ReplicationCallbacks> = Arc::downgrade(&as_upcalls);
     node.attach(upcalls);
@@ -200,7 +206,7 @@ fn leader_with(options: Options) -> (Arc<SingleNode>, Arc<Service<SingleNode>>) 
     (node, service)
 }
 
-fn leader() -> (Arc<SingleNode>, Arc<Service<SingleNode>>) {
+fn leader() -> (Arc<SingleNode>, Arc<Service>) {
     leader_with(Options::default())
 }
 
@@ -214,9 +220,9 @@ fn serves(term: u64) -> Leadership {
 
 struct FollowerAndLeader {
     leader_node: Arc<SingleNode>,
-    leader: Arc<Service<SingleNode>>,
+    leader: Arc<Service>,
     follower: Arc<Follower>,
-    local: Arc<Service<Follower>>,
+    local: Arc<Service>,
 }
 
 fn follower_of(failures: &[ForwardFailure]) -> FollowerAndLeader {
@@ -232,8 +238,7 @@ fn follower_of(failures: &[ForwardFailure]) -> FollowerAndLeader {
         is_cut_off: AtomicBool::new(false),
     });
     let options = Options::default();
-    let local =
-        Service::new(Arc::clone(&follower), Arc::new(NoopObserver), counting_ids(), options);
+    let local = Service::new(follower.clone(), Arc::new(NoopObserver), counting_ids(), options);
     FollowerAndLeader { leader_node, leader, follower, local }
 }
 
@@ -267,10 +272,7 @@ fn release(id: u128) -> Command {
     Command::from(Operation::Release { lease_id: LeaseId(id) })
 }
 
-async fn submit<R: Replicator>(
-    service: &Service<R>,
-    request: RpcRequest,
-) -> Result<Outcome, ServiceError> {
+async fn submit(service: &Service, request: RpcRequest) -> Result<Outcome, ServiceError> {
     let deadline = deadline_of(&request);
     match service.call(request, deadline).await?.body {
         ResponseBody::Outcome(outcome) => Ok(outcome),
@@ -278,17 +280,14 @@ async fn submit<R: Replicator>(
     }
 }
 
-async fn granted<R: Replicator>(service: &Service<R>, request: RpcRequest) -> Grant {
+async fn granted(service: &Service, request: RpcRequest) -> Grant {
     match submit(service, request).await {
         Ok(Outcome::Granted(grant)) => *grant,
         other => panic!("not granted: {other:?}"),
     }
 }
 
-fn start<R: Replicator>(
-    service: &Arc<Service<R>>,
-    request: RpcRequest,
-) -> JoinHandle<Result<Outcome, ServiceError>> {
+fn start(service: &Arc<Service>, request: RpcRequest) -> JoinHandle<Result<Outcome, ServiceError>> {
     let service = Arc::clone(service);
     tokio::spawn(async move { submit(&service, request).await })
 }
@@ -686,7 +685,7 @@ async fn stale_read_on_partitioned_follower_has_unknown_age() {
 async fn fence_check_follows_log_not_leader_clock() {
     // No `Advance` is committed, as on a leader that is about to lose its quorum.
     let (node, ids) = (SingleNode::new(), counting_ids());
-    let service = Service::new(Arc::clone(&node), Arc::new(NoopObserver), ids, Options::default());
+    let service = Service::new(node.clone(), Arc::new(NoopObserver), ids, Options::default());
     let grant = granted(&service, acquire_for(100, 101, 0, None)).await;
     sleep(Duration::from_millis(150)).await;
     let fence = || RpcRequest::Read(Query::Fence { name: name(), token: grant.token });

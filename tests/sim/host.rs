@@ -7,11 +7,11 @@ use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
+use futures_util::future::BoxFuture;
 use oarlock_node::{Host, NodeError};
 use oarlock_raft::transport::local_node::LocalNode;
 use oarlock_raft::transport::server::{self, Handlers};
 use oarlock_raft::transport::stream::Connector;
-use oarlock_service::replicator::BoxFuture;
 use oarlock_storage::disk::Files;
 use oarlock_storage::disk::reserve::DiskState;
 use oarlock_storage::identity::Identity;
@@ -181,7 +181,7 @@ impl Host for SimHost {
         _: Identity,
         _: LogStore,
         _: Arc<LocalNode>,
-    ) -> BoxFuture<Result<Identity, NodeError>> {
+    ) -> BoxFuture<'static, Result<Identity, NodeError>> {
         unreachable!("a simulated host has no restored state")
     }
 
@@ -204,11 +204,15 @@ impl Host for SimHost {
         Ok(self.common.net.connector(self.start.place))
     }
 
-    fn listen_to_peers(&self, local: Arc<LocalNode>, handlers: Arc<Handlers>) -> BoxFuture<()> {
+    fn listen_to_peers(
+        &self,
+        local: Arc<LocalNode>,
+        handlers: Arc<Handlers>,
+    ) -> BoxFuture<'static, ()> {
         if let Some(level) = lock(&self.common.builds).get(&self.start.node_id) {
             local.levels.pretend(*level);
         }
-        Box::pin(server::listen(self.common.net.listen(self.start.place), local, handlers))
+        server::listen(Box::new(self.common.net.listen(self.start.place)), local, handlers)
     }
 
     /// A constant: no decision in the simulation depends on the wall clock.

@@ -122,7 +122,7 @@ pub(crate) struct Process {
 /// The components of a process that has finished its startup.
 pub(crate) struct RunningNode {
     pub(crate) handle: Handle,
-    pub(crate) service: Arc<Service<RaftReplicator>>,
+    pub(crate) service: Arc<Service>,
     pub(crate) replicator: Arc<RaftReplicator>,
     pub(crate) local: Arc<LocalNode>,
     pub(crate) machine: MachineHandle,

@@ -7,7 +7,6 @@ use oarlock_platform::is_own_socket;
 use oarlock_service::Service;
 use oarlock_service::access::caller::Caller;
 use oarlock_service::gateway::status::NodeState;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::request::{Cancellation, RequestContext};
 use oarlock_service::telemetry::traces::RequestTracer;
 
@@ -24,8 +23,9 @@ pub type RenderMetricsFn = Arc<dyn Fn(&NodeState) -> String + Send + Sync>;
 ///
 /// The listener creates one `App`. It is cloned for each connection, and again for each
 /// authenticated request, so a handler takes everything that it needs from one argument.
-pub struct App<R: Replicator> {
-    pub service: Arc<Service<R>>,
+#[derive(Clone)]
+pub struct App {
+    pub service: Arc<Service>,
     pub metrics: RenderMetricsFn,
     /// The caller, deadline and cancellation that are passed with each call to the service.
     pub(super) request: RequestContext,
@@ -47,9 +47,9 @@ pub struct App<R: Replicator> {
     pub(super) batch: Option<Arc<CommandBatch>>,
 }
 
-impl<R: Replicator> App<R> {
+impl App {
     /// Creates the context of a listener. Its caller is anonymous until a request is authenticated.
-    pub fn new(service: Arc<Service<R>>, metrics: RenderMetricsFn) -> Self {
+    pub fn new(service: Arc<Service>, metrics: RenderMetricsFn) -> Self {
         Self {
             service,
             metrics,
@@ -115,22 +115,5 @@ impl<R: Replicator> App<R> {
     #[must_use]
     pub fn for_clients(self) -> Self {
         Self { is_for_clients: true, ..self }
-    }
-}
-
-impl<R: Replicator> Clone for App<R> {
-    fn clone(&self) -> Self {
-        Self {
-            service: Arc::clone(&self.service),
-            metrics: Arc::clone(&self.metrics),
-            request: self.request.clone(),
-            client: self.client.clone(),
-            is_for_clients: self.is_for_clients,
-            trusted_hosts: self.trusted_hosts.clone(),
-            is_own_user: self.is_own_user,
-            tracer: self.tracer.clone(),
-            is_multiplexed: self.is_multiplexed,
-            batch: self.batch.clone(),
-        }
     }
 }

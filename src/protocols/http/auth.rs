@@ -14,7 +14,6 @@ use oarlock_service::access::PresentedCredential;
 use oarlock_service::access::caller::Caller;
 use oarlock_service::auth::route_actions;
 use oarlock_service::gateway::upkeep::AcquireIds;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::error::ServiceError;
 
 use super::app::App;
@@ -39,8 +38,8 @@ impl fmt::Display for Operation<'_> {
 ///
 /// Returns `None` if the cluster requires no credentials or the route is public. `acquire_ids` is
 /// awaited only for an acquire that exceeds the rate quota, because it may read the body.
-pub(super) async fn authorize<R: Replicator>(
-    app: &App<R>,
+pub(super) async fn authorize(
+    app: &App,
     route: &Route,
     method: &Method,
     credentials: Result<PresentedCredential<'_>, ServiceError>,
@@ -86,8 +85,8 @@ pub(super) async fn authorize<R: Replicator>(
 
 /// Authenticates a caller. A malformed `Authorization` header is ignored while the cluster requires
 /// no credentials.
-pub(super) async fn authenticate<R: Replicator>(
-    app: &App<R>,
+pub(super) async fn authenticate(
+    app: &App,
     credentials: Result<PresentedCredential<'_>, ServiceError>,
     operation: &Operation<'_>,
 ) -> Result<Caller, ServiceError> {
@@ -100,10 +99,7 @@ pub(super) async fn authenticate<R: Replicator>(
 }
 
 /// Rejects a request that a web page of another site made a browser send (CSRF).
-pub(super) fn reject_cross_site<R: Replicator>(
-    app: &App<R>,
-    request: &HttpRequest,
-) -> Result<(), ApiError> {
+pub(super) fn reject_cross_site(app: &App, request: &HttpRequest) -> Result<(), ApiError> {
     let is_open = || !app.service.requires_credentials();
     match csrf::rejection_reason(request, &app.trusted_hosts, is_open) {
         Some(reason) => Err(problems::FORBIDDEN.error(reason)),

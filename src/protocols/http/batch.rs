@@ -18,7 +18,6 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use oarlock_core::command::Command;
 use oarlock_service::Service;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::batch::{BATCH_COMMANDS_MAX, single_response, split_response};
 use oarlock_service::rpc::command_info::{CommandInfo, RetryPolicy};
@@ -92,10 +91,7 @@ impl CommandBatch {
 }
 
 /// Proposes the commands in one RPC, and delivers each outcome to its handler.
-pub(super) async fn propose_batch<R: Replicator>(
-    service: &Service<R>,
-    pending: Vec<BatchedCommand>,
-) {
+pub(super) async fn propose_batch(service: &Service, pending: Vec<BatchedCommand>) {
     // All commands are from the same caller, so the first context stands for the batch.
     let Some(first) = pending.first() else { return };
     let context = first.context.clone();

@@ -11,7 +11,6 @@ use oarlock_core::ids::LockName;
 use oarlock_core::named::HolderId;
 use oarlock_core::outcome::{Contention, EndReason, LeaseEnd, Rejection};
 use oarlock_core::time::LeaseTime;
-use oarlock_service::replicator::Replicator;
 
 use super::handlers::holder_fields;
 use super::wire::contention::ContentionContext;
@@ -20,7 +19,7 @@ use super::wire::{contention, translate};
 
 use super::app::App;
 
-impl<R: Replicator> App<R> {
+impl App {
     /// Explains why a lock is unavailable to a client that is not queued yet. For a lock in
     /// lock-delay, the explanation includes how the last holder lost it.
     pub(super) async fn explain(&self, contention: &Contention, now: LeaseTime) -> Why {

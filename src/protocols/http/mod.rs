@@ -42,6 +42,7 @@ mod batch;
 mod connection;
 mod error_context;
 mod handlers;
+mod methods;
 mod mounts;
 mod request;
 mod route;

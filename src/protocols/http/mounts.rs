@@ -13,7 +13,6 @@ use oarlock_service::access::PresentedCredential;
 use oarlock_service::access::caller::Caller;
 use oarlock_service::auth::permission::Action;
 use oarlock_service::auth::route_actions;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::error::ServiceError;
 
 use super::app::App;
@@ -45,8 +44,8 @@ pub(super) fn find<'a>(
 
 /// Passes a request to a mounted protocol, and records its metrics and trace. An authentication
 /// error is passed on as well, so that the protocol can report it in its own format.
-pub(super) async fn serve<R: Replicator>(
-    app: &App<R>,
+pub(super) async fn serve(
+    app: &App,
     protocol: &dyn HttpProtocol,
     prefix: &'static str,
     request: HttpRequest,
@@ -80,8 +79,8 @@ pub(super) async fn serve<R: Replicator>(
 
 /// Authenticates a request by a bearer token, by a token sent as the Basic password, or by the
 /// client certificate. Charges the connection and the request to the caller.
-async fn authorize<R: Replicator>(
-    app: &App<R>,
+async fn authorize(
+    app: &App,
     prefix: &'static str,
     request: &Parts,
     is_upkeep: bool,

@@ -6,7 +6,6 @@ use axum::http::HeaderMap;
 use axum::http::request::Parts;
 use bytes::Bytes;
 use oarlock_core::ids::LockName;
-use oarlock_service::replicator::Replicator;
 use serde::de::DeserializeOwned;
 
 use super::app::App;
@@ -18,28 +17,28 @@ use crate::net::http::BodyLimits;
 use crate::net::protocol::Peer;
 
 /// An authorized HTTP request, with the [`App`] of its caller and the route that it matched.
-pub(super) struct ApiRequest<R: Replicator> {
-    pub(super) app: App<R>,
+pub(super) struct ApiRequest {
+    pub(super) app: App,
     route: Route,
     parts: Parts,
     body: Body,
 }
 
 /// The request extension in which the authorization middleware passes its result to the handler.
-pub(super) type AuthorizedContext<R> = (App<R>, Route);
+pub(super) type AuthorizedContext = (App, Route);
 
-impl<R: Replicator, S: Sync> FromRequest<S> for ApiRequest<R> {
+impl<S: Sync> FromRequest<S> for ApiRequest {
     type Rejection = ApiError;
 
     async fn from_request(mut request: HttpRequest, _state: &S) -> Result<Self, ApiError> {
-        let authorized = request.extensions_mut().remove::<AuthorizedContext<R>>();
+        let authorized = request.extensions_mut().remove::<AuthorizedContext>();
         let (app, route) = authorized.ok_or_else(unexpected)?;
         let (parts, body) = request.into_parts();
         Ok(Self { app, route, parts, body })
     }
 }
 
-impl<R: Replicator> ApiRequest<R> {
+impl ApiRequest {
     /// Returns the lock name or id in the path, still percent-encoded.
     pub(super) fn argument(&self) -> &str {
         self.route.argument(self.parts.uri.path()).unwrap_or_default()

@@ -13,11 +13,10 @@ use axum::http::header::{ALLOW, HeaderValue};
 use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{MethodRouter, any, delete, get, post};
+use axum::routing::{MethodRouter, any};
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::Service;
 use oarlock_service::auth::route_actions;
-use oarlock_service::replicator::Replicator;
 use tower_service::Service as _;
 
 use super::app::App;
@@ -28,6 +27,7 @@ use super::handlers::{
     locks, members, multi_lock, node, overview, scheduled_freezes, sessions, tokens,
     values_history, watch,
 };
+use super::methods::{Methods, delete, get, post};
 use super::mounts::{self, MountedProtocols};
 use super::request::{ApiRequest, AuthorizedContext};
 use super::route::{LEASE, LEASE_RENEW, LOCK, Route, SESSION_RENEW, UNKNOWN};
@@ -47,29 +47,29 @@ To acquire a lock, POST {"owner": "me", "ttl_ms": 30000} to its path.
 type Summaries = &'static [(&'static str, &'static str)];
 
 /// Returns every route with its required actions, its handlers and their summaries.
-pub(super) fn routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries)> {
-    let mut routes = lock_routes::<R>();
-    routes.extend(failure_routes::<R>());
-    routes.extend(data_routes::<R>());
-    routes.extend(administration_routes::<R>());
-    routes.extend(access_routes::<R>());
-    routes.extend(node_routes::<R>());
+pub(super) fn routes() -> Vec<(Route, Methods, Summaries)> {
+    let mut routes = lock_routes();
+    routes.extend(failure_routes());
+    routes.extend(data_routes());
+    routes.extend(administration_routes());
+    routes.extend(access_routes());
+    routes.extend(node_routes());
     routes
 }
 
 /// Locks, leases, named holders and sessions.
 #[rustfmt::skip]
-fn lock_routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries)> {
-    let fast_op = |operation| move |request: ApiRequest<R>| dispatch_routed(operation, request);
+fn lock_routes() -> Vec<(Route, Methods, Summaries)> {
+    let fast_op = |operation| move |request: ApiRequest| dispatch_routed(operation, request);
     vec![
         (
             LOCK,
-            get(fast_op(FastPathOp::Inspect)).post(fast_op(FastPathOp::Acquire)).delete(locks::force_release::<R>),
+            get(fast_op(FastPathOp::Inspect)).post(fast_op(FastPathOp::Acquire)).delete(locks::force_release),
             &[("POST", "Acquire a lock, or wait for it"), ("GET", "Get the holders and waiters of a lock"), ("DELETE", "Force-release a lock, or remove a waiter")],
         ),
         (
             LEASE,
-            get(leases::inspect::<R>).patch(edits::lease::<R>).delete(fast_op(FastPathOp::Release)),
+            get(leases::inspect).patch(edits::lease).delete(fast_op(FastPathOp::Release)),
             &[("GET", "Get a lease"), ("PATCH", "Change the end time or reason of a lease"), ("DELETE", "Release a lease, or leave the queue")],
         ),
         (
@@ -79,42 +79,42 @@ fn lock_routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries)> {
         ),
         (
             Route::new("/v1/locks", route_actions::LIST).except(&[("POST", route_actions::HOLD)]).acquire("POST"),
-            get(locks::list::<R>).post(multi_lock::acquire::<R>),
+            get(locks::list).post(multi_lock::acquire),
             &[("GET", "List locks"), ("POST", "Acquire multiple locks atomically")],
         ),
         (
             Route::new("/v1/overview", route_actions::LIST),
-            get(overview::get::<R>),
+            get(overview::get),
             &[("GET", "Count locks and waiters, and list the locks that need attention")],
         ),
         (
             Route::new("/v1/leases/{id}/hand-over", route_actions::HOLD),
-            post(multi_lock::hand_over::<R>),
+            post(multi_lock::hand_over),
             &[("POST", "Transfer a lock to another client atomically")],
         ),
         (
             Route::new("/v1/holders", route_actions::HOLD),
-            get(holders::inspect::<R>),
+            get(holders::inspect),
             &[("GET", "Get the locks and queue positions of a named holder")],
         ),
         (
             Route::new("/v1/holders/renew", route_actions::HOLD).upkeep(&["POST"]),
-            post(holders::renew::<R>),
+            post(holders::renew),
             &[("POST", "Renew a named holder and its locks")],
         ),
         (
             Route::new("/v1/holders/release", route_actions::HOLD).upkeep(&["POST"]),
-            post(holders::release::<R>),
+            post(holders::release),
             &[("POST", "Release one or all locks of a named holder")],
         ),
         (
             Route::new("/v1/sessions", route_actions::HOLD),
-            post(sessions::open::<R>),
+            post(sessions::open),
             &[("POST", "Open a session")],
         ),
         (
             Route::new("/v1/sessions/{id}", route_actions::HOLD).upkeep(&["DELETE"]),
-            get(sessions::inspect::<R>).delete(sessions::close::<R>),
+            get(sessions::inspect).delete(sessions::close),
             &[("GET", "Get a session"), ("DELETE", "Close a session and release its leases")],
         ),
         (
@@ -124,7 +124,7 @@ fn lock_routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries)> {
         ),
         (
             Route::new("/v1/hold/{name}", route_actions::HOLD).without_empty_name().acquire("GET"),
-            get(hold::open::<R>),
+            get(hold::open),
             &[("GET", "Hold a lock while the connection is open")],
         ),
     ]
@@ -132,16 +132,16 @@ fn lock_routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries)> {
 
 /// Failed work, and the locks that were kept after it.
 #[rustfmt::skip]
-fn failure_routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries)> {
+fn failure_routes() -> Vec<(Route, Methods, Summaries)> {
     vec![
         (
             Route::new("/v1/failures", route_actions::HOLD).upkeep(&["POST"]),
-            post(failures::report::<R>),
+            post(failures::report),
             &[("POST", "Report that work has failed, and release or keep its locks")],
         ),
         (
             Route::new("/v1/kept/{name}", route_actions::HOLD).upkeep(&["DELETE"]),
-            delete(failures::release_kept::<R>),
+            delete(failures::release_kept),
             &[("DELETE", "Release a lock that was kept after a failure")],
         ),
     ]
@@ -149,61 +149,61 @@ fn failure_routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries)> {
 
 /// Freezes, values, and queries about locks and the caller.
 #[rustfmt::skip]
-fn data_routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries)> {
+fn data_routes() -> Vec<(Route, Methods, Summaries)> {
     vec![
         (
             Route::new("/v1/whoami", route_actions::ANY),
-            get(sync_handler(identities::whoami::<R>)),
+            get(sync_handler(identities::whoami)),
             &[("GET", "Get the caller's identity, permissions and usage")],
         ),
         (
             Route::new("/v1/usage", route_actions::ANY),
-            get(identities::usage::<R>),
+            get(identities::usage),
             &[("GET", "Get the usage and quotas of identities")],
         ),
         (
             Route::new("/v1/freezes", route_actions::ASK).except(&[("POST", route_actions::HOLD)]),
-            get(freezes::list::<R>).post(freezes::freeze::<R>),
+            get(freezes::list).post(freezes::freeze),
             &[("GET", "List active and scheduled freezes"), ("POST", "Freeze a lock or prefix, or schedule a freeze")],
         ),
         (
             Route::new("/v1/freezes/lift", route_actions::FORCE),
-            post(freezes::lift::<R>),
+            post(freezes::lift),
             &[("POST", "Lift all freezes of a lock or prefix")],
         ),
         (
             Route::new("/v1/freezes/edit", route_actions::FORCE),
-            post(edits::freeze::<R>),
+            post(edits::freeze),
             &[("POST", "Change the end time or reason of any freeze")],
         ),
         (
             Route::new("/v1/freezes/{id}", route_actions::UNPLAN),
-            delete(scheduled_freezes::remove::<R>),
+            delete(scheduled_freezes::remove),
             &[("DELETE", "Delete a scheduled freeze, and lift it if it is active")],
         ),
         (
             Route::new("/v1/fence", route_actions::ASK),
-            post(locks::fence::<R>),
+            post(locks::fence),
             &[("POST", "Check that a fencing token belongs to a current holder")],
         ),
         (
             Route::new("/v1/values/{name}", route_actions::ASK).except(&[("PUT", route_actions::HOLD), ("DELETE", route_actions::HOLD)]),
-            get(values_history::value::<R>).put(values_history::set_value::<R>).delete(values_history::delete_value::<R>),
+            get(values_history::value).put(values_history::set_value).delete(values_history::delete_value),
             &[("GET", "Read the value of a lock"), ("PUT", "Write or delete the value of a lock as its holder"), ("DELETE", "Delete the value of a lock that is not held")],
         ),
         (
             Route::new("/v1/history", route_actions::LIST),
-            get(values_history::find_grants::<R>),
+            get(values_history::find_grants),
             &[("GET", "Find a grant by fencing token, or list recent grants")],
         ),
         (
             Route::new("/v1/history/{name}", route_actions::LIST),
-            get(values_history::history::<R>),
+            get(values_history::history),
             &[("GET", "List the grants of a lock, latest first")],
         ),
         (
             Route::new("/v1/watch", route_actions::LIST),
-            get(sync_handler(watch::open::<R>)),
+            get(sync_handler(watch::open)),
             &[("GET", "Stream lock events")],
         ),
     ]
@@ -211,56 +211,56 @@ fn data_routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries)> {
 
 /// The cluster, its members and backups.
 #[rustfmt::skip]
-fn administration_routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries)> {
+fn administration_routes() -> Vec<(Route, Methods, Summaries)> {
     vec![
         (
             Route::new("/v1/cluster", route_actions::LIST),
-            get(sync_handler(node::cluster::<R>)),
+            get(sync_handler(node::cluster)),
             &[("GET", "Get the cluster status from this node")],
         ),
         (
             Route::new("/v1/cluster/level", route_actions::LIST),
-            get(sync_handler(node::level::<R>)),
+            get(sync_handler(node::level)),
             &[("GET", "Get the feature level and the members that pin it")],
         ),
         (
             Route::new("/v1/cluster/stoppages", route_actions::LIST),
-            get(node::stoppages::<R>),
+            get(node::stoppages),
             &[("GET", "List the alarms that block grants")],
         ),
         (
             Route::new("/v1/cluster/leader", route_actions::ADMINISTER),
-            post(node::transfer_leader::<R>),
+            post(node::transfer_leader),
             &[("POST", "Transfer leadership to another voter")],
         ),
         (
             Route::new("/v1/members", route_actions::ADMINISTER),
-            get(sync_handler(members::list::<R>)).post(members::invite::<R>),
+            get(sync_handler(members::list)).post(members::invite),
             &[("GET", "List the members"), ("POST", "Create a join token for a new member")],
         ),
         (
             Route::new("/v1/members/{id}", route_actions::ADMINISTER),
-            delete(members::remove::<R>),
+            delete(members::remove),
             &[("DELETE", "Remove a member permanently")],
         ),
         (
             Route::new("/v1/members/{id}/promote", route_actions::ADMINISTER),
-            post(members::promote::<R>),
+            post(members::promote),
             &[("POST", "Promote a learner to voter")],
         ),
         (
             Route::new("/v1/members/{id}/replace", route_actions::ADMINISTER),
-            post(members::replace::<R>),
+            post(members::replace),
             &[("POST", "Replace a member with a learner in one change")],
         ),
         (
             Route::new("/v1/backup", route_actions::BACK_UP).for_administration(),
-            get(sync_handler(backup::progress::<R>)).post(backup::download::<R>),
+            get(sync_handler(backup::progress)).post(backup::download),
             &[("GET", "Get the progress of a backup on this node"), ("POST", "Download a consistent backup")],
         ),
         (
             Route::new("/v1/backup/confirm", route_actions::BACK_UP).for_administration(),
-            post(backup::confirm::<R>),
+            post(backup::confirm),
             &[("POST", "Report that a backup was stored, for monitoring")],
         ),
     ]
@@ -268,38 +268,38 @@ fn administration_routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries
 
 /// Credentials, identities and issuers.
 #[rustfmt::skip]
-fn access_routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries)> {
+fn access_routes() -> Vec<(Route, Methods, Summaries)> {
     vec![
         (
             Route::new("/v1/tokens", route_actions::ADMINISTER),
-            get(sync_handler(tokens::list::<R>)).post(tokens::create::<R>),
+            get(sync_handler(tokens::list)).post(tokens::create),
             &[("GET", "List access tokens, without their secrets"), ("POST", "Create an access token")],
         ),
         // Public, because no administrator exists yet. The handler accepts only local users of the
         // node's host.
         (
             Route::new("/v1/tokens/init", &[]).for_administration(),
-            post(tokens::init::<R>),
+            post(tokens::init),
             &[("POST", "Create the first access token, from a node's host")],
         ),
         (
             Route::new("/v1/tokens/{id}", route_actions::ADMINISTER),
-            delete(tokens::revoke::<R>),
+            delete(tokens::revoke),
             &[("DELETE", "Revoke an access token")],
         ),
         (
             Route::new("/v1/identities", route_actions::ADMINISTER),
-            get(sync_handler(identities::list::<R>)).post(identities::change::<R>),
+            get(sync_handler(identities::list)).post(identities::change),
             &[("GET", "List the stored permissions and quotas of identities"), ("POST", "Change or remove identities, with all their tokens")],
         ),
         (
             Route::new("/v1/issuers", route_actions::ADMINISTER),
-            get(sync_handler(issuers::list::<R>)).post(issuers::put::<R>),
+            get(sync_handler(issuers::list)).post(issuers::put),
             &[("GET", "List the issuers of JWTs, and the state of their keys"), ("POST", "Add or change an issuer of JWTs")],
         ),
         (
             Route::new("/v1/issuers/{id}", route_actions::ADMINISTER),
-            delete(issuers::remove::<R>),
+            delete(issuers::remove),
             &[("DELETE", "Remove an issuer of JWTs")],
         ),
     ]
@@ -307,72 +307,69 @@ fn access_routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries)> {
 
 /// Probes, metrics and static content.
 #[rustfmt::skip]
-fn node_routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries)> {
+fn node_routes() -> Vec<(Route, Methods, Summaries)> {
     vec![
         (
             Route::new("/", &[]),
-            get(sync_handler::<R, _>(|request| ui::index(request, index::<R>))),
+            get(sync_handler(|request| ui::index(request, index))),
             &[("GET", "List the endpoints, or serve the web UI to a browser")],
         ),
         (
             Route::new("/page/{file}", &[]),
-            get(sync_handler(ui::asset::<R>)),
+            get(sync_handler(ui::asset)),
             &[("GET", "Get a static file of the web UI")],
         ),
         (
             Route::new("/livez", &[]),
-            get(node::live()),
+            get(sync_handler(|_| node::live())),
             &[("GET", "Check that the process is running")],
         ),
         (
             Route::new("/readyz", &[]),
-            get(sync_handler(node::ready::<R>)),
+            get(sync_handler(node::ready)),
             &[("GET", "Check that the node can serve requests")],
         ),
         (
             Route::new("/metrics", route_actions::LIST).for_administration(),
-            get(sync_handler(node::metrics::<R>)),
+            get(sync_handler(node::metrics)),
             &[("GET", "Get Prometheus metrics")],
         ),
         (
             Route::new("/openapi.json", &[]),
-            get(node::openapi()),
+            get(sync_handler(|_| node::openapi())),
             &[("GET", "Get the OpenAPI document")],
         ),
     ]
 }
 
 /// Returns the method, path pattern and summary of every operation.
-pub(super) fn summaries<R: Replicator>()
--> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
-    routes::<R>().into_iter().flat_map(|(route, _, summaries)| {
+pub(super) fn summaries() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
+    routes().into_iter().flat_map(|(route, _, summaries)| {
         summaries.iter().map(move |(method, summary)| (*method, route.pattern, *summary))
     })
 }
 
 /// Returns the list of endpoints that `GET /` serves to clients other than browsers.
-fn index<R: Replicator>() -> String {
+fn index() -> String {
     let mut text = INDEX_HEADER.to_owned();
-    for (method, path, summary) in summaries::<R>() {
+    for (method, path, summary) in summaries() {
         let _ = writeln!(text, "{method:<6} {path:<26} {summary}");
     }
     text
 }
 
-/// Adapts a synchronous handler to axum.
-fn sync_handler<R: Replicator, A: IntoResponse>(
-    handler: fn(&ApiRequest<R>) -> A,
-) -> impl Fn(ApiRequest<R>) -> Ready<A> + Clone {
+/// Adapts a synchronous handler.
+fn sync_handler<A: IntoResponse>(handler: fn(&ApiRequest) -> A) -> impl Fn(ApiRequest) -> Ready<A> {
     move |request| ready(handler(&request))
 }
 
-fn router<R: Replicator>() -> Router {
+fn router() -> Router {
     let with_middleware = |route, methods: MethodRouter| {
-        methods.layer(from_fn_with_state::<_, _, (State<Route>, HttpRequest)>(route, admit::<R>))
+        methods.layer(from_fn_with_state::<_, _, (State<Route>, HttpRequest)>(route, admit))
     };
     let unknown = any(|| ready(ApiError::not_found()));
     let mut router = Router::new().fallback_service(with_middleware(UNKNOWN, unknown));
-    for (route, methods, _) in routes::<R>() {
+    for (route, Methods(methods), _) in routes() {
         let methods = with_middleware(route, methods);
         for path in route.paths() {
             router = router.route(&path, methods.clone());
@@ -382,25 +379,16 @@ fn router<R: Replicator>() -> Router {
 }
 
 /// The HTTP server of one listener: the native API and any protocols that are mounted next to it.
-pub struct Api<R: Replicator> {
-    pub(super) app: App<R>,
+#[derive(Clone)]
+pub struct Api {
+    pub(super) app: App,
     router: Router,
     protocols: MountedProtocols,
 }
 
-impl<R: Replicator> Clone for Api<R> {
-    fn clone(&self) -> Self {
-        Self {
-            app: self.app.clone(),
-            router: self.router.clone(),
-            protocols: Arc::clone(&self.protocols),
-        }
-    }
-}
-
-impl<R: Replicator> Api<R> {
-    pub fn new(app: App<R>) -> Self {
-        Self { app, router: router::<R>(), protocols: Arc::default() }
+impl Api {
+    pub fn new(app: App) -> Self {
+        Self { app, router: router(), protocols: Arc::default() }
     }
 
     /// Mounts other protocols on this listener, under their own path prefixes.
@@ -448,14 +436,10 @@ impl<R: Replicator> Api<R> {
 
 /// The middleware of every route. Runs the handler if the request is authorized, adds the
 /// `Oarlock-Leader` header and an error's feature level, and records metrics and the trace.
-async fn admit<R: Replicator>(
-    State(route): State<Route>,
-    mut request: HttpRequest,
-    next: Next,
-) -> Response {
+async fn admit(State(route): State<Route>, mut request: HttpRequest, next: Next) -> Response {
     let stopwatch = Stopwatch::start();
     // `Api::handle` adds this extension to every request.
-    let Some(app) = request.extensions_mut().remove::<App<R>>() else {
+    let Some(app) = request.extensions_mut().remove::<App>() else {
         return unexpected().into_response();
     };
     let service = Arc::clone(&app.service);
@@ -480,7 +464,7 @@ async fn admit<R: Replicator>(
         };
 
         let mut request = HttpRequest::from_parts(parts, body);
-        request.extensions_mut().insert::<AuthorizedContext<R>>((app, route));
+        request.extensions_mut().insert::<AuthorizedContext>((app, route));
         next.run(request).await
     };
     let mut response = span.around(handling).await;
@@ -494,8 +478,8 @@ async fn admit<R: Replicator>(
 }
 
 /// Applies the cross-site check and the listener's restriction, which precede authentication.
-fn check_origin_and_listener<R: Replicator>(
-    app: &App<R>,
+fn check_origin_and_listener(
+    app: &App,
     route: &Route,
     request: &HttpRequest,
 ) -> Result<(), ApiError> {
@@ -508,7 +492,7 @@ fn check_origin_and_listener<R: Replicator>(
     Ok(())
 }
 
-fn add_leader_header<R: Replicator>(service: &Service<R>, headers: &mut HeaderMap) {
+fn add_leader_header(service: &Service, headers: &mut HeaderMap) {
     if let Some(id) = service.leadership().leader_id {
         headers.insert("oarlock-leader", id.into());
     }

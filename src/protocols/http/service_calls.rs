@@ -15,7 +15,6 @@ use oarlock_core::time::Wait;
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::gateway::duplicates::DedupKey;
 use oarlock_service::gateway::upkeep::UpkeepTarget;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::batch::is_checked_in_batch;
 use oarlock_service::rpc::command_info::CommandInfo;
 use oarlock_service::rpc::error::ServiceError;
@@ -63,7 +62,7 @@ fn is_grant(response: &RpcResponse) -> bool {
     matches!(response.body, ResponseBody::Outcome(Outcome::Granted(_) | Outcome::GrantedMany(_)))
 }
 
-impl<R: Replicator> App<R> {
+impl App {
     /// Applies the rate quota to a request on a route that is marked with `Route::upkeep`.
     pub(super) async fn count_upkeep(&self, target: UpkeepTarget<'_>) -> Result<(), ApiError> {
         Ok(self.service.count_upkeep(self.caller(), target).await?)

@@ -60,8 +60,8 @@ use crate::http::{Api, App};
 /// A service on the in-memory replicator, with the HTTP API in front of it.
 struct Node {
     solo: Arc<SingleNode>,
-    service: Arc<Service<SingleNode>>,
-    api: Api<SingleNode>,
+    service: Arc<Service>,
+    api: Api,
 }
 
 /// A response whose body has been read completely.
@@ -108,7 +108,7 @@ impl Node {
         let next = std::sync::atomic::AtomicU64::new(1);
         let ids = move || u128::from(next.fetch_add(1, std::sync::atomic::Ordering::Relaxed));
         let observer = Arc::clone(&metrics);
-        let service = Service::new(Arc::clone(&solo), observer, Box::new(ids), options);
+        let service = Service::new(solo.clone(), observer, Box::new(ids), options);
         let as_upcalls: Arc<dyn ReplicationCallbacks> = service.clone();
         let upcalls: Weak<dyn ReplicationCallbacks> = Arc::downgrade(&as_upcalls);
         solo.attach(upcalls);
@@ -158,7 +158,7 @@ impl Node {
 async fn all_operations() -> Vec<(Route, Method)> {
     let node = Node::new();
     let mut calls = Vec::new();
-    for (route, ..) in routes::<SingleNode>() {
+    for (route, ..) in routes() {
         let path = route.pattern.replace("{name}", "a").replace("{id}", "1");
         let rejected = node.send("BREW", &path, "").await;
         rejected.expect_error(405, "method-not-allowed");

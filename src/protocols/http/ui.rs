@@ -8,7 +8,6 @@ use axum::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT
 use axum::http::header::{HeaderValue, REFERRER_POLICY, VARY, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
-use oarlock_service::replicator::Replicator;
 
 use super::request::ApiRequest;
 use super::wire::error::ApiError;
@@ -57,7 +56,7 @@ const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src '
                       require-trusted-types-for 'script'; trusted-types 'none'";
 
 /// Serves `/`. `endpoints` returns the text for clients that are not browsers.
-pub(super) fn index<R: Replicator>(request: &ApiRequest<R>, endpoints: fn() -> String) -> Response {
+pub(super) fn index(request: &ApiRequest, endpoints: fn() -> String) -> Response {
     let mut response = if wants_html(request.headers()) {
         file(HTML, INDEX)
     } else {
@@ -67,7 +66,7 @@ pub(super) fn index<R: Replicator>(request: &ApiRequest<R>, endpoints: fn() -> S
     response
 }
 
-pub(super) fn asset<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
+pub(super) fn asset(request: &ApiRequest) -> Result<Response, ApiError> {
     match FILES.iter().find(|(name, ..)| *name == request.argument()) {
         Some((_, content_type, text)) => Ok(file(content_type, text)),
         None => Err(ApiError::not_found()),

@@ -14,7 +14,6 @@ use oarlock_core::time::{LockDelay, Ttl};
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::Service;
 use oarlock_service::gateway::upkeep::UpkeepTarget;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::typed;
@@ -54,12 +53,12 @@ impl From<ServiceError> for LockgateError {
 
 /// Translates the acquire, renewal or release of one lockgate or werf request to commands of the
 /// lock service.
-pub(super) struct LockgateLocks<'a, R: Replicator> {
-    pub(super) service: &'a Service<R>,
+pub(super) struct LockgateLocks<'a> {
+    pub(super) service: &'a Service,
     pub(super) request: &'a RequestContext,
 }
 
-impl<R: Replicator> LockgateLocks<'_, R> {
+impl LockgateLocks<'_> {
     /// Tries to acquire a lock without waiting. After `SHOULD_WAIT`, clients retry every 2 s.
     pub(super) async fn acquire(
         &self,

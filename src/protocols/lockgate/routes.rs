@@ -9,7 +9,6 @@ use axum::response::Response;
 use futures_util::future::BoxFuture;
 use oarlock_core::ids::LockName;
 use oarlock_service::Service;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::error::ServiceError;
 use percent_encoding::percent_decode_str;
@@ -29,8 +28,8 @@ use crate::net::protocol::Peer;
 
 /// The HTTP handler that lets clients of the lockgate library, or of its variant in werf, use
 /// oarlock as their lock server.
-pub struct Lockgate<R: Replicator> {
-    service: Arc<Service<R>>,
+pub struct Lockgate {
+    service: Arc<Service>,
     /// The first segment of `/lockgate/<namespace>/<call>` or `/werf/<client id>/locker/<call>`.
     prefixes: &'static [&'static str],
 }
@@ -53,13 +52,13 @@ enum LockgateRoute {
     Welcome,
 }
 
-impl<R: Replicator> Lockgate<R> {
-    pub fn new(service: Arc<Service<R>>) -> Self {
+impl Lockgate {
+    pub fn new(service: Arc<Service>) -> Self {
         Self { service, prefixes: &["/lockgate"] }
     }
 
     /// Creates the werf variant, which is served under `/werf`.
-    pub fn of_werf(service: Arc<Service<R>>) -> Self {
+    pub fn of_werf(service: Arc<Service>) -> Self {
         Self { service, prefixes: &["/werf"] }
     }
 
@@ -187,7 +186,7 @@ impl<R: Replicator> Lockgate<R> {
     }
 }
 
-impl<R: Replicator> HttpProtocol for Lockgate<R> {
+impl HttpProtocol for Lockgate {
     fn prefixes(&self) -> &'static [&'static str] {
         self.prefixes
     }

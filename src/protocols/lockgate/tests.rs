@@ -9,7 +9,7 @@ use http_body_util::BodyExt as _;
 use oarlock_service::Service;
 use oarlock_service::accounts::Resource;
 use oarlock_service::request::RequestContext;
-use oarlock_service::single_node::{self, SingleNode};
+use oarlock_service::single_node::{self};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -17,10 +17,10 @@ use super::*;
 use crate::net::http::{AuthResult, HttpProtocol as _};
 use crate::net::test_identities::Identities;
 
-struct Node(Lockgate<SingleNode>);
+struct Node(Lockgate);
 
 /// Must be called in a runtime with paused time.
-fn node(open: fn(Arc<Service<SingleNode>>) -> Lockgate<SingleNode>) -> Node {
+fn node(open: fn(Arc<Service>) -> Lockgate) -> Node {
     let service = single_node::service();
     let expiring = Arc::clone(&service);
     tokio::spawn(async move { expiring.expire().await });

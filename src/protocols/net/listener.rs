@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use oarlock_platform::platform;
 use oarlock_tls::cert_store::CertStore;
 use oarlock_tls::explain::explain;
@@ -57,12 +58,23 @@ pub struct Limits {
 
 /// Accepts connections until `stop` completes. Then waits up to `limits.stop_grace` for in-flight
 /// requests, and closes the remaining connections.
-pub async fn serve<S: Protocol>(
+pub fn serve(
     listener: TcpListener,
-    protocol: S,
+    protocol: Arc<dyn Protocol>,
     limits: Limits,
     tls: Option<Arc<CertStore>>,
-    stop: impl Future<Output = ()>,
+    stop: BoxFuture<'_, ()>,
+) -> BoxFuture<'_, ()> {
+    // The future is boxed, so that it is compiled only in this crate.
+    Box::pin(accept_connections(listener, protocol, limits, tls, stop))
+}
+
+async fn accept_connections(
+    listener: TcpListener,
+    protocol: Arc<dyn Protocol>,
+    limits: Limits,
+    tls: Option<Arc<CertStore>>,
+    mut stop: BoxFuture<'_, ()>,
 ) {
     let (stopping, _) = watch::channel(false);
     let mut tasks = JoinSet::new();
@@ -80,12 +92,11 @@ pub async fn serve<S: Protocol>(
             write_timeout: WriteTimeoutMode::default(),
         };
         let stopping = stopping.subscribe();
-        let serving = connection(stream, protocol.clone(), peer, tls.clone(), stopping, guard);
+        let serving = connection(stream, Arc::clone(&protocol), peer, tls.clone(), stopping, guard);
         slot.set_task(tasks.spawn(serving));
     };
 
     // Accepting comes last, so that a flood of connections cannot starve the other branches.
-    tokio::pin!(stop);
     loop {
         let accepted = tokio::select! {
             biased;
@@ -169,9 +180,9 @@ fn keep_alive(stream: &TcpStream) -> io::Result<()> {
 }
 
 /// Sets up one accepted connection, and runs the protocol on it until it closes.
-async fn connection<S: Protocol>(
+async fn connection(
     stream: TcpStream,
-    protocol: S,
+    protocol: Arc<dyn Protocol>,
     mut peer: Peer,
     tls: Option<Arc<CertStore>>,
     stopping: watch::Receiver<bool>,
@@ -188,15 +199,15 @@ async fn connection<S: Protocol>(
 
     let slot = &guard.0;
     let Some(tls) = tls else {
-        let end = CloseReason::wait_for(slot, None, stopping);
+        let end = CloseReason::wait_for(slot.clone(), None, stopping).boxed();
         return protocol.connection(Box::new(stream), peer, end).await;
     };
 
     // A client that does not use TLS could not read a TLS alert, so it gets an error in its own
     // protocol.
-    let sends_plaintext = during_handshake(slot, is_plaintext::<S>(stream.socket())).await;
+    let sends_plaintext = during_handshake(slot, is_plaintext(&*protocol, stream.socket())).await;
     match sends_plaintext {
-        Some(true) => return Box::pin(protocol.reject_plaintext(Box::new(stream))).await,
+        Some(true) => return protocol.reject_plaintext(Box::new(stream)).await,
         Some(false) => {}
         None => return tracing::debug!(peer = %address, "TLS handshake timed out"),
     }
@@ -227,8 +238,8 @@ async fn connection<S: Protocol>(
         certificate_end = Some(expired_or_revoked.map(CloseReason::Certificate).boxed());
     }
 
-    let end = CloseReason::wait_for(slot, certificate_end, stopping);
-    Box::pin(protocol.connection(Box::new(stream), peer, end)).await;
+    let end = CloseReason::wait_for(slot.clone(), certificate_end, stopping).boxed();
+    protocol.connection(Box::new(stream), peer, end).await;
 }
 
 /// Logs a TLS handshake that failed. `rejected_name` is the name in the client's certificate, if
@@ -266,9 +277,9 @@ async fn during_handshake<T>(slot: &ConnectionSlot, step: impl Future<Output = T
 }
 
 /// Peeks at the first byte to detect a client that sends plaintext to a TLS listener.
-async fn is_plaintext<S: Protocol>(stream: &TcpStream) -> bool {
+async fn is_plaintext(protocol: &dyn Protocol, stream: &TcpStream) -> bool {
     let mut first = [0];
-    stream.peek(&mut first).await.is_ok_and(|read| read == 1 && S::is_plaintext(first[0]))
+    stream.peek(&mut first).await.is_ok_and(|read| read == 1 && protocol.is_plaintext(first[0]))
 }
 
 #[cfg(test)]

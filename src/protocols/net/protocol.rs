@@ -58,25 +58,25 @@ pub(crate) async fn close<S: AsyncWrite + Unpin>(stream: &mut S) -> io::Result<(
 }
 
 /// A client protocol that a listener can serve, such as HTTP or Redis.
-pub trait Protocol: Clone + Send + Sync + 'static {
+pub trait Protocol: Send + Sync + 'static {
     /// Serves one connection. When `end` completes, the implementation must finish the current
     /// response and close the connection.
     fn connection(
-        self,
+        &self,
         stream: ClientStream,
         peer: Peer,
-        end: impl Future<Output = CloseReason> + Send,
-    ) -> impl Future<Output = ()> + Send;
+        end: BoxFuture<'static, CloseReason>,
+    ) -> BoxFuture<'static, ()>;
 
     /// Whether a caller's credential has neither expired nor been revoked.
     fn is_valid(&self, caller: &Caller) -> bool;
 
     /// Returns true if a plaintext request can start with this byte. A TLS handshake starts with
     /// 22.
-    fn is_plaintext(first: u8) -> bool;
+    fn is_plaintext(&self, first: u8) -> bool;
 
     /// Sends an error to a client that sent plaintext to a TLS listener.
-    fn reject_plaintext(self, stream: ClientStream) -> impl Future<Output = ()> + Send;
+    fn reject_plaintext(&self, stream: ClientStream) -> BoxFuture<'_, ()>;
 }
 
 /// The reason for which a listener tells the protocol handler to close a client connection.
@@ -95,7 +95,7 @@ impl CloseReason {
     /// Waits until the connection must be closed: when its slot expires, `expiry` completes, or the
     /// listener shuts down.
     pub(super) async fn wait_for(
-        slot: &ConnectionSlot,
+        slot: ConnectionSlot,
         expiry: Option<BoxFuture<'static, Self>>,
         mut stopping: watch::Receiver<bool>,
     ) -> Self {

@@ -12,17 +12,16 @@ use oarlock_service::auth::permission::Permission;
 use oarlock_service::gateway::tokens::{CredentialKind, IdentitiesResponse, NewCredential};
 use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::messages::IdentitiesRequest;
-use oarlock_service::single_node::SingleNode;
 
 /// The administrator of a single-node cluster.
 pub(crate) struct Identities {
-    service: Arc<Service<SingleNode>>,
+    service: Arc<Service>,
     admin: RequestContext,
 }
 
 impl Identities {
     /// Enables authentication.
-    pub(crate) async fn new(service: &Arc<Service<SingleNode>>) -> Self {
+    pub(crate) async fn new(service: &Arc<Service>) -> Self {
         let mut this = Self { service: Arc::clone(service), admin: RequestContext::default() };
         this.admin.caller = this.token("admin", Permission::all()).await.1;
         this

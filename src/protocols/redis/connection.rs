@@ -17,10 +17,10 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
+use futures_util::future::BoxFuture;
 use oarlock_service::Service;
 use oarlock_service::access::caller::Caller;
 use oarlock_service::gateway::kv::OneOrMany;
-use oarlock_service::replicator::Replicator;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -53,29 +53,22 @@ const READ_AHEAD_BYTES_MAX: usize = 1024 * 1024;
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 * 1024;
 
 /// Serves the Redis protocol. Clones share the state of the listener.
-pub struct Redis<R: Replicator>(Arc<ListenerState<R>>);
+#[derive(Clone)]
+pub struct Redis(Arc<ListenerState>);
 
-impl<R: Replicator> Clone for Redis<R> {
-    fn clone(&self) -> Self {
-        Self(Arc::clone(&self.0))
-    }
-}
-
-impl<R: Replicator> Redis<R> {
+impl Redis {
     /// Creates the protocol, and starts the task that deletes the chunks of deleted values.
-    pub fn new(service: Arc<Service<R>>) -> Self {
+    pub fn new(service: Arc<Service>) -> Self {
         tokio::spawn(super::orphans::sweep(Arc::downgrade(&service)));
         Self(Arc::new(ListenerState::new(service)))
     }
-}
 
-impl<R: Replicator> Protocol for Redis<R> {
     /// Serves one connection until the client leaves or `end` asks for it to be closed.
-    async fn connection(
+    async fn serve_connection(
         self,
         stream: ClientStream,
         peer: Peer,
-        end: impl Future<Output = CloseReason> + Send,
+        end: BoxFuture<'static, CloseReason>,
     ) {
         if peer.slot.is_over_limit() {
             return reject(stream, "ERR max number of clients reached").await;
@@ -102,17 +95,28 @@ impl<R: Replicator> Protocol for Redis<R> {
         drop(session);
         Box::pin(shut_down(stream, drain_timeout)).await;
     }
+}
+
+impl Protocol for Redis {
+    fn connection(
+        &self,
+        stream: ClientStream,
+        peer: Peer,
+        end: BoxFuture<'static, CloseReason>,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(self.clone().serve_connection(stream, peer, end))
+    }
 
     fn is_valid(&self, caller: &Caller) -> bool {
         self.0.service.is_valid(caller)
     }
 
-    fn is_plaintext(first: u8) -> bool {
+    fn is_plaintext(&self, first: u8) -> bool {
         first == b'*' || first.is_ascii_alphabetic()
     }
 
-    async fn reject_plaintext(self, stream: ClientStream) {
-        reject(stream, "ERR this port requires TLS; connect with rediss:// or --tls").await;
+    fn reject_plaintext(&self, stream: ClientStream) -> BoxFuture<'_, ()> {
+        Box::pin(reject(stream, "ERR this port requires TLS; connect with rediss:// or --tls"))
     }
 }
 
@@ -132,8 +136,8 @@ struct ParsedBatch {
 }
 
 /// Executes the commands of a connection until it ends. `end` sets `is_stopping`.
-async fn serve<R: Replicator>(
-    session: &mut Session<R>,
+async fn serve(
+    session: &mut Session,
     stream: &mut WatchedStream,
     mut end: Pin<&mut (impl Future<Output = CloseReason> + Send)>,
     is_stopping: &AtomicBool,
@@ -198,8 +202,8 @@ async fn serve<R: Replicator>(
 ///
 /// Large replies are written before the next command starts. Otherwise, a pipeline of a few
 /// kilobytes could make the node buffer gigabytes.
-async fn respond<R: Replicator>(
-    session: &mut Session<R>,
+async fn respond(
+    session: &mut Session,
     stream: &mut WatchedStream,
     input: &mut InputBuffer,
     out: &mut Vec<u8>,
@@ -281,8 +285,8 @@ struct InputBuffer {
 
 /// Executes a batch of commands. Returns true if `end` completed meanwhile, in which case the
 /// connection must be closed.
-async fn execute_batch<R: Replicator>(
-    session: &mut Session<R>,
+async fn execute_batch(
+    session: &mut Session,
     requests: &mut (impl Iterator<Item = RawCommand> + Send),
     out: &mut Vec<u8>,
     reading: impl Future<Output = Infallible>,

@@ -14,7 +14,6 @@ use oarlock_core::command::{Mutation, Precondition, Txn};
 use oarlock_core::ids::Payload;
 use oarlock_core::query::KeyView;
 use oarlock_service::Service;
-use oarlock_service::replicator::Replicator;
 use tokio::time::sleep;
 
 use super::keys::large_value::{LargeValueRef, SLOT_PREFIX, slot_owner};
@@ -27,7 +26,7 @@ const PAGE_DELAY: Duration = Duration::from_millis(1);
 const ORPHANS_MAX: usize = 512;
 
 /// Deletes orphans periodically while this node is the leader. Returns when the service is dropped.
-pub(super) async fn sweep<R: Replicator>(service: Weak<Service<R>>) {
+pub(super) async fn sweep(service: Weak<Service>) {
     loop {
         sleep(SWEEP_INTERVAL).await;
         let Some(service) = service.upgrade() else { return };
@@ -43,7 +42,7 @@ pub(super) async fn sweep<R: Replicator>(service: Weak<Service<R>>) {
 ///
 /// A large value is stored as chunks, and a slot that names its key. It is an orphan once that key
 /// no longer refers to it.
-pub(super) async fn find<R: Replicator>(service: &Service<R>) -> Vec<Txn> {
+pub(super) async fn find(service: &Service) -> Vec<Txn> {
     let mut deletes: Vec<Txn> = Vec::new();
     // If the latest slot is an orphan, the name prefix of its chunks. They follow their slot in
     // name order.
@@ -95,7 +94,7 @@ pub(super) async fn find<R: Replicator>(service: &Service<R>) -> Vec<Txn> {
 }
 
 /// Whether the key that a slot marker names no longer refers to the slot's value.
-fn is_orphan<R: Replicator>(service: &Service<R>, slot_marker: &Payload) -> bool {
+fn is_orphan(service: &Service, slot_marker: &Payload) -> bool {
     // A payload that is not a marker was not written by this protocol, and is left alone.
     let Some((value_id, key)) = slot_owner(slot_marker) else { return false };
     let current_value = LargeValueRef::of(Some(&service.local_key(&key)));

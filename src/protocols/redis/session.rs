@@ -14,7 +14,6 @@ use oarlock_service::Service;
 use oarlock_service::access::PresentedCredential;
 use oarlock_service::access::caller::Caller;
 use oarlock_service::auth::permission::{Action, Scope};
-use oarlock_service::replicator::Replicator;
 use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::error::ServiceError;
 
@@ -48,8 +47,8 @@ const CURSOR_MAX: u128 = 1 << 52;
 
 /// State that all Redis connections of a listener share, such as the lock service and the SCAN
 /// cursors.
-pub(super) struct ListenerState<R: Replicator> {
-    pub(super) service: Arc<Service<R>>,
+pub(super) struct ListenerState {
+    pub(super) service: Arc<Service>,
     /// Monotonic clock for request quotas and latency metrics.
     pub(super) clock: Stopwatch,
     next_id: AtomicI64,
@@ -61,8 +60,8 @@ pub(super) struct ListenerState<R: Replicator> {
     pub(super) clients: Arc<ClientRegistry>,
 }
 
-impl<R: Replicator> ListenerState<R> {
-    pub(super) fn new(service: Arc<Service<R>>) -> Self {
+impl ListenerState {
+    pub(super) fn new(service: Arc<Service>) -> Self {
         let subscribers = Arc::default();
         let clients = Arc::default();
         service.on_client_query(query_handler(&subscribers, &clients));
@@ -163,8 +162,8 @@ pub(super) struct CommandQueue {
 }
 
 /// The state of one Redis connection. This is unrelated to oarlock sessions, which group leases.
-pub(super) struct Session<R: Replicator> {
-    pub(super) shared: Arc<ListenerState<R>>,
+pub(super) struct Session {
+    pub(super) shared: Arc<ListenerState>,
     /// Caller, deadline and cancellation for the service requests of this connection.
     pub(super) request: RequestContext,
     pub(super) client: Client,
@@ -191,15 +190,15 @@ pub(super) struct Session<R: Replicator> {
     is_interrupted: AtomicBool,
 }
 
-impl<R: Replicator> LeaseIds for Session<R> {
+impl LeaseIds for Session {
     fn mint(&self) -> LeaseId {
         self.shared.service.mint_lease_id()
     }
 }
 
-impl<R: Replicator> Session<R> {
+impl Session {
     /// Creates the state of a new connection, and registers it for CLIENT LIST.
-    pub(super) async fn new(shared: Arc<ListenerState<R>>, peer: Peer) -> Self {
+    pub(super) async fn new(shared: Arc<ListenerState>, peer: Peer) -> Self {
         // A node that has just started would otherwise reject TIME until its next periodic poll.
         Box::pin(shared.service.poll_clocks_if_unknown()).await;
 

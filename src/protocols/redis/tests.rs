@@ -27,8 +27,8 @@ use crate::net::protocol::{CloseReason, Peer, Protocol as _};
 
 struct Node {
     solo: Arc<SingleNode>,
-    service: Arc<Service<SingleNode>>,
-    redis: Redis<SingleNode>,
+    service: Arc<Service>,
+    redis: Redis,
 }
 
 /// Must be called in a runtime with paused time.
@@ -56,7 +56,7 @@ impl Node {
     fn connect(&self) -> Client {
         let (client, server) = duplex(1 << 20);
         let never = std::future::pending::<CloseReason>();
-        tokio::spawn(self.redis.clone().connection(Box::new(server), peer(), never));
+        tokio::spawn(self.redis.connection(Box::new(server), peer(), Box::pin(never)));
         Client(client)
     }
 }

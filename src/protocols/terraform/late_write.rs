@@ -12,7 +12,6 @@ use axum::http::StatusCode;
 use bytes::Bytes;
 use oarlock_core::ids::Owner;
 use oarlock_service::gateway::work_pool::Work;
-use oarlock_service::replicator::Replicator;
 use serde::Deserialize;
 
 use super::compression;
@@ -38,9 +37,9 @@ struct StateVersion {
 
 impl LateWrite<'_> {
     /// Stores the state, unless the lock has ended or the stored state is newer.
-    pub(super) async fn store<R: Replicator>(
+    pub(super) async fn store(
         &self,
-        backend: &Backend<'_, R>,
+        backend: &Backend<'_>,
         work: &Work<'_>,
     ) -> Result<(), TerraformError> {
         let request = backend.request.detached();
@@ -72,8 +71,8 @@ impl LateWrite<'_> {
     }
 }
 
-async fn stored_serial<R: Replicator>(
-    backend: &Backend<'_, R>,
+async fn stored_serial(
+    backend: &Backend<'_>,
     work: &Work<'_>,
 ) -> Result<Option<u64>, TerraformError> {
     let Some(compressed) = backend.read().await? else { return Ok(None) };

@@ -12,7 +12,6 @@ use oarlock_core::ids::{HolderName, LockName, Owner, ValidationError};
 use oarlock_core::query::KeyView;
 use oarlock_service::Service;
 use oarlock_service::accounts::Resource;
-use oarlock_service::replicator::Replicator;
 use percent_encoding::percent_decode_str;
 
 use super::chunks::COMPRESSED_BYTES_MAX;
@@ -42,7 +41,7 @@ const STATE_LIMITS: BodyLimits = BodyLimits {
 
 /// The HTTP handler for Terraform's `http` backend, through which Terraform locks, reads and writes
 /// its state.
-pub struct Terraform<R: Replicator>(pub(super) Arc<Service<R>>);
+pub struct Terraform(pub(super) Arc<Service>);
 
 /// The operation that Terraform's `http` backend requests on a state file or its lock, as selected
 /// by the HTTP method and path.
@@ -55,8 +54,8 @@ enum StateAction {
     Delete,
 }
 
-impl<R: Replicator> Terraform<R> {
-    pub fn new(service: Arc<Service<R>>) -> Self {
+impl Terraform {
+    pub fn new(service: Arc<Service>) -> Self {
         Self(service)
     }
 
@@ -107,7 +106,7 @@ impl<R: Replicator> Terraform<R> {
     }
 }
 
-impl<R: Replicator> HttpProtocol for Terraform<R> {
+impl HttpProtocol for Terraform {
     fn prefixes(&self) -> &'static [&'static str] {
         &[STATES, LOCKS, UNLOCKS]
     }
@@ -168,7 +167,7 @@ fn lock_name(prefix: &str, name: &str) -> Result<LockName, ValidationError> {
     names::from_key(prefix, &percent_decode_str(name).collect::<Vec<u8>>())
 }
 
-async fn unlock<R: Replicator>(backend: &Backend<'_, R>, body: Body) -> Result<(), TerraformError> {
+async fn unlock(backend: &Backend<'_>, body: Body) -> Result<(), TerraformError> {
     let body = http::read(body, BodyLimits::SMALL).await?;
     // `terraform force-unlock` sends an empty body.
     if body.trim_ascii().is_empty() {
@@ -183,7 +182,7 @@ async fn unlock<R: Replicator>(backend: &Backend<'_, R>, body: Body) -> Result<(
     backend.with_request(&admitted.detached()).unlock(Some(&id)).await
 }
 
-async fn read<R: Replicator>(backend: &Backend<'_, R>) -> Result<Response, TerraformError> {
+async fn read(backend: &Backend<'_>) -> Result<Response, TerraformError> {
     let work = backend.service.work.admit(&backend.request.caller, None)?;
 
     // Before Terraform saves its first state, it checks again that none exists. An expired JWT may
@@ -202,8 +201,8 @@ async fn read<R: Replicator>(backend: &Backend<'_, R>) -> Result<Response, Terra
 }
 
 /// Compresses and stores the state in `body`, if the caller may write it.
-async fn write<R: Replicator>(
-    backend: &Backend<'_, R>,
+async fn write(
+    backend: &Backend<'_>,
     uri: &Uri,
     writer: &Owner,
     body: Body,

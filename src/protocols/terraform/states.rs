@@ -16,7 +16,6 @@ use oarlock_service::auth::permission::{Action, Scope};
 use oarlock_service::gateway::continuation::KeySearch;
 use oarlock_service::gateway::kv::{KeySnapshot, token_of};
 use oarlock_service::gateway::upkeep::UpkeepTarget;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::request::RequestContext;
 
 use super::chunks::{self, ChunkedState};
@@ -40,14 +39,14 @@ pub(super) enum Replaces {
 }
 
 /// One Terraform state and its lock, accessed on behalf of one request.
-pub(super) struct Backend<'a, R: Replicator> {
-    pub(super) service: &'a Service<R>,
+pub(super) struct Backend<'a> {
+    pub(super) service: &'a Service,
     pub(super) request: &'a RequestContext,
     pub(super) lock: LockName,
     pub(super) state: LockName,
 }
 
-impl<R: Replicator> Backend<'_, R> {
+impl Backend<'_> {
     /// Acquires the lock with the lock info in `body`. A retry with the same id succeeds. If
     /// `holder` is given, the lock is released when that named holder's run ends.
     pub(super) async fn lock(
@@ -110,7 +109,7 @@ impl<R: Replicator> Backend<'_, R> {
     }
 
     /// Returns the same state and lock for another context.
-    pub(super) fn with_request<'b>(&'b self, request: &'b RequestContext) -> Backend<'b, R> {
+    pub(super) fn with_request<'b>(&'b self, request: &'b RequestContext) -> Backend<'b> {
         Backend {
             service: self.service,
             request,

@@ -17,7 +17,7 @@ use oarlock_service::auth::permission::Permission;
 use oarlock_service::gateway::tokens::{CredentialKind, NewCredential};
 use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::typed;
-use oarlock_service::single_node::{self, SingleNode};
+use oarlock_service::single_node::{self};
 use serde_json::{Value, json};
 
 use super::compression::STATE_BYTES_MAX;
@@ -27,7 +27,7 @@ use crate::net::test_identities::Identities;
 
 const NAME: &str = "/terraform/prod/network";
 
-struct Node(Terraform<SingleNode>);
+struct Node(Terraform);
 
 fn node() -> Node {
     Node(Terraform::new(single_node::service()))

@@ -114,7 +114,7 @@ struct Connection(DuplexStream);
 
 impl Connection {
     async fn open(world: &World, jwt: &str) -> (Self, String) {
-        let mut connection = Self(connect(Redis::new(Arc::clone(&world.service))));
+        let mut connection = Self(connect(&Redis::new(Arc::clone(&world.service))));
         let reply = connection.send(&format!("AUTH {jwt}")).await;
         (connection, reply)
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use http_body_util::BodyExt as _;
 use oarlock_core::machine::Machine;
 use oarlock_core::time::LeaseTime;
-use oarlock_service::replicator::{Leadership, Replicator as _};
+use oarlock_service::replicator::Leadership;
 use oarlock_service::telemetry::observer::CallEnd;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
@@ -248,12 +248,12 @@ impl Node {
     /// Returns a connection that is ready for the request, and the bytes to send.
     async fn open(&self, request: &str) -> (DuplexStream, Vec<u8>) {
         if let Some(commands) = request.strip_prefix("redis ") {
-            let mut stream = connect(Redis::new(Arc::clone(&self.world.service)));
+            let mut stream = connect(&Redis::new(Arc::clone(&self.world.service)));
             exchange(&mut stream, &format!("AUTH {}\r\n", self.world.admin), "+OK").await;
             return (stream, format!("{}\r\n", commands.replace("; ", "\r\n")).into_bytes());
         }
 
-        let mut stream = connect(self.world.api.clone());
+        let mut stream = connect(&self.world.api);
         let Some(request) = request.strip_prefix("calls ") else {
             return (stream, self.encode(request).await);
         };

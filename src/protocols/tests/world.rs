@@ -16,7 +16,6 @@ use oarlock_core::feature_level::LEVEL;
 use oarlock_core::ids::LockName;
 use oarlock_observe::metrics::Metrics;
 use oarlock_service::Service;
-use oarlock_service::replicator::Replicator as _;
 use oarlock_service::single_node::{self, SingleNode};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
@@ -27,7 +26,7 @@ use crate::http::{Api, App};
 use crate::lockgate::Lockgate;
 use crate::net::connections::ConnectionSlot;
 use crate::net::http::HttpProtocol;
-use crate::net::protocol::{CloseReason, Peer, Protocol};
+use crate::net::protocol::{Peer, Protocol};
 use crate::net::slow_reader::WriteTimeoutMode;
 use crate::net::test_identities::Identities;
 use crate::terraform::Terraform;
@@ -92,8 +91,8 @@ const WAITS: [&str; 2] = [
 
 pub(super) struct World {
     pub(super) solo: Arc<SingleNode>,
-    pub(super) service: Arc<Service<SingleNode>>,
-    pub(super) api: Api<SingleNode>,
+    pub(super) service: Arc<Service>,
+    pub(super) api: Api,
     pub(super) admin: String,
     key: EcdsaKeyPair,
     placeholders: Vec<(&'static str, String)>,
@@ -267,7 +266,7 @@ impl World {
     }
 
     async fn multiplex(&self, token: &str, request: &str) -> (u16, String) {
-        let mut stream = connect(self.api.clone());
+        let mut stream = connect(&self.api);
         let upgrade = "GET /v1/calls HTTP/1.1\r\nhost: x\r\nconnection: upgrade\r\n\
                        upgrade: oarlock-calls\r\n\r\n";
         stream.write_all(upgrade.as_bytes()).await.expect("a write");
@@ -298,7 +297,7 @@ fn new_key() -> EcdsaKeyPair {
     EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).expect("a key")
 }
 
-pub(super) fn connect(protocol: impl Protocol) -> DuplexStream {
+pub(super) fn connect(protocol: &dyn Protocol) -> DuplexStream {
     let (client, server) = duplex(1 << 16);
     let peer = Peer {
         address: "127.0.0.1:5".parse().expect("an address"),
@@ -307,7 +306,7 @@ pub(super) fn connect(protocol: impl Protocol) -> DuplexStream {
         slot: ConnectionSlot::default(),
         write_timeout: WriteTimeoutMode::default(),
     };
-    tokio::spawn(protocol.connection(Box::new(server), peer, pending::<CloseReason>()));
+    tokio::spawn(protocol.connection(Box::new(server), peer, Box::pin(pending())));
     client
 }
 
@@ -343,7 +342,7 @@ pub(super) fn build(token: &str, request: &str, transport: Transport) -> Request
 
 /// Returns the status and the first part of the body. An error in an event or in a gRPC status counts
 /// as the status.
-async fn respond(api: Api<SingleNode>, request: Request<Body>) -> (u16, String) {
+async fn respond(api: Api, request: Request<Body>) -> (u16, String) {
     let (parts, mut body) = api.handle(request).await.into_parts();
     let frame = body.frame().await.map(|frame| frame.expect("a frame"));
     let data = frame.as_ref().and_then(Frame::data_ref);

@@ -12,7 +12,6 @@ use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, stream};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
-use oarlock_service::replicator::Replicator;
 use percent_encoding::{CONTROLS, utf8_percent_encode};
 
 use super::document::{LockDocument, LockRequest, page_of};
@@ -42,8 +41,8 @@ pub(super) fn take_message(buffer: &mut BytesMut) -> Result<Option<BytesMut>, Tr
 }
 
 /// Handles one RPC of the lock service. The field numbers match the descriptors in `reflection`.
-pub(super) async fn call<R: Replicator>(
-    locks: &TrackerLocks<'_, R>,
+pub(super) async fn call(
+    locks: &TrackerLocks<'_>,
     method: &str,
     body: &[u8],
 ) -> Result<Message, TrackerError> {

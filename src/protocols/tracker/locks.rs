@@ -11,7 +11,6 @@ use oarlock_core::query::{KeyPage, KeyView};
 use oarlock_service::Service;
 use oarlock_service::gateway::continuation::KeySearch;
 use oarlock_service::gateway::kv::{KeySnapshot, ReadFreshness};
-use oarlock_service::replicator::Replicator;
 use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::typed;
 
@@ -24,14 +23,14 @@ const SCAN_PAGE_SIZE: u32 = 1_000;
 
 /// Performs the lock operation of one request to the Tracker-compatible API, using the key-value
 /// interface of the lock service.
-pub(super) struct TrackerLocks<'a, R: Replicator> {
-    pub(super) service: &'a Service<R>,
+pub(super) struct TrackerLocks<'a> {
+    pub(super) service: &'a Service,
     pub(super) request: &'a RequestContext,
     /// Wall-clock time in milliseconds since the Unix epoch, used as a new lock's creation time.
     pub(super) wall_ms: u64,
 }
 
-impl<R: Replicator> TrackerLocks<'_, R> {
+impl TrackerLocks<'_> {
     pub(super) async fn create(&self, fields: LockRequest) -> Result<LockDocument, TrackerError> {
         let Self { service, request, .. } = self;
         let document = fields.document(self.service.mint_lease_id().0, self.wall_ms);

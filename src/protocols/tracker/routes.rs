@@ -11,7 +11,6 @@ use axum::http::header::{CACHE_CONTROL, HeaderValue, RETRY_AFTER, WWW_AUTHENTICA
 use axum::response::Response;
 use futures_util::future::BoxFuture;
 use oarlock_service::Service;
-use oarlock_service::replicator::Replicator;
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 
@@ -30,8 +29,8 @@ const REFLECTION_V1ALPHA: &str = "/grpc.reflection.v1alpha.ServerReflection";
 
 /// The handler that serves the lock API of Tracker, a deployment tracking service, over REST and
 /// gRPC, so that its clients can use oarlock.
-pub struct Tracker<R: Replicator> {
-    service: Arc<Service<R>>,
+pub struct Tracker {
+    service: Arc<Service>,
     wall_ms: fn() -> u64,
 }
 
@@ -88,9 +87,9 @@ struct ErrorResponse<'a> {
     existing_lock: Option<&'a LockDocument>,
 }
 
-impl<R: Replicator> Tracker<R> {
+impl Tracker {
     /// `wall_ms` returns milliseconds since the Unix epoch, for the creation time of locks.
-    pub fn new(service: Arc<Service<R>>, wall_ms: fn() -> u64) -> Self {
+    pub fn new(service: Arc<Service>, wall_ms: fn() -> u64) -> Self {
         Self { service, wall_ms }
     }
 
@@ -144,7 +143,7 @@ impl<R: Replicator> Tracker<R> {
     }
 }
 
-impl<R: Replicator> HttpProtocol for Tracker<R> {
+impl HttpProtocol for Tracker {
     fn prefixes(&self) -> &'static [&'static str] {
         &[PREFIX, GRPC_LOCK_SERVICE, REFLECTION, REFLECTION_V1ALPHA]
     }

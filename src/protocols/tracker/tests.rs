@@ -5,13 +5,13 @@ use axum::body::Body;
 use axum::http::Request as HttpRequest;
 use http_body_util::BodyExt as _;
 use oarlock_service::request::RequestContext;
-use oarlock_service::single_node::{self, SingleNode};
+use oarlock_service::single_node::{self};
 use serde_json::{Value, json};
 
 use super::*;
 use crate::net::http::HttpProtocol as _;
 
-struct Node(Tracker<SingleNode>);
+struct Node(Tracker);
 
 fn node() -> Node {
     Node(Tracker::new(single_node::service(), || 1_800_000_000_000))

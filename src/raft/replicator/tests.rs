@@ -44,11 +44,7 @@ const NEVER_MS: u64 = 600_000;
 struct NoNetwork(Mutex<BTreeSet<String>>);
 
 impl Connector for NoNetwork {
-    fn connect(
-        &self,
-        _to: NodeId,
-        address: String,
-    ) -> futures_util::future::BoxFuture<'static, io::Result<Stream>> {
+    fn connect(&self, _to: NodeId, address: String) -> BoxFuture<'static, io::Result<Stream>> {
         self.0.lock().expect("unpoisoned").insert(address);
         std::future::ready(Err(io::ErrorKind::ConnectionRefused.into())).boxed()
     }

@@ -30,7 +30,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use oarlock_service::replicator::BoxFuture;
+use futures_util::future::BoxFuture;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::identity::Identity;
 use oarlock_storage::types::Member;
@@ -69,7 +69,7 @@ pub struct BootstrapParams<'a> {
     pub is_forced: bool,
     pub leader_lease: Duration,
     /// Persists the identity, and returns once it is durable.
-    pub save: &'a (dyn Fn(Identity) -> BoxFuture<io::Result<()>> + Send + Sync),
+    pub save: &'a (dyn Fn(Identity) -> BoxFuture<'static, io::Result<()>> + Send + Sync),
     /// Returns 128 random bits.
     pub random: &'a (dyn Fn() -> u128 + Send + Sync),
 }

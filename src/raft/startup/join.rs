@@ -14,7 +14,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use oarlock_service::replicator::BoxFuture;
+use futures_util::future::BoxFuture;
 use oarlock_service::rpc::messages::{
     JoinRequest, JoinToken, JoinTokenError, MembershipError, MembershipResponse, NodeId,
 };
@@ -90,7 +90,7 @@ impl StartingNode<'_> {
         }
 
         let dir = self.dir;
-        let save = move |identity: Identity| -> BoxFuture<io::Result<()>> {
+        let save = move |identity: Identity| -> BoxFuture<'static, io::Result<()>> {
             let dir = Arc::clone(&dir);
             Box::pin(blocking(move || identity.save(&*dir)))
         };

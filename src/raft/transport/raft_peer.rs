@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
-use oarlock_service::replicator::BoxFuture;
+use futures_util::future::BoxFuture;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::blocking::blocking;
 use oarlock_storage::log::LogObserver;
@@ -24,9 +24,9 @@ use crate::transport::wire::{Request, Response, misplaced};
 pub trait RaftPeer: Send + Sync + 'static {
     /// Handles an append, a vote or a leadership transfer. Raft receives requests in the order in
     /// which the returned futures are first polled.
-    fn respond(&self, request: Request) -> BoxFuture<io::Result<Response>>;
+    fn respond(&self, request: Request) -> BoxFuture<'static, io::Result<Response>>;
     /// Returns whether `vote` is the node's current vote in memory, without waiting for the disk.
-    fn follows(&self, vote: Vote) -> BoxFuture<bool>;
+    fn follows(&self, vote: Vote) -> BoxFuture<'static, bool>;
     /// Returns whether entries have waited for the disk for so long that it counts as hung.
     fn is_disk_hung(&self) -> bool;
     /// Creates the temporary file for an incoming snapshot. Blocks on the disk.
@@ -37,7 +37,7 @@ pub trait RaftPeer: Send + Sync + 'static {
         vote: Vote,
         meta: SnapshotMeta,
         snapshot: SnapshotFile,
-    ) -> BoxFuture<io::Result<SnapshotResponse<TypeConfig>>>;
+    ) -> BoxFuture<'static, io::Result<SnapshotResponse<TypeConfig>>>;
     /// Returns a node's entry in the membership.
     fn member(&self, id: NodeId) -> Option<Member>;
 }
@@ -59,7 +59,7 @@ impl LocalRaft {
 impl RaftPeer for LocalRaft {
     /// Passes a peer's Raft RPC to openraft. Fails if Raft has stopped, or for any other kind of
     /// request.
-    fn respond(&self, request: Request) -> BoxFuture<io::Result<Response>> {
+    fn respond(&self, request: Request) -> BoxFuture<'static, io::Result<Response>> {
         let raft = self.raft.clone();
         async move {
             match request {
@@ -84,7 +84,7 @@ impl RaftPeer for LocalRaft {
         .boxed()
     }
 
-    fn follows(&self, vote: Vote) -> BoxFuture<bool> {
+    fn follows(&self, vote: Vote) -> BoxFuture<'static, bool> {
         let raft = self.raft.clone();
         async move {
             raft.with_raft_state(move |state| *state.vote_ref() == vote).await.unwrap_or(false)
@@ -106,7 +106,7 @@ impl RaftPeer for LocalRaft {
         vote: Vote,
         meta: SnapshotMeta,
         snapshot: SnapshotFile,
-    ) -> BoxFuture<io::Result<SnapshotResponse<TypeConfig>>> {
+    ) -> BoxFuture<'static, io::Result<SnapshotResponse<TypeConfig>>> {
         let raft = self.raft.clone();
         async move {
             // Load the file first. A failed installation stops Raft, and the bad file would fail

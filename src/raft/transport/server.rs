@@ -15,8 +15,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt};
-use oarlock_service::replicator::BoxFuture;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::messages::{JoinRequest, NodeId, RpcRequest, RpcResponse};
 use oarlock_storage::identity::Identity;
@@ -72,12 +72,13 @@ const APPENDS_IN_FLIGHT_MAX: usize = 64;
 const QUEUED_RESPONSES_MAX: usize = 4096;
 
 type CallHandler = Box<
-    dyn Fn(Option<String>, RpcRequest) -> BoxFuture<Result<RpcResponse, ServiceError>>
+    dyn Fn(Option<String>, RpcRequest) -> BoxFuture<'static, Result<RpcResponse, ServiceError>>
         + Send
         + Sync,
 >;
-type JoinHandler = Box<dyn Fn(JoinRequest) -> BoxFuture<JoinReply> + Send + Sync>;
-type BootstrapHandler = Box<dyn Fn(Identity) -> BoxFuture<Result<(), String>> + Send + Sync>;
+type JoinHandler = Box<dyn Fn(JoinRequest) -> BoxFuture<'static, JoinReply> + Send + Sync>;
+type BootstrapHandler =
+    Box<dyn Fn(Identity) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
 /// The handlers for peer requests. The listener starts before Raft and the service exist, so each
 /// handler is set later, when its component is ready.
@@ -108,7 +109,20 @@ impl Handlers {
 }
 
 /// Serves peers until the future is dropped, which closes all their connections.
-pub async fn listen(mut listener: impl Acceptor, local: Arc<LocalNode>, handlers: Arc<Handlers>) {
+pub fn listen(
+    listener: Box<dyn Acceptor>,
+    local: Arc<LocalNode>,
+    handlers: Arc<Handlers>,
+) -> BoxFuture<'static, ()> {
+    // The future is boxed, so that it is compiled only in this crate.
+    Box::pin(accept_connections(listener, local, handlers))
+}
+
+async fn accept_connections(
+    mut listener: Box<dyn Acceptor>,
+    local: Arc<LocalNode>,
+    handlers: Arc<Handlers>,
+) {
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let rejections = Arc::new(Mutex::new(RejectionLog::default()));
     let mut connections = JoinSet::new();

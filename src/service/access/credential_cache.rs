@@ -243,8 +243,8 @@ fn credential_id(key: &RecordKey) -> &str {
 
 /// This node's parsed copy of the credentials in the replicated state, used to authenticate every
 /// client request. It is refreshed when a credential record changes.
-pub(crate) struct CredentialCache<R> {
-    replicator: Arc<R>,
+pub(crate) struct CredentialCache {
+    replicator: Arc<dyn Replicator>,
     /// Whether authentication is required even while the cluster has no credentials.
     is_always_required: bool,
     is_required: AtomicBool,
@@ -269,8 +269,8 @@ fn revision_and_count(machine: &Machine) -> (u64, u64) {
     (machine.record_revision().0, machine.fills().records.used)
 }
 
-impl<R: Replicator> CredentialCache<R> {
-    pub(crate) fn new(replicator: Arc<R>, is_always_required: bool) -> Self {
+impl CredentialCache {
+    pub(crate) fn new(replicator: Arc<dyn Replicator>, is_always_required: bool) -> Self {
         let (revision, count) = replicator.with_machine(revision_and_count);
         Self {
             replicator,

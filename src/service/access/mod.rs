@@ -73,16 +73,16 @@ pub enum PresentedCredential<'a> {
 
 /// The node's access control: it authenticates client requests and checks their permissions against
 /// the local copy of the cluster's credentials.
-pub(super) struct Access<R> {
-    pub(super) replicator: Arc<R>,
-    pub(super) credentials: CredentialCache<R>,
+pub(super) struct Access {
+    pub(super) replicator: Arc<dyn Replicator>,
+    pub(super) credentials: CredentialCache,
     pub(super) break_glass: BreakGlass,
     pub(super) cluster_clock: ClusterClock,
     schedules: ScheduleCache,
 }
 
-impl<R: Replicator> Access<R> {
-    pub(super) fn new(replicator: Arc<R>, always_required: bool) -> Self {
+impl Access {
+    pub(super) fn new(replicator: Arc<dyn Replicator>, always_required: bool) -> Self {
         let credentials = CredentialCache::new(Arc::clone(&replicator), always_required);
         Self {
             replicator,

@@ -14,13 +14,13 @@ use tokio::time::{sleep, timeout};
 
 use crate::Service;
 use crate::members::NO_SECRET;
-use crate::replicator::{BoxFuture, Replicator};
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
     JoinRequest, JoinToken, MembershipError, MembershipRequest, MembershipResponse,
 };
 use crate::rpc::typed;
+use futures_util::future::BoxFuture;
 
 /// Delay before the node checks the membership and retries.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -28,7 +28,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Delay after a leader of an older release has rejected the request.
 const OLD_LEADER_RETRY_DELAY: Duration = Duration::from_mins(1);
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Forwards the request of a joining node to the leader.
     pub async fn forward_join(
         &self,
@@ -44,7 +44,7 @@ impl<R: Replicator> Service<R> {
         &self,
         peer_address: String,
         api_address: String,
-        relay_through_members: impl Fn(JoinRequest) -> BoxFuture<Option<MembershipResponse>>,
+        relay_through_members: impl Fn(JoinRequest) -> BoxFuture<'static, Option<MembershipResponse>>,
     ) {
         let mut leadership = self.replicator.leadership();
         let mut has_warned = false;

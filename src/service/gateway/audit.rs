@@ -25,7 +25,6 @@ use crate::accounts::Resource;
 use crate::auth::credential::{WORKLOAD, is_id};
 use crate::auth::permission::{Action, Scope};
 use crate::read::queries::record;
-use crate::replicator::Replicator;
 use crate::rpc::command_info::CommandInfo;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
@@ -54,15 +53,15 @@ struct Subject {
 }
 
 /// Reports a request when it completes, or as abandoned if the guard is dropped first.
-pub(crate) struct AuditGuard<'a, R: Replicator> {
-    service: &'a Service<R>,
+pub(crate) struct AuditGuard<'a> {
+    service: &'a Service,
     listener: &'a CallListener,
     caller: &'a Caller,
     subject: Subject,
     has_ended: bool,
 }
 
-impl<R: Replicator> AuditGuard<'_, R> {
+impl AuditGuard<'_> {
     pub(crate) fn end(mut self, result: &Result<RpcResponse, ServiceError>) {
         self.has_ended = true;
 
@@ -98,7 +97,7 @@ impl<R: Replicator> AuditGuard<'_, R> {
     }
 }
 
-impl<R: Replicator> Drop for AuditGuard<'_, R> {
+impl Drop for AuditGuard<'_> {
     fn drop(&mut self) {
         if !self.has_ended && self.subject.is_audited {
             self.report(CallEnd::Abandoned);
@@ -106,7 +105,7 @@ impl<R: Replicator> Drop for AuditGuard<'_, R> {
     }
 }
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Registers the audit listener. Call this once, before the first request.
     pub fn on_call(&self, listener: CallListener) {
         let _ = self.call_listener.set(listener);
@@ -128,7 +127,7 @@ impl<R: Replicator> Service<R> {
         &'a self,
         caller: &'a Caller,
         request: &RpcRequest,
-    ) -> Option<AuditGuard<'a, R>> {
+    ) -> Option<AuditGuard<'a>> {
         let listener = self.call_listener.get()?;
 
         // Nothing is reported while authentication is disabled, but a request that creates the

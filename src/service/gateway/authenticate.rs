@@ -10,7 +10,6 @@ use crate::access::break_glass::UseListener;
 use crate::access::caller::{Caller, Identity};
 use crate::access::{EXPIRED, PresentedCredential, UNKNOWN_TOKEN};
 use crate::auth::access_token::{AccessToken, Hash};
-use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 use crate::workload::jwt::is_jwt;
 
@@ -38,7 +37,7 @@ impl InvalidTokenIds {
     }
 }
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Authenticates a client. `request` describes the request in the audit log. Every caller is
     /// anonymous while authentication is disabled.
     ///

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::Service;
-use crate::replicator::{Backup, Replicator};
+use crate::replicator::Backup;
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
 use crate::rpc::typed;
@@ -23,7 +23,7 @@ pub struct BackupBacklog {
     pub rows: u64,
 }
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Creates a backup from the local state. It contains every write that was acknowledged before
     /// the call.
     pub async fn backup(&self, context: &RequestContext) -> Result<Backup, ServiceError> {

@@ -8,15 +8,16 @@ use oarlock_core::event::{Event, EventKind};
 use oarlock_core::outcome::Outcome;
 
 use crate::Service;
-use crate::replicator::{BoxFuture, ReplicationCallbacks, Replicator};
+use crate::replicator::ReplicationCallbacks;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{RpcRequest, RpcResponse};
 use crate::rpc::request_info::deadline_of;
+use futures_util::future::BoxFuture;
 
 /// Extra time that a forwarded request gets beyond its deadline at the gateway.
 const FORWARDED_SLACK: Duration = Duration::from_secs(5);
 
-impl<R: Replicator> ReplicationCallbacks for Service<R> {
+impl ReplicationCallbacks for Service {
     fn applied(&self, events: Vec<Event>, outcomes: &[Outcome]) {
         self.access.credentials.applied(outcomes);
 
@@ -37,7 +38,7 @@ impl<R: Replicator> ReplicationCallbacks for Service<R> {
         &self,
         credential_id: Option<String>,
         request: RpcRequest,
-    ) -> BoxFuture<Result<RpcResponse, ServiceError>> {
+    ) -> BoxFuture<'static, Result<RpcResponse, ServiceError>> {
         let this = Weak::clone(&self.this);
         Box::pin(async move {
             let Some(service) = this.upgrade() else { return Err(ServiceError::ShuttingDown) };

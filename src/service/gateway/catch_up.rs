@@ -23,7 +23,6 @@ use tokio::time::{sleep, timeout};
 
 use crate::Service;
 use crate::access::break_glass;
-use crate::replicator::Replicator;
 use crate::rpc::messages::{ResponseBody, RpcRequest};
 
 /// Time limit of a catch-up. It covers a typical failover, and is shorter than the 2 s timeout of
@@ -44,7 +43,7 @@ pub(crate) struct CatchUpRounds {
     running_mutex: tokio::sync::Mutex<()>,
 }
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Waits until this node has applied every write that was acknowledged before the call. Returns
     /// false if that takes longer than [`CATCH_UP_TIMEOUT`].
     pub(crate) async fn catch_up(&self) -> bool {
@@ -115,7 +114,7 @@ impl<R: Replicator> Service<R> {
 
 /// Runs a round in a dedicated task, so that a client that disconnects or stops reading does not
 /// hold up the other requests of the round.
-fn spawn_round<R: Replicator>(service: Weak<Service<R>>) -> watch::Receiver<bool> {
+fn spawn_round(service: Weak<Service>) -> watch::Receiver<bool> {
     let (success_tx, success_rx) = watch::channel(false);
     tokio::spawn(async move {
         // The node has stopped, so no request waits for this round.

@@ -10,12 +10,11 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use crate::Service;
-use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
 use crate::telemetry::observer::ClientQueryFn;
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Registers the handler for queries about this node's clients.
     pub fn on_client_query(&self, handler: ClientQueryFn) {
         let _ = self.leader.client_query.set(handler);

@@ -13,14 +13,13 @@ use oarlock_core::ids::LeaseId;
 use tokio::time::timeout;
 
 use crate::Service;
-use crate::replicator::Replicator;
 use crate::rpc::messages::RpcRequest;
 
 /// Time limit of the report. The request stays attached meanwhile, so a grant would have its full
 /// TTL.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Reports that the client of a queued request has closed its connection. `request_lease_id` is
     /// the first lease id in that request, which the caller must drop afterwards.
     pub async fn report_client_closed(&self, request_lease_id: LeaseId) {

@@ -25,7 +25,7 @@ use oarlock_core::time::LeaseTime;
 
 use crate::Service;
 use crate::leader::with_target;
-use crate::replicator::{ForwardError, Replicator};
+use crate::replicator::ForwardError;
 use crate::rpc::batch::{BatchedResult, split_response};
 use crate::rpc::disconnect_policy::is_blind_write;
 use crate::rpc::error::ServiceError;
@@ -62,7 +62,7 @@ pub(super) fn write_by_name(request: &RpcRequest) -> Option<&Command> {
     can_have_condition.then_some(command)
 }
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Reads the target of a [write by name](write_by_name) linearizably. Returns `None` if the read
     /// has failed, and can be retried.
     pub(super) async fn read_condition(

@@ -13,7 +13,6 @@ use tokio::time::{Instant, timeout};
 
 use crate::Service;
 use crate::access::caller::Caller;
-use crate::replicator::Replicator;
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{Query, RpcRequest, RpcResponse};
@@ -27,7 +26,7 @@ pub enum KeySearch<'a> {
     Prefix(&'a str),
 }
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Executes the request of a caller whose JWT has expired. Such a JWT can only continue the
     /// running work of its own run, such as one CI job.
     pub(super) async fn call_with_expired_jwt(

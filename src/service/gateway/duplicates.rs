@@ -6,7 +6,6 @@ use oarlock_core::ids::{LeaseId, LockName, RequestId};
 use oarlock_core::named::HolderId;
 
 use crate::Service;
-use crate::replicator::Replicator;
 use crate::rpc::command_info::CommandInfo;
 
 /// The key that an acquire shares with its retries. The gateway node uses it to find the queued
@@ -33,7 +32,7 @@ impl DedupKey {
     }
 }
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Returns the leases under which the request with this key is queued, from the local state.
     pub fn queued_leases(&self, key: &DedupKey) -> Vec<(LockName, LeaseId)> {
         self.replicator.with_machine(|machine| match key {

@@ -34,7 +34,7 @@ use super::cancellation::Cancellable;
 use super::conditions::{self, Condition};
 use crate::Service;
 use crate::accounts::Resource;
-use crate::replicator::{ForwardError, Leadership, Replicator};
+use crate::replicator::{ForwardError, Leadership};
 use crate::request::RequestContext;
 use crate::rpc::command_info::{RetryPolicy, acquires_lock};
 use crate::rpc::disconnect_policy::DisconnectPolicy;
@@ -288,7 +288,7 @@ impl Backoff {
     }
 }
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Sends a typed request to the leader and decodes the response.
     pub async fn send<T>(
         &self,

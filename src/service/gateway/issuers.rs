@@ -6,7 +6,6 @@ use std::sync::Arc;
 use crate::Service;
 use crate::auth::jwt_conditions::JwtConditions;
 use crate::auth::shared_issuers::open_credential_warning;
-use crate::replicator::Replicator;
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{CredentialError, CredentialRequest, IssuerChange, IssuerRequest};
@@ -32,7 +31,7 @@ pub struct KeyFreshness {
     pub is_failing: bool,
 }
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Registers the function with which this node fetches keys while it is the leader. Call this
     /// once.
     pub fn fetch_keys_with(&self, https_get: HttpsGet) {

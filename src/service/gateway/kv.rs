@@ -36,7 +36,6 @@ use oarlock_core::time::LeaseTime;
 use smallvec::SmallVec;
 
 use crate::Service;
-use crate::replicator::Replicator;
 use crate::request::RequestContext;
 use crate::rpc::batch;
 use crate::rpc::disconnect_policy::DisconnectPolicy;
@@ -146,7 +145,7 @@ enum Commit {
     Conflict(Option<KeySnapshot>),
 }
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Proposes transactions in order, and returns one result for each.
     pub async fn propose_all(
         &self,

@@ -23,7 +23,6 @@ use crate::auth::permission::Scope;
 use crate::auth::route_actions;
 use crate::read::chunked::{GRANTS_PER_CHUNK, read_in_chunks};
 use crate::read::queries::query_local;
-use crate::replicator::Replicator;
 use crate::request::RequestContext;
 use crate::rpc::messages::RpcResponse;
 use crate::rpc::typed;
@@ -54,7 +53,7 @@ const RECENT_MAX: usize = 100;
 /// Maximum number of recent events searched for the removal of a waiter.
 const EVENTS_MAX: usize = 16_384;
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Returns the operator's reason for force-releasing a lease, if it is still in the history.
     /// The history has no waiters, so the reason for removing one comes from the recent events.
     pub async fn force_reason(&self, ended: &LeaseEnd) -> Option<Reason> {

@@ -10,14 +10,13 @@ use oarlock_core::query::{KeyPage, KeyView};
 
 use crate::Service;
 use crate::read::queries::query_local;
-use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 use crate::rpc::typed::{self, TypedQuery};
 
 /// Maximum number of keys per page. A page is read in one chunk.
 const PAGE_KEYS: u32 = 256;
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Reads a key from the local state.
     pub fn local_key(&self, name: &LockName) -> KeyView {
         let now = self.replicator.lease_now();

@@ -39,13 +39,13 @@ impl QueueSnapshot {
 type Sender = watch::Sender<Arc<QueueSnapshot>>;
 
 /// The lock queues that streams are watching. The mutex is never held across an await.
-pub struct QueuePositions<R> {
-    replicator: Arc<R>,
+pub struct QueuePositions {
+    replicator: Arc<dyn Replicator>,
     queues: Mutex<HashMap<LockName, Sender>>,
 }
 
-impl<R: Replicator> QueuePositions<R> {
-    pub(crate) fn new(replicator: Arc<R>) -> Arc<Self> {
+impl QueuePositions {
+    pub(crate) fn new(replicator: Arc<dyn Replicator>) -> Arc<Self> {
         Arc::new(Self { replicator, queues: Mutex::default() })
     }
 

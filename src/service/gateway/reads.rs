@@ -22,7 +22,6 @@ use crate::auth::permission::{Action, Scope};
 use crate::auth::route_actions;
 use crate::read::chunked::{GRANTS_PER_CHUNK, LOCKS_PER_CHUNK};
 use crate::read::queries::{query_local, wait_until_applied};
-use crate::replicator::Replicator;
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{RpcRequest, RpcResponse};
@@ -77,7 +76,7 @@ pub fn matches_any_prefix(name: &LockName, prefixes: &[String]) -> bool {
     })
 }
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Whether a new acquire would be granted immediately, according to the local state.
     pub fn is_grantable(&self, acquire: &Acquire) -> bool {
         self.replicator.with_machine(|machine| machine.is_grantable(acquire))

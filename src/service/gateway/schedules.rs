@@ -7,7 +7,6 @@ use oarlock_core::ids::{LockName, Metadata, Owner, RequestId};
 use crate::Service;
 use crate::access::caller::Caller;
 use crate::read::queries::{record, wait_until_applied};
-use crate::replicator::Replicator;
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ScheduleError, ScheduleRequest, ScheduleResponse, Secret};
@@ -16,7 +15,7 @@ use crate::schedule::cache::StoredSchedule;
 use crate::schedule::key_of;
 use crate::schedule::scheduled_freeze::{Schedule, ScheduleStatus, ScheduledFreeze};
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Creates a scheduled freeze and returns it as stored, with its status. If it replaces another
     /// scheduled freeze, it takes over that id.
     pub async fn plan_freeze(

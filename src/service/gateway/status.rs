@@ -52,7 +52,7 @@ pub struct NodeState {
     pub usage: UsageReport,
 }
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Returns this node's view of the cluster.
     pub fn status(&self) -> ClusterStatus {
         self.replicator.status()
@@ -165,6 +165,6 @@ impl<R: Replicator> Service<R> {
 }
 
 /// Counts the system records under a key prefix in the local state.
-fn count_records(replicator: &impl Replicator, prefix: &str) -> usize {
+fn count_records(replicator: &dyn Replicator, prefix: &str) -> usize {
     replicator.with_machine(|machine| machine.cluster_records(prefix).count())
 }

@@ -10,7 +10,6 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::Service;
 use crate::access::caller::Caller;
 use crate::accounts::{Charge, Resource};
-use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 
 /// Interval at which a stream checks that this node is in contact with a quorum.
@@ -25,7 +24,7 @@ pub struct StreamPermit {
     _charge: Charge,
 }
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Reserves capacity for one stream of the caller.
     pub fn stream_permit(&self, caller: &Caller) -> Result<StreamPermit, ServiceError> {
         // A node that is stopping would end the stream immediately.

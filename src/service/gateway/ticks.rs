@@ -9,9 +9,8 @@ use oarlock_core::query::history_search::HistorySearch;
 
 use crate::Service;
 use crate::read::chunked::{GRANTS_PER_CHUNK, read_in_chunks};
-use crate::replicator::Replicator;
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Returns the run of the lock's last tick.
     pub fn last_tick(&self, name: &LockName) -> Option<TickRun> {
         self.replicator.with_machine(|machine| machine.last_tick(name).cloned())

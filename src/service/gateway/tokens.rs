@@ -15,7 +15,6 @@ use crate::auth::identity::{IdentityEdit, IdentitySettings, key_of};
 use crate::auth::jwt_conditions::JwtConditions;
 use crate::auth::permission::Permission;
 use crate::read::queries::{all_identities, record, wait_until_applied};
-use crate::replicator::Replicator;
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
@@ -60,7 +59,7 @@ pub enum CredentialKind {
     Jwt { conditions: JwtConditions, extension_ms: u64 },
 }
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Changes or removes identities, together with all their credentials.
     pub async fn change_identities(
         &self,

@@ -15,7 +15,6 @@ use oarlock_core::query::{KeyView, LeaseView, SessionView};
 
 use crate::Service;
 use crate::access::caller::Caller;
-use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 
 /// The object that a request renews or releases.
@@ -37,7 +36,7 @@ pub struct AcquireIds {
     pub holder: Option<HolderName>,
 }
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Whether an acquire that exceeds the rate quota is admitted, because it is the retry of a
     /// waiter or a grant. It cannot start new work: the state machine answers a known request id
     /// with the original's state, or rejects it if the content differs.

@@ -8,14 +8,13 @@ use tokio::time::timeout;
 use crate::Service;
 use crate::access::caller::Caller;
 use crate::auth::permission::{Action, Scope};
-use crate::replicator::Replicator;
 use crate::rpc::messages::{NodeId, ResponseBody, RpcRequest, RpcResponse};
 use crate::usage::report::{UsageReport, readings};
 
 /// How long a report waits for the readings of another node.
 const READINGS_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Returns the usage of the identities that the caller may see, and the members that did not
     /// report. It needs no leader, because an operator needs it most when the cluster is
     /// overloaded.

@@ -11,7 +11,6 @@ use crate::Service;
 use crate::access::caller::Caller;
 use crate::access::presented_jwt::PresentedJwt;
 use crate::access::verified_jwts::ProvenIdentity;
-use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{KeyFetch, ResponseBody, RpcRequest};
 use crate::rpc::request_info::LEVEL_OF_WORKLOADS;
@@ -44,7 +43,7 @@ impl NextKeyFetches {
     }
 }
 
-impl<R: Replicator> Service<R> {
+impl Service {
     /// Returns the wall-clock time by which JWTs expire, in Unix milliseconds.
     pub fn cluster_wall_ms(&self) -> u64 {
         self.access.cluster_clock.estimate_ms(self.replicator.as_ref())

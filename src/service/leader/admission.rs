@@ -23,7 +23,6 @@ use oarlock_core::outcome::Outcome;
 
 use crate::leader::LeaderService;
 use crate::leader::quota::{Grouping, Payer, Receipt};
-use crate::replicator::Replicator;
 use crate::rpc::command_info::{CommandInfo, checked_level};
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcResponse};
@@ -37,7 +36,7 @@ pub(super) enum Admission<'a> {
     Rejected(Outcome),
 }
 
-impl<R: Replicator> LeaderService<R> {
+impl LeaderService {
     /// Authorizes a command, checks its feature level, and charges it to `payer`.
     ///
     /// A command that can end all locks of a named holder needs a permission on each of them, which

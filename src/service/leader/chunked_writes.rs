@@ -15,7 +15,6 @@ use crate::access::caller::Identity;
 use crate::accounts::{Charge, Resource};
 use crate::leader::LeaderService;
 use crate::leader::latched_txn::txn_of;
-use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 
 fn is_chunk(op: &TxnOp) -> bool {
@@ -24,7 +23,7 @@ fn is_chunk(op: &TxnOp) -> bool {
         || (name.starts_with("terraform-state/") && name.contains("%part-"))
 }
 
-impl<R: Replicator> LeaderService<R> {
+impl LeaderService {
     /// Checks and reserves the `amount` of bytes that a command adds to the identity's `used` bytes.
     /// Returns `None` if the identity has no quota or the command involves no chunk.
     ///

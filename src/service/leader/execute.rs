@@ -13,7 +13,7 @@ use crate::leader::LeaderService;
 use crate::leader::admission::Admission;
 use crate::leader::quota::{Grouping, Receipt};
 use crate::leader::waiters::{Waiter, Wake};
-use crate::replicator::{Leadership, ProposeError, Replicator};
+use crate::replicator::{Leadership, ProposeError};
 use crate::rpc::batch::is_expired;
 use crate::rpc::command_info::CommandInfo;
 use crate::rpc::error::ServiceError;
@@ -57,7 +57,7 @@ impl WaitEnd {
     }
 }
 
-impl<R: Replicator> LeaderService<R> {
+impl LeaderService {
     /// Step 6, queue: proposes a command and, if its lease is queued, waits until the lease is
     /// granted or ends.
     ///
@@ -236,7 +236,7 @@ impl<R: Replicator> LeaderService<R> {
         &self,
         lease_id: LeaseId,
         request_lease_id: LeaseId,
-    ) -> Result<Waiter<'_, R>, ServiceError> {
+    ) -> Result<Waiter<'_>, ServiceError> {
         let limit = self.waiters_max;
         let replicator = self.replicator.as_ref();
         self.waiters.register(replicator, lease_id, request_lease_id, limit).ok_or_else(|| {
@@ -252,7 +252,7 @@ impl<R: Replicator> LeaderService<R> {
         &self,
         lease_id: LeaseId,
         request_lease_id: LeaseId,
-    ) -> Result<Waiter<'_, R>, ServiceError> {
+    ) -> Result<Waiter<'_>, ServiceError> {
         self.register_waiter(lease_id, request_lease_id).map_err(|_full| {
             self.replicator.propose_detached(Operation::Detach { lease_id }.into());
             ServiceError::unknown(
@@ -274,7 +274,7 @@ impl<R: Replicator> LeaderService<R> {
     /// Waits until the waiter is woken or detached, or this node can no longer serve it.
     async fn wait(
         &self,
-        waiter: &mut Waiter<'_, R>,
+        waiter: &mut Waiter<'_>,
         lock: Option<&LockName>,
         position: u64,
         leadership: &mut watch::Receiver<Leadership>,
@@ -440,7 +440,7 @@ fn lease_gone(ended: LeaseEnd) -> Outcome {
 }
 
 /// Unregisters a waiter without detaching its lease, which is not in a queue.
-fn settle_if_registered<R: Replicator>(waiter: Option<Waiter<'_, R>>) {
+fn settle_if_registered(waiter: Option<Waiter<'_>>) {
     if let Some(waiter) = waiter {
         waiter.settle();
     }

@@ -17,7 +17,6 @@ use oarlock_core::time::LeaseTime;
 use tokio::time::Sleep;
 
 use crate::leader::LeaderService;
-use crate::replicator::Replicator;
 
 /// Interval of `Advance` while a deadline is pending.
 const ADVANCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -67,7 +66,7 @@ impl PendingWork {
     }
 }
 
-impl<R: Replicator> LeaderService<R> {
+impl LeaderService {
     /// Runs the leader's background tasks during each term in which this node is the leader.
     /// Returns only when replication stops.
     pub(crate) async fn expire(&self) {

@@ -11,7 +11,6 @@ use oarlock_core::outcome::Outcome;
 use crate::leader::LeaderService;
 use crate::leader::admission::Admission;
 use crate::leader::quota::Grouping;
-use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcResponse};
 
@@ -22,7 +21,7 @@ const RESPONSE_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Encoded size of an ended grant, excluding the lock name.
 const ENDED_BYTES: usize = 64;
 
-impl<R: Replicator> LeaderService<R> {
+impl LeaderService {
     /// Executes a force release on the leader.
     pub(super) async fn force_release(
         &self,

@@ -8,10 +8,9 @@ use oarlock_core::query::utilization::LimitUsage;
 use super::LeaderService;
 use crate::access::required_permissions::scope_of;
 use crate::auth::route_actions;
-use crate::replicator::Replicator;
 use crate::usage::limits;
 
-impl<R: Replicator> LeaderService<R> {
+impl LeaderService {
     /// Returns a rejection if the command would create a freeze beyond the caller's limit.
     pub(super) fn check_freeze_reserve(
         &self,

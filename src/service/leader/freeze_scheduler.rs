@@ -20,7 +20,6 @@ use crate::access::required_permissions::scope_of;
 use crate::accounts::Resource;
 use crate::auth::route_actions;
 use crate::leader::LeaderService;
-use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
     ResponseBody, RpcResponse, ScheduleError, ScheduleRequest, ScheduleResponse,
@@ -69,7 +68,7 @@ struct FailedSteps {
     delayed: BTreeSet<String>,
 }
 
-impl<R: Replicator> LeaderService<R> {
+impl LeaderService {
     /// Executes a request to create or remove a scheduled freeze.
     pub(super) async fn handle_schedule_request(
         &self,

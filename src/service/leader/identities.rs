@@ -22,7 +22,6 @@ use crate::auth::permission::{Action, Scope};
 use crate::leader::LeaderService;
 use crate::leader::workload_rules::check_workloads;
 use crate::read::queries::all_identities;
-use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
     ChangeKind, CredentialError, CredentialResponse, IdentitiesRequest, IdentityChange,
@@ -52,7 +51,7 @@ struct Plan {
     changes: Vec<IdentityChange>,
 }
 
-impl<R: Replicator> LeaderService<R> {
+impl LeaderService {
     /// Executes a request to change or remove identities. Must run
     /// [`exclusively`](Self::exclusively).
     pub(super) async fn change_identities(

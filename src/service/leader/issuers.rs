@@ -7,7 +7,6 @@ use oarlock_core::command::RecordPrecondition;
 use oarlock_core::limits::RECORD_BYTES_MAX;
 
 use crate::leader::LeaderService;
-use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
     ChangeKind, CredentialError, CredentialResponse, IssuerChange, IssuerRequest, KeySource,
@@ -23,7 +22,7 @@ const NAMES_MAX: usize = 10;
 /// The result of fetching or parsing the keys of an issuer.
 pub(super) type PublishedKeys = Result<BTreeSet<PublicKey>, String>;
 
-impl<R: Replicator> LeaderService<R> {
+impl LeaderService {
     /// Adds an issuer, or replaces its settings and keys.
     pub(super) async fn put_issuer(
         &self,

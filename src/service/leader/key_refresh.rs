@@ -18,7 +18,6 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::leader::LeaderService;
 use crate::leader::issuers::{PublishedKeys, has_same_source};
-use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::KeyFetch;
 use crate::workload::discovery::{HttpsGet, fetch_keys};
@@ -55,7 +54,7 @@ struct FetchDemand {
     is_finished: bool,
 }
 
-impl<R: Replicator> LeaderService<R> {
+impl LeaderService {
     pub(super) async fn fetch_keys(&self, issuer: &Issuer) -> PublishedKeys {
         let https_get = self.key_refresh.https_get.get().ok_or("this node cannot fetch keys")?;
         fetch_keys(https_get, issuer).await

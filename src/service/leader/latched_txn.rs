@@ -9,12 +9,11 @@ use oarlock_core::outcome::{Outcome, Rejection, TxnOpResult};
 
 use crate::leader::LeaderService;
 use crate::leader::latches::{LatchGuard, PARK_TIMEOUT, SLOW_PARK_TIMEOUT};
-use crate::replicator::Replicator;
 use crate::rpc::command_info::checked_level;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcResponse};
 
-impl<R: Replicator> LeaderService<R> {
+impl LeaderService {
     /// Acquires the latches, which are in-memory FIFO mutexes per lock, and proposes the
     /// transaction if its preconditions hold. Otherwise the response contains the current state,
     /// and the latches are parked: they stay held for a short time, until the caller retries with

@@ -46,6 +46,7 @@ mod workload_rules;
 
 use std::sync::{Arc, OnceLock};
 
+use futures_util::future::BoxFuture;
 use oarlock_core::command::Operation;
 use oarlock_core::machine::Machine;
 use oarlock_core::outcome::Outcome;
@@ -79,11 +80,11 @@ use crate::wait_estimate::HoldTimes;
 
 /// Executes requests on the leader. Every node has one; on a follower it serves only the requests
 /// about the node itself, which are state hashes, client queries, meter readings and its clock.
-pub(super) struct LeaderService<R: Replicator> {
-    replicator: Arc<R>,
+pub(super) struct LeaderService {
+    replicator: Arc<dyn Replicator>,
     observer: Arc<dyn Observer>,
     ids: SharedIds,
-    access: Arc<Access<R>>,
+    access: Arc<Access>,
     hold_times: Arc<HoldTimes>,
     leadership: watch::Receiver<Leadership>,
     shutdown: watch::Receiver<ShutdownPhase>,
@@ -107,12 +108,12 @@ pub(super) struct LeaderService<R: Replicator> {
     pub(super) key_refresh: KeyRefresh,
 }
 
-impl<R: Replicator> LeaderService<R> {
+impl LeaderService {
     pub(super) fn new(
-        replicator: Arc<R>,
+        replicator: Arc<dyn Replicator>,
         observer: Arc<dyn Observer>,
         ids: SharedIds,
-        access: Arc<Access<R>>,
+        access: Arc<Access>,
         hold_times: Arc<HoldTimes>,
         shutdown: watch::Receiver<ShutdownPhase>,
         waiters_max: usize,
@@ -162,7 +163,17 @@ impl<R: Replicator> LeaderService<R> {
 
     /// Step 4, access: authorizes a request and executes it on the leader. The gateway has
     /// authorized it too, but its credentials may be stale.
-    pub(super) async fn serve_as(
+    ///
+    /// The future is boxed, so that it is compiled only in this crate.
+    pub(super) fn serve_as<'a>(
+        &'a self,
+        credential_id: Option<&'a str>,
+        request: &'a RpcRequest,
+    ) -> BoxFuture<'a, Result<RpcResponse, ServiceError>> {
+        Box::pin(self.authorize_and_execute(credential_id, request))
+    }
+
+    async fn authorize_and_execute(
         &self,
         credential_id: Option<&str>,
         request: &RpcRequest,

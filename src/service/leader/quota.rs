@@ -21,7 +21,6 @@ use crate::accounts::account::digest;
 use crate::accounts::{Charge, Resource};
 use crate::leader::LeaderService;
 use crate::leader::latched_txn::txn_of;
-use crate::replicator::Replicator;
 use crate::rpc::command_info::CommandInfo;
 use crate::rpc::error::ServiceError;
 use crate::usage::limits;
@@ -48,7 +47,7 @@ pub(super) struct Receipt {
     has_new_request_id: bool,
 }
 
-impl<R: Replicator> LeaderService<R> {
+impl LeaderService {
     /// Returns the error that a command would get now, according to the local state.
     pub(crate) fn quota_error(
         &self,

@@ -12,7 +12,6 @@ use oarlock_core::ids::Revision;
 use oarlock_core::time::LeaseTime;
 
 use crate::leader::LeaderService;
-use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 
 /// Interval between scans for expired records.
@@ -65,7 +64,7 @@ pub(super) struct ExpiredRecord {
     pub(super) revision: Revision,
 }
 
-impl<R: Replicator> LeaderService<R> {
+impl LeaderService {
     /// Deletes expired records while this node is the leader. Never returns.
     pub(super) async fn collect_expired_records(&self) {
         loop {

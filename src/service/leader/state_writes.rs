@@ -12,12 +12,11 @@ use oarlock_core::ids::AccountId;
 
 use crate::leader::LeaderService;
 use crate::leader::latched_txn::txn_of;
-use crate::replicator::Replicator;
 
 /// The multiple of its quotas on locks and payload bytes that the holder of a lock may use.
 const HOLDER_QUOTA_FACTOR: u32 = 2;
 
-impl<R: Replicator> LeaderService<R> {
+impl LeaderService {
     /// Returns the multiple of the quotas on locks and payload bytes that applies to a command.
     pub(super) fn quota_factor(&self, account: AccountId, command: &Command) -> u32 {
         // Only the Terraform adapter sends transactions with such a name. Each transaction of a

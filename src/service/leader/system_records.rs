@@ -8,14 +8,13 @@ use oarlock_core::system_records::Record;
 
 use crate::leader::LeaderService;
 use crate::read::queries;
-use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 
 pub(super) fn unexpected(reason: &str) -> ServiceError {
     ServiceError::Unknown(format!("invalid system record: {reason}"))
 }
 
-impl<R: Replicator> LeaderService<R> {
+impl LeaderService {
     /// Reads a system record from the local state.
     pub(super) fn record(&self, key: &str) -> Option<Record> {
         queries::record(self.replicator.as_ref(), key)

@@ -13,7 +13,6 @@ use crate::auth::permission::{Action, Permission};
 use crate::leader::LeaderService;
 use crate::leader::record_gc::{ExpiredRecord, Retention};
 use crate::leader::workload_rules::check_workloads;
-use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
     CredentialError, CredentialRequest, CredentialResponse, ResponseBody, RpcResponse,
@@ -29,7 +28,7 @@ const LEVEL_OF_BACKUPS: u16 = 5;
 /// The value written to a credential's record just before it is deleted.
 const REVOKED: &str = "revoked";
 
-impl<R: Replicator> LeaderService<R> {
+impl LeaderService {
     /// Executes a credential request on the leader.
     pub(super) async fn tokens(
         &self,

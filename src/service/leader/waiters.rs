@@ -70,13 +70,13 @@ impl Waiters {
 
     /// Registers a request that waits for the lease `lease_id`. `request_lease_id` is the id in the
     /// request, which differs for a retry. Returns `None` if `limit` is reached.
-    pub(super) fn register<'a, R: Replicator>(
+    pub(super) fn register<'a>(
         &'a self,
-        replicator: &'a R,
+        replicator: &'a dyn Replicator,
         lease_id: LeaseId,
         request_lease_id: LeaseId,
         limit: usize,
-    ) -> Option<Waiter<'a, R>> {
+    ) -> Option<Waiter<'a>> {
         let (key, receiver) = self.insert(lease_id, limit)?;
         self.table().is_closed.insert(request_lease_id, false);
         Some(Waiter {
@@ -135,9 +135,9 @@ impl Waiters {
 ///
 /// Dropping it without [`Waiter::settle`] means that the client has disconnected. The leader then
 /// proposes a detach, unless another request waits for the same lease.
-pub(super) struct Waiter<'a, R: Replicator> {
+pub(super) struct Waiter<'a> {
     waiters: &'a Waiters,
-    replicator: &'a R,
+    replicator: &'a dyn Replicator,
     pub(super) lease_id: LeaseId,
     request_lease_id: LeaseId,
     key: u64,
@@ -145,7 +145,7 @@ pub(super) struct Waiter<'a, R: Replicator> {
     detaches_on_drop: bool,
 }
 
-impl<R: Replicator> Waiter<'_, R> {
+impl Waiter<'_> {
     /// Waits for the next event. Never returns `None` while the request is registered.
     pub(super) async fn woken(&mut self) -> Option<Wake> {
         (&mut self.receiver).await.ok()
@@ -166,7 +166,7 @@ impl<R: Replicator> Waiter<'_, R> {
     }
 }
 
-impl<R: Replicator> Drop for Waiter<'_, R> {
+impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         let lease_id = self.lease_id;
         let is_closed = self.waiters.table().is_closed.remove(&self.request_lease_id) == Some(true);

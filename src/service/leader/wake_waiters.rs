@@ -5,9 +5,8 @@ use oarlock_core::outcome::Outcome;
 
 use crate::leader::LeaderService;
 use crate::leader::waiters::Wake;
-use crate::replicator::Replicator;
 
-impl<R: Replicator> LeaderService<R> {
+impl LeaderService {
     /// Called with each applied entry.
     pub(crate) fn applied(&self, events: &[Event], outcomes: &[Outcome]) {
         if outcomes.iter().any(may_shorten_deadline) {

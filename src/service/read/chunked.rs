@@ -22,7 +22,7 @@ const CHUNK_DELAY: Duration = Duration::from_millis(1);
 
 /// Calls `step` until it breaks with a result. Each call examines up to `chunk_size` items.
 pub(crate) async fn read_in_chunks<S, T>(
-    replicator: &impl Replicator,
+    replicator: &dyn Replicator,
     mut search: S,
     chunk_size: usize,
     step: impl Fn(&Machine, &mut S, usize) -> ControlFlow<T> + Send,

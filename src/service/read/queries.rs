@@ -23,7 +23,7 @@ const APPLY_WAIT_MAX: Duration = Duration::from_secs(2);
 const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Runs a query on the local state.
-pub(crate) async fn query_local(replicator: &impl Replicator, query: &Query) -> RpcResponse {
+pub(crate) async fn query_local(replicator: &dyn Replicator, query: &Query) -> RpcResponse {
     let now = replicator.lease_now();
     let body = match query {
         Query::Lock { name, waiters_max } => {
@@ -110,7 +110,7 @@ pub(crate) async fn wait_until_applied(is_applied: impl Fn() -> bool) {
 }
 
 /// Returns all identities with stored settings in the local state, ordered by name.
-pub(crate) fn all_identities(replicator: &impl Replicator) -> Vec<(String, IdentitySettings)> {
+pub(crate) fn all_identities(replicator: &dyn Replicator) -> Vec<(String, IdentitySettings)> {
     // Parse outside the lock, because no entry can be applied while it is held.
     let records: Vec<_> = replicator.with_machine(|machine| {
         let records = machine.cluster_records(identity::RECORDS);
@@ -129,7 +129,7 @@ pub(crate) fn all_identities(replicator: &impl Replicator) -> Vec<(String, Ident
 }
 
 /// Reads a system record from the local state.
-pub(crate) fn record(replicator: &impl Replicator, key: &str) -> Option<Record> {
+pub(crate) fn record(replicator: &dyn Replicator, key: &str) -> Option<Record> {
     // No record can be stored under an invalid key.
     let key = RecordKey::new(key).ok()?;
     replicator.with_machine(|machine| machine.cluster_record(&key).cloned())

@@ -30,7 +30,7 @@ pub(crate) struct ScheduleCache(Mutex<Schedules>);
 
 impl ScheduleCache {
     /// Returns the schedules of the current state. The guard blocks other readers.
-    pub(crate) fn current(&self, replicator: &impl Replicator) -> MutexGuard<'_, Schedules> {
+    pub(crate) fn current(&self, replicator: &dyn Replicator) -> MutexGuard<'_, Schedules> {
         let mut schedules = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let changes = replicator.with_machine(|machine| schedules.take_changes(machine));
 
@@ -180,7 +180,7 @@ struct CachedWindow {
 impl StoredSchedule {
     /// Returns the status at `now_ms`. Metrics need it for every schedule, so the calendar is not
     /// evaluated again until a window starts or ends.
-    pub(crate) fn status(&self, replicator: &impl Replicator, now_ms: u64) -> ScheduleStatus {
+    pub(crate) fn status(&self, replicator: &dyn Replicator, now_ms: u64) -> ScheduleStatus {
         let current_window = self.current_window(now_ms);
         self.plan.status_in(current_window, now_ms, |lease_id| is_held(replicator, lease_id))
     }

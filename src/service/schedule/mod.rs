@@ -46,7 +46,7 @@ pub(super) fn read(record: &Record) -> Option<ScheduledFreeze> {
 }
 
 /// Whether the freeze with this lease id is active in the local state.
-pub(super) fn is_held(replicator: &impl Replicator, lease_id: LeaseId) -> bool {
+pub(super) fn is_held(replicator: &dyn Replicator, lease_id: LeaseId) -> bool {
     let view = replicator.with_machine(|machine| machine.lease(lease_id));
     matches!(view, LeaseView::Held(_))
 }

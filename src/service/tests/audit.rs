@@ -12,7 +12,7 @@ use crate::telemetry::observer::{AuditBudget, CallEnd};
 type AuditLines = Arc<Mutex<Vec<String>>>;
 
 /// Collects one line per audited request: identity, action, locks and result.
-fn record_audit<R: Replicator>(service: &Service<R>) -> AuditLines {
+fn record_audit(service: &Service) -> AuditLines {
     let lines_seen = AuditLines::default();
     let reported = Arc::clone(&lines_seen);
     service.on_call(Box::new(move |called| {
@@ -48,7 +48,7 @@ fn new_credential(name: &str, rights: Vec<Permission>) -> NewCredential {
 }
 
 /// Creates the administrator. Returns its id and its access token.
-async fn first_of<R: Replicator>(service: &Service<R>) -> (String, String) {
+async fn first_of(service: &Service) -> (String, String) {
     let nobody = Caller::default();
     let created = service
         .create_credential(
@@ -61,7 +61,7 @@ async fn first_of<R: Replicator>(service: &Service<R>) -> (String, String) {
     (id, key.expect("a key").to_text())
 }
 
-fn known<R: Replicator>(service: &Service<R>, token_text: &str) -> Caller {
+fn known(service: &Service, token_text: &str) -> Caller {
     service.identify(PresentedCredential::Token(token_text), format_args!("a test")).expect("known")
 }
 

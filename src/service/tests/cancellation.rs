@@ -39,7 +39,7 @@ pub(super) fn is_held(node: &SingleNode) -> bool {
 /// Sends a request while there is no leader, and cancels it before the election ends.
 pub(super) async fn cancel_during_election(
     node: &SingleNode,
-    service: &Service<SingleNode>,
+    service: &Service,
     request: RpcRequest,
 ) -> Result<(), ServiceError> {
     let cancellation = Cancellation::default();

@@ -22,7 +22,7 @@ fn ttl(ms: u64) -> NewTtl {
 }
 
 /// Gives a key a new value, and with it a new fencing token.
-async fn replace(service: &Service<SingleNode>, name: &LockName, ttl_ms: u64) {
+async fn replace(service: &Service, name: &LockName, ttl_ms: u64) {
     let lease_id = service.mint_lease_id();
     let payload = Payload::new(lease_id.to_string().as_bytes()).expect("a payload");
     let owner = Owner::new("rival").expect("an owner");
@@ -37,7 +37,7 @@ async fn replace(service: &Service<SingleNode>, name: &LockName, ttl_ms: u64) {
 }
 
 /// Creates the key `hot`, and replaces it every few milliseconds until the test ends.
-async fn start_rival(service: &Arc<Service<SingleNode>>) {
+async fn start_rival(service: &Arc<Service>) {
     replace(service, &key("hot"), 30_000).await;
     let service = Arc::clone(service);
     tokio::spawn(async move {
@@ -58,7 +58,7 @@ fn renewal(keys: &KeySnapshot) -> WriteSet {
 
 /// Renews `hot` and `quiet` with a slow closure that reads too many keys for one transaction.
 /// Returns the number of keys that it found held.
-async fn renew_slowly(service: &Service<SingleNode>) -> usize {
+async fn renew_slowly(service: &Service) -> usize {
     let run = |keys: Arc<KeySnapshot>| async move {
         sleep(SLOW_RUN).await;
         let changes = renewal(&keys);

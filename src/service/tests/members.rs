@@ -6,7 +6,7 @@ use oarlock_core::ids::{RecordKey, RecordValue};
 use super::*;
 use crate::rpc::messages::{JoinRequest, MembershipRequest, MembershipResponse};
 
-async fn put(service: &Service<SingleNode>, under: &str) {
+async fn put(service: &Service, under: &str) {
     let key = RecordKey::new(under).expect("a key");
     let value = Some(RecordValue::new(b"1").expect("a value"));
     let command = Command::from(Operation::PutRecord {
@@ -18,7 +18,7 @@ async fn put(service: &Service<SingleNode>, under: &str) {
     assert!(matches!(put, Outcome::RecordPut(_)), "{put:?}");
 }
 
-fn is_there(service: &Service<SingleNode>, under: &str) -> bool {
+fn is_there(service: &Service, under: &str) -> bool {
     let key = RecordKey::new(under).expect("a key");
     service.replicator.with_machine(|machine| machine.cluster_record(&key).is_some())
 }

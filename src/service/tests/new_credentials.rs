@@ -14,7 +14,6 @@ use crate::access::caller::Caller;
 use crate::auth::access_token::AccessToken;
 use crate::auth::credential::RECORDS;
 use crate::gateway::tokens::{CredentialKind, NewCredential};
-use crate::replicator::Replicator as _;
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
 use crate::workload::issuer;

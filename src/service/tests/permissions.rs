@@ -32,10 +32,7 @@ pub(super) fn new_credential(rights: &[&str], ttl_ms: Option<u64>) -> NewCredent
 
 /// Creates the administrator and a token with these permissions. Returns the administrator, and the
 /// token's id and text.
-pub(super) async fn enable_auth<R: Replicator>(
-    service: &Service<R>,
-    rights: &[&str],
-) -> (Caller, String, String) {
+pub(super) async fn enable_auth(service: &Service, rights: &[&str]) -> (Caller, String, String) {
     let first = NewCredential { rights: Permission::all(), ..new_credential(&[], None) };
     let created = service.create_credential(&RequestContext::default(), first, true).await;
     let (_, key) = created.expect("an answer").expect("made");

@@ -4,6 +4,7 @@ use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::task::{Context, Waker};
 
+use futures_util::future::BoxFuture;
 use oarlock_core::command::{Command, LEVEL, Operation};
 use oarlock_core::limits::EXPIRIES_PER_ADVANCE_MAX;
 use oarlock_core::query::LeaseView;
@@ -42,11 +43,11 @@ pub(super) enum Failure {
 }
 
 impl ScriptedLeader {
-    pub(super) fn new(script: Vec<Option<Failure>>) -> (Arc<Self>, Arc<Service<Self>>) {
+    pub(super) fn new(script: Vec<Option<Failure>>) -> (Arc<Self>, Arc<Service>) {
         Self::with(script, Options::default())
     }
 
-    fn with(script: Vec<Option<Failure>>, options: Options) -> (Arc<Self>, Arc<Service<Self>>) {
+    fn with(script: Vec<Option<Failure>>, options: Options) -> (Arc<Self>, Arc<Service>) {
         let (replicator, service) = Self::without_expiry(script, options);
         let expiring = Arc::clone(&service);
         tokio::spawn(async move { expiring.expire().await });
@@ -54,10 +55,7 @@ impl ScriptedLeader {
     }
 
     /// Creates a service without the expiry task.
-    fn without_expiry(
-        script: Vec<Option<Failure>>,
-        options: Options,
-    ) -> (Arc<Self>, Arc<Service<Self>>) {
+    fn without_expiry(script: Vec<Option<Failure>>, options: Options) -> (Arc<Self>, Arc<Service>) {
         let replicator = Arc::new(Self {
             node: SingleNode::new(),
             script: Mutex::new(script.into()),
@@ -110,24 +108,26 @@ impl Replicator for ScriptedLeader {
         level <= self.level.load(Ordering::Relaxed)
     }
 
-    async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
-        if matches!(command.operation, Operation::Advance) {
-            return self.advance().await;
-        }
-        match self.next() {
-            None => self.node.propose(command).await,
-            Some(Failure::Fails(error)) => Err(error),
-            Some(Failure::Hangs) => std::future::pending().await,
-            Some(Failure::Delayed(time)) => {
-                sleep(time).await;
-                self.node.propose(command).await
+    fn propose(&self, command: Command) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
+        Box::pin(async move {
+            if matches!(command.operation, Operation::Advance) {
+                return self.advance().await;
             }
-            Some(Failure::Late(time)) => {
-                let outcome = self.node.propose(command).await;
-                sleep(time).await;
-                outcome
+            match self.next() {
+                None => self.node.propose(command).await,
+                Some(Failure::Fails(error)) => Err(error),
+                Some(Failure::Hangs) => std::future::pending().await,
+                Some(Failure::Delayed(time)) => {
+                    sleep(time).await;
+                    self.node.propose(command).await
+                }
+                Some(Failure::Late(time)) => {
+                    let outcome = self.node.propose(command).await;
+                    sleep(time).await;
+                    outcome
+                }
             }
-        }
+        })
     }
 
     fn propose_detached(&self, command: Command) {
@@ -138,23 +138,26 @@ impl Replicator for ScriptedLeader {
         self.node.propose_detached(command);
     }
 
-    async fn read_barrier(&self) -> Result<(), ProposeError> {
-        self.node.read_barrier().await
+    fn read_barrier(&self) -> BoxFuture<'_, Result<(), ProposeError>> {
+        self.node.read_barrier()
     }
 
-    async fn transfer_leader(&self, to: Option<NodeId>) -> Result<TransferResult, ProposeError> {
-        self.node.transfer_leader(to).await
+    fn transfer_leader(
+        &self,
+        to: Option<NodeId>,
+    ) -> BoxFuture<'_, Result<TransferResult, ProposeError>> {
+        self.node.transfer_leader(to)
     }
 
-    async fn change_members(
+    fn change_members(
         &self,
         change: MemberChange,
-    ) -> Result<Result<(), MembershipError>, ProposeError> {
-        self.node.change_members(change).await
+    ) -> BoxFuture<'_, Result<Result<(), MembershipError>, ProposeError>> {
+        self.node.change_members(change)
     }
 
-    async fn backup(&self, applied_index: u64) -> Result<Backup, ProposeError> {
-        self.node.backup(applied_index).await
+    fn backup(&self, applied_index: u64) -> BoxFuture<'_, Result<Backup, ProposeError>> {
+        self.node.backup(applied_index)
     }
 
     fn rows_to_back_up(&self) -> u64 {
@@ -165,8 +168,8 @@ impl Replicator for ScriptedLeader {
         self.node.leadership()
     }
 
-    fn with_machine<T>(&self, inspect: impl FnOnce(&Machine) -> T) -> T {
-        self.node.with_machine(inspect)
+    fn visit_machine(&self, visit: &mut dyn FnMut(&Machine)) {
+        self.node.visit_machine(visit);
     }
 
     fn wall_ms(&self) -> u64 {
@@ -177,13 +180,13 @@ impl Replicator for ScriptedLeader {
         self.node.lease_now()
     }
 
-    async fn forward(
+    fn forward(
         &self,
         _to: NodeId,
         _by: Option<String>,
         _call: RpcRequest,
-    ) -> Result<RpcResponse, ForwardError> {
-        Err(ForwardError::NotSent("it leads itself".to_owned()))
+    ) -> BoxFuture<'_, Result<RpcResponse, ForwardError>> {
+        Box::pin(async move { Err(ForwardError::NotSent("it leads itself".to_owned())) })
     }
 
     fn status(&self) -> ClusterStatus {

@@ -32,7 +32,7 @@ fn bounded(locks: Option<u32>, sessions: Option<u32>) -> NewCredential {
 }
 
 /// Creates a credential with these quotas, after an administrator. Returns its id.
-async fn credential<R: Replicator>(service: &Service<R>, wanted: NewCredential) -> String {
+async fn credential(service: &Service, wanted: NewCredential) -> String {
     let first = NewCredential {
         name: "admin".to_owned(),
         rights: Permission::all(),
@@ -130,7 +130,7 @@ async fn quota_usage_survives_leader_change() {
 
     // A second service on the same state simulates a new leader.
     let options = Options::default();
-    let next = Service::new(Arc::clone(&node), Arc::new(NoopObserver), counting_ids(), options);
+    let next = Service::new(node.clone(), Arc::new(NoopObserver), counting_ids(), options);
     let by = async |request| next.call_of_peer(Some(one.clone()), request).await;
     assert!(is_over(&by(take(4, None)).await) && is_over(&by(open(72)).await));
     let close = Command::from(Operation::CloseSession { session_id: SessionId(71) });

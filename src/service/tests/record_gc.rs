@@ -47,7 +47,7 @@ fn count(node: &SingleNode, prefix: &str) -> usize {
     node.with_machine(|machine| machine.cluster_records(prefix).count())
 }
 
-async fn invite(service: &Service<SingleNode>) -> Result<ResponseBody, ServiceError> {
+async fn invite(service: &Service) -> Result<ResponseBody, ServiceError> {
     let request = RpcRequest::Members(MembershipRequest::Invite { node_id: None, ttl_ms: 1_000 });
     service.call(request, REQUEST_DEADLINE).await.map(|response| response.body)
 }
@@ -161,7 +161,7 @@ async fn credential_cache_detects_deletion_in_snapshot() {
     // No service is attached, so changes produce no callbacks, as with a snapshot.
     let node = SingleNode::new();
     put_credentials(&node, 2, Some(LeaseTime(5)));
-    let cache = CredentialCache::new(Arc::clone(&node), false);
+    let cache = CredentialCache::new(node.clone(), false);
     assert_eq!(cache.latest().index.len(), 2);
     let key = RecordKey::new("auth/ffff000000000000").expect("a key");
     let deletion = Command::from(Operation::PutRecord {

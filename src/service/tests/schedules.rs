@@ -20,7 +20,7 @@ use crate::schedule::{WORK, key_of};
 use crate::single_node::{self, SingleNode};
 
 /// Returns the schedule for an entry of a freeze file. The test clock starts at midnight.
-fn entry(service: &Service<SingleNode>, number: usize, every: &str) -> ScheduledFreeze {
+fn entry(service: &Service, number: usize, every: &str) -> ScheduledFreeze {
     let holder = BTreeMap::from([(HOLDER_KEY.to_owned(), format!("f{number}"))]);
     service.new_plan(
         None,
@@ -32,7 +32,7 @@ fn entry(service: &Service<SingleNode>, number: usize, every: &str) -> Scheduled
     )
 }
 
-async fn create(service: &Service<SingleNode>, number: usize, every: &str) {
+async fn create(service: &Service, number: usize, every: &str) {
     let plan = entry(service, number, every);
     service.plan_freeze(&RequestContext::default(), plan).await.expect("a reply").expect("stored");
     // Let the scheduler run, as it does between the requests of a real client.
@@ -40,7 +40,7 @@ async fn create(service: &Service<SingleNode>, number: usize, every: &str) {
 }
 
 /// Applies a file with this many entries, and returns the work that it has cost.
-async fn apply_file(service: &Service<SingleNode>, entries: usize) -> usize {
+async fn apply_file(service: &Service, entries: usize) -> usize {
     WORK.set(0);
     for number in 0..entries {
         create(service, number, "daily 03:00 to 03:01").await;

@@ -33,7 +33,6 @@ use crate::rpc::messages::{
     CredentialError, IdentitiesRequest, IssuerChange, IssuerRequest, KeySource, ResponseBody,
     RpcRequest,
 };
-use crate::single_node::SingleNode;
 use crate::tests::issuer::{TestKey, URL, claims, conditions, key_set};
 use crate::workload::CONTINUATION_MS;
 use crate::workload::rejection::Recovery;
@@ -49,7 +48,7 @@ struct FakeIssuer {
 
 /// A node with the issuer `ci`, and the credential `shop` for its JWTs.
 struct Fixture {
-    service: Arc<Service<SingleNode>>,
+    service: Arc<Service>,
     admin: RequestContext,
     issuer: Arc<Mutex<FakeIssuer>>,
     key: TestKey,
@@ -64,7 +63,7 @@ impl Fixture {
         Self::on(leader().1).await
     }
 
-    async fn on(service: Arc<Service<SingleNode>>) -> Self {
+    async fn on(service: Arc<Service>) -> Self {
         let (admin, _, _) = enable_auth(&service, &["inspect"]).await;
         let issuer = Arc::<Mutex<FakeIssuer>>::default();
         let served = Arc::clone(&issuer);
@@ -232,16 +231,17 @@ async fn retry_of_expired_jwt_does_not_depend_on_tombstone() {
 
 #[tokio::test(start_paused = true)]
 async fn node_judges_no_jwt_before_a_majority_has_reported_its_clocks() {
-    let fixture = Fixture::new().await;
+    let (node, service) = leader();
+    let fixture = Fixture::on(service).await;
     let jwts = [10, -7 * 86_400].map(|left_s| fixture.jwt(&fixture.key, left_s));
     for members in [&[1, 2, 3][..], &[]] {
-        fixture.service.replicator.set_members(members);
+        node.set_members(members);
         for jwt in &jwts {
             let caller = fixture.caller(jwt).await;
             assert!(matches!(caller, Err(ServiceError::JwtUndecided(_))), "{members:?}");
         }
     }
-    fixture.service.replicator.set_members(&[1]);
+    node.set_members(&[1]);
     assert!(fixture.caller(&jwts[0]).await.is_ok());
     assert!(is_denied(fixture.caller(&jwts[1]).await, "expired"));
 }

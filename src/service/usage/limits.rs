@@ -28,7 +28,7 @@ const FREEZES_RESERVED: usize = 100;
 const SCHEDULES_RESERVED: usize = 20;
 
 /// Returns the number of active freezes, and the number up to which a caller may create more.
-pub(crate) fn freezes(replicator: &impl Replicator, has_force: bool) -> LimitUsage {
+pub(crate) fn freezes(replicator: &dyn Replicator, has_force: bool) -> LimitUsage {
     // One freeze is reserved for each schedule, so that it can always start.
     let operator_limit = if is_level_7(replicator) {
         FREEZES_MAX - SCHEDULES_MAX
@@ -42,7 +42,7 @@ pub(crate) fn freezes(replicator: &impl Replicator, has_force: bool) -> LimitUsa
 }
 
 /// Returns the limit of scheduled freezes for a caller, given that `used` exist.
-pub(crate) fn schedules(replicator: &impl Replicator, used: usize, has_force: bool) -> LimitUsage {
+pub(crate) fn schedules(replicator: &dyn Replicator, used: usize, has_force: bool) -> LimitUsage {
     let operator_limit =
         if is_level_7(replicator) { SCHEDULES_MAX } else { SCHEDULES_MAX_BELOW_LEVEL_7 };
     let limit = if has_force { operator_limit } else { operator_limit - SCHEDULES_RESERVED };
@@ -50,7 +50,7 @@ pub(crate) fn schedules(replicator: &impl Replicator, used: usize, has_force: bo
 }
 
 /// Whether the cluster has reached feature level 7, which has the higher limits.
-fn is_level_7(replicator: &impl Replicator) -> bool {
+fn is_level_7(replicator: &dyn Replicator) -> bool {
     // Only the leader knows the level of the next entry. A follower goes by the entries that it has
     // applied.
     replicator.writes_level(LEVEL_OF_ACCOUNTS)

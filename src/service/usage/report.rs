@@ -53,7 +53,7 @@ struct KnownIdentity<'a> {
 
 impl UsageReport {
     /// Reads the replicated usage of one identity, or of all, from the local state.
-    pub(crate) fn of_state(access: &Access<impl Replicator>, only_name: Option<&str>) -> Self {
+    pub(crate) fn of_state(access: &Access, only_name: Option<&str>) -> Self {
         let replicator = access.replicator.as_ref();
         let credentials = access.credentials.current();
         let identities = known_identities(replicator, &credentials.index, only_name);
@@ -162,7 +162,7 @@ impl KnownIdentity<'_> {
 /// Returns the identity `only_name` if it has a credential or, with `None`, all identities that
 /// have a credential or stored settings.
 fn known_identities<'a>(
-    replicator: &impl Replicator,
+    replicator: &dyn Replicator,
     index: &'a CredentialIndex,
     only_name: Option<&str>,
 ) -> BTreeMap<String, KnownIdentity<'a>> {
@@ -188,7 +188,7 @@ fn known_identities<'a>(
 
 /// Returns the limit of each replicated resource, for a caller with or without `force`.
 fn replicated_limits(
-    replicator: &impl Replicator,
+    replicator: &dyn Replicator,
     utilization: &Utilization,
     schedule_count: usize,
     has_force: bool,
@@ -207,7 +207,7 @@ fn replicated_limits(
 
 /// Adds up what the state machine counts for these accounts. The result lists every resource.
 fn total_usage(
-    replicator: &impl Replicator,
+    replicator: &dyn Replicator,
     account_ids: impl Iterator<Item = AccountId>,
 ) -> BTreeMap<Resource, ResourceUsage> {
     let accounts: Vec<AccountUsage> = account_ids
@@ -223,10 +223,7 @@ fn total_usage(
 }
 
 /// Returns what this node has counted for one identity, or for all. Zero readings are left out.
-pub(crate) fn readings(
-    access: &Access<impl Replicator>,
-    only_name: Option<&str>,
-) -> Vec<MeterReading> {
+pub(crate) fn readings(access: &Access, only_name: Option<&str>) -> Vec<MeterReading> {
     let credentials = access.credentials.current();
     let mut readings = Vec::new();
     for account in credentials.accounts.values() {

@@ -98,7 +98,7 @@ impl ClusterClock {
 
     /// Returns the earliest possible time, or this node's own time before the first poll. It is for
     /// timestamps and reports; only [`Self::now`] may decide on a JWT or a lock.
-    pub(crate) fn estimate_ms(&self, replicator: &impl Replicator) -> u64 {
+    pub(crate) fn estimate_ms(&self, replicator: &dyn Replicator) -> u64 {
         match self.now() {
             Some(now) => now.earliest_ms,
             None => replicator.wall_ms(),
@@ -107,7 +107,7 @@ impl ClusterClock {
 
     /// Polls the wall clocks of the voters and stores their median, unless the latest poll is
     /// recent.
-    pub(crate) async fn update(&self, replicator: &impl Replicator) {
+    pub(crate) async fn update(&self, replicator: &dyn Replicator) {
         let started_at = Instant::now();
         let own_ms = replicator.wall_ms();
         if self.latest().is_some_and(|poll| poll.is_recent(own_ms)) {
@@ -145,7 +145,7 @@ impl ClusterClock {
 }
 
 /// Returns the wall clock of a peer, or `None` if it does not respond in time.
-async fn request_wall_clock(replicator: &impl Replicator, peer_id: NodeId) -> Option<u64> {
+async fn request_wall_clock(replicator: &dyn Replicator, peer_id: NodeId) -> Option<u64> {
     let request = replicator.forward(peer_id, None, RpcRequest::WallClock);
     match timeout(POLL_TIMEOUT, request).await {
         Ok(Ok(RpcResponse { body: ResponseBody::WallClock(wall_ms), .. })) => Some(wall_ms),

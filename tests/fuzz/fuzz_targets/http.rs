@@ -10,7 +10,7 @@ use axum::http::{Method, Request, StatusCode, Uri};
 use axum::response::Response;
 use http_body_util::BodyExt as _;
 use oarlock_protocols::http::{Api, App};
-use oarlock_service::single_node::{self, SingleNode};
+use oarlock_service::single_node::{self};
 use serde_json::Value;
 
 /// Longer than any request can take, including lock waits. Time is paused, so the test does not
@@ -59,7 +59,7 @@ pub(super) fn send_requests(
 }
 
 /// Creates the API of an in-memory single-node cluster.
-fn single_node_api() -> Api<SingleNode> {
+fn single_node_api() -> Api {
     Api::new(App::new(single_node::service(), Arc::new(|_: &_| String::new())))
 }
 

@@ -77,7 +77,7 @@ fn node() -> &'static (Runtime, SocketAddr) {
         let address = listener.local_addr().expect("an address");
         let local =
             LocalNode::new(1, vec![(1, "a".to_owned()), (2, "b".to_owned())], Some(identity()));
-        runtime.spawn(listen(listener, local, Arc::new(Handlers::default())));
+        runtime.spawn(listen(Box::new(listener), local, Arc::new(Handlers::default())));
         (runtime, address)
     })
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use oarlock_protocols::net::protocol::{CloseReason, Peer, Protocol as _};
 use oarlock_protocols::redis::Redis;
-use oarlock_service::single_node::{self, SingleNode};
+use oarlock_service::single_node::{self};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
 /// Longer than a connection can last after its client has finished sending. Time is paused, so the
@@ -40,7 +40,7 @@ pub(super) fn run_connections(inputs: &[&[u8]]) -> Vec<Vec<u8>> {
     })
 }
 
-async fn run_connection(redis: Redis<SingleNode>, input: &[u8]) -> Vec<u8> {
+async fn run_connection(redis: Redis, input: &[u8]) -> Vec<u8> {
     let (client, server) = duplex(1 << 20);
     let address = "127.0.0.1:5".parse().expect("an address");
     let peer = Peer {
@@ -51,7 +51,7 @@ async fn run_connection(redis: Redis<SingleNode>, input: &[u8]) -> Vec<u8> {
         write_timeout: oarlock_protocols::net::slow_reader::WriteTimeoutMode::default(),
     };
     let never = std::future::pending::<CloseReason>();
-    let serve = redis.connection(Box::new(server), peer, never);
+    let serve = redis.connection(Box::new(server), peer, Box::pin(never));
     let (mut reader, mut writer) = tokio::io::split(client);
     let mut received = Vec::new();
     let write = async {

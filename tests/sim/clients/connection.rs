@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use oarlock_core::command::Operation;
 use oarlock_core::ids::LeaseId;
-use oarlock_raft::replicator::RaftReplicator;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
 use oarlock_service::{Service, deadline_of};
@@ -22,7 +21,7 @@ use crate::oracle::Oracle;
 use crate::random::Random;
 use crate::trace::{Now, lock};
 
-pub(crate) type Open = (Handle, Arc<Service<RaftReplicator>>);
+pub(crate) type Open = (Handle, Arc<Service>);
 
 /// A node's open connections in creation order, which is also the order in which they break when
 /// the process exits.
@@ -37,7 +36,7 @@ struct Listener {
 pub(crate) struct Listeners(Arc<Mutex<BTreeMap<u64, Listener>>>);
 
 impl Listeners {
-    pub(crate) fn open(&self, node: u64, handle: Handle, service: Arc<Service<RaftReplicator>>) {
+    pub(crate) fn open(&self, node: u64, handle: Handle, service: Arc<Service>) {
         let listener = Listener { open: (handle, service), connections: BTreeMap::new(), made: 0 };
         lock(&self.0).insert(node, listener);
     }
@@ -52,7 +51,7 @@ impl Listeners {
         lock(&self.0).get(&node).map(|listener| listener.open.clone())
     }
 
-    pub(crate) fn is_open(&self, node: u64, service: &Arc<Service<RaftReplicator>>) -> bool {
+    pub(crate) fn is_open(&self, node: u64, service: &Arc<Service>) -> bool {
         lock(&self.0).get(&node).is_some_and(|listener| Arc::ptr_eq(&listener.open.1, service))
     }
 
@@ -71,7 +70,7 @@ impl Listeners {
 /// Serves the request of one connection until it has a result, or until `hangup` resolves. A client
 /// whose node sees it close the connection sends the first lease id of its acquire.
 pub(crate) async fn serve(
-    service: &Service<RaftReplicator>,
+    service: &Service,
     request: RpcRequest,
     hangup: oneshot::Receiver<LeaseId>,
 ) -> Option<Result<RpcResponse, ServiceError>> {

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use oarlock_raft::replicator::RaftReplicator;
 use oarlock_service::Service;
 use oarlock_service::access::caller::Caller;
 use oarlock_service::gateway::recent_events::FoundEvents;
@@ -20,7 +19,7 @@ const BATCHES_MAX: usize = 64;
 /// An open stream, and a task that finishes when the node closes it.
 struct Open {
     node: u64,
-    service: Arc<Service<RaftReplicator>>,
+    service: Arc<Service>,
     ends: JoinHandle<()>,
 }
 

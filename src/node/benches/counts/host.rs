@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use futures_util::future::BoxFuture;
 use oarlock_node::{Host, NodeError};
 use oarlock_raft::transport::local_node::LocalNode;
 use oarlock_raft::transport::server::{self, Handlers};
 use oarlock_raft::transport::stream::{Connector, Tcp};
-use oarlock_service::replicator::BoxFuture;
 use oarlock_storage::disk::Files;
 use oarlock_storage::disk::directory::on_disk;
 use oarlock_storage::disk::reserve::DiskState;
@@ -94,7 +94,7 @@ impl Host for SteppedHost {
         _: Identity,
         _: LogStore,
         _: Arc<LocalNode>,
-    ) -> BoxFuture<Result<Identity, NodeError>> {
+    ) -> BoxFuture<'static, Result<Identity, NodeError>> {
         unreachable!("this host has no restored state")
     }
 
@@ -114,9 +114,13 @@ impl Host for SteppedHost {
         Ok(Arc::new(Tcp))
     }
 
-    fn listen_to_peers(&self, local: Arc<LocalNode>, handlers: Arc<Handlers>) -> BoxFuture<()> {
+    fn listen_to_peers(
+        &self,
+        local: Arc<LocalNode>,
+        handlers: Arc<Handlers>,
+    ) -> BoxFuture<'static, ()> {
         let listener = lock(&self.peer_listener).take().expect("a node listens once");
-        Box::pin(server::listen(listener, local, handlers))
+        server::listen(Box::new(listener), local, handlers)
     }
 
     fn wall_clock(&self) -> fn() -> u64 {

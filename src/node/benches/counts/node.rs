@@ -123,6 +123,7 @@ async fn serve(params: StartParams, api: tokio::net::TcpListener, parts: Arc<Onc
     let protocol = Api::new(App::new(Arc::clone(service), Arc::new(|_| String::new())));
     let connections = ConnectionTable::default().add_listener("connections", CONNECTIONS_MAX);
     let limits = Limits { connections, stop_grace: Duration::ZERO };
-    let clients = listener::serve(api, protocol, limits, None, std::future::pending());
+    let clients =
+        listener::serve(api, Arc::new(protocol), limits, None, Box::pin(std::future::pending()));
     node.serve(clients).await.expect("the node keeps running");
 }

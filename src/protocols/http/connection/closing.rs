@@ -16,7 +16,6 @@ use std::time::Duration;
 use axum::body::{Body, HttpBody};
 use bytes::Bytes;
 use hyper::body::{Frame, Incoming, SizeHint};
-use oarlock_service::replicator::Replicator;
 
 use crate::http::app::App;
 use crate::net::http::{self, BodyLimits};
@@ -33,7 +32,7 @@ const UNREAD_TIMEOUT: Duration = Duration::from_millis(500);
 const LINGER: Duration = Duration::from_secs(2);
 
 /// Whether the node is about to close this connection, whatever its client does.
-pub(super) fn is_last_response<R: Replicator>(app: &App<R>, is_error: bool) -> bool {
+pub(super) fn is_last_response(app: &App, is_error: bool) -> bool {
     let slot = app.client.slot();
     // A revoked credential gets only errors, so successful requests skip the lookup.
     let is_revoked = || is_error && slot.is_revoked(|caller| app.service.is_valid(caller));

@@ -22,7 +22,6 @@ use axum::response::IntoResponse as _;
 use http_body_util::{BodyExt as _, Collected};
 use oarlock_observe::date;
 use oarlock_observe::stopwatch::Stopwatch;
-use oarlock_service::replicator::Replicator;
 use tokio::io::{AsyncRead as _, AsyncWriteExt as _, ReadBuf};
 
 use super::closing::{close, is_last_response};
@@ -53,8 +52,8 @@ pub(crate) enum NextMode {
 }
 
 /// An HTTP/1.1 connection while it is served on the fast path.
-pub(crate) struct FastPath<'a, R: Replicator> {
-    pub(crate) app: &'a App<R>,
+pub(crate) struct FastPath<'a> {
+    pub(crate) app: &'a App,
     pub(crate) peer: &'a Peer,
     pub(crate) stream: &'a mut TimeoutStream,
     /// Set when the connection must close after the current response. No waker is needed, because
@@ -62,7 +61,7 @@ pub(crate) struct FastPath<'a, R: Replicator> {
     pub(crate) closing: &'a AtomicBool,
 }
 
-impl<R: Replicator> FastPath<'_, R> {
+impl FastPath<'_> {
     /// Serves requests one at a time, until the input ends or a request is not recognized.
     pub(crate) async fn serve(mut self) -> io::Result<NextMode> {
         let mut input = Vec::new();
@@ -172,8 +171,8 @@ pub(crate) async fn send(stream: &mut TimeoutStream, responses: &[u8]) -> io::Re
 
 /// Encodes an error as a complete HTTP response. Returns whether the connection must close after
 /// it.
-pub(crate) async fn write_error<R: Replicator>(
-    app: &App<R>,
+pub(crate) async fn write_error(
+    app: &App,
     error: ApiError,
     must_close: bool,
     output: &mut Vec<u8>,
@@ -196,7 +195,7 @@ pub(crate) async fn write_error<R: Replicator>(
 }
 
 /// Appends the headers that all responses have, and the body.
-fn write_rest<R: Replicator>(app: &App<R>, must_close: bool, body: &[u8], output: &mut Vec<u8>) {
+fn write_rest(app: &App, must_close: bool, body: &[u8], output: &mut Vec<u8>) {
     if let Some(id) = app.service.leadership().leader_id {
         write_number_header("oarlock-leader", id, output);
     }
@@ -216,8 +215,8 @@ pub(crate) fn write_number_header(name: &str, number: impl itoa::Integer, output
 
 /// Authorizes and handles a fast path request, and records its metrics. `may_wait` allows an
 /// acquire to wait in a queue.
-pub(crate) async fn handle_request<R: Replicator>(
-    app: &App<R>,
+pub(crate) async fn handle_request(
+    app: &App,
     peer: &Peer,
     request: &RawRequest<'_>,
     may_wait: bool,
@@ -246,8 +245,8 @@ pub(crate) async fn handle_request<R: Replicator>(
     result
 }
 
-async fn validate_and_dispatch<R: Replicator>(
-    app: &App<R>,
+async fn validate_and_dispatch(
+    app: &App,
     request: &RawRequest<'_>,
     may_wait: bool,
 ) -> Result<JsonResponse, ApiError> {

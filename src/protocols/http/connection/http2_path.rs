@@ -13,7 +13,6 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use oarlock_service::replicator::Replicator;
 use tokio::io::AsyncReadExt as _;
 
 use crate::http::routes::Api;
@@ -43,9 +42,9 @@ pub(crate) async fn has_preface(stream: &mut TimeoutStream) -> bool {
 }
 
 /// Serves an HTTP/2 connection. When `end` completes, open requests get a grace period to finish.
-pub(crate) async fn serve<R: Replicator>(
+pub(crate) async fn serve(
     stream: TimeoutStream,
-    api: Api<R>,
+    api: Api,
     peer: Peer,
     end: Pin<&mut impl Future<Output = CloseReason>>,
 ) {
@@ -77,8 +76,8 @@ pub(crate) async fn serve<R: Replicator>(
 }
 
 /// Handles one request, and protects the connection from eviction until the response is complete.
-async fn handle<R: Replicator>(
-    connection: Arc<(Api<R>, Peer)>,
+async fn handle(
+    connection: Arc<(Api, Peer)>,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
     let (api, peer) = &*connection;

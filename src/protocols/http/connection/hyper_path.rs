@@ -20,7 +20,6 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use oarlock_service::replicator::Replicator;
 use tokio::io::AsyncWriteExt as _;
 
 use super::closing::{SharedBody, close, is_last_response};
@@ -40,8 +39,8 @@ use crate::net::timeouts::TimeoutStream;
 const HEAD_BYTES_MAX: usize = 32 * 1024;
 
 /// The state that all requests of one hyper connection share.
-struct HyperConnection<R: Replicator> {
-    api: Api<R>,
+struct HyperConnection {
+    api: Api,
     peer: Peer,
     /// Whether the client may still be sending, because it was the node that ended the connection.
     is_sending: AtomicBool,
@@ -49,9 +48,9 @@ struct HyperConnection<R: Replicator> {
 
 /// Serves a connection until it closes. If it fails, the client gets a final error response where
 /// possible.
-pub(crate) async fn serve<R: Replicator>(
+pub(crate) async fn serve(
     stream: TimeoutStream,
-    api: Api<R>,
+    api: Api,
     peer: Peer,
     end: Pin<&mut impl Future<Output = CloseReason>>,
 ) {
@@ -85,11 +84,7 @@ pub(crate) async fn serve<R: Replicator>(
 }
 
 /// Sends an error as the final response of a connection, and closes the connection.
-pub(crate) async fn send_final_error<R: Replicator>(
-    app: &App<R>,
-    mut stream: TimeoutStream,
-    error: ApiError,
-) {
+pub(crate) async fn send_final_error(app: &App, mut stream: TimeoutStream, error: ApiError) {
     let mut text = Vec::new();
     write_error(app, error, true, &mut text).await;
     if stream.write_all(&text).await.is_ok() {
@@ -126,9 +121,9 @@ fn parse_error(error: &hyper::Error) -> Option<ApiError> {
 
 /// Runs hyper until the connection closes. Returns `None` if the connection must be dropped without
 /// a further response.
-async fn run_hyper<R: Replicator>(
+async fn run_hyper(
     stream: &HyperStream,
-    connection: Arc<HyperConnection<R>>,
+    connection: Arc<HyperConnection>,
     end: Pin<&mut impl Future<Output = CloseReason>>,
 ) -> Option<hyper::Result<()>> {
     let address = connection.peer.address;
@@ -159,8 +154,8 @@ async fn run_hyper<R: Replicator>(
 }
 
 /// Handles one request, and marks the connection as active until the response is complete.
-async fn handle<R: Replicator>(
-    connection: Arc<HyperConnection<R>>,
+async fn handle(
+    connection: Arc<HyperConnection>,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
     let HyperConnection { api, peer, is_sending } = &*connection;
@@ -199,7 +194,7 @@ async fn handle<R: Replicator>(
 
 /// Runs the handler, and then makes sure that the request's body is out of the way of the next
 /// request, or else that the client sends none.
-async fn respond<R: Replicator>(api: &Api<R>, request: Request<Incoming>) -> Response {
+async fn respond(api: &Api, request: Request<Incoming>) -> Response {
     let expects_continue = request.headers().contains_key(EXPECT);
     let request = request.map(SharedBody::new);
     let body = request.body().clone();

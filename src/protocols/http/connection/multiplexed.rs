@@ -32,7 +32,6 @@ use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesOrdered, FuturesUnordered};
 use oarlock_service::Service;
-use oarlock_service::replicator::Replicator;
 use tokio::io::{AsyncRead as _, AsyncReadExt as _, AsyncWriteExt as _, ReadBuf};
 use tokio::time::timeout;
 
@@ -65,8 +64,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// Once `closing` is set, the requests that have already been read are completed, and no more are
 /// read. The task that sets the flag polls this future afterwards.
-pub(crate) async fn serve<R: Replicator>(
-    app: &App<R>,
+pub(crate) async fn serve(
+    app: &App,
     peer: &Peer,
     stream: &mut TimeoutStream,
     closing: &AtomicBool,
@@ -152,19 +151,19 @@ pub(crate) async fn serve<R: Replicator>(
 
 /// The three contexts in which a request on a multiplexed connection can run: proposed
 /// individually, batched, or cancelled from the start.
-struct RequestContexts<R: Replicator> {
-    individual: App<R>,
-    batching: App<R>,
-    cancelled: App<R>,
+struct RequestContexts {
+    individual: App,
+    batching: App,
+    cancelled: App,
 }
 
-impl<R: Replicator> RequestContexts<R> {
-    fn new(app: &App<R>, batch: &Arc<CommandBatch>) -> Self {
+impl RequestContexts {
+    fn new(app: &App, batch: &Arc<CommandBatch>) -> Self {
         let individual = app.multiplexed();
         Self { batching: individual.batching(batch), cancelled: individual.cancelled(), individual }
     }
 
-    fn for_request(&self, is_only_request: bool) -> &App<R> {
+    fn for_request(&self, is_only_request: bool) -> &App {
         if self.individual.service.pauses.is_catching_up_after_long_pause() {
             // The node was paused, and the request may have timed out meanwhile. A client task that
             // times out leaves the connection open, so the node cannot tell which tasks are still
@@ -181,16 +180,16 @@ impl<R: Replicator> RequestContexts<R> {
 }
 
 /// The requests in flight on a multiplexed connection, and the batched RPCs that they wait for.
-struct InflightRequests<'a, R: Replicator> {
-    service: &'a Service<R>,
+struct InflightRequests<'a> {
+    service: &'a Service,
     batch: &'a CommandBatch,
     ordered: FuturesOrdered<BoxFuture<'a, Response>>,
     numbered: FuturesUnordered<BoxFuture<'a, Response>>,
     proposals: FuturesUnordered<BoxFuture<'a, ()>>,
 }
 
-impl<'a, R: Replicator> InflightRequests<'a, R> {
-    fn new(service: &'a Service<R>, batch: &'a CommandBatch) -> Self {
+impl<'a> InflightRequests<'a> {
+    fn new(service: &'a Service, batch: &'a CommandBatch) -> Self {
         let ordered = FuturesOrdered::new();
         let numbered = FuturesUnordered::new();
         let proposals = FuturesUnordered::new();
@@ -304,8 +303,8 @@ impl Input {
 struct UnsupportedRequest;
 
 /// Handles one request of a multiplexed connection.
-async fn handle<R: Replicator>(
-    app: &App<R>,
+async fn handle(
+    app: &App,
     peer: &Peer,
     authorization: Option<&str>,
     request: Result<OwnedRequest, UnsupportedRequest>,

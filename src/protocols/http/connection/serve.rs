@@ -5,8 +5,8 @@ use std::io;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use futures_util::future::BoxFuture;
 use oarlock_service::access::caller::Caller;
-use oarlock_service::replicator::Replicator;
 
 use super::fast_path::{FastPath, NextMode};
 use super::{http2_path, hyper_path, multiplexed};
@@ -18,8 +18,8 @@ use crate::net::protocol::{ClientStream, CloseReason, LAST_REQUEST_WAIT, Peer, P
 use crate::net::timeouts::TimeoutStream;
 
 /// Serves fast path requests sequentially and, after an upgrade, concurrently.
-async fn serve_fast_path<R: Replicator>(
-    app: &App<R>,
+async fn serve_fast_path(
+    app: &App,
     peer: &Peer,
     stream: &mut TimeoutStream,
     closing: &AtomicBool,
@@ -46,12 +46,12 @@ async fn after_last_request(end: impl Future<Output = CloseReason>, client: Clie
     reason
 }
 
-impl<R: Replicator> Protocol for Api<R> {
-    async fn connection(
+impl Api {
+    async fn serve_connection(
         mut self,
         stream: ClientStream,
         peer: Peer,
-        end: impl Future<Output = CloseReason> + Send,
+        end: BoxFuture<'static, CloseReason>,
     ) {
         let address = peer.address;
         self.app = self.app.for_connection(&peer);
@@ -113,20 +113,31 @@ impl<R: Replicator> Protocol for Api<R> {
         // Boxed to keep the connection task small: most connections never leave the fast path.
         Box::pin(hyper_path::serve(stream, self, peer, end)).await;
     }
+}
+
+impl Protocol for Api {
+    fn connection(
+        &self,
+        stream: ClientStream,
+        peer: Peer,
+        end: BoxFuture<'static, CloseReason>,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(self.clone().serve_connection(stream, peer, end))
+    }
 
     fn is_valid(&self, caller: &Caller) -> bool {
         self.app.service.is_valid(caller)
     }
 
-    fn is_plaintext(first: u8) -> bool {
+    fn is_plaintext(&self, first: u8) -> bool {
         // A plaintext request starts with the first letter of its method.
         first.is_ascii_uppercase()
     }
 
-    async fn reject_plaintext(self, stream: ClientStream) {
+    fn reject_plaintext(&self, stream: ClientStream) -> BoxFuture<'_, ()> {
         let stream = TimeoutStream::new(stream, Client::default());
         let detail = "this listener requires TLS; use an https:// URL";
         let error = problems::TLS_REQUIRED.error(detail).and_close();
-        hyper_path::send_final_error(&self.app, stream, error).await;
+        Box::pin(hyper_path::send_final_error(&self.app, stream, error))
     }
 }

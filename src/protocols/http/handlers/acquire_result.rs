@@ -11,7 +11,6 @@ use oarlock_core::ids::{LockName, Pipeline};
 use oarlock_core::named::HolderId;
 use oarlock_core::outcome::{Contention, EndReason, Grant, LeaseEnd, Outcome, Rejection};
 use oarlock_core::time::LeaseTime;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::command_info::CommandInfo;
 use oarlock_service::rpc::messages::RpcResponse;
 use oarlock_service::rpc::typed;
@@ -57,7 +56,7 @@ impl AcquireContext {
 
     /// Lists the requested locks that are frozen or kept after a failure. A rejection describes
     /// only the lock `reported`, which can hide that no client is able to do the job.
-    fn frozen_or_kept<R: Replicator>(&self, app: &App<R>, reported: &LockName) -> Vec<String> {
+    fn frozen_or_kept(&self, app: &App, reported: &LockName) -> Vec<String> {
         let requested = if self.locks.is_empty() { slice::from_ref(reported) } else { &self.locks };
         let options = AcquireOptions { bypass: self.bypass.clone(), ..AcquireOptions::default() };
         let blocked = requested.iter().filter(|name| app.service.is_frozen_or_kept(name, &options));
@@ -77,8 +76,8 @@ impl AcquireContext {
 }
 
 /// Extracts the grant from the outcome of a single-lock acquire.
-pub(crate) async fn granted<R: Replicator>(
-    app: &App<R>,
+pub(crate) async fn granted(
+    app: &App,
     RpcResponse { now, body }: RpcResponse<Outcome>,
     context: &AcquireContext,
 ) -> Result<(Box<Grant>, LeaseTime), ApiError> {
@@ -89,8 +88,8 @@ pub(crate) async fn granted<R: Replicator>(
 }
 
 /// Extracts the grants from the outcome of a multi-lock acquire.
-pub(crate) async fn granted_many<R: Replicator>(
-    app: &App<R>,
+pub(crate) async fn granted_many(
+    app: &App,
     RpcResponse { now, body }: RpcResponse<Outcome>,
     context: &AcquireContext,
 ) -> Result<(Vec<Grant>, LeaseTime), ApiError> {
@@ -102,8 +101,8 @@ pub(crate) async fn granted_many<R: Replicator>(
 }
 
 /// Builds the error for an acquire that was not granted, including what blocks the lock.
-async fn acquire_error<R: Replicator>(
-    app: &App<R>,
+async fn acquire_error(
+    app: &App,
     body: Outcome,
     now: LeaseTime,
     context: &AcquireContext,
@@ -162,11 +161,7 @@ async fn acquire_error<R: Replicator>(
 
 /// The rejection of a take-over whose wait would end before the former holders have stopped. The
 /// state machine reports when the lock would open, although the lock may not be closed now.
-async fn wait_too_short<R: Replicator>(
-    app: &App<R>,
-    reported: &Contention,
-    now: LeaseTime,
-) -> ApiError {
+async fn wait_too_short(app: &App, reported: &Contention, now: LeaseTime) -> ApiError {
     let opens_in_ms = reported.closed_until.map_or(0, |until| until.ms_since(now));
     let local = app.service.read_stale(app.caller(), typed::lock(reported.name.clone(), 0)).await;
     let closed_until = local.ok().and_then(|(response, _)| response.body.closed_until);
@@ -177,7 +172,7 @@ async fn wait_too_short<R: Replicator>(
 
 /// Whether a lock is unavailable only because its last holder released it before the minimum hold
 /// time was over, according to this node's state.
-async fn is_in_min_hold<R: Replicator>(app: &App<R>, contention: &Contention) -> bool {
+async fn is_in_min_hold(app: &App, contention: &Contention) -> bool {
     if contention.closed_until.is_none() || contention.holder_count > 0 {
         return false;
     }
@@ -195,7 +190,7 @@ async fn is_in_min_hold<R: Replicator>(app: &App<R>, contention: &Contention) ->
 ///
 /// The timeout in the log refers to the first lock of the request, which may have been free all
 /// along and would mislead the client.
-async fn first_unavailable<R: Replicator>(app: &App<R>, locks: &[LockName]) -> Option<LockName> {
+async fn first_unavailable(app: &App, locks: &[LockName]) -> Option<LockName> {
     for name in locks {
         let local = app.service.read_stale(app.caller(), typed::lock(name.clone(), 0)).await;
         let Ok((RpcResponse { now, body: view }, _)) = local else { continue };
@@ -209,7 +204,7 @@ async fn first_unavailable<R: Replicator>(app: &App<R>, locks: &[LockName]) -> O
 
 /// Builds the `wait-timeout` error. It lists the current holders if the leader responds within
 /// [`CONTENTION_DEADLINE`].
-async fn wait_timeout<R: Replicator>(app: &App<R>, ended: &LeaseEnd) -> ApiError {
+async fn wait_timeout(app: &App, ended: &LeaseEnd) -> ApiError {
     let request = app.request.clone().within(CONTENTION_DEADLINE);
     match app.service.send(&request, typed::lock(ended.name.clone(), 0)).await {
         Ok(RpcResponse { now, body: view }) => {

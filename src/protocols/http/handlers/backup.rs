@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures_util::stream;
 use oarlock_client::wire::{BackupProgress, Nothing};
 use oarlock_service::gateway::backups::BackupBacklog;
-use oarlock_service::replicator::{Backup, Replicator};
+use oarlock_service::replicator::Backup;
 
 use crate::http::request::ApiRequest;
 use crate::http::wire::error::ApiError;
@@ -27,9 +27,7 @@ use crate::net::slow_reader::SlowReaderAllowed;
 const CHUNK_BYTES: u64 = 256 * 1024;
 
 /// Streams a backup. The download is aborted if the caller's credential is revoked meanwhile.
-pub(crate) async fn download<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn download(mut request: ApiRequest) -> Result<Response, ApiError> {
     request.expect_empty().await?;
 
     // A download is finite, so unlike other streams it may finish during a shutdown. It still
@@ -71,7 +69,7 @@ pub(crate) async fn download<R: Replicator>(
     Ok(response)
 }
 
-pub(crate) fn progress<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) fn progress(request: &ApiRequest) -> Result<Response, ApiError> {
     request.query(&[])?;
     let BackupBacklog { entries, rows } = request.app.service.backup_backlog();
     Ok(json_response(&BackupProgress { rows_left: rows, entries_left: entries }))
@@ -81,9 +79,7 @@ pub(crate) fn progress<R: Replicator>(request: &ApiRequest<R>) -> Result<Respons
 ///
 /// The end of a download proves nothing. A typical backup fits into the socket's buffer, so the node
 /// has sent all of it before the client finds out that its disk is full.
-pub(crate) async fn confirm<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn confirm(mut request: ApiRequest) -> Result<Response, ApiError> {
     request.expect_empty().await?;
     request.app.service.observer().backup_confirmed();
     Ok(json_response(&Nothing {}))

@@ -15,7 +15,6 @@ use oarlock_core::limits;
 use oarlock_core::named::{AsHolder, LeaseKind};
 use oarlock_core::query::SessionView;
 use oarlock_core::time::{Grace, LockDelay, MaxHold, MinHold, Ttl, Wait as WaitMs};
-use oarlock_service::replicator::Replicator;
 use oarlock_service::workload::origin::is_origin_key;
 
 use super::holder_fields::{self, LeaseFields};
@@ -42,8 +41,8 @@ const RESERVED_KEYS: [&str; 8] = [
 ];
 
 /// Builds the command for an acquire of one lock.
-pub(crate) async fn one<R: Replicator>(
-    app: &App<R>,
+pub(crate) async fn one(
+    app: &App,
     lock: LockName,
     params: WithTerms<wire::AcquireRequest>,
     idempotency_key: Option<&str>,
@@ -59,8 +58,8 @@ pub(crate) async fn one<R: Replicator>(
 
 /// Builds an acquire of one lock that has extras, even if the client sent no options. It still has
 /// to be passed to [`finish`].
-pub(crate) async fn one_with_extras<R: Replicator>(
-    app: &App<R>,
+pub(crate) async fn one_with_extras(
+    app: &App,
     lock: LockName,
     params: WithTerms<wire::AcquireRequest>,
     idempotency_key: Option<&str>,
@@ -77,8 +76,8 @@ pub(crate) async fn one_with_extras<R: Replicator>(
 }
 
 /// Builds the command for a multi-lock acquire.
-pub(crate) async fn many<R: Replicator>(
-    app: &App<R>,
+pub(crate) async fn many(
+    app: &App,
     params: WithTerms<wire::AcquireManyRequest>,
     idempotency_key: Option<&str>,
 ) -> Result<Command, ApiError> {
@@ -99,8 +98,8 @@ pub(crate) async fn many<R: Replicator>(
 }
 
 /// Turns an acquire with extras into its command. `once` makes it the start of a scheduled job.
-pub(crate) fn finish<R: Replicator>(
-    app: &App<R>,
+pub(crate) fn finish(
+    app: &App,
     mut acquire: Acquire,
     once: Option<wire::Once>,
 ) -> Result<Command, ApiError> {
@@ -118,8 +117,8 @@ pub(crate) fn finish<R: Replicator>(
     Ok(acquire.into())
 }
 
-async fn acquire<R: Replicator>(
-    app: &App<R>,
+async fn acquire(
+    app: &App,
     lock: LockName,
     request: wire::AcquireRequest,
     idempotency_key: Option<&str>,
@@ -140,8 +139,8 @@ async fn acquire<R: Replicator>(
 }
 
 /// Validates a request for several locks, and translates it to one atomic acquire.
-async fn acquire_many<R: Replicator>(
-    app: &App<R>,
+async fn acquire_many(
+    app: &App,
     request: wire::AcquireManyRequest,
     idempotency_key: Option<&str>,
 ) -> Result<Acquire, ApiError> {
@@ -177,7 +176,7 @@ async fn acquire_many<R: Replicator>(
 }
 
 /// The wait of a request, shortened to one hour while the cluster cannot store a longer one.
-fn wait<R: Replicator>(app: &App<R>, wait_ms: Option<u64>) -> Result<WaitMs, ApiError> {
+fn wait(app: &App, wait_ms: Option<u64>) -> Result<WaitMs, ApiError> {
     let wait = WaitMs::new(wait_ms.unwrap_or(0))?;
     if wait.ms() > limits::WAIT_MS_MAX && !app.service.is_at_level(LEVEL_OF_HOLDER_RULES) {
         return Ok(WaitMs::new(limits::WAIT_MS_MAX)?);
@@ -290,8 +289,8 @@ fn options_of(options: &wire::Terms) -> Result<AcquireOptions, ApiError> {
 
 /// Returns the owner from the request. If there is none, a lease in a session inherits the
 /// session's owner.
-pub(crate) async fn owner<R: Replicator>(
-    app: &App<R>,
+pub(crate) async fn owner(
+    app: &App,
     requested_owner: Option<&str>,
     lifetime: LeaseLifetime,
 ) -> Result<Owner, ApiError> {
@@ -313,7 +312,7 @@ pub(crate) async fn owner<R: Replicator>(
 
 /// Parses an owner. Authenticated clients send `@HOST:PID` by default, and the node prepends the
 /// name of their credential: `@vm:123` becomes `anna@vm:123`.
-pub(crate) fn parse_owner<R: Replicator>(app: &App<R>, text: &str) -> Result<Owner, ApiError> {
+pub(crate) fn parse_owner(app: &App, text: &str) -> Result<Owner, ApiError> {
     let host_and_pid = text.strip_prefix('@').and_then(|rest| rest.rsplit_once(':'));
     let is_default = host_and_pid.is_some_and(|(_, pid)| pid.parse::<u64>().is_ok());
 
@@ -386,8 +385,8 @@ pub(crate) fn request_id(
 
 /// Validates a client's metadata. Keys that are reserved for nodes are dropped, so that a client
 /// cannot forge them. Adds the origin of a workload.
-pub(crate) fn metadata_of<R: Replicator>(
-    app: &App<R>,
+pub(crate) fn metadata_of(
+    app: &App,
     request_id: Option<RequestId>,
     entries: Option<wire::Metadata>,
 ) -> Result<Metadata, ApiError> {

@@ -12,7 +12,6 @@ use oarlock_core::outcome::Rejection;
 use oarlock_core::query::LockView;
 use oarlock_core::time::LeaseTime;
 use oarlock_service::auth::permission::{Action, Scope};
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::command_info::CommandInfo;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::typed;
@@ -33,11 +32,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(25);
 ///
 /// A real acquire stops at its first rejection. To find all obstacles, the request is evaluated a
 /// second time with an override, and freezes, builds and quotas are checked separately.
-pub(crate) async fn acquire<R: Replicator>(
-    app: &App<R>,
-    lock: LockName,
-    body: &[u8],
-) -> Result<Vec<u8>, ApiError> {
+pub(crate) async fn acquire(app: &App, lock: LockName, body: &[u8]) -> Result<Vec<u8>, ApiError> {
     let params: wire::WithTerms<wire::AcquireRequest> = body::parse(body)?;
     let once = params.terms.once;
     let acquire = command::one_with_extras(app, lock.clone(), params, None).await?;
@@ -84,8 +79,8 @@ pub(crate) async fn acquire<R: Replicator>(
 }
 
 /// Returns what would block an acquire even if it overrode all freezes and newer builds.
-async fn obstacle_despite_override<R: Replicator>(
-    app: &App<R>,
+async fn obstacle_despite_override(
+    app: &App,
     acquire: &Acquire,
     view: &LockView,
 ) -> Option<Obstacle> {
@@ -104,8 +99,8 @@ async fn obstacle_despite_override<R: Replicator>(
 }
 
 /// Returns the obstacles that an override would remove.
-fn freeze_and_build_obstacles<R: Replicator>(
-    app: &App<R>,
+fn freeze_and_build_obstacles(
+    app: &App,
     lock: &LockName,
     acquire: &Acquire,
     now: LeaseTime,
@@ -127,10 +122,7 @@ fn freeze_and_build_obstacles<R: Replicator>(
 
 /// Returns the leader's view of a lock, once this node's state agrees with it. The dry run is
 /// evaluated locally and would otherwise be stale.
-async fn synchronized_view<R: Replicator>(
-    app: &App<R>,
-    lock: &LockName,
-) -> Result<LockView, ApiError> {
+async fn synchronized_view(app: &App, lock: &LockName) -> Result<LockView, ApiError> {
     for _ in 0..ATTEMPTS_MAX {
         let leader_view = app.call_leader(typed::lock(lock.clone(), 0)).await?.body;
         let (local, _) = app.read(typed::lock(lock.clone(), 0), true).await?;
@@ -157,11 +149,7 @@ fn views_agree(local: &LockView, leader: &LockView) -> bool {
 }
 
 /// Returns an obstacle for each permission that the command requires and the caller lacks.
-fn missing_permissions<R: Replicator>(
-    app: &App<R>,
-    lock: &LockName,
-    command: &Command,
-) -> Vec<Obstacle> {
+fn missing_permissions(app: &App, lock: &LockName, command: &Command) -> Vec<Obstacle> {
     let CommandInfo { overrides, takes_over, .. } = CommandInfo::of(command);
     let mut required_actions = vec![Action::Acquire];
     if overrides.is_some() || takes_over.is_some() {

@@ -7,7 +7,6 @@ use oarlock_core::ids::Reason;
 use oarlock_core::named::{Edit, EditTarget, NewEnd};
 use oarlock_core::outcome::{Freeze, Rejection};
 use oarlock_service::gateway::upkeep::UpkeepTarget;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::messages::RpcResponse;
 use oarlock_service::rpc::typed;
 
@@ -21,7 +20,7 @@ use crate::net::http::json_response;
 const TOKENS_SHOWN_MAX: usize = 10;
 
 /// `PATCH /v1/leases/{id}`. Possession of the lease id authorizes the change.
-pub(crate) async fn lease<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) async fn lease(mut request: ApiRequest) -> Result<Response, ApiError> {
     let lease_id = name::lease_id(request.argument())?;
     let params: wire::EditLeaseRequest = request.json().await?;
     let (end, reason) = parse_changes(params.for_ms, params.reason.as_deref())?;
@@ -34,9 +33,7 @@ pub(crate) async fn lease<R: Replicator>(mut request: ApiRequest<R>) -> Result<R
 
 /// `POST /v1/freezes/edit` edits a freeze of any client. The response omits the freeze's lease id,
 /// which would authorize further changes.
-pub(crate) async fn freeze<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn freeze(mut request: ApiRequest) -> Result<Response, ApiError> {
     let params: wire::EditFreezeRequest = request.json().await?;
     let app = &request.app;
     let covers = freezes::covered(&params.name)?;

@@ -8,7 +8,6 @@ use oarlock_core::limits::LOCKS_PER_ACQUIRE_MAX;
 use oarlock_core::outcome::{self, Rejection};
 use oarlock_core::time::LeaseTime;
 use oarlock_service::gateway::upkeep::UpkeepTarget;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::messages::RpcResponse;
 use oarlock_service::rpc::typed;
 use serde::Serialize;
@@ -48,9 +47,7 @@ struct FailedLease {
 
 /// `POST /v1/failures` releases or keeps the leases of failed work in one command. Possession of
 /// the lease ids authorizes it.
-pub(crate) async fn report<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn report(mut request: ApiRequest) -> Result<Response, ApiError> {
     let params: wire::FailureRequest = request.json().await?;
     let lease_ids = parse_lease_ids(&params.lease_ids)?;
     let reason = Reason::new(&params.reason)?;
@@ -79,11 +76,7 @@ fn parse_lease_ids(texts: &[String]) -> Result<Vec<LeaseId>, ApiError> {
 }
 
 /// Describes what the report has done with one lease.
-async fn describe<R: Replicator>(
-    app: &App<R>,
-    result: &outcome::FailedLease,
-    now: LeaseTime,
-) -> FailedLease {
+async fn describe(app: &App, result: &outcome::FailedLease, now: LeaseTime) -> FailedLease {
     let (status, lock, token) = match result {
         outcome::FailedLease::Released(ended) => {
             (FailedLeaseStatus::Released, Some(&ended.name), ended.token)
@@ -116,9 +109,7 @@ async fn describe<R: Replicator>(
 }
 
 /// `DELETE /v1/kept/{name}` releases the kept leases that the caller's identity has on a lock.
-pub(crate) async fn release_kept<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn release_kept(mut request: ApiRequest) -> Result<Response, ApiError> {
     let lock = request.lock()?;
     let parameters = request.query(&["request_id"])?;
     body::expect_nothing(&request.bytes().await?)?;

@@ -7,7 +7,6 @@ use axum::http::Method;
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use oarlock_core::ids::{LeaseId, LockName, SessionId};
-use oarlock_service::replicator::Replicator;
 
 use super::{dry_run, leases, locks, sessions, sse};
 use crate::http::app::App;
@@ -94,8 +93,8 @@ pub(crate) struct FastPathRequest<'a> {
 }
 
 /// Calls the handler of the request's operation.
-pub(crate) async fn dispatch<R: Replicator>(
-    app: &App<R>,
+pub(crate) async fn dispatch(
+    app: &App,
     request: FastPathRequest<'_>,
 ) -> Result<JsonResponse, ApiError> {
     let FastPathRequest { target, is_stale, may_wait, idempotency_key, body } = request;
@@ -122,9 +121,9 @@ pub(crate) async fn dispatch<R: Replicator>(
 
 /// The axum handler of the fast path operations. It also supports what the fast path does not:
 /// query parameters, dry runs and event streams. The path is validated before the body is read.
-pub(crate) async fn dispatch_routed<R: Replicator>(
+pub(crate) async fn dispatch_routed(
     operation: FastPathOp,
-    mut request: ApiRequest<R>,
+    mut request: ApiRequest,
 ) -> Result<Response, ApiError> {
     let target = FastPathTarget::new(operation, request.argument())?;
     let parameters = request.query(match operation {

@@ -16,7 +16,6 @@ use oarlock_core::named::{AsHolder, LeaseKind};
 use oarlock_core::time::{LockDelay, MaxHold, Ttl};
 use oarlock_service::auth::permission::Scope;
 use oarlock_service::auth::route_actions;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::messages::RpcResponse;
 use oarlock_service::rpc::typed;
 
@@ -50,8 +49,8 @@ pub(crate) fn duration(for_ms: u64) -> Result<MaxHold, ApiError> {
 }
 
 /// Returns the named holder of a new freeze, if any, and the owner that is displayed for it.
-fn holder_and_owner<R: Replicator>(
-    app: &App<R>,
+fn holder_and_owner(
+    app: &App,
     params: &wire::FreezeRequest,
 ) -> Result<(Option<AsHolder>, Owner), ApiError> {
     let Some(name) = &params.holder else {
@@ -83,9 +82,7 @@ fn exceptions(covers: &LockName, names: &[String]) -> Result<Vec<LockName>, ApiE
 
 /// `POST /v1/freezes` creates a freeze, or schedules one if the request has `from` or `every`. A
 /// freeze is stored as a shared lease on a special lock name that is derived from its scope.
-pub(crate) async fn freeze<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn freeze(mut request: ApiRequest) -> Result<Response, ApiError> {
     let mut params: wire::FreezeRequest = request.json().await?;
     let schedule = scheduled_freezes::parse_schedule(&mut params, request.app.service.wall_ms())?;
     // The duration of a freeze is the maximum hold time of its lease. A freeze without an end must
@@ -168,11 +165,7 @@ fn scope_and_exceptions(
 
 /// Lists the locks in the scope of a new freeze that are still held. The list is best effort: it is
 /// truncated at `PAGES_MAX` pages or `RUNNING_SHOWN_MAX` locks, and on an error.
-async fn held_locks<R: Replicator>(
-    app: &App<R>,
-    covers: &LockName,
-    freeze_id: LeaseId,
-) -> Vec<wire::Running> {
+async fn held_locks(app: &App, covers: &LockName, freeze_id: LeaseId) -> Vec<wire::Running> {
     // The scope is `/` for all locks, a prefix with a trailing slash, or the name of one lock.
     let prefix = if covers.as_str() == "/" { "" } else { covers.as_str() };
     let is_one_lock = !prefix.is_empty() && !prefix.ends_with('/');
@@ -208,7 +201,7 @@ async fn held_locks<R: Replicator>(
 }
 
 /// `GET /v1/freezes` lists the active and the scheduled freezes of a lock or prefix.
-pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
     let parameters = request.query(&["prefix", "lock", "consistency"])?;
     let lock = parameters.text("lock").map(name::checked).transpose()?;
     let prefix = parameters.prefix()?.to_owned();
@@ -237,7 +230,7 @@ pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
     Ok(json_response(&body))
 }
 
-pub(crate) async fn lift<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) async fn lift(mut request: ApiRequest) -> Result<Response, ApiError> {
     let params: wire::LiftRequest = request.json().await?;
     let name = covered(&params.name)?.of_freeze();
     let lift = typed::force_release(name, ForceTarget::All, Reason::new(&params.reason)?, None);

@@ -32,7 +32,6 @@ use oarlock_core::limits;
 use oarlock_core::outcome::{Grant, Rejection};
 use oarlock_core::time::LeaseTime;
 use oarlock_service::auth::permission::{Action, Scope};
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
 use oarlock_service::rpc::typed;
 use oarlock_service::telemetry::labels;
@@ -66,9 +65,9 @@ const NOTE: &str = "the node holds the lock while this connection is open, and r
                     detect the loss, so make the protected resource reject older fencing tokens";
 
 /// The state of a hold stream. `Waiting` also carries the renewal interval.
-enum HoldState<R: Replicator> {
-    Waiting(Wait<R, Box<Grant>>, Duration),
-    Held(Hold<R>),
+enum HoldState {
+    Waiting(Wait<Box<Grant>>, Duration),
+    Held(Hold),
     Finished,
 }
 
@@ -91,8 +90,8 @@ enum HoldEvent {
 }
 
 /// A lease that this node renews on behalf of a connected client.
-struct Hold<R: Replicator> {
-    app: App<R>,
+struct Hold {
+    app: App,
     lease_id: LeaseId,
     lock: LockName,
     /// Delay before the next renewal.
@@ -104,7 +103,7 @@ struct Hold<R: Replicator> {
 }
 
 /// `GET /v1/hold/{name}` acquires a lock, and renews it for as long as the response stream is open.
-pub(crate) async fn open<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) async fn open(request: ApiRequest) -> Result<Response, ApiError> {
     if sse::is_reconnect_after_final(request.headers()) {
         // A browser reconnects even after the final event, and would acquire the lock again. A 204
         // stops it (HTML standard, "Server-sent events").
@@ -200,7 +199,7 @@ fn parse_mode(name: &str) -> Result<wire::Mode, ApiError> {
     })
 }
 
-impl<R: Replicator> HoldState<R> {
+impl HoldState {
     /// Waits for the next event, and returns it with the following state. `None` closes the stream.
     async fn next(self) -> Option<(HoldEvent, Self)> {
         match self {
@@ -290,8 +289,8 @@ struct LostEvent {
     reason: Option<String>,
 }
 
-impl<R: Replicator> Hold<R> {
-    fn new(app: App<R>, grant: &Grant, now: LeaseTime, interval: Duration) -> Self {
+impl Hold {
+    fn new(app: App, grant: &Grant, now: LeaseTime, interval: Duration) -> Self {
         // A lease that is resumed after a reconnect may be about to expire. Renew it immediately.
         let remaining_ms = translate::remaining(grant.deadline, now).unwrap_or(0);
         let expires_soon = Duration::from_millis(remaining_ms) <= interval * 2;

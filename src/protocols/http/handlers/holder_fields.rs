@@ -11,7 +11,6 @@ use oarlock_core::limits::ENCLOSING_LEASES_MAX;
 use oarlock_core::named::{AsHolder, HolderId, LeaseKind, NewHolderTtl, TakeOver};
 use oarlock_core::time::HolderTtl;
 use oarlock_service::access::caller::Caller;
-use oarlock_service::replicator::Replicator;
 
 use crate::http::app::App;
 use crate::http::wire::error::ApiError;
@@ -39,8 +38,8 @@ pub(crate) fn holder_id(caller: &Caller, name: &str) -> Result<HolderId, ApiErro
 /// `fields` is rewritten so that the rest of the request can be parsed like an ordinary acquire.
 /// The owner defaults to the holder name. For a persistent lease, `ttl_ms` applies to the holder,
 /// so the lease itself gets no TTL.
-pub(crate) fn holder<R: Replicator>(
-    app: &App<R>,
+pub(crate) fn holder(
+    app: &App,
     options: &wire::Terms,
     fields: LeaseFields<'_>,
 ) -> Result<Option<AsHolder>, ApiError> {
@@ -115,8 +114,8 @@ fn check_prerequisites(options: &wire::Terms) -> Result<(), ApiError> {
 }
 
 /// Returns how a request for a persistent lease changes the TTL of its holder.
-fn persistent_lease_ttl<R: Replicator>(
-    app: &App<R>,
+fn persistent_lease_ttl(
+    app: &App,
     options: &wire::Terms,
     ttl: TtlMs,
 ) -> Result<NewHolderTtl, ApiError> {

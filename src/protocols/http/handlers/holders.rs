@@ -11,7 +11,6 @@ use oarlock_core::named::{HolderLease, HolderView, NewHolderTtl, ReleaseHolder, 
 use oarlock_core::outcome::{LeaseEnd, Rejection};
 use oarlock_core::time::LeaseTime;
 use oarlock_service::gateway::upkeep::UpkeepTarget;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::messages::RpcResponse;
 use oarlock_service::rpc::typed;
@@ -22,7 +21,7 @@ use crate::http::wire::error::ApiError;
 use crate::http::wire::{name, translate};
 use crate::net::http::json_response;
 
-pub(crate) async fn renew<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) async fn renew(mut request: ApiRequest) -> Result<Response, ApiError> {
     let params: wire::RenewHolderRequest = request.json().await?;
     let app = &request.app;
     let holder = holder_fields::holder_id(app.caller(), &params.holder)?;
@@ -42,7 +41,7 @@ pub(crate) async fn renew<R: Replicator>(mut request: ApiRequest<R>) -> Result<R
     }
 }
 
-pub(crate) async fn inspect<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) async fn inspect(request: ApiRequest) -> Result<Response, ApiError> {
     let parameters = request.query(&["as"])?;
     let Some(holder_name) = parameters.text("as") else {
         return Err(ApiError::bad_request("`as` is required: the name of the holder"));
@@ -55,9 +54,7 @@ pub(crate) async fn inspect<R: Replicator>(request: ApiRequest<R>) -> Result<Res
 }
 
 /// `POST /v1/holders/release` releases one lock or freeze of a named holder, or all its leases.
-pub(crate) async fn release<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn release(mut request: ApiRequest) -> Result<Response, ApiError> {
     let params: wire::ReleaseHolderRequest = request.json().await?;
     let holder = holder_fields::holder_id(request.app.caller(), &params.holder)?;
     let lock = match (&params.lock, &params.freeze) {
@@ -89,10 +86,7 @@ pub(crate) async fn release<R: Replicator>(
 
 /// The request id of the client. Without one, the node creates an id if the cluster can store it,
 /// so that the node itself can retry the request after a change of leader.
-fn request_id<R: Replicator>(
-    request: &ApiRequest<R>,
-    in_body: Option<&str>,
-) -> Result<Option<RequestId>, ApiError> {
+fn request_id(request: &ApiRequest, in_body: Option<&str>) -> Result<Option<RequestId>, ApiError> {
     let service = &request.app.service;
     let sent_id = command::request_id(in_body, request.idempotency_key()?)?;
     let can_store_id = service.is_at_level(LEVEL_OF_HOLDER_RULES);

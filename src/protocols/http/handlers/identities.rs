@@ -9,7 +9,6 @@ use oarlock_service::accounts::Resource;
 use oarlock_service::auth::identity::{IdentityEdit, JwtEdit};
 use oarlock_service::auth::permission::{Action, Permission};
 use oarlock_service::gateway::tokens::IdentitiesResponse;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::messages::{ChangeKind, IdentitiesRequest, IdentityChange};
 use oarlock_service::usage::report::ResourceUsage;
 use tokio::task::yield_now;
@@ -31,7 +30,7 @@ const ACCESS_FILE_LIMITS: BodyLimits = BodyLimits {
 /// Maximum number of warnings in a response. Each permission in a file can cause one.
 const WARNINGS_MAX: usize = 2_000;
 
-pub(crate) fn list<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) fn list(request: &ApiRequest) -> Result<Response, ApiError> {
     request.query(&[])?;
     let mut response = wire::Identities::default();
     for (name, settings) in request.app.service.identities() {
@@ -48,9 +47,7 @@ pub(crate) fn list<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, A
 }
 
 /// `POST /v1/identities` changes and removes identities, and reports the changes with warnings.
-pub(crate) async fn change<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn change(mut request: ApiRequest) -> Result<Response, ApiError> {
     let params: wire::IdentitiesRequest = request.json_within(ACCESS_FILE_LIMITS).await?;
     let mut names = BTreeSet::new();
     for name in params.identities.iter().map(|identity| &identity.name).chain(&params.remove) {
@@ -188,7 +185,7 @@ pub(super) fn action_of(kind: ChangeKind) -> &'static str {
     }
 }
 
-pub(crate) async fn usage<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) async fn usage(request: ApiRequest) -> Result<Response, ApiError> {
     request.query(&[])?;
     let (report, unreachable) = request.app.service.usage(request.app.caller()).await;
     let mut response = wire::Usage::default();
@@ -210,7 +207,7 @@ pub(crate) async fn usage<R: Replicator>(request: ApiRequest<R>) -> Result<Respo
 }
 
 /// `GET /v1/whoami` reports the caller's identity, permissions and usage.
-pub(crate) fn whoami<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) fn whoami(request: &ApiRequest) -> Result<Response, ApiError> {
     // Reject any query parameter.
     request.query(&[])?;
     let caller = request.app.caller();

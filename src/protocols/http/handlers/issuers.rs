@@ -5,7 +5,6 @@ use std::path::Path;
 use axum::response::Response;
 use oarlock_client::wire;
 use oarlock_service::gateway::issuers::IssuerResponse;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::messages::{IssuerRequest, KeySource};
 use oarlock_service::workload::issuer::validate_url;
 
@@ -19,7 +18,7 @@ use crate::net::http::json_response;
 /// Maximum number of CA certificates per issuer.
 const AUTHORITIES_MAX: usize = 16;
 
-pub(crate) fn list<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) fn list(request: &ApiRequest) -> Result<Response, ApiError> {
     request.query(&[])?;
 
     let now_ms = request.app.service.cluster_wall_ms();
@@ -40,7 +39,7 @@ pub(crate) fn list<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, A
 }
 
 /// `POST /v1/issuers` adds or changes an issuer of JWTs.
-pub(crate) async fn put<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) async fn put(mut request: ApiRequest) -> Result<Response, ApiError> {
     // Reject any query parameter.
     request.query(&[])?;
     let wire::IssuerRequest { name, url, keys, ca, dry_run, .. } = request.json().await?;
@@ -101,9 +100,7 @@ fn authorities_in(pem: &str) -> Result<Vec<Vec<u8>>, ApiError> {
     Ok(certificates.iter().map(|certificate| certificate.to_vec()).collect())
 }
 
-pub(crate) async fn remove<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn remove(mut request: ApiRequest) -> Result<Response, ApiError> {
     let name = request.argument().to_owned();
     check_name(&name)?;
     request.expect_empty().await?;

@@ -5,7 +5,6 @@ use oarlock_client::wire;
 use oarlock_core::ids::LeaseId;
 use oarlock_core::query::LeaseView;
 use oarlock_service::gateway::upkeep::UpkeepTarget;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::messages::RpcResponse;
 use oarlock_service::rpc::typed;
 use serde::Serialize;
@@ -27,10 +26,7 @@ struct RenewedLease {
 }
 
 /// Renews a lease and returns its JSON. If other clients wait for the lock, the JSON reports them.
-pub(crate) async fn renew<R: Replicator>(
-    app: &App<R>,
-    lease_id: LeaseId,
-) -> Result<Vec<u8>, ApiError> {
+pub(crate) async fn renew(app: &App, lease_id: LeaseId) -> Result<Vec<u8>, ApiError> {
     app.count_upkeep(UpkeepTarget::Lease(lease_id)).await?;
     let RpcResponse { now, body: grant } = app.propose(typed::renew(lease_id)).await?;
     let lease = translate::named_lease(&grant, now);
@@ -38,16 +34,13 @@ pub(crate) async fn renew<R: Replicator>(
 }
 
 /// Summarizes the waiters of a lock for its holder. Returns `None` if there are none.
-pub(crate) fn wanted<R: Replicator>(app: &App<R>, lease_id: LeaseId) -> Option<wire::Wanted> {
+pub(crate) fn wanted(app: &App, lease_id: LeaseId) -> Option<wire::Wanted> {
     let (first_waiter, queue_length, highest_build) = app.service.first_waiter(lease_id)?;
     Some(wire::Wanted::new(queue_length, translate::waiter(&first_waiter), highest_build))
 }
 
 /// Releases a lease and returns the JSON of a [`wire::Released`].
-pub(crate) async fn release<R: Replicator>(
-    app: &App<R>,
-    lease_id: LeaseId,
-) -> Result<Vec<u8>, ApiError> {
+pub(crate) async fn release(app: &App, lease_id: LeaseId) -> Result<Vec<u8>, ApiError> {
     app.count_upkeep(UpkeepTarget::Lease(lease_id)).await?;
     let ended = app.propose(typed::release(lease_id)).await?.body;
     Ok(encode(&wire::Released {
@@ -59,7 +52,7 @@ pub(crate) async fn release<R: Replicator>(
 }
 
 /// `GET /v1/leases/{id}` reports a lease that holds a lock or waits for one.
-pub(crate) async fn inspect<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) async fn inspect(request: ApiRequest) -> Result<Response, ApiError> {
     let lease_id = name::lease_id(request.argument())?;
     let parameters = request.query(&["consistency"])?;
     let (response, staleness_ms) =

@@ -11,7 +11,6 @@ use oarlock_core::outcome::Outcome;
 use oarlock_core::time::LockDelay;
 use oarlock_service::accounts::Resource;
 use oarlock_service::auth::credential::{bytes_of, hex};
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::messages::RpcResponse;
 use oarlock_service::rpc::typed;
 use serde::Serialize;
@@ -48,8 +47,8 @@ pub(crate) struct ForceReleaseResponse {
 
 /// Acquires one lock. Responds with the lease, or with 202 and the queue position if the request
 /// was queued in the background.
-pub(crate) async fn acquire<R: Replicator>(
-    app: &App<R>,
+pub(crate) async fn acquire(
+    app: &App,
     lock: LockName,
     may_wait: bool,
     idempotency_key: Option<&str>,
@@ -96,8 +95,8 @@ pub(crate) async fn acquire<R: Replicator>(
 /// queue position only if it has a request id and a long enough grace period. With a quota on
 /// waiting requests, another request could use up the quota during the move, and the lock would
 /// then stay idle for the grace period.
-fn can_move_to_dedicated_connection<R: Replicator>(
-    app: &App<R>,
+fn can_move_to_dedicated_connection(
+    app: &App,
     request: &wire::AcquireRequest,
     idempotency_key: Option<&str>,
 ) -> bool {
@@ -108,8 +107,8 @@ fn can_move_to_dedicated_connection<R: Replicator>(
 
 /// Acquires one lock and streams the queue positions, then the lease, as server-sent events. A
 /// background request does not wait, so it gets an ordinary JSON response.
-pub(crate) async fn acquire_with_events<R: Replicator>(
-    app: &App<R>,
+pub(crate) async fn acquire_with_events(
+    app: &App,
     lock: LockName,
     idempotency_key: Option<&str>,
     body: &[u8],
@@ -123,8 +122,8 @@ pub(crate) async fn acquire_with_events<R: Replicator>(
 }
 
 /// Returns the JSON of a lock with its holders, waiters and freezes.
-pub(crate) async fn inspect<R: Replicator>(
-    app: &App<R>,
+pub(crate) async fn inspect(
+    app: &App,
     name: LockName,
     is_stale: bool,
 ) -> Result<Vec<u8>, ApiError> {
@@ -155,7 +154,7 @@ pub(crate) async fn inspect<R: Replicator>(
     Ok(encode(&inspected))
 }
 
-pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
     let parameters = request.query(&["prefix", "limit", "cursor", "consistency"])?;
     let limit = parameters.limit()?;
     let after = parameters.text("cursor").map(decode_cursor).transpose()?;
@@ -178,8 +177,8 @@ pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
 ///
 /// A caller that may inspect only some prefixes needs one query for each. A page never spans two
 /// prefixes, so it can be shorter than `limit` even though more pages follow.
-async fn next_page<R: Replicator>(
-    app: &App<R>,
+async fn next_page(
+    app: &App,
     prefixes: Vec<String>,
     after: Option<String>,
     limit: u32,
@@ -244,9 +243,7 @@ fn decode_cursor(cursor: &str) -> Result<String, ApiError> {
 }
 
 /// Revokes one grant or all grants of a lock, or removes one of its waiters.
-pub(crate) async fn force_release<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn force_release(mut request: ApiRequest) -> Result<Response, ApiError> {
     let lock = request.lock()?;
     let parameters = request.query(&["token", "all", "waiter", "reason", "lock_delay_ms"])?;
     body::expect_nothing(&request.bytes().await?)?;
@@ -304,7 +301,7 @@ pub(crate) async fn force_release<R: Replicator>(
 }
 
 /// `POST /v1/fence` checks at the leader that a fencing token belongs to a current holder.
-pub(crate) async fn fence<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) async fn fence(mut request: ApiRequest) -> Result<Response, ApiError> {
     let params: wire::FenceRequest = request.json().await?;
     let lock = name::checked(&params.name)?;
     let response = request.app.call_leader(typed::fence(lock.clone(), Token(params.token))).await?;
@@ -337,7 +334,7 @@ pub(crate) async fn fence<R: Replicator>(mut request: ApiRequest<R>) -> Result<R
 
 /// Returns the latest fencing token of a lock, if it is retained and the caller may inspect the
 /// lock.
-async fn latest_token<R: Replicator>(app: &App<R>, name: LockName) -> Option<u64> {
+async fn latest_token(app: &App, name: LockName) -> Option<u64> {
     let view = app.call_leader(typed::lock(name, 0)).await.ok()?.body;
     view.last_token.map(|token| token.0)
 }

@@ -6,7 +6,6 @@ use oarlock_client::wire::{
     Invitation, InvitationRequest, Members, MembersChanged, ReplaceRequest,
 };
 use oarlock_service::members::{INVITATION_MS_DEFAULT, INVITATION_MS_MAX, INVITATION_MS_MIN};
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::messages::{
     MembershipError, MembershipRequest, MembershipResponse, NodeId,
 };
@@ -18,16 +17,14 @@ use crate::http::wire::error::{ApiError, unexpected};
 use crate::http::wire::{body, problems, translate};
 use crate::net::http::json_response;
 
-pub(crate) fn list<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) fn list(request: &ApiRequest) -> Result<Response, ApiError> {
     request.query(&[])?;
     let cluster = translate::cluster(&request.app.service.node_state());
     let members = Members { leader_id: cluster.leader_id, members: cluster.members };
     Ok(json_response(&members))
 }
 
-pub(crate) async fn invite<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn invite(mut request: ApiRequest) -> Result<Response, ApiError> {
     let InvitationRequest { node_id, ttl_ms } = request.json().await?;
     let ttl_ms = ttl_ms.unwrap_or(INVITATION_MS_DEFAULT);
     if !(INVITATION_MS_MIN..=INVITATION_MS_MAX).contains(&ttl_ms) {
@@ -43,18 +40,14 @@ pub(crate) async fn invite<R: Replicator>(
     Ok(json_response(&Invitation { node_id, join_token, expires_in_ms }))
 }
 
-pub(crate) async fn promote<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn promote(mut request: ApiRequest) -> Result<Response, ApiError> {
     let node_id = node_id(&request)?;
     request.expect_empty().await?;
     change(&request.app, MembershipRequest::Promote(node_id)).await?;
     Ok(changed(node_id, "voter"))
 }
 
-pub(crate) async fn remove<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn remove(mut request: ApiRequest) -> Result<Response, ApiError> {
     let node_id = node_id(&request)?;
     let parameters = request.query(&["force"])?;
     let force = parameters.is_set("force")?;
@@ -63,9 +56,7 @@ pub(crate) async fn remove<R: Replicator>(
     Ok(changed(node_id, "removed"))
 }
 
-pub(crate) async fn replace<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn replace(mut request: ApiRequest) -> Result<Response, ApiError> {
     let old = node_id(&request)?;
     let ReplaceRequest { with: new } = request.json().await?;
     if old == new {
@@ -79,12 +70,12 @@ fn changed(node_id: NodeId, new_state: &str) -> Response {
     json_response(&MembersChanged { node_id, is_now: new_state.to_owned() })
 }
 
-fn node_id<R: Replicator>(request: &ApiRequest<R>) -> Result<NodeId, ApiError> {
+fn node_id(request: &ApiRequest) -> Result<NodeId, ApiError> {
     let id = request.argument().parse();
     id.map_err(|_| ApiError::bad_request("a node ID must be a number"))
 }
 
-async fn change<R: Replicator>(app: &App<R>, request: MembershipRequest) -> Result<(), ApiError> {
+async fn change(app: &App, request: MembershipRequest) -> Result<(), ApiError> {
     match app.call_leader(typed::members(request)).await?.body {
         MembershipResponse::Rejected(error) => Err(membership_error(&error)),
         MembershipResponse::Changed

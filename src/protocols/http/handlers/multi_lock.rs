@@ -7,7 +7,6 @@ use oarlock_core::command::HandOver;
 use oarlock_core::named::ReceivingHolder;
 use oarlock_core::outcome::Grant;
 use oarlock_core::time::LeaseTime;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::command_info::CommandInfo;
 use oarlock_service::rpc::messages::RpcResponse;
 use oarlock_service::rpc::typed;
@@ -24,9 +23,7 @@ use crate::http::wire::{body, name};
 use crate::net::http::{JSON, encode, json_response, typed_response};
 
 /// `POST /v1/locks` acquires several locks atomically.
-pub(crate) async fn acquire<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn acquire(mut request: ApiRequest) -> Result<Response, ApiError> {
     // Reject any query parameter.
     request.query(&[])?;
     let body = request.bytes().await?;
@@ -66,9 +63,7 @@ fn leases_of(grants: &[Grant], now: LeaseTime) -> NamedLeases {
 }
 
 /// `POST /v1/leases/{id}/hand-over` atomically replaces a lease with a new one for another client.
-pub(crate) async fn hand_over<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn hand_over(mut request: ApiRequest) -> Result<Response, ApiError> {
     let lease_id = name::lease_id(request.argument())?;
     let WithTerms::<wire::HandOverRequest> { request: mut params, terms: options } =
         request.json().await?;

@@ -5,7 +5,6 @@ use axum::http::StatusCode;
 use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use oarlock_client::wire::{Cluster, Leader, LeaderRequest, Level, LevelHold, Stoppage, Stoppages};
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::messages::TransferResult;
 use oarlock_service::rpc::typed;
 use serde::Serialize;
@@ -35,15 +34,15 @@ pub(crate) struct ClusterResponse {
 }
 
 /// Serves the `OpenAPI` 3.1 document.
-pub(crate) fn openapi() -> impl IntoResponse + Clone {
+pub(crate) fn openapi() -> impl IntoResponse {
     ([(CONTENT_TYPE, JSON)], OPENAPI_DOCUMENT)
 }
 
-pub(crate) fn live() -> impl IntoResponse + Clone {
+pub(crate) fn live() -> impl IntoResponse {
     ([(CONTENT_TYPE, TEXT)], "alive\n")
 }
 
-pub(crate) fn ready<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) fn ready(request: &ApiRequest) -> Result<Response, ApiError> {
     let accept = request.headers().get(ACCEPT).and_then(|value| value.to_str().ok());
     let is_scraped = accept.is_some_and(|accept| accept.contains("application/openmetrics-text"));
     match request.app.service.readiness() {
@@ -55,13 +54,13 @@ pub(crate) fn ready<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, 
     }
 }
 
-pub(crate) fn metrics<R: Replicator>(request: &ApiRequest<R>) -> Response {
+pub(crate) fn metrics(request: &ApiRequest) -> Response {
     let app = &request.app;
     let text = (app.metrics)(&app.service.metrics_state());
     typed_response(StatusCode::OK, METRICS_TEXT, text)
 }
 
-pub(crate) fn cluster<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) fn cluster(request: &ApiRequest) -> Result<Response, ApiError> {
     request.query(&[])?;
     let state = request.app.service.node_state();
     let status = &state.status;
@@ -72,7 +71,7 @@ pub(crate) fn cluster<R: Replicator>(request: &ApiRequest<R>) -> Result<Response
     Ok(json_response(&ClusterResponse { cluster: translate::cluster(&state), silent: unreachable }))
 }
 
-pub(crate) fn level<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) fn level(request: &ApiRequest) -> Result<Response, ApiError> {
     request.query(&[])?;
     let status = request.app.service.status().level;
 
@@ -85,7 +84,7 @@ pub(crate) fn level<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, 
     Ok(json_response(&level))
 }
 
-pub(crate) async fn stoppages<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) async fn stoppages(request: ApiRequest) -> Result<Response, ApiError> {
     request.query(&[])?;
     let alarms = request.app.call_leader(typed::alarms()).await?.body;
     let stoppages = alarms.into_iter().map(|alarm| Stoppage {
@@ -97,9 +96,7 @@ pub(crate) async fn stoppages<R: Replicator>(request: ApiRequest<R>) -> Result<R
 }
 
 /// `POST /v1/cluster/leader` transfers leadership to `node_id`, or without it to any other voter.
-pub(crate) async fn transfer_leader<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn transfer_leader(mut request: ApiRequest) -> Result<Response, ApiError> {
     let LeaderRequest { node_id } = request.json().await?;
     let transfer = request.app.call_leader(typed::transfer_leader(node_id)).await?.body;
 

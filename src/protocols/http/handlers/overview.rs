@@ -6,7 +6,6 @@ use oarlock_client::wire;
 use oarlock_core::limits::NAME_BYTES_MAX;
 use oarlock_core::query::overview::{Overview, StateFilter};
 use oarlock_core::time::LeaseTime;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::messages::RpcResponse;
 
 use crate::http::request::ApiRequest;
@@ -20,7 +19,7 @@ pub(crate) const SKIP_MAX: u64 = 100_000;
 const WORDS_MAX: usize = 8;
 
 /// `GET /v1/overview` counts locks and waiters, and lists a page of the locks that match.
-pub(crate) async fn get<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) async fn get(request: ApiRequest) -> Result<Response, ApiError> {
     let parameters = request.query(&["prefix", "find", "state", "skip", "limit"])?;
     let search = parameters.text("find").unwrap_or_default();
     if search.len() > NAME_BYTES_MAX || search.split_whitespace().count() > WORDS_MAX {

@@ -5,7 +5,6 @@ use oarlock_client::wire::{self, PlanState, PlannedWindow, TtlMs};
 use oarlock_core::ids::LockName;
 use oarlock_core::limits::{MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN};
 use oarlock_service::access::caller::Caller;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::messages::ScheduleError;
 use oarlock_service::schedule::calendar::{Recurrence, Window, moment_ms};
 use oarlock_service::schedule::scheduled_freeze::{Schedule, ScheduleStatus, ScheduledFreeze};
@@ -90,17 +89,12 @@ fn parse_timestamp(field: &str, text: Option<&str>) -> Result<Option<u64>, ApiEr
 }
 
 /// Stores a scheduled freeze and returns it with its current state.
-pub(crate) async fn create<R: Replicator>(
-    app: &App<R>,
-    params: ScheduledFreeze,
-) -> Result<wire::Plan, ApiError> {
+pub(crate) async fn create(app: &App, params: ScheduledFreeze) -> Result<wire::Plan, ApiError> {
     let (plan, status) = app.service.plan_freeze(&app.request, params).await??;
     Ok(to_wire(&plan, status, app.service.wall_ms(), app.caller()))
 }
 
-pub(crate) async fn remove<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn remove(mut request: ApiRequest) -> Result<Response, ApiError> {
     let plan = request.argument().to_owned();
     request.expect_empty().await?;
     if !request.app.service.remove_plan(&request.app.request, &plan).await? {
@@ -113,11 +107,7 @@ pub(crate) async fn remove<R: Replicator>(
 
 /// Lists the scheduled freezes that cover `lock` or, without a lock, whose scope starts with
 /// `prefix`.
-pub(crate) fn list<R: Replicator>(
-    app: &App<R>,
-    lock: Option<&LockName>,
-    prefix: &str,
-) -> Vec<wire::Plan> {
+pub(crate) fn list(app: &App, lock: Option<&LockName>, prefix: &str) -> Vec<wire::Plan> {
     let now_ms = app.service.wall_ms();
     let is_in_scope = |covers: &LockName| match lock {
         Some(lock) => covers.covers(lock),

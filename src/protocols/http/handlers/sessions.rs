@@ -7,7 +7,6 @@ use oarlock_core::ids::SessionId;
 use oarlock_core::query::SessionView;
 use oarlock_core::time::Ttl;
 use oarlock_service::gateway::upkeep::UpkeepTarget;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::messages::RpcResponse;
 use oarlock_service::rpc::typed;
 
@@ -18,7 +17,7 @@ use crate::http::wire::error::ApiError;
 use crate::http::wire::{name, translate};
 use crate::net::http::{encode, json_response};
 
-pub(crate) async fn open<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) async fn open(mut request: ApiRequest) -> Result<Response, ApiError> {
     let params: wire::SessionRequest = request.json().await?;
     let idempotency_key = request.idempotency_key()?;
     let request_id = command::request_id(params.request_id.as_deref(), idempotency_key)?;
@@ -35,16 +34,13 @@ pub(crate) async fn open<R: Replicator>(mut request: ApiRequest<R>) -> Result<Re
 }
 
 /// Renews a session and returns its JSON.
-pub(crate) async fn renew<R: Replicator>(
-    app: &App<R>,
-    session_id: SessionId,
-) -> Result<Vec<u8>, ApiError> {
+pub(crate) async fn renew(app: &App, session_id: SessionId) -> Result<Vec<u8>, ApiError> {
     app.count_upkeep(UpkeepTarget::Session(session_id)).await?;
     let RpcResponse { now, body: info } = app.propose(typed::renew_session(session_id)).await?;
     Ok(encode(&translate::session(&info, now)))
 }
 
-pub(crate) async fn close<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) async fn close(mut request: ApiRequest) -> Result<Response, ApiError> {
     let session_id = name::session_id(request.argument())?;
     request.expect_empty().await?;
     request.app.count_upkeep(UpkeepTarget::Session(session_id)).await?;
@@ -53,7 +49,7 @@ pub(crate) async fn close<R: Replicator>(mut request: ApiRequest<R>) -> Result<R
     Ok(json_response(&wire::SessionClosed { closed: true, session_id, leases_ended }))
 }
 
-pub(crate) async fn inspect<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) async fn inspect(request: ApiRequest) -> Result<Response, ApiError> {
     let session_id = name::session_id(request.argument())?;
     let parameters = request.query(&["consistency"])?;
     let (response, staleness_ms) =

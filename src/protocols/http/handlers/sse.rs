@@ -15,7 +15,6 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::stream;
 use oarlock_service::gateway::streams::StreamPermit;
-use oarlock_service::replicator::Replicator;
 use serde::Serialize;
 
 use crate::http::app::App;
@@ -35,7 +34,7 @@ pub(crate) const FINAL_EVENT_ID: &str = "last";
 pub(crate) type StreamEnd = Pin<Box<dyn Future<Output = &'static str> + Send>>;
 
 /// Creates the [`StreamEnd`] for a stream of this caller.
-pub(crate) fn stream_end<R: Replicator>(app: &App<R>) -> StreamEnd {
+pub(crate) fn stream_end(app: &App) -> StreamEnd {
     let service = Arc::clone(&app.service);
     let caller = app.caller().clone();
     Box::pin(async move { service.streams_end(&caller).await })

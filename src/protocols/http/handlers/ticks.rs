@@ -5,7 +5,6 @@ use oarlock_core::command::{Acquire, JobStart, LEVEL_OF_HOLDER_RULES, Mode};
 use oarlock_core::ids::LockName;
 use oarlock_core::outcome::{Contention, EndReason, TickRun};
 use oarlock_core::time::{LeaseTime, MinHold, Period};
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::typed;
 
 use crate::http::app::App;
@@ -17,11 +16,7 @@ use crate::http::wire::{contention, translate};
 /// Only exclusive locks record ticks, and only from feature level 7 on. Any other request gets a
 /// minimum hold of nine tenths of the period instead. That keeps out other starts of the same tick,
 /// and ends before the next one.
-pub(crate) fn schedule<R: Replicator>(
-    app: &App<R>,
-    acquire: &mut Acquire,
-    once: wire::Once,
-) -> Result<(), ApiError> {
+pub(crate) fn schedule(app: &App, acquire: &mut Acquire, once: wire::Once) -> Result<(), ApiError> {
     let period = Period::new(once.period_ms)?;
     // A start that finds the lock taken is skipped. Clients send a wait of one millisecond only so
     // that the cluster records the rejection, and a delayed copy of the request cannot get the
@@ -75,9 +70,9 @@ impl ScheduledJob {
 
     /// Adds to a `lock-held` error whether another run of this job is the cause. The client then
     /// skips its start and reports success, so nothing else may be taken for such a run.
-    pub(crate) async fn explain_held<R: Replicator>(
+    pub(crate) async fn explain_held(
         &self,
-        app: &App<R>,
+        app: &App,
         error: ApiError,
         contention: &Contention,
         is_in_min_hold: bool,
@@ -104,7 +99,7 @@ impl ScheduledJob {
     }
 
     /// Whether the minimum hold time that closes the lock for `remaining_ms` more is that of a run.
-    async fn is_in_cooldown<R: Replicator>(&self, app: &App<R>, remaining_ms: u64) -> bool {
+    async fn is_in_cooldown(&self, app: &App, remaining_ms: u64) -> bool {
         let Some(grant) = app.service.latest_grant(&self.name).await else { return false };
         let run = app.service.last_tick(&self.name);
         let is_marked = translate::metadata_value(&grant.metadata, ONCE_KEY).is_some();
@@ -124,8 +119,8 @@ impl ScheduledJob {
 }
 
 /// Adds to the error for a taken tick that its run has kept the lock, if it still does.
-pub(crate) async fn explain_taken_tick<R: Replicator>(
-    app: &App<R>,
+pub(crate) async fn explain_taken_tick(
+    app: &App,
     error: ApiError,
     name: &LockName,
     run: &TickRun,

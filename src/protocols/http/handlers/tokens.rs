@@ -13,7 +13,6 @@ use oarlock_service::auth::credential::{
 use oarlock_service::auth::jwt_conditions::JwtConditions;
 use oarlock_service::auth::permission::Permission;
 use oarlock_service::gateway::tokens::{CredentialKind, NewCredential, TTL_MS_MAX, TTL_MS_MIN};
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::messages::CredentialError;
 
 use crate::http::app::App;
@@ -24,7 +23,7 @@ use crate::http::wire::problems;
 use crate::net::http::json_response;
 use crate::net::protocol::Peer;
 
-pub(crate) fn list<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) fn list(request: &ApiRequest) -> Result<Response, ApiError> {
     request.query(&[])?;
     let mut response = CredentialList::default();
     let service = &request.app.service;
@@ -106,9 +105,7 @@ fn info(credential: &Credential, expires_in_ms: Option<u64>) -> AccessTokenInfo 
 }
 
 /// `POST /v1/tokens` creates a credential: an access token, or one for a certificate or JWTs.
-pub(crate) async fn create<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn create(mut request: ApiRequest) -> Result<Response, ApiError> {
     let CredentialRequest { settings: params, jwt, jwt_extension_ms, .. } = request.json().await?;
     let kind = kind_of(params.certificate == Some(true), jwt, jwt_extension_ms)
         .map_err(ApiError::bad_request)?;
@@ -193,7 +190,7 @@ pub(super) fn check_name(name: &str) -> Result<(), ApiError> {
 
 /// `POST /v1/tokens/init` creates the first access token, which has all permissions. No credential
 /// exists yet, so the caller must prove that it is root or the node's user on the node's host.
-pub(crate) async fn init<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) async fn init(mut request: ApiRequest) -> Result<Response, ApiError> {
     request.query(&[])?;
     if !is_local(request.peer(), request.headers()) {
         return Err(problems::FORBIDDEN.error(
@@ -222,7 +219,7 @@ pub(crate) async fn init<R: Replicator>(mut request: ApiRequest<R>) -> Result<Re
 /// Whether the client process runs as a user that can read the node's files anyway. This also
 /// rejects a request relayed by a local proxy that adds no headers, if the proxy runs as another
 /// user.
-async fn is_of_own_user<R: Replicator>(app: &App<R>, peer: Option<Peer>) -> bool {
+async fn is_of_own_user(app: &App, peer: Option<Peer>) -> bool {
     let Some(Peer { address, local_address: Some(local_address), .. }) = peer else { return false };
     let is_own_user = app.is_own_user;
     tokio::task::spawn_blocking(move || is_own_user(address, local_address)).await.unwrap_or(false)
@@ -230,8 +227,8 @@ async fn is_of_own_user<R: Replicator>(app: &App<R>, peer: Option<Peer>) -> bool
 
 /// Creates a credential, and responds with its secret if it has one. With `is_first`, it must be
 /// the cluster's only administrator.
-async fn create_credential<R: Replicator>(
-    app: &App<R>,
+async fn create_credential(
+    app: &App,
     params: NewCredential,
     is_first: bool,
     mut warnings: Vec<String>,
@@ -272,9 +269,7 @@ async fn create_credential<R: Replicator>(
     Ok(json_response(&IssuedToken::new(token, rights, warnings)))
 }
 
-pub(crate) async fn revoke<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn revoke(mut request: ApiRequest) -> Result<Response, ApiError> {
     let token_id = request.argument().to_owned();
     request.expect_empty().await?;
 

@@ -5,7 +5,6 @@ use oarlock_client::wire;
 use oarlock_core::ids::{Token, Value};
 use oarlock_core::limits;
 use oarlock_core::query::recent_grants::HistoryScope;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::typed;
 
 use super::holder_fields;
@@ -19,7 +18,7 @@ use crate::net::http::{json_response, rfc3339};
 const NOTE: &str = "the cluster retains the latest 65,536 ended grants across all locks, plus the \
                     last 16 older grants of up to 1,024 locks";
 
-pub(crate) async fn value<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) async fn value(request: ApiRequest) -> Result<Response, ApiError> {
     let lock = request.lock()?;
     let parameters = request.query(&["consistency"])?;
     let query = typed::lock(lock, 0);
@@ -31,9 +30,7 @@ pub(crate) async fn value<R: Replicator>(request: ApiRequest<R>) -> Result<Respo
     }
 }
 
-pub(crate) async fn set_value<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn set_value(mut request: ApiRequest) -> Result<Response, ApiError> {
     let lock = request.lock()?;
     let params: wire::ValueRequest = request.json().await?;
     let lease_id = name::lease_id(&params.lease_id)?;
@@ -47,9 +44,7 @@ pub(crate) async fn set_value<R: Replicator>(
     })
 }
 
-pub(crate) async fn delete_value<R: Replicator>(
-    mut request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn delete_value(mut request: ApiRequest) -> Result<Response, ApiError> {
     let lock = request.lock()?;
     request.expect_empty().await?;
     let existed = request.app.propose(typed::delete_value(lock.clone())).await?.body;
@@ -61,7 +56,7 @@ fn deleted(lock: &str, deleted: bool) -> Response {
 }
 
 /// `GET /v1/history/{name}` lists the grants of a lock, or with `as` those of one named holder.
-pub(crate) async fn history<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) async fn history(request: ApiRequest) -> Result<Response, ApiError> {
     let lock = request.lock()?;
     let parameters = request.query(&["limit", "before", "consistency", "as"])?;
     let holder = parameters
@@ -93,9 +88,7 @@ pub(crate) async fn history<R: Replicator>(request: ApiRequest<R>) -> Result<Res
 
 /// `GET /v1/history` looks up a grant by its fencing token. With `prefix` or `lock`, it lists
 /// recent grants instead.
-pub(crate) async fn find_grants<R: Replicator>(
-    request: ApiRequest<R>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn find_grants(request: ApiRequest) -> Result<Response, ApiError> {
     let parameters = request.query(&["token", "consistency", "prefix", "lock", "after"])?;
     if parameters.text("prefix").is_some() || parameters.text("lock").is_some() {
         return recent(&request.app, &parameters).await;
@@ -119,10 +112,7 @@ pub(crate) async fn find_grants<R: Replicator>(
 }
 
 /// Lists the recent grants and freezes of a lock or prefix. This is always a stale read.
-async fn recent<R: Replicator>(
-    app: &App<R>,
-    parameters: &Parameters,
-) -> Result<Response, ApiError> {
+async fn recent(app: &App, parameters: &Parameters) -> Result<Response, ApiError> {
     let scope = match (parameters.text("lock"), parameters.text("token")) {
         (None, None) => HistoryScope::Prefix(parameters.prefix()?.to_owned()),
         (Some(lock), None) if parameters.text("prefix").is_none() => {

@@ -22,7 +22,6 @@ use oarlock_core::outcome::Grant;
 use oarlock_core::time::LeaseTime;
 use oarlock_service::gateway::duplicates::DedupKey;
 use oarlock_service::gateway::queue_positions::QueueSnapshot;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::command_info::CommandInfo;
 use oarlock_service::rpc::typed;
 use oarlock_service::telemetry::traces;
@@ -42,8 +41,8 @@ const FIRST_EVENT_DELAY: Duration = Duration::from_millis(50);
 type AcquireResult<T> = Result<(T, LeaseTime), ApiError>;
 
 /// An acquire in progress, which also tracks its position in the queue of each requested lock.
-pub(crate) struct Wait<R: Replicator, T> {
-    pub(crate) app: App<R>,
+pub(crate) struct Wait<T> {
+    pub(crate) app: App,
     dedup_key: Option<DedupKey>,
     result: Pin<Box<dyn Future<Output = AcquireResult<T>> + Send>>,
     /// One entry per requested lock.
@@ -79,8 +78,8 @@ pub(crate) enum WaitStep<T> {
     Finished(Box<AcquireResult<T>>),
 }
 
-impl<R: Replicator> Wait<R, Box<Grant>> {
-    pub(crate) fn one(app: &App<R>, acquire: Command) -> Self {
+impl Wait<Box<Grant>> {
+    pub(crate) fn one(app: &App, acquire: Command) -> Self {
         let trackers = trackers_for(&acquire);
         let task_app = app.clone();
         Self::new(app, trackers, DedupKey::of(&acquire), async move {
@@ -91,8 +90,8 @@ impl<R: Replicator> Wait<R, Box<Grant>> {
     }
 }
 
-impl<R: Replicator> Wait<R, Vec<Grant>> {
-    pub(crate) fn many(app: &App<R>, acquire: Command) -> Self {
+impl Wait<Vec<Grant>> {
+    pub(crate) fn many(app: &App, acquire: Command) -> Self {
         let trackers = trackers_for(&acquire);
         let task_app = app.clone();
         Self::new(app, trackers, DedupKey::of(&acquire), async move {
@@ -118,9 +117,9 @@ fn trackers_for(command: &Command) -> Vec<PositionTracker> {
     trackers
 }
 
-impl<R: Replicator, T> Wait<R, T> {
+impl<T> Wait<T> {
     fn new(
-        app: &App<R>,
+        app: &App,
         trackers: Vec<PositionTracker>,
         dedup_key: Option<DedupKey>,
         result: impl Future<Output = AcquireResult<T>> + Send + 'static,
@@ -202,11 +201,7 @@ impl PositionTracker {
     }
 
     /// Returns a `queued` event if the position or the freezes have changed since the last event.
-    fn event<R: Replicator>(
-        &mut self,
-        app: &App<R>,
-        snapshot: &QueueSnapshot,
-    ) -> Option<QueuedEvent> {
+    fn event(&mut self, app: &App, snapshot: &QueueSnapshot) -> Option<QueuedEvent> {
         // The request is missing if it is not queued yet on this node, or has left the queue.
         let position = snapshot.position(self.lease_id)?;
         let current = Some((position, snapshot.frozen_by.clone()));
@@ -247,8 +242,8 @@ async fn next_snapshot(trackers: &mut [PositionTracker]) -> (usize, Arc<QueueSna
 }
 
 /// Builds the event stream of an acquire. `granted` produces the data of the `granted` event.
-pub(crate) fn respond<R: Replicator, T: Send + 'static, B: Serialize + 'static>(
-    wait: Wait<R, T>,
+pub(crate) fn respond<T: Send + 'static, B: Serialize + 'static>(
+    wait: Wait<T>,
     granted: fn(&T, LeaseTime) -> B,
 ) -> Result<Response, ApiError> {
     let service = &wait.app.service;

@@ -25,7 +25,6 @@ use oarlock_service::gateway::reads::matches_any_prefix;
 use oarlock_service::gateway::recent_events::{
     Cursor, FoundEvents, Interest, InterestKind, UnreadEvents, watched_lock,
 };
-use oarlock_service::replicator::Replicator;
 use oarlock_service::telemetry::labels;
 use serde::Serialize;
 use tokio::time::{Sleep, sleep};
@@ -101,8 +100,8 @@ impl<'a> TimedEvent<'a> {
 
 /// The server's state for one `GET /v1/watch` stream, which sends a client the events of the locks
 /// under its prefixes.
-struct Watch<R: Replicator> {
-    app: App<R>,
+struct Watch {
+    app: App,
     /// The watched prefixes. An event is sent if it matches any of them.
     prefixes: Vec<String>,
     cursor: Cursor,
@@ -118,7 +117,7 @@ struct Watch<R: Replicator> {
 }
 
 /// `GET /v1/watch` streams the events of the locks under a prefix.
-pub(crate) fn open<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
+pub(crate) fn open(request: &ApiRequest) -> Result<Response, ApiError> {
     let app = &request.app;
     let parameters = request.query(&["prefix", "from_revision"])?;
     let prefix = parameters.prefix()?.to_owned();
@@ -166,7 +165,7 @@ pub(crate) fn open<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, A
     Ok(response)
 }
 
-fn open_cursor<R: Replicator>(app: &App<R>, prefixes: &[String], from: u64) -> Cursor {
+fn open_cursor(app: &App, prefixes: &[String], from: u64) -> Cursor {
     let interests = prefixes.iter().map(|prefix| Interest::new(InterestKind::LocksUnder, prefix));
     app.service.recent().cursor(from, interests)
 }
@@ -179,7 +178,7 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
     number.map(Some).ok_or_else(|| ApiError::bad_request("Last-Event-ID must be a revision number"))
 }
 
-impl<R: Replicator> Watch<R> {
+impl Watch {
     /// Waits for the next frame of the stream. Returns `None` after the last one.
     async fn next(mut self) -> Option<(Bytes, Self)> {
         loop {

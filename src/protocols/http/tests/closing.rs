@@ -1,5 +1,6 @@
 //! A response either leaves its connection usable, or announces that it closes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use oarlock_service::auth::credential::Quotas;
@@ -85,7 +86,13 @@ async fn rejection_of_revoked_token_announces_the_close() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
     let api = node.api.clone();
-    tokio::spawn(serve(listener, api, Limits::default(), None, std::future::pending()));
+    tokio::spawn(serve(
+        listener,
+        Arc::new(api),
+        Limits::default(),
+        None,
+        Box::pin(std::future::pending()),
+    ));
     // The query moves the connection from the fast path to hyper.
     for (name, query) in [("fast", ""), ("hyper", "?consistency=stale")] {
         let (token, id) = node.team(&admin, name, Quotas::default()).await;
@@ -118,7 +125,7 @@ async fn connection_of_stopping_node(node: &Node, request: &str) -> DuplexStream
         let _ = stopped.await;
         CloseReason::Stop
     };
-    tokio::spawn(node.api.clone().connection(Box::new(server), peer, end));
+    tokio::spawn(node.api.connection(Box::new(server), peer, Box::pin(end)));
     if !request.is_empty() {
         send(&mut stream, request).await;
         read_response(&mut stream).await;

@@ -238,7 +238,13 @@ async fn http2_connection_is_evicted_only_without_a_stream() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
     let limits = Limits::of(&ConnectionTable::default(), 1);
-    tokio::spawn(serve(listener, node.api.clone(), limits, None, std::future::pending()));
+    tokio::spawn(serve(
+        listener,
+        Arc::new(node.api.clone()),
+        limits,
+        None,
+        Box::pin(std::future::pending()),
+    ));
     let connect = async || TcpStream::connect(address).await.expect("a connection");
     let io = TokioIo::new(connect().await);
     let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await;

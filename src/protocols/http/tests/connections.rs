@@ -50,9 +50,10 @@ pub(super) async fn start_server_with_tls(
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
     let (stop, stopped) = oneshot::channel();
-    let serving = tokio::spawn(serve(listener, node.api.clone(), limits, tls, async move {
+    let stopped = Box::pin(async move {
         let _dropped_counts_too = stopped.await;
-    }));
+    });
+    let serving = tokio::spawn(serve(listener, Arc::new(node.api.clone()), limits, tls, stopped));
     TestServer { node, address, stop: Some(stop), serving }
 }
 

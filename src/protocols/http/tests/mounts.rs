@@ -53,7 +53,7 @@ impl Node {
             write_timeout: crate::net::slow_reader::WriteTimeoutMode::default(),
         };
         let never = pending::<CloseReason>();
-        tokio::spawn(self.api.clone().connection(Box::new(server), peer, never));
+        tokio::spawn(self.api.connection(Box::new(server), peer, Box::pin(never)));
         client
     }
 }

@@ -14,7 +14,6 @@ mod schemas;
 use std::collections::{BTreeMap, BTreeSet};
 
 use oarlock_core::limits;
-use oarlock_service::single_node::SingleNode;
 use serde_json::{Map, Value, json};
 
 use self::operations::{Body, Executor, OPERATIONS, Operation};
@@ -77,7 +76,7 @@ fn operation(op: &Operation) -> Value {
 }
 
 fn summary(op: &Operation) -> &'static str {
-    let mut summaries = routes::summaries::<SingleNode>();
+    let mut summaries = routes::summaries();
     let found = summaries
         .find(|(method, path, _)| *path == op.path && method.eq_ignore_ascii_case(op.method));
     found.unwrap_or_else(|| panic!("the route table has no summary for {}", op.id)).2

@@ -9,7 +9,7 @@ use axum::http::{Request, StatusCode};
 use axum::response::Response;
 use http_body_util::BodyExt as _;
 use oarlock_service::Options;
-use oarlock_service::replicator::{Leadership, Replicator as _};
+use oarlock_service::replicator::Leadership;
 use serde_json::{Value, json};
 
 use super::Node;

@@ -12,7 +12,6 @@ use oarlock_client::stream::Why;
 use oarlock_client::wire::{Fate, Freeze, Obstacle, Problem, ProblemExtensions};
 use oarlock_core::ids::ValidationError;
 use oarlock_service::Service;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::workload::rejection::Recovery;
 use oarlock_text::escape::escape_line;
@@ -166,7 +165,7 @@ impl ApiError {
     }
 
     /// Adds the cluster's feature level, if this type of error has that field.
-    pub(crate) fn with_feature_level<R: Replicator>(mut self, service: &Service<R>) -> Self {
+    pub(crate) fn with_feature_level(mut self, service: &Service) -> Self {
         if self.0.problem.needs_feature_level() {
             self.0.problem.extensions.feature_level = Some(service.feature_level());
         }
@@ -276,7 +275,7 @@ impl IntoResponse for ApiError {
 ///
 /// axum converts a handler's error without access to the service. The conversion therefore attaches
 /// the problem document to the response, and this function encodes it again.
-pub(crate) fn add_feature_level<R: Replicator>(service: &Service<R>, response: &mut Response) {
+pub(crate) fn add_feature_level(service: &Service, response: &mut Response) {
     let Some(mut problem) = response.extensions_mut().remove::<ProblemBody>() else { return };
     problem.extensions.feature_level = Some(service.feature_level());
     *response.body_mut() = encode(&problem).into();

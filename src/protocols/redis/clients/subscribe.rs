@@ -18,7 +18,6 @@ use oarlock_service::auth::permission::Scope;
 use oarlock_service::auth::route_actions;
 use oarlock_service::gateway::recent_events::{Cursor, FoundEvents};
 use oarlock_service::gateway::streams::StreamPermit;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::error::ServiceError;
 
 pub(crate) use super::topic::KEYS;
@@ -129,8 +128,8 @@ impl Drop for Subscription {
 
 impl Subscription {
     /// Creates a subscription without topics, which receives the events from now on.
-    pub(crate) fn new<R: Replicator>(
-        service: &Arc<Service<R>>,
+    pub(crate) fn new(
+        service: &Arc<Service>,
         caller: &Caller,
         subscribers: &Arc<SubscriberCounts>,
     ) -> Result<Self, ServiceError> {

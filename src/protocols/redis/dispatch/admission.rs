@@ -9,18 +9,13 @@ use bytes::Bytes;
 use oarlock_core::command::{Mutation, Precondition, TxnOp};
 use oarlock_core::ids::LockName;
 use oarlock_core::query::KeyView;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::error::ServiceError;
 
 use crate::redis::arguments::is;
 use crate::redis::session::Session;
 
 /// Whether the key is held and meets `precondition`, according to this node's state.
-pub(crate) fn is_live<R: Replicator>(
-    session: &Session<R>,
-    name: &LockName,
-    precondition: &Precondition,
-) -> bool {
+pub(crate) fn is_live(session: &Session, name: &LockName, precondition: &Precondition) -> bool {
     // Another team's key must not exempt the caller from its quota.
     if !session.request.caller.sees(name) {
         return false;
@@ -32,10 +27,7 @@ pub(crate) fn is_live<R: Replicator>(
 }
 
 /// Counts a plain write.
-pub(crate) fn count_write<R: Replicator>(
-    session: &Session<R>,
-    ops: &[TxnOp],
-) -> Result<(), ServiceError> {
+pub(crate) fn count_write(session: &Session, ops: &[TxnOp]) -> Result<(), ServiceError> {
     let caller = &session.request.caller;
 
     // SET with the key's current value only renews it. The key is looked up only above the quota.
@@ -58,7 +50,7 @@ fn only_releases_or_renews(op: &TxnOp) -> bool {
 }
 
 /// Counts a script or a transaction. An error is passed to `program::run`, which decides.
-pub(crate) fn count_program<R: Replicator>(session: &Session<R>) -> Result<(), ServiceError> {
+pub(crate) fn count_program(session: &Session) -> Result<(), ServiceError> {
     let caller = &session.request.caller;
     caller.count_request()?;
     caller.check_cpu()

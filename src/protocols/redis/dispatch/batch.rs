@@ -15,7 +15,6 @@ use oarlock_core::limits::STEPS_PER_TRANSACT_MAX;
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::time::LeaseTime;
 use oarlock_service::gateway::kv::{KeySnapshot, OneOrMany, ReadFreshness, TxnDecision};
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::error::ServiceError;
 
 use super::admission;
@@ -146,7 +145,7 @@ fn is_work(request: &[Bytes]) -> bool {
     table::check(request).is_some() || eval::check(request).is_some()
 }
 
-impl<R: Replicator> Session<R> {
+impl Session {
     /// Executes the commands and appends their replies to `out`. Stops early after QUIT, and when
     /// the shutdown has rejected a command.
     ///

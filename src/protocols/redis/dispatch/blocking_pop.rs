@@ -10,7 +10,6 @@ use std::time::Duration;
 use oarlock_core::event::EventKind;
 use oarlock_core::ids::LockName;
 use oarlock_service::gateway::recent_events::{FoundEvents, Interest, InterestKind};
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::error::ServiceError;
 use tokio::time::sleep;
 
@@ -18,7 +17,7 @@ use crate::redis::plans::plan::Plan;
 use crate::redis::reply::Reply;
 use crate::redis::session::Session;
 
-impl<R: Replicator> Session<R> {
+impl Session {
     /// Runs a blocking command, and retries it whenever one of its keys is created, until it gets
     /// an item or `timeout` elapses.
     pub(crate) async fn compute_blocking(&self, plan: &Plan, timeout: Duration) -> Reply {

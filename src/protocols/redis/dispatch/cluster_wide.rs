@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use oarlock_service::auth::permission::{Action, Scope};
 use oarlock_service::auth::route_actions;
-use oarlock_service::replicator::Replicator;
 
 use crate::redis::arguments::is;
 use crate::redis::clients::peer_queries::{COUNT, KILL, LIST, REACH};
@@ -22,10 +21,7 @@ use crate::redis::session::{DEADLINE, Session};
 const COUNT_DEADLINE: Duration = Duration::from_millis(250);
 
 /// Handles PUBSUB, CLIENT LIST and CLIENT KILL. Returns `None` for other commands.
-pub(crate) async fn handle<R: Replicator>(
-    session: &Session<R>,
-    request: &[Bytes],
-) -> Option<CommandResult> {
+pub(crate) async fn handle(session: &Session, request: &[Bytes]) -> Option<CommandResult> {
     match request {
         [name, arguments @ ..] if is(name, "PUBSUB") => {
             Some(pubsub(session, name, arguments).await)
@@ -44,11 +40,7 @@ pub(crate) async fn handle<R: Replicator>(
 }
 
 /// Handles PUBSUB, which needs the permission to inspect or acquire at least one Redis key.
-async fn pubsub<R: Replicator>(
-    session: &Session<R>,
-    name: &[u8],
-    arguments: &[Bytes],
-) -> CommandResult {
+async fn pubsub(session: &Session, name: &[u8], arguments: &[Bytes]) -> CommandResult {
     let service = &session.shared.service;
     let caller = &session.request.caller;
     service.permit_partial(
@@ -81,14 +73,14 @@ async fn pubsub<R: Replicator>(
     Ok(Reply::Array(replies))
 }
 
-async fn list<R: Replicator>(session: &Session<R>, filters: &[Bytes]) -> CommandResult {
+async fn list(session: &Session, filters: &[Bytes]) -> CommandResult {
     session.permit(Action::Inspect)?;
     // A response to a query cannot carry an error, so the filters are validated here.
     session.shared.clients.list(filters)?;
     Ok(Reply::Bulk(query_all_nodes(session, LIST, filters).await?.concat().into()))
 }
 
-async fn kill<R: Replicator>(session: &Session<R>, filters: &[Bytes]) -> CommandResult {
+async fn kill(session: &Session, filters: &[Bytes]) -> CommandResult {
     session.permit(Action::Force)?;
     // A response to a query cannot carry an error, so the filters are validated here.
     session.shared.clients.check(filters)?;
@@ -116,8 +108,8 @@ fn parse_count(response: &[u8]) -> i64 {
 ///
 /// Unresponsive nodes are left out of the count. The message has already been sent, and an error
 /// would make the client publish it again.
-pub(crate) async fn add_remote_subscribers<R: Replicator>(
-    session: &Session<R>,
+pub(crate) async fn add_remote_subscribers(
+    session: &Session,
     request: &[Bytes],
     reply: Reply,
 ) -> Reply {
@@ -135,8 +127,8 @@ pub(crate) async fn add_remote_subscribers<R: Replicator>(
     Reply::Integer(local_count + remote_count)
 }
 
-async fn query_all_nodes<R: Replicator>(
-    session: &Session<R>,
+async fn query_all_nodes(
+    session: &Session,
     query_name: &[u8],
     arguments: &[Bytes],
 ) -> Result<Vec<Vec<u8>>, Reply> {

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use oarlock_service::access::PresentedCredential;
-use oarlock_service::replicator::Replicator;
 
 use crate::redis::arguments::{integer, is, time_unknown, wrong_arity};
 use crate::redis::error;
@@ -28,10 +27,7 @@ pub(crate) fn needs_credential(request: &[Bytes]) -> bool {
 }
 
 /// Handles a connection or server command. Returns `None` for other commands.
-pub(crate) async fn handle<R: Replicator>(
-    session: &mut Session<R>,
-    request: &[Bytes],
-) -> Option<CommandResult> {
+pub(crate) async fn handle(session: &mut Session, request: &[Bytes]) -> Option<CommandResult> {
     let (name, arguments) = request.split_first()?;
     // `echo` handles the commands that need no connection state, such as PING and ECHO.
     if let Some(reply) = echo(request, session.shared.service.agreed_wall_ms()) {
@@ -132,7 +128,7 @@ fn bulk_text(text: &str) -> Reply {
 }
 
 /// Authenticates the connection with an access token or a JWT.
-async fn authenticate<R: Replicator>(session: &mut Session<R>, token: &Bytes) -> Result<(), Reply> {
+async fn authenticate(session: &mut Session, token: &Bytes) -> Result<(), Reply> {
     let token = std::str::from_utf8(token).unwrap_or_default().trim();
     match session.identify(PresentedCredential::Token(token)).await {
         Ok(()) => Ok(()),
@@ -142,7 +138,7 @@ async fn authenticate<R: Replicator>(session: &mut Session<R>, token: &Bytes) ->
     }
 }
 
-fn select<R: Replicator>(session: &mut Session<R>, database: &[u8]) -> CommandResult {
+fn select(session: &mut Session, database: &[u8]) -> CommandResult {
     let Ok(database @ ..DATABASES) = u8::try_from(integer(database)?) else {
         return Err(Reply::error("ERR DB index is out of range"));
     };
@@ -151,7 +147,7 @@ fn select<R: Replicator>(session: &mut Session<R>, database: &[u8]) -> CommandRe
 }
 
 /// Handles `HELLO [version [AUTH user token] [SETNAME name]]`.
-async fn hello<R: Replicator>(session: &mut Session<R>, arguments: &[Bytes]) -> CommandResult {
+async fn hello(session: &mut Session, arguments: &[Bytes]) -> CommandResult {
     let (version, mut options) = match arguments.split_first() {
         Some((version, options)) => (parse_version(version)?, options),
         None => (session.info.version, arguments),
@@ -214,11 +210,7 @@ fn parse_version(version: &[u8]) -> Result<RespVersion, Reply> {
 }
 
 /// Handles the subcommands of CLIENT that concern only this connection.
-fn client<R: Replicator>(
-    session: &mut Session<R>,
-    name: &[u8],
-    arguments: &[Bytes],
-) -> CommandResult {
+fn client(session: &mut Session, name: &[u8], arguments: &[Bytes]) -> CommandResult {
     let Some((subcommand, arguments)) = arguments.split_first() else {
         return Err(wrong_arity(name));
     };

@@ -19,7 +19,6 @@ use oarlock_core::command::{Precondition, Txn};
 use oarlock_core::ids::LockName;
 use oarlock_core::limits::STEPS_PER_TRANSACT_MAX_AT_LEVEL_5;
 use oarlock_service::gateway::kv::KeySnapshot;
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::error::ServiceError;
 
 use super::admission;
@@ -78,10 +77,7 @@ pub(crate) fn handles(request: &[Bytes]) -> bool {
 }
 
 /// Handles SCRIPT and the EVAL variants. Returns `None` for other commands.
-pub(crate) async fn handle<R: Replicator>(
-    session: &Session<R>,
-    request: &[Bytes],
-) -> Option<CommandResult> {
+pub(crate) async fn handle(session: &Session, request: &[Bytes]) -> Option<CommandResult> {
     let (name, arguments) = request.split_first()?;
     if is(name, "SCRIPT") {
         return Some(script(session, name, arguments).await);
@@ -91,8 +87,8 @@ pub(crate) async fn handle<R: Replicator>(
 
 /// Runs an EVAL variant. `check_quota` applies the caller's quotas. Returns `None` for other
 /// commands.
-pub(crate) async fn call<R: Replicator>(
-    session: &Session<R>,
+pub(crate) async fn call(
+    session: &Session,
     request: &[Bytes],
     check_quota: impl FnOnce() -> Result<(), ServiceError>,
 ) -> Option<CommandResult> {
@@ -113,11 +109,7 @@ pub(crate) async fn call<R: Replicator>(
 }
 
 /// Returns the reply for a script that cannot start: its own error, unless the quota forbids that.
-fn reject<R: Replicator>(
-    session: &Session<R>,
-    error_reply: Reply,
-    quota: &Result<(), ServiceError>,
-) -> Reply {
+fn reject(session: &Session, error_reply: Reply, quota: &Result<(), ServiceError>) -> Reply {
     // The client may need NOSCRIPT to load its renewal script, so the separate budget applies.
     if quota.is_err()
         && let Err(over_quota) = session.request.caller.count_upkeep(|| false)
@@ -128,10 +120,7 @@ fn reject<R: Replicator>(
 }
 
 /// Parses an EVAL variant and resolves its source. Returns `None` for other commands.
-pub(crate) async fn prepare<R: Replicator>(
-    session: &Session<R>,
-    request: &[Bytes],
-) -> Option<Result<Eval, Reply>> {
+pub(crate) async fn prepare(session: &Session, request: &[Bytes]) -> Option<Result<Eval, Reply>> {
     let (name, arguments) = request.split_first()?;
     let &(_, takes_digest, is_read_only) =
         EVAL_COMMANDS.iter().find(|(command, ..)| is(name, command))?;
@@ -145,8 +134,8 @@ pub(crate) async fn prepare<R: Replicator>(
 
 /// Returns the source of a script, looking it up if `script` is a digest. A source that the client
 /// sent is cached for later EVALSHA commands.
-async fn resolve_source<R: Replicator>(
-    session: &Session<R>,
+async fn resolve_source(
+    session: &Session,
     script: &Bytes,
     is_digest: bool,
 ) -> Result<Bytes, Reply> {
@@ -182,7 +171,7 @@ pub(super) fn has_unknown_digest(scripts: &LruCache<String, Script>, request: &[
 }
 
 /// Caches the script of an EVALSHA, if the cluster has it. The command reports any failure itself.
-pub(super) async fn load<R: Replicator>(session: &Session<R>, request: &[Bytes]) {
+pub(super) async fn load(session: &Session, request: &[Bytes]) {
     let _ = find_sources(session, &request[1..2]).await;
 }
 
@@ -196,8 +185,8 @@ fn lock_name_of(digest: &str) -> Option<LockName> {
 }
 
 /// Looks up the sources of scripts in this node's cache, and the rest in the cluster with one read.
-async fn find_sources<R: Replicator>(
-    session: &Session<R>,
+async fn find_sources(
+    session: &Session,
     digests: &[Bytes],
 ) -> Result<Vec<Option<Bytes>>, ServiceError> {
     let digests: Vec<String> =
@@ -355,11 +344,7 @@ fn unknown_in_script(request: &[Bytes]) -> Reply {
 }
 
 /// Handles the subcommands of SCRIPT.
-async fn script<R: Replicator>(
-    session: &Session<R>,
-    name: &[u8],
-    arguments: &[Bytes],
-) -> CommandResult {
+async fn script(session: &Session, name: &[u8], arguments: &[Bytes]) -> CommandResult {
     // A client that gets NOSCRIPT for its renewal script must be able to load it.
     let caller = &session.request.caller;
     if let Err(over_quota) = caller.count_request() {
@@ -411,7 +396,7 @@ async fn script<R: Replicator>(
 }
 
 /// Checks that a script compiles.
-async fn compile<R: Replicator>(session: &Session<R>, source: &Bytes) -> Result<(), Reply> {
+async fn compile(session: &Session, source: &Bytes) -> Result<(), Reply> {
     let pool = &session.shared.service.work;
     let caller = &session.request.caller;
     let is_short = source.len() <= Limits::SHORT_INPUT_BYTES;
@@ -427,7 +412,7 @@ async fn compile<R: Replicator>(session: &Session<R>, source: &Bytes) -> Result<
 
 /// Stores a script for the other nodes. This is best effort: if it fails, their clients get
 /// NOSCRIPT and load the script again.
-async fn store_script<R: Replicator>(session: &Session<R>, digest: &str, source: &[u8]) {
+async fn store_script(session: &Session, digest: &str, source: &[u8]) {
     // Neither can fail: the digest comes from `cache`, and a valid source fits into a value.
     let Some(name) = lock_name_of(digest) else { return };
     let Ok(put) = session.context().put(source, ttl(SCRIPT_TTL_MS)) else { return };

@@ -17,7 +17,6 @@ use oarlock_core::ids::LockName;
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::query::KeyView;
 use oarlock_service::auth::permission::{Action, Scope};
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::error::ServiceError;
 use smallvec::smallvec;
 
@@ -68,19 +67,12 @@ pub(crate) fn value_index(request: &[Bytes]) -> Option<usize> {
 }
 
 /// Handles a command that stores a large value. Returns `None` for other commands.
-pub(crate) async fn handle<R: Replicator>(
-    session: &Session<R>,
-    request: &[Bytes],
-) -> Option<CommandResult> {
+pub(crate) async fn handle(session: &Session, request: &[Bytes]) -> Option<CommandResult> {
     Some(write(session, request, value_index(request)?).await)
 }
 
 /// Executes a SET or a variant whose value exceeds one payload, by uploading it in chunks.
-async fn write<R: Replicator>(
-    session: &Session<R>,
-    request: &[Bytes],
-    value_index: usize,
-) -> CommandResult {
+async fn write(session: &Session, request: &[Bytes], value_index: usize) -> CommandResult {
     let value = &request[value_index];
     if value.len() > LARGE_VALUE_BYTES_MAX {
         return Err(too_long(value.len(), LARGE_VALUE_BYTES_MAX));
@@ -131,8 +123,8 @@ async fn write<R: Replicator>(
 
 impl Upload {
     /// Plans the write of `value`. `set` is the operation that would store a short value.
-    fn new<R: Replicator>(
-        session: &Session<R>,
+    fn new(
+        session: &Session,
         set: &TxnOp,
         value: &[u8],
         replaced: Option<&LargeValueRef>,
@@ -176,7 +168,7 @@ impl Upload {
     }
 
     /// Stores the chunks and commits them. Deletes them if the write is rejected.
-    async fn run<R: Replicator>(self, session: &Session<R>) -> Result<Outcome, ServiceError> {
+    async fn run(self, session: &Session) -> Result<Outcome, ServiceError> {
         let mut stored = Vec::new();
         let result = self.store_and_commit(session, &mut stored).await;
 
@@ -196,9 +188,9 @@ impl Upload {
 
     /// Proposes each chunk and then the commit, and stops at the first failure. Adds the name of
     /// each stored chunk to `stored`.
-    async fn store_and_commit<R: Replicator>(
+    async fn store_and_commit(
         self,
-        session: &Session<R>,
+        session: &Session,
         stored: &mut Vec<LockName>,
     ) -> Result<Outcome, ServiceError> {
         for chunk in self.chunks {
@@ -225,7 +217,7 @@ fn is_out_of_space(result: &Result<Outcome, ServiceError>) -> bool {
 
 /// Deletes the chunks of deleted values without waiting for the next sweep. Returns true if there
 /// were any.
-async fn delete_orphans<R: Replicator>(session: &Session<R>) -> Result<bool, ServiceError> {
+async fn delete_orphans(session: &Session) -> Result<bool, ServiceError> {
     let service = &session.shared.service;
     let request = &session.request;
     let work = service.work.admit_over_quota(&request.caller, None);
@@ -234,16 +226,13 @@ async fn delete_orphans<R: Replicator>(session: &Session<R>) -> Result<bool, Ser
     Ok(!service.propose_all(request, deletes.into()).await.is_empty())
 }
 
-async fn propose<R: Replicator>(
-    session: &Session<R>,
-    ops: Vec<TxnOp>,
-) -> Result<Outcome, ServiceError> {
+async fn propose(session: &Session, ops: Vec<TxnOp>) -> Result<Outcome, ServiceError> {
     let txn = Txn::new(ops);
     session.shared.service.propose_all(&session.request, smallvec![txn]).await.remove(0)
 }
 
-async fn read<'a, R: Replicator>(
-    session: &Session<R>,
+async fn read<'a>(
+    session: &Session,
     names: impl IntoIterator<Item = &'a LockName>,
 ) -> Result<Views, Reply> {
     let names: BTreeSet<LockName> = names.into_iter().cloned().collect();
@@ -251,7 +240,7 @@ async fn read<'a, R: Replicator>(
 }
 
 /// Builds the reply to GET for a key that may have a large value.
-pub(crate) async fn value<R: Replicator>(session: &Session<R>, key: &LockName) -> Reply {
+pub(crate) async fn value(session: &Session, key: &LockName) -> Reply {
     for _ in 0..READ_ATTEMPTS_MAX {
         match try_read_value(session, key).await {
             Ok(Some(value)) => return value,
@@ -264,10 +253,7 @@ pub(crate) async fn value<R: Replicator>(session: &Session<R>, key: &LockName) -
 }
 
 /// Makes one attempt to read the value. Returns `None` if the chunks no longer match the reference.
-async fn try_read_value<R: Replicator>(
-    session: &Session<R>,
-    key: &LockName,
-) -> Result<Option<Reply>, Reply> {
+async fn try_read_value(session: &Session, key: &LockName) -> Result<Option<Reply>, Reply> {
     let views = read(session, [key]).await?;
     let Some(value_ref) = LargeValueRef::of(views.get(key)) else {
         // The key has been deleted or has got an ordinary value since the caller read it.

@@ -24,7 +24,6 @@ use oarlock_service::gateway::kv::{
     Committed, KEYS_READ_MAX, KeySnapshot, ReadFreshness, TxnDecision, WriteSet,
 };
 use oarlock_service::gateway::work_pool::{Work, thread_cpu_time};
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::error::ServiceError;
 
 use super::admission;
@@ -121,23 +120,23 @@ type AttemptResult = Result<Completed, Interruption>;
 type ProgramFn = dyn Fn(&mut Attempt<'_>) -> Result<Reply, Interruption> + Send + Sync;
 
 /// A program, with a copy of the connection state that it needs on a pool thread.
-struct Program<R: Replicator> {
+struct Program {
     run: Box<ProgramFn>,
     kind: ProgramKind,
     /// The keys that were read before the first attempt.
     declared: BTreeSet<LockName>,
-    listener: Arc<ListenerState<R>>,
+    listener: Arc<ListenerState>,
     database: u8,
     owner: Owner,
 }
 
-impl<R: Replicator> LeaseIds for Program<R> {
+impl LeaseIds for Program {
     fn mint(&self) -> LeaseId {
         self.listener.service.mint_lease_id()
     }
 }
 
-impl<R: Replicator> Program<R> {
+impl Program {
     /// Runs the program once on a new overlay.
     ///
     /// The overlay collects the writes of the script or transaction, so an attempt can be
@@ -204,8 +203,8 @@ impl OverQuota {
     /// Returns that error if the program may not even be tried.
     ///
     /// A quota must not keep a client from renewing or releasing its locks, which is called upkeep.
-    fn admit<R: Replicator>(
-        session: &Session<R>,
+    fn admit(
+        session: &Session,
         names: &BTreeSet<LockName>,
         error: ServiceError,
     ) -> Result<Self, ServiceError> {
@@ -233,9 +232,9 @@ impl OverQuota {
 }
 
 /// The state of a program across its attempts.
-struct Execution<'a, R: Replicator> {
-    session: &'a Session<R>,
-    program: Arc<Program<R>>,
+struct Execution<'a> {
+    session: &'a Session,
+    program: Arc<Program>,
     work: Work<'a>,
     over_quota: Option<OverQuota>,
     /// Set once an attempt has exceeded [`Limits::SHORT`].
@@ -246,8 +245,8 @@ struct Execution<'a, R: Replicator> {
 }
 
 /// Runs a program on these keys. `quota` is the result of the caller's quota checks.
-pub(crate) async fn run<R: Replicator>(
-    session: &Session<R>,
+pub(crate) async fn run(
+    session: &Session,
     kind: ProgramKind,
     names: BTreeSet<LockName>,
     quota: Result<(), ServiceError>,
@@ -290,7 +289,7 @@ pub(crate) async fn run<R: Replicator>(
     Ok(reply)
 }
 
-impl<R: Replicator> Execution<'_, R> {
+impl Execution<'_> {
     fn searches(&self) -> MutexGuard<'_, Searches> {
         self.searches.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -437,7 +436,7 @@ impl<R: Replicator> Execution<'_, R> {
         &self,
         keys: &Arc<KeySnapshot>,
         limits: Limits,
-    ) -> impl FnOnce() -> AttemptResult + Send + use<R> {
+    ) -> impl FnOnce() -> AttemptResult + Send + use<> {
         let program = Arc::clone(&self.program);
         let keys = Arc::clone(keys);
         let searches = self.searches().clone();

@@ -8,7 +8,6 @@ use oarlock_core::ids::LockName;
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::query::KeyView;
 use oarlock_service::auth::permission::{Action, Scope};
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::typed::{self, TypedQuery};
 
@@ -35,10 +34,7 @@ const KEYS_RESULTS_MAX: usize = 100_000;
 const FLUSH_BATCH_KEYS: usize = 512;
 
 /// Handles one of these commands. Returns `None` for other commands.
-pub(crate) async fn handle<R: Replicator>(
-    session: &Session<R>,
-    request: &[Bytes],
-) -> Option<CommandResult> {
+pub(crate) async fn handle(session: &Session, request: &[Bytes]) -> Option<CommandResult> {
     let (name, arguments) = request.split_first()?;
     Some(match (name.to_ascii_uppercase().as_slice(), arguments) {
         (b"KEYS", [pattern]) => keys(session, pattern).await,
@@ -65,8 +61,8 @@ struct Page {
 }
 
 /// Reads the next page of locks under `prefix`, optionally only those of one Redis type.
-async fn page<R: Replicator>(
-    session: &Session<R>,
+async fn page(
+    session: &Session,
     prefix: &str,
     after: Option<&LockName>,
     type_filter: Option<&Bytes>,
@@ -100,8 +96,8 @@ async fn page<R: Replicator>(
 
 /// Reads one page from the leader. An identity reads one page at a time, because the leader serves
 /// it on a runtime thread.
-pub(crate) async fn read_page<R: Replicator, T>(
-    session: &Session<R>,
+pub(crate) async fn read_page<T>(
+    session: &Session,
     query: TypedQuery<T>,
 ) -> Result<T, ServiceError> {
     let service = &session.shared.service;
@@ -112,7 +108,7 @@ pub(crate) async fn read_page<R: Replicator, T>(
 }
 
 /// Rejects a search whose pattern is too long, or whose caller has used up its CPU quota.
-fn check_search<R: Replicator>(session: &Session<R>, pattern: &[u8]) -> Result<(), Reply> {
+fn check_search(session: &Session, pattern: &[u8]) -> Result<(), Reply> {
     if pattern.len() > PATTERN_BYTES_MAX {
         return Err(Reply::Error(format!(
             "ERR a pattern must be at most {PATTERN_BYTES_MAX} bytes long"
@@ -122,8 +118,8 @@ fn check_search<R: Replicator>(session: &Session<R>, pattern: &[u8]) -> Result<(
 }
 
 /// Returns the items whose key matches `pattern`. The matching runs on the work pool.
-pub(crate) async fn matching<R: Replicator, T: Send + 'static>(
-    session: &Session<R>,
+pub(crate) async fn matching<T: Send + 'static>(
+    session: &Session,
     items: Vec<T>,
     pattern: &Bytes,
     name_of: fn(&T) -> &LockName,
@@ -155,8 +151,8 @@ pub(crate) async fn matching<R: Replicator, T: Send + 'static>(
     pool.admit_over_quota(&session.request.caller, Some(session.id)).run_in_steps(step).await
 }
 
-async fn matching_keys<R: Replicator>(
-    session: &Session<R>,
+async fn matching_keys(
+    session: &Session,
     names: Vec<LockName>,
     pattern: &Bytes,
 ) -> Result<Vec<Reply>, ServiceError> {
@@ -180,7 +176,7 @@ pub(crate) fn narrow_prefix(database: u8, pattern: &[u8]) -> String {
 }
 
 /// Handles KEYS. The whole reply is buffered, so the number of matches is limited.
-async fn keys<R: Replicator>(session: &Session<R>, pattern: &Bytes) -> CommandResult {
+async fn keys(session: &Session, pattern: &Bytes) -> CommandResult {
     check_search(session, pattern)?;
 
     // Only keys that start with the literal beginning of the pattern have to be read.
@@ -238,11 +234,7 @@ impl<'a> ScanArguments<'a> {
 }
 
 /// Handles SCAN. One call examines a bounded number of keys, however few of them match.
-async fn scan<R: Replicator>(
-    session: &Session<R>,
-    cursor: &[u8],
-    options: &[Bytes],
-) -> CommandResult {
+async fn scan(session: &Session, cursor: &[u8], options: &[Bytes]) -> CommandResult {
     let ScanArguments { cursor, pattern, type_filter } = ScanArguments::parse(cursor, options)?;
     check_search(session, &pattern)?;
 
@@ -283,7 +275,7 @@ async fn scan<R: Replicator>(
     Ok(Reply::Array(vec![Reply::bulk(next_cursor.to_string().as_bytes()), Reply::Array(keys)]))
 }
 
-async fn size<R: Replicator>(session: &Session<R>) -> CommandResult {
+async fn size(session: &Session) -> CommandResult {
     let prefix = prefix(session.info.database);
     let mut count = 0;
     let mut after = None;
@@ -302,7 +294,7 @@ pub(crate) fn are_flush_options(options: &[Bytes]) -> bool {
     options.len() < 2 && options.iter().all(|option| is(option, "SYNC") || is(option, "ASYNC"))
 }
 
-async fn flush_all<R: Replicator>(session: &Session<R>) -> CommandResult {
+async fn flush_all(session: &Session) -> CommandResult {
     for database in 0..DATABASES {
         flush(session, prefix(database)).await?;
     }
@@ -310,7 +302,7 @@ async fn flush_all<R: Replicator>(session: &Session<R>) -> CommandResult {
 }
 
 /// Deletes all keys under `prefix`. Locks that are held through another protocol are skipped.
-pub(crate) async fn flush<R: Replicator>(session: &Session<R>, prefix: &str) -> CommandResult {
+pub(crate) async fn flush(session: &Session, prefix: &str) -> CommandResult {
     let service = &session.shared.service;
     // This releases the locks of other clients, so it needs the permission to force-release.
     service.permit(&session.request.caller, Action::Force, Scope::Prefix(prefix))?;

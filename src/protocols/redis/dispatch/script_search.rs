@@ -22,7 +22,6 @@ use oarlock_core::command::Mutation;
 use oarlock_core::ids::{LockName, Token};
 use oarlock_core::query::KeyView;
 use oarlock_service::gateway::kv::{KeySnapshot, WriteSet, token_of};
-use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::typed;
 
@@ -120,9 +119,9 @@ impl Searches {
     }
 
     /// Adds the listing of a pattern.
-    pub(crate) async fn with_listing<R: Replicator>(
+    pub(crate) async fn with_listing(
         mut self,
-        session: &Session<R>,
+        session: &Session,
         pattern: Bytes,
     ) -> Result<Self, ServiceError> {
         let listing = list(session, &pattern).await?;
@@ -191,9 +190,9 @@ impl Searches {
     ///
     /// A script is guarded if it has called KEYS and stored a value. That protects it from other
     /// such scripts but not from a plain SET, so its patterns are listed again after the commit.
-    pub(crate) async fn verify<R: Replicator>(
+    pub(crate) async fn verify(
         &self,
-        session: &Session<R>,
+        session: &Session,
         first_token: Option<Token>,
     ) -> Result<(), Reply> {
         let is_guarded = !self.guarded_writes.is_empty();
@@ -248,10 +247,7 @@ fn is_match(name: &LockName, prefix: &str, pattern: &[u8], budget: &Budget) -> R
 
 /// Lists the keys that match a pattern and that the caller may read. Stops soon after
 /// [`FOUND_KEYS_MAX`].
-async fn list<R: Replicator>(
-    session: &Session<R>,
-    pattern: &Bytes,
-) -> Result<Listing, ServiceError> {
+async fn list(session: &Session, pattern: &Bytes) -> Result<Listing, ServiceError> {
     let service = &session.shared.service;
     let pattern_prefix = scan::narrow_prefix(session.info.database, pattern);
     // The caller sees the keys that it may inspect or acquire, which is the same rule as for

@@ -13,7 +13,6 @@ use oarlock_core::ids::LockName;
 use oarlock_core::limits::STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 as TXN_KEYS_MAX;
 use oarlock_core::query::KeyView;
 use oarlock_service::gateway::work_pool::CpuTimer;
-use oarlock_service::replicator::Replicator;
 
 use super::admission;
 use super::connection_commands;
@@ -157,10 +156,7 @@ fn check(request: &[Bytes]) -> Result<(), Reply> {
 }
 
 /// Handles EXEC, WATCH and UNWATCH. Returns `None` for other commands.
-pub(crate) async fn handle<R: Replicator>(
-    session: &mut Session<R>,
-    request: &[Bytes],
-) -> Option<CommandResult> {
+pub(crate) async fn handle(session: &mut Session, request: &[Bytes]) -> Option<CommandResult> {
     let (name, keys) = request.split_first()?;
     if is(name, "WATCH") {
         Some(watch(session, name, keys).await)
@@ -175,7 +171,7 @@ pub(crate) async fn handle<R: Replicator>(
 }
 
 /// Runs the queued commands, and ends the transaction whatever their result is.
-async fn exec<R: Replicator>(session: &mut Session<R>) -> CommandResult {
+async fn exec(session: &mut Session) -> CommandResult {
     let Transaction { queue, watched, has_failed_watch } = std::mem::take(&mut session.transaction);
     if has_failed_watch {
         return Ok(Reply::NilArray);
@@ -238,11 +234,7 @@ fn run_all(commands: &[QueuedCommand], attempt: &mut Attempt<'_>) -> Result<Repl
 }
 
 /// Handles WATCH: records the current state of the keys, which EXEC compares with theirs.
-async fn watch<R: Replicator>(
-    session: &mut Session<R>,
-    name: &[u8],
-    keys: &[Bytes],
-) -> CommandResult {
+async fn watch(session: &mut Session, name: &[u8], keys: &[Bytes]) -> CommandResult {
     if keys.is_empty() {
         return Err(wrong_arity(name));
     }
@@ -284,7 +276,7 @@ fn is_unchanged(old: &KeyView, new: &KeyView) -> bool {
 }
 
 /// Parses a queued command. An invalid one becomes its error reply, and does not stop the others.
-async fn prepare_command<R: Replicator>(session: &Session<R>, request: &[Bytes]) -> QueuedCommand {
+async fn prepare_command(session: &Session, request: &[Bytes]) -> QueuedCommand {
     if let Some(plan) = table::plan(&session.context(), request) {
         return plan.map_or_else(QueuedCommand::Reply, QueuedCommand::Plan);
     }

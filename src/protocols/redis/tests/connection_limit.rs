@@ -14,7 +14,7 @@ use oarlock_service::auth::permission::Permission;
 use oarlock_service::gateway::tokens::{CredentialKind, IdentitiesResponse, NewCredential};
 use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::messages::IdentitiesRequest;
-use oarlock_service::single_node::{self, SingleNode};
+use oarlock_service::single_node::{self};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
@@ -46,17 +46,17 @@ impl Client {
     }
 }
 
-async fn listen(service: &Arc<Service<SingleNode>>, connections_max: usize) -> SocketAddr {
+async fn listen(service: &Arc<Service>, connections_max: usize) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
     let limits = Limits::of(&ConnectionTable::default(), connections_max);
     let redis = Redis::new(Arc::clone(service));
-    tokio::spawn(serve(listener, redis, limits, None, std::future::pending()));
+    tokio::spawn(serve(listener, Arc::new(redis), limits, None, Box::pin(std::future::pending())));
     address
 }
 
 /// Creates a token with all permissions. Returns its secret and its caller.
-async fn token(service: &Service<SingleNode>, creator: Caller, name: &str) -> (String, Caller) {
+async fn token(service: &Service, creator: Caller, name: &str) -> (String, Caller) {
     let (name, rights) = (name.to_owned(), Permission::all());
     let quotas = Quotas::default();
     let wanted = NewCredential { name, kind: CredentialKind::Token, rights, ttl_ms: None, quotas };

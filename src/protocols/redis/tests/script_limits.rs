@@ -109,7 +109,7 @@ fn name_of(key: &str) -> LockName {
     LockName::new(&format!("redis/0/{key}")).expect("a name")
 }
 
-async fn new_session(node: &Node) -> Session<SingleNode> {
+async fn new_session(node: &Node) -> Session {
     Session::new(Arc::new(ListenerState::new(node.service.clone())), peer()).await
 }
 

@@ -24,7 +24,7 @@ fn connect() -> (Stoppable, Client) {
         let _ = stopped.await;
         CloseReason::Stop
     };
-    tokio::spawn(node.redis.clone().connection(Box::new(server), peer(), end));
+    tokio::spawn(node.redis.connection(Box::new(server), peer(), Box::pin(end)));
     (Stoppable { node, stop }, Client(client))
 }
 

@@ -126,8 +126,11 @@ impl Node {
         let handlers = Arc::new(Handlers::default());
         let (sender, receiver) = mpsc::channel(16);
         lock(&network.listeners).insert(address(id), sender);
-        let serving =
-            server::listen(MemoryAcceptor(receiver), Arc::clone(&local), Arc::clone(&handlers));
+        let serving = server::listen(
+            Box::new(MemoryAcceptor(receiver)),
+            Arc::clone(&local),
+            Arc::clone(&handlers),
+        );
         let listening = tokio::spawn(serving);
         let wire = Arc::new(MemoryConnector(Arc::clone(network)));
         let peers = Peers::new(Arc::clone(&local), wire);
@@ -148,7 +151,7 @@ impl Node {
     async fn bootstrapped_with(&self, is_forced: bool) -> io::Result<Identity> {
         let Self { handlers, peers, first: first_members, .. } = self;
         let (dir, sync) = (self.dir.path().to_owned(), self.sync);
-        let save = move |identity: Identity| -> BoxFuture<io::Result<()>> {
+        let save = move |identity: Identity| -> BoxFuture<'static, io::Result<()>> {
             let dir = dir.clone();
             Box::pin(async move {
                 tokio::time::sleep(sync).await;
@@ -431,7 +434,7 @@ async fn bootstrap_retries_offer_same_identity() {
         Ok(())
     };
     let takes_long =
-        move |offer| -> BoxFuture<_> { Box::pin(std::future::ready(takes_long(offer))) };
+        move |offer| -> BoxFuture<'static, _> { Box::pin(std::future::ready(takes_long(offer))) };
     assert!(b.handlers.bootstrap.set(Box::new(takes_long)).is_ok());
     let bootstrapped = a.bootstrapped().await.expect("a bootstrap");
     let offers = lock(&offers).clone();

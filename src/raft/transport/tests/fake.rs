@@ -5,7 +5,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use futures_util::FutureExt;
-use oarlock_service::replicator::BoxFuture;
+use futures_util::future::BoxFuture;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::identity::Identity;
 use oarlock_storage::log::SubmittedState;
@@ -155,12 +155,12 @@ impl FakeRaft {
 }
 
 impl RaftPeer for Arc<FakeRaft> {
-    fn respond(&self, request: Request) -> BoxFuture<io::Result<Response>> {
+    fn respond(&self, request: Request) -> BoxFuture<'static, io::Result<Response>> {
         let fake = Arc::clone(self);
         async move { fake.agree(request).await }.boxed()
     }
 
-    fn follows(&self, vote: Vote) -> BoxFuture<bool> {
+    fn follows(&self, vote: Vote) -> BoxFuture<'static, bool> {
         std::future::ready(vote == self::vote()).boxed()
     }
 
@@ -177,7 +177,7 @@ impl RaftPeer for Arc<FakeRaft> {
         vote: Vote,
         meta: SnapshotMeta,
         snapshot: SnapshotFile,
-    ) -> BoxFuture<io::Result<SnapshotResponse<TypeConfig>>> {
+    ) -> BoxFuture<'static, io::Result<SnapshotResponse<TypeConfig>>> {
         self.note(RaftCall::Installed(meta));
         *self.installed.lock().expect("unpoisoned") = Some(snapshot);
         std::future::ready(Ok(SnapshotResponse::new(vote))).boxed()
@@ -253,7 +253,7 @@ impl Node {
         let local = LocalNode::new(id, vec![(id, address.clone())], identity);
         let handlers = Arc::new(Handlers::default());
         let raft = FakeRaft::new(BTreeMap::from([1, 9].map(|id| (id, member(id)))));
-        let serving = server::listen(listener, Arc::clone(&local), Arc::clone(&handlers));
+        let serving = server::listen(Box::new(listener), Arc::clone(&local), Arc::clone(&handlers));
         let task = tokio::spawn(serving);
         Self { id, address, local, handlers, raft, task }
     }
@@ -305,11 +305,7 @@ pub(super) fn halves(stream: DuplexStream) -> Stream {
 }
 
 impl Connector for MemoryNetwork {
-    fn connect(
-        &self,
-        _to: NodeId,
-        _address: String,
-    ) -> futures_util::future::BoxFuture<'static, io::Result<Stream>> {
+    fn connect(&self, _to: NodeId, _address: String) -> BoxFuture<'static, io::Result<Stream>> {
         let (near, far) = tokio::io::duplex(64 * 1024);
         let sent = self.0.try_send(far).map_err(|_| io::ErrorKind::ConnectionRefused.into());
         std::future::ready(sent.map(|()| halves(near))).boxed()

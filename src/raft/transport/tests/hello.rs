@@ -3,8 +3,9 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use oarlock_core::command::LEVEL;
-use oarlock_service::replicator::{BoxFuture, ForwardError};
+use oarlock_service::replicator::ForwardError;
 use oarlock_service::rpc::messages::{
     JoinRequest, JoinToken, MembershipResponse, Query, RpcRequest, Secret,
 };
@@ -119,7 +120,8 @@ fn process(number: u64, to: &Node) -> Arc<Peers> {
 #[tokio::test]
 async fn rejected_clone_cannot_change_member_address() {
     let node = Node::start(2).await;
-    let accept = |_| -> BoxFuture<_> { Box::pin(async { Ok(MembershipResponse::Changed) }) };
+    let accept =
+        |_| -> BoxFuture<'static, _> { Box::pin(async { Ok(MembershipResponse::Changed) }) };
     assert!(node.handlers.join.set(Box::new(accept)).is_ok());
     let token = JoinToken { cluster_id: CLUSTER, node_id: 1, secret: Secret(0) };
     let request = JoinRequest {
@@ -202,7 +204,7 @@ async fn identity_offer_is_idempotent_across_restart() {
     let offer = |cluster| Identity { joined: false, ..identity(1, cluster) };
     let node = Node::start_as(2, None, "127.0.0.1:0").await;
     let (heard, mut offers) = tokio::sync::mpsc::channel(1);
-    let accept = move |identity| -> BoxFuture<_> {
+    let accept = move |identity| -> BoxFuture<'static, _> {
         let heard = heard.try_send(identity).map_err(|error| error.to_string());
         Box::pin(std::future::ready(heard))
     };

@@ -377,7 +377,7 @@ fn listener() -> (mpsc::Sender<DuplexStream>, tokio::task::JoinHandle<()>) {
     let local = LocalNode::new(2, vec![], Some(identity(2, CLUSTER)));
     let handlers = Handlers::default();
     assert!(handlers.raft.set(Arc::new(FakeRaft::new(BTreeMap::new()))).is_ok());
-    let serving = listen(Ends(receiver), local, Arc::new(handlers));
+    let serving = listen(Box::new(Ends(receiver)), local, Arc::new(handlers));
     (sender, tokio::spawn(serving))
 }
 

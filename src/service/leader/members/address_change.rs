@@ -3,13 +3,13 @@
 use super::unsafe_address;
 use crate::leader::LeaderService;
 use crate::members::{NO_SECRET, known_member};
-use crate::replicator::{ClusterStatus, MemberChange, Replicator};
+use crate::replicator::{ClusterStatus, MemberChange};
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
     JoinRequest, JoinTokenError, KnownMember, MembershipError, MembershipResponse,
 };
 
-impl<R: Replicator> LeaderService<R> {
+impl LeaderService {
     /// Makes the replicator try a member's new address, before the change is committed.
     pub(super) fn expect_moved_member(&self, join: &JoinRequest) {
         // The replicator will connect to the address, so the checks of `move_member` apply here

@@ -41,7 +41,7 @@ use crate::leader::system_records::unexpected;
 use crate::members::{
     INVITE, NO_SECRET, REMOVED, STARTED, known_member, removed_address, removed_id,
 };
-use crate::replicator::{MemberChange, MemberStatus, Replicator};
+use crate::replicator::{MemberChange, MemberStatus};
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
     JoinRequest, JoinToken, KnownMember, MembershipError, MembershipRequest, MembershipResponse,
@@ -67,7 +67,7 @@ const REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum attempts to reserve a node id when concurrent invitations compete for it.
 const INVITE_ATTEMPTS_MAX: u32 = 8;
 
-impl<R: Replicator> LeaderService<R> {
+impl LeaderService {
     /// Executes a membership request on the leader.
     pub(super) async fn members(
         &self,
