@@ -32,7 +32,6 @@ mod local_peers;
 mod process;
 mod protocols;
 mod restore;
-mod runtime;
 mod server;
 pub mod socket;
 mod startup;
@@ -43,16 +42,12 @@ mod systemd;
 pub use error::NodeError;
 pub use host::Host;
 pub use listeners::{api_files, peer_files};
+pub use oarlock_runtime::block_on;
 pub use oarlock_storage::rejection::FILE_NAME as REJECTION_FILE;
 pub use oarlock_storage::restore::progress::RestoreStep;
 pub use oarlock_storage::restore::source::{Origin, Source, Summary};
 pub use oarlock_storage::restore::{PreparedRestore, TokenBound};
 pub use process::run;
 pub use restore::{RestoreOptions, inspect, restore};
-pub use runtime::block_on;
 pub use server::{Node, NodeParts, StartParams};
 pub use startup::{FirstStart, node_id};
-
-/// The allocator is set here because the `release` profile does not optimize the binary crate.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

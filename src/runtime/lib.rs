@@ -1,10 +1,15 @@
-//! Creates the tokio runtime. It is in this crate because the `release` profile does not optimize
-//! the binary crate.
+//! The tokio runtime and the allocator of the `oarlock` process.
+//!
+//! This crate is internal to oarlock and has no stable API. Both are compiled into the crate that
+//! creates them, and the `release` profile optimizes neither the binary nor `oarlock-node`.
 
 use std::io;
 
 use futures_util::future::LocalBoxFuture;
 use tokio::runtime::Builder;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Runs `work` on a runtime with this many worker threads; 0 means one per core. With one thread,
 /// tasks, timers and I/O stay on the calling thread, which saves wake-ups.
