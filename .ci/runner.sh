@@ -54,15 +54,19 @@ start() {
     started_steps+=("$@")
 }
 
-# Usage: finish JOB…. Waits for jobs, and prints the output of their steps.
+# Usage: finish JOB…. Waits for jobs, and prints their output.
 finish() {
-    local job steps step
+    local job
     for job in "$@"; do
-        steps=${job_steps[$job]}
         collect "$job"
-        for step in $steps; do
-            cat "$logs/$step.log"
-        done
+        print_output "$job"
+    done
+}
+
+print_output() {
+    local step
+    for step in ${job_steps[$1]}; do
+        cat "$logs/$step.log"
     done
 }
 
@@ -91,7 +95,10 @@ run_until_error() {
 # Waits for a job. A step that was killed, or never started because its job was, has failed too.
 collect() {
     local job=$1 step
+    # On a busy host, a job with a low priority would hardly get any CPU time. Raising it needs root.
+    renice --priority "$(nice)" --pgrp "${job_pids[$job]}" >/dev/null 2>&1 || true
     wait "${job_pids[$job]}" || true
+
     for step in ${job_steps[$job]}; do
         if [ ! -e "$logs/$step.passed" ]; then
             failed_steps+=("$step")

@@ -70,6 +70,20 @@ class Runner(unittest.TestCase):
         lines = self.run_script("step_a() { true; }; step_b() { true; }; run a; require_all_steps", 1)
         self.assertEqual(lines[-1], "    FAILED: the step b is not scheduled")
 
+    def test_job_has_normal_priority_once_it_is_awaited(self) -> None:
+        self.assertEqual(os.geteuid(), 0, "raising a priority needs root")
+        script = """
+            normal=$(nice)
+            step_a() {
+                touch "$target/started-at-$(nice)"
+                until [ "$(nice)" = "$normal" ]; do sleep 0.1; done
+            }
+            start 19 a
+            until [ -e "$target/started-at-19" ]; do sleep 0.1; done
+            finish a
+        """
+        self.run_script(script, 0)
+
     def test_stopped_run_names_test_that_hangs(self) -> None:
         process = self.start("""
             step_a() {
