@@ -29,7 +29,7 @@ use tokio::time::MissedTickBehavior;
 use tokio_rustls::TlsAcceptor;
 
 use super::connections::{ConnectionLimit, ConnectionSlot, SlotGuard};
-use super::protocol::{CloseReason, Peer, Protocol};
+use super::protocol::{ClientStream, CloseReason, Peer, Protocol};
 use super::slow_reader::{DEAD_PEER_MS, WriteTimeoutMode, WriteTimeoutSocket};
 
 /// Maximum number of connections that the kernel has established but the node has not yet accepted.
@@ -197,19 +197,45 @@ async fn connection(
     }
     let stream = WriteTimeoutSocket::new(stream, peer.write_timeout.clone());
 
-    let slot = &guard.0;
-    let Some(tls) = tls else {
-        let end = CloseReason::wait_for(slot.clone(), None, stopping).boxed();
-        return protocol.connection(Box::new(stream), peer, end).await;
+    let (stream, certificate_end): (ClientStream, _) = match tls {
+        None => (Box::new(stream), None),
+        Some(tls) => {
+            // Boxed, because the task would otherwise keep the handshake's memory until it ends.
+            let handshake = Box::pin(accept_tls(stream, &tls, &*protocol, &mut peer));
+            let Some(accepted) = handshake.await else { return };
+            accepted
+        }
     };
+
+    let end = CloseReason::wait_for(guard.0.clone(), certificate_end, stopping).boxed();
+    protocol.connection(stream, peer, end).await;
+}
+
+/// Performs the TLS handshake, and stores the name of the client's certificate in `peer`. Returns
+/// the stream, and a future that completes when that certificate ends. Returns `None` if the client
+/// was rejected.
+async fn accept_tls(
+    stream: WriteTimeoutSocket,
+    tls: &Arc<CertStore>,
+    protocol: &dyn Protocol,
+    peer: &mut Peer,
+) -> Option<(ClientStream, Option<BoxFuture<'static, CloseReason>>)> {
+    let address = peer.address;
+    let slot = &peer.slot;
 
     // A client that does not use TLS could not read a TLS alert, so it gets an error in its own
     // protocol.
-    let sends_plaintext = during_handshake(slot, is_plaintext(&*protocol, stream.socket())).await;
+    let sends_plaintext = during_handshake(slot, is_plaintext(protocol, stream.socket())).await;
     match sends_plaintext {
-        Some(true) => return protocol.reject_plaintext(Box::new(stream)).await,
+        Some(true) => {
+            protocol.reject_plaintext(Box::new(stream)).await;
+            return None;
+        }
         Some(false) => {}
-        None => return tracing::debug!(peer = %address, "TLS handshake timed out"),
+        None => {
+            tracing::debug!(peer = %address, "TLS handshake timed out");
+            return None;
+        }
     }
 
     // Subscribe first, so that a revocation during the handshake is not missed.
@@ -219,8 +245,14 @@ async fn connection(
         with_rejected_name(during_handshake(slot, handshake)).await;
     let stream = match handshake_result {
         Some(Ok(stream)) => stream,
-        Some(Err(error)) => return log_failed_handshake(&tls, address, &error, rejected_name),
-        None => return tracing::debug!(peer = %address, "TLS handshake timed out"),
+        Some(Err(error)) => {
+            log_failed_handshake(tls, address, &error, rejected_name);
+            return None;
+        }
+        None => {
+            tracing::debug!(peer = %address, "TLS handshake timed out");
+            return None;
+        }
     };
 
     // TLS checks a client certificate only in the handshake, but a connection can outlive it.
@@ -233,13 +265,12 @@ async fn connection(
         let Some(expired_or_revoked) = tls_changes.over(chain.to_vec()) else {
             tracing::warn!(peer = %address, "cannot read the validity period of a client \
                                              certificate");
-            return;
+            return None;
         };
         certificate_end = Some(expired_or_revoked.map(CloseReason::Certificate).boxed());
     }
 
-    let end = CloseReason::wait_for(slot.clone(), certificate_end, stopping).boxed();
-    protocol.connection(Box::new(stream), peer, end).await;
+    Some((Box::new(stream), certificate_end))
 }
 
 /// Logs a TLS handshake that failed. `rejected_name` is the name in the client's certificate, if
@@ -287,6 +318,15 @@ mod tests {
     use rustix::net::sockopt;
 
     use super::*;
+
+    #[test]
+    fn connection_task_has_no_room_for_tls_handshake() {
+        fn future_bytes<A, B, C, D, E, F, Task>(_: fn(A, B, C, D, E, F) -> Task) -> usize {
+            size_of::<Task>()
+        }
+        let task_bytes = future_bytes(connection);
+        assert!(task_bytes < 1_024, "every idle connection has a task of {task_bytes} bytes");
+    }
 
     #[tokio::test]
     async fn keep_alive_closes_connection_after_three_lost_probes() {
