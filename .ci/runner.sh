@@ -8,11 +8,15 @@
 
 logs="$target/ci-logs"
 mkdir -p "$logs"
+# Has a file for each step that has passed. Another run in this checkout must not count for this one.
+passed="$(mktemp -d)"
 
 # The process and the steps of each job that has not been collected.
 declare -A job_pids=() job_steps=()
 started_steps=()
 failed_steps=()
+# The steps that had started, but not passed, when the run ended early.
+stopped_steps=()
 
 trap stop_jobs EXIT
 
@@ -36,7 +40,7 @@ start() {
     shift
     for step in "$@"; do
         : >"$logs/$step.log"
-        rm -f "$logs/$step.passed"
+        rm -f "$passed/$step"
     done
 
     # Job control gives the job a process group, so that it can be stopped if the run ends early.
@@ -82,13 +86,14 @@ run_step() {
     set -e
 
     if [ "$status" -eq 0 ]; then
-        touch "$logs/$step.passed"
+        touch "$passed/$step"
     fi
 }
 
 run_until_error() {
     set -eE
-    trap 'echo "failed command: $BASH_COMMAND" >&2' ERR
+    # A command substitution inherits the trap, but continues after an error.
+    trap '[[ $- != *e* ]] || echo "failed command: $BASH_COMMAND" >&2' ERR
     "$1"
 }
 
@@ -100,7 +105,7 @@ collect() {
     wait "${job_pids[$job]}" || true
 
     for step in ${job_steps[$job]}; do
-        if [ ! -e "$logs/$step.passed" ]; then
+        if [ ! -e "$passed/$step" ]; then
             failed_steps+=("$step")
         fi
     done
@@ -124,34 +129,36 @@ exit_if_failed() {
     fi
 }
 
-# Stops the jobs that have not been collected, and reports the failures. The step that such a job was
-# running counts as failed: its output shows where a run that timed out was hanging.
+# Stops the jobs that have not been collected, and reports the failures. The output of a stopped step
+# shows where a run that timed out was hanging.
 stop_jobs() {
     local job step
     for job in "${!job_pids[@]}"; do
         kill -- "-${job_pids[$job]}" 2>/dev/null || true
         for step in ${job_steps[$job]}; do
-            if [ -s "$logs/$step.log" ] && [ ! -e "$logs/$step.passed" ]; then
-                failed_steps+=("$step")
+            if [ -s "$logs/$step.log" ] && [ ! -e "$passed/$step" ]; then
+                stopped_steps+=("$step")
             fi
         done
     done
-
-    if [ ${#failed_steps[@]} -gt 0 ]; then
-        report_failures
-    fi
+    rm -rf "$passed"
+    report_failures
 }
 
 # Repeats the failures, because some viewers show only the end of a long log. The names come last.
 report_failures() {
     local step
-    for step in "${failed_steps[@]}"; do
+    for step in "${stopped_steps[@]}" "${failed_steps[@]}"; do
         printf '\n== excerpts from %s\n' "$logs/$step.log"
         grep --text -A 8 ' panicked at ' "$logs/$step.log" | tail -n 40 || true
         grep --text -E -A 40 '^(FAILED|FAIL:|ERROR:| *not ok |--- FAIL:)' "$logs/$step.log" | tail -n 80 || true
         tail -n 20 "$logs/$step.log"
     done
 
+    for step in "${stopped_steps[@]}"; do
+        printf '\n== %s had not passed when the run was stopped\n' "$step"
+        failed_tests_in "$logs/$step.log" | sed 's/^/    /'
+    done
     for step in "${failed_steps[@]}"; do
         printf '\n== %s failed\n' "$step"
         failed_tests_in "$logs/$step.log" | sed 's/^/    /'

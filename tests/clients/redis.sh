@@ -103,7 +103,7 @@ run() {
             ;;
         go) GO111MODULE=off GOPATH=/usr/share/gocode GOCACHE=$tools/go go run "$tests/lock.go" "go:$$" ;;
         node) NODE_PATH=/usr/share/nodejs node --test --test-reporter=spec "$tests/lock.js" ;;
-        *) PYTHONPATH=$tools/$1:$PYTHONPATH "$venv/bin/python" -m pytest -q -rsP -p no:cacheprovider --disable-warnings \
+        *) PYTHONPATH=$tools/$1:$PYTHONPATH "$venv/bin/python" -m pytest -q -rfEsP -p no:cacheprovider --disable-warnings \
             "$tests/test_${1%-*}.py" ;;
     esac
 }
@@ -151,5 +151,5 @@ for client in "${clients[@]}"; do
 done
 if [ ${#failed[@]} -gt 0 ]; then
     tail -n 20 "$work"/*.log
-    fail "these clients failed: ${failed[*]}"
+    fail "FAILED: the clients ${failed[*]}"
 fi

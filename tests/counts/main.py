@@ -117,7 +117,8 @@ def main() -> None:
 
     problems = compare(figures, baseline["figures"], has_same_compiler)
     if problems:
-        sys.exit("\n".join([*problems, "If the change is intended, run this command again with --save."]))
+        failures = [f"FAILED: {problem}" for problem in problems]
+        sys.exit("\n".join([*failures, "If the change is intended, run this command again with --save."]))
 
 
 if __name__ == "__main__":

@@ -58,9 +58,16 @@ class Runner(unittest.TestCase):
         lines = self.run_script("step_a() { false; echo continued; }; run a", 1)
         self.assertNotIn("continued", lines)
 
-    def test_success_of_earlier_run_does_not_hide_failure(self) -> None:
+    def test_success_of_concurrent_run_does_not_hide_failure(self) -> None:
+        failing = self.start("""
+            step_a() { touch "$target/is-running"; until [ -e "$target/may-fail" ]; do sleep 0.1; done; false; }
+            run a
+        """)
+        eventually("the step runs", (self.target / "is-running").exists)
         self.run_script("step_a() { true; }; run a", 0)
-        self.run_script("step_a() { false; }; run a", 1)
+        (self.target / "may-fail").touch()
+        output, _ = failing.communicate(timeout=300)
+        self.assertEqual(failing.returncode, 1, output)
 
     def test_steps_of_killed_job_fail(self) -> None:
         lines = self.run_script("step_a() { kill -KILL 0; }; step_b() { true; }; start 0 a b; finish a", 1)
@@ -100,4 +107,5 @@ class Runner(unittest.TestCase):
         process.terminate()
         output, _ = process.communicate(timeout=300)
         self.assertNotEqual(process.returncode, 0)
-        self.assertEqual(output.splitlines()[-2:], ["== a failed", "    test hangs did not finish"])
+        expected = ["== a had not passed when the run was stopped", "    test hangs did not finish"]
+        self.assertEqual(output.splitlines()[-2:], expected)

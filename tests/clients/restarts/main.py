@@ -46,7 +46,7 @@ class Worker(threading.Thread):
                         return
             except Exception as error:
                 self.failures += 1
-                print(f"{self.name} failed: {traceback.format_exception_only(error)[-1]}", end="", flush=True)
+                print(f"FAILED: {self.name}: {traceback.format_exception_only(error)[-1]}", end="", flush=True)
 
 
 def wait_for_next_cycle(workers: list[Worker]) -> None:
