@@ -35,7 +35,7 @@ mod tests {
     use oarlock_service::auth::permission::Permission;
     use oarlock_service::gateway::tokens::{CredentialKind, NewCredential};
     use oarlock_service::request::RequestContext;
-    use oarlock_service::single_node::{self};
+    use oarlock_service::single_node;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
     use super::*;

@@ -497,8 +497,8 @@ impl Replicator for RaftReplicator {
             // The batcher queues either all of the accepted commands or none.
             let submit_result = self.batcher.submit_all(accepted);
 
-            // A reply channel closes without a result if Raft stops while the entry is in flight. That
-            // entry may still be committed, so the outcome is unknown.
+            // A reply channel closes without a result if Raft stops while the entry is in flight.
+            // That entry may still be committed, so the outcome is unknown.
             let mut results = Vec::with_capacity(receivers.len());
             for receiver in receivers {
                 let result = match receiver {

@@ -202,7 +202,7 @@ impl Replicator for SingleNode {
         change: MemberChange,
     ) -> BoxFuture<'_, Result<Result<(), MembershipError>, ProposeError>> {
         Box::pin(async move {
-            // Returns a different error for each kind of change, so that protocol tests can cover them.
+            // Returns a different error for each kind of change, so that tests can cover them.
             Ok(match change {
                 MemberChange::Add(_) | MemberChange::Move(_) | MemberChange::Promote(NODE_ID) => {
                     Ok(())

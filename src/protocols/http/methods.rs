@@ -1,7 +1,7 @@
 //! The handlers of one route, by method.
 //!
 //! axum generates a stack of services for each type of handler, which takes longer to compile than
-//! the handlers themselves. It therefore gets all of them as one trait object.
+//! the handlers themselves. Each handler is therefore passed to axum as an `Arc<dyn Handler>`.
 
 use std::sync::Arc;
 
