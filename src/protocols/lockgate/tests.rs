@@ -9,7 +9,7 @@ use http_body_util::BodyExt as _;
 use oarlock_service::Service;
 use oarlock_service::accounts::Resource;
 use oarlock_service::request::RequestContext;
-use oarlock_service::single_node::{self};
+use oarlock_service::single_node;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 

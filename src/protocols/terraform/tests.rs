@@ -17,7 +17,7 @@ use oarlock_service::auth::permission::Permission;
 use oarlock_service::gateway::tokens::{CredentialKind, NewCredential};
 use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::typed;
-use oarlock_service::single_node::{self};
+use oarlock_service::single_node;
 use serde_json::{Value, json};
 
 use super::compression::STATE_BYTES_MAX;

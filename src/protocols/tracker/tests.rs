@@ -5,7 +5,7 @@ use axum::body::Body;
 use axum::http::Request as HttpRequest;
 use http_body_util::BodyExt as _;
 use oarlock_service::request::RequestContext;
-use oarlock_service::single_node::{self};
+use oarlock_service::single_node;
 use serde_json::{Value, json};
 
 use super::*;

@@ -10,7 +10,7 @@ use axum::http::{Method, Request, StatusCode, Uri};
 use axum::response::Response;
 use http_body_util::BodyExt as _;
 use oarlock_protocols::http::{Api, App};
-use oarlock_service::single_node::{self};
+use oarlock_service::single_node;
 use serde_json::Value;
 
 /// Longer than any request can take, including lock waits. Time is paused, so the test does not

@@ -14,7 +14,7 @@ use oarlock_service::auth::permission::Permission;
 use oarlock_service::gateway::tokens::{CredentialKind, IdentitiesResponse, NewCredential};
 use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::messages::IdentitiesRequest;
-use oarlock_service::single_node::{self};
+use oarlock_service::single_node;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
