@@ -240,6 +240,7 @@ impl Service {
     /// unfinished member removals, record garbage collection, scheduled freezes and the refresh of
     /// issuers' keys. Returns only when replication stops.
     pub fn expire(&self) -> BoxFuture<'_, ()> {
+        // The future is boxed, so that it is compiled only in this crate.
         Box::pin(self.leader.expire())
     }
 
