@@ -3,8 +3,9 @@
 
 "use strict";
 
-const { clearTimeout, http, https, setTimeout, tls } = require("./builtins.js");
+const { http, https, tls } = require("./builtins.js");
 const { limits } = require("./limits.js");
+const { startTimer } = require("./timer.js");
 
 /** @typedef {import("node:stream").Duplex} Duplex */
 /** @typedef {import("./settings.js").Endpoint} Endpoint */
@@ -115,15 +116,16 @@ function openTunnel(proxy, { authority }, { isBackground, signal }) {
     const headers = { Host: authority, ...proxy.headers };
     const options = { host, port, method: "CONNECT", path: authority, headers, signal };
     const request = http.request({ ...options, agent: new http.Agent() });
-    const timer = setTimeout(() => request.destroy(new Error("timed out")), TUNNEL_TIMEOUT).unref();
+    const late = () => request.destroy(new Error("timed out"));
+    const cancelTimer = startTimer(TUNNEL_TIMEOUT, late, { isBackground: true });
     request.on("socket", (socket) => isBackground && socket.unref());
     request.on("error", (/** @type {Error & { code?: string }} */ error) => {
-      clearTimeout(timer);
+      cancelTimer();
       const { code } = error;
       reject(Object.assign(new TunnelError(proxy, error.message || String(code)), { code }));
     });
     request.on("connect", ({ statusCode = 0 }, socket) => {
-      clearTimeout(timer);
+      cancelTimer();
       if (statusCode >= 200 && statusCode < 300) {
         return resolve(socket);
       }

@@ -5,7 +5,7 @@
 
 "use strict";
 
-const { clearTimeout, performance, setTimeout } = require("./builtins.js");
+const { performance } = require("./builtins.js");
 const { once } = require("./builtins.js").events;
 
 const { TunnelError } = require("./agent.js");
@@ -23,6 +23,7 @@ const { maskJwts } = require("./jwt.js");
 const { isUnsupported } = require("./legacy.js");
 const { recordExhaustion } = require("./limits.js");
 const { isRateLimited } = require("./rate.js");
+const { startTimer } = require("./timer.js");
 
 /** @typedef {import("node:http").IncomingMessage} IncomingMessage */
 /** @typedef {import("./connection.js").Connections} Connections */
@@ -142,15 +143,13 @@ class Attempt {
   }
 
   /**
-   * Starts a plain request with a timeout of `limit` milliseconds.
-   * @param {number} limit
+   * Starts a plain request that times out at `ends` at the latest.
+   * @param {number} ends
    */
-  start(limit) {
+  start(ends) {
     this.ended = this.#run(() => this.#exchange());
-    const timeout = this.#request.isAtMostOnce
-      ? limit
-      : Math.min(limit, this.backoff + timeouts.attempt);
-    this.#endAfter(timeout, "timed out waiting for a response");
+    const span = this.#request.isAtMostOnce ? Infinity : this.backoff + timeouts.attempt;
+    this.#endAfter(span, "timed out waiting for a response", ends);
     return this;
   }
 
@@ -270,18 +269,17 @@ class Attempt {
   }
 
   /**
+   * Starts a timeout for this attempt, and returns a function that cancels it.
    * @param {number} span
    * @param {string} why
+   * @param {number} [ends]
    */
-  #endAfter(span, why) {
+  #endAfter(span, why, ends = Infinity) {
     const late = () =>
       this.#end(new AttemptError(`${this.endpoint.text}: ${why}`, { isLate: true }));
-    const timer = setTimeout(late, span);
-    if (this.#isBackground) {
-      timer.unref();
-    }
-    this.ended.finally(() => clearTimeout(timer));
-    return timer;
+    const cancelTimer = startTimer(span, late, { ends, isBackground: this.#isBackground });
+    this.ended.finally(cancelTimer);
+    return cancelTimer;
   }
 
   /** @returns {Promise<Reply>} */
@@ -302,10 +300,10 @@ class Attempt {
    * @returns {Promise<Reply>}
    */
   async #listen(listener, first, sendsUntil, plainWait) {
-    let silent = this.#endAfter(first, "timed out waiting for a response");
+    let cancelTimer = this.#endAfter(first, "timed out waiting for a response");
     const alive = () => {
-      clearTimeout(silent);
-      silent = this.#endAfter(timeouts.streamIdle, "the event stream stalled");
+      cancelTimer();
+      cancelTimer = this.#endAfter(timeouts.streamIdle, "the event stream stalled");
     };
     const { response, sentAt } = await this.#send(EVENT_STREAM);
     if (!isEventStream(response)) {
@@ -322,7 +320,7 @@ class Attempt {
         this.#isLastAmbiguous = false;
       }
       // Nodes limit streams separately from plain requests.
-      clearTimeout(silent);
+      cancelTimer();
       return await this.#waitWithoutStream(plainWait);
     }
     plainWait.close();
@@ -349,8 +347,8 @@ class Attempt {
         plainWait.keepOpen(() => this.#stop.abort(new AttemptError(why)));
         reject(new AttemptError(why, { isLate: true }));
       };
-      const timer = setTimeout(retry, timeouts.streamIdle);
-      this.#exchange().then(resolve, reject).finally(() => clearTimeout(timer));
+      const cancelTimer = startTimer(timeouts.streamIdle, retry);
+      this.#exchange().then(resolve, reject).finally(cancelTimer);
     });
   }
 
@@ -394,16 +392,13 @@ class Attempt {
     sent.once("close", () => signal.removeEventListener("abort", stop));
     sent.once("socket", (socket) => {
       const connected = () => {
-        clearTimeout(late);
+        cancelTimer();
         this.#isLastAmbiguous = true;
         this.sends += 1;
       };
-      const late = setTimeout(
-        () => sent.destroy(new Error("timed out connecting")),
-        timeouts.connect,
-      );
-      late.unref();
-      sent.once("close", () => clearTimeout(late));
+      const late = () => sent.destroy(new Error("timed out connecting"));
+      const cancelTimer = startTimer(timeouts.connect, late, { isBackground: true });
+      sent.once("close", cancelTimer);
       if (sent.reusedSocket) {
         connected();
       } else {

@@ -12,7 +12,8 @@
 /** @type {(name: string) => undefined} Typed so that each result has the type of its `require`. */
 const builtin = (name) => /** @type {any} */ (process).getBuiltinModule?.(name);
 
-const { clearTimeout, setTimeout } = builtin("node:timers") ?? require("node:timers");
+const { clearImmediate, clearTimeout, setImmediate, setTimeout } = builtin("node:timers") ??
+  require("node:timers");
 const { performance } = builtin("node:perf_hooks") ?? require("node:perf_hooks");
 const childProcess = builtin("node:child_process") ?? require("node:child_process");
 const crypto = builtin("node:crypto") ?? require("node:crypto");
@@ -30,6 +31,7 @@ const tls = builtin("node:tls") ?? require("node:tls");
 
 module.exports = {
   childProcess,
+  clearImmediate,
   clearTimeout,
   crypto,
   dns,
@@ -42,6 +44,7 @@ module.exports = {
   os,
   paths,
   performance,
+  setImmediate,
   setTimeout,
   stream,
   tls,

@@ -12,10 +12,14 @@
 //     ambiguous     try the next node; throw `UnknownOutcome` at the deadline
 //
 // If every node rejects the client certificate, the call fails early, since retries cannot help.
+//
+// The hedging delay and the backoff grow, to spare a slow cluster. A renewal is the exception, because
+// the lock is lost if it is late. It starts a new attempt at least once per hedging delay, and behind
+// a load balancer, each new connection is another chance to reach a working node.
 
 "use strict";
 
-const { clearTimeout, performance, setTimeout } = require("./builtins.js");
+const { performance } = require("./builtins.js");
 const { Attempt, AttemptError, CertificateRejectedError, timeouts } = require("./attempt.js");
 const { clock, sleep } = require("./clock.js");
 const { Connections } = require("./connection.js");
@@ -29,6 +33,7 @@ const { Limiter } = require("./limiter.js");
 const { exhaustionWithin, limits } = require("./limits.js");
 const { PlainWait } = require("./plainwait.js");
 const { isAtQuota, isRateLimited, RateBackoff } = require("./rate.js");
+const { startTimer } = require("./timer.js");
 
 /** @typedef {import("./attempt.js").Reply} Reply */
 /** @typedef {import("./attempt.js").SendGate} SendGate */
@@ -40,7 +45,10 @@ const { isAtQuota, isRateLimited, RateBackoff } = require("./rate.js");
  * @typedef {Reply & { firstSentAt: number, source: Attempt }} Result A reply, the start of the
  *   first attempt, and the attempt that succeeded.
  */
-/** @typedef {"call" | "renewal" | "release"} Purpose */
+/**
+ * @typedef {"call" | "confirmation" | "renewal" | "release"} Purpose A confirmation is the renewal
+ *   of a grant that the program has not received yet.
+ */
 /**
  * @typedef {object} Caller What limits the retries, besides the timeout.
  * @property {number | undefined} [waitEnds] For an acquire that may wait, the `performance.now()`
@@ -70,8 +78,8 @@ const BACKOFF_MIN = 50;
 const BACKOFF_MAX = 1_000;
 /** A backoff that outlasts the call. It suppresses a retry that would start too late. */
 const BACKOFF_NEVER = 3_600_000;
-/** The longest delay of one timer, almost 25 days. Node fires a longer timer immediately. */
-const TIMER_MAX = 2 ** 31 - 1;
+/** The most attempts that one renewal keeps open. */
+const RENEWAL_ATTEMPTS_MAX = 5;
 
 /**
  * Returns the hedging delay that follows an unanswered attempt.
@@ -105,6 +113,7 @@ class Nodes {
     this.cluster = settings.endpoints.map(({ text }) => text).sort().join();
     this.#limiters = limitersByCluster.get(this.cluster) ?? {
       call: new Limiter(limits.calls),
+      confirmation: new Limiter(limits.calls),
       renewal: new Limiter(limits.calls),
       release: new Limiter(limits.calls),
     };
@@ -175,25 +184,33 @@ class Nodes {
     { hedgeDelay = timeouts.hedgeDelay, isBackground = false, purpose, tally, caller },
   ) {
     const state = new RetryState(this, request, isBackground, ends, caller);
-    if (purpose === "renewal") {
+    const isRenewal = purpose === "renewal" || purpose === "confirmation";
+    if (isRenewal) {
       // A renewal is retried until the very end: even a last-moment one can save the lock.
       state.sendsUntil = Infinity;
     }
     /** @type {Set<Attempt>} */
     const running = new Set();
+    let hedgeAt = Infinity;
     try {
-      for (let left; (left = state.ends - performance.now()) > 0;) {
-        const newest = state.next().start(left);
-        running.add(newest);
-        const hedgeAt = request.isAtMostOnce
-          ? state.ends
-          : performance.now() + newest.backoff + hedgeDelay;
+      while (performance.now() < state.ends) {
+        caller?.signal?.throwIfAborted();
+        const newest = state.next(isRenewal ? hedgeAt - performance.now() : Infinity);
+        if (isRenewal && running.size > 0) {
+          this.#prepareHedgedRenewal(newest.endpoint, running);
+        }
+        running.add(newest.start(state.ends));
+        hedgeAt = request.isAtMostOnce ? Infinity : performance.now() + newest.backoff + hedgeDelay;
         while (running.has(newest)) {
-          const wait = Math.min(hedgeAt, state.ends) - performance.now();
-          const ended = await firstOf(running, wait, isBackground);
+          const ended = await firstOf(
+            running,
+            hedgeAt - performance.now(),
+            state.ends,
+            isBackground,
+          );
           if (ended === undefined) {
             this.avoid(newest);
-            hedgeDelay = longer(hedgeDelay);
+            hedgeDelay = isRenewal ? hedgeDelay : longer(hedgeDelay);
             break;
           }
           running.delete(ended);
@@ -211,6 +228,23 @@ class Nodes {
       }
     }
     throw state.failure();
+  }
+
+  /**
+   * Ensures that the next attempt of a renewal gets a new connection, and stays within the limit.
+   * @param {Endpoint} endpoint
+   * @param {Set<Attempt>} running
+   */
+  #prepareHedgedRenewal(endpoint, running) {
+    // The fault that holds up the earlier attempts may have broken the idle connections too.
+    this.#connections.discardIdle(endpoint);
+
+    // The oldest attempt stays open. If the cluster is merely slow, it is the first to succeed.
+    const [, secondOldest] = running;
+    if (secondOldest !== undefined && running.size >= RENEWAL_ATTEMPTS_MAX) {
+      secondOldest.cancel();
+      running.delete(secondOldest);
+    }
   }
 
   /**
@@ -270,12 +304,12 @@ class Nodes {
     const plainWait = new PlainWait();
     let hedgeDelay = timeouts.hedgeDelay;
     try {
-      for (let left; (left = ends - performance.now()) > 0;) {
+      while (performance.now() < ends) {
         signal.throwIfAborted();
         const attempt = state.next().listen(listener, hedgeDelay, state.sendsUntil, plainWait);
         const stop = () => attempt.cancel();
         signal.addEventListener("abort", stop, { once: true });
-        const ended = await firstOf(new Set([attempt]), left, false);
+        const ended = await firstOf(new Set([attempt]), Infinity, ends, false);
         signal.removeEventListener("abort", stop);
         attempt.cancel();
         signal.throwIfAborted();
@@ -308,7 +342,7 @@ class Nodes {
       const state = new RetryState(this, request, false, performance.now() + limit);
       for (;;) {
         const attempt = this.attempt(request, endpoint, 0, false);
-        await attempt.start(state.ends - performance.now()).ended;
+        await attempt.start(state.ends).ended;
         if (!await state.outwaitRateLimit(attempt)) {
           return attempt;
         }
@@ -373,28 +407,19 @@ class Nodes {
 }
 
 /**
- * Returns the first attempt that finishes within `span` milliseconds, if any.
+ * Returns the first attempt that finishes within `span` milliseconds and before `ends`, if any.
  * @param {Set<Attempt>} running
  * @param {number} span
+ * @param {number} ends
  * @param {boolean} isBackground
  * @returns {Promise<Attempt | undefined>}
  */
-function firstOf(running, span, isBackground) {
+function firstOf(running, span, ends, isBackground) {
   return new Promise((resolve) => {
-    /** @type {NodeJS.Timeout} */
-    let timer;
-    const arm = (/** @type {number} */ left) => {
-      timer = left > TIMER_MAX
-        ? setTimeout(() => arm(left - TIMER_MAX), TIMER_MAX)
-        : setTimeout(() => resolve(undefined), Math.max(left, 0));
-      if (isBackground) {
-        timer.unref();
-      }
-    };
-    arm(span);
+    const cancelTimer = startTimer(span, () => resolve(undefined), { ends, isBackground });
     for (const attempt of running) {
       attempt.ended.then(() => {
-        clearTimeout(timer);
+        cancelTimer();
         resolve(attempt);
       });
     }
@@ -452,8 +477,11 @@ class RetryState {
     this.#overtime = ends - performance.now() - Number(request.body?.wait_ms ?? 0);
   }
 
-  /** Creates the next attempt. Each new round through the nodes starts with a backoff. */
-  next() {
+  /**
+   * Creates the next attempt. Each new round through the nodes starts with a backoff.
+   * @param {number} [backoffMax]
+   */
+  next(backoffMax = Infinity) {
     const count = this.#endpoints.length;
     const [round, index] = [
       Math.floor(this.#attempts.length / count),
@@ -461,6 +489,7 @@ class RetryState {
     ];
     const longest = Math.min(BACKOFF_MIN * 2 ** Math.min(round, 10), BACKOFF_MAX);
     let backoff = round > 0 && index === 0 ? longest * (0.5 + Math.random() / 2) : 0;
+    backoff = Math.min(backoff, Math.max(backoffMax, 0));
     const isTooLate = performance.now() + backoff > this.sendsUntil;
     if (isTooLate && this.#attempts.length > 0 && !this.isAmbiguous) {
       backoff = BACKOFF_NEVER;

@@ -2,9 +2,9 @@
 
 "use strict";
 
-const { clearTimeout, setTimeout } = require("./builtins.js");
 const { AttemptError } = require("./attempt.js");
 const { clock } = require("./clock.js");
+const { startTimer } = require("./timer.js");
 
 /** @typedef {import("./attempt.js").Reply} Reply */
 /** @typedef {import("./connection.js").Connections} Connections */
@@ -31,10 +31,13 @@ function runPipelined(connections, endpoint, requests, hedgeDelay, listener, onA
   return new Promise((resolve, reject) => {
     const how = { accept: "*/*", isBackground: true, isFresh: true, isUpgrade: true, onAddress };
     const sent = connections.send(endpoint, UPGRADE, how);
-    const silent = () => sent.destroy(new Error("timed out waiting for a response"));
-    let watchdog = setTimeout(silent, hedgeDelay).unref();
+    const startWatchdog = (/** @type {{ destroy(error: Error): void }} */ stream) => {
+      const late = () => stream.destroy(new Error("timed out waiting for a response"));
+      return startTimer(hedgeDelay, late, { isBackground: true });
+    };
+    let cancelWatchdog = startWatchdog(sent);
     const end = (/** @type {Error | undefined} */ error) => {
-      clearTimeout(watchdog);
+      cancelWatchdog();
       sent.destroy();
       error === undefined ? resolve() : reject(error);
     };
@@ -48,12 +51,8 @@ function runPipelined(connections, endpoint, requests, hedgeDelay, listener, onA
       const replies = new PipelineParser();
       let count = 0;
       const read = (/** @type {Buffer} */ part) => {
-        clearTimeout(watchdog);
-        watchdog = setTimeout(
-          () => socket.destroy(new Error("timed out waiting for a response")),
-          hedgeDelay,
-        );
-        watchdog.unref();
+        cancelWatchdog();
+        cancelWatchdog = startWatchdog(socket);
         try {
           for (const { status, body } of replies.feed(part)) {
             const data = status === 200 ? JSON.parse(body) : {};

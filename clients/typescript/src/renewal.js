@@ -10,7 +10,7 @@
 "use strict";
 
 const { clock, sleep, validFor } = require("./clock.js");
-const { LockLost, Refused, UnknownOutcome } = require("./errors.js");
+const { LockLost, Refused, UnknownOutcome, Unreachable } = require("./errors.js");
 const { register, unregister } = require("./held.js");
 const { exhaustionWithin } = require("./limits.js");
 const { warn } = require("./warn.js");
@@ -44,8 +44,11 @@ const RENEW_INTERVAL_MIN = 5;
  * too, the lease is renewed again at the next threshold.
  */
 const FRESH_FRACTIONS = [0.9, 0.5, 0.25];
-/** A renewal is hedged to the next node after this fraction of the TTL, within bounds in ms. */
-const HEDGE_DELAY = { part: 1 / 10, min: 10, max: 2_000 };
+/**
+ * A renewal without a response is sent again after this fraction of the TTL, within bounds in ms. A
+ * renewal has a third of the TTL, so one attempt still fits after an outage of a quarter of it.
+ */
+const HEDGE_DELAY = { part: 1 / 20, min: 10, max: 1_000 };
 
 /** Error codes after which no renewal can succeed. */
 const FINAL = ["lease-gone", "lease-unknown"];
@@ -315,10 +318,13 @@ class HeldLeases {
   async #renew(lease, limit) {
     const { hedgeDelay } = this;
     const isBackground = this.#isDelivered;
+    const purpose = this.#isDelivered ? "renewal" : "confirmation";
+    const { signal } = this.#stopRenewals;
+    /** @type {Parameters<Nodes["send"]>[2]} */
+    const how = { hedgeDelay, isBackground, purpose, caller: { signal } };
     const ends = clock.now() + limit;
     for (;;) {
       try {
-        const how = { hedgeDelay, isBackground, purpose: /** @type {const} */ ("renewal") };
         const left = ends - clock.now();
         const { data, sentAt } = await this.nodes.send(this.renewal(lease), left, how);
         this.extend(lease, data, sentAt);
@@ -327,15 +333,16 @@ class HeldLeases {
         // Other rejections may clear before the deadline, for example a rate limit or an access
         // token that is about to be rotated.
         const isRejection = error instanceof Refused && !FINAL.includes(error.type);
-        const mayPass = error instanceof UnknownOutcome || isRejection;
+        const mayPass = error instanceof UnknownOutcome || error instanceof Unreachable ||
+          isRejection;
         if (isRejection) {
           this.#lastRejection = error.message;
         }
-        if (!mayPass || clock.now() >= ends || this.#stopRenewals.signal.aborted) {
+        if (!mayPass || clock.now() >= ends || signal.aborted) {
           throw error;
         }
         warn(`renewal of lock \`${lease.name}\` failed, retrying: ${error.message}`);
-        await sleep(hedgeDelay, { signal: this.#stopRenewals.signal, ref: !isBackground });
+        await sleep(hedgeDelay, { signal, ref: !isBackground });
       }
     }
   }

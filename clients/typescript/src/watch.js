@@ -6,13 +6,13 @@
 "use strict";
 
 const { timeouts } = require("./attempt.js");
-const { clearTimeout, setTimeout } = require("./builtins.js");
 const { sleep } = require("./clock.js");
 const { readEvents } = require("./connection.js");
 const { Refused, Unreachable } = require("./errors.js");
 const { Limiter } = require("./limiter.js");
 const { limits } = require("./limits.js");
 const { inspection, watchRequest } = require("./requests.js");
+const { startTimer } = require("./timer.js");
 
 /** @typedef {import("node:http").IncomingMessage} IncomingMessage */
 /** @typedef {import("./index.js").Leader} Leader */
@@ -164,9 +164,9 @@ async function* eventsOf(response, cursor) {
   const frames = readEvents(response, () => {});
   for (;;) {
     // The timer runs only during the read, so that a slow consumer does not look like a dead node.
-    const stalled = setTimeout(() => response.destroy(), timeouts.streamIdle);
+    const cancelTimer = startTimer(timeouts.streamIdle, () => response.destroy());
     const frame = await frames.next().then(({ value }) => value, () => undefined);
-    clearTimeout(stalled);
+    cancelTimer();
     if (!frame || frame.kind === "end") {
       return;
     }
