@@ -18,6 +18,7 @@ const connectNextAfter = 300 * time.Millisecond
 // address that failed most recently is tried last.
 type route struct {
 	settings *settings
+	resolver *resolver
 
 	mutex sync.Mutex
 	// identity has the credentials that the transports use.
@@ -125,12 +126,13 @@ func (s *settings) dial(ctx context.Context, as *identity, route *route, network
 	if ip := net.ParseIP(bare); s.wouldLeak(as) && ip != nil && !s.isLoopback(ip) {
 		return nil, leak(address)
 	}
-	found, err := s.lookUp(ctx, host)
+	ips, err := route.resolver.resolve(ctx, host)
 	if err != nil {
 		return nil, err
 	}
-	for i := range found {
-		found[i] = net.JoinHostPort(found[i], port)
+	found := make([]string, len(ips))
+	for i, ip := range ips {
+		found[i] = net.JoinHostPort(ip, port)
 	}
 	connection, err := connect(ctx, network, route.inOrder(found))
 	if err != nil {

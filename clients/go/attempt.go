@@ -130,6 +130,12 @@ type attempt struct {
 // isAmbiguous reports whether the request may have been applied although no response confirms it.
 func (t *attempt) isAmbiguous() bool { return t.isLastAmbiguous.Load() || t.isEarlierAmbiguous.Load() }
 
+// isUnresponsive reports whether the node sent no response. A node whose name has no address was
+// never contacted, and does not count.
+func (t *attempt) isUnresponsive() bool {
+	return !t.hasResponse.Load() && t.nodes.resolver.hasAddress(t.endpoint)
+}
+
 // recordAmbiguity records whether a failed copy may have been applied, before the next copy is sent.
 func (t *attempt) recordAmbiguity(err error) {
 	if mayBeApplied(err) {

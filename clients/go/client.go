@@ -249,7 +249,7 @@ func (c *Client) ForceRelease(ctx context.Context, name string, force Force) ([]
 
 // Status returns the cluster status as one node reports it, preferring a node that is ready.
 func (c *Client) Status(ctx context.Context) (*ClusterState, error) {
-	ctx, cancel := context.WithTimeout(ctx, minDuration(c.timeout, hedgeDelayFirst))
+	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 	replies, err := c.nodes.each(ctx, newRequest("GET", "/v1/cluster", "members", nil))
 	if err != nil {

@@ -116,7 +116,7 @@ func TestExhaustedDescriptorsAreNotReportedAsLostQuorum(t *testing.T) {
 		t.Skip("Windows has no descriptor limit")
 	}
 	withEscalation(t, []float64{0.2, 3, 15}, func(t testing.TB, timeout time.Duration) {
-		client := newClient(t, refusing(t))
+		client := newClient(t, "nodes.test:1")
 		client.timeout = timeout
 		client.nodes.settings.lookUp = func(context.Context, string) ([]string, error) {
 			return nil, os.NewSyscallError("socket", syscall.EMFILE)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net/http"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -48,6 +49,7 @@ func longer(hedgeDelay time.Duration) time.Duration {
 type nodes struct {
 	settings    *settings
 	credentials *credentials
+	resolver    *resolver
 	// routes has the connections of each endpoint.
 	routes map[string]*route
 	// transport, if set, replaces the network. It is the in-memory fake of package oarlocktest.
@@ -67,9 +69,9 @@ type nodes struct {
 }
 
 func newNodes(settings *settings, warn func(string, ...any)) *nodes {
-	routes := map[string]*route{}
+	routes, resolver := map[string]*route{}, newResolver(settings)
 	for _, endpoint := range settings.endpoints {
-		routes[endpoint] = &route{settings: settings}
+		routes[endpoint] = &route{settings: settings, resolver: resolver}
 	}
 	var budgets [classCount]semaphore
 	for class := range budgets {
@@ -82,6 +84,7 @@ func newNodes(settings *settings, warn func(string, ...any)) *nodes {
 			read: settings.read, warn: warn, tokens: newJWTFallback(settings.token),
 			current: settings.identity, readAt: sinceBoot(),
 		},
+		resolver:    resolver,
 		routes:      routes,
 		hedgeDelay:  hedgeDelayFirst,
 		streamIdle:  streamIdleMax,
@@ -315,19 +318,28 @@ func (s *retryState) failure() error {
 		return errorf(ErrUnknown, "response was lost, so the request may have been applied (%s); "+
 			"check the lock's state before you retry", s.last.why)
 	}
-	return unreachable(s.last)
+	return s.nodes.unreachable(s.last)
 }
 
-func unreachable(last *attemptError) error {
+func (n *nodes) unreachable(last *attemptError) error {
 	if last.isOutOfDescriptors {
 		return errorf(ErrUnreachable, "this process is out of file descriptors (%s); close unused files "+
 			"and connections, or raise the limit (ulimit -n)", last.why)
 	}
-	return errorf(ErrUnreachable, "no node served the request in time (%s); check the endpoints, and that "+
-		"the cluster is running and has a quorum", last.why)
+	why, suspects := last.why, "the endpoints"
+	// The last failure may be that of another endpoint, or a timeout while a lookup was running.
+	for _, failure := range n.resolver.failures() {
+		suspects = "the endpoints and the name servers"
+		if !strings.Contains(why, failure) {
+			why += "; " + failure
+		}
+	}
+	return errorf(ErrUnreachable, "no node served the request in time (%s); check %s, and that "+
+		"the cluster is running and has a quorum", why, suspects)
 }
 
-// each sends a request to all nodes concurrently, and returns the replies that arrive.
+// each sends a request to all nodes concurrently, and returns the replies that arrive. Each node has
+// hedgeDelayFirst to respond, after the lookup of its name.
 func (n *nodes) each(ctx context.Context, request *request) ([]*reply, error) {
 	free, err := n.admit(ctx, request.class)
 	if err != nil {
@@ -336,8 +348,15 @@ func (n *nodes) each(ctx context.Context, request *request) ([]*reply, error) {
 	defer free()
 	request.needsNewConnection = true
 	results := make(chan *attempt, len(n.settings.endpoints))
+	lookups, stopLookups := context.WithCancel(ctx)
+	defer stopLookups()
 	for _, endpoint := range n.settings.endpoints {
 		go func(endpoint string) {
+			if n.transport == nil {
+				n.resolver.awaitAddress(lookups, endpoint)
+			}
+			ctx, cancel := context.WithTimeout(ctx, hedgeDelayFirst)
+			defer cancel()
 			retryState := newRetryState(ctx, n, request)
 			for {
 				one := &attempt{nodes: n, request: request, endpoint: endpoint}
@@ -355,12 +374,14 @@ func (n *nodes) each(ctx context.Context, request *request) ([]*reply, error) {
 		switch done := <-results; {
 		case done.err == nil:
 			replies = append(replies, done.reply)
+			// A hung lookup must not delay the reply of another node.
+			time.AfterFunc(lookupWait, stopLookups)
 		case !errors.As(done.err, &failure):
 			return nil, done.err
 		}
 	}
 	if len(replies) == 0 {
-		return nil, unreachable(failure)
+		return nil, n.unreachable(failure)
 	}
 	return replies, nil
 }

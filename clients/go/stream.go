@@ -53,7 +53,7 @@ func (n *nodes) wait(ctx context.Context, request *request, onPlace func(queueEv
 		if reply, err := retryState.evaluate(ctx, attempt); reply != nil || err != nil {
 			return reply, err
 		}
-		if !attempt.hasResponse.Load() {
+		if attempt.isUnresponsive() {
 			hedgeDelay = longer(hedgeDelay)
 		}
 	}

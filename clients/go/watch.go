@@ -268,7 +268,7 @@ func (n *nodes) subscribe(ctx context.Context, request *request, timeout time.Du
 		if _, err := retryState.evaluate(opening, attempt); err != nil {
 			return nil, err
 		}
-		if !attempt.hasResponse.Load() {
+		if attempt.isUnresponsive() {
 			openTimeout = longer(openTimeout)
 		}
 	}
