@@ -7,6 +7,7 @@ const { http, https, tls } = require("./builtins.js");
 const { limits } = require("./limits.js");
 const { startTimer } = require("./timer.js");
 
+/** @typedef {import("node:net").LookupFunction} LookupFunction */
 /** @typedef {import("node:stream").Duplex} Duplex */
 /** @typedef {import("./settings.js").Endpoint} Endpoint */
 /** @typedef {import("./settings.js").Proxy} Proxy */
@@ -62,8 +63,8 @@ function createAgent({ tls: secureContext, source: { proxy, connect } }, endpoin
     agent.createConnection = connect;
   } else if (proxy !== undefined && secureContext !== undefined) {
     agent.createConnection = (/** @type {any} */ request, /** @type {Function} */ done) => {
-      const { host, servername, tunnelOptions } = request;
-      openTunnel(proxy, endpoint, tunnelOptions)
+      const { host, lookup, servername, tunnelOptions } = request;
+      openTunnel(proxy, endpoint, { ...tunnelOptions, lookup })
         .then((socket) => tls.connect({ socket, host, servername, secureContext }))
         .then((socket) => done(null, socket), (error) => done(error));
     };
@@ -107,14 +108,14 @@ function closeIdle(agent) {
  * Opens a connection to an endpoint with a CONNECT request to a proxy.
  * @param {Proxy} proxy
  * @param {Endpoint} endpoint
- * @param {{ isBackground: boolean, signal?: AbortSignal }} options
+ * @param {{ isBackground: boolean, signal?: AbortSignal, lookup: LookupFunction }} options
  * @returns {Promise<Duplex>}
  */
-function openTunnel(proxy, { authority }, { isBackground, signal }) {
+function openTunnel(proxy, { authority }, { isBackground, signal, lookup }) {
   return new Promise((resolve, reject) => {
     const { host, port } = proxy;
     const headers = { Host: authority, ...proxy.headers };
-    const options = { host, port, method: "CONNECT", path: authority, headers, signal };
+    const options = { host, port, method: "CONNECT", path: authority, headers, signal, lookup };
     const request = http.request({ ...options, agent: new http.Agent() });
     const late = () => request.destroy(new Error("timed out"));
     const cancelTimer = startTimer(TUNNEL_TIMEOUT, late, { isBackground: true });

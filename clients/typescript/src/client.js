@@ -232,7 +232,8 @@ class Client {
   /** @returns {Promise<ClusterState>} */
   async status() {
     const request = { method: "GET", path: "/v1/cluster", expects: "members", isFresh: true };
-    const states = await this.#nodes.each(request, Math.min(this.#timeout, STATUS_TIMEOUT));
+    const limit = Math.min(this.#timeout, STATUS_TIMEOUT);
+    const states = await this.#nodes.each(request, limit, this.#timeout);
     return states.find((state) => state.ready && state.leader_id) ?? states[0];
   }
 

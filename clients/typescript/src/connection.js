@@ -3,9 +3,10 @@
 "use strict";
 
 const { closeIdle, createAgent } = require("./agent.js");
-const { clearTimeout, dns, http, https, setTimeout } = require("./builtins.js");
+const { clearTimeout, http, https, setTimeout } = require("./builtins.js");
 const { CredentialReloader } = require("./credentials.js");
 const { SettingsError } = require("./errors.js");
+const { Host, lookupOption } = require("./lookup.js");
 const { addresses, wouldLeak } = require("./settings.js");
 
 /** @typedef {import("node:http").IncomingMessage} IncomingMessage */
@@ -152,6 +153,16 @@ class Connections {
   }
 
   /**
+   * Returns the hosts that this client connects to in order to reach these endpoints.
+   * @param {readonly Endpoint[]} endpoints
+   */
+  hostsOf(endpoints) {
+    const { proxy, connect } = this.credentials.settings.source;
+    // The connections of the fake cluster are in memory.
+    return connect ? [] : (proxy ? [proxy] : endpoints).map(({ host }) => Host.of(host));
+  }
+
+  /**
    * Sends a request. The caller listens to its events.
    * @param {Endpoint} endpoint
    * @param {Request} request
@@ -267,24 +278,16 @@ class Connections {
    * @returns {import("node:net").LookupFunction}
    */
   #resolver(endpoint, peer, onAddress) {
-    return (name, options, done) => {
-      dns.lookup(name, { ...options, all: true }, (error, found) => {
-        if (error) {
-          return done(error, "", 0);
-        }
-        const isHere = found.every(({ address }) => addresses.isLoopback(address));
-        if (wouldLeak(this.settings) && !isHere) {
-          return done(leak(peer), "", 0);
-        }
-        const ordered = this.#known.get(endpoint)?.inOrder(found) ?? found;
-        const { address = "", family = 0 } = ordered[0] ?? {};
-        onAddress(address);
-        if ("all" in options && options.all) {
-          return /** @type {Function} */ (done)(null, ordered);
-        }
-        done(null, address, family);
-      });
-    };
+    return lookupOption(async (host) => {
+      const found = await host.resolve();
+      const isHere = found.every(({ address }) => addresses.isLoopback(address));
+      if (wouldLeak(this.settings) && !isHere) {
+        throw leak(peer);
+      }
+      const ordered = this.#known.get(endpoint)?.inOrder(found) ?? found;
+      onAddress(ordered[0]?.address ?? "");
+      return ordered;
+    });
   }
 }
 

@@ -13,6 +13,7 @@ const { once } = require("./builtins.js").events;
 
 const { sleep } = require("./clock.js");
 const { SettingsError, Unreachable } = require("./errors.js");
+const { lookupOption } = require("./lookup.js");
 const { warn } = require("./warn.js");
 
 /** @typedef {import("./settings.js").IdTokenRequest} IdTokenRequest */
@@ -206,6 +207,7 @@ class IdTokenRefresher {
           "User-Agent": "oarlock-js",
         },
         agent: createAgent({ tls: this.#tls, source: { proxy } }, endpoint, false),
+        lookup: lookupOption((host) => host.findAddress().then(() => host.resolve())),
         signal: stop.signal,
         tunnelOptions: { isBackground: true, signal: stop.signal },
       };

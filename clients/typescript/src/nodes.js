@@ -31,6 +31,7 @@ const { KeepAliveScheduler } = require("./keepalive.js");
 const { runPipelined } = require("./pipeline.js");
 const { Limiter } = require("./limiter.js");
 const { exhaustionWithin, limits } = require("./limits.js");
+const { waitForAddress } = require("./lookup.js");
 const { PlainWait } = require("./plainwait.js");
 const { isAtQuota, isRateLimited, RateBackoff } = require("./rate.js");
 const { startTimer } = require("./timer.js");
@@ -101,6 +102,7 @@ class Nodes {
   #connections;
   #endpoints;
   #first;
+  #hasLookedUp = false;
   /** The time before which no pipelined connection is attempted. */
   #pipelineRetryAt = 0;
   #limiters;
@@ -140,6 +142,29 @@ class Nodes {
   }
 
   /**
+   * Waits until some endpoint has an address, so that a slow lookup does not count as a failure of
+   * one node after another. Throws `Unreachable` if that takes until `ends`.
+   * @param {number} ends
+   * @param {AbortSignal} [signal]
+   */
+  async #waitForAddress(ends, signal) {
+    const hosts = this.#connections.hostsOf(this.#endpoints);
+    if (!this.#hasLookedUp) {
+      // A later failover must not depend on DNS.
+      this.#hasLookedUp = true;
+      hosts.forEach((host) => host.findAddress());
+    }
+    if (hosts.length === 0 || hosts.some((host) => host.hasAddress)) {
+      return;
+    }
+    const limit = ends - performance.now();
+    await waitForAddress(hosts, limit, signal);
+    if (performance.now() >= ends) {
+      throw unreachable(hosts.map((host) => host.error.message).join("; "), limit);
+    }
+  }
+
+  /**
    * Sends a request with retries, and returns the reply within `limit` milliseconds.
    * @param {Request} request
    * @param {number} limit
@@ -157,9 +182,10 @@ class Nodes {
     if (this.#pendingIdToken) {
       await this.#pendingIdToken.waitForToken(limit);
     }
+    await this.#waitForAddress(ends, how.caller?.givenUp);
     const limiter = this.#limiters[how.purpose ?? "call"];
     // Time spent waiting for a slot does not count towards the hedging delay.
-    if (!await limiter.acquire(limit, how.isBackground ?? false)) {
+    if (!await limiter.acquire(ends - performance.now(), how.isBackground ?? false)) {
       throw new Unreachable(
         `the request was not sent: it timed out behind other requests of this process to ` +
           `${this.cluster}; check that the nodes respond, send fewer at once, or increase \`timeout\``,
@@ -300,6 +326,7 @@ class Nodes {
     if (this.#pendingIdToken) {
       await this.#pendingIdToken.waitForToken(limit, signal);
     }
+    await this.#waitForAddress(ends, caller.givenUp);
     const state = new RetryState(this, request, false, ends, caller);
     const plainWait = new PlainWait();
     let hedgeDelay = timeouts.hedgeDelay;
@@ -334,11 +361,15 @@ class Nodes {
   /**
    * Sends a request to all nodes concurrently, and returns the bodies of the replies that arrive.
    * @param {Request} request
-   * @param {number} limit
+   * @param {number} limit The time that a node has to respond.
+   * @param {number} timeout The time for the first DNS lookups.
    */
-  async each(request, limit) {
+  async each(request, limit, timeout) {
     await this.#pendingIdToken?.waitForToken(limit);
+    await this.#waitForAddress(performance.now() + timeout);
     const ended = await Promise.all(this.#endpoints.map(async (endpoint) => {
+      // There is no second attempt for a name that resolves a little later than the others.
+      await waitForAddress(this.#connections.hostsOf([endpoint]), limit);
       const state = new RetryState(this, request, false, performance.now() + limit);
       for (;;) {
         const attempt = this.attempt(request, endpoint, 0, false);

@@ -9,6 +9,7 @@ import { connect, createServer as createSocketServer, isIP } from "node:net";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { timeouts } from "../src/attempt.js";
+import { hosts } from "../src/lookup.js";
 
 // Many tests lose locks on purpose. Suppress the warnings.
 process.removeAllListeners("warning");
@@ -151,14 +152,30 @@ export async function named(test, handlers, options = {}) {
     );
   }
   const found = nodes.map(({ endpoint }) => ({ address: endpoint.split(":")[0], family: 4 }));
-  // A server also resolves its own address when `withEscalation` reruns the test.
+  mockDns(test, () => found);
+  return [`nodes.test:${nodes[0].endpoint.split(":")[1]}`, ...nodes];
+}
+
+/**
+ * Replaces DNS for one test, and returns the list of the names that were looked up.
+ * @param {(name: string) => any} resolve Returns the addresses of a name, or a promise of them.
+ */
+export function mockDns(test, resolve) {
+  const names = [];
+  hosts.clear();
   const lookup = test.mock.method(dns, "lookup", (name, ...rest) => {
-    return isIP(name) ? realLookup(name, ...rest) : rest.at(-1)(null, found);
+    // A server also resolves its own address.
+    if (isIP(name)) {
+      return realLookup(name, ...rest);
+    }
+    names.push(name);
+    const done = rest.at(-1);
+    Promise.resolve(name).then(resolve).then((found) => done(null, found), done);
   });
   test.after(() => {
     lookup.mock.restore();
   });
-  return [`nodes.test:${nodes[0].endpoint.split(":")[1]}`, ...nodes];
+  return names;
 }
 
 /** Starts a server that responds to each connection with these bytes. */
