@@ -40,11 +40,11 @@ type transports struct {
 	fresh *http.Transport
 }
 
-// current returns the transports for these credentials.
-func (r *route) current(as *identity) *transports {
+// current returns the transports for these credentials. With discardsPool, they have no connections.
+func (r *route) current(as *identity, discardsPool bool) *transports {
 	r.mutex.Lock()
 	defer r.mutex.Unlock()
-	if r.identity != as || r.transports == nil {
+	if r.identity != as || r.transports == nil || discardsPool {
 		r.retire()
 		r.identity = as
 		r.transports = &transports{r.newTransport(as, true), r.newTransport(as, true), r.newTransport(as, false)}

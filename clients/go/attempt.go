@@ -50,7 +50,8 @@ type request struct {
 	// replacesWait is true if the request continues a named holder's wait, whose connection has just
 	// been closed.
 	replacesWait bool
-	// isLeaseRenewal allows retries until the very deadline: even the last one can save a lock.
+	// isLeaseRenewal selects retries at a steady pace, and until the very deadline: even the last one
+	// can save a lock.
 	isLeaseRenewal bool
 	// class selects the connection budget.
 	class requestClass
@@ -108,6 +109,11 @@ type attempt struct {
 	request  *request
 	endpoint string
 	backoff  time.Duration
+	// discardsPool replaces the pooled connections to the endpoint with a new one.
+	discardsPool bool
+	// ctx is done when a hedged attempt has finished or was canceled.
+	ctx    context.Context
+	cancel context.CancelFunc
 
 	// identity has the credentials with which the request was last sent.
 	identity *identity
@@ -118,6 +124,8 @@ type attempt struct {
 	isEarlierAmbiguous atomic.Bool
 	// hasResponse is true if the node sent a response, with any status.
 	hasResponse atomic.Bool
+	// isAvoided is true once the failure of this attempt has been recorded for its address.
+	isAvoided atomic.Bool
 	// sentAt is the send time on the lease clock.
 	sentAt atomic.Int64
 	// address is the IP address and port of the node as a string, once connected.
@@ -259,7 +267,7 @@ func (t *attempt) transmit(request *http.Request) (*http.Response, error) {
 		return t.nodes.transport.RoundTrip(request)
 	}
 	route := t.nodes.routes[t.endpoint]
-	transports := route.current(t.identity)
+	transports := route.current(t.identity, t.discardsPool)
 	transport := transports.calls
 	switch {
 	case t.request.atMostOnce || t.request.needsNewConnection:

@@ -11,9 +11,10 @@ import (
 const (
 	// renewIntervalMin is the minimum interval between two renewals.
 	renewIntervalMin = 5 * time.Millisecond
-	// A renewal is hedged to the next node after 10 % of the TTL, within these bounds.
-	hedgeDivisor                 = 10
-	hedgeDelayMin, hedgeDelayMax = 10 * time.Millisecond, 2 * time.Second
+	// A renewal without a response is sent again every 5 % of the TTL, within these bounds. It has a
+	// third of the TTL to succeed, so an attempt still follows an outage of a quarter of the TTL.
+	hedgeDivisor                 = 20
+	hedgeDelayMin, hedgeDelayMax = 10 * time.Millisecond, time.Second
 )
 
 // freshFractions decides whether a new grant is renewed before use. That happens if less than 90 %
@@ -301,12 +302,11 @@ func (h *heldLeases) renewOne(ctx context.Context, one *lease, isFirst bool) err
 			return h.extend(one, reply, isFirst)
 		}
 		var rejection *Refused
-		isUnknown := errors.Is(err, ErrUnknown) && ctx.Err() == nil
-		if !isUnknown && (!errors.As(err, &rejection) || rejection.isEnded()) {
+		if errors.As(err, &rejection) && rejection.isEnded() || rejection == nil && ctx.Err() != nil {
 			return err
 		}
-		// Other errors may clear before the deadline, for example a rate limit or an access token
-		// that is being rotated.
+		// Other errors may clear before the deadline, for example a rate limit, an access token that
+		// is being rotated, or the 404 of a gateway that has no route to the nodes.
 		h.client.warn("renewal of lock `%s` failed and will be retried: %v", one.Lock, err)
 		if rejection != nil {
 			h.mutex.Lock()

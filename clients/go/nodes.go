@@ -22,6 +22,10 @@ import (
 //	ambiguous     try the next node; return ErrUnknown at the deadline
 //
 // If every node rejects the client certificate, the call fails early, since retries cannot help.
+//
+// The delays between attempts grow, except for a lease renewal. It must succeed soon after an outage
+// ends, and behind a load balancer each connection is a new chance to reach a working node. A renewal
+// is therefore retried at a steady pace, and on new connections.
 const (
 	// hedgeDelayFirst is the time without a response after which the request also goes to the next
 	// node.
@@ -38,6 +42,8 @@ const (
 	lastAttemptMin = 200 * time.Millisecond
 	// backoffNever outlasts the call. It suppresses a retry that would start too late.
 	backoffNever = time.Hour
+	// renewalAttemptsMax limits the attempts in flight of one renewal, which each need a descriptor.
+	renewalAttemptsMax = 6
 )
 
 // longer increases the hedging delay per unresponsive node, to limit the load on a slow cluster.
@@ -94,7 +100,9 @@ func newNodes(settings *settings, warn func(string, ...any)) *nodes {
 
 // avoid makes later calls start at another node, and later attempts use another address.
 func (n *nodes) avoid(failed *attempt, isBroken bool) {
-	if address, ok := failed.address.Load().(string); ok {
+	// An attempt that was hedged fails again when it is canceled. That must not discard the
+	// connection on which a later attempt has succeeded.
+	if address, ok := failed.address.Load().(string); ok && !failed.isAvoided.Swap(true) {
 		n.routes[failed.endpoint].avoid(address, isBroken)
 	}
 	n.mutex.Lock()
@@ -131,9 +139,14 @@ func (n *nodes) send(
 	found, err := func() (*reply, error) {
 		for ctx.Err() == nil {
 			newest := retryState.next()
+			newest.ctx, newest.cancel = context.WithCancel(attempts)
+			if request.isLeaseRenewal {
+				retryState.paceRenewal(newest, hedgeDelay)
+			}
 			pending++
 			go func() {
-				newest.run(call, attempts)
+				newest.run(call, newest.ctx)
+				newest.cancel()
 				select {
 				case results <- newest:
 				case <-attempts.Done():
@@ -166,7 +179,8 @@ func (n *nodes) send(
 func (s *retryState) follow(
 	ctx context.Context, newest *attempt, results <-chan *attempt, pending *int, hedgeDelay *time.Duration,
 ) (*reply, error) {
-	timer := time.NewTimer(newest.backoff + *hedgeDelay)
+	due, isExtended := time.Now().Add(newest.backoff+*hedgeDelay), false
+	timer := time.NewTimer(time.Until(due))
 	defer timer.Stop()
 	hedge := timer.C
 	if s.request.atMostOnce {
@@ -181,8 +195,17 @@ func (s *retryState) follow(
 				return reply, err
 			}
 		case <-hedge:
+			// A late timer means that this process was paused or starved. The response may have
+			// arrived meanwhile, so allow some time to read it.
+			if extension := *hedgeDelay / 4; !isExtended && time.Since(due) > extension {
+				isExtended = true
+				timer.Reset(extension)
+				continue
+			}
 			s.nodes.avoid(newest, true)
-			*hedgeDelay = longer(*hedgeDelay)
+			if !s.request.isLeaseRenewal {
+				*hedgeDelay = longer(*hedgeDelay)
+			}
 			return nil, nil
 		case <-ctx.Done():
 			return nil, nil
@@ -207,6 +230,10 @@ type retryState struct {
 	// waits for a lock. rateJitter is the range of the next jitter.
 	rateRetriesUntil time.Time
 	rateJitter       time.Duration
+	// inFlight has the unfinished attempts of a renewal, oldest first. roundStartsAt is the start of
+	// its latest round through the nodes.
+	inFlight      []*attempt
+	roundStartsAt time.Time
 }
 
 func newRetryState(ctx context.Context, nodes *nodes, request *request) *retryState {
@@ -244,6 +271,28 @@ func (s *retryState) next() *attempt {
 	}
 	s.attempts = append(s.attempts, next)
 	return next
+}
+
+// paceRenewal adapts the next attempt of a lease renewal to the steady pace of one hedging delay.
+func (s *retryState) paceRenewal(next *attempt, pace time.Duration) {
+	next.discardsPool = len(s.attempts) > 1
+	if next.endpoint == s.endpoints[0] {
+		// Only a round in which all nodes have failed quickly is followed by a pause.
+		next.backoff = maxDuration(jitter(pace, 0.5)-time.Since(s.roundStartsAt), 0)
+		s.roundStartsAt = time.Now().Add(next.backoff)
+	}
+
+	var inFlight []*attempt
+	for _, one := range s.inFlight {
+		if one.ctx.Err() == nil {
+			inFlight = append(inFlight, one)
+		}
+	}
+	if len(inFlight) == renewalAttemptsMax {
+		// A slow cluster responds to the oldest attempts, and one that has just recovered to the newest.
+		inFlight[renewalAttemptsMax/2].cancel()
+	}
+	s.inFlight = append(inFlight, next)
 }
 
 // evaluate returns the final result of the call after a finished attempt, or nil and nil to retry.
