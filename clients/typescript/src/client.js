@@ -154,15 +154,8 @@ class Client {
    */
   async campaign(name, options = {}) {
     checkFields(options, CAMPAIGN_OPTIONS, "campaign options");
-    for (;;) {
-      // Candidates that inherited one holder name would share the lock, and all of them would lead.
-      const leadership = await this.acquire(name, { ...options, wait: Infinity, as: false });
-      if (!leadership.lost) {
-        return leadership;
-      }
-      // The caller's `abort` listeners would miss this loss. The release throws it as `LockLost`.
-      await leadership.release().catch(() => {});
-    }
+    // Candidates that inherited one holder name would share the lock, and all of them would lead.
+    return await this.acquire(name, { ...options, wait: Infinity, as: false });
   }
 
   /** @param {string} name */
@@ -266,8 +259,8 @@ function workOf(options, work) {
 }
 
 /**
- * Wraps work so that it does not start under a lock that is already lost, as after slow responses.
- * `once` has this check in its acquire, because it must not release a tick whose job has not run.
+ * Wraps work so that it does not start under a lock that was lost in a pause after the acquire.
+ * `once` omits this check, because it must not release a tick whose job has not run.
  * @template T
  * @param {(lock: Lock) => T} work
  * @returns {(lock: Lock) => T}

@@ -46,6 +46,32 @@ class LockLost extends OarlockError {
   code = "lock-lost";
   /** @type {string | undefined} */
   reason;
+
+  /**
+   * @override
+   * @param {unknown} error
+   */
+  static [Symbol.hasInstance](error) {
+    return super[Symbol.hasInstance](error) ||
+      (this === LockLost && error instanceof LateGrantError);
+  }
+}
+
+/**
+ * An acquire got only grants that were already lost. Programs catch this case as `UnknownOutcome` or
+ * as `LockLost`, so it is an instance of both.
+ */
+class LateGrantError extends UnknownOutcome {
+  /**
+   * @param {string} names
+   * @param {string} advice
+   */
+  constructor(names, advice) {
+    super(
+      `lock ${names} was granted, but was already lost when the response arrived, so no work has ` +
+        `started; use a longer TTL, and ${advice}`,
+    );
+  }
 }
 
 class Refused extends OarlockError {
@@ -136,6 +162,7 @@ function rejectionError(problem) {
 module.exports = {
   CERTIFICATE_REFUSED,
   certificateError,
+  LateGrantError,
   LockHeld,
   LockLost,
   nameErrors,

@@ -2,13 +2,17 @@
 //
 // These locks are not renewed in the background, and an aborted acquire is not undone. An acquire
 // returns the existing lease if the holder already has the lock, so undoing it could release a lock
-// that another job relies on.
+// that another job relies on. For the same reason, a grant that arrives too late is not released. The
+// next attempt restarts its TTL, or acquires the lock again if it has expired.
 
 "use strict";
 
 const { clearTimeout, performance, setTimeout } = require("./builtins.js");
+const { clock } = require("./clock.js");
+const { untilHeld } = require("./lategrant.js");
 const { LEGACY_WAIT_MAX, sendByName } = require("./legacy.js");
 const { mayRequeue, placeOf, REQUEST_WAIT_MAX, withWait } = require("./locking.js");
+const { leasesOf } = require("./renewal.js");
 const { holderRelease, holderRenewal, singleLockSpec, withRequestId } = require("./requests.js");
 const { tryAcquire, waitForGrant } = require("./waiting.js");
 
@@ -49,13 +53,14 @@ class NamedHolder {
    */
   async acquire(lock, options) {
     const spec = singleLockSpec(lock, options, this.#identity);
-    options.signal?.throwIfAborted();
-    const { data } = spec.wait > 0
-      ? await this.#wait(spec, options)
-      : await tryAcquire(this.#nodes, withRequestId(spec), this.#timeout, {
-        givenUp: options.signal,
-      });
-    return { lock: data.lock, token: data.token };
+    const { signal } = options;
+    return await untilHeld(spec, this.#timeout, signal, async (wait) => {
+      const reply = wait > 0
+        ? await this.#wait({ ...spec, wait }, options)
+        : await tryAcquire(this.#nodes, withRequestId(spec), this.#timeout, { givenUp: signal });
+      const isLost = leasesOf(reply).some(({ until }) => until <= clock.now());
+      return isLost ? undefined : { lock: reply.data.lock, token: reply.data.token };
+    });
   }
 
   /**

@@ -288,8 +288,10 @@ export class Client {
   ): Promise<T>;
 
   /**
-   * Acquires a lock, which is held until `release()` or the end of an `await using` block. Call
-   * `raiseIfLost()` before the work: an `abort` listener misses a loss that has already happened.
+   * Acquires a lock, which is held until `release()` or the end of an `await using` block.
+   *
+   * The lock is held when the call returns. If a grant is already lost when it arrives, the client
+   * releases it and tries again, until `wait` plus its `timeout` has passed.
    */
   acquire(name: string, options?: LockOptions): Promise<Lock>;
 
@@ -305,8 +307,8 @@ export class Client {
    *
    * Throws `LockHeld` if no host does the job: the lock is frozen, reserved or in its lock-delay,
    * or the run of this tick lost it. To rerun a tick, use `lock`, which does not count as one.
-   * Throws `LockLost` if this host lost the lock, also before `work` could start. `OARLOCK_AS` has no
-   * effect.
+   * Throws `LockLost` if this host lost the lock. A grant that is already lost is not retried, and
+   * throws `UnknownOutcome`. `OARLOCK_AS` has no effect.
    */
   once(name: string, every: Duration, work: (lock: Lock) => unknown): Promise<boolean>;
   once(
@@ -456,7 +458,12 @@ export class OarlockError extends Error {
 export class SettingsError extends OarlockError {}
 /** No node responded in time. The request was not applied. */
 export class Unreachable extends OarlockError {}
-/** The response was lost. The request may or may not have been applied. */
+/**
+ * The response was lost. The request may or may not have been applied.
+ *
+ * An acquire also throws it if its grants were already lost when they arrived. No work has started
+ * then. That error has the code `unknown-outcome`, and is an `instanceof LockLost` too.
+ */
 export class UnknownOutcome extends OarlockError {}
 /** The lock is no longer held, although this program did not release it. */
 export class LockLost extends OarlockError {

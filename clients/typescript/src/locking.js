@@ -11,12 +11,15 @@
 const { performance } = require("./builtins.js");
 const { timeouts } = require("./attempt.js");
 const { sleep } = require("./clock.js");
-const { LockHeld, OarlockError, Refused, UnknownOutcome, WaitTimeout } = require("./errors.js");
+const { LockHeld, OarlockError, Refused, UnknownOutcome, Unreachable, WaitTimeout } = require(
+  "./errors.js",
+);
 const { markSelfConflict } = require("./held.js");
+const { untilHeld } = require("./lategrant.js");
 const { LEGACY_WAIT_MAX, legacyAcquire, needsFallback } = require("./legacy.js");
 const { HeldLeases, leasesOf } = require("./renewal.js");
 const { withRequestId } = require("./requests.js");
-const { lostBeforeRun, throwIfTickTaken } = require("./ticks.js");
+const { throwIfTickTaken } = require("./ticks.js");
 const { notifyReleased, tryAcquire, waitForGrant } = require("./waiting.js");
 const { warn } = require("./warn.js");
 
@@ -111,6 +114,7 @@ class Acquisition {
   }
 
   /**
+   * Returns the granted leases, which may already be lost.
    * @param {number} wait
    * @param {(event: any) => void} listener
    */
@@ -120,11 +124,13 @@ class Acquisition {
     try {
       await holding.confirm();
     } catch (error) {
-      await cleanUp(this.#releaseUnused(holding.leases.map(({ id }) => id)));
-      throw error;
-    }
-    if (this.#spec.tick !== undefined && holding.state !== "held") {
-      throw lostBeforeRun(this.#spec.names);
+      holding.release();
+      const isLost = error instanceof UnknownOutcome || error instanceof Unreachable ||
+        mayRequeue(error);
+      if (!isLost) {
+        await cleanUp(this.#releaseUnused(holding.leases.map(({ id }) => id)));
+        throw error;
+      }
     }
     return holding;
   }
@@ -230,9 +236,23 @@ function placeOf(event) {
  * @param {(event: any) => unknown} onQueued
  */
 async function acquire(nodes, spec, timeout, signal, onQueued) {
-  signal?.throwIfAborted();
-  const ends = performance.now() + (spec.wait || timeout);
-  for (let wait = spec.wait;; wait = spec.wait && Math.max(ends - performance.now(), 1)) {
+  return await untilHeld(spec, timeout, signal, (wait) => {
+    return acquireAndRequeue(nodes, { ...spec, wait }, timeout, signal, onQueued);
+  });
+}
+
+/**
+ * Acquires the locks, and queues again if the request loses its position. Returns `undefined` if the
+ * grant is already lost.
+ * @param {Nodes} nodes
+ * @param {AcquireSpec} spec
+ * @param {number} timeout
+ * @param {AbortSignal | undefined} signal
+ * @param {(event: any) => unknown} onQueued
+ */
+async function acquireAndRequeue(nodes, spec, timeout, signal, onQueued) {
+  const ends = performance.now() + spec.wait;
+  for (let { wait } = spec;; wait = Math.max(ends - performance.now(), 1)) {
     try {
       const requestWait = Math.min(wait, REQUEST_WAIT_MAX);
       return await acquireOnce(nodes, spec, requestWait, timeout, signal, onQueued);
@@ -245,10 +265,14 @@ async function acquire(nodes, spec, timeout, signal, onQueued) {
         markSelfConflict(error, nodes.cluster);
       }
       if (spec.tick !== undefined && error instanceof Refused && LEASE_ENDED.includes(error.type)) {
-        throw lostBeforeRun(spec.names);
+        return undefined;
       }
       if (!mayRequeue(error)) {
         throw error;
+      }
+      if (wait === 0) {
+        // The request was never queued, so its grant ended before a response arrived.
+        return undefined;
       }
       if (performance.now() >= ends) {
         throw new WaitTimeout(
@@ -262,7 +286,8 @@ async function acquire(nodes, spec, timeout, signal, onQueued) {
 }
 
 /**
- * Sends one request, and undoes it if the signal is aborted or `onQueued` throws.
+ * Sends one request, and undoes it if the signal is aborted or `onQueued` throws. If the grant is
+ * already lost, releases it and returns `undefined`.
  * @param {Nodes} nodes
  * @param {AcquireSpec} spec
  * @param {number} wait
@@ -285,6 +310,12 @@ async function acquireOnce(nodes, spec, wait, timeout, signal, onQueued) {
     await Promise.race([acquisition.granted, givenUp]);
     signal?.throwIfAborted();
     const holding = await acquisition.granted;
+    if (holding.state !== "held") {
+      // The next attempt would be rejected by this lease, so it waits for the release. If the release
+      // fails, the lease is about to expire anyway.
+      await Promise.race([acquisition.undo().catch(() => {}), givenUp]);
+      return undefined;
+    }
     holding.keepAlive();
     return holding;
   } catch (error) {

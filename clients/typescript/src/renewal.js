@@ -240,8 +240,18 @@ class HeldLeases {
     );
     error.reason = reason;
     this.#lost.abort(error);
-    warn(`lock ${this.names} was lost: ${why}`);
+    this.#warn(`lock ${this.names} was lost: ${why}`);
     return error;
+  }
+
+  /**
+   * Warns, unless the program has not received the lock. Its acquire reports the result then.
+   * @param {string} text
+   */
+  #warn(text) {
+    if (this.#isDelivered) {
+      warn(text);
+    }
   }
 
   /** Schedules the next renewal. */
@@ -341,7 +351,7 @@ class HeldLeases {
         if (!mayPass || clock.now() >= ends || signal.aborted) {
           throw error;
         }
-        warn(`renewal of lock \`${lease.name}\` failed, retrying: ${error.message}`);
+        this.#warn(`renewal of lock \`${lease.name}\` failed, retrying: ${error.message}`);
         await sleep(hedgeDelay, { signal, ref: !isBackground });
       }
     }

@@ -5,7 +5,7 @@
 
 "use strict";
 
-const { LockHeld, LockLost } = require("./errors.js");
+const { LockHeld } = require("./errors.js");
 const { NAME_KEY } = require("./identity.js");
 const { warn } = require("./warn.js");
 
@@ -45,16 +45,4 @@ function throwIfTickTaken(error, isLegacy) {
   throw new TickTakenError(error.message);
 }
 
-/**
- * Returns the error for a start that took its tick, but lost the lock before the job could run. Such
- * a start must not acquire again: the cluster would report its own tick as taken, and `once` would
- * return `false` although no host runs the job.
- * @param {string} names
- */
-function lostBeforeRun(names) {
-  return new LockLost(
-    `lock ${names} was lost before its job could start; to run this tick, use lock()`,
-  );
-}
-
-module.exports = { lostBeforeRun, throwIfTickTaken, TickTakenError };
+module.exports = { throwIfTickTaken, TickTakenError };

@@ -21,9 +21,8 @@ const TIMER_MAX = 2 ** 31 - 1;
  * Returns a function that cancels the timer.
  * @param {number} span
  * @param {() => void} onTimeout
- * @param {object} [options]
- * @param {number} [options.ends] The caller's deadline, which a blocked loop does not postpone.
- * @param {boolean} [options.isBackground] Does not keep the process alive.
+ * @param {{ ends?: number, isBackground?: boolean }} options `ends`: the caller's deadline, which a
+ *   blocked loop does not postpone. `isBackground`: does not keep the process alive.
  */
 function startTimer(span, onTimeout, { ends = Infinity, isBackground = false } = {}) {
   /** @type {NodeJS.Timeout | undefined} */

@@ -1,39 +1,121 @@
-// Locks that are lost before the program receives them.
+// Grants that are already lost when they arrive.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { setImmediate as nextTurn } from "node:timers/promises";
 
-import { Client, LockLost } from "../src/index.mjs";
-import { eventually, healthy, lease, start } from "./mock-node.js";
+import { Client, LockLost, UnknownOutcome } from "../src/index.mjs";
+import { HANG, lease, problem, start, withEscalation } from "./mock-node.js";
 
-/** Grants and renewals succeed, but leave no time to use the lock. */
-function late({ path }) {
-  const body = lease(0, { released: true });
+/** Grants and renews leases with this many milliseconds left. */
+function grant({ path }, remaining) {
+  const body = lease(remaining, { released: true });
   return { status: 200, body: path === "/v1/locks" ? { leases: [body] } : body };
 }
 
-for (const [method, names] of [["lock", "a"], ["locks", ["a"]]]) {
-  test(`${method} does not start the work under a lost lock`, async (t) => {
-    const node = await start(t, late);
-    const client = new Client({ endpoints: node.endpoint });
-    await assert.rejects(client[method](names, () => assert.fail("the work ran")), LockLost);
-    await eventually("the lease is released", () => node.requests("DELETE", "leases").length > 0);
+function acquires(node) {
+  return node.requests("POST", "/v1/locks");
+}
+
+/** Starts a node whose first grant has no time left. */
+async function lateOnce(t, renewal = (received) => grant(received, 0)) {
+  const node = await start(t, (received) => {
+    if (acquires(node).length > 1) {
+      return grant(received, 30_000);
+    }
+    return received.path.endsWith("/renew") ? renewal(received) : grant(received, 0);
+  });
+  return node;
+}
+
+function collectWarnings(t) {
+  const warnings = [];
+  const listener = ({ message }) => warnings.push(message);
+  process.on("warning", listener);
+  t.after(() => process.off("warning", listener));
+  return warnings;
+}
+
+const CALLS = {
+  acquire: (client) => client.acquire("a"),
+  "acquire with a wait": (client) => client.acquire("a", { wait: 0.05 }),
+  acquireAll: (client) => client.acquireAll(["a"]),
+  lock: (client, work) => client.lock("a", work),
+  locks: (client, work) => client.locks(["a"], work),
+};
+
+for (const [name, call] of Object.entries(CALLS)) {
+  test(`${name} releases a lost grant and tries again`, async (t) => {
+    const warnings = collectWarnings(t);
+    const node = await lateOnce(t);
+    const check = (lock) => assert.equal(lock?.lost ?? false, false);
+    check(await call(new Client({ endpoints: node.endpoint, timeout: 60 }), check));
+
+    const [first, second] = acquires(node);
+    assert.notEqual(first.body.request_id, second.body.request_id);
+    assert.ok(node.requests("DELETE", "leases")[0].at < second.at);
+    await nextTurn();
+    assert.deepEqual(warnings, []);
+  });
+
+  test(`${name} fails with an unknown outcome if every grant is lost`, async (t) => {
+    await withEscalation([0.3, 3, 30], async (timeout) => {
+      const node = await start(t, (received) => grant(received, 0));
+      const client = new Client({ endpoints: node.endpoint, timeout });
+      await assert.rejects(call(client, () => assert.fail("the work ran")), (error) => {
+        assert.match(error.message, /no work has started; use a longer TTL/);
+        assert.equal(error.code, "unknown-outcome");
+        return error instanceof UnknownOutcome && error instanceof LockLost;
+      });
+      assert.equal(node.requests("DELETE", "leases").length, acquires(node).length);
+    });
   });
 }
 
-test("campaign continues if its grant is already lost", async (t) => {
-  const node = await start(t, (received) => {
-    const isFirstGrant = node.requests("DELETE", "leases").length === 0;
-    return isFirstGrant ? late(received) : healthy(received);
-  });
-  const leadership = await new Client({ endpoints: node.endpoint }).campaign("a");
+test("grant is retried if its first renewal hangs or finds it expired", async (t) => {
+  const warnings = collectWarnings(t);
+  for (const renewal of [HANG, problem("lease-gone", 410, { how: "expired" })]) {
+    const node = await lateOnce(t, () => renewal);
+    const client = new Client({ endpoints: node.endpoint, timeout: 60 });
+    await (await client.acquire("a", { ttl: 0.5 })).release();
+    assert.equal(acquires(node).length, 2);
+  }
+  await nextTurn();
+  assert.deepEqual(warnings, []);
+});
+
+test("grant that was released by its holder name is not retried", async (t) => {
+  const node = await lateOnce(t, () => problem("lease-gone", 410, { how: "released" }));
+  const acquiring = new Client({ endpoints: node.endpoint }).acquire("a", { as: "b" });
+  await assert.rejects(acquiring, { type: "lease-gone" });
+});
+
+test("campaign continues after a lost grant", async (t) => {
+  const leadership = await new Client({ endpoints: (await lateOnce(t)).endpoint }).campaign("a");
   assert.equal(leadership.lost, false);
   await leadership.release();
 });
 
-test("acquire returns a lock that reports the loss", async (t) => {
-  const node = await start(t, late);
-  const lock = await new Client({ endpoints: node.endpoint }).acquire("a");
-  assert.ok(lock.ended.aborted);
-  await assert.rejects(lock.release(), LockLost);
+test("named holder tries again without releasing a lost grant", async (t) => {
+  const node = await lateOnce(t);
+  await new Client({ endpoints: node.endpoint, timeout: 60 }).holder("b").acquire("a", { ttl: 30 });
+  assert.deepEqual(node.received.map(({ path }) => path), ["/v1/locks/a", "/v1/locks/a"]);
+});
+
+test("abort ends the retries of lost grants", async (t) => {
+  const stop = new AbortController();
+  const node = await start(t, (received) => {
+    if (received.method === "DELETE") {
+      stop.abort();
+    }
+    return grant(received, 0);
+  });
+  const campaign = new Client({ endpoints: node.endpoint }).campaign("a", { signal: stop.signal });
+  await assert.rejects(campaign, { name: "AbortError" });
+  assert.equal(acquires(node).length, 1);
+});
+
+test("other unknown outcomes are not instances of LockLost", () => {
+  assert.equal(new UnknownOutcome("a") instanceof LockLost, false);
+  assert.equal(new LockLost("a") instanceof LockLost, true);
 });

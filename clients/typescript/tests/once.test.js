@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { Client, LockHeld, LockLost } from "../src/index.mjs";
+import { Client, LockHeld, LockLost, UnknownOutcome } from "../src/index.mjs";
 import { CUT, healthy, lease, problem, start } from "./mock-node.js";
 
 const nothing = () => {};
@@ -75,7 +75,9 @@ for (const renewal of [EXPIRING, problem("lease-gone", 410, { how: "expired" })]
       return isResent ? problem("tick-done", 409) : EXPIRING;
     });
     const client = new Client({ endpoints: node.endpoint });
-    await assert.rejects(client.once("a", 600, () => assert.fail("the job ran")), LockLost);
+    await assert.rejects(client.once("a", 600, () => assert.fail("the job ran")), (error) => {
+      return error instanceof UnknownOutcome && error instanceof LockLost;
+    });
     assert.deepEqual(node.requests("DELETE", ""), []);
   });
 }
