@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use oarlock_text::jwt;
-use tokio::task::spawn_blocking;
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::auth::identity::{Identity, IdentitySource};
@@ -213,13 +213,19 @@ impl Credentials {
             // The guard clears `is_reloading` when the source returns or panics.
             let reload_guard = ReloadGuard(Arc::clone(&self.current));
 
-            // A result that arrives after the timeout is still stored, for later requests.
-            let reload = spawn_blocking(move || {
+            // A result that arrives after the timeout is still stored, for later requests. If no
+            // thread can start, this reload is skipped, whereas `spawn_blocking` would panic.
+            let (running_guard, finished) = oneshot::channel::<()>();
+            let thread = std::thread::Builder::new().name("oarlock-reload".to_owned());
+            let _ = thread.spawn(move || {
+                // The flag is cleared before the channel closes, because locals drop in reverse.
+                let _running_guard = running_guard;
+                let reload_guard = reload_guard;
                 if let Some(reloaded) = source() {
                     reload_guard.0.replace(reloaded);
                 }
             });
-            let _ = timeout(RELOAD_TIMEOUT, reload).await;
+            let _ = timeout(RELOAD_TIMEOUT, finished).await;
         }
 
         self.generation() != known_generation
@@ -234,10 +240,13 @@ mod tests {
         Identity::default().with_token(text).expect("a token")
     }
 
-    /// A paused clock does not advance during a blocking task, so no reload times out on a slow
-    /// host.
     #[tokio::test(start_paused = true)]
     async fn refresh_detects_changed_identity() {
+        // A paused clock does not advance during a blocking task, so no reload times out on a slow
+        // host.
+        let (_test_guard, test_ended) = oneshot::channel::<()>();
+        tokio::task::spawn_blocking(move || test_ended.blocking_recv());
+
         let next = Arc::new(Mutex::new("oarkey1-a"));
         let source = Arc::clone(&next);
         let identity = token("oarkey1-a").renewed_by(move || {
