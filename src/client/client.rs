@@ -11,13 +11,14 @@
 //!  config      options, from the application or the environment
 //!  transport   connections, the ranking of nodes, hedging
 //!  auth        credentials, and their replacement at run time
-//!  net         addresses, proxies, TLS settings
+//!  net         addresses, DNS, proxies, TLS settings
 //! ```
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::Duration;
 
 use oarlock_core::command::LEVEL_OF_HOLDER_RULES;
 use tokio::sync::watch;
@@ -25,7 +26,7 @@ use tokio::sync::watch;
 use crate::clock::ms;
 use crate::config::options::Options;
 use crate::transport::copies::CopyTracker;
-use crate::transport::hedge::HEDGE_DELAY;
+use crate::transport::hedge::{HEDGE_DELAY, RESEND_INTERVAL};
 use crate::transport::nodes::Nodes;
 use crate::transport::wait_budget::WaitQueue;
 use crate::wire::Problem;
@@ -43,6 +44,8 @@ pub struct Client {
     pub(crate) nodes: Arc<Nodes>,
     /// Current hedging delay for renewals.
     pub(crate) renewal_hedge_ms: Arc<AtomicU64>,
+    /// The interval at which this clone sends a renewal or release again while it has no result.
+    pub(crate) resend_interval: Duration,
     /// Number of releases and cancellations in progress; see [`Client::given_back`].
     pub(crate) pending_cleanups: Arc<watch::Sender<usize>>,
     /// Whether a request that is rejected with `not-upgraded` is retried until its deadline.
@@ -70,6 +73,7 @@ impl Client {
             options: Arc::new(options),
             nodes: Arc::new(nodes),
             renewal_hedge_ms: Arc::new(AtomicU64::new(ms(HEDGE_DELAY))),
+            resend_interval: RESEND_INTERVAL,
             pending_cleanups: Arc::default(),
             waits_for_upgrade: true,
             required_level: LEVEL_OF_HOLDER_RULES,

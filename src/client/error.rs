@@ -1,11 +1,12 @@
 //! Error types of the client.
 
-use std::fmt;
+use std::{fmt, io};
 
 use hyper::StatusCode;
 use oarlock_core::command::LEVEL_OF_HOLDER_RULES;
 use oarlock_text::escape::escape_line;
 use oarlock_text::jwt;
+use rustix::io::Errno;
 
 use crate::wire::{Fate, Problem, ProblemExtensions};
 
@@ -19,7 +20,10 @@ pub(crate) const NOT_UPGRADED: &str = "rejected until all nodes are upgraded: ";
 /// Marks the rejection of an expired ID token in the message of a failed attempt.
 pub(crate) const ID_TOKEN_EXPIRED: &str = "waiting for a new ID token: ";
 /// Marks `EMFILE` and `ENFILE` in the message of a failed attempt.
-pub(crate) const OUT_OF_DESCRIPTORS: &str = "this process is out of file descriptors";
+const OUT_OF_DESCRIPTORS: &str = "this process is out of file descriptors";
+/// Starts the message of [`ClientError::Unknown`] for a late grant.
+const LATE_GRANT: &str = "the lock was granted, but lost before it could be used, so no work has \
+                          started; use a longer TTL";
 /// Ends the `detail` of a rejection if a guard of this process holds the lock.
 pub(crate) const HELD_BY_CALLER: &str =
     "; this process holds the lock itself, and locks are not reentrant";
@@ -53,6 +57,24 @@ impl ClientError {
     pub(crate) fn certificate_rejected(detail: String) -> Self {
         let title = "The nodes rejected the client certificate";
         Self::Refused(Box::new(Problem::new(CERTIFICATE_REFUSED, title, 401, detail)))
+    }
+
+    /// Creates the error for a lock that was already lost when its grant arrived.
+    pub(crate) fn late_grant(cause: &str) -> Self {
+        Self::Unknown(format!("{LATE_GRANT} ({cause})"))
+    }
+
+    /// Whether an acquire failed because the lock was already lost when its grant arrived, or had
+    /// expired before a node could respond.
+    #[doc(hidden)]
+    pub fn is_late_grant(&self) -> bool {
+        match self {
+            Self::Unknown(reason) => reason.starts_with(LATE_GRANT),
+            Self::Refused(problem) => {
+                problem.kind == "lease-gone" && problem.how.as_deref() == Some("expired")
+            }
+            Self::Unreachable(_) | Self::Insecure(_) | Self::Protocol(_) => false,
+        }
     }
 
     /// Whether a node kept rejecting the request until the deadline because it or the cluster is
@@ -147,6 +169,15 @@ impl fmt::Display for ClientError {
 }
 
 impl std::error::Error for ClientError {}
+
+/// Describes why a lookup or a connection failed.
+pub(crate) fn describe_io_error(error: &io::Error) -> String {
+    match Errno::from_io_error(error) {
+        // The fault is in this process, so the message must not blame the node.
+        Some(Errno::MFILE | Errno::NFILE) => format!("{OUT_OF_DESCRIPTORS}: {error}"),
+        _ => error.to_string(),
+    }
+}
 
 /// Returns the reason of a force release. [`Problem`] cannot gain a field, so the reason is read
 /// from `detail`, where nodes of all releases put it.

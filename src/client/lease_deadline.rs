@@ -18,6 +18,8 @@ const MARGIN: Duration = Duration::from_millis(50);
 /// measured from when the request was sent, and allows 1 % for clock drift plus a margin of 50 ms.
 #[derive(Debug, Clone, Copy)]
 pub struct Trust {
+    /// The earliest time at which the leader can have read the remaining time of the lease.
+    pub(crate) counted_from: Duration,
     until: Option<Duration>,
 }
 
@@ -34,21 +36,23 @@ impl Trust {
     }
 
     pub(crate) fn new(sent_at: Duration, waited_ms: u64, remaining_ms: Option<u64>) -> Self {
+        let counted_from = sent_at + Duration::from_millis(waited_ms - waited_ms.div_ceil(100));
+
         // A lease without expiry has no deadline.
-        let Some(remaining_ms) = remaining_ms else { return Self { until: None } };
+        let Some(remaining_ms) = remaining_ms else { return Self { counted_from, until: None } };
 
         // The leader measured both times with its own clock, which may be 1 % faster than this one.
         let lifetime_ms = waited_ms.saturating_add(remaining_ms);
         let drift_ms = lifetime_ms.div_ceil(100);
         let safe_lifetime = Duration::from_millis(lifetime_ms - drift_ms).saturating_sub(MARGIN);
-        Self { until: Some(sent_at + safe_lifetime) }
+        Self { counted_from, until: Some(sent_at + safe_lifetime) }
     }
 
     /// Returns the earlier of two deadlines. Any deadline is earlier than none.
     pub(crate) fn earlier_of(self, other: Self) -> Self {
         match (self.until, other.until) {
-            (Some(own), Some(others)) => Self { until: Some(own.min(others)) },
-            (Some(_), None) => self,
+            (Some(own), Some(others)) if others < own => other,
+            (Some(_), _) => self,
             (None, _) => other,
         }
     }

@@ -39,6 +39,8 @@ pub use lock::named_holder::{Enqueued, HolderClient};
 pub use lock::once::{is_tick_taken, shortest_hold, tick_of_now};
 pub use net::endpoint::Endpoint;
 pub use net::tls::Certified;
+#[doc(hidden)]
+pub use net::{dial::dial, dns::resolve};
 pub use request::id::request_id;
 pub use transport::event_stream::StreamEvent;
 pub use transport::socket::Socket;

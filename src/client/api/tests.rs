@@ -10,6 +10,7 @@ use crate::client::Client;
 use crate::config::options::Options;
 use crate::error::ClientError;
 use crate::lock::keep_alive::Loss;
+use crate::net::dns::{finish_lookup, hang_lookup, lookup_problem};
 use crate::wire::{
     AcquireRequest, FailedLeaseStatus, FailureRequest, ListedLocks, PastGrant, Terms, WithTerms,
     WorkResult,
@@ -172,7 +173,7 @@ async fn reject_resend_once(listener: TcpListener) {
     tokio::time::advance(Duration::from_mins(55)).await;
     tokio::time::resume();
 
-    let grant = format!(r#"{{"leases":[{GRANT}]}}"#);
+    let grant = format!(r#"{{"leases":[{}]}}"#, long_grant().1);
     let mut rejections = [(429, AT_QUOTA); 2].into_iter();
     while let Ok((mut stream, _)) = listener.accept().await {
         if let Some(request) = read_request(&mut stream).await
@@ -517,10 +518,7 @@ async fn scheduled_start_that_loses_its_lock_fails_without_release() {
         let (address, node) = node(vec![grant.clone(), renewal, (400, BAD_REQUEST.into())]).await;
         let client = client(vec![address]);
         let result = client.once("a", Duration::from_secs(10)).await;
-        assert!(
-            matches!(result, Err(ClientError::Unknown(_) | ClientError::Refused(_))),
-            "{result:?}"
-        );
+        assert!(result.as_ref().is_err_and(ClientError::is_late_grant), "{result:?}");
         client.given_back().await;
         assert!(!node.is_finished(), "the lock was released");
     }
@@ -540,6 +538,57 @@ async fn watch_is_retried_after_rate_rejection() {
     let (address, _node) = node(vec![rate_rejection(), (400, BAD_REQUEST.into())]).await;
     let result = client(vec![address]).watch("", None).next().await;
     assert!(matches!(&result, Err(ClientError::Refused(it)) if it.status == 400), "{result:?}");
+}
+
+/// A label of 64 characters is too long for DNS, so a real lookup of this name fails without a query.
+fn unresolvable(label: &str) -> String {
+    format!("{label:x<64}.invalid")
+}
+
+#[tokio::test]
+async fn request_outlasts_slow_lookup_and_later_failures() {
+    // All attempts that wait for the lookup are sent when it finishes.
+    let (address, _) = node(vec![long_grant(); 100]).await;
+    let address: std::net::SocketAddr = address.parse().expect("an address");
+    let host = unresolvable("slow");
+    let (endpoints, deadline) =
+        (vec![format!("{host}:{}", address.port())], Duration::from_mins(1));
+    let client = Client::new(Options { endpoints, deadline, ..Options::default() });
+
+    hang_lookup(&host);
+    let lookup = async {
+        tokio::time::pause();
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        tokio::time::resume();
+        finish_lookup(&host, Ok(vec![address]));
+    };
+    let (renewed, ()) = tokio::join!(client.renew("0"), lookup);
+    renewed.expect("the lookup has finished");
+
+    // The node has closed the connection, and the next lookup fails.
+    client.renew("0").await.expect("the address is kept");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unfinished_lookup_is_named_in_error() {
+    let host = unresolvable("hanging");
+    hang_lookup(&host);
+    let client = client(vec![format!("{host}:1")]);
+
+    // A renewal exhausts the budget of hedged attempts, whose eviction must not count as ambiguous.
+    let errors = tokio::join!(client.renew("0"), client.lock("a").acquire());
+    for error in [errors.0.err(), errors.1.err()] {
+        let Some(ClientError::Unreachable(reason)) = error else { panic!("{error:?}") };
+        assert!(reason.contains(&format!("the DNS lookup of {host} has not finished")), "{reason}");
+    }
+}
+
+#[tokio::test]
+async fn first_request_looks_up_all_endpoints() {
+    let (address, _) = node(vec![long_grant()]).await;
+    let standby = format!("{}:1", unresolvable("standby"));
+    client(vec![address, standby.clone()]).renew("0").await.expect("renewed");
+    assert!(lookup_problem(&standby).is_some(), "no lookup has started");
 }
 
 fn with_token(endpoints: Vec<String>, identity: fn(Identity) -> Identity) -> Client {

@@ -244,6 +244,10 @@ impl LockBuilder {
     /// Acquires the lock, and renews it until the guard is released or dropped. If the lock is
     /// held, fails with `lock-held`, or with `wait-timeout` after a wait.
     ///
+    /// The lock is held when this returns. A grant that is already lost when it arrives is released
+    /// and requested again, until the wait plus [`Options::deadline`](crate::Options::deadline) has
+    /// passed. The error is then [`ClientError::Unknown`].
+    ///
     /// Dropping this future leaves the queue and releases any grant in a background task, which
     /// [`Client::given_back`] waits for.
     pub async fn acquire(mut self) -> Result<LockGuard, ClientError> {
@@ -253,18 +257,26 @@ impl LockBuilder {
         let mut remaining = deadline.saturating_sub(since_boot());
         loop {
             let wait = remaining.min(Duration::from_millis(LONG_WAIT_MS_MAX));
-            let result = self.acquire_with_new_request(wait).await;
-            let Err(ClientError::Refused(problem)) = &result else { return result };
+            let result = self.acquire_with_new_request(wait, deadline).await;
 
             remaining = deadline.saturating_sub(since_boot());
-            if !should_requeue(problem, wait, remaining) {
-                return result;
+            match result {
+                Ok(Some(guard)) => return Ok(guard),
+                Ok(None) => {}
+                Err(ClientError::Refused(problem)) if should_requeue(&problem, wait, remaining) => {
+                }
+                Err(error) => return Err(error),
             }
         }
     }
 
-    /// Sends one acquire with a new request id, and wraps its grant in a guard.
-    async fn acquire_with_new_request(&mut self, wait: Duration) -> Result<LockGuard, ClientError> {
+    /// Sends one acquire with a new request id, and wraps its grant in a guard. Returns `None` after
+    /// a late grant, if there is time for another attempt. `wait_until` ends the caller's wait.
+    async fn acquire_with_new_request(
+        &mut self,
+        wait: Duration,
+        wait_until: Duration,
+    ) -> Result<Option<LockGuard>, ClientError> {
         let request = self.new_request(wait);
         let id_source = IdSource::Generated;
         let route = Route::PreferSingleLock;
@@ -285,15 +297,30 @@ impl LockBuilder {
         };
 
         // After a definite failure, there is nothing to clean up.
-        let (granted, lease_deadline) =
-            result.inspect_err(|failure| pending.record_error(failure))?;
+        let (granted, lease_deadline) = match result {
+            Ok(grant) => grant,
+            Err(failure) => {
+                pending.record_error(&failure);
+                if !failure.error.is_late_grant() {
+                    return Err(failure.error);
+                }
+                return self
+                    .client
+                    .discard_grant(&[], failure.error, wait_until)
+                    .await
+                    .map(|()| None);
+            }
+        };
         pending.record_grant();
 
-        // `keep` starts the renewals, and may have to renew once first. Until it returns, dropping
-        // this future must still release the locks. If it fails, it has released them itself.
-        let guard = self.client.keep(granted.leases, lease_deadline, self.stop_before).await;
+        // Until the grant has a guard or is released, dropping this future must release the locks.
+        let (client, leases) = (&self.client, granted.leases);
+        let result = match client.confirm_grant(&leases, lease_deadline, self.stop_before).await {
+            Ok(trust) => Ok(Some(client.start_guard(leases, trust, self.stop_before))),
+            Err(error) => client.discard_grant(&leases, error, wait_until).await.map(|()| None),
+        };
         pending.disarm();
-        guard
+        result
     }
 
     /// Completes the builder's request with a wait, a new request id and the default owner.

@@ -11,7 +11,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -23,13 +23,12 @@ use crate::client::Client;
 use crate::error::ClientError;
 use crate::lease_deadline::Trust;
 use crate::lock::keep_alive::{
-    GuardState, KeepAlive, Loss, ReleaseRequest, release_all, renew_all,
+    GuardState, KeepAlive, Loss, ReleaseRequest, lease_ids_of, release_all,
 };
+use crate::lock::late_grant::RELEASE_TIMEOUT;
 use crate::lock::loss_timer;
 use crate::wire::{FailureRequest, FailureResponse, Lease, Wanted, WorkResult};
 
-/// Time limit for releasing locks whose initial renewal failed.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The reason of a loss that the keep-alive task has not reported in time.
 const OVERDUE_REASON: &str = "the process was paused, or the runtime that renews the lock is busy; \
                               use `spawn_blocking` for blocking work";
@@ -66,13 +65,15 @@ impl Client {
     /// Wraps leases from [`Client::acquire`] or [`Client::acquire_many`] in a guard that renews
     /// them, as [`LockBuilder::acquire`](crate::LockBuilder::acquire) does. Renews them first if
     /// `trust` has less than 90 % of their remaining time left.
+    ///
+    /// If the locks are already lost, releases them and fails with [`ClientError::Unknown`].
     pub async fn keep(
         &self,
         leases: Vec<Lease>,
         trust: Trust,
         stop_before: Option<Duration>,
     ) -> Result<LockGuard, ClientError> {
-        match self.confirm_grant(&leases, trust).await {
+        match self.confirm_grant(&leases, trust, stop_before).await {
             Ok(trust) => Ok(self.start_guard(leases, trust, stop_before)),
             Err(error) => {
                 // The caller gets no guard that could release the locks. If this fails too, they
@@ -82,21 +83,6 @@ impl Client {
                 Err(error)
             }
         }
-    }
-
-    /// Renews new leases if little of their local deadline `trust` is left, and returns the
-    /// deadline. Its allowance for clock drift grows with the time in the queue.
-    pub(crate) async fn confirm_grant(
-        &self,
-        leases: &[Lease],
-        trust: Trust,
-    ) -> Result<Trust, ClientError> {
-        if !needs_initial_renewal(leases, trust) {
-            return Ok(trust);
-        }
-        let (lease_deadline, _competing_request) =
-            Box::pin(renew_all(self.clone(), lease_ids_of(leases))).await?;
-        Ok(lease_deadline)
     }
 
     /// Starts the task that renews the leases, and returns their guard.
@@ -123,21 +109,6 @@ impl Client {
             releases_on_drop: AtomicBool::new(true),
         }
     }
-}
-
-fn lease_ids_of(leases: &[Lease]) -> Arc<[String]> {
-    leases.iter().map(|lease| lease.lease_id.clone()).collect()
-}
-
-/// Whether the local deadline leaves less than 90 % of the leases' remaining time. That happens
-/// after a long wait, because the allowance for clock drift grows with the time in the queue.
-fn needs_initial_renewal(leases: &[Lease], lease_deadline: Trust) -> bool {
-    // Leases without expiry need no renewal.
-    let Some(remaining_ms) = leases.iter().filter_map(|lease| lease.remaining_ms).min() else {
-        return false;
-    };
-    let required = Duration::from_millis(remaining_ms) * 9 / 10;
-    lease_deadline.left().is_none_or(|left| left < required)
 }
 
 impl LockGuard {
@@ -322,8 +293,8 @@ impl Future for UntilLost {
             return poll;
         }
 
-        // The timer's thread may not have run yet, after a late grant or a pause. Without this
-        // check, a biased `select!` would run one more step of the work.
+        // The timer's thread may not have run yet after a process pause. Without this check, a
+        // biased `select!` would run one more step of the work.
         let published = state.borrow();
         if published.is_overdue() {
             let timeout = || published.loss_by_timeout(OVERDUE_REASON.to_owned());

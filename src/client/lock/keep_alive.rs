@@ -12,14 +12,14 @@ use std::time::Duration;
 use oarlock_text::escape::escape_line;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until as sleep_until_instant};
 
 use crate::acquire::cleanup::CleanupGuard;
 use crate::client::Client;
 use crate::clock::{ms, since_boot, sleep_until};
 use crate::error::{ClientError, force_reason};
 use crate::lease_deadline::Trust;
-use crate::wire::{Problem, Wanted};
+use crate::transport::hedge::RESEND_INTERVAL;
+use crate::wire::{Lease, Problem, Wanted};
 
 /// Renewal interval for a lock without a TTL, which serves only to detect a force-release.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -27,11 +27,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 const INTERVAL_MIN: Duration = Duration::from_millis(5);
 /// Minimum renewal interval for which renewals are aligned; see [`align_renewal`].
 const ALIGNED_INTERVAL_MIN: Duration = Duration::from_millis(200);
-/// Maximum time between two attempts of one renewal. Without it, a lease with a TTL of a day would
-/// stay unrenewed for half an hour after an outage.
-const HEDGE_DELAY_MAX: Duration = Duration::from_millis(2_500);
-/// Maximum concurrent attempts of one renewal.
-const ATTEMPTS_MAX: usize = 4;
+/// Minimum number of resend intervals in the time that a renewal has to succeed. With six, an attempt
+/// follows in time after an outage of a quarter of the TTL.
+const RESENDS_MIN: u32 = 6;
 
 /// The reason why the application no longer holds a lock, as its lock guard reports it.
 #[derive(Debug, Clone)]
@@ -157,33 +155,47 @@ struct RenewalPlan {
 impl RenewalPlan {
     /// By default the renewal starts after a third of the TTL, and has another third to succeed.
     ///
+    /// The times count from the request that yielded the deadline, so a slow response does not
+    /// shorten the time that the next renewal has.
+    ///
     /// The notice is at least that of the previous plan. Renewals do not extend a maximum hold
     /// time, so a notice computed as a fraction of the remaining time would shrink to zero.
     fn new(
-        now: Duration,
         lease_deadline: Trust,
         stop_before: Option<Duration>,
         previous_notice: Duration,
     ) -> Self {
+        let start = lease_deadline.counted_from;
+
         // A lease without expiry is renewed only to detect a force release.
         let Some(until) = lease_deadline.until() else {
-            return Self { renew_at: now + POLL_INTERVAL, lost_at: None, notice: previous_notice };
+            return Self {
+                renew_at: start + POLL_INTERVAL,
+                lost_at: None,
+                notice: previous_notice,
+            };
         };
 
         // A notice of more than half would leave too little time for the renewal.
-        let remaining = until.saturating_sub(now);
+        let remaining = until.saturating_sub(start);
         let notice = stop_before.unwrap_or(remaining / 3).min(remaining / 2).max(previous_notice);
         let lost_at = until.saturating_sub(notice);
 
-        let renew_at = now + (lost_at.saturating_sub(now) / 2).max(INTERVAL_MIN);
+        let renew_at = start + (lost_at.saturating_sub(start) / 2).max(INTERVAL_MIN);
         Self { renew_at, lost_at: Some(lost_at), notice }
     }
 
-    /// The time between two attempts of the renewal: 25 % of the time that it has to succeed.
-    fn hedge_delay(self) -> Duration {
+    /// The time between two attempts of the renewal at one node.
+    fn resend_interval(self) -> Duration {
         let time_to_succeed = self.lost_at.unwrap_or(Duration::MAX).saturating_sub(self.renew_at);
-        (time_to_succeed / 4).clamp(INTERVAL_MIN, HEDGE_DELAY_MAX)
+        (time_to_succeed / RESENDS_MIN).clamp(INTERVAL_MIN, RESEND_INTERVAL)
     }
+}
+
+/// Whether a guard with this deadline would report the loss of its locks immediately.
+pub(crate) fn counts_as_lost(lease_deadline: Trust, stop_before: Option<Duration>) -> bool {
+    let plan = RenewalPlan::new(lease_deadline, stop_before, Duration::ZERO);
+    plan.lost_at.is_some_and(|lost_at| since_boot() >= lost_at)
 }
 
 /// Whether a renewal extended the deadline by less than half the elapsed time, which indicates that
@@ -221,8 +233,7 @@ impl KeepAlive {
         lease_deadline: Trust,
         stop_before: Option<Duration>,
     ) -> (Self, watch::Receiver<GuardState>) {
-        let first_plan =
-            RenewalPlan::new(since_boot(), lease_deadline, stop_before, Duration::ZERO);
+        let first_plan = RenewalPlan::new(lease_deadline, stop_before, Duration::ZERO);
         let (state, receiver) = watch::channel(GuardState::new(lease_deadline, None, first_plan));
         (Self { client, lease_ids, stop_before, first_plan, state }, receiver)
     }
@@ -301,7 +312,8 @@ impl KeepAlive {
             // Align the renewals of this client's locks, so that they are batched. The phase is
             // random, so that different clients do not align.
             let phase = self.client.nodes.renewal_phase;
-            sleep_until(align_renewal(since_boot(), plan.renew_at, phase)).await;
+            let start = self.state.borrow().lease_deadline.counted_from;
+            sleep_until(align_renewal(start, plan.renew_at, phase)).await;
 
             let sent_at = since_boot();
             let (lease_deadline, competing_request) = match self.renew(plan).await {
@@ -322,51 +334,47 @@ impl KeepAlive {
 
             // The notice is the time between the report of a loss and the deadline. Passing it on
             // keeps it from shrinking as a capped deadline approaches.
-            plan = RenewalPlan::new(now, lease_deadline, self.stop_before, plan.notice);
+            plan = RenewalPlan::new(lease_deadline, self.stop_before, plan.notice);
             let state = GuardState::new(lease_deadline, competing_request, plan);
             self.state.send_replace(GuardState { is_at_max_hold, ..state });
         }
     }
 
-    /// Performs one renewal. Attempts overlap, so an unresponsive one does not delay the next. The
-    /// lock is lost if none succeeds by `plan.lost_at`.
+    /// Performs one renewal. The lock is lost if that has not succeeded by `plan.lost_at`.
     async fn renew(&self, plan: RenewalPlan) -> Result<Renewed, Loss> {
-        let hedge_delay = plan.hedge_delay();
-        let mut attempts = JoinSet::new();
-        let mut next_attempt_at = Instant::now();
+        // While a request gets no response, the client resends it on new connections.
+        let client = Client { resend_interval: plan.resend_interval(), ..self.client.clone() };
         let mut last_error = "no node responded".to_owned();
+        let mut send_at = Duration::ZERO;
 
         loop {
-            tokio::select! {
+            let renewal = async {
+                sleep_until(send_at).await;
+                send_at = since_boot() + client.resend_interval / 2;
+                Box::pin(renew_all(client.clone(), Arc::clone(&self.lease_ids))).await
+            };
+            let result = tokio::select! {
                 // The deadline goes first. After a process pause, the guard may already have
                 // reported the loss, and a late response must not undo that.
                 biased;
                 () = sleep_until(plan.lost_at.unwrap_or(Duration::MAX)) => {
                     return Err(self.state.borrow().loss_by_timeout(last_error));
                 }
-                Some(result) = attempts.join_next() => match result {
-                    Ok(Ok(renewed)) => return Ok(renewed),
-                    Ok(Err(ClientError::Refused(problem))) if has_lease_ended(&problem) => {
-                        return Err(Loss::Ended(problem));
-                    }
-                    Ok(Err(error)) => {
-                        // Without a source for another certificate, every retry would fail too.
-                        let credentials = &self.client.nodes.credentials;
-                        if error.is_certificate_rejected() && !credentials.can_change() {
-                            return Err(Loss::NotRenewed(error.to_string()));
-                        }
+                result = renewal => result,
+            };
 
-                        // A failed attempt is replaced sooner than a slow one.
-                        last_error = error.to_string();
-                        let retry_delay = (hedge_delay / 4).max(INTERVAL_MIN);
-                        next_attempt_at = next_attempt_at.min(Instant::now() + retry_delay);
-                    }
-                    Err(join_error) => last_error = join_error.to_string(),
-                },
-                () = sleep_until_instant(next_attempt_at), if attempts.len() < ATTEMPTS_MAX => {
-                    attempts.spawn(renew_all(self.client.clone(), Arc::clone(&self.lease_ids)));
-                    next_attempt_at = Instant::now() + hedge_delay;
+            let error = match result {
+                Ok(renewed) => return Ok(renewed),
+                Err(ClientError::Refused(problem)) if has_lease_ended(&problem) => {
+                    return Err(Loss::Ended(problem));
                 }
+                Err(error) => error,
+            };
+            last_error = error.to_string();
+
+            // Without a source for another certificate, every retry would fail too.
+            if error.is_certificate_rejected() && !client.nodes.credentials.can_change() {
+                return Err(Loss::NotRenewed(last_error));
             }
         }
     }
@@ -380,6 +388,10 @@ fn has_lease_ended(problem: &Problem) -> bool {
         problem.kind.as_str(),
         "lease-gone" | "lease-unknown" | "session-gone" | "session-unknown"
     )
+}
+
+pub(crate) fn lease_ids_of(leases: &[Lease]) -> Arc<[String]> {
+    leases.iter().map(|lease| lease.lease_id.clone()).collect()
 }
 
 /// Renews leases concurrently. Returns their earliest local deadline, and a competing request if
@@ -449,7 +461,6 @@ pub(crate) async fn release_all(client: &Client, lease_ids: &[String]) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::Lease;
 
     const fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
@@ -463,7 +474,7 @@ mod tests {
     }
 
     fn plan(ttl_ms: Option<u64>, stop_before: Option<Duration>) -> RenewalPlan {
-        RenewalPlan::new(ms(0), trust(ttl_ms), stop_before, ms(0))
+        RenewalPlan::new(trust(ttl_ms), stop_before, ms(0))
     }
 
     #[test]
@@ -475,6 +486,18 @@ mod tests {
     }
 
     #[test]
+    fn grant_counts_as_lost_once_only_the_notice_is_left() {
+        let sent_ago = |elapsed: Duration| {
+            let trust = Trust::new(since_boot().saturating_sub(elapsed), 0, Some(3_000));
+            (counts_as_lost(trust, None), counts_as_lost(trust, Some(ms(1_400))))
+        };
+        assert_eq!(sent_ago(ms(2_300)), (true, true));
+        assert!(sent_ago(ms(1_600)).1);
+        assert!(!counts_as_lost(Trust::new(since_boot(), 0, Some(3_600_000)), None));
+        assert!(!counts_as_lost(trust(None), None));
+    }
+
+    #[test]
     fn stop_before_advances_renewal_and_is_capped_at_half() {
         let RenewalPlan { renew_at, lost_at, .. } = plan(Some(30_000), Some(ms(14_000)));
         assert_eq!((renew_at, lost_at), (ms(7_825), Some(ms(15_650))));
@@ -482,11 +505,15 @@ mod tests {
     }
 
     #[test]
-    fn renewal_with_long_ttl_is_retried_within_seconds() {
-        for ttl_ms in [None, Some(3_600_000), Some(86_400_000)] {
-            assert_eq!(plan(ttl_ms, None).hedge_delay(), ms(2_500), "{ttl_ms:?}");
+    fn renewal_is_resent_in_time_after_outage_of_quarter_ttl() {
+        for ttl_ms in [None, Some(30_000), Some(86_400_000)] {
+            assert_eq!(plan(ttl_ms, None).resend_interval(), ms(1_000), "{ttl_ms:?}");
         }
-        assert!(plan(Some(3_000), None).hedge_delay() < ms(250));
+        for ttl_ms in [1_000, 3_000, 15_000, 30_000] {
+            let plan = plan(Some(ttl_ms), None);
+            let resent_by = plan.renew_at + ms(ttl_ms / 4) + plan.resend_interval();
+            assert!(Some(resent_by) < plan.lost_at, "{plan:?}");
+        }
     }
 
     #[test]
@@ -530,9 +557,9 @@ mod tests {
 
     #[test]
     fn loss_notice_does_not_shrink_near_max_hold() {
-        let trust = trust(Some(35_000));
-        let first = RenewalPlan::new(ms(5_000), trust, None, ms(0));
-        let last = RenewalPlan::new(ms(20_000), trust, None, first.notice);
+        let first = RenewalPlan::new(Trust::new(ms(5_000), 0, Some(30_000)), None, ms(0));
+        let capped = Trust::new(ms(19_850), 0, Some(15_000));
+        let last = RenewalPlan::new(capped, None, first.notice);
         assert_eq!(last.lost_at, first.lost_at);
     }
 }

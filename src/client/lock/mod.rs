@@ -8,6 +8,7 @@
 //! ```
 //!
 //! - `builder` collects the options of a lock, and acquires it.
+//! - `late_grant` rejects a grant that arrives so late that the lock already counts as lost.
 //! - `guard` is the application's handle: it has the fencing token, and reports a loss.
 //! - `keep_alive` is the background task of a guard. `loss_timer` reports the loss in time even if
 //!   that task cannot run.
@@ -19,6 +20,7 @@ pub(crate) mod default_owner;
 pub(crate) mod election;
 pub(crate) mod guard;
 pub(crate) mod keep_alive;
+pub(crate) mod late_grant;
 pub(crate) mod loss_timer;
 pub(crate) mod name_escaping;
 pub(crate) mod named_holder;

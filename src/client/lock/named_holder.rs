@@ -119,6 +119,9 @@ impl HolderClient {
     /// Acquires one or more locks with any terms, and calls `on_queued` with each new queue
     /// position. The request keeps its position however long it waits. If it has a request id, a
     /// retry with that id has no second effect.
+    ///
+    /// A grant that is already lost when it arrives is requested again, as by
+    /// [`LockBuilder::acquire`](crate::LockBuilder::acquire), unless the request has an id.
     pub async fn acquire_locks(
         &self,
         request: WithTerms<AcquireManyRequest>,
@@ -153,15 +156,29 @@ impl HolderClient {
 
             // Nothing cleans up after a timeout, so the next request finds the holder still queued.
             let acquiring = self.client.acquire_all(&request, id_source, &mut on_queued);
-            if let Ok(result) = timeout(resend_after, acquiring).await {
-                let has_dropped_out = result.as_ref().is_err_and(has_lost_queue_position);
-                let queues_again = has_dropped_out && may_queue_again && since_boot() < deadline;
-                if !queues_again {
-                    return result;
+            let result = timeout(resend_after, acquiring).await;
+            id_source = if result.is_ok() { IdSource::Application } else { IdSource::Resend };
+            match result {
+                Ok(Ok((granted, trust))) => {
+                    match self.client.confirm_unguarded_grant(&granted.leases, trust).await {
+                        Ok(trust) => return Ok((granted, trust)),
+                        // Other jobs of the holder may rely on the leases, so none is released.
+                        Err(error) if may_queue_again => {
+                            self.client.discard_grant(&[], error, deadline).await?;
+                        }
+                        Err(error) => return Err(error.into()),
+                    }
                 }
-                id_source = IdSource::Application;
-            } else {
-                id_source = IdSource::Resend;
+                Ok(Err(failure)) if may_queue_again && failure.error.is_late_grant() => {
+                    self.client.discard_grant(&[], failure.error, deadline).await?;
+                }
+                Ok(Err(failure)) => {
+                    let has_dropped_out = has_lost_queue_position(&failure);
+                    if !has_dropped_out || !may_queue_again || since_boot() >= deadline {
+                        return Err(failure);
+                    }
+                }
+                Err(_resend_is_due) => {}
             }
 
             // With the old id, the cluster would only repeat the result of the old request.

@@ -75,26 +75,28 @@ impl Client {
 
         match result {
             Ok((granted, lease_deadline)) => {
-                let guard = self.keep_for_job(granted.leases, lease_deadline, None).await?;
-                if !guard.is_held() {
-                    guard.stop_renewing();
-                    let reason = "the lock may have expired before its job could start; to run \
-                                  this tick, acquire the lock without `once`";
-                    return Err(ClientError::Unknown(reason.to_owned()));
+                match self.keep_for_job(granted.leases, lease_deadline, None).await {
+                    Ok(guard) => Ok(Some(guard)),
+                    Err(ClientError::Unknown(reason)) => Err(ClientError::Unknown(format!(
+                        "{reason}; to run this tick, acquire the lock without `once`"
+                    ))),
+                    Err(error) => Err(error),
                 }
-                Ok(Some(guard))
             }
             Err(AcquireError { error: ClientError::Refused(problem), extensions })
                 if is_tick_taken(&problem, &extensions, is_legacy) =>
             {
                 Ok(None)
             }
+            Err(failure) if failure.error.is_late_grant() => {
+                Err(ClientError::late_grant(&failure.error.to_string()))
+            }
             Err(failure) => Err(failure.error),
         }
     }
 
-    /// Like [`Client::keep`], for the grant of a tick. If the first renewal fails, the lock is left
-    /// to expire, because a release would record a successful run. For the same reason, call
+    /// Like [`Client::keep`], for the grant of a tick. After a failure, the lock is left to expire,
+    /// because a release would record a successful run. For the same reason, call
     /// [`LockGuard::stop_renewing`] if the job does not start.
     pub async fn keep_for_job(
         &self,
@@ -102,7 +104,7 @@ impl Client {
         trust: Trust,
         stop_before: Option<Duration>,
     ) -> Result<LockGuard, ClientError> {
-        let trust = self.confirm_grant(&leases, trust).await?;
+        let trust = self.confirm_grant(&leases, trust, stop_before).await?;
         Ok(self.start_guard(leases, trust, stop_before))
     }
 }

@@ -126,7 +126,14 @@ impl Client {
         is_write: bool,
     ) -> HedgeConfig {
         let hedge_delay = hedge_delay.min(self.options.deadline / 4);
-        HedgeConfig { deadline, hedge_delay, idle_timeout, is_write, wait_ends_at: None }
+        HedgeConfig {
+            deadline,
+            hedge_delay,
+            idle_timeout,
+            resend_interval: None,
+            is_write,
+            wait_ends_at: None,
+        }
     }
 
     /// Sends a request under its retry policy, and returns the final response, which may be a
@@ -192,6 +199,9 @@ impl Client {
         let mut hedge_config =
             self.hedge_config(deadline, request.hedge_delay, IDLE_TIMEOUT, request.is_write());
         hedge_config.wait_ends_at = request.wait_ends_at;
+        if request.lane == Lane::Holding {
+            hedge_config.resend_interval = Some(self.resend_interval);
+        }
 
         let mut attempt_log = AttemptLog::reporting_to(&self.copies);
         let (_node, response) = hedge(&self.nodes, hedge_config, &mut attempt_log, |context| {
@@ -236,7 +246,8 @@ impl Client {
         // The budget evicts a hedged attempt after a few hedging delays. It gets the default delay,
         // because the short one of a renewal would cut off a TLS handshake or a slow commit.
         let hedge_delay = if context.is_hedged { Some(HEDGE_DELAY) } else { None };
-        self.nodes.budget(context.node).run(request.lane, hedge_delay, Box::pin(attempt)).await
+        let budget = self.nodes.budget(context.node);
+        budget.run(request.lane, hedge_delay, &context.send_state, Box::pin(attempt)).await
     }
 
     /// Sends a request on a dedicated connection, and reads the whole response.

@@ -1,5 +1,6 @@
 //! Tests of `LockGuard` against a scriptable fake node.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -26,6 +27,11 @@ struct Node {
     is_busy: AtomicBool,
     /// Locks are granted after a TTL has passed.
     is_slow: AtomicBool,
+    /// Number of initial grants that are too short to be used. Their renewals are as short.
+    late_grants: AtomicUsize,
+    is_grant_late: AtomicBool,
+    /// The request ids of the acquires.
+    request_ids: Mutex<BTreeSet<String>>,
     released: Mutex<Vec<String>>,
 }
 
@@ -39,6 +45,10 @@ fn lease(number: usize, ttl_ms: u64) -> String {
 
 impl Node {
     async fn start() -> (Arc<Self>, Client) {
+        Self::start_with(Options::default().deadline).await
+    }
+
+    async fn start_with(deadline: Duration) -> (Arc<Self>, Client) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let endpoints = vec![listener.local_addr().expect("an address").to_string()];
         let node = Arc::new(Self::default());
@@ -48,7 +58,7 @@ impl Node {
                 tokio::spawn(Arc::clone(&serving).serve(stream));
             }
         });
-        (node, Client::new(Options { endpoints, ..Options::default() }))
+        (node, Client::new(Options { endpoints, deadline, ..Options::default() }))
     }
 
     async fn serve(self: Arc<Self>, mut stream: TcpStream) {
@@ -91,6 +101,13 @@ impl Node {
         if path.starts_with("/v1/locks") {
             let request: serde_json::Value = serde_json::from_str(body).expect("JSON");
             let ttl_ms = request["ttl_ms"].as_u64().expect("a TTL");
+            let request_id = request["request_id"].to_string();
+            let mut request_ids = self.request_ids.lock().expect("no panic");
+            if request_ids.insert(request_id) {
+                self.is_grant_late
+                    .store(request_ids.len() <= self.late_grants.load(Relaxed), Relaxed);
+            }
+            let ttl_ms = if self.is_grant_late.load(Relaxed) { LATE_MS } else { ttl_ms };
             if path != "/v1/locks" {
                 return json(200, &lease(0, ttl_ms));
             }
@@ -117,7 +134,7 @@ impl Node {
         if self.is_silent.load(Relaxed) {
             return None;
         }
-        json(200, &lease(0, 1_000))
+        json(200, &lease(0, if self.is_grant_late.load(Relaxed) { LATE_MS } else { 1_000 }))
     }
 
     async fn until(&self, what: &str, condition: impl Fn(&Self) -> bool) {
@@ -137,6 +154,8 @@ impl Node {
 }
 
 const TTL: Duration = Duration::from_secs(1);
+/// A remaining time that is within the safety margin of the local deadline.
+const LATE_MS: u64 = 10;
 
 #[tokio::test]
 async fn locks_are_renewed_until_they_are_released() {
@@ -164,13 +183,47 @@ async fn late_grant_is_renewed_before_use() {
 }
 
 #[tokio::test]
-async fn a_late_grant_that_cannot_be_renewed_is_released() {
-    let (node, client) = Node::start().await;
-    node.is_slow.store(true, Relaxed);
-    node.is_forced.store(true, Relaxed);
-    let refused = client.lock("lock0").ttl(TTL).acquire().await;
-    assert!(matches!(&refused, Err(ClientError::Refused(it)) if it.kind == "lease-gone"));
-    assert_eq!(node.released(), ["lease0"]);
+async fn lost_grant_is_released_and_acquired_again() {
+    let (node, client) = Node::start_with(TIMEOUT).await;
+    node.late_grants.store(2, Relaxed);
+    let lock = client.lock("lock0").ttl(60 * TTL).acquire().await.expect("granted");
+    assert!(lock.is_held());
+    assert_eq!(node.request_ids.lock().expect("no panic").len(), 3);
+    assert!(node.released().len() >= 2, "{:?}", node.released());
+}
+
+#[tokio::test]
+async fn lost_grants_end_in_unknown_outcome_after_timeout() {
+    for is_forced in [false, true] {
+        let (node, client) = Node::start_with(2 * TTL).await;
+        node.late_grants.store(usize::MAX, Relaxed);
+        node.is_forced.store(is_forced, Relaxed);
+        let result = client.lock("lock0").acquire().await;
+        let Err(ClientError::Unknown(reason)) = result else { panic!("{result:?}") };
+        assert!(reason.contains("no work has started; use a longer TTL"), "{reason}");
+        node.until("it is released", |node| !node.released().is_empty()).await;
+    }
+}
+
+#[tokio::test]
+async fn campaign_continues_after_lost_grants() {
+    let (node, client) = Node::start_with(2 * TTL).await;
+    node.late_grants.store(usize::MAX, Relaxed);
+    let campaign = tokio::spawn(client.lock("lock0").ttl(60 * TTL).campaign());
+
+    // The client waits at least 100 ms between attempts, so these outlast its timeout.
+    node.until("it retries", |node| node.request_ids.lock().expect("no panic").len() > 21).await;
+    node.late_grants.store(0, Relaxed);
+    assert!(campaign.await.expect("no panic").expect("elected").lock().is_held());
+}
+
+#[tokio::test]
+async fn lost_grant_of_named_holder_is_acquired_again_without_release() {
+    let (node, client) = Node::start_with(TIMEOUT).await;
+    node.late_grants.store(1, Relaxed);
+    let holder = client.holder("run 17");
+    let lease = holder.acquire("lock0", 60 * TTL, Duration::ZERO).await.expect("granted");
+    assert_eq!((lease.remaining_ms, node.released()), (Some(60_000), Vec::new()));
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -285,6 +285,19 @@ async fn load_balanced_endpoint_gets_second_connection() {
     });
     let balancer = balancer.await;
     client_of(&[&balancer]).renew("0").await.expect("renewed");
+}
+
+#[tokio::test]
+async fn renewal_behind_one_address_keeps_opening_connections() {
+    let requests = AtomicUsize::new(0);
+    let balancer = Node::start(move |_| {
+        if requests.fetch_add(1, Relaxed) < 3 { Reply::Silence } else { Reply::Json(200, GRANT) }
+    });
+
+    // Any other request has three attempts until the first one times out, after 12 s.
+    let (endpoints, deadline) = (vec![balancer.await.address], Duration::from_secs(12));
+    let client = Client::new(Options { endpoints, deadline, ..Options::default() });
+    client.renew("0").await.expect("renewed");
 }
 
 #[tokio::test]

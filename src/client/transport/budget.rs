@@ -17,14 +17,14 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::error::ClientError;
-use crate::transport::connection::AttemptError;
+use crate::transport::connection::{AttemptError, SendState};
 
 /// Concurrent requests per lane. A node serves this many at a time on a multiplexed connection.
 const REQUESTS_MAX: usize = 256;
 /// Connections per endpoint and lane for first attempts.
 const FIRST_ATTEMPTS_MAX: usize = 24;
 /// Connections per endpoint and lane for hedged attempts.
-const HEDGED_ATTEMPTS_MAX: usize = 8;
+pub(super) const HEDGED_ATTEMPTS_MAX: usize = 8;
 /// Cancelled acquires that are cleaned up concurrently. Each needs a connection for a moment.
 const CLEANUPS_MAX: usize = 32;
 /// Number of hedging delays after which a hedged attempt yields its connection to a queued one.
@@ -116,6 +116,7 @@ impl ConnectionBudget {
         &self,
         lane: Lane,
         hedge_delay: Option<Duration>,
+        send_state: &SendState,
         attempt: impl Future<Output = Result<T, AttemptError>>,
     ) -> Result<T, AttemptError> {
         // Dead connections can fill the budget of first attempts, so hedged ones have their own.
@@ -130,7 +131,12 @@ impl ConnectionBudget {
             loop {
                 sleep(hedge_delay * YIELD_AFTER_DELAYS).await;
                 if budget.available_permits() == 0 {
-                    return Err(AttemptError::Ambiguous("no response in time".to_owned()));
+                    // An attempt that still waits for a DNS lookup or a connection has no effect.
+                    let reason = "no response in time".to_owned();
+                    if !send_state.was_sent() {
+                        return Err(AttemptError::NotApplied(reason));
+                    }
+                    return Err(AttemptError::Ambiguous(reason));
                 }
             }
         };

@@ -15,6 +15,10 @@
 //! A load balancer or NAT may silently drop pooled connections. An attempt that runs alongside the
 //! first one therefore always opens a new connection, at the same endpoint if there is no other.
 //!
+//! A renewal must succeed soon after an outage ends, and the connections that were opened during
+//! the outage may never recover. Such a request has a *resend interval*, after each of which every
+//! node gets another attempt, regardless of the backoff and of the attempts in flight.
+//!
 //! A node that rejects the client certificate is not retried, and the request fails early if no
 //! other node accepts the certificate.
 //!
@@ -29,10 +33,11 @@ use std::task::Poll;
 use std::time::Duration;
 
 use oarlock_text::jwt;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::error::{ClientError, response_error};
 use crate::transport::backoff::{Backoff, RatePause};
+use crate::transport::budget::HEDGED_ATTEMPTS_MAX;
 use crate::transport::connection::{AttemptError, RawResponse, SendState};
 use crate::transport::copies::CopyTracker;
 use crate::transport::nodes::Nodes;
@@ -41,6 +46,8 @@ use crate::transport::nodes::Nodes;
 /// responds within a few milliseconds, but a shorter delay would duplicate requests whenever a disk
 /// is slow.
 pub(crate) const HEDGE_DELAY: Duration = Duration::from_millis(250);
+/// Resend interval of a renewal or release, unless its lease has too little time for that.
+pub(crate) const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// Concurrent attempts allowed even with fewer endpoints. One endpoint may be a load balancer or a
 /// DNS name for multiple nodes.
 const ATTEMPTS_MIN: usize = 3;
@@ -60,6 +67,8 @@ pub(crate) struct HedgeConfig {
     pub(crate) hedge_delay: Duration,
     /// Time without a response after which an attempt has failed.
     pub(crate) idle_timeout: Duration,
+    /// For a renewal or release: the interval at which every node gets another attempt.
+    pub(crate) resend_interval: Option<Duration>,
     /// Whether the request is a write.
     pub(crate) is_write: bool,
     /// For an acquire that may wait: the end of its wait.
@@ -194,8 +203,16 @@ impl AttemptLog {
             return reason.to_owned();
         }
 
+        // An attempt that waits for a DNS lookup times out like one at an unresponsive node.
+        let mut reasons = self.reasons.clone();
+        for (node, reason) in &mut reasons {
+            if let Some(problem) = nodes.lookup_problem(*node) {
+                *reason = problem;
+            }
+        }
+
         let mut descriptions = Vec::new();
-        for group in self.reasons.chunk_by(|(_, left), (_, right)| left == right) {
+        for group in reasons.chunk_by(|(_, left), (_, right)| left == right) {
             let addresses: Vec<&str> = group.iter().map(|(node, _)| nodes.address(*node)).collect();
             let (_, reason) = &group[0];
             descriptions.push(format!("{}: {reason}", addresses.join(", ")));
@@ -250,6 +267,8 @@ struct HedgedCall<'a, F> {
     busy_response: Option<RawResponse>,
     /// `None` if no further attempt starts until a running one fails.
     next_attempt_at: Option<Instant>,
+    /// The end of the current resend interval, if the request has one.
+    resend_at: Option<Instant>,
     backoff: Backoff,
     /// The node whose response is the result.
     winner: Option<usize>,
@@ -278,6 +297,7 @@ where
         is_certificate_accepted: false,
         busy_response: None,
         next_attempt_at: Some(Instant::now()),
+        resend_at: config.resend_interval.map(deadline_after),
         backoff: Backoff::new(),
         winner: None,
     };
@@ -307,6 +327,9 @@ where
         if call.next_attempt_at.is_some_and(|next_attempt_at| next_attempt_at <= now) {
             call.start_attempt(now, &attempt);
         }
+        if call.resend_at.is_some_and(|resend_at| resend_at <= now) {
+            call.resend_to_all_nodes(now, &attempt);
+        }
 
         // A response that has arrived takes precedence over a timer that has also expired.
         let wake_at = call.next_timer(now);
@@ -317,8 +340,18 @@ where
                     return Ok(success);
                 }
             }
-            () = sleep_until(wake_at) => {}
+            () = sleep_until_caught_up(wake_at, config.hedge_delay) => {}
         }
+    }
+}
+
+/// Sleeps until `wake_at`. If the timer fires late, this process was paused or busy, and a response
+/// may be unread. The tasks of the connections then get more time, so that no node is blamed.
+async fn sleep_until_caught_up(wake_at: Instant, hedge_delay: Duration) {
+    sleep_until(wake_at).await;
+    let lateness = wake_at.elapsed();
+    if lateness >= hedge_delay / 5 {
+        sleep(lateness.min(hedge_delay)).await;
     }
 }
 
@@ -438,6 +471,34 @@ impl<F> HedgedCall<'_, F> {
             }
         }
 
+        self.launch(node, now, attempt);
+        self.tried_this_round.push(node);
+        self.schedule_next_attempt(now, self.config.hedge_delay);
+    }
+
+    /// Starts another attempt at every usable node, and the next resend interval.
+    fn resend_to_all_nodes(&mut self, now: Instant, attempt: &impl Fn(AttemptContext) -> F) {
+        self.resend_at = self.config.resend_interval.map(|interval| now + interval);
+
+        let is_paused = self.attempt_log.rate_pause.ends_at.is_some_and(|ends_at| now < ends_at);
+        if is_paused || self.config.is_too_late(self.attempt_log, now) {
+            return;
+        }
+
+        for node in 0..self.nodes.count() {
+            let attempts = || self.in_flight.iter().filter(|other| other.node == node);
+            let has_new_attempt = attempts().any(|other| !self.had_fair_time(other.started_at));
+
+            // The node's connection budget is then exhausted, and soon evicts a hedged attempt.
+            let is_at_limit = attempts().count() > HEDGED_ATTEMPTS_MAX;
+            if self.is_usable(node) && !has_new_attempt && !is_at_limit {
+                self.launch(node, now, attempt);
+            }
+        }
+    }
+
+    /// Adds an attempt at this node to those in flight.
+    fn launch(&mut self, node: usize, now: Instant, attempt: &impl Fn(AttemptContext) -> F) {
         // An attempt is hedged if it runs alongside an ordinary one, and then avoids reused
         // connections. Once the ordinary attempt has ended, the next one takes its place.
         let attempts_in_flight = self.in_flight.iter().filter(|other| other.node == node).count();
@@ -447,13 +508,10 @@ impl<F> HedgedCall<'_, F> {
             node,
             attempts_in_flight,
             is_hedged,
-            was_paused: pause_ends_at.is_some(),
+            was_paused: self.attempt_log.rate_pause.ends_at.is_some(),
             send_state: Arc::clone(&send_state),
         }));
         self.in_flight.push(Attempt { node, is_hedged, started_at: now, send_state, response });
-
-        self.tried_this_round.push(node);
-        self.schedule_next_attempt(now, self.config.hedge_delay);
     }
 
     /// Returns the node for the next attempt, and starts a new round if this one is complete.
@@ -619,8 +677,8 @@ impl<F> HedgedCall<'_, F> {
     /// The next time at which [`hedge`] has something to do even without a response.
     fn next_timer(&self, now: Instant) -> Instant {
         let mut wake_at = self.config.deadline;
-        if let Some(next_attempt_at) = self.next_attempt_at {
-            wake_at = wake_at.min(next_attempt_at);
+        for starts_at in [self.next_attempt_at, self.resend_at].into_iter().flatten() {
+            wake_at = wake_at.min(starts_at);
         }
 
         // After the hedging delay, an unsent attempt no longer postpones a certificate error. After
@@ -672,7 +730,6 @@ mod tests {
     use std::collections::BTreeSet;
 
     use hyper::StatusCode;
-    use tokio::time::sleep;
 
     use super::*;
     use crate::auth::identity::Identity;
@@ -690,6 +747,7 @@ mod tests {
             deadline,
             hedge_delay: HEDGE_DELAY,
             idle_timeout,
+            resend_interval: None,
             is_write: true,
             wait_ends_at: None,
         }
@@ -868,6 +926,55 @@ mod tests {
         let (error, took) = fail("other,leaderless").await;
         assert!(matches!(error, ClientError::Unreachable(_)), "{error:?}");
         assert!(took >= Duration::from_secs(15), "{took:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn renewal_is_resent_to_every_node_at_steady_pace() {
+        for kinds in ["silent", "down", "silent,silent,silent", "down,silent,down"] {
+            let nodes = nodes(kinds.split(',').count());
+            let interval = RESEND_INTERVAL / 2;
+            let deadline = deadline_after(7 * interval);
+            let config =
+                HedgeConfig { deadline, resend_interval: Some(interval), ..hedge_config() };
+
+            let started_at = RefCell::new(vec![Instant::now(); nodes.count()]);
+            let gap_max = interval + HEDGE_DELAY / 5;
+            let attempt = async |context: AttemptContext| {
+                let gap = started_at.borrow()[context.node].elapsed();
+                assert!(gap <= gap_max, "{kinds}: {gap:?}");
+                started_at.borrow_mut()[context.node] = Instant::now();
+                match kinds.split(',').nth(context.node) {
+                    Some("down") => Err::<(), _>(AttemptError::NotApplied("refused".to_owned())),
+                    _ => std::future::pending().await,
+                }
+            };
+            hedge(&nodes, config, &mut AttemptLog::default(), attempt).await.expect_err("no node");
+            assert!(started_at.borrow().iter().all(|last| last.elapsed() <= gap_max), "{kinds}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn resent_attempts_in_flight_are_bounded() {
+        let config = HedgeConfig { resend_interval: Some(BACKOFF_MIN), ..hedge_config() };
+        let attempt = async |context: AttemptContext| {
+            assert!(context.attempts_in_flight <= HEDGED_ATTEMPTS_MAX);
+            std::future::pending::<Result<(), _>>().await
+        };
+        hedge(&nodes(1), config, &mut AttemptLog::default(), attempt).await.expect_err("no node");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_timer_is_not_blamed_on_the_node() {
+        let attempts = std::cell::Cell::new(0);
+        let attempt = async |_: AttemptContext| {
+            attempts.set(attempts.get() + 1);
+            // The process is paused, and then needs a moment to read the response.
+            tokio::time::advance(4 * HEDGE_DELAY).await;
+            sleep(Duration::from_millis(10)).await;
+            Ok(())
+        };
+        let result = hedge(&nodes(3), hedge_config(), &mut AttemptLog::default(), attempt).await;
+        assert_eq!((result.expect("a response").0, attempts.get()), (0, 1));
     }
 
     #[test]

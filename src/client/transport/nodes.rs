@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use crate::auth::credentials::Credentials;
 use crate::auth::identity::Identity;
 use crate::clock::since_boot;
+use crate::net::dns;
 use crate::net::endpoint::Endpoint;
 use crate::transport::budget::{ConnectionBudget, RequestBudget};
 use crate::transport::connection::{AttemptError, ConnectionPurpose, HttpConnection};
@@ -144,6 +145,11 @@ impl Nodes {
 
     pub(crate) fn address(&self, node: usize) -> &str {
         self.endpoints[node].endpoint.address()
+    }
+
+    /// Says why the node, or the proxy in front of it, has no IP address so far.
+    pub(crate) fn lookup_problem(&self, node: usize) -> Option<String> {
+        dns::lookup_problem(self.credentials.get().first_hop(&self.endpoints[node].endpoint))
     }
 
     pub(crate) fn budget(&self, node: usize) -> &ConnectionBudget {
@@ -349,6 +355,15 @@ impl Nodes {
     ) -> Result<HttpConnection, AttemptError> {
         let Node { endpoint, connection_count, .. } = &self.endpoints[node];
         let identity = self.credentials.get();
+
+        // Resolve all endpoints now, so that a later failover does not depend on DNS. This node is
+        // first, in case the process can start only one more thread.
+        if identity.in_memory.is_none() {
+            let (before, from_node) = self.endpoints.split_at(node);
+            for other in from_node.iter().chain(before) {
+                dns::prefetch(identity.first_hop(&other.endpoint));
+            }
+        }
 
         // A host name may resolve to multiple nodes. Skip one address for each attempt that has
         // failed or is still waiting for a response.

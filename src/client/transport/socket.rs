@@ -2,7 +2,7 @@
 //! token may be sent to an address.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::os::fd::AsFd as _;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -10,20 +10,22 @@ use std::time::Duration;
 
 use oarlock_platform::platform;
 use oarlock_text::text;
-use rustix::io::Errno;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 
 use crate::auth::identity::Identity;
-use crate::error::{ClientError, OUT_OF_DESCRIPTORS};
+use crate::error::{ClientError, describe_io_error};
+use crate::net::dial::connect_any;
+use crate::net::dns;
 use crate::net::endpoint::Endpoint;
 use crate::net::tls::{self, tls_handshake};
 use crate::transport::connection::{AttemptError, not_applied};
 
-/// Time limit for DNS resolution plus connect, and separately for a proxy's tunnel and for the TLS
-/// handshake.
+/// Time for which an attempt waits for the first DNS lookup of a name. The lookup then continues.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time limit for connecting, and separately for a proxy's tunnel and for the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Idle time before the first TCP keepalive probe.
 const PROBE_AFTER: Duration = Duration::from_secs(10);
@@ -54,13 +56,11 @@ fn insecure_error(address: &str) -> AttemptError {
 
 /// Connects to `host:port`. A name may resolve to multiple nodes, so `address_offset` rotates the
 /// address that is tried first.
-async fn dial(address: &str, address_offset: usize) -> io::Result<TcpStream> {
-    let mut addresses: Vec<SocketAddr> = lookup_host(address).await?.collect();
-    let first_index = address_offset % addresses.len().max(1);
+async fn dial(address: &str, address_offset: usize) -> Result<TcpStream, String> {
+    let mut addresses = dns::resolve(address, LOOKUP_TIMEOUT).await?;
+    let first_index = address_offset % addresses.len();
     addresses.rotate_left(first_index);
-
-    // This tries the addresses in order, and returns the last error.
-    TcpStream::connect(addresses.as_slice()).await
+    connect_step("connecting", connect_any(&addresses)).await
 }
 
 /// Disables Nagle's algorithm and enables dead peer detection.
@@ -94,12 +94,7 @@ async fn connect_step<T>(
     let Ok(result) = timeout(CONNECT_TIMEOUT, step).await else {
         return Err(format!("{name} timed out after {} s", CONNECT_TIMEOUT.as_secs()));
     };
-
-    result.map_err(|error| match Errno::from_io_error(&error) {
-        // The fault is in this process, so the message must not blame the node.
-        Some(Errno::MFILE | Errno::NFILE) => format!("{OUT_OF_DESCRIPTORS}: {error}"),
-        _ => error.to_string(),
-    })
+    result.map_err(|error| describe_io_error(&error))
 }
 
 impl Identity {
@@ -117,6 +112,16 @@ impl Identity {
         }
     }
 
+    /// The `host:port` to which a TCP connection for this endpoint is opened: that of the proxy if
+    /// there is one.
+    #[doc(hidden)]
+    pub fn first_hop<'a>(&'a self, endpoint: &'a Endpoint) -> &'a str {
+        match &self.proxy {
+            Some(proxy) => &proxy.address,
+            None => endpoint.address(),
+        }
+    }
+
     /// Connects to the node. `address_offset` selects among the addresses of a host name.
     pub(crate) async fn open(
         &self,
@@ -124,10 +129,7 @@ impl Identity {
         address_offset: usize,
     ) -> Result<Socket, AttemptError> {
         let address = endpoint.address();
-        let first_hop = match &self.proxy {
-            Some(proxy) => proxy.address.as_str(),
-            None => address,
-        };
+        let first_hop = self.first_hop(endpoint);
 
         // Without TLS or the user's consent, the access token must not leave this host. With a
         // proxy, both the proxy and the node behind it must be local. A literal remote address is
@@ -140,9 +142,8 @@ impl Identity {
             return Err(insecure_error(first_hop));
         }
 
-        let mut stream = connect_step("connecting", dial(first_hop, address_offset))
-            .await
-            .map_err(|reason| self.first_hop_error(reason))?;
+        let mut stream =
+            dial(first_hop, address_offset).await.map_err(|reason| self.first_hop_error(reason))?;
         tune(&stream).map_err(not_applied)?;
 
         // A host name may resolve to any address, so check the actual peer.
@@ -225,6 +226,8 @@ impl AsyncWrite for Socket {
 
 #[cfg(test)]
 mod tests {
+    use rustix::io::Errno;
+
     use super::*;
 
     #[tokio::test]

@@ -1,0 +1,118 @@
+//! Ensures that a call returns only a lock that is held at that moment.
+//!
+//! The local deadline of a grant counts from the time at which the request was sent, so a long wait
+//! or a slow response can use it up. Such a grant is renewed first. If the lock counts as lost even
+//! then, it is a *late grant*: a failed attempt, which the call releases before it tries again with
+//! a new request id. Once its wait plus the client's timeout has passed, the call fails with
+//! [`ClientError::Unknown`].
+
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use crate::client::Client;
+use crate::clock::since_boot;
+use crate::error::ClientError;
+use crate::lease_deadline::Trust;
+use crate::lock::keep_alive::{counts_as_lost, lease_ids_of, release_all, renew_all};
+use crate::transport::backoff::jitter;
+use crate::wire::Lease;
+
+/// Time limit for releasing a grant that cannot be used, if no further attempt follows.
+pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay before another attempt. A very short maximum hold time makes every grant late, and would
+/// otherwise cause a busy loop.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+impl Client {
+    /// Renews new leases if little of their local deadline `trust` is left, and returns the
+    /// deadline. Fails for a late grant, and releases nothing.
+    pub(crate) async fn confirm_grant(
+        &self,
+        leases: &[Lease],
+        mut trust: Trust,
+        stop_before: Option<Duration>,
+    ) -> Result<Trust, ClientError> {
+        if needs_initial_renewal(leases, trust) {
+            let renewal = Box::pin(renew_all(self.clone(), lease_ids_of(leases))).await;
+            (trust, _) = renewal.map_err(classify_failed_renewal)?;
+        }
+
+        if counts_as_lost(trust, stop_before) {
+            return Err(ClientError::late_grant("the responses took most of the TTL"));
+        }
+        Ok(trust)
+    }
+
+    /// Checks a grant that no guard will renew, and returns its local deadline. It is renewed only
+    /// if it would otherwise count as lost. Fails for a late grant, and releases nothing.
+    #[doc(hidden)]
+    pub async fn confirm_unguarded_grant(
+        &self,
+        leases: &[Lease],
+        trust: Trust,
+    ) -> Result<Trust, ClientError> {
+        if !counts_as_lost(trust, None) {
+            return Ok(trust);
+        }
+        self.confirm_grant(leases, trust, None).await
+    }
+
+    /// Releases the leases of a grant that cannot be used because of `error`. Returns `Ok` if the
+    /// caller must acquire again, and otherwise the caller's error. `wait_until` is the end of the
+    /// caller's wait, as time since boot.
+    #[doc(hidden)]
+    pub async fn discard_grant(
+        &self,
+        leases: &[Lease],
+        error: ClientError,
+        wait_until: Duration,
+    ) -> Result<(), ClientError> {
+        let retry_until = if error.is_late_grant() {
+            wait_until.saturating_add(self.options.deadline)
+        } else {
+            Duration::ZERO
+        };
+
+        // Another attempt must not overtake the release, or the caller's own lease would block it.
+        // If the release fails, the locks are free after their TTL.
+        let time_limit = retry_until.saturating_sub(since_boot()).max(RELEASE_TIMEOUT);
+        let _ = timeout(time_limit, release_all(self, &lease_ids_of(leases))).await;
+
+        if since_boot() < retry_until {
+            sleep(jitter(RETRY_DELAY)).await;
+            return Ok(());
+        }
+        match error {
+            ClientError::Refused(_) if error.is_late_grant() => {
+                Err(ClientError::late_grant(&error.to_string()))
+            }
+            error => Err(error),
+        }
+    }
+}
+
+/// Whether the local deadline leaves less than 90 % of the leases' remaining time. That happens
+/// after a long wait, because the allowance for clock drift grows with the time in the queue.
+fn needs_initial_renewal(leases: &[Lease], lease_deadline: Trust) -> bool {
+    // Leases without expiry need no renewal.
+    let Some(remaining_ms) = leases.iter().filter_map(|lease| lease.remaining_ms).min() else {
+        return false;
+    };
+    let required = Duration::from_millis(remaining_ms) * 9 / 10;
+    lease_deadline.left().is_none_or(|left| left < required)
+}
+
+/// Converts the error of an initial renewal to that of a late grant, if another acquire may succeed.
+fn classify_failed_renewal(error: ClientError) -> ClientError {
+    let is_late = match &error {
+        // A release means that the application or the named holder has canceled the request.
+        ClientError::Refused(problem) => {
+            matches!(problem.kind.as_str(), "lease-gone" | "lease-unknown")
+                && problem.how.as_deref() != Some("released")
+        }
+        ClientError::Unreachable(_) | ClientError::Unknown(_) => true,
+        ClientError::Insecure(_) | ClientError::Protocol(_) => false,
+    };
+    if is_late { ClientError::late_grant(&format!("its renewal failed: {error}")) } else { error }
+}

@@ -1,0 +1,77 @@
+//! Opens a TCP connection to a host. Nodes use it for their peers too.
+//!
+//! One address of a name may be unreachable, so the others are tried concurrently after a short
+//! delay.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::net::dns::resolve;
+
+/// Delay between the connection attempts to successive addresses of a name.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
+
+/// Connects to `host:port`. The caller limits the time, and a DNS lookup continues after that.
+pub async fn dial(address: &str) -> io::Result<TcpStream> {
+    let addresses = resolve(address, Duration::MAX).await.map_err(io::Error::other)?;
+    connect_any(&addresses).await
+}
+
+/// Tries the addresses in order, and returns the first connection or the last error.
+pub(crate) async fn connect_any(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+    // Most hosts have one address, which needs no further task.
+    if let [address] = addresses {
+        return TcpStream::connect(address).await;
+    }
+
+    let mut untried = addresses.iter().copied();
+    let mut attempts = JoinSet::new();
+    let mut last_error = io::ErrorKind::AddrNotAvailable.into();
+    loop {
+        if let Some(address) = untried.next() {
+            attempts.spawn(TcpStream::connect(address));
+        }
+
+        // The next attempt starts after the delay, or as soon as another one has failed.
+        let Ok(finished) = timeout(ATTEMPT_DELAY, attempts.join_next()).await else { continue };
+        let Some(joined) = finished else { return Err(last_error) };
+        match joined? {
+            Ok(stream) => return Ok(stream),
+            Err(error) => last_error = error,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::{TcpListener, TcpSocket};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn host_name_is_dialed_repeatedly() {
+        let listener = TcpListener::bind("localhost:0").await.expect("a port");
+        let name = format!("localhost:{}", listener.local_addr().expect("an address").port());
+        for _ in 0..2 {
+            dial(&name).await.expect("connected");
+        }
+    }
+
+    #[tokio::test]
+    async fn refusing_address_is_skipped() {
+        // The port is bound, but does not listen.
+        let socket = TcpSocket::new_v4().expect("a socket");
+        socket.bind(([127, 0, 0, 1], 0).into()).expect("a port");
+        let refusing = socket.local_addr().expect("an address");
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let listening = listener.local_addr().expect("an address");
+
+        let stream = connect_any(&[refusing, listening]).await.expect("connected");
+        assert_eq!(stream.peer_addr().expect("a peer"), listening);
+    }
+}

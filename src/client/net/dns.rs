@@ -1,0 +1,194 @@
+//! Resolves host names, for all clients and nodes of the process.
+//!
+//! A lookup takes 5 s if the first name server is down, which is longer than a connection attempt
+//! may take, and it fails if all are down. The addresses have rarely changed then. A lookup
+//! therefore continues after its caller has timed out, and the last addresses of each name are kept.
+//!
+//! The system's resolver blocks, and cannot be canceled. Each lookup has a dedicated thread, because
+//! in tokio's blocking pool it could wait behind the application's work, and would delay the
+//! shutdown of the runtime. At most one lookup per name runs at a time.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use oarlock_text::text;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::error::describe_io_error;
+
+/// Time to wait for a lookup before the kept addresses are used.
+const LOOKUP_WAIT: Duration = Duration::from_millis(100);
+
+/// The lookup state of one host name. Its channel notifies at the end of each lookup.
+#[derive(Default)]
+struct CacheEntry {
+    /// The result of the last successful lookup. The ports are 0.
+    addresses: Vec<SocketAddr>,
+    /// The reason of the last failed lookup.
+    error: Option<String>,
+    is_lookup_running: bool,
+}
+
+impl CacheEntry {
+    /// Says why the name has no address, or returns `None` if it has one.
+    fn problem(&self, host: &str) -> Option<String> {
+        if !self.addresses.is_empty() {
+            return None;
+        }
+        Some(match &self.error {
+            Some(reason) => format!("the DNS lookup of {host} failed: {reason}"),
+            None => format!("the DNS lookup of {host} has not finished"),
+        })
+    }
+}
+
+fn cache() -> MutexGuard<'static, BTreeMap<String, watch::Sender<CacheEntry>>> {
+    static CACHE: Mutex<BTreeMap<String, watch::Sender<CacheEntry>>> = Mutex::new(BTreeMap::new());
+    CACHE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn entry_of(host: &str) -> watch::Sender<CacheEntry> {
+    cache().entry(host.to_owned()).or_default().clone()
+}
+
+/// Resolves `host:port` to at least one address. Waits for up to `time_limit` if the name has never
+/// been resolved. The error names the lookup.
+pub async fn resolve(address: &str, time_limit: Duration) -> Result<Vec<SocketAddr>, String> {
+    if let Ok(literal) = address.parse() {
+        return Ok(vec![literal]);
+    }
+    let (host, port) = split_name(address).ok_or("invalid address: expected HOST:PORT")?;
+
+    // Subscribe first, so that the end of the lookup cannot be missed.
+    let mut receiver = entry_of(host).subscribe();
+    start_lookup(host);
+
+    // The host may have a new address, but slow or failing DNS must not keep it unreachable.
+    let has_addresses = !receiver.borrow().addresses.is_empty();
+    let wait = if has_addresses { LOOKUP_WAIT } else { time_limit };
+    let _ = timeout(wait, receiver.changed()).await;
+
+    let entry = receiver.borrow();
+    if let Some(problem) = entry.problem(host) {
+        return Err(problem);
+    }
+    let mut addresses = entry.addresses.clone();
+    for address in &mut addresses {
+        address.set_port(port);
+    }
+    Ok(addresses)
+}
+
+/// Starts the lookup for `host:port` in the background, unless the host already has an address.
+pub(crate) fn prefetch(address: &str) {
+    if let Some((host, _port)) = split_name(address)
+        && entry_of(host).borrow().addresses.is_empty()
+    {
+        start_lookup(host);
+    }
+}
+
+/// Says why `host:port` has no address, if it has been looked up without success so far.
+pub(crate) fn lookup_problem(address: &str) -> Option<String> {
+    let (host, _port) = split_name(address)?;
+    let entry = cache().get(host)?.clone();
+    entry.borrow().problem(host)
+}
+
+/// Splits `host:port`. Returns `None` if there is no port, or if the host is an IP address.
+fn split_name(address: &str) -> Option<(&str, u16)> {
+    if address.parse::<SocketAddr>().is_ok() {
+        return None;
+    }
+    let (_, port) = address.rsplit_once(':')?;
+    Some((text::host(address), port.parse().ok()?))
+}
+
+/// Starts a lookup, unless one is running.
+fn start_lookup(host: &str) {
+    let mut was_running = false;
+    entry_of(host).send_if_modified(|entry| {
+        was_running = std::mem::replace(&mut entry.is_lookup_running, true);
+        false
+    });
+    if was_running {
+        return;
+    }
+
+    let name = host.to_owned();
+    let thread = std::thread::Builder::new().name("oarlock-dns".to_owned());
+    let spawned = thread.spawn(move || {
+        let result = (name.as_str(), 0).to_socket_addrs().map(Vec::from_iter);
+        finish_lookup(&name, result);
+    });
+    if let Err(error) = spawned {
+        let reason = format!("cannot start a thread; check `ulimit -u`: {error}");
+        finish_lookup(host, Err(io::Error::other(reason)));
+    }
+}
+
+/// Publishes the result of a lookup. After a failure, the old addresses stay.
+pub(crate) fn finish_lookup(host: &str, result: io::Result<Vec<SocketAddr>>) {
+    entry_of(host).send_modify(|entry| {
+        entry.is_lookup_running = false;
+        match result {
+            Ok(addresses) if !addresses.is_empty() => entry.addresses = addresses,
+            Ok(_) => entry.error = Some("the name has no address".to_owned()),
+            Err(error) => entry.error = Some(describe_io_error(&error)),
+        }
+    });
+}
+
+/// Makes the next lookup of the host hang until the test calls [`finish_lookup`].
+#[cfg(test)]
+pub(crate) fn hang_lookup(host: &str) {
+    entry_of(host).send_modify(|entry| entry.is_lookup_running = true);
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+
+    const LIMIT: Duration = Duration::from_mins(1);
+
+    fn addresses(address: &str) -> Vec<SocketAddr> {
+        vec![address.parse().expect("an address")]
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn kept_addresses_are_used_while_lookups_hang_or_fail() {
+        let host = "kept.invalid";
+        finish_lookup(host, Ok(addresses("127.0.0.1:0")));
+        finish_lookup(host, Err(io::Error::other("no name server responds")));
+        hang_lookup(host);
+
+        let started_at = Instant::now();
+        assert_eq!(resolve("kept.invalid:7", LIMIT).await, Ok(addresses("127.0.0.1:7")));
+        assert_eq!(started_at.elapsed(), LOOKUP_WAIT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn fresh_lookup_replaces_kept_addresses() {
+        let host = "moved.invalid";
+        finish_lookup(host, Ok(addresses("127.0.0.1:0")));
+        hang_lookup(host);
+
+        let finish = async { finish_lookup(host, Ok(addresses("127.0.0.2:0"))) };
+        let (resolved, ()) = tokio::join!(biased; resolve("moved.invalid:7", LIMIT), finish);
+        assert_eq!(resolved, Ok(addresses("127.0.0.2:7")));
+    }
+
+    #[tokio::test]
+    async fn failed_lookup_is_named_with_its_reason() {
+        // A label of 64 characters is too long for DNS, so the lookup fails without a query.
+        let host = format!("{}.invalid", "a".repeat(64));
+        let error = resolve(&format!("{host}:7"), LIMIT).await.expect_err("no address");
+        assert!(error.starts_with(&format!("the DNS lookup of {host} failed: ")), "{error}");
+    }
+}
