@@ -409,7 +409,12 @@ fn acquire_as_client(globals: &GlobalArgs, args: acquire::AcquireArgs) -> Result
 fn run_node(args: serve::ServeArgs) -> Result<(), CliError> {
     let config = args.config()?;
     serve::avoid_huge_pages();
-    on_runtime(config.worker_threads, serve::run(args, config))
+    try_on_runtime(config.worker_threads, serve::run(args, config)).map_err(|error| {
+        CliError::node(format!(
+            "{NO_RUNTIME}: {error}; set worker_threads to a lower number (the default is one per \
+             core), or raise the limit on processes (`ulimit -u`)"
+        ))
+    })?
 }
 
 /// Runs a command that contacts the cluster, with a diagnosis if no node responds.
@@ -421,16 +426,26 @@ fn as_client(
     on_runtime(worker_threads, diagnosis::with_diagnosis(globals, Box::pin(work)))
 }
 
+const NO_RUNTIME: &str = "cannot start the async runtime";
+
 /// Runs `work` on a new runtime. A `worker_threads` of 0 means one thread per core.
 fn on_runtime(
     worker_threads: usize,
     work: impl Future<Output = Result<(), CliError>>,
 ) -> Result<(), CliError> {
+    try_on_runtime(worker_threads, work)
+        .map_err(|error| CliError::node(format!("{NO_RUNTIME}: {error}")))?
+}
+
+/// Like [`on_runtime`]. The outer error means that the runtime could not start.
+fn try_on_runtime(
+    worker_threads: usize,
+    work: impl Future<Output = Result<(), CliError>>,
+) -> io::Result<Result<(), CliError>> {
     let mut result = Ok(());
     let boxed = Box::pin(work);
-    oarlock_node::block_on(worker_threads, Box::pin(async { result = boxed.await }))
-        .map_err(|error| CliError::node(format!("cannot start the async runtime: {error}")))?;
-    result
+    oarlock_node::block_on(worker_threads, Box::pin(async { result = boxed.await }))?;
+    Ok(result)
 }
 
 /// Prints human-readable text to stdout, escaping the control characters and CI logging commands

@@ -16,11 +16,11 @@ use std::{fmt, io};
 use futures_util::future::{LocalBoxFuture, join_all};
 use hyper::StatusCode;
 use oarlock_client::wire::{Cluster, Problem, ProblemExtensions, Stoppage};
-use oarlock_client::{ClientError, Identity, Options};
+use oarlock_client::{ClientError, Identity, Options, dial};
 use oarlock_tls::cert_store::authority;
 use oarlock_tls::explain::explain;
 use rustls::Error;
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use crate::cli::CliError;
@@ -31,14 +31,13 @@ use crate::cli::output::rejection::{self, TLS_ADVICE, TLS_REQUIRED, UNKNOWN};
 
 /// Time after which the endpoints of an unfinished command are probed.
 const DIAGNOSE_AFTER: Duration = Duration::from_secs(1);
-/// Timeout for querying one node. A healthy node responds immediately, and `status` has 3 s for all
-/// nodes.
+/// Timeout for querying one node, after its name is resolved. A healthy node responds immediately,
+/// and `status` has 3 s for all nodes.
 pub(crate) const NODE_DEADLINE: Duration = Duration::from_secs(2);
 /// Time without a response after which a node is checked for a protocol mismatch.
 const EXAMINED_AFTER: Duration = Duration::from_millis(300);
 
 const NO_LEADER: &str = "no node is in contact with a leader";
-const UNRESOLVED: &str = "cannot resolve the host name";
 
 /// The reason why a node returned no usable response when the CLI probed it to diagnose a
 /// connection problem, such as a missing access token or a TLS mismatch.
@@ -58,6 +57,8 @@ pub(crate) enum ProbeError {
     Insecure(String),
     /// The address responded, but not as a node does.
     UnexpectedResponse(String),
+    /// The DNS lookup failed, or has not finished.
+    Unresolved(String),
     /// The TCP connection failed.
     NotListening(String),
     /// The request timed out, or the node could not serve it.
@@ -66,6 +67,8 @@ pub(crate) enum ProbeError {
 
 pub(crate) const PLAINTEXT_ADVICE: &str =
     "this node does not use TLS: remove --ca, and https:// from the endpoints";
+
+pub(crate) const DNS_ADVICE: &str = "check the host names, and the name servers of this host";
 
 pub(crate) const NOT_A_NODE_ADVICE: &str =
     "check that --endpoint is the address of an oarlock node";
@@ -84,6 +87,7 @@ impl fmt::Display for ProbeError {
             }
             Self::NeedsToken(message)
             | Self::BadCertificate(message)
+            | Self::Unresolved(message)
             | Self::NotListening(message)
             | Self::Unresponsive(message) => f.write_str(message),
         }
@@ -93,7 +97,11 @@ impl fmt::Display for ProbeError {
 impl ProbeError {
     /// Returns true if the node is down, unreachable or too busy to serve the request.
     pub(crate) fn is_unresponsive(&self) -> bool {
-        matches!(self, Self::NotListening(_) | Self::Unresponsive(_))
+        matches!(self, Self::Unresolved(_) | Self::NotListening(_) | Self::Unresponsive(_))
+    }
+
+    pub(crate) fn is_unresolved(&self) -> bool {
+        matches!(self, Self::Unresolved(_))
     }
 
     /// Returns true if something other than a node responded. The endpoint may be wrong, but its
@@ -112,9 +120,7 @@ impl ProbeError {
     /// foreign response, which the user would otherwise mistake for a node that is down.
     pub(crate) fn label(&self, address: &str) -> String {
         match self {
-            Self::NotListening(message) if message.contains(UNRESOLVED) => {
-                format!("{address} ({UNRESOLVED})")
-            }
+            Self::Unresolved(problem) => format!("{address} ({problem})"),
             Self::UnexpectedResponse(reason) => {
                 format!("{address} (unexpected response: {reason})")
             }
@@ -125,6 +131,10 @@ impl ProbeError {
 
 /// Queries the cluster status from one node.
 pub(crate) async fn query(globals: &GlobalArgs, address: &str) -> Result<Cluster, ProbeError> {
+    // A lookup can take much longer than a node may. Later connections use the kept addresses.
+    let time_limit = globals.timeout().max(NODE_DEADLINE);
+    globals.resolve(address, time_limit).await.map_err(ProbeError::Unresolved)?;
+
     // The client would retry a failed connection until its deadline. If the node is slow to
     // respond, the connection is therefore examined while the request continues.
     let client = globals.client_at(address, NODE_DEADLINE);
@@ -213,10 +223,7 @@ async fn examine(globals: &GlobalArgs, address: &str) -> Option<ProbeError> {
     }
 
     // A timeout proves nothing about the node: it may only be slow.
-    if let Err(error) = timeout(NODE_DEADLINE, lookup_host(address)).await.ok()? {
-        return Some(ProbeError::NotListening(format!("{address}: {UNRESOLVED}: {error}")));
-    }
-    let stream = match timeout(NODE_DEADLINE, TcpStream::connect(address)).await.ok()? {
+    let stream = match timeout(NODE_DEADLINE, dial(address)).await.ok()? {
         Ok(stream) => stream,
         Err(error) => return Some(ProbeError::NotListening(format!("{address}: {error}"))),
     };
@@ -307,7 +314,7 @@ async fn explain_rejection_by_ca(globals: &GlobalArgs, address: &str) -> Option<
     let roots = authority(Path::new("--ca"), &globals.ca_pem()?).ok()?;
 
     let handshake = async {
-        let stream = TcpStream::connect(address).await?;
+        let stream = dial(address).await?;
         probe::handshake(stream, address, Some(roots)).await
     };
     let Ok(Err(error)) = timeout(NODE_DEADLINE, handshake).await else {
@@ -370,12 +377,23 @@ pub(crate) async fn with_diagnosis<T>(
 /// node can serve.
 async fn diagnose_slow_command(globals: &GlobalArgs) -> Option<CliError> {
     sleep(DIAGNOSE_AFTER).await;
-    find_tls_mismatch(globals).await.map(CliError::usage)
+    find_tls_mismatch(globals, globals.addresses()).await.map(CliError::usage)
 }
 
 /// Returns a more specific error for a command that got no usable response.
 async fn diagnose_no_response(globals: &GlobalArgs, error: CliError) -> CliError {
-    let Some(mismatch) = find_tls_mismatch(globals).await else {
+    // The command has already waited for the DNS lookups, and its error names those that hang.
+    let mut resolved = Vec::new();
+    for address in globals.addresses() {
+        if globals.resolve(&address, Duration::ZERO).await.is_ok() {
+            resolved.push(address);
+        }
+    }
+    if resolved.is_empty() {
+        return error;
+    }
+
+    let Some(mismatch) = find_tls_mismatch(globals, resolved).await else {
         return with_first_steps(globals, error).await;
     };
 
@@ -410,17 +428,16 @@ async fn with_first_steps(globals: &GlobalArgs, error: CliError) -> CliError {
     error.with_message(message)
 }
 
-/// Probes the endpoints, and describes the TLS misconfiguration that prevents communication with
+/// Probes some endpoints, and describes the TLS misconfiguration that prevents communication with
 /// every running node. Returns `None` if any running node may be able to receive requests.
-async fn find_tls_mismatch(globals: &GlobalArgs) -> Option<String> {
+async fn find_tls_mismatch(globals: &GlobalArgs, mut addresses: Vec<String>) -> Option<String> {
     // Most slow commands are just waiting for a lock, and one probe is enough to confirm that.
-    let mut others = globals.addresses();
-    let first = others.drain(..1).collect();
+    let first = addresses.drain(..1).collect();
     let mut results = query_all(globals, first).await;
     if results.iter().any(|(_, response)| response.is_ok()) {
         return None;
     }
-    results.extend(query_all(globals, others).await);
+    results.extend(query_all(globals, addresses).await);
 
     let mut wrong_protocol = None;
     let mut bad_certificate = None;
@@ -433,7 +450,7 @@ async fn find_tls_mismatch(globals: &GlobalArgs) -> Option<String> {
                 bad_certificate.get_or_insert_with(|| format!("{address}: {reason}"));
             }
             // A node that is down says nothing about the TLS settings.
-            Err(ProbeError::NotListening(_)) => {}
+            Err(ProbeError::Unresolved(_) | ProbeError::NotListening(_)) => {}
             // This node speaks the client's protocol, or may only be slow. The command itself
             // reports an access token that it cannot send.
             Ok(_)

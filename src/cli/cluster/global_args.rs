@@ -119,6 +119,19 @@ impl GlobalArgs {
         Client::new(Options { endpoints, deadline, ..self.client_options() })
     }
 
+    /// Resolves the host to which a client connects for this endpoint, which may be the proxy.
+    /// Waits for up to `time_limit`. The error names the DNS lookup.
+    pub(crate) async fn resolve(&self, address: &str, time_limit: Duration) -> Result<(), String> {
+        // The request itself reports a malformed endpoint.
+        let Some(endpoint) = Endpoint::parse(address) else { return Ok(()) };
+        oarlock_client::resolve(self.identity.first_hop(&endpoint), time_limit).await.map(drop)
+    }
+
+    /// The time limit of a request.
+    pub(crate) fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
     /// Targets the local node, using its configuration file. The caller can read the node's
     /// certificate and pins it, so it needs neither a CA nor the node's host name. The flags and
     /// variables for TLS and for a proxy do not apply.

@@ -4,16 +4,22 @@ use std::error::Error as StdError;
 use std::io;
 use std::sync::Arc;
 
-use http_body_util::{BodyExt as _, Full};
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Empty};
+use hyper::body::Incoming;
+use hyper::client::conn::http1;
 use hyper::header::{CONNECTION, HOST};
 use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use oarlock_client::dial;
 use oarlock_crypto::provider;
-use oarlock_node::http_client::{HttpClient, root_cause};
+use oarlock_node::http_client::root_cause;
 use oarlock_text::text;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -62,19 +68,21 @@ pub(crate) async fn get(
     path: &str,
     over_tls: bool,
 ) -> Result<Response<String>, NoResponse> {
-    let (scheme, client) = if over_tls {
-        let config = tls_config(None).map_err(|error| NoResponse::new(&error))?;
-        ("https", HttpClient::with_tls(config))
-    } else {
-        ("http", HttpClient::plaintext())
-    };
-
-    let request = Request::get(format!("{scheme}://{address}{path}"))
+    let request = Request::get(path)
         .header(HOST, address)
         .header(CONNECTION, "close")
-        .body(Full::default())
+        .body(Empty::new())
         .map_err(|error| NoResponse::new(&error))?;
-    let mut response = client.send(request).await.map_err(|error| NoResponse::new(&error))?;
+
+    // This uses the addresses that the client has resolved, so a slow name server costs no time.
+    let stream = dial(address).await.map_err(|error| NoResponse::new(&error))?;
+    let response = if over_tls {
+        let secured = handshake(stream, address, None).await;
+        send(secured.map_err(|error| NoResponse::new(&error))?, request).await
+    } else {
+        send(stream, request).await
+    };
+    let mut response = response.map_err(|error| NoResponse::new(&error))?;
 
     // Another service may listen at the address. Its long response is cut, and is not an error.
     let mut body = Vec::new();
@@ -86,6 +94,17 @@ pub(crate) async fn get(
     }
     body.truncate(BODY_BYTES_MAX);
     Ok(response.map(|_| String::from_utf8_lossy(&body).into_owned()))
+}
+
+/// Sends one request on a new connection, and reads the response head.
+async fn send(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    request: Request<Empty<Bytes>>,
+) -> hyper::Result<Response<Incoming>> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    // The task ends with the response, or when this future is dropped.
+    tokio::spawn(connection);
+    sender.send_request(request).await
 }
 
 /// Performs a TLS handshake without a client certificate. The server certificate is verified only

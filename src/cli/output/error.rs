@@ -229,6 +229,7 @@ impl From<AcquireError> for CliError {
             ClientError::Unreachable(_) => {
                 Self::unreachable(format!("{error}; check --endpoint, or run `oarlock status`"))
             }
+            ClientError::Unknown(_) if error.is_late_grant() => Self::unknown(error.to_string()),
             // A second request that has only a name could hit the next holder.
             ClientError::Unknown(_) => Self::unknown(format!(
                 "{error}; check the result with `oarlock inspect` before you retry, and identify \

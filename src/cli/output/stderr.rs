@@ -26,15 +26,15 @@ struct LogLine {
     written: SyncSender<()>,
 }
 
-static QUEUE: OnceLock<SyncSender<LogLine>> = OnceLock::new();
+/// `None` if the writer thread could not start.
+static QUEUE: OnceLock<Option<SyncSender<LogLine>>> = OnceLock::new();
 /// True if the last write timed out. Callers do not wait again until the writer makes progress.
 static IS_STUCK: AtomicBool = AtomicBool::new(false);
 
-fn start_writer() -> SyncSender<LogLine> {
+fn start_writer() -> Option<SyncSender<LogLine>> {
     let (sender, receiver) = sync_channel(QUEUE_CAPACITY);
-    // If the thread cannot be spawned, all lines are dropped.
-    let _ = thread::Builder::new().name("stderr".into()).spawn(move || write_lines(&receiver));
-    sender
+    thread::Builder::new().name("stderr".into()).spawn(move || write_lines(&receiver)).ok()?;
+    Some(sender)
 }
 
 fn write_lines(queue: &Receiver<LogLine>) {
@@ -48,8 +48,14 @@ fn write_lines(queue: &Receiver<LogLine>) {
 
 /// Queues a line, and returns when it has been written or the timeout expires.
 fn enqueue(text: Vec<u8>, timeout: Duration) {
+    // A process at its limit on threads must still be able to report that, even if it may block.
+    let Some(queue) = QUEUE.get_or_init(start_writer) else {
+        let _ = io::stderr().write_all(&text);
+        return;
+    };
+
     let (written, confirmation) = sync_channel(1);
-    let is_queued = QUEUE.get_or_init(start_writer).try_send(LogLine { text, written }).is_ok();
+    let is_queued = queue.try_send(LogLine { text, written }).is_ok();
 
     // A dropped line is never confirmed. Without a wait, a missing confirmation means nothing.
     if !is_queued || timeout.is_zero() {

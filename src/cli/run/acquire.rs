@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
-use oarlock_client::wire::{Lease, TtlMs};
+use oarlock_client::wire::TtlMs;
 use oarlock_client::{
-    Client, ClientError, LockGuard, Trust, is_tick_taken, request_id, shortest_hold, since_boot,
-    tick_of_now,
+    AcquireError, Client, ClientError, LockGuard, is_tick_taken, request_id, shortest_hold,
+    since_boot, tick_of_now,
 };
 use oarlock_core::limits::{LONG_WAIT_MS_MAX, WAIT_MS_MAX};
 use tokio::time::sleep;
@@ -343,7 +343,7 @@ impl RunArgs {
     }
 
     /// Sends the request through `sender`, and resends it if it drops out of the queue before
-    /// `--wait` has elapsed.
+    /// `--wait` has elapsed, or if the locks are already lost when their grant arrives.
     async fn wait_for_locks(
         &self,
         sender: &Client,
@@ -352,15 +352,16 @@ impl RunArgs {
     ) -> Result<LockGuard, CliError> {
         let AcquireContext { client, wait_until, stop_before, terminal, probe, withdrawn, .. } =
             *context;
-        let mut wait_left_ms = ms(wait_until.saturating_sub(since_boot()));
+        let mut late_grant = None;
         loop {
             // The previous id would return the result of the wait that has just ended.
             request.request_id = Some(request_id());
 
             // A scheduled run (`--once-per`, which sets `tick`) never queues. Others wait for the
             // remaining time, up to the cluster's limit.
+            let sent_wait_ms = ms(wait_until.saturating_sub(since_boot()));
             if request.tick.is_none() {
-                request.wait_ms = Some(wait_left_ms.min(LONG_WAIT_MS_MAX));
+                request.wait_ms = Some(sent_wait_ms.min(LONG_WAIT_MS_MAX));
             }
 
             let has_new_id = true;
@@ -371,50 +372,71 @@ impl RunArgs {
                 |is_frozen| probe.wait(is_frozen),
                 withdrawn.run_until_cancelled(interruption(context.signals, terminal)),
             );
-            let failure = match acquire.await {
+            let (unused_leases, error) = match acquire.await {
                 WaitEnd::Granted(leases, trust) => {
-                    return self.start_renewing(client, leases, trust, stop_before).await;
+                    // The margin must fit into the leases, which can be shorter than `--ttl`.
+                    let stop_before = Some(self.fit_stop_before(stop_before, &leases));
+
+                    // Unlike `keep`, this releases nothing after a failure.
+                    match client.keep_for_job(leases.clone(), trust, stop_before).await {
+                        Ok(lock) => return Ok(lock),
+                        Err(error) => (leases, error),
+                    }
                 }
-                WaitEnd::Failed(failure) => failure,
+                WaitEnd::Failed(failure) if failure.error.is_late_grant() => {
+                    (Vec::new(), failure.error)
+                }
+                WaitEnd::Failed(failure) => {
+                    let wait_left_ms = ms(wait_until.saturating_sub(since_boot()));
+                    if should_requeue(&failure.error, sent_wait_ms, wait_left_ms) {
+                        continue;
+                    }
+                    return Err(self.acquire_error(&request, failure, late_grant));
+                }
                 WaitEnd::Interrupted(error) => return Err(error),
             };
 
-            // The lock may have been granted, but without a lease id this process cannot release
-            // it.
-            if let ClientError::Unknown(reason) = &failure.error {
-                let ttl = span(self.ttl);
-                let message = format!("{reason}; if the lock was granted, it expires after {ttl}");
-                return Err(CliError::unknown(message));
+            if self.once_per.is_some() {
+                return Err(unstarted_tick(error));
             }
-
-            let sent_wait_ms = wait_left_ms;
-            wait_left_ms = ms(wait_until.saturating_sub(since_boot()));
-            if !should_requeue(&failure.error, sent_wait_ms, wait_left_ms) {
-                return Err(request.to_error(failure));
-            }
+            client.discard_grant(&unused_leases, error.clone(), wait_until).await?;
+            late_grant = Some(error);
         }
     }
 
-    /// Returns a guard that renews the granted leases, and reports a loss `stop_before` ahead of
-    /// their expiry.
-    async fn start_renewing(
+    /// Returns the error of a failed acquire. `late_grant` is the error of an earlier attempt whose
+    /// locks were already lost when their grant arrived.
+    fn acquire_error(
         &self,
-        client: &Client,
-        leases: Vec<Lease>,
-        trust: Trust,
-        stop_before: Duration,
-    ) -> Result<LockGuard, CliError> {
-        // The margin must fit into the granted leases, which can be shorter than `--ttl`.
-        let stop_before = Some(self.fit_stop_before(stop_before, &leases));
-        if self.once_per.is_none() {
-            return Ok(client.keep(leases, trust, stop_before).await?);
+        request: &LockRequest,
+        failure: AcquireError,
+        late_grant: Option<ClientError>,
+    ) -> CliError {
+        // The lock may have been granted, but without a lease id this process cannot release it.
+        if let ClientError::Unknown(reason) = &failure.error {
+            let ttl = span(self.ttl);
+            let message = format!("{reason}; if the lock was granted, it expires after {ttl}");
+            return CliError::unknown(message);
         }
 
-        client.keep_for_job(leases, trust, stop_before).await.map_err(|error| {
-            let message = format!("{error}\n{TICK_NOT_STARTED}");
-            CliError::from(error).with_message(message)
-        })
+        // The minimum hold time of the unused grant may be what blocks the request. With
+        // `--if-held skip`, the rejection would count as a job that has just been done.
+        if let Some(error) = late_grant
+            && self.options.min_hold.is_some()
+        {
+            return CliError::unknown(error.to_string());
+        }
+        request.to_error(failure)
     }
+}
+
+/// Returns the error of a scheduled run whose grant cannot be used, and is left to expire.
+fn unstarted_tick(error: ClientError) -> CliError {
+    let message = format!("{error}\n{TICK_NOT_STARTED}");
+    if error.is_late_grant() {
+        return CliError::unknown(message);
+    }
+    CliError::from(error).with_message(message)
 }
 
 /// Returns the message for a rejected request if an enclosing `oarlock run` blocks it.

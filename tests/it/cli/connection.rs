@@ -210,14 +210,16 @@ async fn other_service_at_endpoint_is_not_reported_as_outage() {
 #[tokio::test]
 async fn status_and_doctor_report_a_host_name_that_does_not_resolve() {
     // A label of 64 characters is too long for DNS, so the lookup fails without a query.
-    let endpoint = format!("{}.invalid:7400", "a".repeat(64));
+    let host = format!("{}.invalid", "a".repeat(64));
+    let endpoint = format!("{host}:7400");
     for name in ["status", "doctor"] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
         command.args([name, "--endpoint", &endpoint]).env_clear();
         let output = command.output().await.expect("run oarlock");
         let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("UTF-8");
         assert!(!output.status.success(), "{text}");
-        assert!(text.contains("(cannot resolve the host name)"), "{text}");
+        assert!(text.contains(&format!("the DNS lookup of {host} failed")), "{text}");
+        assert!(text.contains("the name servers of this host"), "{text}");
     }
 }
 

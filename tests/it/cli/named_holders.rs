@@ -74,10 +74,10 @@ pub(crate) fn wait_expecting(code: i32, child: Child) -> String {
     output_expecting(code, child.wait_with_output().expect("it ends"))
 }
 
-/// Asserts that an acquire with a very short TTL was granted. On a busy host, the lease expires
-/// before the response is sent, and the command reports that instead.
+/// Asserts that an acquire with a very short TTL was granted. On a busy host, every grant is lost
+/// before it arrives, and the command reports that instead.
 pub(crate) fn assert_granted_briefly(output: &Output) {
-    let has_expired = text(&output.stderr).contains("it expired");
+    let has_expired = text(&output.stderr).contains("use a longer TTL");
     assert!(output.status.success() || has_expired, "{output:?}");
 }
 

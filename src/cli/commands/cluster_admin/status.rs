@@ -9,7 +9,7 @@ use oarlock_client::wire::{Cluster, Level, Member, Stoppage};
 use oarlock_service::rpc::error::ServiceError;
 use serde::Serialize;
 
-use crate::cli::cluster::diagnosis::{NODE_DEADLINE, ProbeError, query_all, stoppages};
+use crate::cli::cluster::diagnosis::{DNS_ADVICE, NODE_DEADLINE, ProbeError, query_all, stoppages};
 use crate::cli::cluster::feature_level::{held, level_of};
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::cluster_admin::member_table;
@@ -60,8 +60,8 @@ struct Unreachable {
 
 impl Unreachable {
     fn new(address: String, error: &ProbeError) -> Self {
-        let state =
-            if error.is_unresponsive() { "unreachable".to_owned() } else { error.to_string() };
+        let may_be_down = error.is_unresponsive() && !error.is_unresolved();
+        let state = if may_be_down { "unreachable".to_owned() } else { error.to_string() };
         Self { address, why: error.to_string(), state, member_id: None }
     }
 
@@ -328,6 +328,8 @@ fn no_response_error(failures: &[(String, ProbeError)]) -> CliError {
     // The endpoints may name the port for traffic between nodes, instead of that of the API.
     let advice = if failures.iter().all(|(_, error)| is_peer_port(&error.to_string())) {
         PEER_PORT_ADVICE
+    } else if failures.iter().all(|(_, error)| error.is_unresolved()) {
+        DNS_ADVICE
     } else {
         "check --endpoint, and that the nodes are running"
     };
@@ -447,7 +449,7 @@ mod tests {
 
     #[test]
     fn leader_that_this_host_cannot_resolve_is_not_reported_as_down() {
-        let unresolved = ProbeError::NotListening("cannot resolve the host name".to_owned());
+        let unresolved = ProbeError::Unresolved("the DNS lookup of n1 failed".to_owned());
         let cluster = best_view(vec![view(2, true)], &[("n1:1".to_owned(), unresolved)]);
         assert_eq!(cluster.expect("a view").leader_id, Some(1));
     }

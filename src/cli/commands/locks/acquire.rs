@@ -1,13 +1,12 @@
 //! `oarlock acquire`: acquires one or more locks, and exits while they are held.
 
 use std::convert::Infallible;
-use std::fmt::Write as _;
 use std::future::pending;
 use std::time::Duration;
 
 use clap::Args;
 use oarlock_client::wire::{Lease, Leases, TtlMs};
-use oarlock_client::{Client, ClientError, request_id};
+use oarlock_client::{Client, ClientError, request_id, since_boot};
 use oarlock_core::limits;
 use tokio::time::sleep;
 
@@ -221,7 +220,8 @@ async fn join(
     .await
 }
 
-/// Acquires ordinary, non-persistent leases.
+/// Acquires ordinary, non-persistent leases. A grant that is already lost when it arrives is
+/// released and requested again.
 async fn acquire_leases(
     globals: &GlobalArgs,
     client: &Client,
@@ -229,11 +229,11 @@ async fn acquire_leases(
 ) -> Result<Vec<Lease>, CliError> {
     // The id is generated here, so that the error after a lost response can show it to the user.
     let has_new_id = request.request_id.is_none();
-    let mut retry_flags =
-        format!("--request-id {}", request.request_id.get_or_insert_with(request_id));
+    request.request_id.get_or_insert_with(request_id);
 
     // With a session, the server defaults to the session's owner.
     let may_wait = request.wait_ms > Some(0);
+    let mut owner_flag = String::new();
     if request.owner.is_none() && request.session_id.is_none() {
         // The default owner may contain this process id, and a manual retry must send the same
         // owner.
@@ -243,26 +243,51 @@ async fn acquire_leases(
         if may_wait {
             resolve_owner(client, owner).await;
         }
-        let _ = write!(retry_flags, " --owner {}", quoted(owner));
+        owner_flag = format!(" --owner {}", quoted(owner));
     }
 
-    // Only a wait can outlast the TTL of the session, so only then is the session renewed.
-    let session_id = if may_wait { request.session_id.clone() } else { None };
+    let wait = Duration::from_millis(request.wait_ms.unwrap_or_default());
+    let wait_until = since_boot().saturating_add(wait);
     let mut signals = Signals::register(&TERMINATION_SIGNALS);
-    let interrupted = async { Some(signals.next().await) };
-    let wait_end = tokio::select! {
-        wait_end = waiting::acquire(client, &request, has_new_id, |_| {}, interrupted) => wait_end,
-        never = keep_alive(client, session_id) => match never {},
-    };
+    loop {
+        // Only a wait can outlast the TTL of the session, so only then is the session renewed.
+        let session_id = if may_wait { request.session_id.clone() } else { None };
+        let interrupted = async { Some(signals.next().await) };
+        let acquiring = waiting::acquire(client, &request, has_new_id, |_| {}, interrupted);
+        let wait_end = tokio::select! {
+            wait_end = acquiring => wait_end,
+            never = keep_alive(client, session_id) => match never {},
+        };
 
-    match wait_end {
-        WaitEnd::Granted(leases, _) => Ok(leases),
-        WaitEnd::Failed(failure) if matches!(failure.error, ClientError::Unknown(_)) => {
-            Err(with_retry_advice(failure.error, &retry_flags))
-        }
-        WaitEnd::Failed(failure) => Err(request.to_error(failure)),
-        // `acquire` exits with 128 plus the signal number instead of terminating by the signal.
-        WaitEnd::Interrupted(error) => Err(CliError { signal: None, ..error }),
+        let retry_flags = format!(
+            "--request-id {}{owner_flag}",
+            request.request_id.as_deref().unwrap_or_default()
+        );
+        let (unused_leases, error) = match wait_end {
+            WaitEnd::Granted(leases, trust) => {
+                match client.confirm_unguarded_grant(&leases, trust).await {
+                    Ok(_trust) => return Ok(leases),
+                    // Another command with the user's request id may have the same leases.
+                    Err(error) if !has_new_id => {
+                        return Err(with_retry_advice(error, &retry_flags));
+                    }
+                    Err(error) => (leases, error),
+                }
+            }
+            WaitEnd::Failed(failure) if has_new_id && failure.error.is_late_grant() => {
+                (Vec::new(), failure.error)
+            }
+            WaitEnd::Failed(failure) if matches!(failure.error, ClientError::Unknown(_)) => {
+                return Err(with_retry_advice(failure.error, &retry_flags));
+            }
+            WaitEnd::Failed(failure) => return Err(request.to_error(failure)),
+            // `acquire` exits with 128 plus the signal number instead of terminating by the signal.
+            WaitEnd::Interrupted(error) => return Err(CliError { signal: None, ..error }),
+        };
+
+        client.discard_grant(&unused_leases, error, wait_until).await?;
+        request.request_id = Some(request_id());
+        request.wait_ms = Some(ms(wait_until.saturating_sub(since_boot())));
     }
 }
 

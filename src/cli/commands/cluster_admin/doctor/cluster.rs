@@ -392,7 +392,8 @@ fn describe_response_count(reports: &[NodeReport]) -> String {
             // No request was sent, so nothing is known about this node.
             Err(ProbeError::Insecure(_)) => continue,
             Err(
-                ProbeError::NotListening(_)
+                ProbeError::Unresolved(_)
+                | ProbeError::NotListening(_)
                 | ProbeError::Unresponsive(_)
                 | ProbeError::UnexpectedResponse(_),
             ) => {}
@@ -433,12 +434,20 @@ fn explain_failure(address: &str, error: &ProbeError) -> Option<(String, &'stati
         ProbeError::UnexpectedResponse(reason) => {
             (format!("{address}: unexpected response ({reason})"), NOT_A_NODE_ADVICE)
         }
-        ProbeError::NotListening(_) | ProbeError::Unresponsive(_) => return None,
+        ProbeError::Unresolved(_) | ProbeError::NotListening(_) | ProbeError::Unresponsive(_) => {
+            return None;
+        }
     };
     Some(explanation)
 }
 
 fn advice_for_down_nodes(reports: &[NodeReport]) -> &'static str {
+    // Nodes that this host cannot resolve may be running.
+    let mut errors = reports.iter().filter_map(|report| report.cluster.as_ref().err());
+    if errors.all(ProbeError::is_unresolved) {
+        return diagnosis::DNS_ADVICE;
+    }
+
     if cluster_views(reports).next().is_none() {
         return "check --endpoint, and that the nodes are running";
     }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use oarlock_client::{Client, ClientError, Identity, Options};
+use oarlock_client::{Client, ClientError, Identity, Options, dial, resolve};
 use oarlock_node::FirstStart;
 use oarlock_node::config::{Config, MemberConfig};
 use oarlock_observe::audit::rotation::{Retention, UNBOUNDED_ADVICE};
@@ -29,6 +29,8 @@ const CLOCKS_FAIL_PPM: u64 = 10_000;
 const CLOCKS_WARN_PPM: u64 = 1_000;
 
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
+/// Time limit of a DNS lookup, which takes 5 s for each name server that is down.
+const LOOKUP_DEADLINE: Duration = Duration::from_secs(15);
 
 pub(super) async fn examine(path: &Path, ca: Option<Vec<u8>>) -> Vec<Check> {
     let mut config = match Config::load(Some(path)) {
@@ -447,18 +449,18 @@ async fn redis_ping(address: &str) -> io::Result<[u8; 7]> {
 async fn peers(config: &Config) -> Finding {
     let attempts = other_members(config).map(async |member| {
         let address = member.peer_address.as_str();
-        let result = timeout(CONNECT_DEADLINE, TcpStream::connect(address)).await;
-        (address, matches!(result, Ok(Ok(_))))
+        if let Err(problem) = resolve(address, LOOKUP_DEADLINE).await {
+            return Some(format!("{address} ({problem})"));
+        }
+        match timeout(CONNECT_DEADLINE, dial(address)).await {
+            Ok(Ok(_stream)) => None,
+            Ok(Err(_)) | Err(_) => Some(address.to_owned()),
+        }
     });
     let results = join_all(attempts).await;
 
     let count = results.len();
-    let mut unreachable = Vec::new();
-    for (address, is_reachable) in results {
-        if !is_reachable {
-            unreachable.push(address);
-        }
-    }
+    let unreachable: Vec<String> = results.into_iter().flatten().collect();
     if unreachable.is_empty() {
         return pass(format!("all {count} peers are reachable"));
     }

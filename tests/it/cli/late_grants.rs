@@ -1,0 +1,104 @@
+//! A command whose lock expires before the grant arrives must acquire the lock again.
+
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::process::Output;
+use std::sync::{Arc, OnceLock};
+use std::thread;
+use std::time::Duration;
+
+use crate::cli::named_holders::Shell;
+use crate::cli::run::text;
+use crate::support::cluster::{eventually, with_growing_time};
+
+/// What a [`Proxy`] does with renewals.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Renewals {
+    Forwarded,
+    Dropped,
+}
+
+/// A TCP proxy that holds back all responses until it is resumed.
+pub(super) struct Proxy {
+    pub(super) address: String,
+    resumed: Arc<OnceLock<()>>,
+}
+
+impl Proxy {
+    pub(super) fn start(node: &str, renewals: Renewals) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let address = listener.local_addr().expect("an address").to_string();
+        let proxy = Self { address, resumed: Arc::default() };
+
+        let (node, resumed) = (node.to_owned(), Arc::clone(&proxy.resumed));
+        thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let node = TcpStream::connect(&node).expect("the node");
+                let to_client = client.try_clone().expect("a socket");
+                let from_node = node.try_clone().expect("a socket");
+                let resumed = Arc::clone(&resumed);
+                thread::spawn(move || forward_requests(&client, &node, renewals));
+                thread::spawn(move || {
+                    resumed.wait();
+                    std::io::copy(&mut &from_node, &mut &to_client)
+                });
+            }
+        });
+        proxy
+    }
+
+    pub(super) fn resume(&self) {
+        self.resumed.get_or_init(|| ());
+    }
+}
+
+fn forward_requests(mut client: &TcpStream, mut node: &TcpStream, renewals: Renewals) {
+    let mut bytes = vec![0; 16 * 1024];
+    while let Ok(count @ 1..) = client.read(&mut bytes) {
+        let is_renewal = String::from_utf8_lossy(&bytes[..count]).contains("/renew");
+        let is_dropped = is_renewal && renewals == Renewals::Dropped;
+        if is_dropped || node.write_all(&bytes[..count]).is_err() {
+            break;
+        }
+    }
+    let _closed = (client.shutdown(Shutdown::Both), node.shutdown(Shutdown::Both));
+}
+
+/// Runs `oarlock COMMAND LOCK REST`, and holds back the responses until the first grant has expired.
+/// Asserts that the command succeeds with a second grant.
+fn assert_acquires_again(command: &str, lock: &str, rest: &str) {
+    let shell = Shell::new();
+    with_growing_time(Duration::from_secs(2), |ttl| {
+        let ttl_s = ttl.as_secs();
+        let lock = format!("{lock}/{ttl_s}");
+        let grants = || shell.json(&format!("history {lock}"))["grants"].clone();
+
+        let proxy = Proxy::start(shell.cluster.api(1), Renewals::Forwarded);
+        let options = format!("--endpoint {} --ttl {ttl_s}s --timeout 2m", proxy.address);
+        let job = shell.start(&format!("oarlock {command} {lock} {options} {rest}"));
+        eventually("the grant expires", || (grants()[0]["how"] == "expired").then_some(()));
+        proxy.resume();
+
+        let Output { status, stderr, .. } = job.wait_with_output().expect("it ends");
+        if !status.success() {
+            return Err(text(&stderr));
+        }
+        assert!(grants().as_array().is_some_and(|grants| grants.len() > 1), "{}", grants());
+        Ok(())
+    });
+}
+
+#[test]
+fn run_acquires_again_after_late_grant() {
+    assert_acquires_again("run", "late/run", "-- true");
+}
+
+#[test]
+fn acquire_acquires_again_after_late_grant() {
+    assert_acquires_again("acquire", "late/acquire", "");
+}
+
+#[test]
+fn named_holder_acquires_again_after_late_grant() {
+    assert_acquires_again("acquire", "late/named", "--as late-holder");
+}
