@@ -31,7 +31,6 @@ pub mod admission;
 mod append_pacing;
 mod append_timeout;
 mod channel;
-mod dial;
 pub mod feature_levels;
 pub mod foreign_cluster;
 mod forward_batch;

@@ -5,11 +5,10 @@ use std::io;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use oarlock_client::dial;
 use oarlock_service::rpc::messages::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-
-use crate::transport::dial::dial;
 
 /// The read and write halves of a connection between two nodes, whether it uses TCP, TLS or the
 /// simulated network.

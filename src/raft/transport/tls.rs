@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use oarlock_client::dial;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::codec::invalid;
 use oarlock_tls::cert_store::{CertStore, Changes};
@@ -30,7 +31,6 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
-use crate::transport::dial::dial;
 use crate::transport::rejection_log::RejectionLog;
 use crate::transport::stream::{Acceptor, Connector, Stream};
 
