@@ -38,34 +38,52 @@ type acquisition struct {
 	leaseIDs map[string]string
 }
 
-// acquire acquires the locks, waiting for up to spec.wait.
+// acquire acquires the locks, waiting for up to spec.wait. It returns only locks that are held.
+//
+// A grant can be lost before the caller sees it, if responses are slow, OnWait blocks, or the host is
+// suspended. That counts as a failed attempt.
 func (c *Client) acquire(ctx context.Context, spec *lockSpec) (*Lock, error) {
 	until := spec.waitsUntil()
-	for isRetry := false; ; isRetry = true {
+	for {
 		held, err := c.runAcquisition(ctx, spec, until)
-		if err != nil {
-			return nil, c.markSelfConflict(err)
+		if err == nil {
+			err = held.deliver()
 		}
-		loss := held.state()
-		if loss == nil {
+		var loss *LostError
+		switch {
+		case err == nil:
 			return &Lock{held: held}, nil
+		case !errors.As(err, &loss):
+			return nil, c.markSelfConflict(err)
+		case spec.tick != nil:
+			// A release would record a successful run, and a retry would find its own tick taken.
+			return nil, loss.beforeWork(spec, "to run this tick, use Do; if responses are slow, use a longer TTL")
+		case held != nil:
+			// The cluster may still have the leases, which would block the retry. A lease that joined
+			// the grant of a named holder ends alone, so the holder's other jobs keep the lock.
+			c.releaseLost(ctx, held.leases)
 		}
-		if spec.tick != nil {
-			return nil, spec.lostBeforeRun("")
+		if ctx.Err() == nil && sinceBoot()-until >= c.timeout {
+			return nil, loss.beforeWork(spec, "use a longer TTL")
 		}
-		// The lock was lost before the caller saw it: OnWait blocked, the host was suspended, or the
-		// responses were slow. The cluster may still have the leases, which would block other requests.
-		c.releaseQuietly(held.leases)
-		// One pause can use up all the time although the cluster is healthy, so retry at least once.
-		if isRetry && sinceBoot()-until >= c.timeout {
-			return nil, loss
-		}
-		c.warn("lock %s was lost before it was used; acquiring it again", held.names)
+		// If the TTL or MaxHold is too short for any grant, an unlimited wait must not become a busy loop.
+		sleep(ctx, backoffMin)
 	}
 }
 
-// runAcquisition requests the locks until the wait ends. The leases that it returns have been
-// renewed since the grant, but may already be lost, because OnWait can block for any time.
+// releaseLost releases a grant that was never used. If ctx is done first, the release continues in
+// the background.
+func (c *Client) releaseLost(ctx context.Context, leases []*lease) {
+	released := make(chan error, 1)
+	go func() {
+		c.releaseQuietly(leases)
+		released <- nil
+	}()
+	_ = resultWithin(ctx, released)
+}
+
+// runAcquisition requests the locks until the wait ends. The leases that it returns may already be
+// lost. The error is a *LostError if they had ended before the cluster could report them.
 func (c *Client) runAcquisition(ctx context.Context, spec *lockSpec, until time.Duration) (*heldLeases, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, spec.cancelled(err)
@@ -161,12 +179,6 @@ func (a *acquisition) run() {
 
 // sendUntilFinal sends requests until one of them has a final result.
 func (a *acquisition) sendUntilFinal() (err error) {
-	// Even a request that does not wait can lose its grant, if responses are slow. It is then sent
-	// again until the client's timeout.
-	again := a.until
-	if a.spec.wait == 0 {
-		again += a.client.timeout
-	}
 	for {
 		left := maxDuration(a.until-sinceBoot(), 0)
 		if a.spec.wait > 0 {
@@ -180,12 +192,13 @@ func (a *acquisition) sendUntilFinal() (err error) {
 		switch {
 		case rejection.Type == typeWaitTimeout && left > legacyWaitMax && sinceBoot() < a.until:
 			// Below feature level 7, a longer wait ends after an hour.
-		case rejection.isEnded() && a.spec.tick != nil:
-			return a.spec.lostBeforeRun(rejection.How)
-		case rejection.isEnded() && rejection.How == "released":
+		case rejection.isEnded() && rejection.How == "released" && a.spec.tick == nil:
 			// The program cancelled the wait by releasing the lease id.
 			return err
-		case rejection.isEnded() && sinceBoot() < again:
+		case rejection.isEnded() && (a.spec.wait == 0 || rejection.How == "expired" || rejection.How == "forced"):
+			// The request was granted, and its lease ended before a response arrived.
+			return rejection.loss(a.spec.claims[0].Name, a.spec.names())
+		case rejection.isEnded() && sinceBoot() < a.until:
 			a.client.warn("queue position for lock %s was lost; queueing again", a.spec.names())
 		default:
 			rejection.queueEntryLost = rejection.isEnded()
@@ -217,11 +230,7 @@ func (a *acquisition) send(wait time.Duration) (*heldLeases, error) {
 		return nil, err
 	}
 	held := newHeldLeases(a.callerCtx, a.client, a.spec, leases)
-	if err := held.confirm(a.ctx); err != nil {
-		held.drop()
-		a.releaseUnused(leases)
-		return nil, err
-	}
+	held.confirm(a.ctx)
 	held.keepAlive()
 	return held, nil
 }

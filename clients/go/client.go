@@ -93,8 +93,9 @@ func (c *Client) warn(format string, values ...any) {
 // With the Wait option it joins the queue, and the error matches ErrWaitTimeout when the wait times
 // out. Locks are not reentrant.
 //
-// A lock that is lost before Lock can return it is acquired again, at least once. If the losses
-// outlast the wait plus the client's timeout, the error matches ErrLost.
+// Lock returns only a lock that is held at that moment. It releases a grant that is already lost, and
+// tries again until the wait plus the client's timeout has passed. The error then matches both
+// ErrUnknown and ErrLost.
 //
 // If ctx is done first, the client leaves the queue immediately and releases any concurrent grant.
 //

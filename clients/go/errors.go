@@ -28,7 +28,8 @@ var (
 	ErrReleased = errors.New("oarlock: lock was released")
 	// ErrUnreachable means that no node responded in time. The request was not applied.
 	ErrUnreachable = errors.New("oarlock: cluster is unreachable")
-	// ErrUnknown means that the response was lost. The request may or may not have been applied.
+	// ErrUnknown means that the response was lost, so the request may or may not have been applied.
+	// An acquire also returns it if its grants arrived too late to be used.
 	ErrUnknown = errors.New("oarlock: outcome of the request is unknown")
 	// ErrSettings means that an option or environment variable is invalid, or would expose the
 	// access token.

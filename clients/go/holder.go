@@ -64,7 +64,8 @@ func (h *NamedHolder) Name() string { return h.name }
 //
 // If the holder already has the lock, Acquire returns the same token, and its options replace the
 // earlier ones. For that reason, cancelling ctx releases nothing: call Release if the holder should
-// not have the lock.
+// not have the lock. A grant that arrives too late is not released either, but requested again as in
+// Client.Lock.
 func (h *NamedHolder) Acquire(
 	ctx context.Context, lock string, ttl time.Duration, options ...LockOption,
 ) (*Grant, error) {
@@ -73,15 +74,29 @@ func (h *NamedHolder) Acquire(
 	if err != nil {
 		return nil, err
 	}
-	reply, err := h.send(ctx, spec)
-	if err != nil {
-		if ctx.Err() != nil && !errors.As(err, new(*Refused)) {
-			return nil, spec.cancelled(ctx.Err())
+	until := spec.waitsUntil()
+	for {
+		reply, err := h.send(ctx, spec, until)
+		if err != nil {
+			if ctx.Err() != nil && !errors.As(err, new(*Refused)) {
+				return nil, spec.cancelled(ctx.Err())
+			}
+			return nil, h.client.markSelfConflict(err)
 		}
-		return nil, h.client.markSelfConflict(err)
+		leases, err := leasesOf(reply)
+		switch {
+		case err != nil:
+			return nil, err
+		case leases[0].until > sinceBoot():
+			grant := &Grant{}
+			return grant, reply.read(grant)
+		case sinceBoot()-until >= h.client.timeout:
+			loss := newLostError(lock, spec.names(), "the response arrived too late")
+			return nil, loss.beforeWork(spec, "use a longer TTL")
+		}
+		// The next request restarts the holder's TTL, or acquires the lock again if it has expired.
+		sleep(ctx, backoffMin)
 	}
-	grant := &Grant{}
-	return grant, reply.read(grant)
 }
 
 // with returns options followed by more, without modifying the caller's slice.
@@ -89,9 +104,8 @@ func with(options []LockOption, more ...LockOption) []LockOption {
 	return append(append([]LockOption(nil), options...), more...)
 }
 
-func (h *NamedHolder) send(ctx context.Context, spec *lockSpec) (*reply, error) {
+func (h *NamedHolder) send(ctx context.Context, spec *lockSpec, until time.Duration) (*reply, error) {
 	var granted *reply
-	until := spec.waitsUntil()
 	try := func() (err error) {
 		ctx, cancel := h.client.acquireContext(ctx, until)
 		defer cancel()

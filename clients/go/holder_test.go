@@ -103,7 +103,7 @@ func TestLongWaitOfANamedHolderIsResentBeforeItTimesOut(t *testing.T) {
 		if len(requestIDs(node)) < 3 {
 			return node.queues(placeOne)
 		}
-		return streams("granted", grant(0))
+		return streams("granted", grant(3_600_000))
 	})
 	got, err := newClient(t, node.endpoint).Holder("b").Acquire(ctx, "a", Forever, Wait(Forever))
 	if err != nil || *got != (Grant{Lock: "a", Token: 7}) {
@@ -129,7 +129,7 @@ func TestResentWaitIsRetriedAtAQuota(t *testing.T) {
 		if resends.Add(1) <= 2 {
 			return rejects(problem("quota-exceeded", 429))
 		}
-		return streams("granted", grant(0))
+		return streams("granted", grant(3_600_000))
 	})
 	got, err := newClient(t, node.endpoint).Holder("b").Acquire(ctx, "a", time.Hour, Wait(Forever))
 	if err != nil || *got != (Grant{Lock: "a", Token: 7}) {

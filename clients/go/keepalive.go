@@ -99,6 +99,8 @@ type heldLeases struct {
 	// isCapped is true if the leases expire because of MaxHold, so that renewals cannot extend
 	// them.
 	isCapped bool
+	// isDelivered is true once the caller has the lock. Until then, a failure is not logged.
+	isDelivered bool
 	// ctx is done when the leases end or the caller's context is done.
 	ctx    context.Context
 	cancel func(error)
@@ -126,24 +128,44 @@ func newHeldLeases(callerCtx context.Context, client *Client, spec *lockSpec, le
 }
 
 // confirm renews immediately if part of the TTL has already elapsed, as it has after a wait.
-func (h *heldLeases) confirm(ctx context.Context) error {
+func (h *heldLeases) confirm(ctx context.Context) {
 	ttlMs := h.ttl.Milliseconds()
 	whole := heldUntil(0, &ttlMs)
 	for _, part := range freshFractions {
-		if h.left() < time.Duration(float64(whole)*part) {
-			if err := h.renew(ctx, h.ttl, true); err != nil {
-				return err
-			}
+		if h.left() >= time.Duration(float64(whole)*part) {
+			return
+		}
+		if err := h.renew(ctx, h.ttl, true); err != nil {
+			h.renewalFailed(err)
+			return
 		}
 	}
-	return nil
 }
 
 // keepAlive starts the goroutines that renew the leases and watch their deadline.
 func (h *heldLeases) keepAlive() {
+	if h.state() != nil {
+		return
+	}
 	processLocks.add(h)
 	go h.watch()
 	go h.renewals()
+}
+
+// deliver marks the leases as returned to the caller, unless they are already lost.
+func (h *heldLeases) deliver() error {
+	_ = h.state()
+	h.mutex.Lock()
+	defer h.mutex.Unlock()
+	h.isDelivered = h.err == nil
+	return h.err
+}
+
+// warn logs a warning if the caller has the lock. The caller of warn must hold the mutex.
+func (h *heldLeases) warn(format string, values ...any) {
+	if h.isDelivered {
+		h.client.warn(format, values...)
+	}
 }
 
 // deadline returns when the leases are considered lost, unless they are renewed.
@@ -179,7 +201,7 @@ func (h *heldLeases) state() error {
 		case h.client.nodes.isOutOfDescriptors.Load():
 			reason += " (this process is out of file descriptors)"
 		}
-		h.end(h.lost(reason))
+		h.end(newLostError(h.leases[0].Lock, h.names, reason))
 	}
 	return h.err
 }
@@ -194,7 +216,7 @@ func (h *heldLeases) end(err error) {
 	h.cancel(err)
 	h.stop()
 	if err != ErrReleased {
-		h.client.warn("%v", err)
+		h.warn("%v", err)
 	}
 }
 
@@ -237,16 +259,20 @@ func (h *heldLeases) renewals() {
 
 // renewAndCheck renews the leases once, and reports the loss if the cluster rejects the renewal.
 func (h *heldLeases) renewAndCheck() {
-	err := h.renew(h.alive, h.left(), false)
+	if err := h.renew(h.alive, h.left(), false); err != nil && h.alive.Err() == nil {
+		h.renewalFailed(err)
+	}
+}
+
+// renewalFailed ends the leases if err is a rejection. Otherwise they last until their deadline.
+func (h *heldLeases) renewalFailed(err error) {
+	h.mutex.Lock()
+	defer h.mutex.Unlock()
 	var rejection *Refused
-	switch {
-	case err == nil || h.alive.Err() != nil:
-	case errors.As(err, &rejection):
-		h.mutex.Lock()
-		defer h.mutex.Unlock()
-		h.end(h.rejected(rejection))
-	default:
-		h.client.warn("renewal of lock %s failed: %v", h.names, err)
+	if errors.As(err, &rejection) {
+		h.end(rejection.loss(h.leases[0].Lock, h.names))
+	} else {
+		h.warn("renewal of lock %s failed: %v", h.names, err)
 	}
 }
 
@@ -307,12 +333,12 @@ func (h *heldLeases) renewOne(ctx context.Context, one *lease, isFirst bool) err
 		}
 		// Other errors may clear before the deadline, for example a rate limit, an access token that
 		// is being rotated, or the 404 of a gateway that has no route to the nodes.
-		h.client.warn("renewal of lock `%s` failed and will be retried: %v", one.Lock, err)
+		h.mutex.Lock()
+		h.warn("renewal of lock `%s` failed and will be retried: %v", one.Lock, err)
 		if rejection != nil {
-			h.mutex.Lock()
 			h.lastRejection = rejection.Detail
-			h.mutex.Unlock()
 		}
+		h.mutex.Unlock()
 		if !sleep(ctx, hedgeDelay) {
 			return err
 		}

@@ -149,7 +149,7 @@ func (l *Lock) release(ctx context.Context) error {
 	case lost != nil:
 		return lost
 	case errors.As(err, &rejection) && rejection.isEnded():
-		return held.rejected(rejection)
+		return rejection.loss(held.leases[0].Lock, held.names)
 	}
 	return err
 }

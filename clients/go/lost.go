@@ -5,7 +5,8 @@ import (
 	"strings"
 )
 
-// LostError describes the loss of a lock. It matches ErrLost.
+// LostError describes the loss of a lock. It matches ErrLost. If the lock was lost before the call
+// that acquired it could return it, the error also matches ErrUnknown.
 type LostError struct {
 	// Lock is the name of the lock. For multiple locks, it is the one that the cluster reported, or
 	// else the first.
@@ -16,13 +17,25 @@ type LostError struct {
 	// Reason is the reason that the operator gave for a force release, and is otherwise empty.
 	Reason string
 
-	message string
+	cause, message string
+	isBeforeWork   bool
 }
 
 func (e *LostError) Error() string { return errorPrefix + escapeLine(e.message) }
 
 // Unwrap returns ErrLost.
 func (e *LostError) Unwrap() error { return ErrLost }
+
+// Is lets errors.Is match the error of a failed acquire with ErrUnknown.
+func (e *LostError) Is(target error) bool { return e.isBeforeWork && target == ErrUnknown }
+
+// beforeWork returns the error of an acquire that has failed because of this loss.
+func (e LostError) beforeWork(spec *lockSpec, advice string) *LostError {
+	e.isBeforeWork = true
+	e.message = fmt.Sprintf("lock %s was granted, but lost before it could be used (%s); no work has started; %s",
+		spec.names(), e.cause, advice)
+	return &e
+}
 
 // lossCauses has the message for each value of "how" in a lease-gone error.
 var lossCauses = map[string]string{
@@ -32,25 +45,26 @@ var lossCauses = map[string]string{
 	"handed-over": "it was handed over to another client",
 }
 
-func (h *heldLeases) lost(cause string) *LostError {
-	return &LostError{Lock: h.leases[0].Lock, message: fmt.Sprintf(
+// newLostError returns the loss of a grant, given its first lock and the formatted names of all.
+func newLostError(first, names, cause string) *LostError {
+	return &LostError{Lock: first, cause: cause, message: fmt.Sprintf(
 		"lock %s was lost: %s; stop the work and check its writes, because another client may hold the lock",
-		h.names, cause)}
+		names, cause)}
 }
 
-// rejected returns the loss that the rejection of a renewal or release implies.
-func (h *heldLeases) rejected(rejection *Refused) *LostError {
-	cause, reason := lossCauses[rejection.How], rejection.forceReason()
+// loss returns the loss that the rejection of a request for a lease implies.
+func (r *Refused) loss(first, names string) *LostError {
+	cause, reason := lossCauses[r.How], r.forceReason()
 	switch {
 	case cause == "":
-		cause = rejection.Detail
+		cause = r.Detail
 	case reason != "":
 		cause += ": " + reason
 	}
-	lost := h.lost(cause)
-	lost.How, lost.Reason = rejection.How, reason
-	if rejection.Lock != "" {
-		lost.Lock = rejection.Lock
+	lost := newLostError(first, names, cause)
+	lost.How, lost.Reason = r.How, reason
+	if r.Lock != "" {
+		lost.Lock = r.Lock
 	}
 	return lost
 }

@@ -3,7 +3,6 @@ package oarlock
 import (
 	"context"
 	"errors"
-	"fmt"
 	"time"
 )
 
@@ -33,7 +32,8 @@ type tick struct {
 //
 // The error matches ErrHeld if no host does the job: the lock is frozen, reserved or in its
 // lock-delay, or the run of this tick lost it. To rerun a tick, use Do, which does not count as one.
-// The error matches ErrLost if this host lost the lock, also before work could start.
+// The error matches ErrLost if this host lost the lock. If that happened before work could start, it
+// also matches ErrUnknown, and the lock is neither acquired again nor released.
 //
 // OARLOCK_AS has no effect. Options that would let multiple callers run are an ErrSettings.
 func (c *Client) Once(
@@ -58,14 +58,6 @@ func oncePer(every time.Duration) LockOption {
 		}
 		s.tick = &tick{PeriodMs: every.Milliseconds(), StartedMs: time.Now().UnixMilli()}
 	}
-}
-
-// lostBeforeRun returns the error for a start that took its tick, but lost the lock before the job
-// could run. Such a start must not acquire again: the cluster would report its own tick as taken,
-// and Once would return no error although no host runs the job.
-func (s *lockSpec) lostBeforeRun(how string) error {
-	return &LostError{Lock: s.claims[0].Name, How: how, message: fmt.Sprintf(
-		"lock %s was lost before its job could start; to run this tick, use Do", s.names())}
 }
 
 // isTickTaken reports whether a rejection means that another client runs or ran the job. Any other

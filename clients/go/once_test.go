@@ -112,7 +112,8 @@ func TestOnceReportsLossBeforeTheWorkAndReleasesNothing(t *testing.T) {
 			}
 			return rejects(problem(typeTickDone, 409))
 		})
-		if ran, err := newClient(t, node.endpoint).Once(ctx, "a", time.Hour, nothing); ran || !errors.Is(err, ErrLost) {
+		ran, err := newClient(t, node.endpoint).Once(ctx, "a", time.Hour, nothing)
+		if ran || !errors.Is(err, ErrLost) || !errors.Is(err, ErrUnknown) {
 			t.Error(name, ran, err)
 		}
 		if len(node.requests("DELETE", "")) != 0 {

@@ -3,9 +3,7 @@ package oarlock
 import (
 	"context"
 	"errors"
-	"log"
 	"net/http"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -403,24 +401,15 @@ func TestLockIsRenewedWhileOnWaitBlocks(t *testing.T) {
 
 func TestLockLostWhileOnWaitBlocksIsRequestedAgain(t *testing.T) {
 	withEscalation(t, []float64{3, 24}, func(t testing.TB, ttl time.Duration) {
-		lost := make(chan struct{})
-		var once sync.Once
+		var client *Client
 		node, onWait := grantsDuring(t, ttl, func(node *node) {
 			handler := node.handler
+			eventually(t, "it is granted", func() bool { return len(processLocks.heldBy(client)) > 0 })
 			node.set(forceReleased)
-			select {
-			case <-lost:
-			case <-time.After(testTimeout):
-				t.Fatal("the loss is not noticed while OnWait is busy")
-			}
+			eventually(t, "it is lost", func() bool { return len(processLocks.heldBy(client)) == 0 })
 			node.set(handler)
 		})
-		client := newClient(t, node.endpoint)
-		client.log = log.New(writer(func(line string) {
-			if strings.Contains(line, "was lost") {
-				once.Do(func() { close(lost) })
-			}
-		}), "", 0)
+		client = newClient(t, node.endpoint)
 		err := client.Do(ctx, "a", func(lock *Lock) error {
 			if lock.Token() != 8 || lock.Err() != nil {
 				t.Fatalf("the work began under a lock that was lost: %d, %v", lock.Token(), lock.Err())
@@ -434,12 +423,4 @@ func TestLockLostWhileOnWaitBlocksIsRequestedAgain(t *testing.T) {
 			t.Fatal(err)
 		}
 	})
-}
-
-// writer passes each log line to a function.
-type writer func(string)
-
-func (w writer) Write(line []byte) (int, error) {
-	w(string(line))
-	return len(line), nil
 }

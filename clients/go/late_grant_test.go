@@ -1,0 +1,136 @@
+package oarlock
+
+import (
+	"context"
+	"errors"
+	"log"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+)
+
+func TestAcquireEndsIfEveryGrantIsLostBeforeUse(t *testing.T) {
+	for _, wait := range []time.Duration{0, 100 * time.Millisecond} {
+		withEscalation(t, []float64{0.5, 5, 20}, func(t testing.TB, timeout time.Duration) {
+			node := newNode(t, func(request *received) responder {
+				// Grants and renewals succeed, but leave no time to use the lock.
+				late := *request
+				late.ttlMs = 0
+				return healthy(&late)
+			})
+			client := newClient(t, node.endpoint)
+			client.timeout = timeout
+			limited, cancel := context.WithTimeout(ctx, 3*timeout)
+			defer cancel()
+
+			started := time.Now()
+			_, err := client.Lock(limited, "a", Wait(wait))
+
+			wants(t, err, ErrLost, "no work has started")
+			wants(t, err, ErrUnknown, "use a longer TTL")
+			if !errors.As(err, new(*LostError)) {
+				t.Fatalf("got a %T", err)
+			}
+			if elapsed := time.Since(started); elapsed < wait+timeout {
+				t.Fatalf("the acquire ended after only %v", elapsed)
+			}
+			grants, releases := node.requests("POST", "locks"), node.requests("DELETE", "leases")
+			if len(releases) < len(grants) {
+				t.Fatalf("%d of %d lost leases were released", len(releases), len(grants))
+			}
+		})
+	}
+}
+
+// losesFirstGrant starts a node that responds to the first acquire with first, and to the renewals of
+// that lease with renewal. Later acquires get token 8.
+func losesFirstGrant(t testing.TB, first, renewal responder) *node {
+	var acquires atomic.Int32
+	return newNode(t, func(request *received) responder {
+		switch {
+		case request.method == "DELETE":
+			return healthy(request)
+		case !strings.HasSuffix(request.path, "/renew") && acquires.Add(1) == 1:
+			return first
+		case acquires.Load() == 1:
+			return renewal
+		}
+		return sends(200, "application/json", grant(3_600_000).with(fields{"token": 8}))
+	})
+}
+
+func TestLostGrantIsReplacedWithoutAWarning(t *testing.T) {
+	late := sends(200, "application/json", grant(0))
+	expired := rejects(problem(typeLeaseGone, 410).with(fields{"how": "expired"}))
+	for name, test := range map[string]struct {
+		first, renewal responder
+		isReleased     bool
+	}{
+		"late renewal":       {late, late, true},
+		"rejected renewal":   {late, expired, true},
+		"hung renewal":       {late, nil, true},
+		"expired on arrival": {expired, nil, false},
+	} {
+		// The shortest wait has ended when the grant arrives.
+		for _, wait := range []time.Duration{0, time.Nanosecond, Forever} {
+			node := losesFirstGrant(t, test.first, test.renewal)
+			client := newClient(t, node.endpoint)
+			client.log = log.New(writer(func(line string) { t.Error(name, wait, line) }), "", 0)
+
+			lock, err := client.Lock(ctx, "a", Wait(wait), TTL(renewedTTLMin))
+
+			if err != nil || lock.Token() != 8 || len(requestIDs(node)) != 2 {
+				t.Fatal(name, wait, err, lock.Token(), requestIDs(node))
+			}
+			if isReleased := len(node.requests("DELETE", grantedID)) > 0; isReleased != test.isReleased {
+				t.Fatal(name, wait, "released:", isReleased)
+			}
+			eventually(t, "all warnings are logged", func() bool { return len(client.lines) == 0 })
+			_ = lock.held.drop()
+		}
+	}
+}
+
+func TestNamedHolderRequestsALateGrantAgainWithoutARelease(t *testing.T) {
+	late := sends(200, "application/json", grant(0))
+	node := losesFirstGrant(t, late, nil)
+	granted, err := newClient(t, node.endpoint).Holder("run").Acquire(ctx, "a", time.Hour)
+	if err != nil || granted.Token != 8 || len(node.requests("DELETE", "")) > 0 {
+		t.Fatal(granted, err)
+	}
+
+	node.set(func(*received) responder { return late })
+	withEscalation(t, []float64{0.2, 3, 15}, func(t testing.TB, timeout time.Duration) {
+		client := newClient(t, node.endpoint)
+		client.timeout = timeout
+		_, err := client.Holder("run").Acquire(ctx, "a", time.Hour)
+		wants(t, err, ErrUnknown, "no work has started")
+	})
+}
+
+func TestAcquireCanBeCanceledWhileItReleasesALostGrant(t *testing.T) {
+	program, stop := context.WithCancel(ctx)
+	defer stop()
+	node := newNode(t, func(request *received) responder {
+		if request.method == "DELETE" {
+			stop()
+			return nil
+		}
+		return sends(200, "application/json", grant(0))
+	})
+	started := time.Now()
+	_, err := newClient(t, node.endpoint).Lock(program, "a")
+	wants(t, err, context.Canceled, "was canceled")
+	if time.Since(started) >= testTimeout {
+		t.Fatal("the acquire waited for the timeout of the release")
+	}
+}
+
+// writer passes each log line to a function.
+type writer func(string)
+
+func (w writer) Write(line []byte) (int, error) {
+	w(string(line))
+	return len(line), nil
+}
