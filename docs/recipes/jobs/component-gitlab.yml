@@ -9,7 +9,10 @@ include:
       # token, define OARLOCK_ACCESS_TOKEN as a masked variable instead.
       audience: oarlock:locks/shop
       lock: deploy/prod
-      options: --at-most 1h
+      # With this TTL, the deployment survives an outage of a minute; see docs/concepts.md#ttl.
+      options: |
+        --ttl 5m
+        --at-most 1h
       run: ./deploy.sh
 # Extends the component's job, whose image needs curl or wget.
 deploy:

@@ -51,3 +51,8 @@ def replace(code: str, placeholder: str, replacement: str) -> str:
     if placeholder not in code:
         raise SourceError(f"the example does not contain {placeholder!r}:\n{code}")
     return code.replace(placeholder, replacement)
+
+
+def shorten_ttl(code: str) -> str:
+    """Replaces the TTL that every deployment recipe must set with one that a trial can wait for."""
+    return replace(code, "--ttl 5m", "--ttl 30s")

@@ -16,7 +16,7 @@ from ruamel.yaml import YAML
 
 from harness.host import WORK, Host
 from harness.row import Command, Freed, Quote, Rival, Row, WithoutTrials
-from harness.sources import ROOT, read, replace
+from harness.sources import ROOT, read, replace, shorten_ttl
 
 JOBS = "docs/recipes/jobs"
 
@@ -43,8 +43,8 @@ class Run:
 
 
 def recipe(name: str) -> str:
-    """Returns a recipe, with a TTL that a trial can wait for."""
-    return re.sub(r"--ttl (15m|7d)", "--ttl 20s", read(f"{JOBS}/{name}"))
+    """Returns a recipe, with TTLs that a trial can wait for."""
+    return re.sub(r"--ttl (15m|7d)", "--ttl 20s", shorten_ttl(read(f"{JOBS}/{name}")))
 
 
 def inputs_with_defaults(declared: dict[str, Any], given: dict[str, Any]) -> dict[str, str]:

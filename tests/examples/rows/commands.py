@@ -11,7 +11,7 @@ from harness import postgres
 from harness.host import WORK, Host
 from harness.lab import Lab, build_once, run
 from harness.row import Access, Command, Freed, OnResume, Quote, Rival, Row, WithoutTrials
-from harness.sources import block, blocks_by_section, read, replace
+from harness.sources import block, blocks_by_section, read, replace, shorten_ttl
 
 PAUSE_WARNING = Quote("docs/concepts.md", "If a holder is paused for longer than its TTL")
 
@@ -28,6 +28,8 @@ def typed(section: str, containing: str) -> Command:
         lines = "".join(blocks_by_section(page)[heading]).splitlines()
         line = next(line for line in lines if line.startswith("$ ") and containing in line)
         options, _placeholder = line.removeprefix("$ ").split(" -- ", 1)
+        if " deploy/" in options:
+            options = shorten_ttl(options)
         return ["bash", "-c", f"{options} -- work"]
 
     return command
@@ -38,7 +40,7 @@ def script(section: str, *placeholders: str) -> Command:
 
     async def command(host: Host) -> list[str]:
         host.install_work(*placeholders)
-        return ["bash", "-c", block(section)]
+        return ["bash", "-c", shorten_ttl(block(section))]
 
     return command
 
@@ -72,7 +74,7 @@ async def migration(host: Host) -> list[str]:
             \\endif
         """,
     )
-    return ["bash", "-c", replace(block(MIGRATION), "--lock-delay 10m", "--lock-delay 20s")]
+    return ["bash", "-c", replace(shorten_ttl(block(MIGRATION)), "--lock-delay 10m", "--lock-delay 20s")]
 
 
 async def freeze_for_rollback(lab: Lab) -> None:
@@ -82,7 +84,7 @@ async def freeze_for_rollback(lab: Lab) -> None:
 
 async def rollback(host: Host) -> list[str]:
     host.install_work("deploy.sh")
-    return ["bash", "-c", replace(block(ROLLBACK).splitlines()[1], "LEASE", host.lab.values["freeze"])]
+    return ["bash", "-c", replace(shorten_ttl(block(ROLLBACK)).splitlines()[1], "LEASE", host.lab.values["freeze"])]
 
 
 async def reboot(host: Host) -> list[str]:
@@ -100,7 +102,7 @@ async def with_sudo(host: Host) -> list[str]:
     host.install_work("deploy.sh")
     host.variables["OARLOCK_ACCESS_TOKEN"] = str(host.lab.access_token)
     # sudo has a PATH of its own, and removes the variables that the work needs.
-    line = replace(block("docs/reference/run.md#Child processes"), " oarlock run", " ./oarlock run")
+    line = replace(shorten_ttl(block("docs/reference/run.md#Child processes")), " oarlock run", " ./oarlock run")
     return ["bash", "-c", replace(line, "--preserve-env=", "--preserve-env=TRIAL_COPY,TRIAL_JOURNAL,TRIAL_ORDER,")]
 
 
@@ -115,7 +117,7 @@ async def start_etcd(lab: Lab) -> None:
 async def inside_etcd_lock(host: Host) -> list[str]:
     host.install_work("deploy.sh")
     host.variables["ETCDCTL_ENDPOINTS"] = host.lab.values["etcd"]
-    return ["bash", "-c", block("docs/guides/migration.md#Switch without an overlap")]
+    return ["bash", "-c", shorten_ttl(block("docs/guides/migration.md#Switch without an overlap"))]
 
 
 async def hold_program(host: Host) -> list[str]:

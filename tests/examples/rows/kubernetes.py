@@ -17,7 +17,7 @@ from harness.host import Host
 from harness.journal import DONE
 from harness.lab import BINARY, RUN_CLEANUP, Lab, build_once, run, serve
 from harness.row import Check, Command, Quote, Rival, Row, Violation, WithoutTrials
-from harness.sources import ROOT, block, read, replace
+from harness.sources import ROOT, block, read, replace, shorten_ttl
 from testbed import eventually_async, reserve_port
 
 FENCING = "docs/guides/kubernetes-fencing.md"
@@ -135,7 +135,7 @@ def deployment(section: str) -> Command:
         script = replace(block(section, "oarlock run prod/"), "--namespace shop", f"--namespace {namespace}")
         script = script.replace("wait-for-gate shop", f"wait-for-gate {namespace}")
         host.lab.values[host.name] = (host, script)
-        return ["bash", "-c", script]
+        return ["bash", "-c", shorten_ttl(script)]
 
     return command
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from harness.host import Host
 from harness.row import Access, Freed, OnResume, Quote, Rival, Row, WithoutTrials
-from harness.sources import block
+from harness.sources import block, shorten_ttl
 
 BACKEND = "docs/protocols/terraform.md#Terraform and OpenTofu"
 WITH_HOLDER = "docs/reference/named-holders.md#Release a Terraform state lock with its run"
@@ -40,7 +40,7 @@ async def backend(host: Host) -> list[str]:
 async def with_holder(host: Host) -> list[str]:
     configure(host, 'terraform {\n  backend "http" {}\n}\n')
     host.variables |= {"NODE": host.lab.url, "RUN_ID": str(host.number)}
-    return ["bash", "-c", block(WITH_HOLDER)]
+    return ["bash", "-c", shorten_ttl(block(WITH_HOLDER))]
 
 
 ROWS = [
