@@ -38,10 +38,11 @@ def emit(*words: object) -> None:
 
 def error_kind(code: int, output: str) -> str:
     """Maps a failure of the CLI to an error kind of the line protocol."""
-    if code in CODES:
-        return CODES[code]
     problems = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
     kind = problems[-1]["type"] if problems else f"exit-code-{code}"
+    # Exit code 69 does not say whether the request may have been applied.
+    if code in CODES and kind != "unknown-outcome":
+        return CODES[code]
     return KINDS.get(kind, kind)
 
 
@@ -89,7 +90,7 @@ class Hold:
         self._reading.join()
         if "held" not in events:
             kind = "ended" if self._is_released else error_kind(code, "".join(rest))
-            emit(self._label, "refused", kind, at)
+            emit(self._label, "refused", kind, at, *"".join(rest + self._errors).split())
         elif "ended" in events:
             emit(self._label, "gone" if code == LOST else "released", events["ended"])
         elif "lost" not in events:

@@ -36,7 +36,7 @@ func (h *hold) take(d *driver, options []oarlock.LockOption) {
 	}
 	at := now()
 	if err != nil {
-		emit(h.label, "refused", kind(err), at)
+		emit(h.label, "refused", kind(err), at, oneLine(err))
 		close(h.taken)
 		return
 	}
@@ -51,7 +51,7 @@ func (h *hold) take(d *driver, options []oarlock.LockOption) {
 		<-lock.Context().Done()
 		at := now()
 		if err := lock.Err(); errors.Is(err, oarlock.ErrLost) {
-			emit(h.label, "lost", at, strings.Join(strings.Fields(err.Error()), " "))
+			emit(h.label, "lost", at, oneLine(err))
 		}
 	})
 }
@@ -84,6 +84,9 @@ func ofClaim(claim oarlock.Claim) oarlock.LockOption {
 	}
 	return oarlock.LockDelay(0)
 }
+
+// oneLine returns the message of an error without line breaks.
+func oneLine(err error) string { return strings.Join(strings.Fields(err.Error()), " ") }
 
 func seconds(number float64) time.Duration { return time.Duration(number * float64(time.Second)) }
 

@@ -101,13 +101,13 @@ func (d *driver) execute(words []string) bool {
 
 func (d *driver) inspect(label, name string) {
 	if d.clientErr != nil {
-		emit(label, "refused", kind(d.clientErr), now())
+		emit(label, "refused", kind(d.clientErr), now(), oneLine(d.clientErr))
 		return
 	}
 	state, err := d.client.Inspect(context.Background(), name)
 	switch {
 	case err != nil:
-		emit(label, "refused", kind(err), now())
+		emit(label, "refused", kind(err), now(), oneLine(err))
 	case len(state.Holders) == 0:
 		emit(label, "sees", "nobody")
 	default:

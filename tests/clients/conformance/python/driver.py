@@ -4,6 +4,7 @@ standard output.
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import sys
 import threading
@@ -28,6 +29,9 @@ from oarlock import (
 )
 from oarlock._engine import engine
 from oarlock.testing import FakeCluster
+
+#: The number of threads that the command `compute` starts.
+BUSY_THREADS = 4
 
 _writing = threading.Lock()
 
@@ -70,7 +74,9 @@ class Hold:
         self._is_held = False
         #: Set when the acquire has succeeded or failed.
         self._is_taken = threading.Event()
-        threading.Thread(target=self._take, daemon=True).start()
+        # `Thread.start` waits until the thread runs. Beside busy threads, that would spread a burst
+        # of commands over many seconds.
+        _thread.start_new_thread(self._take, ())
 
     def _take(self) -> None:
         try:
@@ -78,7 +84,7 @@ class Hold:
             self._lock = lock
             lock.acquire()
         except (OarlockError, ValueError) as error:
-            emit(self._label, "refused", kind(error), now())
+            emit(self._label, "refused", kind(error), now(), *str(error).split())
             self._is_taken.set()
             return
         at, tokens = now(), [lock.tokens[name] for name in self._names]
@@ -154,9 +160,16 @@ def inspect(label: str, name: str) -> None:
     try:
         holders = Client().inspect(name)["holders"]
     except (OarlockError, ValueError) as error:
-        emit(label, "refused", kind(error), now())
+        emit(label, "refused", kind(error), now(), *str(error).split())
     else:
         emit(label, "sees", ",".join(holder["owner"] for holder in holders) or "nobody")
+
+
+def compute(seconds: float) -> None:
+    """Competes for the GIL for this long, but never holds it beyond the switch interval."""
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        sum(range(1000))
 
 
 def exit_invalid(command: str) -> None:
@@ -193,6 +206,9 @@ def main() -> None:
                 threading.Thread(target=holds.pop(label).release).start()
             case ["inspect", label, name]:
                 threading.Thread(target=inspect, args=[label, name], daemon=True).start()
+            case ["compute", seconds]:
+                for _ in range(BUSY_THREADS):
+                    _thread.start_new_thread(compute, (float(seconds),))
             case _:
                 exit_invalid(line.strip())
     # The interpreter exits after these threads have finished.

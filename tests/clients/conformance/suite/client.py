@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import os
 import signal
+import time
 import uuid
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -20,6 +21,10 @@ MARK = "OARLOCK_CONFORMANCE"
 #: The errors of an acquire that a slow host can cause. If a grant expires before the client can use
 #: it, the Rust client and the CLI report `lease-gone`, and the other clients report `unknown`.
 SLOW_HOST_ERRORS = ("unreachable", "unknown", "lease-gone")
+#: The share of a core that a throttled driver may use, as in a container with a CPU limit.
+THROTTLE_SHARE = 0.1
+#: The time for which a throttled driver runs between two pauses, and the longest pause, in seconds.
+THROTTLE_RUN_SECONDS, THROTTLE_PAUSE_SECONDS_MAX = 0.01, 0.2
 
 
 @dataclass(frozen=True)
@@ -190,15 +195,15 @@ class Client:
         ]
 
     @classmethod
-    async def start(cls, driver: Driver, name: str, variables: Mapping[str, str], descriptors: int | None) -> Client:
-        """Starts a driver with these variables, and optionally with a soft and hard limit on open
-        files. It inherits no `OARLOCK_` variables from the caller.
+    async def start(cls, driver: Driver, name: str, variables: Mapping[str, str], launcher: Sequence[str]) -> Client:
+        """Starts a driver with these variables. It inherits no `OARLOCK_` variables from the caller.
+
+        `launcher` is empty, or a command that prepares the process and then executes its arguments.
         """
-        limit = () if descriptors is None else ("sh", "-c", f'ulimit -n {descriptors} && exec "$@"', "sh")
         own = {key: text for key, text in os.environ.items() if not key.startswith("OARLOCK_")}
         mark = str(uuid.uuid4())
         process = await asyncio.create_subprocess_exec(
-            *limit,
+            *launcher,
             *driver.command,
             cwd=ROOT,
             env={**own, **driver.variables, **variables, MARK: mark},
@@ -246,6 +251,33 @@ class Client:
         if event is None:
             raise ConformanceError(f"{self}: the driver exited before it responded to `inspect`")
         return event
+
+    async def compute(self, seconds: float) -> None:
+        """Tells the driver to run busy threads for this long, and waits until then."""
+        self.send(f"compute {seconds:g}")
+        await asyncio.sleep(seconds)
+
+    async def throttle(self, seconds: float) -> None:
+        """Limits the CPU time of the process for this long. The pauses are too short to end a hold.
+
+        They depend on the CPU time that the process has used, so a busy host does not add to the limit.
+        """
+        began, used_before = time.monotonic(), self._cpu_seconds()
+        while (elapsed := time.monotonic() - began) < seconds:
+            pause = (self._cpu_seconds() - used_before) / THROTTLE_SHARE - elapsed
+            if pause > 0:
+                self._process.send_signal(signal.SIGSTOP)
+                await asyncio.sleep(min(pause, THROTTLE_PAUSE_SECONDS_MAX))
+                self._process.send_signal(signal.SIGCONT)
+            await asyncio.sleep(THROTTLE_RUN_SECONDS)
+
+    def _cpu_seconds(self) -> float:
+        try:
+            fields = Path(f"/proc/{self._process.pid}/stat").read_text().rpartition(")")[2].split()
+        except OSError:
+            raise ConformanceError(f"{self}: the driver exited unexpectedly") from None
+        user_ticks, system_ticks = fields[11:13]
+        return (int(user_ticks) + int(system_ticks)) / os.sysconf("SC_CLK_TCK")
 
     def stop(self) -> None:
         """Pauses the process and its descendants, like a suspended host."""

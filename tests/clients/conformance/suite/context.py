@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from random import Random
 from typing import Any
@@ -17,6 +17,7 @@ from testbed import Cluster, RejectedError, eventually_async, in_thread
 from .client import Client, Lock
 from .drivers import Driver
 from .failure import ConformanceError, TimingError
+from .name_server import NameServer, run_name_server
 from .proxy import Proxy
 
 #: A TTL in seconds that outlasts a scenario, so that a missing release is not hidden by an expiry.
@@ -77,35 +78,44 @@ class Context:
         self.is_library = driver.is_library
         self._driver = driver
         self._barrier = barrier
-        self._proxies: list[Proxy] = []
+        self._servers = contextlib.AsyncExitStack()
 
     async def client(self, endpoints: str | None = None, **variables: str) -> Client:
         """Starts a client. The keyword arguments are environment variables without the `OARLOCK_`
         prefix.
         """
-        return await self._start_client({**variables, "ENDPOINTS": endpoints or self.cluster.endpoints}, None)
+        return await self._start_client({**variables, "ENDPOINTS": endpoints or self.cluster.endpoints}, ())
 
     async def limited_client(self, descriptors: int) -> Client:
         """Starts a client that cannot open more than this many files."""
-        return await self._start_client({"ENDPOINTS": self.cluster.endpoints}, descriptors)
+        launcher = ("sh", "-c", f'ulimit -n {descriptors} && exec "$@"', "sh")
+        return await self._start_client({"ENDPOINTS": self.cluster.endpoints}, launcher)
+
+    async def dns_client(self, name_server: NameServer, endpoints: str) -> Client:
+        """Starts a client that resolves host names with this server."""
+        return await self._start_client({"ENDPOINTS": endpoints}, name_server.launcher)
 
     async def job_client(self, environment: dict[str, str]) -> Client:
         """Starts a client in the environment of a CI job."""
-        return await self._start_client({"ENDPOINTS": self.cluster.endpoints}, None, **environment)
+        return await self._start_client({"ENDPOINTS": self.cluster.endpoints}, (), **environment)
 
-    async def _start_client(self, variables: dict[str, str], descriptors: int | None, **others: str) -> Client:
+    async def _start_client(self, variables: dict[str, str], launcher: Sequence[str], **others: str) -> Client:
         named = {f"OARLOCK_{name}": text for name, text in variables.items()}
         named |= {"OARLOCK_BIN": self.cluster.program, **others}
         letter = "ABCDEFGHIJ"[len(self.clients)]
-        client = await Client.start(self._driver, f"{self._driver.name} {letter}", named, descriptors)
+        client = await Client.start(self._driver, f"{self._driver.name} {letter}", named, launcher)
         self.clients.append(client)
         return client
 
     async def proxy(self, port: int, host: str = "127.0.0.1", own_port: int = 0) -> tuple[Proxy, str]:
         """Starts a proxy in front of a port, and returns it with its endpoint."""
         proxy = Proxy(port)
-        self._proxies.append(proxy)
+        self._servers.push_async_callback(proxy.end)
         return proxy, await proxy.start(host, own_port)
+
+    async def name_server(self) -> NameServer:
+        """Starts a name server, or skips the scenario if the suite lacks the privileges."""
+        return await self._servers.enter_async_context(run_name_server())
 
     @property
     def locks(self) -> list[Lock]:
@@ -180,12 +190,11 @@ class Context:
                 await self.until_free(name)
 
     async def clean_up(self) -> None:
-        """Stops all processes and proxies of this context, and unblocks the other drivers."""
+        """Stops all processes and servers of this context, and unblocks the other drivers."""
         await self._barrier.leave()
         for client in self.clients:
             await client.clean_up()
-        for proxy in self._proxies:
-            await proxy.end()
+        await self._servers.aclose()
 
 
 @dataclass(frozen=True)
@@ -200,9 +209,13 @@ class Scenario:
     on_fake: bool
     #: Whether it also applies to the CLI, and not only to the libraries.
     on_command: bool
+    #: The only language to which it applies, if any.
+    language: str | None
 
     def applies_to(self, driver: Driver) -> bool:
         """Returns whether this driver runs the scenario."""
+        if self.language is not None:
+            return self.language == driver.name.partition(":")[0]
         return self.on_command or driver.is_library
 
 
@@ -213,12 +226,12 @@ SCENARIOS: list[Scenario] = []
 
 
 def scenario(
-    title: str, cluster: str = SHARED, *, on_fake: bool = True, on_command: bool = True
+    title: str, cluster: str = SHARED, *, on_fake: bool = True, on_command: bool = True, language: str | None = None
 ) -> Callable[[Callable[[Context], Awaitable[None]]], Callable[[Context], Awaitable[None]]]:
     """Registers a function as a scenario."""
 
     def add(act: Callable[[Context], Awaitable[None]]) -> Callable[[Context], Awaitable[None]]:
-        SCENARIOS.append(Scenario(title, act, cluster, on_fake and cluster == SHARED, on_command))
+        SCENARIOS.append(Scenario(title, act, cluster, on_fake and cluster == SHARED, on_command, language))
         return act
 
     return add

@@ -1,4 +1,4 @@
-"""The ways in which a client can fail a scenario."""
+"""The ways in which a scenario can end without passing."""
 
 from __future__ import annotations
 
@@ -12,3 +12,7 @@ class TimingError(ConformanceError):
 
     A stall of the host has the same effect, so the scenario is retried with a longer TTL.
     """
+
+
+class UnsupportedHostError(Exception):
+    """The scenario cannot run on this host. It is reported as skipped, and does not count as passed."""

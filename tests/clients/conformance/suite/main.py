@@ -20,7 +20,7 @@ SEEDS = range(1, 11)
 
 
 def main() -> int:
-    """Runs the scenarios, and returns 1 if any failed."""
+    """Runs the scenarios, and returns 1 if any failed, or if one that `--only` selects was skipped."""
     parser = argparse.ArgumentParser(prog="run", description="Runs scenarios against oarlock clients.")
     parser.add_argument("what", nargs="*", help=f"quick or full, and drivers: {', '.join(LANGUAGES)} (default: all)")
     parser.add_argument(
@@ -48,24 +48,29 @@ def main() -> int:
         if not any(text in scenario.title for scenario in chosen):
             sys.exit(f"no applicable scenario has a title that contains `{text}`; omit --only to run all")
     seeds = SEEDS if is_full else SEEDS[:1]
-    return asyncio.run(_run(chosen, drivers, seeds, arguments.fake))
+    outcomes = asyncio.run(_run(chosen, drivers, seeds, arguments.fake))
+    return 1 if any(outcome.failed or arguments.only for outcome in outcomes) else 0
 
 
-async def _run(chosen: list[Scenario], drivers: list[Driver], seeds: range, on_fakes: bool) -> int:
+async def _run(chosen: list[Scenario], drivers: list[Driver], seeds: range, on_fakes: bool) -> list[Outcome]:
+    """Runs the scenarios, prints the summary, and returns the outcomes of those that did not pass."""
     # On SIGTERM, as on Ctrl-C, stop all processes that the suite started.
     task = asyncio.current_task()
     assert task is not None, "asyncio runs this in a task"
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     began = time.monotonic()
-    failures: list[Outcome] = []
+    outcomes: list[Outcome] = []
     for seed in seeds:
         print(f"seed {seed}: {', '.join(one.name for one in drivers)}", flush=True)
-        failures += await Runner(seed, on_fakes).run(chosen, drivers)
+        outcomes += await Runner(seed, on_fakes).run(chosen, drivers)
     # The full reports are long, and the end of a CI log may not include them.
-    for outcome in failures:
+    for outcome in outcomes:
+        if outcome.skipped:
+            print(f"skipped `{outcome.scenario.title}`: {outcome.skipped}")
         for name, report in sorted(outcome.failed.items()):
             print(f"{name} failed `{outcome.scenario.title}`: {report.splitlines()[0]}")
-    total = len(chosen) * len(seeds)
+    passed = len(chosen) * len(seeds) - len(outcomes)
+    failed = sum(1 for outcome in outcomes if outcome.failed)
     seconds = time.monotonic() - began
-    print(f"{total - len(failures)} scenarios passed, {len(failures)} failed, in {seconds:.0f} s", flush=True)
-    return 1 if failures else 0
+    print(f"{passed} scenarios passed, {failed} failed, {len(outcomes) - failed} skipped, in {seconds:.0f} s")
+    return outcomes

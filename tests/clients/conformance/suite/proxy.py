@@ -26,6 +26,10 @@ class Proxy:
         self.quota_rejections = 0
         #: The number of further responses to acquires to drop, each by closing its connection.
         self.losses = 0
+        #: The number of further connections that are accepted, but never forwarded.
+        self.hangs = 0
+        #: The port on which the proxy listens, once it has started.
+        self.own_port = 0
         self._port = port
         #: Connections from an earlier generation are forgotten.
         self._generation = 0
@@ -35,8 +39,8 @@ class Proxy:
     async def start(self, host: str = "127.0.0.1", port: int = 0) -> str:
         """Listens on a free port or on a reserved one, and returns the endpoint."""
         self._server = await asyncio.start_server(self._accept, host, port, reuse_port=port > 0)
-        port = self._server.sockets[0].getsockname()[1]
-        return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        self.own_port = self._server.sockets[0].getsockname()[1]
+        return f"[{host}]:{self.own_port}" if ":" in host else f"{host}:{self.own_port}"
 
     def forget_connections(self) -> None:
         """Silently drops all traffic of the existing connections, like a load balancer or NAT that
@@ -57,6 +61,10 @@ class Proxy:
         assert task is not None, "asyncio runs this in a task"
         self._connections.add(task)
         try:
+            if self.hangs > 0:
+                self.hangs -= 1
+                # Only `end` interrupts this wait.
+                await asyncio.Event().wait()
             to_node = await asyncio.open_connection("127.0.0.1", self._port)
             with contextlib.closing(writer), contextlib.closing(to_node[1]):
                 await self._connect(reader, writer, *to_node)

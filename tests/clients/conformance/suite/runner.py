@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
@@ -14,8 +15,9 @@ from .checker import check_history
 from .clock import StallMonitor
 from .context import SECURE, SHARED, Context, FaultBarrier, Scenario
 from .drivers import Driver
-from .failure import ConformanceError, TimingError
+from .failure import ConformanceError, TimingError, UnsupportedHostError
 from .fake_cluster import FakeCluster
+from .name_server import HOST_NAMES
 from .secure_cluster import SecureCluster
 
 #: The TTLs in seconds for locks that are lost or renewed: for the first attempt, and for the
@@ -42,6 +44,8 @@ class Outcome:
     began: float = field(default_factory=time.monotonic)
     #: The failure reports, by driver name.
     failed: dict[str, str] = field(default_factory=dict)
+    #: The reason why the scenario cannot run on this host, or an empty string.
+    skipped: str = ""
 
     def finish(self, driver: Driver, failure: str | None) -> None:
         """Records the result of one driver, and prints the summary after the last one."""
@@ -51,7 +55,7 @@ class Outcome:
         if not self.left:
             seconds = time.monotonic() - self.began
             names = f": {', '.join(sorted(self.failed))}" if self.failed else ""
-            word = "FAILED" if self.failed else "ok"
+            word = "FAILED" if self.failed else "SKIP" if self.skipped else "ok"
             print(f"{word:6} {seconds:4.0f} s  {self.scenario.title}{names}", flush=True)
             for name, why in sorted(self.failed.items()):
                 print(f"\n{name}: {why}\n", flush=True)
@@ -76,7 +80,7 @@ class Runner:
         self._clusters = asyncio.Semaphore(CLUSTERS_MAX)
 
     async def run(self, scenarios: Iterable[Scenario], drivers: Sequence[Driver]) -> list[Outcome]:
-        """Runs all scenarios, and returns the failed ones."""
+        """Runs all scenarios, and returns those that failed or were skipped."""
         outcomes = [Outcome(one, {driver.name for driver in drivers if one.applies_to(driver)}) for one in scenarios]
         jobs = [Job(outcome, driver) for outcome in outcomes for driver in drivers if driver.name in outcome.left]
         monitoring = asyncio.ensure_future(self._stalls.run())
@@ -89,7 +93,7 @@ class Runner:
                 jobs = [job for again in await asyncio.gather(*works) for job in again]
         finally:
             monitoring.cancel()
-        return [outcome for outcome in outcomes if outcome.failed]
+        return [outcome for outcome in outcomes if outcome.failed or outcome.skipped]
 
     async def _run_group(self, kind: str, jobs: Sequence[Job], ttl: float) -> list[Job]:
         """Runs scenarios on one cluster, and returns those that should be retried with a longer
@@ -106,7 +110,7 @@ class Runner:
         if kind == SECURE:
             return SecureCluster()
         if kind == SHARED:
-            return Cluster(ONE_THREAD | STABLE_TIMEOUTS)
+            return Cluster(ONE_THREAD | STABLE_TIMEOUTS | {"api_names": list(HOST_NAMES)})
         return Cluster(ONE_THREAD)
 
     async def _run_on(self, cluster: Cluster, kind: str, jobs: Sequence[Job], ttl: float) -> list[Job]:
@@ -121,11 +125,11 @@ class Runner:
         """Runs a scenario for one driver. Returns false if it should be retried."""
         scenario = job.outcome.scenario
         failure = None
-        if scenario.cluster in (SHARED, SECURE):
-            async with self._slots:
+        try:
+            async with self._slots if scenario.cluster in (SHARED, SECURE) else contextlib.nullcontext():
                 failed = await self._try(scenario, context, contexts)
-        else:
-            failed = await self._try(scenario, context, contexts)
+        except UnsupportedHostError as error:
+            failed, job.outcome.skipped = None, str(error)
         if failed is not None:
             if isinstance(failed, TimingError) and not is_last:
                 print(f"retrying `{scenario.title}`: {failed}", flush=True)

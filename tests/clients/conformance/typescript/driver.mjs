@@ -53,7 +53,7 @@ function offsetAtEdge() {
 }
 
 function write(...words) {
-  process.stdout.write(`${words.join(" ")}\n`);
+  process.stdout.write(`${words.join(" ").replaceAll("\n", " ")}\n`);
 }
 
 function fail(message) {
@@ -143,7 +143,7 @@ async function lock(label, list, ...words) {
     }
     held.signal.addEventListener("abort", lose);
   } catch (error) {
-    write(label, "refused", kindOf(error), sinceBoot());
+    write(label, "refused", kindOf(error), sinceBoot(), error.message);
   }
 }
 
@@ -177,7 +177,7 @@ async function inspect(label, name) {
     const { holders } = await client().inspect(name);
     write(label, "sees", holders.map(({ owner }) => owner).join(",") || "nobody");
   } catch (error) {
-    write(label, "refused", kindOf(error), sinceBoot());
+    write(label, "refused", kindOf(error), sinceBoot(), error.message);
   }
 }
 

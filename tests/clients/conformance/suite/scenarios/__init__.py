@@ -1,7 +1,19 @@
 """The scenarios, by subject. To add one, write a function with the decorator `scenario`."""
 
 from ..context import SCENARIOS
-from . import connections, credentials, deployments, endpoints, locks, losses, nodes, responses, waits
+from . import (
+    connections,
+    credentials,
+    deployments,
+    endpoints,
+    host_names,
+    locks,
+    losses,
+    nodes,
+    renewals,
+    responses,
+    waits,
+)
 
 __all__ = [
     "SCENARIOS",
@@ -9,9 +21,11 @@ __all__ = [
     "credentials",
     "deployments",
     "endpoints",
+    "host_names",
     "locks",
     "losses",
     "nodes",
+    "renewals",
     "responses",
     "waits",
 ]

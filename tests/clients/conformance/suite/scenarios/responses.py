@@ -8,6 +8,7 @@ from testbed import eventually_async
 
 from ..client import LockOptions
 from ..context import LONG, Context, scenario
+from ..failure import ConformanceError
 
 #: The delay of responses, as a fraction of the TTL. It exceeds the reserve that a client has for
 #: stopping its work. A client that starts its lease deadline at the response therefore holds the
@@ -16,6 +17,9 @@ DELAY_FRACTION = 0.55
 #: The TTL of this scenario in seconds, even on a slow host. With a longer one, clients would retry
 #: before the response arrives.
 LATE_TTL = 4.0
+#: A TTL and a delay of responses in seconds, with which every grant is lost when it arrives: less than
+#: a third of the TTL is left, even after a renewal, but the lease has not expired.
+LOST_GRANT_TTL, LOST_GRANT_DELAY = 3.0, 2.3
 
 
 @scenario("the response to an acquire is lost", on_fake=False)
@@ -51,3 +55,39 @@ async def late_responses(context: Context) -> None:
     else:
         await waiter.held()
     await waiter.release()
+
+
+@scenario("every grant arrives too late", on_fake=False)
+async def every_grant_late(context: Context) -> None:
+    proxy, endpoint = await context.proxy(context.cluster.nodes[0].port)
+    client = await context.client(endpoint)
+    proxy.delay = LOST_GRANT_DELAY
+    await client.lock(context.name(), options=LockOptions(LOST_GRANT_TTL)).refused("unknown")
+    proxy.delay = 0
+
+
+@scenario("the first grant arrives too late", on_fake=False)
+async def first_grant_late(context: Context) -> None:
+    await asyncio.gather(_delay_first_grant(context, wait=0), _delay_first_grant(context, wait=600))
+
+
+async def _delay_first_grant(context: Context, wait: float) -> None:
+    name = context.name(f"wait-{wait:g}")
+    proxy, endpoint = await context.proxy(context.cluster.nodes[0].port)
+    client = await context.client(endpoint)
+    proxy.delay = LOST_GRANT_DELAY
+    lock = client.lock(name, options=LockOptions(LOST_GRANT_TTL, wait=wait))
+    first_tokens: list[int] = []
+
+    async def has_first_grant_ended() -> bool:
+        nonlocal first_tokens
+        tokens = [holder["token"] for holder in (await context.lock_state(name))["holders"]]
+        first_tokens = first_tokens or tokens
+        return tokens != first_tokens or any(event.kind != "waiting" for event in lock.events.history)
+
+    await eventually_async("the first grant has ended, or the client has reported a result", has_first_grant_ended)
+    proxy.delay = 0
+    held = await lock.held()
+    if held.tokens == first_tokens:
+        raise ConformanceError(f"{lock}: reported `{held}` for a grant that was already lost")
+    await lock.release()
