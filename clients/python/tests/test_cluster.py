@@ -11,7 +11,6 @@ import threading
 import time
 import unittest
 import warnings
-from unittest import mock
 
 from cluster import WithCluster
 from mock_node import eventually, refusing, with_escalation
@@ -319,10 +318,7 @@ class AsyncLocks(WithCluster):
             await self.wait_until_renewed(locks)
             await asyncio.gather(*(lock.release() for lock in locks))
 
-        # On a busy host, 200 requests take longer than the hedging delay. Their copies would slow
-        # this process down further, until no request completes.
-        with mock.patch("oarlock._nodes.HEDGE_DELAY", timeout):
-            asyncio.run(run())
+        asyncio.run(run())
 
     async def wait_until_renewed(self, locks: list[AsyncLock]) -> None:
         """Waits until each deadline has moved. Without a renewal, `LockLost` ends the wait."""

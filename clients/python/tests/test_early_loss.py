@@ -3,44 +3,100 @@
 from __future__ import annotations
 
 import asyncio
+from unittest import mock
 
 from cluster import WithCluster
-from mock_node import TEST_TIMEOUT, Node, Reply, eventually, lease, with_escalation
-from test_faults import WithNodes
+from mock_node import TEST_TIMEOUT, Node, Reply, eventually, lease, problem, with_escalation
+from test_faults import HELD, WithNodes, healthy
 
-from oarlock import AsyncClient, Client, LockLost, Terms
+from oarlock import AsyncClient, Client, LockHeld, LockLost, Terms, UnknownOutcome, WaitEnded
 
 
 class LateResponses(WithNodes):
-    def setUp(self) -> None:
-        super().setUp()
-        # Grants and renewals succeed, but leave no time to use the lock.
-        self.late_node = Node(lambda _: Reply(200, {**lease(0), "released": True}))
-        self.addCleanup(self.late_node.stop)
+    def late_node(self, grants: float, then=healthy) -> Node:
+        """Starts a node whose first grants, and their renewals, leave no time to use the lock."""
 
-    def test_block_does_not_start(self) -> None:
-        with self.assertRaises(LockLost), Client(self.late_node.endpoint).lock("a"):
-            self.fail("the block ran")
-        eventually("the lease is released", lambda: self.late_node.requests("DELETE", "leases"))
+        def handler(request):
+            if request.method == "DELETE":
+                return healthy(request)
+            is_late = len(node.requests("POST", "/v1/locks")) <= grants
+            return Reply(200, lease(0)) if is_late else then(request)
 
-    def test_async_block_does_not_start(self) -> None:
-        async def work() -> None:
-            async with AsyncClient(self.late_node.endpoint).lock("a"):
+        node = self.node(handler)
+        return node
+
+    def test_lost_grant_is_released_and_acquired_again_without_a_warning(self) -> None:
+        node, on_lost = self.late_node(2), mock.Mock()
+        lock = Client(node.endpoint, timeout=TEST_TIMEOUT).lock("a", on_lost=on_lost)
+        with mock.patch("oarlock._renewal.warn") as warn:
+            lock.acquire().raise_if_lost()
+        steps = [it for it in node.received if not it.path.endswith("/renew")]
+        self.assertEqual([it.method for it in steps], ["POST", "DELETE"] * 2 + ["POST"])
+        self.assertEqual(len({it.body["request_id"] for it in steps[::2]}), 3)
+        on_lost.assert_not_called()
+        self.assertEqual([it for it in warn.call_args_list if "lost" in it.args[0]], [])
+
+    def test_grant_that_expires_before_its_renewal_is_acquired_again(self) -> None:
+        replies = iter([Reply(200, lease(0)), problem("lease-gone", 410, how="expired")])
+        node = self.node(lambda request: next(replies, None) or healthy(request))
+        Client(node.endpoint, timeout=TEST_TIMEOUT).lock("a").acquire().raise_if_lost()
+
+    @with_escalation(0.5, 3, 15)
+    def test_every_form_fails_with_unknown_outcome_and_lock_lost(self, timeout: float) -> None:
+        def block(endpoint: str) -> None:
+            with Client(endpoint, timeout=timeout).locks(["a"]):
                 self.fail("the block ran")
 
-        with self.assertRaises(LockLost):
-            asyncio.run(work())
-        eventually("the lease is released", lambda: self.late_node.requests("DELETE", "leases"))
+        async def async_block(endpoint: str) -> None:
+            async with AsyncClient(endpoint, timeout=timeout).lock("a"):
+                self.fail("the block ran")
 
-    def test_acquire_returns_a_lock_that_reports_the_loss(self) -> None:
-        lock = Client(self.late_node.endpoint).lock("a").acquire()
-        self.assertTrue(lock.ended)
-        self.assertRaises(LockLost, lock.release)
+        for form in (
+            lambda endpoint: Client(endpoint, timeout=timeout).lock("a").acquire(),
+            lambda endpoint: asyncio.run(async_block(endpoint)),
+            block,
+        ):
+            late = {**lease(0), "leases": [lease(0)], "released": True}
+            node = self.node(lambda _, late=late: Reply(200, late))
+            with self.assertRaisesRegex(UnknownOutcome, "no work has started.*TTL") as caught:
+                form(node.endpoint)
+            self.assertIsInstance(caught.exception, LockLost)
+            self.assertGreater(len(node.requests("DELETE", "leases")), 1)
+
+    def test_retry_reports_a_lock_that_another_client_has_acquired(self) -> None:
+        node = self.late_node(1, then=lambda _: HELD)
+        self.assertRaises(LockHeld, Client(node.endpoint, timeout=TEST_TIMEOUT).lock("a").acquire)
+
+    @with_escalation(0.3, 2, 10)
+    def test_campaign_continues_beyond_the_timeout(self, timeout: float) -> None:
+        def outage(request):
+            is_over = request.at > node.received[0].at + 3 * timeout
+            return healthy(request) if is_over else problem("no-leader", 503)
+
+        node = self.late_node(1, then=outage)
+        Client(node.endpoint, timeout=timeout).campaign("a").acquire().raise_if_lost()
+
+    def test_release_cancels_the_retries(self) -> None:
+        async def run() -> None:
+            node = self.late_node(float("inf"))
+            lock = AsyncClient(node.endpoint).campaign("a")
+            acquiring = asyncio.ensure_future(lock.acquire())
+            await asyncio.to_thread(eventually, "a retry", lambda: node.requests("DELETE", ""))
+            await lock.release()
+            with self.assertRaises(WaitEnded):
+                await acquiring
+
+        asyncio.run(run())
+
+    def test_named_holder_acquires_again_without_a_release(self) -> None:
+        node = self.late_node(1)
+        Client(node.endpoint, timeout=TEST_TIMEOUT).holder("b").acquire("a", ttl=600)
+        self.assertEqual([it.path for it in node.received], ["/v1/locks/a"] * 2)
 
 
 class BusyCaller(WithCluster):
     @with_escalation(1, 5, 20)
-    def test_block_does_not_start_if_on_wait_outlasts_max_hold(self, max_hold: float) -> None:
+    def test_lock_is_acquired_again_if_on_wait_outlasts_max_hold(self, max_hold: float) -> None:
         client = Client(self.endpoints)
         first = client.lock(self.name).acquire()
 
@@ -49,9 +105,8 @@ class BusyCaller(WithCluster):
             eventually("the next grant has ended", lambda: not client.inspect(self.name)["held"])
 
         terms = Terms(max_hold=max_hold)
-        waiter = client.lock(self.name, wait=TEST_TIMEOUT, terms=terms, on_wait=on_wait)
-        with self.assertRaises(LockLost), waiter:
-            self.fail("the block ran")
+        with client.lock(self.name, wait=TEST_TIMEOUT, terms=terms, on_wait=on_wait) as lock:
+            lock.raise_if_lost()
 
     @with_escalation(1, 5, 20)
     def test_job_does_not_start_if_event_loop_is_busy_past_max_hold(self, max_hold: float) -> None:

@@ -45,6 +45,7 @@ from oarlock import (
     _clock,
     _nodes,
     _pem,
+    _resolver,
 )
 from oarlock._engine import engine
 from oarlock._http import Connection
@@ -404,6 +405,7 @@ class Addresses(WithNodes):
         patch = mock.patch.object(socket, "getaddrinfo", look_up)
         patch.start()
         self.addCleanup(patch.stop)
+        self.addCleanup(_resolver._addresses.clear)
         return f"nodes.test:{nodes[0].port}", nodes
 
     @staticmethod

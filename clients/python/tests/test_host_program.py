@@ -169,17 +169,15 @@ class Background(WithNodes):
 
         asyncio.run(hold())
 
-    def test_burst_of_calls_does_not_delay_urgent_calls_or_timers(self) -> None:
+    def test_release_starts_before_a_burst_of_other_calls(self) -> None:
         order: list[str] = []
-        background = engine()
         self.stop_renewals()
-        background.call(lambda: background.loop.call_later(0, order.append, "timer"))
         for _ in range(1000):
-            background.call(lambda: order.append("acquire"))
-        background.call(lambda: order.append("release"), is_urgent=True)
+            engine().call(lambda: order.append("acquire"))
+        engine().call(lambda: order.append("release"), is_release=True)
         self.resume.set()
-        eventually("all calls have run", lambda: len(order) == 1002)
-        self.assertLess(max(order.index("timer"), order.index("release")), 100)
+        eventually("all calls have run", lambda: len(order) == 1001)
+        self.assertEqual(order[0], "release")
 
     def test_watchdog_tolerates_a_busy_background_thread(self) -> None:
         background, now = mock.Mock(progress=0), [0.0]

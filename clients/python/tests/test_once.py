@@ -96,7 +96,7 @@ class Requests(unittest.TestCase):
         self.assertEqual([request.method for request in self.node.received], ["POST"])
 
     def test_start_that_is_interrupted_after_its_grant_releases_nothing(self) -> None:
-        with mock.patch.object(Acquisition, "granted", side_effect=KeyboardInterrupt):
+        with mock.patch.object(Acquisition, "deliver", side_effect=KeyboardInterrupt):
             self.assertRaises(KeyboardInterrupt, self.client.once, "a", 600, self.fail)
         self.assertEqual([request.method for request in self.node.received], ["POST"])
 

@@ -3,6 +3,10 @@
     acquiring --- granted ---> held --- end() ---> released
         `----------- end() ---------> leaves the queue, and releases a late grant
 
+A grant can be lost before the program receives it, after slow responses or because the caller's
+thread was busy. It counts as a failed attempt: it is released, and the acquire starts again until
+the wait and the timeout have passed.
+
 The program may call `end()` from any thread or signal handler, more than once, and while the
 acquire is still starting. All decisions are therefore serialized on the background thread. This
 avoids a mutex, which a forked child could inherit in the locked state.
@@ -13,13 +17,32 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
+from . import _clock
 from ._engine import GRACE_SECONDS, Engine, Watchdog, Work
-from ._errors import LockHeld, LockLost, WaitEnded, mark_held_by_caller
-from ._locking import CLEANUP_SECONDS_MAX, RELEASE_FAILED, QueueListener, acquire, lost, release
+from ._errors import (
+    LockHeld,
+    LockLost,
+    UnknownOutcome,
+    Unreachable,
+    WaitEnded,
+    late_grant,
+    mark_held_by_caller,
+)
+from ._locking import (
+    CLEANUP_SECONDS_MAX,
+    RELEASE_FAILED,
+    QueueListener,
+    acquire,
+    discard,
+    lost,
+    release,
+)
 from ._log import warn
-from ._nodes import Nodes
+from ._nodes import BACKOFF_MAX, BACKOFF_MIN, SHORTEST_WAIT, Nodes
 from ._renewal import HeldLeases
 from ._requests import AcquireSpec
 from ._settings import Settings
@@ -67,8 +90,8 @@ class Acquisition:
         self._spec = spec
         self._timeout = timeout
         self._listener = listener
-        #: Whether the caller has received the grant.
-        self._is_delivered = False
+        #: The deadline of the acquire, on the monotonic clock.
+        self._ends = _clock.monotonic() + spec.wait + timeout
         #: The task that cancels the wait or releases the locks.
         self._ending: asyncio.Task[Any] | None = None
 
@@ -100,22 +123,24 @@ class Acquisition:
         holding = self.holding
         return holding is None or holding.state != "held"
 
-    def granted(self, *, starts_block: bool = False) -> HeldLeases:
-        """Returns the leases of a finished acquire, or raises its error.
+    def deliver(self) -> HeldLeases | None:
+        """Returns the held leases of a finished acquire, or raises its error.
 
-        The leases may already be lost, after slow responses or if the caller's thread was busy. A
-        `with` block must not start then, so `starts_block` raises `LockLost`.
+        If the leases were lost in the meantime, prepares another acquire and returns `None`. The
+        caller must then wait for `watchdog` again.
         """
         if self.acquiring.was_cancelled or (self._ending is not None and self.acquiring.succeeded):
             names = self._spec.names
             raise WaitEnded(f"the wait for lock {names} was cancelled by release()")
         holding = self.acquiring.result()
-        if starts_block and holding.state == "lost":
-            if self._spec.tick is not None:
-                raise lost_before_run(self._spec.names, holding.how)
-            raise lost(holding)
-        self._is_delivered = True
-        return holding
+        if holding.state != "lost":
+            holding.is_delivered = True
+            return holding
+        if self._spec.tick is not None:
+            raise lost_before_run(self._spec.names, holding.how)
+        self.acquiring = Work(self._engine, partial(self._acquire_again, holding))
+        self.watchdog.work = self.acquiring
+        return None
 
     def end(self, finalizers: dict[Acquisition, Finalizer]) -> Work[None]:
         """Cancels the wait or releases the locks. Only the first call has an effect.
@@ -129,7 +154,7 @@ class Acquisition:
             finally:
                 finalizers.pop(self, None)
 
-        return Work(self._engine, end).begin(is_urgent=self.holding is not None)
+        return Work(self._engine, end).begin(is_release=self.holding is not None)
 
     def end_seconds_max(self) -> float:
         """Returns the maximum duration of `end()`, provided that the background thread runs."""
@@ -149,9 +174,38 @@ class Acquisition:
         warn(RELEASE_FAILED, self._spec.names, "the request timed out")
 
     async def _acquire(self) -> HeldLeases:
+        holding = await self._attempt(self._spec, self._timeout)
+        if holding.state == "lost" and self._spec.tick is None:
+            return await self._acquire_again(holding)
+        return holding
+
+    async def _acquire_again(self, late: HeldLeases) -> HeldLeases:
+        """Releases a lost grant, and acquires until a grant is held or the deadline has passed."""
+        if self._ending is not None:
+            # `end()` ran just before `deliver` created this work, and could not cancel it.
+            raise asyncio.CancelledError
+        self.watchdog.error = error = late_grant(self._spec.names, late.how)
+        await discard(late, self._timeout, self._ends)
+        backoff = BACKOFF_MIN
+        while (left := self._ends - _clock.monotonic() - backoff) > 0:
+            await asyncio.sleep(backoff)
+            backoff = min(2 * backoff, BACKOFF_MAX)
+            wait = max(left - self._timeout, SHORTEST_WAIT) if self._spec.wait else 0
+            spec = replace(self._spec, wait=wait)
+            try:
+                holding = await self._attempt(spec, min(left, self._timeout))
+            except (Unreachable, UnknownOutcome) as failed:
+                error.__cause__ = failed
+                continue
+            if holding.state != "lost":
+                return holding
+            await discard(holding, self._timeout, self._ends)
+        raise error
+
+    async def _attempt(self, spec: AcquireSpec, timeout: float) -> HeldLeases:
         nodes = self._engine.nodes(self._settings)
         try:
-            holding = await acquire(nodes, self._spec, self._timeout, self._listener)
+            holding = await acquire(nodes, spec, timeout, self._listener)
         except LockHeld as rejected:
             if name := self._own_lock(nodes, rejected):
                 mark_held_by_caller(rejected, name)
@@ -187,7 +241,7 @@ class Acquisition:
         if acquiring.cancelled() or acquiring.exception() is not None:
             return
         holding = acquiring.result()
-        if self._spec.tick is not None and not self._is_delivered:
+        if self._spec.tick is not None and not holding.is_delivered:
             # The job has not run, and a release would record a success. Only stop the renewals.
             holding.release()
             return

@@ -397,7 +397,7 @@ class AsyncLock(BaseLock):
             vars(self)["release"] = MethodType(release, self)
 
     async def acquire(self) -> AsyncLock:
-        """Acquires the lock and returns this object. Call `raise_if_lost()` before the work.
+        """Acquires the lock and returns this object. The lock is held at that moment.
 
         Cancelling the call removes the request from the queue immediately. Raises `WaitEnded` if
         another task calls `release()` during the wait.
@@ -406,15 +406,16 @@ class AsyncLock(BaseLock):
             raise RuntimeError(
                 "cancel_on_loss needs a block to cancel; use `async with`, not acquire()"
             )
-        (await self._take(starts_block=False)).outlives_object = True
+        (await self._take()).outlives_object = True
         return self
 
-    async def _take(self, *, starts_block: bool) -> Acquisition:
+    async def _take(self) -> Acquisition:
         acquisition = self._client._acquisition(self._spec, _queue_listener(self._on_wait))
         try:
             self._begin(acquisition)
             await _wait(acquisition.watchdog)
-            holding = acquisition.granted(starts_block=starts_block)
+            while (holding := acquisition.deliver()) is None:
+                await _wait(acquisition.watchdog)
             self._signals.follow(acquisition)
             if self._on_lost is not None:
                 _EndNotifier(holding, self._on_lost, ("lost",)).check()
@@ -460,10 +461,10 @@ class AsyncLock(BaseLock):
         await type(self).release(self)
 
     async def __aenter__(self) -> AsyncLock:
-        holding = (await self._take(starts_block=True)).granted()
+        await self._take()
         if self._cancel_on_loss:
             self._scope = _CancelScope()
-            _EndNotifier(holding, self._scope.cancel, ("lost", "released")).check()
+            _EndNotifier(self._granted(), self._scope.cancel, ("lost", "released")).check()
         return self
 
     async def __aexit__(

@@ -34,10 +34,10 @@ from ._http import (
     Response,
     certificate_advice,
 )
-from ._loop import AddressList
 from ._native import forks_without_hooks
 from ._rate import is_rate_limited
 from ._requests import Request
+from ._resolver import AddressList
 from ._send_gate import SendGate
 from ._settings import Endpoint
 
@@ -220,7 +220,8 @@ class Attempt:
         `hedge_delay` seconds.
         """
         self._connections.credentials.reload_if_due()
-        connection = await self._connections.connect(self.endpoint, self._in_order)
+        connecting = self._connections.connect(self.endpoint, self._in_order, hedge_delay)
+        connection = await self._track_outcome(connecting)
         try:
             upgrade = {"Connection": "upgrade", "Upgrade": "oarlock-calls"}
             _, response = await within(hedge_delay, self._send(connection, upgrade))

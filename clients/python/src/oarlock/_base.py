@@ -155,7 +155,7 @@ class BaseClient:
     def _status(self) -> Watchdog[ClusterState]:
         async def status(nodes: Nodes) -> ClusterState:
             request = Request("GET", "/v1/cluster", "members")
-            replies = await nodes.each(request, min(self._timeout, 3.0))
+            replies = await nodes.each(request, self._timeout, node_limit=3.0)
             states: list[Any] = [reply.data for reply in replies]
             serving = [state for state in states if state["ready"] and state["leader_id"]]
             found: ClusterState = (serving or states)[0]

@@ -429,21 +429,22 @@ class Lock(BaseLock):
         self._on_wait = on_wait
 
     def acquire(self) -> Lock:
-        """Acquires the lock and returns this object. Call `raise_if_lost()` before the work.
+        """Acquires the lock and returns this object. The lock is held at that moment.
 
         An interrupted call removes the request from the queue immediately. Raises `WaitEnded` if a
         signal handler or another thread calls `release()` during the wait.
         """
-        self._take(starts_block=False).outlives_object = True
+        self._take().outlives_object = True
         return self
 
-    def _take(self, *, starts_block: bool) -> Acquisition:
+    def _take(self) -> Acquisition:
         places: _Places = Mailbox()
         acquisition = self._client._acquisition(self._spec, places.put)
         try:
             self._begin(acquisition)
             _wait(acquisition.watchdog, places, self._on_wait)
-            acquisition.granted(starts_block=starts_block)
+            while acquisition.deliver() is None:
+                _wait(acquisition.watchdog, places, self._on_wait)
             self._signals.follow(acquisition)
             if self._on_lost is not None:
                 # Start the thread now: by the time of the loss, the system may be out of threads.
@@ -477,7 +478,7 @@ class Lock(BaseLock):
                 raise
 
     def __enter__(self) -> Lock:
-        self._take(starts_block=True)
+        self._take()
         return self
 
     def __exit__(

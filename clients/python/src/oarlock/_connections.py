@@ -8,16 +8,23 @@ import ssl
 from collections.abc import Coroutine
 from typing import Any, Callable, TypeVar
 
+from . import _clock
 from ._credentials import CredentialReloader
 from ._dial import ProxyRejectedError
-from ._http import Connection, Pool
-from ._loop import AddressList
+from ._http import IN_MEMORY_HOST, Connection, Pool
+from ._loop import running_loop
+from ._native import forks_without_hooks
+from ._resolver import AddressList
 from ._settings import Endpoint, Settings
 
 T = TypeVar("T")
 
 #: Timeout for opening a connection, including the TLS handshake.
 CONNECT_SECONDS_MAX = 4.0
+#: A timer that fires this many seconds late shows that this process is slow.
+LATE_SECONDS = 0.05
+#: Each of these steps takes two turns of the event loop. Together, they let an attempt finish.
+CATCH_UP_STEPS = 16
 
 
 class AttemptError(Exception):
@@ -54,6 +61,24 @@ class DeadlineError(Exception):
     """The time limit of `within` has passed."""
 
 
+async def wait_for_node(tasks: set[asyncio.Task[T]], limit: float) -> set[asyncio.Task[T]]:
+    """Returns the first tasks to finish, or an empty set if none does within `limit` seconds.
+
+    If the timer fires late, this process was too slow to send a request or to read its response.
+    Blaming the node would add retries and connections, and slow the process further. The tasks
+    therefore get the lost time again, in steps that take longer the slower the process is.
+    """
+    ends = _clock.monotonic() + limit
+    done, _ = await asyncio.wait(tasks, timeout=limit, return_when=asyncio.FIRST_COMPLETED)
+    late = _clock.monotonic() - ends
+    for _step in range(CATCH_UP_STEPS):
+        if done or late < LATE_SECONDS:
+            break
+        step = min(late, limit) / CATCH_UP_STEPS
+        done, _ = await asyncio.wait(tasks, timeout=step, return_when=asyncio.FIRST_COMPLETED)
+    return done
+
+
 async def within(
     limit: float, work: Coroutine[Any, Any, T], discard: Callable[[T], object] = bool
 ) -> T:
@@ -71,7 +96,7 @@ async def within(
 
     in_time = False
     try:
-        in_time = bool((await asyncio.wait({task}, timeout=max(limit, 0)))[0])
+        in_time = bool(await wait_for_node({task}, max(limit, 0)))
     finally:
         task.cancel()
         task.add_done_callback(ended)
@@ -90,14 +115,36 @@ class Connections:
         self._tls = settings.tls
         #: The error of the last attempt to connect, if it failed for lack of a file descriptor.
         self.exhaustion: str | None = None
+        proxy = settings.source.proxy
+        first_hops = [proxy.address] if proxy else settings.endpoints
+        #: The hosts to which this process connects, and whose names it must resolve.
+        self._first_hops = [it for it in first_hops if it.host != IN_MEMORY_HOST]
+        self._has_address = not self._first_hops
 
     @property
     def settings(self) -> Settings:
         """The current settings."""
         return self.credentials.settings
 
+    async def wait_for_address(self, limit: float) -> None:
+        """Waits until some endpoint has an address, for at most `limit` seconds.
+
+        The first call looks up all endpoints, so that a later failover does not depend on DNS.
+        """
+        if not self._has_address:
+            # A lookup that outlives the call could hold the GIL at the moment of a fork.
+            hosts = self._first_hops[:1] if forks_without_hooks() else self._first_hops
+            self._has_address = await running_loop().resolver.wait_for_any(hosts, limit)
+
+    def lookup_problem(self) -> str:
+        """Explains why an endpoint has no address. Empty if all have one."""
+        return running_loop().resolver.problem(self._first_hops)
+
     async def connect(
-        self, endpoint: Endpoint, order: Callable[[AddressList], AddressList]
+        self,
+        endpoint: Endpoint,
+        order: Callable[[AddressList], AddressList],
+        limit: float = CONNECT_SECONDS_MAX,
     ) -> Connection:
         """Opens a new connection. Raises `AttemptError` with the reason if that fails."""
         proxy = self.settings.source.proxy
@@ -105,7 +152,7 @@ class Connections:
         self.exhaustion = None
         try:
             opening = Connection.open(endpoint, self.settings, order)
-            return await within(CONNECT_SECONDS_MAX, opening, Connection.abort)
+            return await within(limit, opening, Connection.abort)
         except DeadlineError:
             raise AttemptError(f"{target}: connecting timed out") from None
         except ProxyRejectedError as error:

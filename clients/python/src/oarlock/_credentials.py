@@ -7,13 +7,12 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from functools import partial
-from typing import cast
 
 from . import _clock
 from ._errors import SettingsError
 from ._jwt_fallback import JwtFallback
 from ._log import warn
-from ._loop import BackgroundLoop
+from ._loop import running_loop
 from ._settings import Settings
 
 #: While requests are being sent, the files are reloaded at this interval. Nodes reload theirs at
@@ -85,9 +84,8 @@ class CredentialReloader:
             if not self.settings.contents or self._read_at > requested_at:
                 return
             self._read_at = _clock.monotonic()
-            loop = cast(BackgroundLoop, asyncio.get_running_loop())
             try:
                 last = self._loaded
-                self.offer(await loop.in_thread(partial(last.source.read, last)))
+                self.offer(await running_loop().in_thread(partial(last.source.read, last)))
             except SettingsError as error:
                 warn("cannot reload the credentials, and keeping the previous ones: %s", error)

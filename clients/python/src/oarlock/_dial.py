@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from typing import Any, Callable, cast
+from typing import Any, Callable
 
 from ._errors import SettingsError
-from ._loop import AddressList, BackgroundLoop
-from ._native import original
+from ._libc import Socket
+from ._loop import running_loop
+from ._resolver import AddressList
 from ._settings import Endpoint, Proxy, Settings, is_loopback
 
 #: If an address has not accepted the connection after this many seconds, the next address of the
@@ -37,8 +38,7 @@ async def dial(
         # The proxy resolves the endpoint's name, so the client cannot check the address.
         if proxy is not None and not is_loopback(endpoint.host) and endpoint.host != "localhost":
             raise _leak(endpoint)
-    loop = cast(BackgroundLoop, asyncio.get_running_loop())
-    connected = await _connect_to_any(order(await loop.resolve(first_hop.host, first_hop.port)))
+    connected = await _connect_to_any(order(await running_loop().resolver.resolve(first_hop)))
     try:
         # A host name can resolve to any address, so check the actual peer.
         if settings.would_leak and not is_loopback(connected.getpeername()[0]):
@@ -83,7 +83,7 @@ async def _connect_to_any(addresses: AddressList) -> socket.socket:
 async def _connect(address: tuple[Any, ...]) -> socket.socket:
     family, kind, _, _, target = address
     # asyncio disables Nagle's algorithm only if the socket names its protocol.
-    opened: socket.socket = original("socket", "socket")(family, kind, socket.IPPROTO_TCP)
+    opened: socket.socket = Socket(family, kind, socket.IPPROTO_TCP)
     try:
         opened.setblocking(False)
         await asyncio.get_running_loop().sock_connect(opened, target)

@@ -18,7 +18,6 @@ import contextlib
 import errno
 import os
 import sys
-from collections import deque
 from collections.abc import Coroutine
 from typing import Any, Callable, Generic, TypeVar
 
@@ -41,9 +40,6 @@ EXIT_SECONDS_MAX = 3.0
 #: After the time limit of a call, the background thread gets this many seconds to report its own,
 #: more specific error.
 GRACE_SECONDS = 1.0
-#: Each iteration of the event loop starts at most this many calls of each kind. Starting thousands
-#: at once would delay the renewals for seconds.
-BATCH_MAX = 16
 
 
 class Work(Generic[T]):
@@ -58,9 +54,9 @@ class Work(Generic[T]):
         #: Whether the work starts. The first `setdefault` decides, atomically and without a mutex.
         self._decision: dict[str, bool] = {}
 
-    def begin(self, is_urgent: bool = False) -> Work[T]:
+    def begin(self, is_release: bool = False) -> Work[T]:
         """Schedules the work on the background thread. Thread-safe."""
-        self.engine.call(self.task, is_urgent)
+        self.engine.call(self.task, is_release)
         return self
 
     def task(self) -> asyncio.Task[T]:
@@ -132,6 +128,8 @@ class Watchdog(Generic[T]):
         self._progress = work.engine.progress
         #: Whether the time limit was exceeded.
         self.has_expired = False
+        #: The error for an exceeded time limit, if the work has found a more specific cause.
+        self.error: Exception | None = None
 
     def next_check(self) -> float:
         """Returns the seconds until the caller must call this again. Raises if time is up."""
@@ -151,14 +149,19 @@ class Watchdog(Generic[T]):
 
     def _expire(self, is_running: bool) -> Exception:
         self.has_expired = True
-        if is_running:
+        is_prevented = self.work.prevent()
+        if self.error is not None:
+            return self.error
+        if is_running and (is_prevented or self.work.engine.loop.queue.new_calls):
+            why = "it waited behind other requests of this process; send fewer requests at once"
+        elif is_running:
             why = "no node responded in time; check that the nodes are running and have a quorum"
         else:
             why = (
                 "the client's background thread is not running; check for C code that holds the "
                 "GIL, and under uWSGI set --enable-threads"
             )
-        if self.work.prevent() or not self._is_write:
+        if is_prevented or not self._is_write:
             return Unreachable(f"{self._what} timed out: {why}")
         return UnknownOutcome(f"{self._what} timed out, and may have been applied: {why}")
 
@@ -177,11 +180,6 @@ class Engine:
         self.waits = WaitBudget()
         self._nodes: dict[Source, Nodes] = {}
         self._process = os.getpid()
-        #: The calls that have not started: the urgent ones, and the others.
-        self._inboxes = (deque[Callable[[], object]](), deque[Callable[[], object]]())
-        self._is_draining = False
-        #: Increases whenever the background thread has run calls.
-        self.progress = 0
         start_thread(self._run)
 
     def _run(self) -> None:
@@ -190,35 +188,23 @@ class Engine:
             with contextlib.suppress(BaseException):
                 self.loop.run_forever()
 
-    def call(self, function: Callable[[], object], is_urgent: bool = False) -> None:
+    def call(self, function: Callable[[], object], is_release: bool = False) -> None:
         """Schedules a call on the background thread. Does nothing in a forked child.
 
-        An urgent call, such as a release, does not wait behind a burst of other calls.
+        A release does not wait behind a burst of other calls.
         """
         if self._process == os.getpid():
-            self._inboxes[0 if is_urgent else 1].append(function)
-            if not self._is_draining:
-                self.loop.call_soon_threadsafe(self._schedule_drain)
+            self.loop.submit(function, is_release)
+
+    @property
+    def progress(self) -> int:
+        """A number that increases whenever the background thread has done some work."""
+        return self.loop.queue.progress
 
     def ping(self) -> None:
         """Makes `progress` increase soon, provided that the background thread runs."""
-        if not any(self._inboxes):
+        if not self.loop.queue:
             self.call(bool)
-
-    def _schedule_drain(self) -> None:
-        if not self._is_draining and any(self._inboxes):
-            self._is_draining = True
-            self.loop.call_soon(self._drain)
-
-    def _drain(self) -> None:
-        try:
-            for inbox in self._inboxes:
-                for _ in range(min(len(inbox), BATCH_MAX)):
-                    inbox.popleft()()
-        finally:
-            self.progress += 1
-            self._is_draining = False
-            self._schedule_drain()
 
     def nodes(self, settings: Settings) -> Nodes:
         """Returns the shared `Nodes` for these settings. Must run on the background loop."""
@@ -298,8 +284,8 @@ def _finish_releases() -> None:
     """Runs at interpreter exit, while the background thread is still alive."""
     process = _processes.get(os.getpid())
     if process is not None and process.engine is not None:
-        # It follows the releases of held locks in the same inbox, so those have started by then.
-        waiting = Work(process.engine, process.engine.wait_for_releases).begin(is_urgent=True)
+        # It follows the releases of held locks in the same queue, so those have started by then.
+        waiting = Work(process.engine, process.engine.wait_for_releases).begin(is_release=True)
         waiting.ended.wait(EXIT_SECONDS_MAX)
 
 

@@ -53,6 +53,19 @@ class LockLost(OarlockError):
         self.reason = reason
 
 
+class LateGrantError(UnknownOutcome, LockLost):
+    """The lock was lost before the program received it. Programs catch either base class."""
+
+
+def late_grant(names: str, how: str | None = None) -> LateGrantError:
+    """Returns the error for an acquire whose grants were all lost before it could return."""
+    return LateGrantError(
+        f"lock {names} was granted, but lost before the call could return; no work has started. "
+        "Use a longer TTL, or check why the responses or this process are slow",
+        how=how,
+    )
+
+
 class WaitEnded(OarlockError):
     """This program called `release()` while it was waiting for the lock. Nothing is held."""
 

@@ -2,7 +2,8 @@
 
 These locks are not renewed in the background, and an interrupted acquire is not undone. An acquire
 returns the existing lease if the holder already has the lock, so undoing it could release a lock
-that another job relies on.
+that another job relies on. For the same reason, a grant that may have expired before its response
+arrived is not released, but only requested again.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from . import _clock
 from ._attempt import Reply
 from ._connections import DeadlineError, within
 from ._durations import Duration
-from ._errors import Refused
+from ._errors import Refused, UnknownOutcome, Unreachable, late_grant
 from ._locking import QueueListener, may_requeue
 from ._nodes import Nodes
 from ._requests import (
@@ -40,17 +41,29 @@ async def acquire(
 ) -> Grant:
     """Acquires a lock for a named holder, waiting for up to `spec.wait` seconds."""
     ends = _clock.monotonic() + spec.wait
+    reply = await _acquire_once(nodes, spec, ends, timeout, listener)
+    while _clock.lease_deadline(reply.sent_at, reply.data.get("remaining_ms")) <= _clock.now():
+        left = min(ends + timeout - _clock.monotonic(), timeout)
+        if left <= 0:
+            raise late_grant(spec.names)
+        try:
+            reply = await _acquire_once(nodes, spec, ends, left, listener)
+        except (Unreachable, UnknownOutcome) as failed:
+            raise late_grant(spec.names) from failed
+    return Grant(lock=reply.data["lock"], token=reply.data["token"])
 
+
+async def _acquire_once(
+    nodes: Nodes, spec: AcquireSpec, ends: float, timeout: float, listener: QueueListener
+) -> Reply:
     async def try_now() -> Reply:
         spare = max(ends - _clock.monotonic(), 0)
         return await nodes.acquire(spec.request(0, new_request_id()), timeout, spare)
 
-    if spec.wait:
-        wait = partial(_wait, nodes, spec, ends, timeout, listener)
-        reply = await nodes.waits.run((nodes, spec.key), ends, try_now, wait, None)
-    else:
-        reply = await try_now()
-    return Grant(lock=reply.data["lock"], token=reply.data["token"])
+    if not spec.wait:
+        return await try_now()
+    wait = partial(_wait, nodes, spec, ends, timeout, listener)
+    return await nodes.waits.run((nodes, spec.key), ends, try_now, wait, None)
 
 
 async def _wait(

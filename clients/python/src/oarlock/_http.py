@@ -9,7 +9,8 @@ from typing import Callable, NamedTuple
 
 from . import _clock
 from ._dial import dial
-from ._loop import AddressList
+from ._priority import Priority, is_urgent, set_priority
+from ._resolver import AddressList
 from ._settings import Endpoint, Settings
 from ._waits import calls_max
 
@@ -58,9 +59,16 @@ def certificate_advice(error: Exception) -> str | None:
 class Connection:
     """A connection to one node. It carries one request at a time."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def __init__(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        priority: Priority | None = None,
+    ) -> None:
         self._reader = reader
         self._writer = writer
+        #: The priority of the reads, which follows that of the current request.
+        self._priority = priority or Priority()
         self.idle_since: float | None = None
 
     @property
@@ -80,12 +88,14 @@ class Connection:
             if endpoint.port not in in_memory:
                 raise ConnectionRefusedError("the fake cluster is closed, or in another process")
             return cls(*in_memory[endpoint.port]())
+        # asyncio runs all reads in the context that has opened the connection.
+        priority = set_priority(is_urgent=is_urgent())
         reader, writer = await asyncio.open_connection(
             sock=await dial(endpoint, settings, order),
             ssl=settings.tls,
             server_hostname=endpoint.host if settings.tls else None,
         )
-        return cls(reader, writer)
+        return cls(reader, writer, priority)
 
     @property
     def is_usable(self) -> bool:
@@ -109,6 +119,7 @@ class Connection:
 
     async def send(self, method: str, path: str, headers: dict[str, str], body: bytes) -> None:
         """Writes a request."""
+        self._priority.is_urgent = is_urgent()
         lines = [f"{method} {path} HTTP/1.1", *(f"{name}: {it}" for name, it in headers.items())]
         if body or method != "GET":
             lines.append(f"Content-Length: {len(body)}")

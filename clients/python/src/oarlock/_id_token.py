@@ -15,7 +15,7 @@ import json
 import re
 import ssl
 from dataclasses import replace
-from typing import NoReturn, cast
+from typing import NoReturn
 
 from . import _clock
 from ._connections import DeadlineError, within
@@ -23,7 +23,7 @@ from ._credentials import CredentialReloader
 from ._errors import OarlockError, SettingsError, Unreachable
 from ._http import BadResponseError, Connection
 from ._log import warn
-from ._loop import BackgroundLoop
+from ._loop import running_loop
 from ._settings import IdTokenRequest
 
 #: Time limit of one request, from connecting to the end of the response, in seconds.
@@ -134,9 +134,11 @@ class IdTokenRefresher:
         """Returns the status of the response, and its body if it is successful."""
         request, settings = self._request, self._credentials.settings
         if request.is_https and self._tls is None:
-            self._tls = await cast(BackgroundLoop, asyncio.get_running_loop()).in_thread(_tls)
+            self._tls = await running_loop().in_thread(_tls)
         source = replace(settings.source, proxy=request.proxy)
         route = replace(settings, source=source, token=None, tls=self._tls)
+        first_hop = request.proxy.address if request.proxy else request.endpoint
+        await running_loop().resolver.wait_for_any([first_hop], FETCH_SECONDS_MAX - 1)
         connection = await Connection.open(request.endpoint, route, list)
         try:
             headers = {

@@ -6,7 +6,9 @@ share its locks and do not exclude each other.
 
 from __future__ import annotations
 
+import functools
 import os
+import re
 import socket
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -38,7 +40,7 @@ class Identity:
 
     def fields(self, metadata: Mapping[str, str]) -> dict[str, Any]:
         """Returns the corresponding fields of the request body, including the metadata."""
-        user, host = _user(), socket.gethostname()
+        user, host = _user(), _host(os.getpid())
         if self.holder is None:
             process = f"{'' if self.has_fixed_token else user}@{host}:{os.getpid()}"
             owner = process if self.owner is None else self.owner
@@ -59,8 +61,19 @@ def _user() -> str:
     """Returns the user name. cron sets only `LOGNAME`."""
     for variable in ("USER", "USERNAME", "LOGNAME"):
         if name := os.environ.get(variable):
-            return name
+            return _replace_invalid(name)
     return "oarlock"
+
+
+@functools.cache
+def _host(_process: int) -> str:
+    """Returns the host name. It is read once per process, because reading releases the GIL."""
+    return _replace_invalid(socket.gethostname())
+
+
+def _replace_invalid(text: str) -> str:
+    """Replaces the surrogates with which Python represents bytes that are not UTF-8."""
+    return re.sub(r"[\ud800-\udfff]", "\ufffd", text)
 
 
 def shown(holder: Mapping[str, Any]) -> str:

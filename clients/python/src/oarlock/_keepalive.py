@@ -16,6 +16,7 @@ from typing import Any, Callable, Protocol
 
 from . import _clock
 from ._attempt import Reply
+from ._priority import set_priority
 from ._requests import Request
 
 #: Maximum time between checks, in seconds. Timers do not advance while the host is suspended, so a
@@ -90,6 +91,7 @@ class KeepAliveScheduler:
 
     def _check(self) -> None:
         self._timer = None
+        set_priority(is_urgent=True)
         # Arm the timer first, so that an exception below cannot stop the checks.
         self.check_within(CHECK_INTERVAL)
         now, delay, due = _clock.now(), CHECK_INTERVAL, list[Renewable]()

@@ -39,6 +39,9 @@ CLEANUP_SECONDS_MAX = 3.0
 #: Timeout for the release of a lost lock, in seconds. The lease may still exist in the cluster, and
 #: releasing it frees the lock sooner.
 LOST_RELEASE_SECONDS_MAX = 1.0
+#: Even at the deadline of an acquire, a late grant gets this many seconds for its renewal, and as
+#: many for its release. Both fit into `GRACE_SECONDS` of `_engine.py`.
+LATE_GRANT_SECONDS_MIN = 0.4
 
 #: Error codes with which a retry reports that its queue entry or its grant no longer exists.
 _LEASE_ENDED = ("lease-gone", "lease-unknown")
@@ -56,17 +59,23 @@ class _RequestId:
     """
 
     def __init__(self) -> None:
-        self.value = new_request_id()
+        self._value: str | None = None
+
+    @property
+    def value(self) -> str:
+        """The ID of the current request."""
+        self._value = self._value or new_request_id()
+        return self._value
 
     def replace(self) -> None:
         """Records that the outcome of the current request is known."""
-        self.value = new_request_id()
+        self._value = None
 
 
 async def acquire(
     nodes: Nodes, spec: AcquireSpec, timeout: float, listener: QueueListener
 ) -> HeldLeases:
-    """Acquires the locks, waiting for up to `spec.wait` seconds."""
+    """Acquires the locks, waiting for up to `spec.wait` seconds. The result may be lost already."""
     ends = _clock.monotonic() + spec.wait
     request_id = _RequestId()
 
@@ -158,7 +167,7 @@ async def _acquire_once(
         is_named = spec.identity.holder is not None
         holding = HeldLeases(nodes, leases_of(reply), spec.ttl, spec.max_hold, is_named)
         try:
-            await holding.confirm()
+            await holding.confirm(max(ends + timeout - _clock.monotonic(), LATE_GRANT_SECONDS_MIN))
         except BaseException:
             if spec.tick is None:
                 await _clean_up(_release_leases(nodes, holding.lease_ids, timeout))
@@ -252,6 +261,17 @@ async def release(holding: HeldLeases, timeout: float) -> None:
         raise lost(holding) from rejected
     except OarlockError as error:
         warn(RELEASE_FAILED, holding.names, error)
+
+
+async def discard(holding: HeldLeases, timeout: float, ends: float) -> None:
+    """Releases a grant that was lost before the program received it. Waits until `ends` at most.
+
+    Each request under a holder name has a lease of its own, so other jobs keep the lock.
+    """
+    holding.release()
+    releasing = _in_background(_release_leases(holding.nodes, holding.lease_ids, timeout))
+    limit = max(ends - _clock.monotonic(), LATE_GRANT_SECONDS_MIN)
+    await asyncio.wait({releasing}, timeout=min(limit, timeout + LATE_GRANT_SECONDS_MIN))
 
 
 def lost(holding: HeldLeases) -> LockLost:

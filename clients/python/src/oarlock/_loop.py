@@ -3,23 +3,25 @@
 It avoids the parts of asyncio that depend on the rest of the program. DNS lookups and file reads
 run on dedicated threads, because the default executor rejects work once the main thread has exited.
 Errors are reported through the non-blocking queue in `_log.py`. Its clock ignores frozen time, and
-its sockets and threads ignore monkey patching.
+its sockets and threads ignore monkey patching. Its callbacks run in the order of `_priority.py`.
 """
 
 from __future__ import annotations
 
 import _socket
 import asyncio
-import socket
 import sys
 from _queue import SimpleQueue
-from functools import partial
-from typing import Any, Callable, TypeVar
+from contextvars import Context
+from typing import Any, Callable, TypeVar, cast
 
 from . import _clock
+from ._libc import Socket
 from ._log import warn
-from ._native import original, selector, start_thread
-from ._settings import is_loopback
+from ._native import selector, start_thread
+from ._priority import RunQueue
+from ._resolver import Resolver
+from ._settings import Endpoint
 
 T = TypeVar("T")
 #: A blocking function, and the future for its result.
@@ -31,14 +33,13 @@ if sys.platform == "win32":
 else:
     _Loop = asyncio.SelectorEventLoop
 
-#: The result of `socket.getaddrinfo`.
-AddressList = list[tuple[Any, ...]]
-
 
 class BackgroundLoop(_Loop):
     """An event loop that keeps working after the main thread has exited."""
 
     def __init__(self) -> None:
+        self.queue = RunQueue()
+        self._has_slice = False
         if sys.platform == "win32":
             super().__init__()
         else:
@@ -46,8 +47,7 @@ class BackgroundLoop(_Loop):
         # Debug mode is meant for the application's loop. Here it would slow down renewals.
         self.set_debug(False)
         self.set_exception_handler(_report)
-        #: DNS lookups in progress. Concurrent connections to one host share a lookup.
-        self._lookups: dict[tuple[Any, ...], asyncio.Future[Any]] = {}
+        self.resolver = Resolver(self.in_thread)
         #: Jobs for the worker threads. `_pending` counts those without a result.
         self._jobs: SimpleQueue[_Job] = SimpleQueue()
         self._pending = 0
@@ -59,7 +59,7 @@ class BackgroundLoop(_Loop):
 
         def _make_self_pipe(self) -> None:
             # asyncio would call `socket.socketpair`, which monkey patching ties to a hub.
-            self._ssock, self._csock = _socket.socketpair()
+            self._ssock, self._csock = (Socket(fileno=it.detach()) for it in _socket.socketpair())
             self._ssock.setblocking(False)
             self._csock.setblocking(False)
             self._internal_fds = 1
@@ -72,22 +72,41 @@ class BackgroundLoop(_Loop):
         """Returns the time for timers."""
         return _clock.monotonic()
 
-    async def resolve(self, host: str, port: int) -> AddressList:
-        """Returns the TCP addresses of a host."""
-        if is_loopback(host) is not None and "%" not in host:
-            family = socket.AF_INET6 if ":" in host else socket.AF_INET
-            return [(family, socket.SOCK_STREAM, 0, "", (host, port))]
-        query = (host, port, 0, socket.SOCK_STREAM)
-        lookup = self._lookups.get(query)
-        if lookup is None:
-            look_up = partial(original("socket", "getaddrinfo"), *query)
-            lookup = self._lookups[query] = self.in_thread(look_up)
-            lookup.add_done_callback(lambda _: self._lookups.pop(query))
-        return list(await asyncio.shield(lookup))
+    def submit(self, function: Callable[[], object], is_release: bool) -> None:
+        """Queues a new call. Thread-safe."""
+        (self.queue.new_releases if is_release else self.queue.new_calls).append(function)
+        if not self._has_slice:
+            self.call_soon_threadsafe(self._schedule_slice)
+
+    def call_soon(
+        self, callback: Callable[..., object], *args: object, context: Context | None = None
+    ) -> asyncio.Handle:
+        """Queues a callback. asyncio calls this for every step of a task."""
+        handle = asyncio.Handle(callback, args, self, context)
+        self._add_callback(handle)
+        return handle
+
+    def _add_callback(self, handle: asyncio.Handle) -> None:
+        # asyncio calls this for every socket that is ready.
+        self.queue.add(handle)
+        self._schedule_slice()
+
+    def _schedule_slice(self) -> None:
+        if not self._has_slice and self.queue:
+            self._has_slice = True
+            # New calls must not inherit the priority of the callback that happens to be running.
+            super().call_soon(self._run_slice, context=Context())
+
+    def _run_slice(self) -> None:
+        try:
+            self.queue.run_slice()
+        finally:
+            self._has_slice = False
+            self._schedule_slice()
 
     async def getaddrinfo(self, host: Any, port: Any, **_: int) -> Any:  # noqa: ANN401
         """Resolves without the default executor. asyncio calls this for scoped IPv6 addresses."""
-        return await self.resolve(host, port)
+        return await self.resolver.resolve(Endpoint(host, port))
 
     def in_thread(self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Runs a blocking function on a worker thread."""
@@ -127,6 +146,11 @@ class BackgroundLoop(_Loop):
             result.set_exception(error)
             # Retrieve the exception, or asyncio would log it if the callers have stopped waiting.
             result.exception()
+
+
+def running_loop() -> BackgroundLoop:
+    """Returns the event loop. Must run on the background thread."""
+    return cast(BackgroundLoop, asyncio.get_running_loop())
 
 
 def _report(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

@@ -15,6 +15,9 @@ An attempt has one of four results:
 Only the first copy of a request uses a pooled connection. If a load balancer has silently dropped
 the pool's connections, the retry therefore succeeds, also with a single endpoint.
 
+A renewal has a fixed deadline, so it is hedged at a steady pace, and its backoff stays short.
+Behind a load balancer, each new connection is another chance to reach a working node.
+
 If every node rejects the client certificate, the call fails early, since retries cannot help.
 """
 
@@ -35,6 +38,7 @@ from ._connections import (
     Connections,
     DeadlineError,
     ExhaustedError,
+    wait_for_node,
     within,
 )
 from ._errors import (
@@ -48,6 +52,7 @@ from ._errors import (
 )
 from ._id_token import IdTokenRefresher
 from ._keepalive import KeepAliveScheduler
+from ._priority import is_urgent
 from ._rate import RateBackoff, is_at_quota, is_rate_limited
 from ._requests import Request
 from ._send_gate import SendGate
@@ -64,6 +69,12 @@ HEDGE_DELAY_GROWTH = 1.5
 #: The limit of that growth, in seconds. Together with `BACKOFF_MAX`, it is the longest time for
 #: which an unanswered attempt can delay a call after an outage has ended.
 HEDGE_DELAY_GROWN_MAX = 8.0
+#: A call has at most this many open attempts. The two oldest stay open for a cluster that is merely
+#: slow, and the others are replaced in turn.
+OPEN_ATTEMPTS_MAX = 5
+#: A batch of renewals waits for a node for twice the hedging delay, because its fallback is
+#: expensive, but for at most this many seconds.
+BATCH_SILENCE_MAX = 1.0
 #: Proxies and older nodes do not support pipelined connections. After all endpoints reject one, the
 #: client waits this many seconds before it tries again.
 PIPELINE_RETRY_SECONDS = 60.0
@@ -79,6 +90,8 @@ LAST_ATTEMPT_SECONDS = 0.2
 SPARE_SECONDS_MAX = 3600.0
 #: A backoff that outlasts the call. It suppresses a retry that would start too late.
 BACKOFF_NEVER = 3600.0
+
+_NO_RESPONSE = "no response"
 
 # The global generator belongs to the program, which may have seeded it.
 _random = random.SystemRandom()
@@ -130,7 +143,10 @@ class Nodes:
         state = _RetryState(self, request, limit)
         # Retry until the very end: even a last-moment renewal can save the lock.
         state.sends_until = math.inf
-        return await self._send_limited(state, limit, self._renewal_slots, hedge_delay)
+        state.backoff_max = hedge_delay / 2
+        # The renewals of new grants are not urgent, and must not take the slots of held locks.
+        slots = self._renewal_slots if is_urgent() else self._release_slots
+        return await self._send_limited(state, limit, slots, hedge_delay)
 
     async def send_pipelined(
         self,
@@ -146,17 +162,22 @@ class Nodes:
         if _clock.monotonic() < self._pipeline_retry_at:
             return
         completed = unsupported = 0
+        silence_max = min(2 * hedge_delay, BATCH_SILENCE_MAX)
+        replied_at = _clock.monotonic()
 
         def note(reply: Reply | None) -> None:
-            nonlocal completed
-            completed += 1
+            nonlocal completed, replied_at
+            completed, replied_at = completed + 1, _clock.monotonic()
             if reply is not None:
                 listener(completed - 1, reply)
 
         for endpoint in self.in_order():
+            if _clock.monotonic() - replied_at >= 2 * silence_max:
+                # Individual renewals are hedged, and recover sooner from an outage.
+                return
             attempt = self.attempt(PIPELINE_UPGRADE, endpoint, 0)
             try:
-                await attempt.run_pipelined(requests[completed:], hedge_delay, note)
+                await attempt.run_pipelined(requests[completed:], silence_max, note)
                 return
             except AttemptError as failed:
                 unsupported += failed.foreign
@@ -203,24 +224,26 @@ class Nodes:
                     f"request; such a grant expires after its TTL ({error})"
                 ) from error
 
-    async def _wait_for_token(self, limit: float) -> float:
-        """Waits for the first ID token if there is an audience. Returns the rest of `limit`."""
-        if self.id_token is None:
-            return limit
-        began = _clock.monotonic()
-        await self.id_token.wait_for_token(limit)
-        return limit - (_clock.monotonic() - began)
+    async def _prepare(self, limit: float) -> float:
+        """Waits for the first address and the first ID token. Returns the rest of `limit`."""
+        ends = _clock.monotonic() + limit
+        await self.connections.wait_for_address(limit)
+        if _clock.monotonic() >= ends and (problem := self.connections.lookup_problem()):
+            raise Unreachable(_unreachable(problem))
+        if self.id_token is not None:
+            await self.id_token.wait_for_token(ends - _clock.monotonic())
+        return ends - _clock.monotonic()
 
     async def _send_limited(
         self,
         state: _RetryState,
         limit: float,
         slots: asyncio.Semaphore,
-        hedge_delay: float | None = None,
+        steady_delay: float | None = None,
         spare: float = 0,
     ) -> Reply:
         began = _clock.monotonic()
-        left = await self._wait_for_token(limit)
+        left = await self._prepare(limit)
         try:
             # Time spent waiting for a slot does not count towards the hedging delay.
             await within(
@@ -234,32 +257,34 @@ class Nodes:
         queued = min(_clock.monotonic() - began, spare)
         state.postpone(queued)
         try:
-            return await self._send_with_retries(state, hedge_delay or HEDGE_DELAY)
+            return await self._send_with_retries(state, steady_delay)
         finally:
             slots.release()
 
-    async def _send_with_retries(self, state: _RetryState, hedge_delay: float) -> Reply:
-        request = state.request
-        waiting: set[asyncio.Task[Reply]] = set()
+    async def _send_with_retries(self, state: _RetryState, steady_delay: float | None) -> Reply:
+        """Runs the attempts of a call. Without `steady_delay`, the hedging delay grows."""
+        hedge_delay = steady_delay or HEDGE_DELAY
+        waiting: list[asyncio.Task[Reply]] = []
         try:
             while (left := state.left) > 0:
+                if len(waiting) >= OPEN_ATTEMPTS_MAX:
+                    waiting.pop(2).cancel()
                 attempt = state.next()
                 # Even a short timeout must leave time to replace a dead pooled connection.
                 delay = min(hedge_delay, left / 2) if attempt.will_reuse else hedge_delay
                 newest = asyncio.ensure_future(attempt.run(left))
                 newest.add_done_callback(_retrieve)
-                waiting.add(newest)
-                hedge_at = _clock.monotonic() + attempt.backoff + delay
-                if not request.idempotent:
+                waiting.append(newest)
+                hedge_at = _clock.monotonic() + delay + (0 if steady_delay else attempt.backoff)
+                if not state.request.idempotent:
                     hedge_at = state.ends
                 while newest in waiting:
                     left = min(hedge_at, state.ends) - _clock.monotonic()
-                    done, waiting = await asyncio.wait(
-                        waiting, timeout=max(left, 0), return_when=asyncio.FIRST_COMPLETED
-                    )
+                    done = await wait_for_node(set(waiting), max(left, 0))
+                    waiting = [task for task in waiting if task not in done]
                     if not done:
                         self.avoid(attempt)
-                        hedge_delay = _longer(hedge_delay)
+                        hedge_delay = steady_delay or _longer(hedge_delay)
                         break
                     for task in done:
                         if reply := await state.evaluate(task):
@@ -281,7 +306,7 @@ class Nodes:
         Passes each `queued` event to `listener`. `cancelled` closes the `SendGate`.
         """
         overtime = limit - request.wait
-        limit = await self._wait_for_token(limit)
+        limit = await self._prepare(limit)
         state = _RetryState(self, request, limit, cancelled)
         state.allow_wait(limit - overtime, overtime)
         with contextlib.closing(PlainWait()) as plain_wait:
@@ -300,7 +325,7 @@ class Nodes:
 
     async def open_stream(self, request: Request, limit: float) -> EventStream:
         """Opens an event stream at the first node that responds within `limit` seconds."""
-        limit = await self._wait_for_token(limit)
+        limit = await self._prepare(limit)
         state = _RetryState(self, request, limit)
         delay = min(HEDGE_DELAY, limit / 2)
         while (left := state.left) > 0:
@@ -318,9 +343,9 @@ class Nodes:
             delay = _longer(delay)
         raise state.failure()
 
-    async def each(self, request: Request, limit: float) -> list[Reply]:
-        """Sends a request to all nodes concurrently, and returns the replies that arrive."""
-        limit = await self._wait_for_token(limit)
+    async def each(self, request: Request, limit: float, node_limit: float) -> list[Reply]:
+        """Sends a request to all nodes, and returns the replies that arrive within `node_limit`."""
+        limit = min(await self._prepare(limit), node_limit)
 
         async def send(endpoint: Endpoint) -> Reply:
             state = _RetryState(self, request, limit)
@@ -382,9 +407,10 @@ class _RetryState:
             self.sends_until = self.ends - self._last_attempt_seconds
         #: Called before each attempt.
         self.on_attempt: Callable[[], object] = bool
+        self.backoff_max = BACKOFF_MAX
         self._attempts: list[Attempt] = []
         self._endpoints = nodes.in_order()
-        self._why = "no response"
+        self._why = _NO_RESPONSE
         self._is_exhausted = False
         self._certificate_error = ""
         self._foreign = 0
@@ -416,7 +442,8 @@ class _RetryState:
         # A dead pooled connection says nothing about the node, and needs no backoff.
         last = self._attempts[-1] if self._attempts else None
         if last is not None and place == 0 and (last.has_response or not last.has_reused):
-            backoff = min(BACKOFF_MIN * 2 ** min(rounds, 10), BACKOFF_MAX) * _random.uniform(0.5, 1)
+            backoff = min(BACKOFF_MIN * 2 ** min(rounds, 10), self.backoff_max)
+            backoff *= _random.uniform(0.5, 1)
         if (
             self._attempts
             and not self._is_ambiguous
@@ -433,7 +460,9 @@ class _RetryState:
         try:
             return task.result()
         except AttemptError as failed:
-            self._why, self._is_exhausted = str(failed), isinstance(failed, ExhaustedError)
+            # An attempt that the deadline has interrupted must not hide the actual cause.
+            if self.left > 0 or self._why == _NO_RESPONSE:
+                self._why, self._is_exhausted = str(failed), isinstance(failed, ExhaustedError)
             self._foreign = self._foreign + 1 if failed.foreign else 0
             if isinstance(failed, CertificateRejectedError):
                 self._certificate_error = str(failed)
@@ -510,6 +539,8 @@ class _RetryState:
                 f"no response arrived, and the request may have been applied ({why}); inspect the "
                 "lock before you retry"
             )
+        if (problem := self._nodes.connections.lookup_problem()) and "DNS lookup" not in why:
+            why = f"{why}; {problem}"
         return Unreachable(why if self._is_exhausted else _unreachable(why))
 
 

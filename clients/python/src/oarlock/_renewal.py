@@ -11,6 +11,7 @@ thread runs again. In a forked child, all locks of the parent are reported as lo
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import os
 import random
@@ -20,8 +21,9 @@ from typing import Any
 
 from . import _clock
 from ._attempt import Reply
+from ._connections import DeadlineError, within
 from ._durations import milliseconds
-from ._errors import Refused, UnknownOutcome
+from ._errors import Refused, UnknownOutcome, Unreachable
 from ._event import OneShotEvent
 from ._log import warn
 from ._nodes import Nodes
@@ -41,11 +43,13 @@ RENEW_INTERVAL_MIN = 0.005
 #: A new grant with less than 90 % of its time left is renewed immediately. If that response is slow
 #: too, the lease is renewed again at the next threshold.
 FRESH_FRACTIONS = (0.9, 0.5, 0.25)
-#: A renewal is hedged to the next node after this fraction of the TTL, within bounds in seconds.
-HEDGE_FRACTION, HEDGE_DELAY_MIN, HEDGE_DELAY_MAX = 1 / 10, 0.01, 2.0
+#: A renewal is hedged after this fraction of the TTL, within bounds in seconds. The fraction must
+#: stay below 1/12, which is all that remains after an outage of a quarter of the TTL.
+HEDGE_FRACTION, HEDGE_DELAY_MIN, HEDGE_DELAY_MAX = 1 / 20, 0.01, 1.0
 
-# The global generator belongs to the program, which may have seeded it.
-_random = random.SystemRandom()
+# The global generator belongs to the program, which may have seeded it. `SystemRandom` would
+# release the GIL for each lock.
+_random = random.Random()
 
 #: Loss reasons that the client determines without a response from a node.
 _NOT_RENEWED = "no renewal succeeded in time"
@@ -123,8 +127,10 @@ class HeldLeases:
         self._notice = self._ttl * STOP_FRACTION if is_named or max_hold is not None else 0.0
         self._state = "held"
         self._expired = False
-        #: Whether the grant was handed to the program. From then on, a loss is final.
-        self._is_delivered = False
+        #: Whether `confirm` has finished. From then on, a loss is final.
+        self._is_confirmed = False
+        #: Whether the program has received the grant. Only then are failures logged.
+        self.is_delivered = False
         #: The time on the lease clock at which the next renewal is due.
         self.due = math.inf
         #: Seconds to wait for one node before a renewal is also sent to the next.
@@ -158,18 +164,31 @@ class HeldLeases:
 
     # The following methods must run on the background event loop.
 
-    async def confirm(self) -> None:
-        """Renews immediately if part of the TTL has already elapsed, as it has after a wait."""
+    async def confirm(self, limit: float) -> None:
+        """Renews immediately if part of the TTL has already elapsed, as it has after a wait.
+
+        If that fails or takes more than `limit` seconds, the leases may be lost afterwards.
+        """
+        ends = _clock.monotonic() + limit
         whole = held_until(0, milliseconds(self._ttl))
-        for part in FRESH_FRACTIONS:
-            if self._left() < whole * part:
-                await self._renew(self._ttl)
+        try:
+            with contextlib.suppress(DeadlineError, UnknownOutcome, Unreachable):
+                for part in FRESH_FRACTIONS:
+                    if self._left() < whole * part:
+                        await within(ends - _clock.monotonic(), self._renew(self._ttl))
+        except Refused as rejected:
+            # A release by holder name must end the acquire, instead of causing another attempt.
+            if rejected.type not in _GONE or rejected.problem.get("how") == "released":
+                raise
+            self.record_end(rejected)
+            self._end("lost", self.reason)
+        self._is_confirmed = True
 
     def keep_alive(self) -> None:
-        """Hands the leases to the keep-alive scheduler."""
-        self._is_delivered = True
-        self.schedule_renewal()
-        self.nodes.scheduler.keep_alive(self)
+        """Hands the leases to the keep-alive scheduler, unless they are already lost."""
+        if self.check():
+            self.schedule_renewal()
+            self.nodes.scheduler.keep_alive(self)
 
     def release(self) -> bool:
         """Stops the renewals, and returns whether the leases were still held."""
@@ -256,7 +275,7 @@ class HeldLeases:
                     _renewal(lease), ends - _clock.now(), self.hedge_delay
                 )
                 break
-            except (Refused, UnknownOutcome) as error:
+            except (Refused, UnknownOutcome, Unreachable) as error:
                 # Other rejections may clear before the deadline, for example a rate limit or an
                 # access token that is about to be rotated.
                 if isinstance(error, Refused):
@@ -265,14 +284,15 @@ class HeldLeases:
                     self.reason = f"{_NOT_RENEWED}: {error}"
                 if _clock.now() >= ends:
                     raise
-                warn("renewal of lock `%s` failed, retrying: %s", lease.name, error)
+                if self.is_delivered:
+                    warn("renewal of lock `%s` failed, retrying: %s", lease.name, error)
                 await asyncio.sleep(self.hedge_delay)
         self._extend(lease, reply)
 
     def _extend(self, lease: Lease, reply: Reply) -> None:
         sent_at, remaining_ms = reply.sent_at, reply.data["remaining_ms"]
         lease.wanted = Wanted.of(reply.data)
-        if self._is_delivered and self.state != "held":
+        if self._is_confirmed and self.state != "held":
             # The loss was already reported, so a late response must not revive the lease.
             return
         until = held_until(sent_at, remaining_ms)
@@ -302,7 +322,7 @@ class HeldLeases:
         self.ended.set()
         if self._renewing is not None and self._renewing is not asyncio.current_task():
             self._renewing.cancel()
-        if state == "lost":
+        if state == "lost" and self.is_delivered:
             warn("lock %s was lost: %s", self.names, reason)
 
 

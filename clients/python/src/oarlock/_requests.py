@@ -14,6 +14,7 @@ from . import _limits
 from ._durations import Duration, milliseconds, seconds
 from ._identity import Identity
 from ._jwt import quoted
+from ._libc import random_bytes
 from ._terms import MAX_HOLD_MAX, Terms
 from ._ticks import Tick
 
@@ -200,7 +201,7 @@ def check_acquire(claims: Iterable[Claim], owner: str | None, metadata: Mapping[
 
 def new_request_id() -> str:
     """Returns a random request id."""
-    return str(uuid.uuid4())
+    return str(uuid.UUID(bytes=random_bytes(16), version=4))
 
 
 def acquire_spec(
