@@ -81,6 +81,7 @@ class Lookups(WithNodes):
         with mock.patch.object(socket, "getaddrinfo", side_effect=socket.gaierror):
             client.inspect("a")
 
+    @mock.patch("oarlock._connections.CONNECT_SECONDS_MAX", TEST_TIMEOUT)
     def test_hanging_lookup_does_not_delay_another_endpoint(self) -> None:
         self.set(HEDGE_DELAY=TEST_TIMEOUT)
         self.hanging.add(self.first)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
 import ssl
 from collections.abc import Coroutine
 from typing import Any, Callable, TypeVar
@@ -14,6 +15,7 @@ from ._dial import ProxyRejectedError
 from ._http import IN_MEMORY_HOST, Connection, Pool
 from ._loop import running_loop
 from ._native import forks_without_hooks
+from ._priority import is_urgent
 from ._resolver import AddressList
 from ._settings import Endpoint, Settings
 
@@ -66,15 +68,17 @@ async def wait_for_node(tasks: set[asyncio.Task[T]], limit: float) -> set[asynci
 
     If the timer fires late, this process was too slow to send a request or to read its response.
     Blaming the node would add retries and connections, and slow the process further. The tasks
-    therefore get the lost time again, in steps that take longer the slower the process is.
+    therefore get the lost time again, in steps that take longer the slower the process is. A
+    renewal gets only one step, because its deadline does not move.
     """
     ends = _clock.monotonic() + limit
     done, _ = await asyncio.wait(tasks, timeout=limit, return_when=asyncio.FIRST_COMPLETED)
     late = _clock.monotonic() - ends
-    for _step in range(CATCH_UP_STEPS):
+    steps = 1 if is_urgent() else CATCH_UP_STEPS
+    for _step in range(steps):
         if done or late < LATE_SECONDS:
             break
-        step = min(late, limit) / CATCH_UP_STEPS
+        step = min(late, limit) / steps
         done, _ = await asyncio.wait(tasks, timeout=step, return_when=asyncio.FIRST_COMPLETED)
     return done
 
@@ -144,7 +148,7 @@ class Connections:
         self,
         endpoint: Endpoint,
         order: Callable[[AddressList], AddressList],
-        limit: float = CONNECT_SECONDS_MAX,
+        limit: float = math.inf,
     ) -> Connection:
         """Opens a new connection. Raises `AttemptError` with the reason if that fails."""
         proxy = self.settings.source.proxy
@@ -152,7 +156,7 @@ class Connections:
         self.exhaustion = None
         try:
             opening = Connection.open(endpoint, self.settings, order)
-            return await within(limit, opening, Connection.abort)
+            return await within(min(limit, CONNECT_SECONDS_MAX), opening, Connection.abort)
         except DeadlineError:
             raise AttemptError(f"{target}: connecting timed out") from None
         except ProxyRejectedError as error:
