@@ -56,8 +56,9 @@ def kind(error: Exception) -> str:
         Unreachable: "unreachable",
         UnknownOutcome: "unknown",
     }
-    if type(error) in words:
-        return words[type(error)]
+    for error_class in type(error).__mro__:
+        if error_class in words:
+            return words[error_class]
     return error.type if isinstance(error, Refused) else "settings"
 
 
