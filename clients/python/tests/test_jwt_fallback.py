@@ -54,7 +54,9 @@ class KeyRotation(WithFiles):
         """Rewrites the token file. The new client loads it into the credentials that all share."""
         with mock.patch.dict(os.environ, OARLOCK_TOKEN_FILE=self.file("token", token)):
             self.client = Client(self.cluster.endpoint, timeout=TEST_TIMEOUT)
-        engine().call(lambda: engine().nodes(self.client._settings))
+        loaded = threading.Event()
+        engine().call(lambda: (engine().nodes(self.client._settings), loaded.set()))
+        self.assertTrue(loaded.wait(TEST_TIMEOUT))
 
     def presented(self, is_rejected: bool = False) -> list[str]:
         """Sends one request, and returns the token of each attempt."""
