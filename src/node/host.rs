@@ -9,8 +9,8 @@ use std::io;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use oarlock_raft::transport::handlers::Handlers;
 use oarlock_raft::transport::local_node::LocalNode;
-use oarlock_raft::transport::server::Handlers;
 use oarlock_raft::transport::stream::Connector;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::disk::Files;

@@ -5,7 +5,6 @@
 //! | [`HttpClient::for_url`] | JWT issuers, webhooks | `HTTPS_PROXY` | one per request |
 //! | [`HttpClient::pooled`] | the Kubernetes API | none | reused |
 //! | [`HttpClient::plaintext`] | the trace collector, health checks | none | one per request |
-//! | [`HttpClient::with_tls`] | health checks of nodes | none | one per request |
 //!
 //! The client never follows a redirect. It has no timeout and no limit on the size of a response,
 //! because each caller has its own.
@@ -88,12 +87,6 @@ impl HttpClient {
         let mut connector = tcp_connector();
         connector.enforce_http(true);
         Self::new(connector, 0)
-    }
-
-    /// Builds a client for `https` URLs only, with the caller's TLS configuration.
-    pub fn with_tls(config: ClientConfig) -> Self {
-        let builder = HttpsConnectorBuilder::new().with_tls_config(config);
-        Self::new(builder.https_only().enable_http1().wrap_connector(tcp_connector()), 0)
     }
 
     fn new<C>(connector: C, idle_connections_max: usize) -> Self

@@ -33,11 +33,11 @@ use oarlock_raft::replicator::{RaftReplicator, ReplicatorParams};
 use oarlock_raft::settings::{self, Timing};
 use oarlock_raft::startup::join::{save_joined, save_joined_when_durable};
 use oarlock_raft::startup::peer_check;
+use oarlock_raft::transport::handlers::Handlers;
 use oarlock_raft::transport::local_node::LocalNode;
 use oarlock_raft::transport::raft_peer::LocalRaft;
-use oarlock_raft::transport::server::Handlers;
 use oarlock_raft::transport::wire::PROTOCOL;
-use oarlock_raft::transport::{NetworkFactory, Peers};
+use oarlock_raft::transport::{NetworkFactory, Peers, reverse};
 use oarlock_service::replicator::ReplicationCallbacks;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_service::telemetry::traces::Traces;
@@ -195,6 +195,7 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
     let service = Service::new(replicator.clone(), metrics.clone(), new_id, options);
     let raft_peer = LocalRaft::new(raft.clone(), machine.snapshots(), log.observer());
     register_handlers(&handlers, traces, &machine, &service, &replicator, raft_peer);
+    tasks.spawn(reverse::serve_peers(Arc::clone(&peers), handlers));
 
     settings::run(&raft, host.random_u64(), machine.snapshots(), log.bytes()).await;
     initialise(&identity, &raft).await?;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use oarlock_raft::startup::join::StartingNode;
 use oarlock_raft::transport::Peers;
-use oarlock_raft::transport::server::Handlers;
+use oarlock_raft::transport::handlers::Handlers;
 use oarlock_service::rpc::messages::{JoinToken, NodeId};
 use oarlock_storage::disk::ReadOnly;
 use oarlock_storage::identity::Identity;

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
 use oarlock_observe::metrics::Metrics;
+use oarlock_raft::transport::handlers::Handlers;
 use oarlock_raft::transport::local_node::LocalNode;
-use oarlock_raft::transport::server::Handlers;
 use oarlock_raft::transport::stream::Connector;
 use oarlock_raft::{clock, random};
 use oarlock_service::rpc::messages::NodeId;

@@ -695,6 +695,10 @@ impl Replicator for RaftReplicator {
         self.machine.sums()
     }
 
+    fn can_forward_to(&self, node: NodeId) -> bool {
+        self.peers.can_forward_to(node)
+    }
+
     fn staleness(&self) -> Option<Duration> {
         self.quorum_age().or_else(|| self.beacon_age())
     }

@@ -290,6 +290,11 @@ pub trait Replicator: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Returns whether there is an open connection on which a request can be forwarded to `node`.
+    fn can_forward_to(&self, _node: NodeId) -> bool {
+        true
+    }
+
     /// Returns an upper bound on the age of the local state, or `None` if it is unknown.
     fn staleness(&self) -> Option<Duration>;
 }

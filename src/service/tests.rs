@@ -80,6 +80,8 @@ struct Follower {
     by: Mutex<Vec<Option<String>>>,
     /// Whether the follower is partitioned from all peers.
     is_cut_off: AtomicBool,
+    /// Whether the follower receives heartbeats, but has no connection for its requests.
+    is_behind_firewall: AtomicBool,
 }
 
 impl Follower {
@@ -148,7 +150,7 @@ impl Replicator for Follower {
         Box::pin(async move {
             self.sent.lock().unwrap_or_else(PoisonError::into_inner).push((to, request.clone()));
             self.by.lock().unwrap_or_else(PoisonError::into_inner).push(by.clone());
-            if self.is_cut_off.load(Ordering::Relaxed) {
+            if !self.can_forward_to(to) {
                 return Err(ForwardError::NotSent("no connection".to_owned()));
             }
             let failure = self.failures.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
@@ -173,6 +175,10 @@ impl Replicator for Follower {
 
     fn status(&self) -> ClusterStatus {
         self.local.status()
+    }
+
+    fn can_forward_to(&self, _node: NodeId) -> bool {
+        !self.is_cut_off.load(Ordering::Relaxed) && !self.is_behind_firewall.load(Ordering::Relaxed)
     }
 
     fn staleness(&self) -> Option<Duration> {
@@ -236,6 +242,7 @@ fn follower_of(failures: &[ForwardFailure]) -> FollowerAndLeader {
         sent: Mutex::default(),
         by: Mutex::default(),
         is_cut_off: AtomicBool::new(false),
+        is_behind_firewall: AtomicBool::new(false),
     });
     let options = Options::default();
     let local = Service::new(follower.clone(), Arc::new(NoopObserver), counting_ids(), options);
@@ -558,6 +565,18 @@ async fn partitioned_follower_fails_waiting_requests() {
     let started = Instant::now();
     pair.follower.is_cut_off.store(true, Ordering::Relaxed);
     assert!(matches!(call.await.expect("no panic"), Err(ServiceError::Unknown(_))));
+    assert!(started.elapsed() < Duration::from_secs(15), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_that_cannot_forward_is_not_ready_and_ends_waits() {
+    let pair = follower_of(&[]);
+    pair.follower.is_behind_firewall.store(true, Ordering::Relaxed);
+    assert_eq!(pair.local.readiness(), Err("this node cannot connect to the leader"));
+
+    let started = Instant::now();
+    let result = submit(&pair.local, acquire(101, 3_600_000, Some(7))).await;
+    assert_eq!(result, Err(ServiceError::NoLeader));
     assert!(started.elapsed() < Duration::from_secs(15), "{:?}", started.elapsed());
 }
 

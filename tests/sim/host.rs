@@ -9,8 +9,9 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
 use oarlock_node::{Host, NodeError};
+use oarlock_raft::transport::handlers::Handlers;
 use oarlock_raft::transport::local_node::LocalNode;
-use oarlock_raft::transport::server::{self, Handlers};
+use oarlock_raft::transport::server;
 use oarlock_raft::transport::stream::Connector;
 use oarlock_storage::disk::Files;
 use oarlock_storage::disk::reserve::DiskState;

@@ -42,8 +42,8 @@ use crate::startup::peer_check::{self, JOIN_HINT};
 use crate::startup::replaced_members;
 use crate::transport::Peers;
 use crate::transport::foreign_cluster::ForeignCluster;
+use crate::transport::handlers::Handlers;
 use crate::transport::local_node::LocalNode;
-use crate::transport::server::Handlers;
 use crate::transport::wire::ProbeReply;
 
 /// Interval between two rounds of probes.

@@ -30,8 +30,8 @@ use crate::startup::bootstrap::{self, BootstrapParams};
 use crate::startup::peer_check::{self, JOIN_HINT, NodeRejectedError};
 use crate::startup::replaced_members;
 use crate::transport::Peers;
+use crate::transport::handlers::Handlers;
 use crate::transport::local_node::LocalNode;
-use crate::transport::server::Handlers;
 use crate::transport::wire::JoinReply;
 
 /// Interval between two rounds of join requests.

@@ -1,14 +1,5 @@
-//! A multiplexed connection to one peer for one purpose, which connects and reconnects on demand.
-//!
-//! ```text
-//! start             -> frame queue         -> writer
-//! wait              <- in-flight requests  <- reader
-//! ping, each second -> frame queue
-//! ```
-//!
-//! The writer, the reader and the pinger run in one task. When any of them ends, the connection
-//! closes and all waiting callers get an error. A request that was already queued may have reached
-//! the peer, so that error means an unknown outcome, not a failure.
+//! The [connection](super::connection) to one peer for one purpose, which connects and reconnects on
+//! demand.
 //!
 //! A connection attempt belongs to the channel, not to the caller that triggered it. Otherwise
 //! callers with short deadlines would keep cancelling each other's attempts.
@@ -17,9 +8,8 @@
 //! moved, and the channel also tries the address that the peer announced or that the configuration
 //! lists.
 
-use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -30,90 +20,38 @@ use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::messages::{NodeId, RpcResponse};
 use oarlock_storage::incarnation::Incarnation;
 use oarlock_storage::mutex::lock;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{mpsc, oneshot};
-use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::clock;
-use crate::transport::admission::{ConnectionGuard, displaced};
-use crate::transport::frame::{self, FrameReader};
+use crate::transport::connection::{
+    AdmittedStream, PeerConnection, PendingResponse, TaskGuard, silence_max,
+};
+use crate::transport::frame::{self, FramedStream};
 use crate::transport::handshake::{self, HandshakeResult};
-use crate::transport::late_requests::TimedIds;
 use crate::transport::local_node::{LocalNode, REJECTED_BY_PEER, is_transient};
 use crate::transport::rejection::is_permanent;
 use crate::transport::stream::Connector;
 use crate::transport::wire::{
-    self, Hello, HelloReply, KIND_HELLO, KIND_RESPONSE, KIND_WELCOME, Purpose, Request, Response,
+    self, ACCEPTS_REVERSE, HelloReply, KIND_HELLO, KIND_WELCOME, Purpose, Request, Response,
 };
 
-/// Timeout for a connection attempt, including the handshake.
-pub(super) const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
+/// Timeout for opening a stream to one address, and again for the handshake on it. Each step takes
+/// two round trips at most, so a common timeout would be too short between distant regions.
+const STEP_DEADLINE: Duration = Duration::from_secs(1);
+
+/// Time for which a forwarded request waits for a connection, and for room in its queue.
+const SEND_DEADLINE: Duration = Duration::from_secs(1);
 
 /// Backoff before the second consecutive attempt. It doubles with each failure, up to eight times
 /// this value.
 const BACKOFF_BASE: Duration = Duration::from_millis(10);
 
-/// Number of consecutive failures, about one second's worth, after which a channel warns that it
-/// cannot connect although the peer's control connection works.
+/// Number of consecutive failures, at least one second's worth, after which a channel warns that it
+/// cannot connect although another connection with the peer works.
 const FAILURES_LOGGED: u32 = 10;
 
 /// A member's address is treated as unresponsive after this many consecutive attempts without a
 /// welcome. A single attempt can time out merely because this process was paused.
 const SILENT_ATTEMPTS: u32 = 2;
-
-/// Capacity of the outgoing frame queue. Callers wait when it is full.
-const QUEUED_FRAMES_MAX: usize = 4096;
-
-/// Maximum number of in-flight requests per connection. Further requests are rejected.
-const PENDING_MAX: usize = 65_536;
-
-/// Interval between pings. They detect a partitioned peer within seconds, and keep the peer's idle
-/// timeout from expiring.
-const PING_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Returns the read timeout of a connection. It is longer for appends and snapshots, where a ping
-/// can be queued behind requests that wait for the disk.
-const fn silence_max(purpose: Purpose) -> Duration {
-    match purpose {
-        Purpose::Control | Purpose::Bootstrap => Duration::from_secs(3),
-        Purpose::Append | Purpose::Snapshot => Duration::from_secs(10),
-    }
-}
-
-/// The response channels of in-flight requests by request id, or `None` once the connection has
-/// closed. The map is ordered, so callers are notified of a failure in request order.
-type InflightRequests = Arc<Mutex<Option<BTreeMap<u64, oneshot::Sender<Response>>>>>;
-
-/// A shared handle to an open connection, which closes when the last handle is dropped.
-#[derive(Clone)]
-pub(super) struct PeerConnection {
-    frames: mpsc::Sender<Vec<u8>>,
-    inflight: InflightRequests,
-    task: Arc<TaskGuard>,
-}
-
-/// Aborts a background task of a peer connection when dropped, so that the task does not outlive
-/// its owner.
-struct TaskGuard(AbortHandle);
-
-impl Drop for TaskGuard {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
-impl PeerConnection {
-    /// Closes the connection and fails all in-flight requests. The next request reconnects.
-    pub(super) fn close(&self) {
-        *lock(&self.inflight) = None;
-        self.task.0.abort();
-    }
-
-    fn is_open(&self) -> bool {
-        lock(&self.inflight).is_some()
-    }
-}
 
 /// The error of a connection attempt, shared by all callers that waited for it.
 type AttemptError = Arc<io::Error>;
@@ -147,7 +85,8 @@ struct RemoteEnd {
     last_rejection: Mutex<String>,
     /// Attempts that were started since the peer last sent a welcome.
     attempts_since_welcome: AtomicU32,
-    timed_ids: TimedIds,
+    /// Whether the peer's latest welcome had the flag [`ACCEPTS_REVERSE`].
+    accepts_reverse: AtomicBool,
 }
 
 /// The addresses at which a peer may be found, and the instance that is expected there.
@@ -162,44 +101,6 @@ struct PeerLocation {
     /// Whether the last successful connection used the announced or configured address, which is
     /// then tried first.
     has_moved: bool,
-}
-
-/// A request in flight. With `cancel_on_drop`, dropping it before the response cancels the request
-/// at the peer.
-pub(super) struct PendingResponse {
-    reply_rx: oneshot::Receiver<Response>,
-    id: u64,
-    pub(super) connection: PeerConnection,
-    cancel_on_drop: bool,
-}
-
-impl PendingResponse {
-    /// Waits for the response. Fails if the connection closes first.
-    pub(super) async fn wait(&mut self) -> io::Result<Response> {
-        let result = (&mut self.reply_rx).await;
-        // The request has ended either way, so there is nothing left to cancel.
-        self.cancel_on_drop = false;
-        result.map_err(|_| broken())
-    }
-}
-
-impl Drop for PendingResponse {
-    fn drop(&mut self) {
-        if let Some(inflight) = &mut *lock(&self.connection.inflight) {
-            inflight.remove(&self.id);
-        }
-
-        if self.cancel_on_drop {
-            // If the queue is full, the peer is dead or stuck, and closing the connection cancels
-            // the request.
-            let cancel = wire::request(self.id, &Request::Cancel);
-            let _ = self.connection.frames.try_send(cancel);
-        }
-    }
-}
-
-fn broken() -> io::Error {
-    io::Error::new(io::ErrorKind::BrokenPipe, "the connection was lost")
 }
 
 impl PeerChannel {
@@ -219,7 +120,7 @@ impl PeerChannel {
             location: Mutex::new(PeerLocation { address, ..PeerLocation::default() }),
             last_rejection: Mutex::default(),
             attempts_since_welcome: AtomicU32::new(0),
-            timed_ids: TimedIds::new(),
+            accepts_reverse: AtomicBool::new(false),
         };
         Self {
             remote: Arc::new(remote),
@@ -264,46 +165,23 @@ impl PeerChannel {
         request: &Request,
         cancel_on_drop: bool,
     ) -> io::Result<PendingResponse> {
-        self.start_as(self.next_id(), request, cancel_on_drop).await
+        let connection = self.connection().await?;
+        let id = self.next_id();
+        connection.start(id, self.encode(id, request)?, cancel_on_drop).await
     }
 
     fn next_id(&self) -> u64 {
         self.next_request_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    async fn start_as(
-        &self,
-        id: u64,
-        request: &Request,
-        cancel_on_drop: bool,
-    ) -> io::Result<PendingResponse> {
-        let connection = self.connection().await?;
-
+    fn encode(&self, id: u64, request: &Request) -> io::Result<Vec<u8>> {
         // The peer would close the connection at an oversized frame, and fail all other requests.
         let frame = wire::request(id, request);
         if frame.len() > self.remote.purpose.frame_bytes_max() {
             let message = format!("a message of {} bytes exceeds the size limit", frame.len());
             return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
-
-        // Register the request before it is queued, so that the reader finds it for the response.
-        let (reply, reply_rx) = oneshot::channel();
-        match &mut *lock(&connection.inflight) {
-            Some(inflight) if inflight.len() >= PENDING_MAX => {
-                let peer = self.remote.peer;
-                let message = format!("too many pending RPCs to node {peer} (limit {PENDING_MAX})");
-                return Err(io::Error::new(io::ErrorKind::QuotaExceeded, message));
-            }
-            Some(inflight) => inflight.insert(id, reply),
-            // The connection has closed in the meantime.
-            None => return Err(broken()),
-        };
-
-        // Until the frame is queued, the peer has no request that could be cancelled.
-        let mut pending = PendingResponse { reply_rx, id, connection, cancel_on_drop: false };
-        pending.connection.frames.send(frame).await.map_err(|_| broken())?;
-        pending.cancel_on_drop = cancel_on_drop;
-        Ok(pending)
+        Ok(frame)
     }
 
     /// Forwards a client request. Dropping the future cancels the request at the peer. With
@@ -314,12 +192,16 @@ impl PeerChannel {
         timed_from: Option<Instant>,
     ) -> Result<RpcResponse, ForwardError> {
         let id = match timed_from {
-            Some(time) => self.remote.timed_ids.at(time),
+            Some(time) => self.remote.local.timed_ids.at(time),
             None => self.next_id(),
         };
 
         // Only the sending has a deadline. The response to an acquire can take hours.
-        let mut pending = match timeout(CONNECT_DEADLINE, self.start_as(id, request, true)).await {
+        let sending = async {
+            let connection = self.forwarding_connection().await?;
+            connection.start(id, self.encode(id, request)?, true).await
+        };
+        let mut pending = match timeout(SEND_DEADLINE, sending).await {
             Ok(Ok(pending)) => pending,
             Ok(Err(error)) if error.kind() == io::ErrorKind::QuotaExceeded => {
                 return Err(ForwardError::Remote(ServiceError::Overloaded(error.to_string())));
@@ -354,9 +236,7 @@ impl PeerChannel {
         if let Some(attempt) = &*attempt
             && let Some(Ok(connection)) = attempt.result.peek()
         {
-            let frame = wire::request(0, request);
-            // The next message supersedes a dropped one.
-            let _ = connection.frames.try_send(frame);
+            connection.notify(request);
         }
     }
 
@@ -372,6 +252,32 @@ impl PeerChannel {
         let attempt = lock(&self.attempt);
         let Some(attempt) = &*attempt else { return false };
         matches!(attempt.result.peek(), Some(Ok(connection)) if connection.is_open())
+    }
+
+    /// Returns whether there is an open connection for forwarded requests.
+    pub(super) fn can_forward(&self) -> bool {
+        self.is_connected() || self.remote.reverse_connection().is_some()
+    }
+
+    /// Returns the connection for a forwarded request. While this node has none of its own, that is
+    /// the [reverse connection](super::reverse) that the peer has opened.
+    pub(super) async fn forwarding_connection(&self) -> io::Result<PeerConnection> {
+        if !self.is_connected()
+            && let Some(connection) = self.remote.reverse_connection()
+        {
+            return Ok(connection);
+        }
+        self.connection().await
+    }
+
+    /// Returns whether this channel is connected to a peer that accepts a reverse connection.
+    pub(super) fn accepts_reverse(&self) -> bool {
+        self.is_connected() && self.remote.accepts_reverse.load(Ordering::Relaxed)
+    }
+
+    /// Opens a reverse connection to the peer, which the caller then serves.
+    pub(super) async fn open_reverse(&self) -> io::Result<AdmittedStream> {
+        self.remote.open(Purpose::Reverse).await
     }
 
     /// Returns the connection, and connects if necessary. Concurrent callers share one attempt,
@@ -418,13 +324,14 @@ impl RemoteEnd {
 
         // A welcome, the peer's acceptance of the handshake, resets this counter.
         self.attempts_since_welcome.fetch_add(1, Ordering::Relaxed);
-        let error = match timeout(CONNECT_DEADLINE, self.open()).await {
-            Ok(Ok(connection)) => return Ok(connection),
-            Ok(Err(error)) => error,
-            Err(_) => {
-                let message = format!("the handshake with node {} timed out", self.peer);
-                io::Error::new(io::ErrorKind::TimedOut, message)
+        let error = match self.open(self.purpose).await {
+            Ok(stream) => {
+                // The connection is established, so no failed attempts precede its failure.
+                let remote = Arc::clone(&self);
+                let on_failure = move |error: io::Error| remote.note_failure(&error.to_string(), 0);
+                return Ok(self.local.spawn_connection(self.peer, stream, on_failure));
             }
+            Err(error) => error,
         };
         self.note_failure(&error.to_string(), failures);
 
@@ -440,8 +347,8 @@ impl RemoteEnd {
     }
 
     /// Connects to the address in the membership, or to the announced or configured address if that
-    /// differs. Each address gets half of the timeout.
-    async fn open(self: &Arc<Self>) -> io::Result<PeerConnection> {
+    /// differs.
+    async fn open(&self, purpose: Purpose) -> io::Result<AdmittedStream> {
         let (member_address, announced_address, has_moved) = {
             let location = lock(&self.location);
             (location.address.clone(), location.announced.clone(), location.has_moved)
@@ -452,7 +359,7 @@ impl RemoteEnd {
         let configured_address = self.local.configured_address(self.peer);
         let fallback_address = match announced_address.as_deref().or(configured_address) {
             Some(address) if address != member_address => address,
-            Some(_) | None => return self.open_at(member_address).await,
+            Some(_) | None => return self.open_at(member_address, purpose).await,
         };
 
         // Start with the address that worked last time.
@@ -463,13 +370,12 @@ impl RemoteEnd {
 
         let mut errors = Vec::new();
         for (address, is_fallback) in candidates {
-            let error = match timeout(CONNECT_DEADLINE / 2, self.open_at(address)).await {
-                Ok(Ok(connection)) => {
+            let error = match self.open_at(address, purpose).await {
+                Ok(admitted) => {
                     lock(&self.location).has_moved = is_fallback;
-                    return Ok(connection);
+                    return Ok(admitted);
                 }
-                Ok(Err(error)) => error,
-                Err(_) => io::ErrorKind::TimedOut.into(),
+                Err(error) => error,
             };
             let source = if is_fallback {
                 "announced or configured address"
@@ -482,30 +388,31 @@ impl RemoteEnd {
     }
 
     /// Connects to one address, and performs the handshake.
-    async fn open_at(self: &Arc<Self>, address: &str) -> io::Result<PeerConnection> {
-        let mut stream = match self.connector.connect(self.peer, address.to_owned()).await {
-            Ok(stream) => stream,
-            Err(error) => {
+    async fn open_at(&self, address: &str, purpose: Purpose) -> io::Result<AdmittedStream> {
+        let connecting = self.connector.connect(self.peer, address.to_owned());
+        let stream = match timeout(STEP_DEADLINE, connecting).await {
+            Ok(Ok(stream)) => stream,
+            Ok(Err(error)) => {
                 // This kind means that TLS could not verify the peer, which the operator must fix.
                 if error.kind() == io::ErrorKind::InvalidData {
                     self.log_rejection(address, &error.to_string());
                 }
                 return Err(error);
             }
+            Err(_) => return Err(self.timed_out("the connection to")),
         };
 
-        let hello = self.local.hello(self.peer, self.purpose);
-        frame::write_all(&mut stream.writer, &wire::frame(KIND_HELLO, 0, &hello)).await?;
-        let bytes_max = self.purpose.frame_bytes_max();
-        let mut reader = FrameReader::new(stream.reader, bytes_max, silence_max(self.purpose));
-        let (_, reply) = reader.next::<HelloReply>(KIND_WELCOME).await?;
+        let mut stream = FramedStream::new(stream, purpose.frame_bytes_max(), silence_max(purpose));
+        let Ok(result) = timeout(STEP_DEADLINE, self.handshake(purpose, &mut stream)).await else {
+            return Err(self.timed_out("the handshake with"));
+        };
 
         // The inner error is a rejection by either side, and not a failure of the connection.
-        match self.handshake(&hello, reply, &mut reader, &mut stream.writer).await? {
+        match result? {
             Ok(guard) => {
                 // If the same rejection happens again later, it is logged again.
                 lock(&self.last_rejection).clear();
-                Ok(self.spawn_connection(reader, stream.writer, guard))
+                Ok((stream, guard))
             }
             Err(reason) => {
                 self.log_rejection(address, &reason);
@@ -514,69 +421,22 @@ impl RemoteEnd {
         }
     }
 
-    /// Spawns the task that writes the requests, reads the responses and sends the pings of an
-    /// admitted connection.
-    fn spawn_connection(
-        self: &Arc<Self>,
-        reader: FrameReader<impl AsyncRead + Send + Unpin + 'static>,
-        writer: impl AsyncWrite + Send + Unpin + 'static,
-        guard: Option<ConnectionGuard>,
-    ) -> PeerConnection {
-        let (frames, frame_queue) = mpsc::channel(QUEUED_FRAMES_MAX);
-        let inflight: InflightRequests = Arc::new(Mutex::new(Some(BTreeMap::new())));
-        // The peer needs the transit of a ping before it can tell whether a request is late.
-        self.ping(&frames);
-
-        let task = tokio::spawn({
-            let frames = frames.clone();
-            let inflight = Arc::clone(&inflight);
-            let remote = Arc::clone(self);
-            async move {
-                let result = tokio::select! {
-                    result = frame::write_frames(frame_queue, writer) => result,
-                    result = read_responses(reader, &inflight, &remote) => result,
-                    () = remote.keep_pinging(frames) => Ok(()),
-                    () = displaced(guard.as_ref()) => {
-                        Err(io::Error::other("the peer was replaced by a newer process"))
-                    }
-                };
-
-                // Dropping the response channels fails all requests in flight. The connection had
-                // been established, so no failed attempts precede its failure.
-                *lock(&inflight) = None;
-                if let Err(error) = result {
-                    remote.note_failure(&error.to_string(), 0);
-                }
-            }
-        });
-        PeerConnection { frames, inflight, task: Arc::new(TaskGuard(task.abort_handle())) }
+    fn timed_out(&self, step: &str) -> io::Error {
+        io::Error::new(io::ErrorKind::TimedOut, format!("{step} node {} timed out", self.peer))
     }
 
-    /// Sends pings until the connection closes.
-    async fn keep_pinging(&self, frames: mpsc::Sender<Vec<u8>>) {
-        while !frames.is_closed() {
-            sleep(PING_INTERVAL).await;
-            self.ping(&frames);
-        }
-    }
-
-    fn ping(&self, frames: &mpsc::Sender<Vec<u8>>) {
-        // A full queue needs no ping: the write timeout detects a peer that stops reading.
-        let id = self.timed_ids.at(clock::timer_now());
-        let _ = frames.try_send(wire::request(id, &Request::Ping));
-    }
-
-    /// Completes the handshake after the peer has responded to the hello.
+    /// Performs the dialer's side of the handshake.
     ///
     /// The outer error is an I/O failure, and the inner one is the reason for a rejection.
     async fn handshake(
         &self,
-        hello: &Hello,
-        reply: HelloReply,
-        reader: &mut FrameReader<impl AsyncRead + Unpin>,
-        writer: &mut (impl AsyncWrite + Unpin),
+        purpose: Purpose,
+        FramedStream { reader, writer }: &mut FramedStream,
     ) -> io::Result<HandshakeResult> {
         let local = &self.local;
+        let hello = local.hello(self.peer, purpose);
+        frame::write_all(writer, &wire::frame(KIND_HELLO, 0, &hello)).await?;
+        let (flags, reply) = reader.next::<HelloReply>(KIND_WELCOME).await?;
         let welcome = match reply {
             Ok(welcome) => welcome,
             Err(reason) => {
@@ -592,9 +452,10 @@ impl RemoteEnd {
 
         // Check that the expected node of this cluster has answered, with the right data directory.
         let instance_id = lock(&self.location).instance_id;
-        if let Err(reason) = local.check_welcome(&welcome, self.peer, instance_id, self.purpose) {
+        if let Err(reason) = local.check_welcome(&welcome, self.peer, instance_id, purpose) {
             return Ok(Err(reason));
         }
+        self.accepts_reverse.store(flags & ACCEPTS_REVERSE != 0, Ordering::Relaxed);
 
         // The member responds at its address, which makes its process the incumbent: the one that
         // may act as that member. Record it before the reports, because the peer may be waiting to
@@ -609,8 +470,8 @@ impl RemoteEnd {
 
         // Members exchange reports on their disks, to detect copied or reverted ones. An older
         // release, or a node that is not a member yet, sends none.
-        if handshake::has_reports(hello, &welcome) {
-            handshake::dial(local, hello, &welcome, self.sets_incumbent(), reader, writer).await
+        if handshake::has_reports(&hello, &welcome) {
+            handshake::dial(local, &hello, &welcome, self.sets_incumbent(), reader, writer).await
         } else {
             Ok(handshake::admit_legacy(local, self.peer, welcome.mark).await)
         }
@@ -619,6 +480,10 @@ impl RemoteEnd {
     /// Returns whether this channel determines which process responds at the member's address.
     fn sets_incumbent(&self) -> bool {
         self.purpose == Purpose::Control && !self.local.is_removed(self.peer)
+    }
+
+    fn reverse_connection(&self) -> Option<PeerConnection> {
+        self.local.reverse_connections.get(self.peer)
     }
 
     /// Records that a connection ended or could not be established, after `failures` earlier
@@ -633,6 +498,17 @@ impl RemoteEnd {
         if self.purpose == Purpose::Control {
             let address = lock(&self.location).address.clone();
             self.local.note_failure(peer, &address, reason);
+
+            // The peer's own connections work, so it is never logged as lost.
+            if failures == FAILURES_LOGGED && self.reverse_connection().is_some() {
+                tracing::warn!(
+                    peer,
+                    address,
+                    why = reason,
+                    "cannot connect to node {peer}, although it connects to this node; check the \
+                     firewalls and its peer address"
+                );
+            }
             return;
         }
 
@@ -660,25 +536,5 @@ impl RemoteEnd {
             tracing::warn!(peer = self.peer, address, why = reason, "cannot connect to peer");
         }
         reason.clone_into(&mut last_rejection);
-    }
-}
-
-/// Passes each response to the caller that waits for it, until the connection fails.
-async fn read_responses(
-    mut reader: FrameReader<impl AsyncRead + Unpin>,
-    inflight: &InflightRequests,
-    remote: &RemoteEnd,
-) -> io::Result<()> {
-    loop {
-        let (id, response) = reader.next::<Response>(KIND_RESPONSE).await?;
-        if matches!(response, Response::Pong) {
-            remote.local.reachability.note_activity(remote.peer);
-        }
-
-        // No caller waits for a pong, and the caller of a request may have stopped waiting.
-        let reply = lock(inflight).as_mut().and_then(|inflight| inflight.remove(&id));
-        if let Some(reply) = reply {
-            let _ = reply.send(response);
-        }
     }
 }

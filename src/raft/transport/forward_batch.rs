@@ -125,7 +125,7 @@ impl ForwardBatch {
 /// Sends commands in one RPC per credential, because the leader authorizes an RPC as a whole.
 async fn send(channel: Arc<PeerChannel>, items: Vec<ForwardItem>) {
     // Connect first, since that may take a while. If it fails, the RPCs report the error.
-    let _ = channel.connection().await;
+    let _ = channel.forwarding_connection().await;
 
     let mut by_credential: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
     for ForwardItem { credential_id, command, sender } in items {

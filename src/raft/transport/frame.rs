@@ -20,6 +20,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use crate::transport::stream::Stream;
+
 /// Size of the version, kind and length fields.
 const HEADER_BYTES: usize = 6;
 
@@ -34,6 +36,20 @@ const WRITE_BYTES: usize = 256 * 1024;
 
 /// A write fails if the peer accepts no bytes for this long.
 const WRITE_DEADLINE: Duration = Duration::from_secs(10);
+
+/// A connection to another node, whose incoming bytes are read as frames.
+pub(super) struct FramedStream {
+    pub(super) reader: FrameReader<Box<dyn AsyncRead + Send + Unpin>>,
+    pub(super) writer: Box<dyn AsyncWrite + Send + Unpin>,
+}
+
+impl FramedStream {
+    /// See [`FrameReader::new`].
+    pub(super) fn new(stream: Stream, frame_bytes_max: usize, silence_max: Duration) -> Self {
+        let reader = FrameReader::new(stream.reader, frame_bytes_max, silence_max);
+        Self { reader, writer: stream.writer }
+    }
+}
 
 /// Reads the checksummed message frames of the peer protocol from a connection to another node.
 /// Reads are cancellation safe.

@@ -46,8 +46,8 @@ pub(super) struct InboundPeer {
 }
 
 impl InboundPeer {
-    /// Wraps a peer that sent no report.
-    pub(super) fn legacy(guard: ConnectionGuard) -> Self {
+    /// Wraps a peer that has no report waiting to be confirmed.
+    pub(super) fn without_report(guard: ConnectionGuard) -> Self {
         Self { guard, durable: DurableMark::default() }
     }
 

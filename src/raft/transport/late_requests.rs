@@ -38,17 +38,19 @@ const TOLERANCE_MS: i64 = 50;
 /// stays within those 75 ms.
 const STEP_MS: i64 = 25;
 
-/// Creates the timed request ids of one channel.
+/// Creates the timed request ids of one node.
 pub(super) struct TimedIds {
     created_at: Instant,
     counter: AtomicU64,
 }
 
-impl TimedIds {
-    pub(super) fn new() -> Self {
+impl Default for TimedIds {
+    fn default() -> Self {
         Self { created_at: clock::timer_now(), counter: AtomicU64::new(0) }
     }
+}
 
+impl TimedIds {
     /// Returns a new id for a request that counts as sent at `time`.
     pub(super) fn at(&self, time: Instant) -> u64 {
         let sent_ms = ms(time.saturating_duration_since(self.created_at));
@@ -57,7 +59,7 @@ impl TimedIds {
     }
 }
 
-/// Tracks the usual transit of the requests on one inbound connection.
+/// Tracks the usual transit of the requests on one connection.
 ///
 /// The estimate falls immediately. It must also rise, because clocks drift and routes change, but a
 /// stall must not raise it far enough to hide the next one. Two rules ensure that:
@@ -138,7 +140,7 @@ mod tests {
 
     impl Link {
         async fn open(latency_ms: u64) -> Self {
-            let ids = TimedIds::new();
+            let ids = TimedIds::default();
             advance(Duration::from_hours(1)).await;
             let mut link = Self { ids, tracker: TransitTracker::new() };
             assert!(!link.is_late_after(latency_ms).await);
@@ -229,7 +231,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn ids_of_same_instant_differ() {
-        let ids = TimedIds::new();
+        let ids = TimedIds::default();
         assert_ne!(ids.at(Instant::now()), ids.at(Instant::now()));
     }
 }

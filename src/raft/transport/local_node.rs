@@ -13,8 +13,10 @@ use oarlock_storage::types::Member;
 use tokio::sync::watch;
 
 use crate::transport::admission::Admission;
+use crate::transport::connection::{AdmittedStream, PeerConnection, ReverseConnections};
 use crate::transport::feature_levels::FeatureLevels;
 use crate::transport::foreign_cluster::{ForeignCluster, ForeignClusterSlot};
+use crate::transport::late_requests::TimedIds;
 use crate::transport::reachability::Reachability;
 use crate::transport::rejection::{REMOVED, REPLACED, Rejection};
 use crate::transport::wire::{Hello, PROTOCOL, ProbeReply, Purpose, Welcome};
@@ -53,7 +55,9 @@ pub struct LocalNode {
     pub levels: FeatureLevels,
     /// The first other cluster that connected to this node.
     pub foreign_cluster: ForeignClusterSlot,
-    pub(super) reachability: Reachability,
+    pub(super) reachability: Arc<Reachability>,
+    pub(super) reverse_connections: ReverseConnections,
+    pub(super) timed_ids: Arc<TimedIds>,
     /// Set while an election is waiting for slow disks. The node then grants no pre-vote.
     pub(crate) are_elections_paused: AtomicBool,
     /// Ids of the clusters that a restore has replaced with this one.
@@ -239,6 +243,17 @@ impl LocalNode {
             self.admission.processes.clear_incumbent(*id);
         }
         self.removed.send_replace(removed);
+    }
+
+    /// Starts to send requests on an admitted stream. See [`PeerConnection::spawn`].
+    pub(super) fn spawn_connection(
+        &self,
+        peer: NodeId,
+        stream: AdmittedStream,
+        on_failure: impl FnOnce(io::Error) + Send + 'static,
+    ) -> PeerConnection {
+        let timed_ids = Arc::clone(&self.timed_ids);
+        PeerConnection::spawn(peer, stream, timed_ids, Arc::clone(&self.reachability), on_failure)
     }
 
     /// Records that a control connection to the peer ended or could not be established.

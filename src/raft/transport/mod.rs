@@ -1,17 +1,18 @@
 //! The peer transport: framed RPCs over TCP, on a dedicated listener.
 //!
 //! ```text
-//! openraft -> network ─┐                                          ┌─> raft_peer -> openraft
-//!                      ├─> channel -> frame ~~ stream ~~ frame -> server
-//! service  -> peers   ─┘                                          └─> handlers  -> service
+//! openraft -> network ─┐                                                  ┌─> raft_peer -> openraft
+//!                      ├─> channel -> connection ~~ stream ~~ server -> session
+//! service  -> peers   ─┘                                                  └─> handlers  -> service
 //! ```
 //!
 //! # Connections
 //!
 //! A node opens three connections to each peer, to avoid head-of-line blocking: one for log
 //! entries, one for snapshots, and a control connection for votes, heartbeats, forwarded client
-//! requests and beacons. Bootstrap and join requests use short-lived connections. [`wire`] defines
-//! the messages.
+//! requests and beacons. On a fourth, the [`reverse`] connection, a peer that cannot connect to this
+//! node forwards its requests. Bootstrap and join requests use short-lived connections. [`wire`]
+//! defines the messages.
 //!
 //! Every RPC either has a deadline or fails when pings show that the peer is unresponsive. Every
 //! queue is bounded. `late_requests` keeps the leader from executing a write that a stalled link
@@ -31,10 +32,12 @@ pub mod admission;
 mod append_pacing;
 mod append_timeout;
 mod channel;
+mod connection;
 pub mod feature_levels;
 pub mod foreign_cluster;
 mod forward_batch;
 mod frame;
+pub mod handlers;
 mod handshake;
 mod heartbeat;
 mod hung_disk;
@@ -47,7 +50,9 @@ pub mod raft_peer;
 mod reachability;
 pub mod rejection;
 mod rejection_log;
+pub mod reverse;
 pub mod server;
+mod session;
 mod snapshot_receiver;
 pub mod stream;
 #[cfg(test)]

@@ -34,7 +34,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::clock;
 use crate::transport::admission::AppendAck;
 use crate::transport::append_pacing::AppendPacer;
-use crate::transport::channel::{PeerChannel, PendingResponse};
+use crate::transport::channel::PeerChannel;
+use crate::transport::connection::PendingResponse;
 use crate::transport::local_node::LocalNode;
 use crate::transport::peers::{PeerChannels, Peers};
 use crate::transport::raft_messages::AppendResponse;
@@ -202,12 +203,10 @@ impl<S> Pipeline<'_, S>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
-    /// Heartbeats keep openraft's timeout of one heartbeat interval. Entries have to be synced,
-    /// which can take much longer.
+    /// openraft's timeout is one heartbeat interval. Entries have to be synced, which can take much
+    /// longer. So can a round trip to another region, and a late response to a heartbeat still
+    /// extends the leader lease.
     fn deadline(&self) -> Duration {
-        if self.network.is_heartbeat_client {
-            return self.rpc_timeout;
-        }
         self.rpc_timeout.max(self.network.channels.append_timeout.get())
     }
 

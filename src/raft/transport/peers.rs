@@ -171,7 +171,7 @@ impl Peers {
     }
 
     /// Returns the channels to all other nodes, so that the caller can use them without the mutex.
-    fn others(&self) -> Vec<(NodeId, Arc<PeerChannels>)> {
+    pub(super) fn others(&self) -> Vec<(NodeId, Arc<PeerChannels>)> {
         lock(&self.channels)
             .iter()
             .filter(|(id, _)| **id != self.local.node_id)
@@ -291,6 +291,11 @@ impl Peers {
     pub(crate) fn connected(&self) -> Vec<NodeId> {
         let channels = lock(&self.channels);
         channels.iter().filter(|(_, peer)| peer.control.is_connected()).map(|(id, _)| *id).collect()
+    }
+
+    /// Returns whether this node has an open connection on which it can forward to the peer.
+    pub(crate) fn can_forward_to(&self, id: NodeId) -> bool {
+        lock(&self.channels).get(&id).is_some_and(|peer| peer.control.can_forward())
     }
 
     /// Requests a peer's identity and its list of initial members.

@@ -1,47 +1,29 @@
-//! The peer listener: admits connections and dispatches their requests to Raft or the service.
-//!
-//! ```text
-//! reader ─ append ───> in order, pipelined ─────┐
-//!        ─ snapshot ─> in order, one at a time ─┼─> response queue ─> writer
-//!        ─ other ────> one task per request ────┘
-//! ```
-//!
-//! All tasks of a connection are aborted when it closes, so no work continues for a disconnected
-//! caller.
+//! The peer listener: admits connections, and passes each to a [session](super::session).
 
-use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use futures_util::{FutureExt, StreamExt};
-use oarlock_service::rpc::error::ServiceError;
-use oarlock_service::rpc::messages::{JoinRequest, NodeId, RpcRequest, RpcResponse};
-use oarlock_storage::identity::Identity;
+use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::mutex::lock;
-use oarlock_storage::types::Member;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{Semaphore, mpsc};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::transport::admission::displaced;
-use crate::transport::frame::{self, FrameReader};
-use crate::transport::handshake::{self, DIVERGED, InboundPeer};
-use crate::transport::heartbeat;
-use crate::transport::late_requests::TransitTracker;
+use crate::transport::frame::{self, FrameReader, FramedStream};
+use crate::transport::handlers::Handlers;
+use crate::transport::handshake::{self, InboundPeer};
 use crate::transport::local_node::{LocalNode, STARTING, is_transient};
-use crate::transport::raft_peer::RaftPeer;
 use crate::transport::rejection::is_removal;
 use crate::transport::rejection_log::RejectionLog;
-use crate::transport::snapshot_receiver::SnapshotAssembler;
+use crate::transport::reverse;
+use crate::transport::session::{self, ConnectionEnd};
 use crate::transport::stream::{Acceptor, Stream};
 use crate::transport::tls::CERTIFICATE_ENDED;
 use crate::transport::wire::{
-    self, Beacon, Hello, HelloReply, JoinReply, KIND_HELLO, KIND_REQUEST, KIND_WELCOME, Purpose,
-    Request, Response, misplaced,
+    self, ACCEPTS_REVERSE, Hello, HelloReply, KIND_HELLO, KIND_WELCOME, Purpose,
 };
 
 /// Timeout for the hello of a new connection.
@@ -50,63 +32,8 @@ const HELLO_DEADLINE: Duration = Duration::from_secs(5);
 /// Maximum size of a hello. It is small, because the sender is not admitted yet.
 const HELLO_BYTES_MAX: usize = 1024;
 
-/// Idle timeout of a connection. A healthy peer pings every second.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
-
-/// Maximum number of concurrent connections. Each peer needs three, plus some for reconnects.
+/// Maximum number of concurrent connections. Each peer needs four, plus some for reconnects.
 const CONNECTIONS_MAX: usize = 256;
-
-/// Maximum number of forwarded requests in progress per connection. Most of them wait for a lock.
-const FORWARDED_REQUESTS_MAX: usize = 65_536;
-
-/// Maximum number of tasks per connection: the forwarded requests, plus votes and heartbeats.
-const TASKS_MAX: usize = FORWARDED_REQUESTS_MAX + 4096;
-
-/// Capacity of the queue for requests that are handled in order.
-const ORDERED_REQUESTS_MAX: usize = 256;
-
-/// Maximum number of appends per connection that Raft processes concurrently.
-const APPENDS_IN_FLIGHT_MAX: usize = 64;
-
-/// Maximum number of responses that wait to be written to one connection.
-const QUEUED_RESPONSES_MAX: usize = 4096;
-
-type CallHandler = Box<
-    dyn Fn(Option<String>, RpcRequest) -> BoxFuture<'static, Result<RpcResponse, ServiceError>>
-        + Send
-        + Sync,
->;
-type JoinHandler = Box<dyn Fn(JoinRequest) -> BoxFuture<'static, JoinReply> + Send + Sync>;
-type BootstrapHandler =
-    Box<dyn Fn(Identity) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
-
-/// The handlers for peer requests. The listener starts before Raft and the service exist, so each
-/// handler is set later, when its component is ready.
-#[derive(Default)]
-pub struct Handlers {
-    /// Handles Raft RPCs and incoming snapshots.
-    pub raft: OnceLock<Arc<dyn RaftPeer>>,
-    /// Handles forwarded client requests. The future is dropped if the caller cancels or
-    /// disconnects.
-    pub call: OnceLock<CallHandler>,
-    /// Receives beacons. Must not block.
-    pub beacon: OnceLock<Box<dyn Fn(Beacon) + Send + Sync>>,
-    /// Forwards a join request to the leader.
-    pub join: OnceLock<JoinHandler>,
-    /// Accepts or rejects an identity that is offered during bootstrap.
-    pub bootstrap: OnceLock<BootstrapHandler>,
-}
-
-impl Handlers {
-    fn raft(&self) -> io::Result<&Arc<dyn RaftPeer>> {
-        self.raft.get().ok_or_else(|| io::Error::other(STARTING))
-    }
-
-    /// Returns a node's entry in the membership, which is unknown until Raft runs.
-    fn member(&self, id: NodeId) -> Option<Member> {
-        self.raft.get()?.member(id)
-    }
-}
 
 /// Serves peers until the future is dropped, which closes all their connections.
 pub fn listen(
@@ -183,29 +110,15 @@ fn log_connection_end(end: ConnectionEnd, from: &str, rejections: &Mutex<Rejecti
     }
 }
 
-/// The reason why an inbound connection from another node ended abnormally: the peer was rejected,
-/// or I/O failed.
-#[derive(Debug)]
-enum ConnectionEnd {
-    /// This node rejected the peer for this reason.
-    Rejected(String),
-    Broken(io::Error),
-}
-
-impl From<io::Error> for ConnectionEnd {
-    fn from(error: io::Error) -> Self {
-        Self::Broken(error)
-    }
-}
-
 /// Admits an inbound connection, and handles its requests until it ends.
 async fn serve(
     stream: Stream,
     local: Arc<LocalNode>,
     handlers: Arc<Handlers>,
 ) -> Result<(), ConnectionEnd> {
-    let mut writer = stream.writer;
-    let mut reader = FrameReader::new(stream.reader, HELLO_BYTES_MAX, HELLO_DEADLINE);
+    let certified_id = stream.certified;
+    let mut stream = FramedStream::new(stream, HELLO_BYTES_MAX, HELLO_DEADLINE);
+    let FramedStream { reader, writer } = &mut stream;
 
     // The reader's own timeout restarts with each byte, so it does not bound the whole hello.
     let hello = match timeout(HELLO_DEADLINE, reader.next::<Hello>(KIND_HELLO)).await {
@@ -213,45 +126,24 @@ async fn serve(
         // Only a sender of invalid data is told why. The other errors are connection failures.
         Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
             let reason = format!("invalid peer handshake ({error})");
-            return Err(reject_hello(&mut writer, reason).await);
+            return Err(reject_hello(writer, reason).await);
         }
         Ok(Err(error)) => return Err(error.into()),
         Err(elapsed) => return Err(io::Error::from(elapsed).into()),
     };
 
     // Check which member the peer is, and then whether its process may act as that member.
-    if let Err(reason) = check_hello(&hello, stream.certified, &local, &handlers) {
-        return Err(reject_hello(&mut writer, reason).await);
+    if let Err(reason) = check_hello(&hello, certified_id, &local, &handlers) {
+        return Err(reject_hello(writer, reason).await);
     }
-    let peer = admit_process(&hello, &local, &handlers, &mut reader, &mut writer).await?;
+    let peer = admit_process(&hello, &local, &handlers, reader, writer).await?;
+
     let Hello { purpose, from: peer_id, .. } = hello;
-    // The peer is admitted, so it may send larger frames than a hello.
-    reader.set_bounds(purpose.frame_bytes_max(), SILENCE_MAX);
-
-    let (responses, response_queue) = mpsc::channel(QUEUED_RESPONSES_MAX);
-    let (ordered_requests, ordered_queue) = mpsc::channel(ORDERED_REQUESTS_MAX);
-    let session = PeerSession {
-        purpose,
-        peer_id,
-        peer: peer.map(Arc::new),
-        local,
-        handlers,
-        responses,
-        forwarded_requests: Arc::default(),
-        is_member: Arc::default(),
-    };
-
-    // The handshake is not repeated, so the connection closes as soon as its result is outdated.
-    let guard = session.peer.as_ref().map(|peer| &peer.guard);
-    tokio::select! {
-        result = frame::write_frames(response_queue, writer) => Ok(result?),
-        result = session.read_requests(&mut reader, ordered_requests) => Ok(result?),
-        () = session.handle_in_order(ordered_queue) => Ok(()),
-        () = displaced(guard) => {
-            Err(ConnectionEnd::Rejected(format!("node {peer_id} was replaced by a newer process")))
-        }
-        reason = session.local.await_removal(peer_id) => Err(ConnectionEnd::Rejected(reason)),
+    if purpose == Purpose::Reverse {
+        reverse::adopt(local, peer_id, stream, peer.map(|peer| peer.guard)).await;
+        return Ok(());
     }
+    session::run(local, handlers, purpose, peer_id, peer, stream).await
 }
 
 /// Returns the reason for rejecting a hello, if there is one. `certified_id` is the node id in the
@@ -306,7 +198,7 @@ async fn admit_process(
     match handshake::admit_legacy(local, hello.from, hello.mark).await {
         Ok(guard) => {
             send_hello_reply(writer, &Ok(welcome)).await?;
-            Ok(guard.map(InboundPeer::legacy))
+            Ok(guard.map(InboundPeer::without_report))
         }
         Err(reason) => Err(reject_hello(writer, reason).await),
     }
@@ -324,310 +216,5 @@ async fn send_hello_reply(
     writer: &mut (impl AsyncWrite + Unpin),
     reply: &HelloReply,
 ) -> io::Result<()> {
-    frame::write_all(writer, &wire::frame(KIND_WELCOME, 0, reply)).await
-}
-
-type OrderedQueue = mpsc::Receiver<(u64, Request)>;
-
-/// An admitted inbound connection. Each of its tasks holds a clone.
-#[derive(Clone)]
-struct PeerSession {
-    purpose: Purpose,
-    peer_id: NodeId,
-    /// `None` if the peer did not identify its process.
-    peer: Option<Arc<InboundPeer>>,
-    local: Arc<LocalNode>,
-    handlers: Arc<Handlers>,
-    responses: mpsc::Sender<Vec<u8>>,
-    /// Forwarded requests in progress, by request id, so that the peer can cancel them.
-    forwarded_requests: Arc<Mutex<BTreeMap<u64, AbortHandle>>>,
-    /// Set once the peer was found in the membership. It is never cleared, because removing a
-    /// member closes its connections.
-    is_member: Arc<OnceLock<()>>,
-}
-
-impl PeerSession {
-    /// Handles the requests whose order matters. Never returns on a connection that has none.
-    async fn handle_in_order(&self, queue: OrderedQueue) {
-        match self.purpose {
-            Purpose::Append => self.handle_appends(queue).await,
-            Purpose::Snapshot => self.receive_snapshots(queue).await,
-            Purpose::Control | Purpose::Bootstrap => std::future::pending().await,
-        }
-    }
-
-    /// Reads and dispatches requests until the connection fails. Each request is valid only on a
-    /// connection of its purpose.
-    async fn read_requests(
-        &self,
-        reader: &mut FrameReader<impl AsyncRead + Unpin>,
-        ordered_requests: mpsc::Sender<(u64, Request)>,
-    ) -> io::Result<()> {
-        let mut tasks = JoinSet::new();
-        let mut unconfirmed_peer = self.peer.as_deref();
-        let mut transit = TransitTracker::new();
-        loop {
-            // Finished tasks are joined first, so that they do not count against the limit.
-            let (id, request) = tokio::select! {
-                biased;
-                Some(result) = tasks.join_next() => match result {
-                    // The caller would never get a response, so close the connection.
-                    Err(error) if error.is_panic() => return Err(io::Error::other(error)),
-                    Ok(()) | Err(_) => continue,
-                },
-                result = reader.next::<Request>(KIND_REQUEST) => result?,
-            };
-
-            let is_late = transit.record_arrival(id);
-            match (self.purpose, request) {
-                // The first ping also confirms that the peer has accepted this node.
-                (_, Request::Ping) => {
-                    self.note_ping(unconfirmed_peer.take());
-                    self.send_response(id, &Response::Pong).await;
-                }
-                // The peer has found that the two nodes have committed different entries.
-                (_, Request::Diverged) => {
-                    let process = self.peer.as_ref().map_or(0, |peer| peer.guard.process);
-                    self.local.admission.conflicts.diverged(self.peer_id, process);
-                    return Err(io::Error::other(DIVERGED));
-                }
-
-                // Entries and chunks must reach Raft and the disk in the order of their arrival.
-                (Purpose::Append, request @ Request::Append(_))
-                | (
-                    Purpose::Snapshot,
-                    request @ (Request::SnapshotBegin { .. } | Request::SnapshotChunk { .. }),
-                ) => ordered_requests.send((id, request)).await.map_err(io::Error::other)?,
-                (Purpose::Append | Purpose::Snapshot, _) => return Err(misplaced()),
-
-                // One-way messages need no task, because they never wait.
-                (Purpose::Control, Request::Cancel) => {
-                    if let Some(task) = lock(&self.forwarded_requests).remove(&id) {
-                        task.abort();
-                    }
-                }
-                // Remember what the peer has synced, to detect a later rollback of its disk.
-                (Purpose::Control, Request::Report(report)) => {
-                    self.local.admission.memory.raise(self.peer_id, report.durable);
-                }
-                // The leader's periodic status. It has no handler while this node is starting.
-                (Purpose::Control, Request::Beacon(beacon)) => {
-                    if let Some(receive) = self.handlers.beacon.get() {
-                        receive(beacon);
-                    }
-                }
-
-                (Purpose::Control, Request::Call(_) | Request::CallAs(..)) if is_late => {
-                    self.reject_late(id).await;
-                }
-
-                // Any other request gets a task, so that it does not delay the following ones.
-                (Purpose::Control, Request::Call(request)) => {
-                    self.spawn_forwarded(id, None, request, &mut tasks).await;
-                }
-                (Purpose::Control, Request::CallAs(credential_id, request)) => {
-                    self.spawn_forwarded(id, Some(credential_id), request, &mut tasks).await;
-                }
-                (Purpose::Control | Purpose::Bootstrap, request) => {
-                    // Forwarded requests have a lower limit of their own. This one leaves ample
-                    // room for votes and heartbeats, so exceeding it closes the connection.
-                    if tasks.len() > TASKS_MAX {
-                        return Err(io::Error::other("too many concurrent requests from the peer"));
-                    }
-                    let session = self.clone();
-                    tasks.spawn(async move {
-                        let response = session.handle(request).await;
-                        session.send_response(id, &response).await;
-                    });
-                }
-            }
-        }
-    }
-
-    /// Records that the peer is alive. The first ping shows that it has accepted this node.
-    fn note_ping(&self, unconfirmed_peer: Option<&InboundPeer>) {
-        // The node id on a bootstrap connection is not verified.
-        if self.purpose == Purpose::Bootstrap {
-            return;
-        }
-
-        self.local.reachability.note_activity(self.peer_id);
-        if let Some(peer) = unconfirmed_peer {
-            peer.confirm(&self.local, self.peer_id);
-        }
-    }
-
-    /// Queues a response. Waits while the queue is full, at most until the connection closes.
-    async fn send_response(&self, id: u64, response: &Response) {
-        // The peer would close the connection at an oversized frame, and fail all other requests.
-        let mut frame = wire::response(id, response);
-        if frame.len() > self.purpose.frame_bytes_max() {
-            let message = format!("a response of {} bytes exceeds the size limit", frame.len());
-            frame = wire::response(id, &Response::Failed(message));
-        }
-
-        let _ = self.responses.send(frame).await;
-    }
-
-    /// Returns whether the peer is a member. A valid certificate may be issued for any id.
-    fn is_peer_member(&self) -> bool {
-        if self.is_member.get().is_some() {
-            return true;
-        }
-
-        let is_member = self.handlers.member(self.peer_id).is_some();
-        if is_member {
-            let _ = self.is_member.set(());
-        }
-        is_member
-    }
-
-    /// Rejects a forwarded request that was delayed. After this error, the gateway sends the
-    /// request again, if its client is still connected.
-    async fn reject_late(&self, id: u64) {
-        tracing::debug!(peer = self.peer_id, "rejected a late forwarded request");
-        self.send_response(id, &Response::Call(Err(ServiceError::NotLeader(None)))).await;
-    }
-
-    /// Spawns the task for a forwarded client request.
-    async fn spawn_forwarded(
-        &self,
-        id: u64,
-        credential_id: Option<String>,
-        request: RpcRequest,
-        tasks: &mut JoinSet<()>,
-    ) {
-        // Only members may forward requests. The error is retryable, because this node may not have
-        // received a new member's entry yet.
-        if !self.is_peer_member() {
-            self.send_response(id, &Response::Call(Err(ServiceError::NotLeader(None)))).await;
-            return;
-        }
-        if lock(&self.forwarded_requests).len() >= FORWARDED_REQUESTS_MAX {
-            let reason = format!(
-                "too many forwarded requests from one node (limit {FORWARDED_REQUESTS_MAX})"
-            );
-            self.send_response(id, &Response::Call(Err(ServiceError::Overloaded(reason)))).await;
-            return;
-        }
-
-        // Hold the lock while spawning, so that the task cannot remove its entry before it exists.
-        let session = self.clone();
-        let mut forwarded_requests = lock(&self.forwarded_requests);
-        let task = tasks.spawn(async move {
-            let result = match session.handlers.call.get() {
-                Some(handler) => handler(credential_id, request).await,
-                // The service has not started yet.
-                None => Err(ServiceError::NotLeader(None)),
-            };
-            lock(&session.forwarded_requests).remove(&id);
-            session.send_response(id, &Response::Call(result)).await;
-        });
-        forwarded_requests.insert(id, task);
-    }
-
-    /// Passes appends to Raft in order, without waiting for earlier ones, and responds in order.
-    async fn handle_appends(&self, queue: OrderedQueue) {
-        let requests = futures_util::stream::unfold(queue, |mut queue| async move {
-            queue.recv().await.map(|request| (request, queue))
-        });
-
-        let pending_responses = requests.map(|(id, request)| {
-            // Each future is polled once before the next one is created, which fixes the order in
-            // which Raft receives them. tokio's cooperative budget could make that poll yield
-            // early, so it is disabled.
-            let mut response = tokio::task::unconstrained(self.pass_to_raft(request)).boxed();
-            let immediate_response = (&mut response).now_or_never();
-            async move {
-                match immediate_response {
-                    Some(response) => (id, response),
-                    None => (id, response.await),
-                }
-            }
-        });
-
-        let mut responses = std::pin::pin!(pending_responses.buffered(APPENDS_IN_FLIGHT_MAX));
-        while let Some((id, response)) = responses.next().await {
-            self.send_response(id, &response).await;
-        }
-    }
-
-    /// Passes a request to Raft and returns the response.
-    async fn pass_to_raft(&self, request: Request) -> Response {
-        let result = async { self.handlers.raft()?.respond(request).await };
-        response_or_failure(result.await)
-    }
-
-    /// Handles snapshot chunks sequentially, so that they are written in order.
-    async fn receive_snapshots(&self, mut queue: OrderedQueue) {
-        let mut assembler = SnapshotAssembler::default();
-        while let Some((id, request)) = queue.recv().await {
-            let result = async { assembler.handle(request, self.handlers.raft()?).await };
-            self.send_response(id, &response_or_failure(result.await)).await;
-        }
-    }
-
-    /// Handles a request whose order does not matter, other than a forwarded client request.
-    async fn handle(&self, request: Request) -> Response {
-        match (self.purpose, request) {
-            (Purpose::Bootstrap, Request::Probe) => Response::Probe(self.local.probe()),
-            (Purpose::Bootstrap, Request::Bootstrap(offer)) => {
-                Response::Bootstrap(self.bootstrap(offer).await)
-            }
-            (Purpose::Bootstrap, Request::Join(request)) => {
-                Response::Join(self.join(*request).await)
-            }
-
-            // An append on the control connection is a heartbeat. It has its own handler, because
-            // openraft would not acknowledge it while it waits for the disk.
-            (Purpose::Control, Request::Append(request)) => {
-                let result = async { heartbeat::respond(&**self.handlers.raft()?, request).await };
-                response_or_failure(result.await)
-            }
-            // On slow disks, a new candidate would keep the current election from completing.
-            (Purpose::Control, Request::PreVote(_))
-                if self.local.are_elections_paused.load(Ordering::Relaxed) =>
-            {
-                Response::Failed("an election is in progress".to_owned())
-            }
-            (Purpose::Control, request) => {
-                // The log line for the next leader names the transfer as the cause.
-                if let Request::Transfer(transfer) = &request {
-                    let term = transfer.from_leader().leader_id().term;
-                    self.local.record_transfer(self.peer_id, term);
-                }
-                self.pass_to_raft(request).await
-            }
-
-            // The request does not belong on a connection with this purpose.
-            (Purpose::Bootstrap | Purpose::Append | Purpose::Snapshot, _) => {
-                Response::Failed(misplaced().to_string())
-            }
-        }
-    }
-
-    async fn join(&self, request: JoinRequest) -> JoinReply {
-        // A node may join only under its own id, for which its certificate, if any, was verified.
-        if request.token.node_id != self.peer_id {
-            return Err(format!("node {} sent the join token of another node", self.peer_id));
-        }
-
-        let handler = self.handlers.join.get().ok_or("the peer is still starting")?;
-        handler(request).await
-    }
-
-    /// Accepts or rejects an offered identity.
-    async fn bootstrap(&self, offer: Identity) -> Result<(), String> {
-        // The offer may be a retry after a lost response.
-        if let Some(decision) = self.local.confirm(&offer) {
-            return decision;
-        }
-
-        let handler = self.handlers.bootstrap.get().ok_or("the peer is still starting")?;
-        handler(offer).await
-    }
-}
-
-fn response_or_failure(result: io::Result<Response>) -> Response {
-    result.unwrap_or_else(|error| Response::Failed(error.to_string()))
+    frame::write_all(writer, &wire::frame(KIND_WELCOME, ACCEPTS_REVERSE, reply)).await
 }

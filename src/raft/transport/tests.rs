@@ -7,6 +7,7 @@ mod frames;
 mod golden;
 mod hello;
 mod late_requests;
+mod reverse;
 mod rpcs;
 mod slow_follower;
 mod timeouts;

@@ -33,6 +33,10 @@ pub(super) const KIND_WELCOME: u8 = 0x77;
 pub const KIND_REQUEST: u8 = 0x71;
 pub const KIND_RESPONSE: u8 = 0x72;
 
+/// A flag in the request id of a welcome: the listener accepts connections with
+/// [`Purpose::Reverse`]. A release before 0.5.0 sends zero there, and ignores the id.
+pub(super) const ACCEPTS_REVERSE: u64 = 1;
+
 /// Size of a snapshot chunk: half of the maximum frame size of a snapshot connection.
 pub(super) const CHUNK_BYTES: usize = 512 * 1024;
 
@@ -48,6 +52,8 @@ pub enum Purpose {
     Snapshot,
     /// Probes, identity offers and join requests. The nodes need not belong to a cluster yet.
     Bootstrap,
+    /// Forwarded client requests, from the listener to the dialer.
+    Reverse,
 }
 
 impl Purpose {
@@ -58,6 +64,7 @@ impl Purpose {
             Self::Control => "Control",
             Self::Snapshot => "Snapshot",
             Self::Bootstrap => "Bootstrap",
+            Self::Reverse => "Reverse",
         }
     }
 
@@ -69,7 +76,7 @@ impl Purpose {
     pub(super) const fn frame_bytes_max(self) -> usize {
         match self {
             Self::Append => 32 * 1024 * 1024,
-            Self::Control => 16 * 1024 * 1024,
+            Self::Control | Self::Reverse => 16 * 1024 * 1024,
             Self::Snapshot | Self::Bootstrap => 1024 * 1024,
         }
     }
@@ -140,7 +147,8 @@ pub struct Beacon {
     pub applied_index: u64,
 }
 
-/// A message from the dialer to the listener, after the hello.
+/// A message from the dialer to the listener, after the hello. On a reverse connection, the two
+/// change roles after the handshake.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
     Append(AppendRequest),

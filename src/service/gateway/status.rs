@@ -142,9 +142,9 @@ impl Service {
         if self.is_stopping() {
             return Err("this node is shutting down");
         }
-        if self.leadership().leader_id.is_none() {
+        let Some(leader) = self.leadership().leader_id else {
             return Err("no leader is known");
-        }
+        };
         // A leader can have a quorum for its heartbeats, and still be unable to commit a write.
         if self.replicator.is_commit_stalled() {
             return Err(Alarm::CommitStalled.detail());
@@ -159,6 +159,11 @@ impl Service {
                 "this node lost contact with the leader, or the leader lost its quorum or \
                         cannot commit",
             );
+        }
+
+        // Heartbeats arrive on a connection of the leader, and do not show that requests reach it.
+        if leader != self.node_id && !self.replicator.can_forward_to(leader) {
+            return Err("this node cannot connect to the leader");
         }
         Ok(())
     }

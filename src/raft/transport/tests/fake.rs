@@ -21,11 +21,12 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinHandle;
 
 use crate::transport::NetworkFactory;
+use crate::transport::handlers::Handlers;
 use crate::transport::local_node::LocalNode;
 use crate::transport::peers::Peers;
 use crate::transport::raft_messages::{AppendResponse, VoteResponse};
 use crate::transport::raft_peer::RaftPeer;
-use crate::transport::server::{self, Handlers};
+use crate::transport::server;
 use crate::transport::stream::{Connector, Stream, Tcp};
 use crate::transport::wire::{Request, Response};
 

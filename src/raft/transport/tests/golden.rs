@@ -136,6 +136,7 @@ fn hello_and_welcome_match_golden_bytes() {
         (Purpose::Control, "01"),
         (Purpose::Snapshot, "02"),
         (Purpose::Bootstrap, "03"),
+        (Purpose::Reverse, "04"),
     ]);
     let mark = HelloState { process: 7, vote: Some(vote()), last: Some(log_id(9)) };
     assert_eq!(hex(&codec::encode(&mark)), "070103010101030109");

@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use oarlock_core::command::LEVEL;
 use oarlock_service::replicator::ForwardError;
@@ -19,7 +20,7 @@ use openraft::raft::{SnapshotResponse, VoteRequest};
 use openraft::type_config::alias::SnapshotOf;
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::fake::{
     CLUSTER, FakeRaft, MemoryNetwork, append, factory, halves, identity, log_id, member, snapshot,
@@ -27,15 +28,18 @@ use super::fake::{
 };
 use crate::transport::NetworkFactory;
 use crate::transport::frame::FrameReader;
+use crate::transport::handlers::Handlers;
 use crate::transport::local_node::LocalNode;
 use crate::transport::peers::Peers;
 use crate::transport::raft_messages::{AppendResponse, VoteResponse};
-use crate::transport::server::{Handlers, listen};
-use crate::transport::stream::{Acceptor, Stream};
+use crate::transport::server::listen;
+use crate::transport::stream::{Acceptor, Connector, Stream};
 use crate::transport::wire::{
     self, Hello, HelloReply, KIND_HELLO, KIND_REQUEST, KIND_RESPONSE, KIND_WELCOME, Purpose,
     Request, Response, Welcome,
 };
+
+const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(260);
 
 fn call() -> RpcRequest {
     RpcRequest::Read(Query::Locks { prefix: String::new(), after: None, limit: 1 })
@@ -194,6 +198,48 @@ async fn connection_attempt_outlives_its_callers() {
     assert!(far.try_recv().is_err(), "one connection was enough");
 }
 
+/// A network in which opening a stream takes two round trips, as it does with TLS.
+struct DistantNetwork(Arc<MemoryNetwork>);
+
+impl Connector for DistantNetwork {
+    fn connect(&self, to: u64, address: String) -> BoxFuture<'static, io::Result<Stream>> {
+        let network = Arc::clone(&self.0);
+        Box::pin(async move {
+            sleep(2 * DISTANT_ROUND_TRIP).await;
+            network.connect(to, address).await
+        })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn heartbeat_to_distant_region_is_acknowledged() {
+    let (memory, mut far) = MemoryNetwork::new();
+    let local = LocalNode::new(1, vec![(2, "node2:1".to_owned())], Some(identity(1, CLUSTER)));
+    let peers = Peers::new(local, Arc::new(DistantNetwork(memory)));
+    let peer = tokio::spawn(async move {
+        // The hello and the reports take another two round trips.
+        sleep(4 * DISTANT_ROUND_TRIP).await;
+        let (_, mut reader) = welcome(&mut far).await;
+        while let Ok((id, request)) = reader.next::<Request>(KIND_REQUEST).await {
+            if let Request::Append(_) = request {
+                sleep(DISTANT_ROUND_TRIP).await;
+                let frame = wire::response(id, &Response::Append(AppendResponse::Success));
+                reader.stream_mut().write_all(&frame).await.expect("write");
+            }
+        }
+    });
+
+    // The membership has another address than the configuration, so there are two to try.
+    let channels = peers.upsert(2, "moved:1", 0);
+    channels.control.connection().await.expect("each step has its own timeout");
+    assert!(!channels.control.accepts_reverse(), "the welcome is that of an older release");
+
+    let mut network = factory(peers).new_heartbeat_client(2, &member(2)).await;
+    let response = network.append_entries(append(1), RPCOption::new(Duration::from_millis(100)));
+    assert!(matches!(response.await, Ok(Ok(_))));
+    peer.abort();
+}
+
 #[tokio::test(start_paused = true)]
 async fn vote_request_waits_while_pings_succeed() {
     let (peers, mut far) = node();
@@ -237,7 +283,7 @@ async fn stalled_append_stream_closes_connection() {
                 }
             };
             if index < 2 {
-                tokio::time::sleep(Duration::from_millis(900)).await;
+                sleep(Duration::from_millis(900)).await;
                 let result = Response::Append(AppendResponse::Success);
                 let frame = wire::response(id, &result);
                 reader.stream_mut().write_all(&frame).await.expect("write");
@@ -272,7 +318,7 @@ async fn receive_slowly(reader: &mut FrameReader<DuplexStream>, works_for: Durat
                 (id, Response::SnapshotWanted)
             }
             Ok((id, Request::SnapshotChunk { bytes, .. })) => {
-                tokio::time::sleep(Duration::from_secs(5)).await;
+                sleep(Duration::from_secs(5)).await;
                 left -= bytes.0.len() as u64;
                 if left == 0 {
                     last = Some((id, Instant::now()));
@@ -325,7 +371,7 @@ async fn commit_only_append_is_delayed_briefly() {
             while let Ok((id, request)) = reader.next::<Request>(KIND_REQUEST).await {
                 if let Request::Append(append) = request {
                     if append.prev_log_id.is_some_and(|id| id.index > 0) {
-                        tokio::time::sleep(Duration::from_millis(responded_after_ms)).await;
+                        sleep(Duration::from_millis(responded_after_ms)).await;
                     }
                     let result = Response::Append(AppendResponse::Success);
                     let frame = wire::response(id, &result);
@@ -347,7 +393,7 @@ async fn commit_only_append_is_delayed_briefly() {
         let option = RPCOption::new(Duration::from_millis(100));
         let responses = network.stream_append(input, option).await.expect("a stream");
         let growing = async {
-            tokio::time::sleep(Duration::from_millis(grows_after_ms)).await;
+            sleep(Duration::from_millis(grows_after_ms)).await;
             log_end.send_replace(log(3));
         };
         let (responses, ()) = tokio::join!(responses.collect::<Vec<_>>(), growing);
@@ -361,7 +407,7 @@ async fn commit_only_append_is_delayed_briefly() {
 struct Ends(mpsc::Receiver<DuplexStream>);
 
 impl Acceptor for Ends {
-    fn accept(&mut self) -> futures_util::future::BoxFuture<'_, io::Result<(Stream, String)>> {
+    fn accept(&mut self) -> BoxFuture<'_, io::Result<(Stream, String)>> {
         Box::pin(async move {
             match self.0.recv().await {
                 Some(stream) => Ok((halves(stream), "memory:1".to_owned())),
