@@ -2,7 +2,7 @@
 
 use oarlock_jepsen::ports::{free_addresses, free_ports};
 
-use crate::network::Network;
+use crate::network::{Network, PEER_PORT};
 
 /// The network addresses of a test cluster. Each list is indexed by machine.
 #[derive(Clone)]
@@ -21,7 +21,7 @@ impl Addresses {
         if network.is_some() {
             let on = |port: u16| move |node| format!("{}:{port}", Network::address(node));
             let [apis, peers, redis] =
-                [7400, 7401, 7402].map(|port| (0..nodes).map(on(port)).collect::<Vec<_>>());
+                [7400, PEER_PORT, 7402].map(|port| (0..nodes).map(on(port)).collect::<Vec<_>>());
             return Ok(Self { apis, known: peers.clone(), peers, redis });
         }
         let mut apis = free_addresses(3 * nodes)?;

@@ -45,6 +45,16 @@ impl Links {
         }
     }
 
+    /// Blocks the connections that `from` opens, or has opened, to `to`. Those that `to` opens keep
+    /// working.
+    pub(crate) fn block_dials(&self, from: usize, to: usize) -> Result<(), String> {
+        match self {
+            Self::Namespaces(network) => network.block_dials(from, to),
+            Self::Proxies(proxies) => proxies.rule(from, to, |rule| rule.blocks_dials = true),
+            Self::Bare => bare(),
+        }
+    }
+
     /// Drops this percentage of the traffic from `from` to `to`. TCP retransmits it, so it arrives
     /// late.
     pub(crate) fn lose(&self, from: usize, to: usize, percent: u64) -> Result<(), String> {

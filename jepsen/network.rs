@@ -17,6 +17,9 @@ use std::process::{Command, ExitStatus, Stdio};
 /// Environment variable that passes the name of the hub namespace to the inner process.
 const HUB_VARIABLE: &str = "OARLOCK_JEPSEN_HUB";
 
+/// The port at which each node listens for its peers.
+pub(crate) const PEER_PORT: u16 = 7401;
+
 fn run(program: &str, arguments: &[&str]) -> Result<String, String> {
     let output = Command::new(program)
         .args(arguments)
@@ -130,6 +133,13 @@ impl Network {
     /// Drops everything that `from` sends to `to`.
     pub(crate) fn cut(&self, from: usize, to: usize) -> Result<(), String> {
         self.iptables(to, &["-A", "INPUT", "-s", &address(from), "-j", "DROP"]).map(drop)
+    }
+
+    /// Drops the packets of the connections that `from` opens, or has opened, to `to`.
+    pub(crate) fn block_dials(&self, from: usize, to: usize) -> Result<(), String> {
+        let (from, port) = (address(from), PEER_PORT.to_string());
+        let rule = ["-A", "INPUT", "-s", &from, "-p", "tcp", "--dport", &port, "-j", "DROP"];
+        self.iptables(to, &rule).map(drop)
     }
 
     /// Drops this many percent of the packets from `from` to `to`.

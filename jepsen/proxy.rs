@@ -42,8 +42,19 @@ const CHUNK_BYTES: usize = 16 * 1024;
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Rule {
     pub(crate) cut: bool,
+    /// Holds back both directions of the connections that are opened in this direction.
+    pub(crate) blocks_dials: bool,
     pub(crate) lost_percent: u64,
     pub(crate) delay: Duration,
+}
+
+/// One direction of a connection.
+#[derive(Clone, Copy)]
+struct Flow {
+    from: usize,
+    to: usize,
+    /// The party that has opened the connection, and the one that has accepted it.
+    dial: (usize, usize),
 }
 
 /// The rules and counters that all connections of a set of proxies share.
@@ -141,16 +152,20 @@ async fn serve(listener: TcpListener, to: usize, peer: String, shared: Arc<Proxy
     }
 }
 
-async fn connect(stream: TcpStream, (one, other): (usize, usize), peer: &str, shared: &ProxyState) {
+async fn connect(stream: TcpStream, dial: (usize, usize), peer: &str, shared: &ProxyState) {
+    let (dialer, listener) = dial;
+    let outbound = Flow { from: dialer, to: listener, dial };
+    let inbound = Flow { from: listener, to: dialer, dial };
+
     // A cut also blocks new connections, as it would block their SYN packet.
-    shared.wait_for_link(one, other, Instant::now()).await;
+    shared.wait_for_link(outbound, Instant::now()).await;
     let Ok(onward) = TcpStream::connect(peer).await else { return };
     let _slower_without = (stream.set_nodelay(true), onward.set_nodelay(true));
-    let (from_one, to_one) = stream.into_split();
-    let (from_other, to_other) = onward.into_split();
+    let (from_dialer, to_dialer) = stream.into_split();
+    let (from_listener, to_listener) = onward.into_split();
     tokio::join!(
-        shared.forward((one, other), from_one, to_other),
-        shared.forward((other, one), from_other, to_one),
+        shared.forward(outbound, from_dialer, to_listener),
+        shared.forward(inbound, from_listener, to_dialer),
     );
 }
 
@@ -161,14 +176,15 @@ impl ProxyState {
 
     /// Waits until data that was sent at `sent_at` may pass: its delay has elapsed and the link is
     /// not cut.
-    async fn wait_for_link(&self, from: usize, to: usize, sent_at: Instant) {
+    async fn wait_for_link(&self, flow: Flow, sent_at: Instant) {
+        let Flow { from, to, dial: (dialer, listener) } = flow;
         let delay = self.rule(from, to).delay;
         if !delay.is_zero() {
             self.held.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep_until(sent_at + delay).await;
         }
         let mut counted = false;
-        while self.rule(from, to).cut {
+        while self.rule(from, to).cut || self.rule(dialer, listener).blocks_dials {
             if !std::mem::replace(&mut counted, true) {
                 self.held.fetch_add(1, Ordering::Relaxed);
             }
@@ -179,10 +195,11 @@ impl ProxyState {
     /// Forwards one direction of a connection until EOF, then shuts down the output.
     async fn forward(
         &self,
-        (from, to): (usize, usize),
+        flow: Flow,
         mut input: impl AsyncRead + Unpin,
         mut output: impl AsyncWrite + Unpin,
     ) {
+        let Flow { from, to, .. } = flow;
         let (chunks, mut queue) = mpsc::channel::<(Instant, Vec<u8>)>(CHUNKS_MAX);
         let reading = async move {
             let mut buffer = vec![0; CHUNK_BYTES];
@@ -199,13 +216,13 @@ impl ProxyState {
                     self.held.fetch_add(1, Ordering::Relaxed);
                     tokio::time::sleep(RETRANSMIT_DELAY).await;
                 }
-                self.wait_for_link(from, to, sent_at).await;
+                self.wait_for_link(flow, sent_at).await;
                 if output.write_all(&chunk).await.is_err() {
                     break;
                 }
             }
             queue.close();
-            self.wait_for_link(from, to, Instant::now()).await;
+            self.wait_for_link(flow, Instant::now()).await;
             let _gone = output.shutdown().await;
         };
         tokio::join!(reading, writing);

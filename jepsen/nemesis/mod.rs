@@ -65,6 +65,8 @@ pub(crate) enum Kind {
     Partition,
     /// One node's packets are lost on the way out, or on the way in
     OneWay,
+    /// One node cannot open connections to the others, or they cannot open connections to it
+    Firewall,
     /// Each node reaches only its neighbours in a ring
     Ring,
     /// A third of the packets between the nodes is lost
@@ -170,9 +172,12 @@ impl Kind {
         match self {
             Self::Kill | Self::Pause | Self::Restart => FaultTraits::of(Subsystem::Process),
             Self::Transfer => FaultTraits::of(Subsystem::Process).first(),
-            Self::Partition | Self::OneWay | Self::Ring | Self::Loss | Self::SlowLink => {
-                FaultTraits::of(Subsystem::Links)
-            }
+            Self::Partition
+            | Self::OneWay
+            | Self::Firewall
+            | Self::Ring
+            | Self::Loss
+            | Self::SlowLink => FaultTraits::of(Subsystem::Links),
             Self::Rebuild => FaultTraits::of(Subsystem::Disk),
             Self::Power => FaultTraits::of(Subsystem::Disk).uses_failpoint(Some("syncs_held")),
             Self::SyncFails => FaultTraits::of(Subsystem::Disk).uses_failpoint(None).late(),
@@ -285,6 +290,7 @@ pub(crate) async fn inject(
         Kind::Pause => pause::inject(cluster, rng).await?,
         Kind::Partition => partition::isolate(cluster, rng).await?,
         Kind::OneWay => partition::one_way(cluster, rng).await?,
+        Kind::Firewall => partition::firewall(cluster, rng).await?,
         Kind::Ring => partition::ring(cluster).await?,
         Kind::Loss => packet_loss::inject(cluster)?,
         Kind::SlowLink => slow_link::inject(cluster, rng).await?,
@@ -369,15 +375,21 @@ pub(crate) async fn heal(
             targets.iter().try_for_each(|&node| cluster.launch_if_down(node))
         }
         (Kind::Pause, _) => pause::heal(cluster, targets, active.started).await,
-        (Kind::Partition | Kind::OneWay | Kind::Ring | Kind::Loss | Kind::SlowLink, _) => {
-            match cluster.links().heal()? {
-                0 if alone => Err("it kept nothing from arriving: it was no fault".to_owned()),
-                dropped => {
-                    had_effect = dropped > 0;
-                    Ok(())
-                }
+        (
+            Kind::Partition
+            | Kind::OneWay
+            | Kind::Firewall
+            | Kind::Ring
+            | Kind::Loss
+            | Kind::SlowLink,
+            _,
+        ) => match cluster.links().heal()? {
+            0 if alone => Err("it kept nothing from arriving: it was no fault".to_owned()),
+            dropped => {
+                had_effect = dropped > 0;
+                Ok(())
             }
-        }
+        },
         (Kind::SyncFails, _) => sync_fails::heal(cluster, targets).await,
         (Kind::SlowDisk, _) => {
             clear_failpoint(slow_disk::FAILPOINT, active.kind, cluster, targets, before).await

@@ -1,4 +1,5 @@
-//! Fault: network partitions, which may be symmetric, one-way or in the shape of a ring.
+//! Fault: network partitions, which may be symmetric, one-way, in the shape of a ring, or depend
+//! on who has opened a connection.
 
 use std::time::Duration;
 
@@ -46,6 +47,23 @@ pub(super) async fn one_way(
     }
     let how = if mute { "mute" } else { "deaf" };
     Ok((format!("{role} {how}"), targets))
+}
+
+/// Blocks all connections that one node opens to its peers, or all that they open to it.
+pub(super) async fn firewall(
+    cluster: &Cluster,
+    rng: &mut Rng,
+) -> Result<(String, Vec<usize>), String> {
+    let (role, targets) = pick_targets(cluster, rng, "leader", 1).await;
+    let is_outbound = rng.below(2) == 0;
+    for one in targets.iter().copied() {
+        for other in cluster.connected().into_iter().filter(|&node| node != one) {
+            let (dialer, listener) = if is_outbound { (one, other) } else { (other, one) };
+            cluster.links().block_dials(dialer, listener)?;
+        }
+    }
+    let how = if is_outbound { "opens" } else { "accepts" };
+    Ok((format!("{role} {how} no connection"), targets))
 }
 
 /// Cuts one link of the leader.

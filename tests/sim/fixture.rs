@@ -1,17 +1,21 @@
 //! A cluster of three nodes for tests with a fixed sequence of events.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use oarlock_core::command::{Acquire, Command};
+use oarlock_core::command::{Acquire, Claim, Claims, Command, LeaseLifetime, Mode};
+use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner};
 use oarlock_core::outcome::Outcome;
+use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
+use oarlock_service::replicator::Replicator as _;
 use oarlock_service::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
 use tokio::sync::oneshot;
 
 use crate::clients::serve;
 use crate::cluster::Cluster;
 use crate::fault_coverage::FaultCoverage;
-use crate::invariants::{ClientResponse, Observation};
+use crate::invariants::{ClientResponse, LABEL_KEY, Observation};
 use crate::net::Net;
 use crate::node::Common;
 use crate::oracle::Oracle;
@@ -116,7 +120,39 @@ impl Fixture {
         }
     }
 
+    /// The waiters of [`waiting_acquire`], as a node sees them.
+    pub(crate) fn queue(&self, node: u64) -> Vec<LeaseId> {
+        self.cluster.process(node).machine.with(|machine| machine.queue(&lock_name()))
+    }
+
+    pub(crate) fn term(&self, node: u64) -> u64 {
+        self.cluster.process(node).replicator.leadership().borrow().term
+    }
+
     pub(crate) fn violation(&self) -> Option<String> {
         lock(&self.oracle).violation()
+    }
+}
+
+fn lock_name() -> LockName {
+    LockName::new("deploy").expect("a name")
+}
+
+/// An acquire with this lease id. All of them wait for the same lock.
+pub(crate) fn waiting_acquire(id: u128) -> Acquire {
+    let claim = Claim {
+        lease_id: LeaseId(id),
+        name: lock_name(),
+        mode: Mode::Exclusive,
+        lock_delay: LockDelay::NONE,
+    };
+    let owner = Owner::new(&format!("runner-{id}")).expect("an owner");
+    let label = BTreeMap::from([(LABEL_KEY.to_owned(), owner.as_str().to_owned())]);
+    let lifetime = LeaseLifetime::Ttl(Ttl::new(600_000).expect("a TTL"));
+    Acquire {
+        wait: Wait::new(600_000).expect("a wait"),
+        grace: Grace::new(1_000).expect("a grace period"),
+        metadata: Metadata::try_from(label).expect("metadata"),
+        ..Acquire::new(Claims::One(claim), owner, lifetime)
     }
 }

@@ -50,6 +50,7 @@ mod net;
 mod node;
 mod oracle;
 mod panics;
+mod partial_faults;
 mod quorum_loss;
 mod random;
 mod reads;

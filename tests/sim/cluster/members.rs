@@ -84,7 +84,7 @@ impl Roster {
         };
         let mut step = step.clone();
         match &mut step {
-            Step::Cut(cut) | Step::Heal(cut) => *cut = links(cut)?,
+            Step::Cut(cut) | Step::BlockDials(cut) | Step::Heal(cut) => *cut = links(cut)?,
             Step::Crash { node, .. }
             | Step::Start { node }
             | Step::Mtu { node, .. }

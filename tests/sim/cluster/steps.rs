@@ -25,6 +25,7 @@ impl Cluster {
         self.common.trace.note_text("fault", &format!("{step:?}"));
         match step {
             Step::Cut(links) => self.common.net.block(links, fault),
+            Step::BlockDials(links) => self.common.net.block_dials(links, fault),
             Step::Heal(links) => self.common.net.unblock(links),
             Step::LinkQuality(link_quality) => {
                 self.common.net.set_link_quality(*link_quality, fault);

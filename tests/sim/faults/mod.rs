@@ -34,6 +34,8 @@ use crate::random::Random;
 pub(crate) enum Step {
     /// Cuts these links, each in one direction.
     Cut(Vec<(u64, u64)>),
+    /// Blocks the streams that the first node of each pair opens to the second.
+    BlockDials(Vec<(u64, u64)>),
     Heal(Vec<(u64, u64)>),
     LinkQuality(LinkQuality),
     /// Drops what this node sends in writes above this size. `None` ends the fault.
@@ -156,6 +158,7 @@ const KINDS: &[(&str, Kind)] = &[
     ("mtu", mtu::plan),
     ("clone", copies::clone),
     ("revert", copies::revert),
+    ("firewall", partitions::firewall),
 ];
 
 pub(crate) fn kinds() -> impl Iterator<Item = &'static str> {

@@ -1,5 +1,5 @@
-//! Partitions: a minority is cut off, one node is cut in one direction, or only a ring of links
-//! remains.
+//! Partitions: a minority is cut off, one node is cut in one direction or by a firewall rule, or
+//! only a ring of links remains.
 
 use super::{Step, TimedStep, pick_minority};
 use crate::random::Random;
@@ -18,13 +18,26 @@ pub(super) fn minority(random: &mut Random, nodes: &[u64], at: u64) -> Vec<Timed
     cut(random, at, links)
 }
 
+/// Returns all links from one node, or all links to it.
+fn links_of_one_node(random: &mut Random, nodes: &[u64]) -> Vec<(u64, u64)> {
+    let one = *random.pick(nodes);
+    let is_outbound = random.per_mille(500);
+    let others = nodes.iter().filter(|node| **node != one);
+    others.map(|other| if is_outbound { (one, *other) } else { (*other, one) }).collect()
+}
+
 /// One node can no longer send, or no longer receive.
 pub(super) fn one_way(random: &mut Random, nodes: &[u64], at: u64) -> Vec<TimedStep> {
-    let one = *random.pick(nodes);
-    let mute = random.per_mille(500);
-    let others = nodes.iter().filter(|node| **node != one);
-    let links = others.map(|other| if mute { (one, *other) } else { (*other, one) }).collect();
+    let links = links_of_one_node(random, nodes);
     cut(random, at, links)
+}
+
+/// One node can no longer open connections, or no longer accept them.
+pub(super) fn firewall(random: &mut Random, nodes: &[u64], at: u64) -> Vec<TimedStep> {
+    let links = links_of_one_node(random, nodes);
+    // A node needs 3 s to give up a blocked connection.
+    let until = at + random.within(2_000, 12_000);
+    vec![(at, Step::BlockDials(links.clone())), (until, Step::Heal(links))]
 }
 
 /// Leaves each node only the links to its two neighbours. Of three nodes, it cuts one link.

@@ -4,6 +4,7 @@
 //!
 //! - A lost packet is retransmitted, and delays the packets behind it.
 //! - A cut link holds all packets until it is healed or one end gives up.
+//! - A firewall rule does the same to the streams that one node opens to another, in both directions.
 //! - With a wrong MTU, a large packet is lost on every attempt and blocks the stream.
 //! - A killed process closes its streams. A host without power sends nothing, and resets its
 //!   streams when it returns.
@@ -83,6 +84,8 @@ struct State {
     link_quality_fault: FaultId,
     /// Links that are cut in one direction, each with its fault.
     blocked: BTreeMap<(u64, u64), FaultId>,
+    /// The pairs of dialer and listener whose streams a firewall rule blocks, each with its fault.
+    blocked_dials: BTreeMap<(u64, u64), FaultId>,
     /// The nodes behind a firewall, each with the peers with which it can still communicate.
     firewalls: BTreeMap<u64, BTreeSet<u64>>,
     /// The largest packet that a node can send, and the fault that limits it.
@@ -127,6 +130,7 @@ impl Net {
             link_quality: HEALTHY_LINKS,
             link_quality_fault: HEALING,
             blocked: BTreeMap::new(),
+            blocked_dials: BTreeMap::new(),
             firewalls: BTreeMap::new(),
             mtus: BTreeMap::new(),
             listeners: BTreeMap::new(),
@@ -200,10 +204,16 @@ impl Net {
         lock(&self.state).blocked.extend(links.iter().map(|link| (*link, fault)));
     }
 
+    /// Blocks the streams that the first node of each pair opens, or has opened, to the second.
+    pub(crate) fn block_dials(&self, links: &[(u64, u64)], fault: FaultId) {
+        lock(&self.state).blocked_dials.extend(links.iter().map(|link| (*link, fault)));
+    }
+
     pub(crate) fn unblock(&self, links: &[(u64, u64)]) {
         let mut state = lock(&self.state);
         for link in links {
             state.blocked.remove(link);
+            state.blocked_dials.remove(link);
         }
     }
 
@@ -224,12 +234,13 @@ impl Net {
         lock(&self.state).blocked.is_empty()
     }
 
-    /// Whether link quality is normal and no replay is in progress. A replayed heartbeat can be
-    /// mistaken for that of a live leader.
+    /// Whether link quality is normal, every node can dial, and no replay is in progress. A replayed
+    /// heartbeat can be mistaken for that of a live leader.
     pub(crate) fn is_fine(&self) -> bool {
         let state = lock(&self.state);
         state.link_quality_fault == HEALING
             && state.mtus.is_empty()
+            && state.blocked_dials.is_empty()
             && !state.pipes.values().any(Pipe::is_replaying)
     }
 
@@ -322,7 +333,8 @@ impl Net {
                 later.push(pending);
                 continue;
             }
-            let cut = state.cut_by(from, to).or(state.cut_by(to, from));
+            let blocked_dial = state.blocked_dials.get(&(from, to)).copied();
+            let cut = state.cut_by(from, to).or(state.cut_by(to, from)).or(blocked_dial);
             let listener = state.listeners.get(&to);
             if cut.is_some() || !listener.is_some_and(|listener| listener.powered) {
                 state.held_up += 1;

@@ -198,7 +198,10 @@ impl State {
             let size = pipe.flying.front().map_or(0, |(_, bytes)| bytes.len());
             let too_large = self.mtus.get(&from).filter(|(mtu, _)| size > *mtu).map(|(_, it)| it);
             let too_large = too_large.copied();
-            let cut = self.cut_by(from, to).or(too_large);
+            // Of the two pipes of a stream, the one from the dialer has the lower id.
+            let dial = if id < other { (from, to) } else { (to, from) };
+            let blocked_dial = self.blocked_dials.get(&dial).copied();
+            let cut = self.cut_by(from, to).or(too_large).or(blocked_dial);
             let Some(pipe) = self.pipes.get_mut(&id) else { return };
             let held = cut.is_some() || pipe.silent;
             if held || self.random.per_mille(link_quality.lost_per_mille) {

@@ -1,0 +1,84 @@
+//! Tests of network faults that leave a quorum: wrong firewall rules, and distant regions.
+
+use oarlock_core::command::{Acquire, Operation};
+use oarlock_core::ids::{LeaseId, RequestId};
+use oarlock_core::outcome::Outcome;
+use oarlock_core::time::Grace;
+
+use crate::disk::Survival;
+use crate::fault_coverage::HEALING;
+use crate::faults::Step;
+use crate::fixture::{Fixture, TIMEOUT_MS, waiting_acquire};
+use crate::net::{HEALTHY_LINKS, LinkQuality};
+
+/// The node that receives the requests of the fixture.
+const GATEWAY: u64 = 1;
+const LEADER: u64 = 2;
+
+/// Longer than both ends of a blocked connection need to give it up.
+const FAULT_MS: u64 = 12_000;
+
+/// A round trip of about 250 ms.
+const DISTANT_REGIONS: LinkQuality = LinkQuality { delay_ms: (120, 130), ..HEALTHY_LINKS };
+
+fn cluster_with_leader(leader: u64) -> Fixture {
+    let mut fixture = Fixture::new(&[]);
+    assert!(fixture.runs_until(TIMEOUT_MS, |it| it.cluster.agrees()), "no node serves");
+    // A new node opens its reverse connections within a second.
+    fixture.runs_until(1_000, |_| false);
+    fixture.cluster.step(HEALING, &Step::Transfer { to: leader });
+    assert!(fixture.runs_until(TIMEOUT_MS, |it| it.cluster.serving() == Some(leader)));
+    fixture
+}
+
+/// Queues a waiter at the gateway, blocks these dials, and releases the lock during the fault.
+fn assert_waiter_gets_lock(leader: u64, blocked_dials: &[(u64, u64)]) {
+    let mut fixture = cluster_with_leader(leader);
+    assert!(matches!(fixture.run(&waiting_acquire(1).into()), Outcome::Granted(_)));
+    // These are the terms of the client libraries.
+    let grace = Grace::new(20_000).expect("a grace period");
+    let acquire = Acquire { request_id: Some(RequestId(2)), grace, ..waiting_acquire(2) };
+    let waiter = fixture.start(&acquire.into());
+    assert!(fixture.runs_until(TIMEOUT_MS, |it| it.queue(GATEWAY) == [LeaseId(2)]));
+
+    fixture.cluster.step(HEALING, &Step::BlockDials(blocked_dials.to_vec()));
+    let has_left = |it: &Fixture| it.queue(GATEWAY).is_empty();
+    assert!(!fixture.runs_until(FAULT_MS, has_left), "the waiter lost its position");
+    assert_eq!(fixture.cluster.process(GATEWAY).service.readiness(), Ok(()));
+
+    let release = Operation::Release { lease_id: LeaseId(1) };
+    assert!(matches!(fixture.run(&release.into()), Outcome::Released(_)));
+    assert!(matches!(fixture.outcome(&waiter), Outcome::Granted(_)));
+    assert_eq!(fixture.violation(), None);
+}
+
+#[test]
+fn leader_that_accepts_no_connection_serves_through_its_followers() {
+    assert_waiter_gets_lock(LEADER, &[(1, LEADER), (3, LEADER)]);
+}
+
+#[test]
+#[ignore = "slow: simulates an election and two connection timeouts"]
+fn leader_that_cannot_connect_keeps_its_waiters_as_a_follower() {
+    assert_waiter_gets_lock(GATEWAY, &[(GATEWAY, 2), (GATEWAY, 3)]);
+}
+
+#[test]
+fn distant_regions_keep_their_leader_and_replace_it_after_a_crash() {
+    let mut fixture = cluster_with_leader(LEADER);
+    let term = fixture.term(LEADER);
+    fixture.cluster.step(HEALING, &Step::LinkQuality(DISTANT_REGIONS));
+
+    // The cluster is idle, because acknowledged entries would extend the leader lease too.
+    let until = fixture.cluster.now.ms() + 10_000;
+    while fixture.cluster.now.ms() < until {
+        fixture.cluster.tick();
+    }
+    assert_eq!((fixture.cluster.serving(), fixture.term(LEADER)), (Some(LEADER), term));
+
+    let survival = Survival::Everything;
+    fixture.cluster.step(HEALING, &Step::Crash { node: LEADER, survival, away_ms: TIMEOUT_MS });
+    assert!(fixture.runs_until(5_000, |it| it.cluster.serving().is_some()), "no failover");
+    assert!(matches!(fixture.run(&waiting_acquire(1).into()), Outcome::Granted(_)));
+    assert_eq!(fixture.violation(), None);
+}
