@@ -180,7 +180,7 @@ async fn hold(label: String, lock: LockBuilder, mut release_receiver: oneshot::R
     };
     let guard = match result {
         Ok(guard) => guard,
-        Err(error) => return print_refused(&label, kind(&error)),
+        Err(error) => return print_error(&label, &error),
     };
 
     let tokens: Vec<_> = guard.leases().iter().map(|lease| lease.token.to_string()).collect();
@@ -220,12 +220,16 @@ async fn inspect(client: Client, label: String, name: String) {
             let owners: Vec<_> = lock.holders.into_iter().map(|holder| holder.owner).collect();
             println!("{label} sees {}", owners.join(","));
         }
-        Err(error) => print_refused(&label, kind(&error)),
+        Err(error) => print_error(&label, &error),
     }
 }
 
 fn print_refused(label: &str, kind: &str) {
     println!("{label} refused {kind} {}", now());
+}
+
+fn print_error(label: &str, error: &ClientError) {
+    println!("{label} refused {} {} {}", kind(error), now(), error.to_string().replace('\n', " "));
 }
 
 /// Maps an error to its name in the driver protocol.
