@@ -21,11 +21,25 @@ const FAULT_MS: u64 = 12_000;
 /// A round trip of about 250 ms.
 const DISTANT_REGIONS: LinkQuality = LinkQuality { delay_ms: (120, 130), ..HEALTHY_LINKS };
 
+/// Runs the cluster without proposing entries.
+fn idle(fixture: &mut Fixture, ms: u64) {
+    for _ in 0..ms {
+        fixture.cluster.tick();
+    }
+}
+
+fn readiness(fixture: &Fixture, node: u64) -> Result<(), &'static str> {
+    // Outside the node's runtime, it would read the real clock.
+    let process = fixture.cluster.process(node);
+    let _runtime = process.handle.enter();
+    process.service.readiness()
+}
+
 fn cluster_with_leader(leader: u64) -> Fixture {
     let mut fixture = Fixture::new(&[]);
     assert!(fixture.runs_until(TIMEOUT_MS, |it| it.cluster.agrees()), "no node serves");
     // A new node opens its reverse connections within a second.
-    fixture.runs_until(1_000, |_| false);
+    idle(&mut fixture, 1_000);
     fixture.cluster.step(HEALING, &Step::Transfer { to: leader });
     assert!(fixture.runs_until(TIMEOUT_MS, |it| it.cluster.serving() == Some(leader)));
     fixture
@@ -42,9 +56,9 @@ fn assert_waiter_gets_lock(leader: u64, blocked_dials: &[(u64, u64)]) {
     assert!(fixture.runs_until(TIMEOUT_MS, |it| it.queue(GATEWAY) == [LeaseId(2)]));
 
     fixture.cluster.step(HEALING, &Step::BlockDials(blocked_dials.to_vec()));
-    let has_left = |it: &Fixture| it.queue(GATEWAY).is_empty();
-    assert!(!fixture.runs_until(FAULT_MS, has_left), "the waiter lost its position");
-    assert_eq!(fixture.cluster.process(GATEWAY).service.readiness(), Ok(()));
+    idle(&mut fixture, FAULT_MS);
+    assert_eq!(fixture.queue(GATEWAY), [LeaseId(2)], "the waiter lost its position");
+    assert_eq!(readiness(&fixture, GATEWAY), Ok(()));
 
     let release = Operation::Release { lease_id: LeaseId(1) };
     assert!(matches!(fixture.run(&release.into()), Outcome::Released(_)));
@@ -58,7 +72,6 @@ fn leader_that_accepts_no_connection_serves_through_its_followers() {
 }
 
 #[test]
-#[ignore = "slow: simulates an election and two connection timeouts"]
 fn leader_that_cannot_connect_keeps_its_waiters_as_a_follower() {
     assert_waiter_gets_lock(GATEWAY, &[(GATEWAY, 2), (GATEWAY, 3)]);
 }
@@ -70,10 +83,7 @@ fn distant_regions_keep_their_leader_and_replace_it_after_a_crash() {
     fixture.cluster.step(HEALING, &Step::LinkQuality(DISTANT_REGIONS));
 
     // The cluster is idle, because acknowledged entries would extend the leader lease too.
-    let until = fixture.cluster.now.ms() + 10_000;
-    while fixture.cluster.now.ms() < until {
-        fixture.cluster.tick();
-    }
+    idle(&mut fixture, 10_000);
     assert_eq!((fixture.cluster.serving(), fixture.term(LEADER)), (Some(LEADER), term));
 
     let survival = Survival::Everything;
