@@ -162,13 +162,13 @@ Exit codes:
 /// held until all of them have exited. SIGHUP, SIGUSR1 and SIGUSR2 are forwarded only to the
 /// command.
 ///
-/// Example: oarlock run deploy/prod --wait 5m -- ./deploy.sh
+/// Example: oarlock run deploy/prod --ttl 5m --wait 5m -- ./deploy.sh
 ///
-/// Example: oarlock run deploy/prod --ci --at-most 1h -- ./deploy.sh
+/// Example: oarlock run deploy/prod --ci --ttl 5m --at-most 1h -- ./deploy.sh
 ///
 /// Example: oarlock run nightly --once-per 24h -- ./nightly.sh
 ///
-/// Example: oarlock run deploy/prod --as "run 17" --held -- ./deploy.sh
+/// Example: oarlock run deploy/prod --as "run 17" --held --ttl 5m -- ./deploy.sh
 ///
 /// Example: oarlock run service/worker --probe 0.0.0.0:8081 -- worker
 #[derive(Debug, Args)]
