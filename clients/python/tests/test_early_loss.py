@@ -63,8 +63,17 @@ class LateResponses(WithNodes):
             self.assertIsInstance(caught.exception, LockLost)
             self.assertGreater(len(node.requests("DELETE", "leases")), 1)
 
-    def test_retry_reports_a_lock_that_another_client_has_acquired(self) -> None:
-        node = self.late_node(1, then=lambda _: HELD)
+    def test_blocked_retry_reports_the_late_grant(self) -> None:
+        for rejection in (HELD, problem("wait-timeout", 409)):
+            for is_named in (False, True):
+                node = self.late_node(1, then=lambda _, rejection=rejection: rejection)
+                client = Client(node.endpoint, timeout=TEST_TIMEOUT)
+                with self.assertRaisesRegex(UnknownOutcome, "no work has started") as caught:
+                    client.holder("b").acquire("a", 600) if is_named else client.lock("a").acquire()
+                self.assertIsInstance(caught.exception.__cause__, LockHeld)
+
+    def test_retry_reports_a_freeze(self) -> None:
+        node = self.late_node(1, then=lambda _: problem("frozen", 409))
         self.assertRaises(LockHeld, Client(node.endpoint, timeout=TEST_TIMEOUT).lock("a").acquire)
 
     @with_escalation(0.3, 2, 10)

@@ -31,6 +31,7 @@ from ._errors import (
     WaitEnded,
     late_grant,
     mark_held_by_caller,
+    may_be_own_grant,
 )
 from ._locking import (
     CLEANUP_SECONDS_MAX,
@@ -197,6 +198,10 @@ class Acquisition:
             except (Unreachable, UnknownOutcome) as failed:
                 error.__cause__ = failed
                 continue
+            except LockHeld as rejected:
+                if may_be_own_grant(rejected):
+                    raise error from rejected
+                raise
             if holding.state != "lost":
                 return holding
             await discard(holding, self._timeout, self._ends)

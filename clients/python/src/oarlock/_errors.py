@@ -133,6 +133,15 @@ def is_worth_waiting(error: OarlockError) -> bool:
     return differs or isinstance(error, LockHeld)
 
 
+def may_be_own_grant(rejected: Refused) -> bool:
+    """Returns whether a late grant of the same call may have caused the rejection of its retry.
+
+    The minimum hold time or lock-delay of that grant blocks the lock. The caller would take
+    `LockHeld` to mean that another host does the work, although none does.
+    """
+    return isinstance(rejected, LockHeld) and rejected.type != "frozen"
+
+
 def certificate_error(detail: str) -> Refused:
     """Returns the error for a client certificate that every node rejects."""
     return Refused(detail, {"type": CERTIFICATE_REFUSED, "detail": detail, "outcome": "not_done"})

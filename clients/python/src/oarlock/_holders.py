@@ -16,7 +16,7 @@ from . import _clock
 from ._attempt import Reply
 from ._connections import DeadlineError, within
 from ._durations import Duration
-from ._errors import Refused, UnknownOutcome, Unreachable, late_grant
+from ._errors import Refused, UnknownOutcome, Unreachable, late_grant, may_be_own_grant
 from ._locking import QueueListener, may_requeue
 from ._nodes import Nodes
 from ._requests import (
@@ -50,6 +50,10 @@ async def acquire(
             reply = await _acquire_once(nodes, spec, ends, left, listener)
         except (Unreachable, UnknownOutcome) as failed:
             raise late_grant(spec.names) from failed
+        except Refused as rejected:
+            if may_be_own_grant(rejected):
+                raise late_grant(spec.names) from rejected
+            raise
     return Grant(lock=reply.data["lock"], token=reply.data["token"])
 
 
