@@ -44,6 +44,7 @@ type acquisition struct {
 // suspended. That counts as a failed attempt.
 func (c *Client) acquire(ctx context.Context, spec *lockSpec) (*Lock, error) {
 	until := spec.waitsUntil()
+	var lateGrant *LostError
 	for {
 		held, err := c.runAcquisition(ctx, spec, until)
 		if err == nil {
@@ -54,7 +55,7 @@ func (c *Client) acquire(ctx context.Context, spec *lockSpec) (*Lock, error) {
 		case err == nil:
 			return &Lock{held: held}, nil
 		case !errors.As(err, &loss):
-			return nil, c.markSelfConflict(err)
+			return nil, c.acquireError(spec, err, lateGrant)
 		case spec.tick != nil:
 			// A release would record a successful run, and a retry would find its own tick taken.
 			return nil, loss.beforeWork(spec, "to run this tick, use Do; if responses are slow, use a longer TTL")
@@ -63,12 +64,30 @@ func (c *Client) acquire(ctx context.Context, spec *lockSpec) (*Lock, error) {
 			// the grant of a named holder ends alone, so the holder's other jobs keep the lock.
 			c.releaseLost(ctx, held.leases)
 		}
+		if loss.How == "released" {
+			// A release by lease id or holder name cancels the request, as it does during the wait.
+			return nil, loss.rejection
+		}
+		lateGrant = loss
 		if ctx.Err() == nil && sinceBoot()-until >= c.timeout {
 			return nil, loss.beforeWork(spec, "use a longer TTL")
 		}
 		// If the TTL or MaxHold is too short for any grant, an unlimited wait must not become a busy loop.
 		sleep(ctx, backoffMin)
 	}
+}
+
+// acquireError returns the error of a call whose last attempt failed with err. lateGrant is the loss
+// of the last grant that the call discarded, or nil.
+//
+// A discarded grant can block the retry through its minimum hold time or lock-delay. The caller would
+// take ErrHeld to mean that another host does the job, so the late grant is reported instead.
+func (c *Client) acquireError(spec *lockSpec, err error, lateGrant *LostError) error {
+	var rejection *Refused
+	if lateGrant != nil && errors.As(err, &rejection) && (rejection.Type == typeHeld || rejection.Is(ErrWaitTimeout)) {
+		return lateGrant.beforeWork(spec, "use a longer TTL")
+	}
+	return c.markSelfConflict(err)
 }
 
 // releaseLost releases a grant that was never used. If ctx is done first, the release continues in

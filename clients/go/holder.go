@@ -75,24 +75,30 @@ func (h *NamedHolder) Acquire(
 		return nil, err
 	}
 	until := spec.waitsUntil()
+	var lateGrant *LostError
 	for {
 		reply, err := h.send(ctx, spec, until)
-		if err != nil {
-			if ctx.Err() != nil && !errors.As(err, new(*Refused)) {
-				return nil, spec.cancelled(ctx.Err())
-			}
-			return nil, h.client.markSelfConflict(err)
-		}
-		leases, err := leasesOf(reply)
+		var rejection *Refused
 		switch {
-		case err != nil:
-			return nil, err
-		case leases[0].until > sinceBoot():
-			grant := &Grant{}
-			return grant, reply.read(grant)
-		case sinceBoot()-until >= h.client.timeout:
-			loss := newLostError(lock, spec.names(), "the response arrived too late")
-			return nil, loss.beforeWork(spec, "use a longer TTL")
+		case err == nil:
+			leases, err := leasesOf(reply)
+			if err != nil {
+				return nil, err
+			}
+			if leases[0].until > sinceBoot() {
+				grant := &Grant{}
+				return grant, reply.read(grant)
+			}
+			lateGrant = newLostError(lock, spec.names(), "the response arrived too late")
+		case errors.As(err, &rejection) && rejection.isExpired():
+			lateGrant = rejection.loss(lock, spec.names())
+		case rejection == nil && ctx.Err() != nil:
+			return nil, spec.cancelled(ctx.Err())
+		default:
+			return nil, h.client.acquireError(spec, err, lateGrant)
+		}
+		if sinceBoot()-until >= h.client.timeout {
+			return nil, lateGrant.beforeWork(spec, "use a longer TTL")
 		}
 		// The next request restarts the holder's TTL, or acquires the lock again if it has expired.
 		sleep(ctx, backoffMin)
@@ -150,7 +156,9 @@ func (h *NamedHolder) wait(ctx context.Context, spec *lockSpec, until time.Durat
 		isDue := left > waitMax && limited.Err() != nil
 		cancel()
 		var rejection *Refused
-		isLost := errors.As(err, &rejection) && rejection.isEnded() && rejection.How != "released"
+		// An expired lease is a late grant, which Acquire must record before it retries.
+		isLost := errors.As(err, &rejection) && rejection.isEnded() && rejection.How != "released" &&
+			!rejection.isExpired()
 		if err == nil || ctx.Err() != nil || sinceBoot() >= until || !(isDue || isLost) {
 			return reply, err
 		}

@@ -127,6 +127,94 @@ func TestAcquireCanBeCanceledWhileItReleasesALostGrant(t *testing.T) {
 	}
 }
 
+// namedAndUnnamedAcquires has the two calls that retry a late grant.
+var namedAndUnnamedAcquires = map[string]func(*Client, ...LockOption) error{
+	"Lock": func(client *Client, options ...LockOption) error {
+		_, err := client.Lock(ctx, "a", options...)
+		return err
+	},
+	"NamedHolder.Acquire": func(client *Client, options ...LockOption) error {
+		_, err := client.Holder("run").Acquire(ctx, "a", time.Hour, options...)
+		return err
+	},
+}
+
+func TestBlockedRetryOfALateGrantIsNotReportedAsHeld(t *testing.T) {
+	late := sends(200, "application/json", grant(0))
+	expired := rejects(problem(typeLeaseGone, 410).with(fields{"how": "expired"}))
+	for name, test := range map[string]struct {
+		first, retry responder
+		wait         time.Duration
+	}{
+		"late, then held":         {late, rejects(heldByB), 0},
+		"late, then timed out":    {late, rejects(problem(typeWaitTimeout, 409)), time.Minute},
+		"expired, then held":      {expired, rejects(heldByB), 0},
+		"expired, then timed out": {expired, rejects(problem(typeWaitTimeout, 409)), time.Minute},
+	} {
+		for call, acquire := range namedAndUnnamedAcquires {
+			test, acquire := test, acquire
+			t.Run(call+"/"+name, func(t *testing.T) {
+				var acquires atomic.Int32
+				node := newNode(t, func(request *received) responder {
+					switch {
+					case request.method == "DELETE":
+						return healthy(request)
+					case strings.HasSuffix(request.path, "/renew") || acquires.Add(1) == 1:
+						return test.first
+					}
+					return test.retry
+				})
+
+				err := acquire(newClient(t, node.endpoint), Wait(test.wait))
+
+				wants(t, err, ErrUnknown, "no work has started")
+				wants(t, err, ErrLost, "use a longer TTL")
+				if errors.Is(err, ErrHeld) {
+					t.Fatal("the error matches ErrHeld:", err)
+				}
+			})
+		}
+	}
+}
+
+func TestNamedHolderRequestsAnExpiredGrantAgain(t *testing.T) {
+	expired := rejects(problem(typeLeaseGone, 410).with(fields{"how": "expired"}))
+	// The shortest wait has ended when the rejection arrives.
+	for _, wait := range []time.Duration{0, time.Nanosecond, Forever} {
+		node := losesFirstGrant(t, expired, nil)
+		granted, err := newClient(t, node.endpoint).Holder("run").Acquire(ctx, "a", time.Hour, Wait(wait))
+		if err != nil || granted.Token != 8 || len(requestIDs(node)) != 2 {
+			t.Fatal(wait, granted, err, requestIDs(node))
+		}
+	}
+
+	node := newNode(t, func(*received) responder { return expired })
+	withEscalation(t, []float64{0.2, 3, 15}, func(t testing.TB, timeout time.Duration) {
+		client := newClient(t, node.endpoint)
+		client.timeout = timeout
+		_, err := client.Holder("run").Acquire(ctx, "a", time.Hour)
+		wants(t, err, ErrUnknown, "no work has started")
+		wants(t, err, ErrLost, "its lease expired")
+	})
+}
+
+func TestReleaseDuringTheInitialRenewalEndsTheAcquire(t *testing.T) {
+	released := rejects(problem(typeLeaseGone, 410).with(fields{"how": "released"}))
+	for _, wait := range []time.Duration{0, Forever} {
+		node := losesFirstGrant(t, sends(200, "application/json", grant(0)), released)
+
+		_, err := newClient(t, node.endpoint).Lock(ctx, "a", Wait(wait))
+
+		var rejection *Refused
+		if !errors.As(err, &rejection) || rejection.How != "released" || len(requestIDs(node)) != 1 {
+			t.Fatal(wait, err, requestIDs(node))
+		}
+		if len(node.requests("DELETE", grantedID)) == 0 {
+			t.Fatal(wait, "the leases of the grant were not released")
+		}
+	}
+}
+
 // writer passes each log line to a function.
 type writer func(string)
 

@@ -19,6 +19,8 @@ type LostError struct {
 
 	cause, message string
 	isBeforeWork   bool
+	// rejection is the response that reported the loss. It is nil if the client's deadline passed first.
+	rejection *Refused
 }
 
 func (e *LostError) Error() string { return errorPrefix + escapeLine(e.message) }
@@ -62,7 +64,7 @@ func (r *Refused) loss(first, names string) *LostError {
 		cause += ": " + reason
 	}
 	lost := newLostError(first, names, cause)
-	lost.How, lost.Reason = r.How, reason
+	lost.How, lost.Reason, lost.rejection = r.How, reason, r
 	if r.Lock != "" {
 		lost.Lock = r.Lock
 	}
