@@ -65,11 +65,13 @@ class LateGrantError extends UnknownOutcome {
   /**
    * @param {string} names
    * @param {string} advice
+   * @param {ErrorOptions} [options]
    */
-  constructor(names, advice) {
+  constructor(names, advice, options) {
     super(
       `lock ${names} was granted, but was already lost when the response arrived, so no work has ` +
         `started; use a longer TTL, and ${advice}`,
+      options,
     );
   }
 }

@@ -8,7 +8,7 @@
 
 const { performance } = require("./builtins.js");
 const { sleep } = require("./clock.js");
-const { LateGrantError } = require("./errors.js");
+const { LateGrantError, LockHeld } = require("./errors.js");
 
 /**
  * Milliseconds between attempts. A fast cluster can also keep granting leases that have no time left,
@@ -28,12 +28,21 @@ const RETRY_DELAY = 100;
  */
 async function untilHeld(spec, timeout, signal, attempt) {
   const waitEnds = performance.now() + spec.wait;
+  let hasDiscarded = false;
   for (let wait = spec.wait;; wait = spec.wait && Math.max(waitEnds - performance.now(), 1)) {
     signal?.throwIfAborted();
-    const held = await attempt(wait);
+    const held = await attempt(wait).catch((error) => {
+      // The discarded grant can block the retry, through its minimum hold time or its lock-delay. A
+      // program would conclude from `LockHeld` that another host does the work.
+      if (hasDiscarded && error instanceof LockHeld && error.type !== "frozen") {
+        throw new LateGrantError(spec.names, "check for slow responses", { cause: error });
+      }
+      throw error;
+    });
     if (held !== undefined) {
       return held;
     }
+    hasDiscarded = true;
     // The cluster would report the tick of `once` as taken, and the call would return `false`
     // although no host runs the job.
     if (spec.tick !== undefined) {

@@ -90,6 +90,20 @@ test("grant that was released by its holder name is not retried", async (t) => {
   await assert.rejects(acquiring, { type: "lease-gone" });
 });
 
+for (const [type, wait] of [["lock-held", 0], ["wait-timeout", 0.05]]) {
+  test(`${type} after a late grant is reported as the late grant`, async (t) => {
+    const node = await start(t, (received) => {
+      return acquires(node).length > 1 ? problem(type, 409) : grant(received, 0);
+    });
+    const client = new Client({ endpoints: node.endpoint, timeout: 60 });
+    await assert.rejects(client.acquire("a", { wait }), (error) => {
+      assert.match(error.message, /no work has started/);
+      return error instanceof UnknownOutcome && error.cause.type === type;
+    });
+    await assert.rejects(client.acquire("a", { wait }), { type });
+  });
+}
+
 test("campaign continues after a lost grant", async (t) => {
   const leadership = await new Client({ endpoints: (await lateOnce(t)).endpoint }).campaign("a");
   assert.equal(leadership.lost, false);
