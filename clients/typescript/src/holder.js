@@ -55,11 +55,19 @@ class NamedHolder {
     const spec = singleLockSpec(lock, options, this.#identity);
     const { signal } = options;
     return await untilHeld(spec, this.#timeout, signal, async (wait) => {
-      const reply = wait > 0
-        ? await this.#wait({ ...spec, wait }, options)
-        : await tryAcquire(this.#nodes, withRequestId(spec), this.#timeout, { givenUp: signal });
-      const isLost = leasesOf(reply).some(({ until }) => until <= clock.now());
-      return isLost ? undefined : { lock: reply.data.lock, token: reply.data.token };
+      try {
+        const reply = wait > 0
+          ? await this.#wait({ ...spec, wait }, options)
+          : await tryAcquire(this.#nodes, withRequestId(spec), this.#timeout, { givenUp: signal });
+        const isLost = leasesOf(reply).some(({ until }) => until <= clock.now());
+        return isLost ? undefined : { lock: reply.data.lock, token: reply.data.token };
+      } catch (error) {
+        // A duplicate of the request found that its lease had ended before a response arrived.
+        if (mayRequeue(error)) {
+          return undefined;
+        }
+        throw error;
+      }
     });
   }
 

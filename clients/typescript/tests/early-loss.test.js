@@ -116,6 +116,21 @@ test("named holder tries again without releasing a lost grant", async (t) => {
   assert.deepEqual(node.received.map(({ path }) => path), ["/v1/locks/a", "/v1/locks/a"]);
 });
 
+for (const wait of [0, 0.001]) {
+  test(`named holder with wait ${wait} treats an expired grant as late`, async (t) => {
+    await withEscalation([0.3, 3, 30], async (timeout) => {
+      const node = await start(t, () => problem("lease-gone", 410, { how: "expired" }));
+      const holder = new Client({ endpoints: node.endpoint, timeout }).holder("b");
+      await assert.rejects(holder.acquire("a", { ttl: 30, wait }), {
+        code: "unknown-outcome",
+        message: /no work has started/,
+      });
+      assert.ok(acquires(node).length > 1);
+      assert.equal(node.received.length, acquires(node).length);
+    });
+  });
+}
+
 test("abort ends the retries of lost grants", async (t) => {
   const stop = new AbortController();
   const node = await start(t, (received) => {
