@@ -11,6 +11,8 @@ from test_faults import HELD, WithNodes, healthy
 
 from oarlock import AsyncClient, Client, LockHeld, LockLost, Terms, UnknownOutcome, WaitEnded
 
+EXPIRED = problem("lease-gone", 410, how="expired")
+
 
 class LateResponses(WithNodes):
     def late_node(self, grants: float, then=healthy) -> Node:
@@ -37,7 +39,7 @@ class LateResponses(WithNodes):
         self.assertEqual([it for it in warn.call_args_list if "lost" in it.args[0]], [])
 
     def test_grant_that_expires_before_its_renewal_is_acquired_again(self) -> None:
-        replies = iter([Reply(200, lease(0)), problem("lease-gone", 410, how="expired")])
+        replies = iter([Reply(200, lease(0)), EXPIRED])
         node = self.node(lambda request: next(replies, None) or healthy(request))
         Client(node.endpoint, timeout=TEST_TIMEOUT).lock("a").acquire().raise_if_lost()
 
@@ -101,6 +103,21 @@ class LateResponses(WithNodes):
         node = self.late_node(1)
         Client(node.endpoint, timeout=TEST_TIMEOUT).holder("b").acquire("a", ttl=600)
         self.assertEqual([it.path for it in node.received], ["/v1/locks/a"] * 2)
+
+    def test_named_holder_acquires_again_if_its_grant_has_expired(self) -> None:
+        replies = iter([EXPIRED])
+        node = self.node(lambda request: next(replies, None) or healthy(request))
+        Client(node.endpoint, timeout=TEST_TIMEOUT).holder("b").acquire("a", ttl=600)
+        self.assertEqual(len({it.body["request_id"] for it in node.received}), 2)
+
+    @with_escalation(0.5, 3, 15)
+    def test_named_holder_backs_off_between_late_grants(self, timeout: float) -> None:
+        for reply in (Reply(200, lease(0)), EXPIRED):
+            node = self.node(lambda _, reply=reply: reply)
+            with self.assertRaisesRegex(UnknownOutcome, "no work has started"):
+                Client(node.endpoint, timeout=timeout).holder("b").acquire("a", ttl=600)
+            self.assertGreater(len(node.received), 1)
+            self.assertLessEqual(len(node.received), 6 + timeout)
 
 
 class BusyCaller(WithCluster):

@@ -8,6 +8,7 @@ arrived is not released, but only requested again.
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -18,7 +19,7 @@ from ._connections import DeadlineError, within
 from ._durations import Duration
 from ._errors import Refused, UnknownOutcome, Unreachable, late_grant, may_be_own_grant
 from ._locking import QueueListener, may_requeue
-from ._nodes import Nodes
+from ._nodes import BACKOFF_MAX, BACKOFF_MIN, Nodes
 from ._requests import (
     LEGACY_WAIT_MAX,
     REQUEST_WAIT_MAX,
@@ -41,19 +42,36 @@ async def acquire(
 ) -> Grant:
     """Acquires a lock for a named holder, waiting for up to `spec.wait` seconds."""
     ends = _clock.monotonic() + spec.wait
-    reply = await _acquire_once(nodes, spec, ends, timeout, listener)
-    while _clock.lease_deadline(reply.sent_at, reply.data.get("remaining_ms")) <= _clock.now():
-        left = min(ends + timeout - _clock.monotonic(), timeout)
-        if left <= 0:
-            raise late_grant(spec.names)
+    if grant := await _acquire_held(nodes, spec, ends, timeout, listener):
+        return grant
+    error, backoff = late_grant(spec.names), BACKOFF_MIN
+    while (left := ends + timeout - _clock.monotonic() - backoff) > 0:
+        await asyncio.sleep(backoff)
+        backoff = min(2 * backoff, BACKOFF_MAX)
         try:
-            reply = await _acquire_once(nodes, spec, ends, left, listener)
+            if grant := await _acquire_held(nodes, spec, ends, min(left, timeout), listener):
+                return grant
         except (Unreachable, UnknownOutcome) as failed:
-            raise late_grant(spec.names) from failed
+            raise error from failed
         except Refused as rejected:
             if may_be_own_grant(rejected):
-                raise late_grant(spec.names) from rejected
+                raise error from rejected
             raise
+    raise error
+
+
+async def _acquire_held(
+    nodes: Nodes, spec: AcquireSpec, ends: float, timeout: float, listener: QueueListener
+) -> Grant | None:
+    """Acquires once. Returns `None` for a late grant, whichever side detects its expiry."""
+    try:
+        reply = await _acquire_once(nodes, spec, ends, timeout, listener)
+    except Refused as rejected:
+        if rejected.type == "lease-gone" and rejected.problem.get("how") == "expired":
+            return None
+        raise
+    if _clock.lease_deadline(reply.sent_at, reply.data.get("remaining_ms")) <= _clock.now():
+        return None
     return Grant(lock=reply.data["lock"], token=reply.data["token"])
 
 
