@@ -5,10 +5,19 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
+import time
 import uuid
 from unittest import mock
 
-from mock_node import TEST_TIMEOUT, UPGRADE, ReceivedRequest, Reply, eventually, lease
+from mock_node import (
+    TEST_TIMEOUT,
+    UPGRADE,
+    ReceivedRequest,
+    Reply,
+    eventually,
+    lease,
+    with_escalation,
+)
 from test_faults import WithNodes, healthy
 
 from oarlock import AsyncClient, AsyncLock, _clock, _renewal
@@ -78,6 +87,22 @@ class Pipelining(WithNodes):
             self.renew(locks)
             self.assertEqual(len(node.requests("POST", "renew")), 300 * rounds)
             self.assertEqual(node.connections, taken + rounds)
+
+    @with_escalation(1, 3, 10)
+    def test_batch_waits_longer_than_the_hedging_delay(self, hedge_delay: float) -> None:
+        def slow_upgrade(request: ReceivedRequest) -> Reply:
+            if request.path != "/v1/calls":
+                return healthy(request)
+            time.sleep(1.3 * hedge_delay)
+            return UPGRADE
+
+        node = self.node(slow_upgrade)
+        with mock.patch.object(_renewal, "HEDGE_DELAY_MAX", hedge_delay):
+            locks = acquire_all(node.endpoint, 10)
+        nodes = locks[0]._last.nodes
+        with mock.patch.object(nodes, "renew", wraps=nodes.renew) as renew_individually:
+            self.renew(locks)
+        renew_individually.assert_not_called()
 
     def test_renewals_fall_back_to_individual_requests(self) -> None:
         node = self.node()

@@ -72,9 +72,6 @@ HEDGE_DELAY_GROWN_MAX = 8.0
 #: A call has at most this many open attempts. The two oldest stay open for a cluster that is merely
 #: slow, and the others are replaced in turn.
 OPEN_ATTEMPTS_MAX = 5
-#: A batch of renewals waits for a node for twice the hedging delay, because its fallback is
-#: expensive, but for at most this many seconds.
-BATCH_SILENCE_MAX = 1.0
 #: Proxies and older nodes do not support pipelined connections. After all endpoints reject one, the
 #: client waits this many seconds before it tries again.
 PIPELINE_RETRY_SECONDS = 60.0
@@ -162,7 +159,10 @@ class Nodes:
         if _clock.monotonic() < self._pipeline_retry_at:
             return
         completed = unsupported = 0
-        silence_max = min(2 * hedge_delay, BATCH_SILENCE_MAX)
+        # A batch waits longer than one renewal, because its fallback sends only `calls_max()`
+        # renewals per round trip. Two silent nodes cost at most 20 % of the TTL, so the fallback
+        # is running before an outage of 25 % ends.
+        silence_max = 2 * hedge_delay
         replied_at = _clock.monotonic()
 
         def note(reply: Reply | None) -> None:
