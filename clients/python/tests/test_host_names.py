@@ -14,7 +14,7 @@ from mock_node import CUT, TEST_TIMEOUT, Node, Reply, eventually, with_escalatio
 from test_faults import WithNodes, healthy
 from test_host_program import run
 
-from oarlock import Client, Unreachable
+from oarlock import Client, Unreachable, _resolver
 
 
 def closes(request) -> Reply:
@@ -80,6 +80,24 @@ class Lookups(WithNodes):
         first.handler = lambda _: CUT
         with mock.patch.object(socket, "getaddrinfo", side_effect=socket.gaierror):
             client.inspect("a")
+
+    def test_new_connection_looks_up_endpoints_without_an_address(self) -> None:
+        first, second = self.node(closes), self.node()
+        address = self.addresses.pop(self.second)
+        client = Client([f"{self.first}:{first.port}", f"{self.second}:{second.port}"])
+        self.set(HEDGE_DELAY=TEST_TIMEOUT)
+        client.inspect("a")
+
+        def has_address() -> bool:
+            client.inspect("a")
+            return self.second in _resolver._addresses
+
+        eventually("the first lookup", lambda: self.second in self.lookups)
+        self.addresses[self.second] = address
+        eventually("the second endpoint has an address", has_address)
+        first.handler = lambda _: CUT
+        self.addresses.clear()
+        client.inspect("a")
 
     @mock.patch("oarlock._connections.CONNECT_SECONDS_MAX", TEST_TIMEOUT)
     def test_hanging_lookup_does_not_delay_another_endpoint(self) -> None:

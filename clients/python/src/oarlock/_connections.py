@@ -154,6 +154,9 @@ class Connections:
         proxy = self.settings.source.proxy
         target = f"{endpoint} through the proxy {proxy.address}" if proxy else str(endpoint)
         self.exhaustion = None
+        if self._first_hops and not forks_without_hooks():
+            # Retry the lookups that failed at the first call, before a failover needs them.
+            running_loop().resolver.look_up_missing(self._first_hops)
         try:
             opening = Connection.open(endpoint, self.settings, order)
             return await within(min(limit, CONNECT_SECONDS_MAX), opening, Connection.abort)

@@ -61,7 +61,7 @@ class Resolver:
         """
         ends = _clock.monotonic() + limit
         endpoints = list(endpoints)
-        pending = {self._look_up(it)[0] for it in endpoints if not _has_address(it.host)}
+        pending = self.look_up_missing(endpoints)
         while not any(_has_address(it.host) for it in endpoints):
             left = ends - _clock.monotonic()
             if not pending or left <= 0:
@@ -70,6 +70,10 @@ class Resolver:
                 pending, timeout=left, return_when=asyncio.FIRST_COMPLETED
             )
         return True
+
+    def look_up_missing(self, endpoints: Iterable[Endpoint]) -> set[asyncio.Future[None]]:
+        """Starts the lookups of the endpoints that have no address, and returns them."""
+        return {self._look_up(it)[0] for it in endpoints if not _has_address(it.host)}
 
     def problem(self, endpoints: Iterable[Endpoint]) -> str:
         """Explains why the first endpoint without an address has none. Empty if all have one."""
