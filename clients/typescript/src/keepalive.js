@@ -14,6 +14,11 @@ const { CHECK_INTERVAL, clock } = require("./clock.js");
 
 /** Renewals are batched if at least this many grants are due at the same time. */
 const BATCH_MIN = 5;
+/**
+ * A batch is abandoned after this many hedging delays without a response. Unlike a hedge, that
+ * discards the responses on their way, and individual renewals are too slow for many locks.
+ */
+const BATCH_TIMEOUT_FACTOR = 2;
 
 class KeepAliveScheduler {
   #sendPipelined;
@@ -98,7 +103,8 @@ class KeepAliveScheduler {
         holding.leases.map((lease) => ({ holding, lease, ...holding.renewal(lease) }))
       );
       const missing = new Map(due.map((holding) => [holding, holding.leases.length]));
-      await this.#sendPipelined(renewals, hedgeDelay, (index, { data, sentAt }) => {
+      const timeout = hedgeDelay * BATCH_TIMEOUT_FACTOR;
+      await this.#sendPipelined(renewals, timeout, (index, { data, sentAt }) => {
         const { holding, lease } = /** @type {typeof renewals[0]} */ (renewals[index]);
         holding.extend(lease, data, sentAt);
         missing.set(holding, (missing.get(holding) ?? 0) - 1);

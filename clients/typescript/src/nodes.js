@@ -277,10 +277,10 @@ class Nodes {
    * Pipelines requests over one connection, and passes each index and reply to `listener`. Requests
    * that are rejected or get no response are skipped; the caller retries them individually.
    * @param {readonly Request[]} requests
-   * @param {number} hedgeDelay
+   * @param {number} timeout The time for which a node may send nothing.
    * @param {(index: number, reply: Reply) => void} listener
    */
-  async sendPipelined(requests, hedgeDelay, listener) {
+  async sendPipelined(requests, timeout, listener) {
     if (performance.now() < this.#pipelineRetryAt) {
       return;
     }
@@ -296,7 +296,7 @@ class Nodes {
       };
       const left = requests.slice(completed);
       try {
-        return await runPipelined(this.#connections, endpoint, left, hedgeDelay, note, (found) => {
+        return await runPipelined(this.#connections, endpoint, left, timeout, note, (found) => {
           address = found;
         });
       } catch (error) {

@@ -18,22 +18,22 @@ const UPGRADE = { method: "GET", path: "/v1/calls", expects: "" };
  * Sends requests without bodies, and calls `listener` with each reply in order. A rejected request
  * is reported as `undefined`.
  *
- * Fails if the node sends nothing for `hedgeDelay` milliseconds, or does not support the upgrade.
+ * Fails if the node sends nothing for `timeout` milliseconds, or does not support the upgrade.
  * @param {Connections} connections
  * @param {Endpoint} endpoint
  * @param {readonly Request[]} requests
- * @param {number} hedgeDelay
+ * @param {number} timeout
  * @param {(reply: Reply | undefined) => void} listener
  * @param {(address: string) => void} onAddress
  * @returns {Promise<void>}
  */
-function runPipelined(connections, endpoint, requests, hedgeDelay, listener, onAddress) {
+function runPipelined(connections, endpoint, requests, timeout, listener, onAddress) {
   return new Promise((resolve, reject) => {
     const how = { accept: "*/*", isBackground: true, isFresh: true, isUpgrade: true, onAddress };
     const sent = connections.send(endpoint, UPGRADE, how);
     const startWatchdog = (/** @type {{ destroy(error: Error): void }} */ stream) => {
       const late = () => stream.destroy(new Error("timed out waiting for a response"));
-      return startTimer(hedgeDelay, late, { isBackground: true });
+      return startTimer(timeout, late, { isBackground: true });
     };
     let cancelWatchdog = startWatchdog(sent);
     const end = (/** @type {Error | undefined} */ error) => {

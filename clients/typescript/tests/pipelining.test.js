@@ -7,6 +7,7 @@ import { timeouts } from "../src/attempt.js";
 import { clock } from "../src/clock.js";
 import { HEDGE_DELAY, HeldLeases, heldUntil } from "../src/renewal.js";
 import { Client } from "../src/index.mjs";
+import { KeepAliveScheduler } from "../src/keepalive.js";
 import { limits } from "../src/limits.js";
 import { eventually, healthy, lease, start } from "./mock-node.js";
 
@@ -102,6 +103,24 @@ test("locks with equal TTL share few renewal times", () => {
     return Math.round(holding.due);
   });
   assert.ok(new Set(moments).size < 10 && moments.every(Number.isFinite));
+});
+
+test("batch waits a tenth of the TTL for a response", async () => {
+  const spans = [];
+  const scheduler = new KeepAliveScheduler((_renewals, span) => {
+    spans.push(span);
+    return new Promise(() => {});
+  });
+  const holdings = Array.from({ length: 5 }, () => {
+    const held = { name: "a", id: "1e", token: 7, until: Infinity };
+    const holding = new HeldLeases({ scheduler }, [held], { ttl: 20_000, identity: {} });
+    holding.due = 0;
+    scheduler.keepAlive(holding);
+    return holding;
+  });
+  await eventually("the batch is sent", () => spans.length > 0);
+  holdings.forEach((holding) => holding.release());
+  assert.deepEqual(spans, [2_000]);
 });
 
 test("renewals fall back to individual requests", async (t) => {
