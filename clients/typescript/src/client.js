@@ -2,6 +2,7 @@
 
 "use strict";
 
+const { throwBeforeWork } = require("./errors.js");
 const { NamedHolder } = require("./holder.js");
 const { Lock } = require("./lock.js");
 const { acquire, placeOf } = require("./locking.js");
@@ -90,7 +91,7 @@ class Client {
    */
   async lock(name, options, work) {
     const [terms, run] = workOf(options, work);
-    return await within(await this.acquire(name, terms), unlessLost(run));
+    return await within(await this.acquire(name, terms).catch(throwBeforeWork), unlessLost(run));
   }
 
   /**
@@ -102,7 +103,8 @@ class Client {
    */
   async locks(names, options, work) {
     const [terms, run] = workOf(options, work);
-    return await within(await this.acquireAll(names, terms), unlessLost(run));
+    const lock = await this.acquireAll(names, terms).catch(throwBeforeWork);
+    return await within(lock, unlessLost(run));
   }
 
   /**
@@ -137,7 +139,7 @@ class Client {
       if (error instanceof TickTakenError) {
         return false;
       }
-      throw error;
+      return throwBeforeWork(error);
     }
     const result = await within(lock, run);
     if (/^(Async)?Generator$/.test(Object(result)[Symbol.toStringTag])) {

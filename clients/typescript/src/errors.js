@@ -53,7 +53,8 @@ class LockLost extends OarlockError {
    */
   static [Symbol.hasInstance](error) {
     return super[Symbol.hasInstance](error) ||
-      (this === LockLost && error instanceof LateGrantError);
+      (this === LockLost &&
+        (error instanceof LateGrantError || error instanceof LostBeforeWorkError));
   }
 }
 
@@ -74,6 +75,17 @@ class LateGrantError extends UnknownOutcome {
       options,
     );
   }
+}
+
+/**
+ * A late grant in `lock`, `locks` or `once`. It is an instance of the same public classes, but programs
+ * also match it by the `code`, `name` and `reason` of `LockLost`.
+ */
+class LostBeforeWorkError extends UnknownOutcome {
+  /** @override @type {import("./index.js").ErrorCode} */
+  code = "lock-lost";
+  /** @type {string | undefined} */
+  reason;
 }
 
 class Refused extends OarlockError {
@@ -117,6 +129,19 @@ function nameErrors(kinds) {
 
 nameErrors({ OarlockError, SettingsError, Unreachable, UnknownOutcome, LockLost });
 nameErrors({ Refused, LockHeld, NotHeld, WaitTimeout });
+nameErrors({ LockLost: LostBeforeWorkError });
+
+/**
+ * Rethrows the error of the acquire that precedes a callback.
+ * @param {unknown} error
+ * @returns {never}
+ */
+function throwBeforeWork(error) {
+  if (error instanceof LateGrantError) {
+    throw new LostBeforeWorkError(error.message, "cause" in error ? { cause: error.cause } : {});
+  }
+  throw error;
+}
 
 /** The error code that the client itself generates when every node rejects its certificate. */
 const CERTIFICATE_REFUSED = "certificate-refused";
@@ -173,6 +198,7 @@ module.exports = {
   Refused,
   rejectionError,
   SettingsError,
+  throwBeforeWork,
   UnknownOutcome,
   Unreachable,
   WaitTimeout,

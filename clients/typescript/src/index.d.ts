@@ -462,7 +462,8 @@ export class Unreachable extends OarlockError {}
  * The response was lost. The request may or may not have been applied.
  *
  * An acquire also throws it if its grants were already lost when they arrived. No work has started
- * then. That error has the code `unknown-outcome`, and is an `instanceof LockLost` too.
+ * then. That error is an `instanceof LockLost` too. From `lock`, `locks` and `once`, it has the name
+ * `LockLost` and the code `lock-lost`; otherwise its code is `unknown-outcome`.
  */
 export class UnknownOutcome extends OarlockError {}
 /** The lock is no longer held, although this program did not release it. */

@@ -64,7 +64,10 @@ for (const [name, call] of Object.entries(CALLS)) {
       const client = new Client({ endpoints: node.endpoint, timeout });
       await assert.rejects(call(client, () => assert.fail("the work ran")), (error) => {
         assert.match(error.message, /no work has started; use a longer TTL/);
-        assert.equal(error.code, "unknown-outcome");
+        const expected = name.startsWith("lock")
+          ? ["lock-lost", "LockLost", true]
+          : ["unknown-outcome", "UnknownOutcome", false];
+        assert.deepEqual([error.code, error.name, "reason" in error], expected);
         return error instanceof UnknownOutcome && error instanceof LockLost;
       });
       assert.equal(node.requests("DELETE", "leases").length, acquires(node).length);

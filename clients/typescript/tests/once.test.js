@@ -76,6 +76,7 @@ for (const renewal of [EXPIRING, problem("lease-gone", 410, { how: "expired" })]
     });
     const client = new Client({ endpoints: node.endpoint });
     await assert.rejects(client.once("a", 600, () => assert.fail("the job ran")), (error) => {
+      assert.deepEqual([error.code, error.name], ["lock-lost", "LockLost"]);
       return error instanceof UnknownOutcome && error instanceof LockLost;
     });
     assert.deepEqual(node.requests("DELETE", ""), []);
