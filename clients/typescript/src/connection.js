@@ -6,7 +6,7 @@ const { closeIdle, createAgent } = require("./agent.js");
 const { clearTimeout, http, https, setTimeout } = require("./builtins.js");
 const { CredentialReloader } = require("./credentials.js");
 const { SettingsError } = require("./errors.js");
-const { Host, lookupOption } = require("./lookup.js");
+const { findMissingAddresses, Host, lookupOption } = require("./lookup.js");
 const { addresses, wouldLeak } = require("./settings.js");
 
 /** @typedef {import("node:http").IncomingMessage} IncomingMessage */
@@ -231,7 +231,13 @@ class Connections {
         socket.unref();
       }
       // This may differ from the first resolved address, if that refused the connection.
-      const connected = () => onAddress(socket.remoteAddress ?? "");
+      const connected = () => {
+        onAddress(socket.remoteAddress ?? "");
+        // These lookups start last, so that they cannot delay the one for this connection.
+        if (!sent.reusedSocket) {
+          findMissingAddresses(this.hostsOf(settings.endpoints));
+        }
+      };
       socket.connecting ? socket.once("connect", connected) : connected();
     });
     sent.end(body);

@@ -59,6 +59,10 @@ class Host {
     return this.#addresses.length > 0 || net.isIP(this.#name) !== 0;
   }
 
+  get isLookingUp() {
+    return this.#lookup !== undefined;
+  }
+
   /** Explains why the host has no address. */
   get error() {
     const state = this.#failure ? `failed: ${this.#failure.message}` : "has not finished";
@@ -142,6 +146,20 @@ async function waitForAddress(candidates, span, signal) {
 }
 
 /**
+ * Looks up the hosts that have no address, so that a later failover does not depend on DNS. The
+ * lookups run one at a time, because two that hang would delay all others in the process.
+ * @param {Host[]} candidates
+ */
+async function findMissingAddresses(candidates) {
+  const missing = candidates.filter((host) => !host.hasAddress);
+  if (!missing.some((host) => host.isLookingUp)) {
+    for (const host of missing) {
+      await host.findAddress();
+    }
+  }
+}
+
+/**
  * Adapts a resolver to the option `lookup` of a connection.
  * @param {(host: Host) => Promise<LookupAddress[]>} resolver
  * @returns {import("node:net").LookupFunction}
@@ -157,4 +175,4 @@ function lookupOption(resolver) {
   };
 }
 
-module.exports = { Host, hosts, lookupOption, waitForAddress };
+module.exports = { findMissingAddresses, Host, hosts, lookupOption, waitForAddress };

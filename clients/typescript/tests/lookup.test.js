@@ -84,6 +84,38 @@ for (const fault of [hang, fail]) {
   });
 }
 
+test("new connection looks up the endpoints that have no address", async (t) => {
+  const [first, second] = [await start(t), await start(t)];
+  let resolve = fail;
+  const names = mockDns(t, () => resolve());
+  const client = new Client({ endpoints: [first.endpoint, endpointOf(second)] });
+  await client.inspect("a");
+
+  resolve = () => LOOPBACK;
+  names.length = 0;
+  await Promise.all([client.inspect("a"), client.inspect("a")]);
+  await eventually("the name is looked up again", () => names.length > 0);
+
+  resolve = fail;
+  first.handler = () => problem("no-leader", 503);
+  assert.equal((await client.inspect("a")).lock, "a");
+});
+
+test("new connections repeat only one failed lookup at a time", async (t) => {
+  const node = await start(t);
+  let resolve = fail;
+  const names = mockDns(t, () => resolve());
+  const others = ["one.test", "two.test"].map((name) => endpointOf(node, name));
+  const client = new Client({ endpoints: [node.endpoint, ...others] });
+  overrideTimeouts(t, { hedgeDelay: 600_000, connect: 600_000, attempt: 600_000 });
+  await client.inspect("a");
+
+  resolve = hang;
+  names.length = 0;
+  await Promise.all([1, 2, 3].map(() => client.inspect("a")));
+  assert.deepEqual(names, ["one.test"]);
+});
+
 test("hanging lookup is shared, and does not hold up another endpoint", async (t) => {
   overrideTimeouts(t, { hedgeDelay: 600_000, connect: 600_000, attempt: 600_000 });
   const node = await start(t);
