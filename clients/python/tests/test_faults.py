@@ -775,7 +775,7 @@ class Waiting(WithNodes):
         waits = [it.body["wait_ms"] for it in node.received if "wait_ms" in it.body]
         self.assertEqual(waits, [3_660 * 86_400_000])
 
-    def test_late_grant_is_renewed_before_use(self) -> None:
+    def test_delayed_grant_is_renewed_before_use(self) -> None:
         node = self.queue(lambda _: events(("granted", lease(ttl_ms=1))))
         with Client(node.endpoint).lock("a", ttl=600, wait=60) as lock:
             self.assertGreater(lock.remaining(), 350)

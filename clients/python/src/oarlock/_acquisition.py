@@ -1,11 +1,11 @@
 """One use of a lock object, from the acquire request to the release.
 
     acquiring --- granted ---> held --- end() ---> released
-        `----------- end() ---------> leaves the queue, and releases a late grant
+        `----------- end() ---------> leaves the queue, and releases any grant
 
-A grant can be lost before the program receives it, after slow responses or because the caller's
-thread was busy. It counts as a failed attempt: it is released, and the acquire starts again until
-the wait and the timeout have passed.
+A late grant is one that is lost before the program receives it, after slow responses or because the
+caller's thread was busy. It counts as a failed attempt: it is released, and the acquire starts
+again until the wait and the timeout have passed.
 
 The program may call `end()` from any thread or signal handler, more than once, and while the
 acquire is still starting. All decisions are therefore serialized on the background thread. This
@@ -47,7 +47,6 @@ from ._nodes import BACKOFF_MAX, BACKOFF_MIN, SHORTEST_WAIT, Nodes
 from ._renewal import HeldLeases
 from ._requests import AcquireSpec
 from ._settings import Settings
-from ._ticks import lost_before_run
 
 
 class Finalizer:
@@ -138,7 +137,7 @@ class Acquisition:
             holding.is_delivered = True
             return holding
         if self._spec.tick is not None:
-            raise lost_before_run(self._spec.names, holding.how)
+            raise late_grant(self._spec.names, holding.how, is_tick=True)
         self.acquiring = Work(self._engine, partial(self._acquire_again, holding))
         self.watchdog.work = self.acquiring
         return None

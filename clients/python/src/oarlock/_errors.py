@@ -57,11 +57,13 @@ class LateGrantError(UnknownOutcome, LockLost):
     """The lock was lost before the program received it. Programs catch either base class."""
 
 
-def late_grant(names: str, how: str | None = None) -> LateGrantError:
+def late_grant(names: str, how: str | None = None, *, is_tick: bool = False) -> LateGrantError:
     """Returns the error for an acquire whose grants were all lost before it could return."""
+    event = "its job could start" if is_tick else "the call could return"
+    advice = ". To run this tick, use lock()" if is_tick else ""
     return LateGrantError(
-        f"lock {names} was granted, but lost before the call could return; no work has started. "
-        "Use a longer TTL, or check why the responses or this process are slow",
+        f"lock {names} was granted, but lost before {event}; no work has started. Use a longer "
+        f"TTL, or check why the responses or this process are slow{advice}",
         how=how,
     )
 

@@ -28,6 +28,7 @@ from ._errors import (
     UnknownOutcome,
     WaitTimeout,
     is_worth_waiting,
+    late_grant,
 )
 from ._log import warn
 from ._nodes import Nodes
@@ -39,8 +40,8 @@ CLEANUP_SECONDS_MAX = 3.0
 #: Timeout for the release of a lost lock, in seconds. The lease may still exist in the cluster, and
 #: releasing it frees the lock sooner.
 LOST_RELEASE_SECONDS_MAX = 1.0
-#: Even at the deadline of an acquire, a late grant gets this many seconds for its renewal, and as
-#: many for its release. Both fit into `GRACE_SECONDS` of `_engine.py`.
+#: Even at the deadline of an acquire, a grant gets this many seconds for its renewal and, if it is
+#: late, as many for its release. Both fit into `GRACE_SECONDS` of `_engine.py`.
 LATE_GRANT_SECONDS_MIN = 0.4
 
 #: Error codes with which a retry reports that its queue entry or its grant no longer exists.
@@ -112,7 +113,7 @@ async def acquire(
 def _check_requeue(spec: AcquireSpec, rejected: Refused, ends: float) -> None:
     """Raises unless the rejected request can be sent again with a new request ID."""
     if spec.tick is not None and rejected.type in _LEASE_ENDED:
-        raise _ticks.lost_before_run(spec.names, rejected.problem.get("how")) from rejected
+        raise late_grant(spec.names, rejected.problem.get("how"), is_tick=True) from rejected
     if not may_requeue(rejected):
         raise rejected
     if _clock.monotonic() >= ends:

@@ -2,6 +2,9 @@
 
 The client reports the period and its start time, and the cluster decides which starts belong to the
 same tick.
+
+A start whose grant is late must not acquire again: the cluster would report its own tick as taken,
+and `once` would return `False` although no host runs the job.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ._durations import Duration, milliseconds, seconds
-from ._errors import LateGrantError, LockHeld
+from ._errors import LockHeld
 from ._identity import NAME_KEY
 from ._log import warn
 
@@ -41,19 +44,6 @@ class Tick:
 
 class TickTakenError(LockHeld):
     """Another client runs or ran the job. `once` returns `False` instead of raising this."""
-
-
-def lost_before_run(names: str, how: str | None = None) -> LateGrantError:
-    """Returns the error for a start that took its tick, but lost the lock before the job could run.
-
-    Such a start must not acquire again: the cluster would report its own tick as taken, and `once`
-    would return `False` although no host runs the job.
-    """
-    return LateGrantError(
-        f"lock {names} was lost before its job could start, so no work has started; to run this "
-        "tick, use lock(), and consider a longer TTL",
-        how=how,
-    )
 
 
 def raise_if_taken(rejected: LockHeld, is_legacy: bool) -> None:
