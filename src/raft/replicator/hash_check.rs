@@ -25,13 +25,6 @@ use crate::convert::id_list;
 /// Interval between two periodic checks.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// A member that does not respond within this time is skipped until the next check.
-const RESPONSE_DEADLINE: Duration = Duration::from_millis(200);
-
-/// Maximum time that a new leader spends on the check before it serves. The check usually takes one
-/// round trip.
-const FIRST_DEADLINE: Duration = Duration::from_millis(300);
-
 /// Delay before a new leader retries a check in which a member had no hash at a common index.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -139,8 +132,8 @@ impl RaftReplicator {
         }
     }
 
-    /// Checks the hashes before a new leader serves. Returns when a quorum was compared, or after
-    /// [`FIRST_DEADLINE`], because clients are waiting.
+    /// Checks the hashes before a new leader serves. Returns when a quorum was compared, which
+    /// usually takes one round trip.
     pub(super) async fn check_hashes_before_serving(&self) {
         // Discard the result of an earlier leadership.
         *lock(&self.hash_check) = HashCheckResult::default();
@@ -150,8 +143,15 @@ impl RaftReplicator {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         };
-        // The leader also serves if the deadline passes.
-        let _ = tokio::time::timeout(FIRST_DEADLINE, quorum_compared).await;
+        // Clients are waiting, so the leader also serves if the deadline passes.
+        let deadline = self.hash_response_deadline() + self.heartbeat_interval;
+        let _ = tokio::time::timeout(deadline, quorum_compared).await;
+    }
+
+    /// A member that does not respond within this time is skipped until the next check. The leader
+    /// lease must cover two round trips, so this covers one at any distance.
+    fn hash_response_deadline(&self) -> Duration {
+        self.leader_lease / 2
     }
 
     /// Collects the hashes of the voters, and acts on the result.
@@ -194,7 +194,7 @@ impl RaftReplicator {
     /// Requests a member's hashes. There are none if it is down, slow or runs an older release.
     async fn fetch_hashes(&self, id: NodeId) -> (NodeId, Option<Vec<StateHash>>) {
         let request = self.peers.forward(id, None, RpcRequest::StateHashes);
-        let response = tokio::time::timeout(RESPONSE_DEADLINE, request).await;
+        let response = tokio::time::timeout(self.hash_response_deadline(), request).await;
         let hashes = match response {
             Ok(Ok(RpcResponse { body: ResponseBody::StateHashes(hashes), .. })) => Some(hashes),
             Ok(Ok(_) | Err(_)) | Err(_) => None,

@@ -450,7 +450,7 @@ impl RemoteEnd {
             }
         };
 
-        // Check that the expected node of this cluster has answered, with the right data directory.
+        // Check that the expected node of this cluster has responded, with the right data directory.
         let instance_id = lock(&self.location).instance_id;
         if let Err(reason) = local.check_welcome(&welcome, self.peer, instance_id, purpose) {
             return Ok(Err(reason));

@@ -161,7 +161,8 @@ impl PeerConnection {
     }
 }
 
-/// The latest [reverse connection](super::reverse) that each peer has opened to this node. The listener owns them.
+/// The latest [reverse connection](super::reverse) that each peer has opened to this node. The
+/// references are weak, so that the connections close when the peer listener stops.
 #[derive(Default)]
 pub(super) struct ReverseConnections(Mutex<BTreeMap<NodeId, Weak<PeerConnection>>>);
 

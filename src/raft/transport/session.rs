@@ -134,7 +134,7 @@ impl PeerSession {
             Purpose::Append => self.handle_appends(queue).await,
             Purpose::Snapshot => self.receive_snapshots(queue).await,
             Purpose::Control | Purpose::Reverse | Purpose::Bootstrap => {
-                std::future::pending().await
+                std::future::pending::<()>().await;
             }
         }
     }
@@ -181,7 +181,6 @@ impl PeerSession {
                     Purpose::Snapshot,
                     request @ (Request::SnapshotBegin { .. } | Request::SnapshotChunk { .. }),
                 ) => ordered_requests.send((id, request)).await.map_err(io::Error::other)?,
-                (Purpose::Append | Purpose::Snapshot, _) => return Err(misplaced()),
 
                 // One-way messages need no task, because they never wait.
                 (Purpose::Control | Purpose::Reverse, Request::Cancel) => {
@@ -213,9 +212,11 @@ impl PeerSession {
                 (Purpose::Control | Purpose::Reverse, Request::CallAs(credential_id, request)) => {
                     self.spawn_forwarded(id, Some(credential_id), request, &mut tasks).await;
                 }
-                (Purpose::Reverse, _) => return Err(misplaced()),
                 (Purpose::Control | Purpose::Bootstrap, request) => {
                     self.spawn_handler(id, request, &mut tasks)?;
+                }
+                (Purpose::Append | Purpose::Snapshot | Purpose::Reverse, _) => {
+                    return Err(misplaced());
                 }
             }
         }
