@@ -77,6 +77,16 @@ impl ClientError {
         }
     }
 
+    /// Returns the error of a late grant in place of `lock-held` or `wait-timeout`, for a call that
+    /// has discarded such a grant. Its minimum hold time or lock-delay may be what blocks the call,
+    /// and the caller must not conclude that another client does the work.
+    #[doc(hidden)]
+    pub fn after_late_grant(&self) -> Option<Self> {
+        let Self::Refused(problem) = self else { return None };
+        let is_blocked = matches!(problem.kind.as_str(), "lock-held" | "wait-timeout");
+        is_blocked.then(|| Self::late_grant(&format!("the next attempt failed: {self}")))
+    }
+
     /// Whether a node kept rejecting the request until the deadline because it or the cluster is
     /// overloaded.
     pub fn is_overloaded(&self) -> bool {

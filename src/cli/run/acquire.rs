@@ -352,7 +352,7 @@ impl RunArgs {
     ) -> Result<LockGuard, CliError> {
         let AcquireContext { client, wait_until, stop_before, terminal, probe, withdrawn, .. } =
             *context;
-        let mut late_grant = None;
+        let mut had_late_grant = false;
         loop {
             // The previous id would return the result of the wait that has just ended.
             request.request_id = Some(request_id());
@@ -391,7 +391,7 @@ impl RunArgs {
                     if should_requeue(&failure.error, sent_wait_ms, wait_left_ms) {
                         continue;
                     }
-                    return Err(self.acquire_error(&request, failure, late_grant));
+                    return Err(self.acquire_error(&request, failure, had_late_grant));
                 }
                 WaitEnd::Interrupted(error) => return Err(error),
             };
@@ -399,18 +399,17 @@ impl RunArgs {
             if self.once_per.is_some() {
                 return Err(unstarted_tick(error));
             }
-            client.discard_grant(&unused_leases, error.clone(), wait_until).await?;
-            late_grant = Some(error);
+            client.discard_grant(&unused_leases, error, wait_until).await?;
+            had_late_grant = true;
         }
     }
 
-    /// Returns the error of a failed acquire. `late_grant` is the error of an earlier attempt whose
-    /// locks were already lost when their grant arrived.
+    /// Returns the error of a failed acquire.
     fn acquire_error(
         &self,
         request: &LockRequest,
         failure: AcquireError,
-        late_grant: Option<ClientError>,
+        had_late_grant: bool,
     ) -> CliError {
         // The lock may have been granted, but without a lease id this process cannot release it.
         if let ClientError::Unknown(reason) = &failure.error {
@@ -419,11 +418,8 @@ impl RunArgs {
             return CliError::unknown(message);
         }
 
-        // The minimum hold time of the unused grant may be what blocks the request. With
-        // `--if-held skip`, the rejection would count as a job that has just been done.
-        if let Some(error) = late_grant
-            && self.options.min_hold.is_some()
-        {
+        // With `--if-held skip`, the rejection would count as a job that someone else does.
+        if had_late_grant && let Some(error) = failure.error.after_late_grant() {
             return CliError::unknown(error.to_string());
         }
         request.to_error(failure)

@@ -255,6 +255,7 @@ impl LockBuilder {
 
         // A wait can end in the cluster before the deadline, and then continues with a new request.
         let mut remaining = deadline.saturating_sub(since_boot());
+        let mut had_late_grant = false;
         loop {
             let wait = remaining.min(Duration::from_millis(LONG_WAIT_MS_MAX));
             let result = self.acquire_with_new_request(wait, deadline).await;
@@ -262,8 +263,11 @@ impl LockBuilder {
             remaining = deadline.saturating_sub(since_boot());
             match result {
                 Ok(Some(guard)) => return Ok(guard),
-                Ok(None) => {}
+                Ok(None) => had_late_grant = true,
                 Err(ClientError::Refused(problem)) if should_requeue(&problem, wait, remaining) => {
+                }
+                Err(error) if had_late_grant => {
+                    return Err(error.after_late_grant().unwrap_or(error));
                 }
                 Err(error) => return Err(error),
             }

@@ -35,7 +35,13 @@ impl Client {
     ) -> Result<Trust, ClientError> {
         if needs_initial_renewal(leases, trust) {
             let renewal = Box::pin(renew_all(self.clone(), lease_ids_of(leases))).await;
-            (trust, _) = renewal.map_err(classify_failed_renewal)?;
+            match renewal {
+                Ok((renewed, _competing_request)) => trust = renewed,
+                // A grant with enough time left survives an outage, as any held lock does.
+                Err(ClientError::Unreachable(_) | ClientError::Unknown(_))
+                    if !counts_as_lost(trust, stop_before) => {}
+                Err(error) => return Err(classify_failed_renewal(error)),
+            }
         }
 
         if counts_as_lost(trust, stop_before) {

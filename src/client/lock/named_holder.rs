@@ -136,6 +136,7 @@ impl HolderClient {
         let mut request = self.with_holder_name(request);
         request.request.grace_ms.get_or_insert(GRACE_MS);
         let mut id_source = IdSource::Application;
+        let mut had_late_grant = false;
 
         loop {
             // A take-over revokes the current holders. The server reads one that waits for exactly
@@ -165,17 +166,21 @@ impl HolderClient {
                         // Other jobs of the holder may rely on the leases, so none is released.
                         Err(error) if may_queue_again => {
                             self.client.discard_grant(&[], error, deadline).await?;
+                            had_late_grant = true;
                         }
                         Err(error) => return Err(error.into()),
                     }
                 }
                 Ok(Err(failure)) if may_queue_again && failure.error.is_late_grant() => {
                     self.client.discard_grant(&[], failure.error, deadline).await?;
+                    had_late_grant = true;
                 }
                 Ok(Err(failure)) => {
                     let has_dropped_out = has_lost_queue_position(&failure);
                     if !has_dropped_out || !may_queue_again || since_boot() >= deadline {
-                        return Err(failure);
+                        let late_grant =
+                            failure.error.after_late_grant().filter(|_| had_late_grant);
+                        return Err(late_grant.map_or(failure, AcquireError::from));
                     }
                 }
                 Err(_resend_is_due) => {}

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use oarlock_client::wire::{AcquireRequest, TtlMs};
 use oarlock_client::{Client, ClientError, Loss, Options};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -30,6 +31,8 @@ struct Node {
     /// Number of initial grants that are too short to be used. Their renewals are as short.
     late_grants: AtomicUsize,
     is_grant_late: AtomicBool,
+    /// Acquires after the late grants are rejected, as during a minimum hold time.
+    is_held_afterwards: AtomicBool,
     /// The request ids of the acquires.
     request_ids: Mutex<BTreeSet<String>>,
     released: Mutex<Vec<String>>,
@@ -106,6 +109,10 @@ impl Node {
             if request_ids.insert(request_id) {
                 self.is_grant_late
                     .store(request_ids.len() <= self.late_grants.load(Relaxed), Relaxed);
+            }
+            if self.is_held_afterwards.load(Relaxed) && !self.is_grant_late.load(Relaxed) {
+                let rest = r#""title":"t","detail":"in its minimum hold","outcome":"not_done""#;
+                return json(409, &format!(r#"{{"type":"lock-held","status":409,{rest}}}"#));
             }
             let ttl_ms = if self.is_grant_late.load(Relaxed) { LATE_MS } else { ttl_ms };
             if path != "/v1/locks" {
@@ -203,6 +210,36 @@ async fn lost_grants_end_in_unknown_outcome_after_timeout() {
         assert!(reason.contains("no work has started; use a longer TTL"), "{reason}");
         node.until("it is released", |node| !node.released().is_empty()).await;
     }
+}
+
+#[tokio::test]
+async fn call_that_its_own_lost_grant_blocks_ends_in_unknown_outcome() {
+    for is_named in [false, true] {
+        let (node, client) = Node::start_with(TIMEOUT).await;
+        node.late_grants.store(1, Relaxed);
+        node.is_held_afterwards.store(true, Relaxed);
+        let result = if is_named {
+            client.holder("run 17").acquire("lock0", 60 * TTL, Duration::ZERO).await.map(drop)
+        } else {
+            client.lock("lock0").ttl(60 * TTL).acquire().await.map(drop)
+        };
+        let Err(ClientError::Unknown(reason)) = result else { panic!("{result:?}") };
+        assert!(reason.contains("in its minimum hold"), "{reason}");
+    }
+}
+
+#[tokio::test]
+async fn grant_with_enough_time_left_survives_failed_initial_renewal() {
+    let (node, client) = Node::start_with(TTL).await;
+    node.is_silent.store(true, Relaxed);
+    let request = AcquireRequest { ttl_ms: TtlMs::Ms(480_000), ..AcquireRequest::default() };
+    let (mut granted, deadline) = client.acquire("lock0", request).await.expect("granted");
+
+    // The deadline covers only four fifths of the lease, so the client renews it first.
+    granted.remaining_ms = Some(600_000);
+    let lock = client.keep(vec![granted], deadline, None).await.expect("the lock is held");
+    assert!(lock.is_held());
+    assert!(node.renewals.load(Relaxed) > 0);
 }
 
 #[tokio::test]

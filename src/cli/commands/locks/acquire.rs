@@ -249,6 +249,7 @@ async fn acquire_leases(
     let wait = Duration::from_millis(request.wait_ms.unwrap_or_default());
     let wait_until = since_boot().saturating_add(wait);
     let mut signals = Signals::register(&TERMINATION_SIGNALS);
+    let mut had_late_grant = false;
     loop {
         // Only a wait can outlast the TTL of the session, so only then is the session renewed.
         let session_id = if may_wait { request.session_id.clone() } else { None };
@@ -280,12 +281,16 @@ async fn acquire_leases(
             WaitEnd::Failed(failure) if matches!(failure.error, ClientError::Unknown(_)) => {
                 return Err(with_retry_advice(failure.error, &retry_flags));
             }
-            WaitEnd::Failed(failure) => return Err(request.to_error(failure)),
+            WaitEnd::Failed(failure) => {
+                let late_grant = failure.error.after_late_grant().filter(|_| had_late_grant);
+                return Err(late_grant.map_or_else(|| request.to_error(failure), CliError::from));
+            }
             // `acquire` exits with 128 plus the signal number instead of terminating by the signal.
             WaitEnd::Interrupted(error) => return Err(CliError { signal: None, ..error }),
         };
 
         client.discard_grant(&unused_leases, error, wait_until).await?;
+        had_late_grant = true;
         request.request_id = Some(request_id());
         request.wait_ms = Some(ms(wait_until.saturating_sub(since_boot())));
     }

@@ -18,9 +18,8 @@ from .failure import ConformanceError, TimingError
 
 #: This variable identifies the descendants of a driver, regardless of their process group.
 MARK = "OARLOCK_CONFORMANCE"
-#: The errors of an acquire that a slow host can cause. If a grant expires before the client can use
-#: it, the Rust client and the CLI report `lease-gone`, and the other clients report `unknown`.
-SLOW_HOST_ERRORS = ("unreachable", "unknown", "lease-gone")
+#: The errors of an acquire that a slow host can cause.
+SLOW_HOST_ERRORS = ("unreachable", "unknown")
 #: The share of a core that a throttled driver may use, as in a container with a CPU limit.
 THROTTLE_SHARE = 0.1
 #: The time for which a throttled driver runs between two pauses, and the longest pause, in seconds.
