@@ -14,10 +14,9 @@ func TestPausedClientDoesNotHedgeARequestThatHasAResponse(t *testing.T) {
 	if endpoint := os.Getenv("TEST_ENDPOINT"); endpoint != "" {
 		client := newClient(t, endpoint)
 		client.nodes.hedgeDelay, _ = time.ParseDuration(os.Getenv("TEST_HEDGE_DELAY"))
-		for i := 0; i < 3; i++ {
-			if _, err := client.Inspect(ctx, "a"); err != nil {
-				t.Fatal(err)
-			}
+		// The signal stops the threads one by one, so a second request could meet two pauses.
+		if _, err := client.Inspect(ctx, "a"); err != nil {
+			t.Fatal(err)
 		}
 		return
 	}
