@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::SocketAddr;
 
 use futures_util::FutureExt;
 use oarlock_core::command::Operation;
@@ -27,7 +28,7 @@ use crate::settings::{self, Timing};
 use crate::startup::peer_check;
 use crate::transport::NetworkFactory;
 use crate::transport::local_node::LocalNode;
-use crate::transport::stream::{Connector, Stream};
+use crate::transport::stream::{Connector, Stream, Tcp};
 
 type LeaderId = <TypeConfig as openraft::RaftTypeConfig>::LeaderId;
 
@@ -39,12 +40,15 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// An election timeout that no test reaches.
 const NEVER_MS: u64 = 600_000;
 
-/// A connector that fails every attempt and records the addresses.
+/// A connector that fails for every host name, and records it. It connects to IP addresses.
 #[derive(Default)]
-struct NoNetwork(Mutex<BTreeSet<String>>);
+struct RecordingConnector(Mutex<BTreeSet<String>>);
 
-impl Connector for NoNetwork {
-    fn connect(&self, _to: NodeId, address: String) -> BoxFuture<'static, io::Result<Stream>> {
+impl Connector for RecordingConnector {
+    fn connect(&self, to: NodeId, address: String) -> BoxFuture<'static, io::Result<Stream>> {
+        if address.parse::<SocketAddr>().is_ok() {
+            return Tcp.connect(to, address);
+        }
         self.0.lock().expect("unpoisoned").insert(address);
         std::future::ready(Err(io::ErrorKind::ConnectionRefused.into())).boxed()
     }
@@ -67,7 +71,7 @@ pub(crate) struct Node {
     pub(crate) raft: RaftHandle,
     pub(crate) machine: MachineHandle,
     pub(crate) replicator: Arc<RaftReplicator>,
-    connector: Arc<NoNetwork>,
+    connector: Arc<RecordingConnector>,
     pub(crate) running: JoinHandle<()>,
 }
 
@@ -87,7 +91,7 @@ impl Node {
         let facts = LogFacts { has: &|id| log.has(id), last_purged };
         let fatal = Arc::new(|why: &str| panic!("{why}"));
         let (state, machine) = recovery::open(&options, snapshots, &facts, fatal).expect("a state");
-        let connector = Arc::new(NoNetwork::default());
+        let connector = Arc::new(RecordingConnector::default());
         let identity = Identity { cluster_id: CLUSTER, node_id: 1, ..Identity::default() };
         let local = LocalNode::new(1, vec![(1, "p1:1".to_owned())], Some(identity));
         let peers = Peers::new(local, Arc::clone(&connector) as Arc<dyn Connector>);

@@ -10,4 +10,5 @@ mod late_requests;
 mod reverse;
 mod rpcs;
 mod slow_follower;
+mod slow_hashes;
 mod timeouts;
