@@ -49,7 +49,7 @@ class Checker(unittest.TestCase):
         check_history([reported(1, 10, "lost 20 late", "gone 50"), reported(2, 20)], StallMonitor())
 
     def test_only_errors_that_a_slow_host_can_cause_are_retried(self) -> None:
-        for kind, expected in [("lease-gone", TimingError), ("unknown", TimingError), ("held", ConformanceError)]:
+        for kind, expected in [("unreachable", TimingError), ("unknown", TimingError), ("held", ConformanceError)]:
             with self.subTest(kind=kind):
                 with self.assertRaises(ConformanceError) as raised:
                     reported(1, 10, f"refused {kind} 20").check()
