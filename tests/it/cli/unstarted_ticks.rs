@@ -51,7 +51,8 @@ fn tick_fails_if_its_start_is_interrupted() {
 fn tick_fails_if_its_late_grant_cannot_be_renewed() {
     let shell = Shell::new();
     let lock = "unstarted/late";
-    let (job, proxy) = start_without_response(&shell, lock, "--timeout 4s");
+    // The renewal must keep failing until the lock counts as lost.
+    let (job, proxy) = start_without_response(&shell, lock, "--timeout 8s");
 
     // A grant with less than 90 % of its TTL left is renewed before the command starts.
     eventually("the grant is late", || {
