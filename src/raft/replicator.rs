@@ -33,6 +33,7 @@ mod staleness;
 mod tick;
 mod transfer;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -116,6 +117,8 @@ pub struct RaftReplicator {
     /// Result of the latest comparison of state hashes.
     hash_check: Mutex<HashCheckResult>,
     stall_detector: Mutex<StallDetector>,
+    /// The last time at which this node had a connection for forwarding to each member.
+    connected_at: Mutex<BTreeMap<NodeId, Instant>>,
     is_saving_vote: watch::Receiver<bool>,
     election_blocks: Mutex<ElectionBlocks>,
     /// Duration of the latest sync of this node's vote, up to `slow_votes::DISK_WAIT_MAX`.
@@ -158,6 +161,7 @@ impl RaftReplicator {
             staleness_tracker: Mutex::new(staleness_tracker),
             hash_check: Mutex::default(),
             stall_detector: Mutex::default(),
+            connected_at: Mutex::default(),
             is_saving_vote: params.is_saving_vote,
             election_blocks: Mutex::default(),
             vote_sync_time: Mutex::default(),
@@ -696,7 +700,7 @@ impl Replicator for RaftReplicator {
     }
 
     fn can_forward_to(&self, node: NodeId) -> bool {
-        self.peers.can_forward_to(node)
+        self.peers.can_forward_to(node) || self.was_connected_recently(node)
     }
 
     fn staleness(&self) -> Option<Duration> {

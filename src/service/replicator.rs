@@ -290,7 +290,8 @@ pub trait Replicator: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Returns whether there is an open connection on which a request can be forwarded to `node`.
+    /// Returns whether there is a connection on which a request can be forwarded to `node`. An
+    /// interruption that is shorter than a failover does not count.
     fn can_forward_to(&self, _node: NodeId) -> bool {
         true
     }

@@ -77,6 +77,16 @@ fn leader_that_cannot_connect_keeps_its_waiters_as_a_follower() {
 }
 
 #[test]
+fn followers_stay_ready_while_they_wait_for_the_lease_of_a_crashed_leader() {
+    let mut fixture = cluster_with_leader(LEADER);
+    idle(&mut fixture, 1_000);
+    let survival = Survival::Everything;
+    fixture.cluster.step(HEALING, &Step::Crash { node: LEADER, survival, away_ms: TIMEOUT_MS });
+    idle(&mut fixture, 500);
+    assert_eq!([readiness(&fixture, 1), readiness(&fixture, 3)], [Ok(()), Ok(())]);
+}
+
+#[test]
 fn distant_regions_keep_their_leader_and_replace_it_after_a_crash() {
     let mut fixture = cluster_with_leader(LEADER);
     let term = fixture.term(LEADER);

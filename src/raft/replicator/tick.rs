@@ -9,6 +9,7 @@ use oarlock_core::ids::Revision;
 use oarlock_core::machine::Machine;
 use oarlock_service::replicator::MemberStatus;
 use oarlock_service::rpc::messages::NodeId;
+use oarlock_storage::mutex::lock;
 
 use super::transfer::acknowledged_within;
 use super::{RaftReplicator, ticks_every};
@@ -19,6 +20,9 @@ use crate::startup::peer_check;
 /// After this many leader leases without a leader, a node dials all members to find out whether it
 /// was removed.
 const LEADERLESS_LEASES: u32 = 4;
+
+/// Number of leader leases within which a new leader is usually known.
+const FAILOVER_LEASES: u32 = 2;
 
 impl RaftReplicator {
     /// Runs the housekeeping loop. Never returns.
@@ -56,8 +60,22 @@ impl RaftReplicator {
             ticks.tick().await;
             for member in self.members().iter().filter(|member| member.id != self.node_id) {
                 self.peers.keep_connected(member.id);
+                if self.peers.can_forward_to(member.id) {
+                    lock(&self.connected_at).insert(member.id, clock::now());
+                }
             }
         }
+    }
+
+    /// Returns whether this node could forward to the member within the time of a failover.
+    ///
+    /// A crash of the leader closes all its connections. If every follower failed its readiness
+    /// check at that moment, a load balancer could drop all clients.
+    pub(super) fn was_connected_recently(&self, member: NodeId) -> bool {
+        let Some(connected_at) = lock(&self.connected_at).get(&member).copied() else {
+            return false;
+        };
+        clock::now().saturating_duration_since(connected_at) < FAILOVER_LEASES * self.leader_lease
     }
 
     /// Passes the removed members and the recorded incarnations to the transport, if any cluster
