@@ -1,4 +1,4 @@
-//! The peer listener: admits connections, and passes each to a [session](super::session).
+//! The peer listener: admits connections, and passes each to a `session`.
 
 use std::io;
 use std::sync::{Arc, Mutex};
