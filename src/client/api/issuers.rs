@@ -12,7 +12,7 @@ use crate::request::json::encode;
 use crate::wire::{IssuerChanged, IssuerRequest, Issuers};
 
 impl Client {
-    /// Lists the issuers, as seen by the responding node.
+    /// Lists the issuers.
     pub async fn issuers(&self) -> Result<Issuers, ClientError> {
         self.get("/v1/issuers").await
     }

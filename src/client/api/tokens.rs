@@ -16,7 +16,7 @@ use crate::wire::{
 };
 
 impl Client {
-    /// Lists the tokens, without their secrets, as seen by the responding node.
+    /// Lists the tokens, without their secrets.
     pub async fn tokens(&self) -> Result<AccessTokens, ClientError> {
         self.get("/v1/tokens").await
     }

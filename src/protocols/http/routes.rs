@@ -272,7 +272,7 @@ fn access_routes() -> Vec<(Route, Methods, Summaries)> {
     vec![
         (
             Route::new("/v1/tokens", route_actions::ADMINISTER),
-            get(sync_handler(tokens::list)).post(tokens::create),
+            get(tokens::list).post(tokens::create),
             &[("GET", "List access tokens, without their secrets"), ("POST", "Create an access token")],
         ),
         // Public, because no administrator exists yet. The handler accepts only local users of the
@@ -289,12 +289,12 @@ fn access_routes() -> Vec<(Route, Methods, Summaries)> {
         ),
         (
             Route::new("/v1/identities", route_actions::ADMINISTER),
-            get(sync_handler(identities::list)).post(identities::change),
+            get(identities::list).post(identities::change),
             &[("GET", "List the stored permissions and quotas of identities"), ("POST", "Change or remove identities, with all their tokens")],
         ),
         (
             Route::new("/v1/issuers", route_actions::ADMINISTER),
-            get(sync_handler(issuers::list)).post(issuers::put),
+            get(issuers::list).post(issuers::put),
             &[("GET", "List the issuers of JWTs, and the state of their keys"), ("POST", "Add or change an issuer of JWTs")],
         ),
         (

@@ -1,5 +1,5 @@
 //! Brings this node's state up to date before a request is rejected for something that the node
-//! does not know.
+//! does not know, and before the node lists credentials from its own state.
 //!
 //! A follower applies an entry some time after the leader has acknowledged it. A client can
 //! therefore present a new access token, or release a new lease, before the follower has it. The
@@ -23,6 +23,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::Service;
 use crate::access::break_glass;
+use crate::request::RequestContext;
+use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcRequest};
 
 /// Time limit of a catch-up. It covers a typical failover, and is shorter than the 2 s timeout of
@@ -56,6 +58,20 @@ impl Service {
 
         let has_succeeded = async { round.wait_for(|has_succeeded| *has_succeeded).await.is_ok() };
         timeout(CATCH_UP_TIMEOUT, has_succeeded).await.unwrap_or(false)
+    }
+
+    /// Catches up with the leader, and waits for an election as long as any other request would. A
+    /// read of this node's state is then linearizable.
+    pub async fn catch_up_within(&self, context: &RequestContext) -> Result<(), ServiceError> {
+        let attempts = async {
+            while !self.catch_up().await {
+                if self.is_draining() {
+                    return Err(ServiceError::ShuttingDown);
+                }
+            }
+            Ok(())
+        };
+        timeout(context.deadline(), attempts).await.unwrap_or(Err(ServiceError::NoLeader))
     }
 
     /// Waits until this node has applied the leader's current log position. The caller sets the

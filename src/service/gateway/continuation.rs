@@ -9,7 +9,7 @@ use oarlock_core::ids::{LockName, Metadata, Payload, RequestId};
 use oarlock_core::named::EditTarget;
 use oarlock_core::query::KeyView;
 use oarlock_core::time::LeaseTime;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use crate::Service;
 use crate::access::caller::Caller;
@@ -198,19 +198,6 @@ impl Service {
         self.replicator.with_machine(|machine| {
             Continuation { origin: &jwt.origin, key: caller.key(), machine, now }.decide(request)
         })
-    }
-
-    /// Catches up with the leader, and waits for an election as long as any other request would.
-    async fn catch_up_within(&self, context: &RequestContext) -> Result<(), ServiceError> {
-        let attempts = async {
-            while !self.catch_up().await {
-                if self.is_draining() {
-                    return Err(ServiceError::ShuttingDown);
-                }
-            }
-            Ok(())
-        };
-        timeout(context.deadline(), attempts).await.unwrap_or(Err(ServiceError::NoLeader))
     }
 }
 

@@ -30,8 +30,10 @@ const ACCESS_FILE_LIMITS: BodyLimits = BodyLimits {
 /// Maximum number of warnings in a response. Each permission in a file can cause one.
 const WARNINGS_MAX: usize = 2_000;
 
-pub(crate) fn list(request: &ApiRequest) -> Result<Response, ApiError> {
+pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
     request.query(&[])?;
+    request.app.service.catch_up_within(&request.app.request).await?;
+
     let mut response = wire::Identities::default();
     for (name, settings) in request.app.service.identities() {
         let mut identity = wire::IdentitySettings::default();

@@ -18,8 +18,9 @@ use crate::net::http::json_response;
 /// Maximum number of CA certificates per issuer.
 const AUTHORITIES_MAX: usize = 16;
 
-pub(crate) fn list(request: &ApiRequest) -> Result<Response, ApiError> {
+pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
     request.query(&[])?;
+    request.app.service.catch_up_within(&request.app.request).await?;
 
     let now_ms = request.app.service.cluster_wall_ms();
     let mut response = wire::Issuers::default();

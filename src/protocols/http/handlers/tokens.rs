@@ -23,8 +23,10 @@ use crate::http::wire::problems;
 use crate::net::http::json_response;
 use crate::net::protocol::Peer;
 
-pub(crate) fn list(request: &ApiRequest) -> Result<Response, ApiError> {
+pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
     request.query(&[])?;
+    request.app.service.catch_up_within(&request.app.request).await?;
+
     let mut response = CredentialList::default();
     let service = &request.app.service;
     for (credential, expires_in_ms) in service.credentials() {

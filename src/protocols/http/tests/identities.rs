@@ -1,5 +1,6 @@
 //! Identities: their stored permissions and quotas, and their usage.
 
+use oarlock_service::replicator::Leadership;
 use serde_json::{Value, json};
 
 use super::Node;
@@ -252,4 +253,15 @@ async fn change_of_identities_does_not_leave_only_administrator_that_expires_soo
     // All administrators now expire soon, so only the latest is protected.
     assert_eq!(remove(&json!("hours")).await, 409);
     assert_eq!(remove(&json!("hour")).await, 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_without_leader_lists_no_credentials_from_its_own_state() {
+    let shared = SharedNode::new().await;
+    shared.node.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
+    for path in ["/v1/tokens", "/v1/identities", "/v1/issuers"] {
+        let (status, response) =
+            shared.node.send_json("GET", path, Value::Null, &shared.admin).await;
+        assert_eq!(status, 503, "{path}: {response}");
+    }
 }
