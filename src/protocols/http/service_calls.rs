@@ -189,7 +189,7 @@ impl App {
         if self.is_multiplexed {
             let _ = tokio::time::timeout(MULTIPLEXED_WAIT_MAX, self.client.wait_for_eof()).await;
             self.until_waiter_is_queued(&waiter).await;
-            if self.client.is_eof() {
+            if self.client.has_closed() {
                 self.service.report_client_closed(waiter.lease_id).await;
             }
             // The outcome is unknown, because the lock may be granted at this very moment.
@@ -203,7 +203,9 @@ impl App {
             abort_delay = None;
             self.until_waiter_is_queued(&waiter).await;
         }
-        self.service.report_client_closed(waiter.lease_id).await;
+        if self.client.has_closed() {
+            self.service.report_client_closed(waiter.lease_id).await;
+        }
 
         drop(abort_delay);
         self.client.abort_on_eof();

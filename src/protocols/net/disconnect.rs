@@ -59,6 +59,8 @@ struct ClientState {
     /// Set once the client has used a protocol whose clients have only one address.
     has_one_address: AtomicBool,
     is_eof: AtomicBool,
+    /// Set if the input has ended because the network lost the connection.
+    is_lost: AtomicBool,
     eof_signal: Notify,
     cancellation: Cancellation,
     pauses: Arc<ProcessPauseDetector>,
@@ -142,6 +144,12 @@ impl Client {
 
     pub(crate) fn is_eof(&self) -> bool {
         self.0.is_eof.load(Ordering::Acquire)
+    }
+
+    /// Whether the client itself has ended the connection. After a keep-alive timeout, it may instead
+    /// be on its way to another node.
+    pub(crate) fn has_closed(&self) -> bool {
+        self.is_eof() && !self.0.is_lost.load(Ordering::Acquire)
     }
 
     pub(crate) async fn wait_for_eof(&self) {
@@ -229,6 +237,10 @@ impl AsyncRead for WatchedStream {
             Ok(()) if !is_eof => self.idle_since = None,
             // An error such as a reset cannot be a half-close, whatever its timing.
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
+                // A process that exits with unread data resets its connection.
+                if error.kind() != io::ErrorKind::ConnectionReset {
+                    self.client.0.is_lost.store(true, Ordering::Release);
+                }
                 self.client.record_eof(true);
                 return Poll::Ready(Err(error));
             }

@@ -1,5 +1,8 @@
 //! Clients that disconnect while their requests wait: for an election, a paused process or a lock.
 
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -8,7 +11,7 @@ use futures_util::FutureExt as _;
 use hyper::client::conn::http2::handshake;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use oarlock_service::replicator::Leadership;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, ReadBuf, duplex};
 use tokio::time::{sleep, timeout};
 
 use super::Node;
@@ -144,6 +147,45 @@ async fn waiter_that_closes_its_connection_leaves_queue_before_its_grace_ends() 
         sleep(Duration::from_secs(2)).await;
         assert_eq!(waiters(), 1, "{request}");
         sleep(Duration::from_secs(2)).await;
+        assert_eq!(waiters(), 0, "{request}");
+    }
+}
+
+/// Fails at the end of its input, like a socket whose keep-alive probes get no response.
+struct TimesOutAtEnd(DuplexStream);
+
+impl AsyncRead for TimesOutAtEnd {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let capacity = buffer.remaining();
+        ready!(Pin::new(&mut self.0).poll_read(context, buffer))?;
+        let has_ended = buffer.remaining() == capacity;
+        Poll::Ready(if has_ended { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiter_keeps_its_grace_when_its_connection_times_out() {
+    let wait = r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000,"grace_ms":20000}"#;
+    let acquire = post("/v1/locks/a", wait);
+    let with_events = acquire.replacen("host: x", "host: x\r\naccept: text/event-stream", 1);
+
+    for request in for_both_parsers(&acquire).into_iter().chain([with_events]) {
+        let node = Node::new();
+        let waiters = || node.service.node_state().totals.leases_waiting;
+        node.acquire("/v1/locks/a").await;
+        let (mut client, server) = duplex(1 << 16);
+        node.serve(Box::new(tokio::io::join(TimesOutAtEnd(server), tokio::io::sink())));
+        client.write_all(request.as_bytes()).await.expect("a write");
+        sleep(Duration::from_millis(1_500)).await;
+
+        drop(client);
+        sleep(Duration::from_secs(19)).await;
+        assert_eq!(waiters(), 1, "{request}");
+        sleep(Duration::from_secs(3)).await;
         assert_eq!(waiters(), 0, "{request}");
     }
 }

@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 
 use super::Node;
 use crate::net::http::{AuthResult, HttpProtocol, HttpRequest, typed_response};
-use crate::net::protocol::{CloseReason, Peer, Protocol as _};
+use crate::net::protocol::{ClientStream, CloseReason, Peer, Protocol as _};
 
 /// A mounted protocol that responds with the caller's name, or with the authentication error.
 struct Mirror;
@@ -44,6 +44,11 @@ impl Node {
 
     pub(super) fn connect(&self) -> DuplexStream {
         let (client, server) = duplex(1 << 16);
+        self.serve(Box::new(server));
+        client
+    }
+
+    pub(super) fn serve(&self, stream: ClientStream) {
         let address = "127.0.0.1:5".parse().expect("an address");
         let peer = Peer {
             address,
@@ -53,8 +58,7 @@ impl Node {
             write_timeout: crate::net::slow_reader::WriteTimeoutMode::default(),
         };
         let never = pending::<CloseReason>();
-        tokio::spawn(self.api.connection(Box::new(server), peer, Box::pin(never)));
-        client
+        tokio::spawn(self.api.connection(stream, peer, Box::pin(never)));
     }
 }
 
