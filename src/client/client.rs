@@ -12,6 +12,7 @@
 //!  transport   connections, the ranking of nodes, hedging
 //!  auth        credentials, and their replacement at run time
 //!  net         addresses, DNS, proxies, TLS settings
+//!  host        clocks, randomness and the resolver
 //! ```
 
 use std::borrow::Cow;

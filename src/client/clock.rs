@@ -5,8 +5,9 @@
 use std::time::Duration;
 
 pub(crate) use oarlock_core::time::ms;
-use oarlock_platform::platform;
 use tokio::time::sleep;
+
+use crate::host::with_host;
 
 /// Maximum sleep between clock reads. Timers stop while the host is suspended, so a longer timer
 /// would fire that much later after resume.
@@ -15,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time since boot, suspension included: the clock of [`Trust::until`](crate::Trust::until). All
 /// processes of a machine read the same time.
 pub fn since_boot() -> Duration {
-    platform().since_boot()
+    with_host(|host| host.since_boot())
 }
 
 /// Sleeps until that time since boot. After a suspension it wakes within a second.

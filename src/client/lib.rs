@@ -13,6 +13,8 @@ mod clock;
 mod config;
 mod error;
 pub mod fence;
+#[doc(hidden)]
+pub mod host;
 mod lease_deadline;
 mod lock;
 mod net;
@@ -40,7 +42,10 @@ pub use lock::once::{is_tick_taken, shortest_hold, tick_of_now};
 pub use net::endpoint::Endpoint;
 pub use net::tls::Certified;
 #[doc(hidden)]
-pub use net::{dial::dial, dns::resolve};
+pub use net::{
+    dial::{ByteStream, Connector, dial},
+    dns::resolve,
+};
 pub use request::id::request_id;
 pub use transport::event_stream::StreamEvent;
 pub use transport::socket::Socket;

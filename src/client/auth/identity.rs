@@ -8,20 +8,17 @@ use hyper::header::HeaderValue;
 use oarlock_text::jwt;
 use oarlock_text::text::{self, DecodeError};
 use rustls::ClientConfig;
-use tokio::io::DuplexStream;
 
 use crate::auth::id_token::RefreshedIdToken;
 use crate::auth::jwt_fallback::{JwtFallback, is_jwt};
 use crate::error::BadIdentity;
+use crate::net::dial::Connector;
 use crate::net::endpoint::Endpoint;
 use crate::net::proxy::Proxy;
 use crate::net::tls::{self, Certified};
 
 /// Callback that loads the current identity, or returns `None` if it is unavailable.
 pub(crate) type IdentitySource = Arc<dyn Fn() -> Option<Identity> + Send + Sync>;
-
-/// Opens a connection to an in-memory fake of a cluster.
-pub(crate) type Connector = Arc<dyn Fn() -> DuplexStream + Send + Sync>;
 
 /// The credentials, TLS settings and proxy of a client. The default is anonymous, and connects
 /// directly. The `Debug` output contains no secrets.
@@ -109,6 +106,13 @@ impl Identity {
         let former = jwt::find_all(jwt).next().and_then(bearer_header);
         self.jwt_fallback.on_new_token(former.as_ref(), self.authorization.as_ref());
         self
+    }
+
+    /// Replaces TCP, TLS and the proxy with a network in memory.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_connector(self, connector: Connector) -> Self {
+        Self { in_memory: Some(connector), ..self }
     }
 
     /// Enables TLS. Each node must present a certificate from this CA (PEM) that is valid for the

@@ -1,11 +1,12 @@
 //! Runs a scheduled job once per tick, although multiple hosts start it.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use crate::acquire::id_source::IdSource;
 use crate::client::Client;
 use crate::clock::ms;
 use crate::error::{AcquireError, ClientError};
+use crate::host::with_host;
 use crate::lease_deadline::Trust;
 use crate::lock::builder::TTL;
 use crate::lock::default_owner;
@@ -113,9 +114,7 @@ impl Client {
 /// must send the same value, so that a delay, such as that of a rate limit, does not move the start
 /// to another tick.
 pub fn tick_of_now(every: Duration) -> Once {
-    #[expect(clippy::disallowed_methods, reason = "schedules follow the wall clock")]
-    let now = SystemTime::now();
-    Once::new(ms(every), now.duration_since(UNIX_EPOCH).ok().map(ms))
+    Once::new(ms(every), with_host(|host| host.since_epoch()).map(ms))
 }
 
 /// The minimum hold time that replaces ticks below feature level 7: 90 % of the period. The rest

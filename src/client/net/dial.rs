@@ -5,8 +5,11 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -16,17 +19,35 @@ use crate::net::dns::resolve;
 /// Delay between the connection attempts to successive addresses of a name.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
 
+/// A connection on which HTTP can run.
+pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for S {}
+
+/// Connects to an address in a network that exists only in memory: that of a fake cluster, or of
+/// the simulation.
+pub type Connector = Arc<dyn Fn(SocketAddr) -> Connecting + Send + Sync>;
+
+type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn ByteStream>>> + Send>>;
+
 /// Connects to `host:port`. The caller limits the time, and a DNS lookup continues after that.
 pub async fn dial(address: &str) -> io::Result<TcpStream> {
     let addresses = resolve(address, Duration::MAX).await.map_err(io::Error::other)?;
-    connect_any(&addresses).await
+    connect_any(&addresses, TcpStream::connect).await
 }
 
 /// Tries the addresses in order, and returns the first connection or the last error.
-pub(crate) async fn connect_any(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+pub(crate) async fn connect_any<Stream, Attempt>(
+    addresses: &[SocketAddr],
+    connect: impl Fn(SocketAddr) -> Attempt,
+) -> io::Result<Stream>
+where
+    Stream: Send + 'static,
+    Attempt: Future<Output = io::Result<Stream>> + Send + 'static,
+{
     // Most hosts have one address, which needs no further task.
     if let [address] = addresses {
-        return TcpStream::connect(address).await;
+        return connect(*address).await;
     }
 
     let mut untried = addresses.iter().copied();
@@ -34,7 +55,7 @@ pub(crate) async fn connect_any(addresses: &[SocketAddr]) -> io::Result<TcpStrea
     let mut last_error = io::ErrorKind::AddrNotAvailable.into();
     loop {
         if let Some(address) = untried.next() {
-            attempts.spawn(TcpStream::connect(address));
+            attempts.spawn(connect(address));
         }
 
         // The next attempt starts after the delay, or as soon as another one has failed.
@@ -71,7 +92,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let listening = listener.local_addr().expect("an address");
 
-        let stream = connect_any(&[refusing, listening]).await.expect("connected");
+        let stream =
+            connect_any(&[refusing, listening], TcpStream::connect).await.expect("connected");
         assert_eq!(stream.peer_addr().expect("a peer"), listening);
     }
 }

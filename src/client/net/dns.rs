@@ -4,14 +4,11 @@
 //! may take, and it fails if all are down. The addresses have rarely changed then. A lookup
 //! therefore continues after its caller has timed out, and the last addresses of each name are kept.
 //!
-//! The system's resolver blocks, and cannot be canceled. Each lookup has a dedicated thread, because
-//! in tokio's blocking pool it could wait behind the application's work, and would delay the
-//! shutdown of the runtime. At most one lookup per name runs at a time.
+//! At most one lookup per name runs at a time.
 
-use std::collections::BTreeMap;
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs as _};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::net::SocketAddr;
+use std::sync::PoisonError;
 use std::time::Duration;
 
 use oarlock_text::text;
@@ -19,19 +16,10 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::error::describe_io_error;
+use crate::host::{CacheEntry, with_host};
 
 /// Time to wait for a lookup before the kept addresses are used.
 const LOOKUP_WAIT: Duration = Duration::from_millis(100);
-
-/// The lookup state of one host name. Its channel notifies at the end of each lookup.
-#[derive(Default)]
-struct CacheEntry {
-    /// The result of the last successful lookup. The ports are 0.
-    addresses: Vec<SocketAddr>,
-    /// The reason of the last failed lookup.
-    error: Option<String>,
-    is_lookup_running: bool,
-}
 
 impl CacheEntry {
     /// Says why the name has no address, or returns `None` if it has one.
@@ -46,13 +34,11 @@ impl CacheEntry {
     }
 }
 
-fn cache() -> MutexGuard<'static, BTreeMap<String, watch::Sender<CacheEntry>>> {
-    static CACHE: Mutex<BTreeMap<String, watch::Sender<CacheEntry>>> = Mutex::new(BTreeMap::new());
-    CACHE.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn entry_of(host: &str) -> watch::Sender<CacheEntry> {
-    cache().entry(host.to_owned()).or_default().clone()
+fn entry_of(name: &str) -> watch::Sender<CacheEntry> {
+    with_host(|host| {
+        let mut entries = host.dns_cache().0.lock().unwrap_or_else(PoisonError::into_inner);
+        entries.entry(name.to_owned()).or_default().clone()
+    })
 }
 
 /// Resolves `host:port` to at least one address. Waits for up to `time_limit` if the name has never
@@ -95,8 +81,10 @@ pub(crate) fn prefetch(address: &str) {
 /// Says why `host:port` has no address, if it has been looked up without success so far.
 pub(crate) fn lookup_problem(address: &str) -> Option<String> {
     let (host, _port) = split_name(address)?;
-    let entry = cache().get(host)?.clone();
-    entry.borrow().problem(host)
+    let sender = entry_of(host);
+    let entry = sender.borrow();
+    let was_looked_up = entry.is_lookup_running || entry.error.is_some();
+    if was_looked_up { entry.problem(host) } else { None }
 }
 
 /// Splits `host:port`. Returns `None` if there is no port, or if the host is an IP address.
@@ -109,9 +97,10 @@ fn split_name(address: &str) -> Option<(&str, u16)> {
 }
 
 /// Starts a lookup, unless one is running.
-fn start_lookup(host: &str) {
+fn start_lookup(name: &str) {
+    let entry = entry_of(name);
     let mut was_running = false;
-    entry_of(host).send_if_modified(|entry| {
+    entry.send_if_modified(|entry| {
         was_running = std::mem::replace(&mut entry.is_lookup_running, true);
         false
     });
@@ -119,21 +108,19 @@ fn start_lookup(host: &str) {
         return;
     }
 
-    let name = host.to_owned();
-    let thread = std::thread::Builder::new().name("oarlock-dns".to_owned());
-    let spawned = thread.spawn(move || {
-        let result = (name.as_str(), 0).to_socket_addrs().map(Vec::from_iter);
-        finish_lookup(&name, result);
-    });
-    if let Err(error) = spawned {
-        let reason = format!("cannot start a thread; check `ulimit -u`: {error}");
-        finish_lookup(host, Err(io::Error::other(reason)));
+    let finish = Box::new(move |result| publish(&entry, result));
+    if let Err(error) = with_host(|host| host.start_lookup(name, finish)) {
+        finish_lookup(name, Err(error));
     }
 }
 
-/// Publishes the result of a lookup. After a failure, the old addresses stay.
 pub(crate) fn finish_lookup(host: &str, result: io::Result<Vec<SocketAddr>>) {
-    entry_of(host).send_modify(|entry| {
+    publish(&entry_of(host), result);
+}
+
+/// Publishes the result of a lookup. After a failure, the old addresses stay.
+fn publish(entry: &watch::Sender<CacheEntry>, result: io::Result<Vec<SocketAddr>>) {
+    entry.send_modify(|entry| {
         entry.is_lookup_running = false;
         match result {
             Ok(addresses) if !addresses.is_empty() => entry.addresses = addresses,

@@ -15,16 +15,19 @@ mod table;
 mod ticks;
 
 use std::io;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use tokio::io::duplex;
 use tokio::sync::watch;
 
 use self::process::DevProcess;
 pub use self::server::FakeNode;
+use crate::auth::identity::Identity;
 use crate::client::{Client, Revocations};
 use crate::config::options::Options;
+use crate::net::dial::ByteStream;
 use crate::wire::{AcquireRequest, Holder, Lease, TtlMs};
 
 /// Buffer size of an in-memory connection, in each direction.
@@ -42,17 +45,20 @@ pub struct TestCluster {
 impl TestCluster {
     /// Creates a fake that needs no binary and no socket.
     pub fn in_memory() -> Self {
-        // Distinct endpoints keep the local wait queues of concurrent tests apart.
-        static CREATED: AtomicU64 = AtomicU64::new(0);
-        let endpoints = vec![format!("fake-{}.invalid:0", CREATED.fetch_add(1, Relaxed))];
-        let mut options = Options { endpoints, ..Options::default() };
+        // Distinct endpoints keep the local wait queues of concurrent tests apart. An IP address
+        // needs no lookup, and nothing can listen on port 0.
+        static CREATED: AtomicU32 = AtomicU32::new(0);
+        let ip = Ipv4Addr::from_bits(Ipv4Addr::LOCALHOST.to_bits() + CREATED.fetch_add(1, Relaxed));
 
         let node = FakeNode::default();
-        options.identity.in_memory = Some(Arc::new(move || {
+        let identity = Identity::default().with_connector(Arc::new(move |_address| {
             let (client_end, node_end) = duplex(PIPE_BYTES);
             tokio::spawn(node.clone().serve(node_end));
-            client_end
+            let stream: Box<dyn ByteStream> = Box::new(client_end);
+            Box::pin(std::future::ready(Ok(stream)))
         }));
+        let options =
+            Options { endpoints: vec![format!("{ip}:0")], identity, ..Options::default() };
         Self { options, revocations: watch::Sender::default(), _process: None }
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use hyper::StatusCode;
 use tokio::time::{Instant, sleep};
 
+use crate::host::with_host;
 use crate::transport::connection::RawResponse;
 use crate::transport::nodes::Nodes;
 use crate::wire::ProblemExtensions;
@@ -20,12 +21,10 @@ pub(super) const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
 /// Returns a random duration between 50 % and 100 % of `delay`, so that clients do not retry in
 /// lockstep.
 pub(crate) fn jitter(delay: Duration) -> Duration {
-    // If there is no randomness, the byte stays at its maximum, and the full delay is used.
-    let mut random = [255; 1];
-    let _ = getrandom::fill(&mut random);
+    let [random_byte, ..] = with_host(|host| host.random_u128()).to_le_bytes();
 
     // The byte scales the second half of the delay.
-    delay / 2 + delay * u32::from(random[0]) / (2 * 255)
+    delay / 2 + delay * u32::from(random_byte) / (2 * 255)
 }
 
 /// The exponentially growing delay before the client retries a request after it has failed at all

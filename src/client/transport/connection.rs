@@ -160,10 +160,7 @@ impl HttpConnection {
             headers.insert(HeaderName::from_static(name), value);
         }
 
-        let sender = match &identity.in_memory {
-            Some(connect) => start_http(connect()).await?,
-            None => start_http(identity.open(endpoint, address_offset).await?).await?,
-        };
+        let sender = start_http(identity.open_stream(endpoint, address_offset).await?).await?;
 
         Ok(Self {
             purpose,

@@ -12,7 +12,7 @@
 //! only briefly. It then continues on a dedicated connection. If an old node or a proxy rejects the
 //! upgrade, every request uses a dedicated connection.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,10 +27,12 @@ use tokio::time::timeout;
 
 use crate::auth::identity::Identity;
 use crate::clock::since_boot;
+use crate::net::dial::ByteStream;
 use crate::net::endpoint::Endpoint;
 use crate::net::proxy::read_head;
 use crate::transport::connection::{AttemptError, RESPONSE_BYTES_MAX, RawResponse, SendState};
-use crate::transport::socket::Socket;
+
+type Socket = Box<dyn ByteStream>;
 
 /// Maximum request size that a node accepts on a multiplexed connection.
 const REQUEST_BYTES_MAX: usize = 4 * 1024;
@@ -81,7 +83,7 @@ struct PipelineState {
     /// time, which takes a few milliseconds.
     ordered: VecDeque<oneshot::Sender<RawResponse>>,
     /// Response channels of numbered requests, whose responses may arrive out of order.
-    numbered: HashMap<usize, oneshot::Sender<RawResponse>>,
+    numbered: BTreeMap<usize, oneshot::Sender<RawResponse>>,
     /// The last number used, or `None` if the node does not support numbered requests.
     last_number: Option<usize>,
     /// Time of the last request, since boot.
@@ -132,14 +134,13 @@ impl MultiplexedConnection {
         address_offset: usize,
         identity: &Identity,
     ) -> Option<Self> {
-        // The in-memory fake has no socket. Requests on this connection have plain paths, which a
-        // gateway or proxy could not route.
-        if identity.in_memory.is_some() || !identity.target_prefix(endpoint).is_empty() {
+        // Requests on this connection have plain paths, which a gateway or proxy could not route.
+        if !identity.target_prefix(endpoint).is_empty() {
             return None;
         }
 
         // The cause of a failure does not matter: requests continue on dedicated connections.
-        let mut socket = identity.open(endpoint, address_offset).await.ok()?;
+        let mut socket = identity.open_stream(endpoint, address_offset).await.ok()?;
         let upgrading = upgrade(&mut socket, endpoint.address(), identity);
         let Ok(Ok(head)) = timeout(UPGRADE_TIMEOUT, upgrading).await else { return None };
 

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use crate::auth::credentials::Credentials;
 use crate::auth::identity::Identity;
 use crate::clock::since_boot;
+use crate::host::with_host;
 use crate::net::dns;
 use crate::net::endpoint::Endpoint;
 use crate::transport::budget::{ConnectionBudget, RequestBudget};
@@ -118,11 +119,8 @@ impl Nodes {
             leader: None,
         };
 
-        // The random phase spreads the lease renewals of different clients over time. If there is
-        // no randomness, it is zero, and renewals merely coincide with those of other clients.
-        let mut random = [0; 4];
-        let _ = getrandom::fill(&mut random);
-        let renewal_phase = Duration::from_millis(u32::from_le_bytes(random).into());
+        let random_ms = with_host(|host| host.random_u128()) % (1 << 32);
+        let renewal_phase = Duration::from_millis(u64::try_from(random_ms).unwrap_or_default());
 
         Self {
             endpoints,
@@ -358,11 +356,9 @@ impl Nodes {
 
         // Resolve all endpoints now, so that a later failover does not depend on DNS. This node is
         // first, in case the process can start only one more thread.
-        if identity.in_memory.is_none() {
-            let (before, from_node) = self.endpoints.split_at(node);
-            for other in from_node.iter().chain(before) {
-                dns::prefetch(identity.first_hop(&other.endpoint));
-            }
+        let (before, from_node) = self.endpoints.split_at(node);
+        for other in from_node.iter().chain(before) {
+            dns::prefetch(identity.first_hop(&other.endpoint));
         }
 
         // A host name may resolve to multiple nodes. Skip one address for each attempt that has

@@ -2,7 +2,7 @@
 //! token may be sent to an address.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd as _;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -17,7 +17,7 @@ use tokio_rustls::client::TlsStream;
 
 use crate::auth::identity::Identity;
 use crate::error::{ClientError, describe_io_error};
-use crate::net::dial::connect_any;
+use crate::net::dial::{ByteStream, connect_any};
 use crate::net::dns;
 use crate::net::endpoint::Endpoint;
 use crate::net::tls::{self, tls_handshake};
@@ -54,13 +54,18 @@ fn insecure_error(address: &str) -> AttemptError {
     ))
 }
 
-/// Connects to `host:port`. A name may resolve to multiple nodes, so `address_offset` rotates the
+/// Resolves `host:port`. A name may resolve to multiple nodes, so `address_offset` rotates the
 /// address that is tried first.
-async fn dial(address: &str, address_offset: usize) -> Result<TcpStream, String> {
+async fn addresses_of(address: &str, address_offset: usize) -> Result<Vec<SocketAddr>, String> {
     let mut addresses = dns::resolve(address, LOOKUP_TIMEOUT).await?;
     let first_index = address_offset % addresses.len();
     addresses.rotate_left(first_index);
-    connect_step("connecting", connect_any(&addresses)).await
+    Ok(addresses)
+}
+
+async fn dial(address: &str, address_offset: usize) -> Result<TcpStream, String> {
+    let addresses = addresses_of(address, address_offset).await?;
+    connect_step("connecting", connect_any(&addresses, TcpStream::connect)).await
 }
 
 /// Disables Nagle's algorithm and enables dead peer detection.
@@ -123,7 +128,21 @@ impl Identity {
     }
 
     /// Connects to the node. `address_offset` selects among the addresses of a host name.
-    pub(crate) async fn open(
+    pub(crate) async fn open_stream(
+        &self,
+        endpoint: &Endpoint,
+        address_offset: usize,
+    ) -> Result<Box<dyn ByteStream>, AttemptError> {
+        let Some(connector) = &self.in_memory else {
+            return Ok(Box::new(self.open(endpoint, address_offset).await?));
+        };
+        let addresses =
+            addresses_of(endpoint.address(), address_offset).await.map_err(not_applied)?;
+        connect_step("connecting", connect_any(&addresses, &**connector)).await.map_err(not_applied)
+    }
+
+    /// Connects to the node with TCP, through the proxy and with TLS if they are configured.
+    async fn open(
         &self,
         endpoint: &Endpoint,
         address_offset: usize,
