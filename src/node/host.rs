@@ -1,17 +1,19 @@
 //! The interface between a node and the computer on which it runs.
 //!
-//! [`Node::start`](crate::Node::start) reaches disks, peers, the wall clock and randomness only
-//! through [`Host`]. The simulation implements the trait too, so it tests the same startup sequence
-//! and the same wiring as production. A host only provides resources; it must not connect
+//! [`run_on_host`](crate::run_on_host) reaches disks, peers, clients, threads, the wall clock and
+//! randomness only through [`Host`]. The simulation implements the trait too, so it tests the same
+//! startup, wiring and shutdown as production. A host only provides resources; it must not connect
 //! components to each other.
 
 use std::io;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use oarlock_protocols::net::listener::Acceptor;
 use oarlock_raft::transport::handlers::Handlers;
 use oarlock_raft::transport::local_node::LocalNode;
 use oarlock_raft::transport::stream::Connector;
+use oarlock_service::gateway::work_pool::Cpu;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::disk::Files;
 use oarlock_storage::disk::reserve::DiskState;
@@ -23,7 +25,13 @@ use oarlock_storage::state_machine::{MachineHandle, StateMachine};
 
 use crate::error::NodeError;
 
-/// The disks, the peer network, the wall clock and the randomness of one node. The methods that
+/// The listeners on which a node serves clients: the HTTP API, and optionally Redis.
+pub struct ClientListeners {
+    pub api: Box<dyn Acceptor>,
+    pub redis: Option<Box<dyn Acceptor>>,
+}
+
+/// The disks, the network, the CPU, the wall clock and the randomness of one node. The methods that
 /// access a disk block.
 pub trait Host: Send + Sync + 'static {
     /// Opens the top level of the data directory, which has the files `identity`, `starts` and
@@ -74,6 +82,15 @@ pub trait Host: Send + Sync + 'static {
         local: Arc<LocalNode>,
         handlers: Arc<Handlers>,
     ) -> BoxFuture<'static, ()>;
+
+    /// Returns the listener for administration and metrics, if one is configured. It is called once.
+    fn admin_listener(&self) -> Option<Box<dyn Acceptor>>;
+
+    /// Starts to accept the connections of clients, which are refused until then. It is called once.
+    fn listen_to_clients(&self) -> Result<ClientListeners, NodeError>;
+
+    /// Returns the threads and the clock for expensive client work.
+    fn cpu(&self) -> Cpu;
 
     /// Returns the function that reads the wall clock, in Unix milliseconds.
     fn wall_clock(&self) -> fn() -> u64;

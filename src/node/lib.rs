@@ -7,11 +7,12 @@
 //! environment.
 //!
 //! - [`Node`] connects the components on a [`Host`]. The module `server` describes the order of
-//!   startup and shutdown. The simulation runs this code too, on a simulated host.
-//! - [`run`] runs a node as a process, on the `system_host`.
+//!   startup and shutdown. [`run_on_host`] adds the client listeners. The simulation runs this code
+//!   too, on a simulated host.
+//! - [`run()`] runs a node as a process, on the `system_host` with its `client_sockets`.
 //! - `startup` decides between restart, join and bootstrap, and `store` opens the data directory
 //!   and verifies that it belongs to this node.
-//! - `listeners` binds the sockets and serves clients. `protocols` mounts the protocols of other
+//! - `listeners` serves clients, and stops gracefully. `protocols` mounts the protocols of other
 //!   lock systems, and `local_peers` restricts a plaintext peer listener on loopback.
 //! - `certificates` and `break_glass` reload credentials while the node runs.
 //! - `disk` reacts to low disk space, and `systemd` reports readiness.
@@ -32,6 +33,7 @@ mod local_peers;
 mod process;
 mod protocols;
 mod restore;
+mod run;
 mod server;
 pub mod socket;
 mod startup;
@@ -40,7 +42,7 @@ mod system_host;
 mod systemd;
 
 pub use error::NodeError;
-pub use host::Host;
+pub use host::{ClientListeners, Host};
 pub use listeners::{api_files, peer_files};
 pub use oarlock_runtime::block_on;
 pub use oarlock_storage::rejection::FILE_NAME as REJECTION_FILE;
@@ -49,5 +51,6 @@ pub use oarlock_storage::restore::source::{Origin, Source, Summary};
 pub use oarlock_storage::restore::{PreparedRestore, TokenBound};
 pub use process::run;
 pub use restore::{RestoreOptions, inspect, restore};
+pub use run::{OnStart, run_on_host};
 pub use server::{Node, NodeParts, StartParams};
 pub use startup::{FirstStart, node_id};

@@ -29,10 +29,10 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::certificates::{API, PEERS, WatchedCert, refresh};
-use crate::client_sockets::Listeners;
 use crate::config::{Config, Protocol};
 use crate::disk::TRANSFER_DEADLINE;
 use crate::error::NodeError;
+use crate::host::ClientListeners;
 use crate::local_peers::SameUserListener;
 use crate::protocols;
 
@@ -223,6 +223,7 @@ pub(super) struct Backend<'a> {
     pub(super) replicator: &'a Arc<RaftReplicator>,
     pub(super) metrics: &'a Arc<Metrics>,
     pub(super) traces: &'a Traces,
+    pub(super) wall_clock: fn() -> u64,
 }
 
 /// Serves clients until `stop` is cancelled, and then stops without failing their requests:
@@ -234,11 +235,10 @@ pub(super) struct Backend<'a> {
 ///
 /// `admin` is served while `listeners` is still pending.
 pub(super) async fn serve_clients(
-    listeners: impl Future<Output = Option<Listeners>>,
-    admin: Option<TcpListener>,
-    tls: Option<Arc<CertStore>>,
+    listeners: impl Future<Output = Option<ClientListeners>>,
+    admin: Option<Box<dyn listener::Acceptor>>,
     config: &Config,
-    Backend { service, replicator, metrics, traces }: Backend<'_>,
+    Backend { service, replicator, metrics, traces, wall_clock }: Backend<'_>,
     stop: &CancellationToken,
 ) {
     // The service does not know the connection limits, so they are added for each scrape.
@@ -253,8 +253,9 @@ pub(super) async fn serve_clients(
     let trusted_hosts = TrustedHosts::new(config.known_names());
     let app = http::App::new(Arc::clone(service), render_metrics).named(trusted_hosts);
 
-    let tracer_for =
-        |listener: &TcpListener| traces.entrance(tls.is_some(), listener.local_addr().ok());
+    let tracer_for = |listener: &dyn listener::Acceptor| {
+        traces.entrance(listener.has_tls(), listener.local_address())
+    };
     let add_listener = |label, connections_max| Limits {
         connections: connections.add_listener(label, connections_max),
         stop_grace: DRAIN_DEADLINE,
@@ -262,10 +263,10 @@ pub(super) async fn serve_clients(
 
     // If there is an admin listener, only it accepts administrative requests.
     let admin_server = admin.map(|listener| {
-        let app = app.clone().traced(tracer_for(&listener));
+        let app = app.clone().traced(tracer_for(&*listener));
         let limits = add_listener("admin-connections", ADMIN_CONNECTIONS_MAX);
         let protocol = Arc::new(http::Api::new(app));
-        listener::serve(listener, protocol, limits, tls.clone(), stop.cancelled().boxed())
+        listener::serve(listener, protocol, limits, stop.cancelled().boxed())
     });
     let app = if admin_server.is_some() { app.for_clients() } else { app };
 
@@ -273,22 +274,17 @@ pub(super) async fn serve_clients(
     let closing = CancellationToken::new();
     let client_servers = Box::pin(async {
         // The sockets could not listen, and the node is stopping.
-        let Some(Listeners { api, redis }) = listeners.await else { return };
+        let Some(ClientListeners { api, redis }) = listeners.await else { return };
         let redis_server = redis.map(|listener| {
             let protocol = Arc::new(Redis::new(Arc::clone(service)));
             let limits = add_listener("redis-connections", config.connections_max);
-            listener::serve(listener, protocol, limits, tls.clone(), closing.cancelled().boxed())
+            listener::serve(listener, protocol, limits, closing.cancelled().boxed())
         });
-        let protocol =
-            http::Api::new(app.traced(tracer_for(&api))).mount(protocols::mount(config, service));
+        let protocol = http::Api::new(app.traced(tracer_for(&*api)))
+            .mount(protocols::mount(config, service, wall_clock));
         let limits = add_listener("connections", config.connections_max);
-        let api_server = listener::serve(
-            api,
-            Arc::new(protocol),
-            limits,
-            tls.clone(),
-            closing.cancelled().boxed(),
-        );
+        let api_server =
+            listener::serve(api, Arc::new(protocol), limits, closing.cancelled().boxed());
         tokio::join!(api_server, OptionFuture::from(redis_server));
     });
 

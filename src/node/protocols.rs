@@ -7,20 +7,31 @@ use oarlock_protocols::lockgate::Lockgate;
 use oarlock_protocols::net::http::HttpProtocol;
 use oarlock_protocols::terraform::Terraform;
 use oarlock_protocols::tracker::Tracker;
-use oarlock_raft::clock;
 use oarlock_service::Service;
 
 use crate::config::{Config, Protocol};
 
-pub(super) fn mount(config: &Config, service: &Arc<Service>) -> MountedProtocols {
-    config.surfaces.iter().map(|protocol| adapter(*protocol, Arc::clone(service))).collect()
+pub(super) fn mount(
+    config: &Config,
+    service: &Arc<Service>,
+    wall_clock: fn() -> u64,
+) -> MountedProtocols {
+    config
+        .surfaces
+        .iter()
+        .map(|protocol| adapter(*protocol, Arc::clone(service), wall_clock))
+        .collect()
 }
 
-fn adapter(protocol: Protocol, service: Arc<Service>) -> Box<dyn HttpProtocol> {
+fn adapter(
+    protocol: Protocol,
+    service: Arc<Service>,
+    wall_clock: fn() -> u64,
+) -> Box<dyn HttpProtocol> {
     match protocol {
         Protocol::Lockgate => Box::new(Lockgate::new(service)),
         Protocol::Werf => Box::new(Lockgate::of_werf(service)),
-        Protocol::Tracker => Box::new(Tracker::new(service, clock::wall_ms)),
+        Protocol::Tracker => Box::new(Tracker::new(service, wall_clock)),
         Protocol::Terraform => Box::new(Terraform::new(service)),
     }
 }

@@ -64,6 +64,7 @@ use crate::{disk, issuer_documents};
 const FLUSH_DEADLINE: Duration = Duration::from_secs(3);
 
 /// The inputs of [`Node::start`].
+#[derive(Clone)]
 pub struct StartParams {
     pub config: Config,
     pub host: Arc<dyn Host>,
@@ -189,7 +190,8 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
     host.allocate_reserve().map_err(context("allocate the disk reserve"))?;
 
     let replicator = replicator(params, &raft, log, &machine, &peers);
-    let options = Options { auth_required: config.auth_required, ..Options::default() };
+    let options =
+        Options { auth_required: config.auth_required, cpu: host.cpu(), ..Options::default() };
     let id_source = Arc::clone(host);
     let new_id = Box::new(move || id_source.random_u128());
     let service = Service::new(replicator.clone(), metrics.clone(), new_id, options);

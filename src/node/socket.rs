@@ -8,7 +8,7 @@
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use oarlock_protocols::net::listener::BACKLOG_MAX;
+use oarlock_protocols::net::tcp::BACKLOG_MAX;
 use rustix::net::sockopt::set_ipv6_v6only;
 use tokio::net::{TcpListener, TcpSocket, lookup_host};
 

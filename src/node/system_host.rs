@@ -5,10 +5,13 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
 use oarlock_observe::metrics::Metrics;
+use oarlock_protocols::net::listener::Acceptor;
+use oarlock_protocols::net::tcp;
 use oarlock_raft::transport::handlers::Handlers;
 use oarlock_raft::transport::local_node::LocalNode;
 use oarlock_raft::transport::stream::Connector;
 use oarlock_raft::{clock, random};
+use oarlock_service::gateway::work_pool::Cpu;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::disk::Files;
 use oarlock_storage::disk::directory::on_disk;
@@ -22,9 +25,10 @@ use oarlock_storage::state_machine::recovery::{self, LogFacts};
 use oarlock_storage::state_machine::{MachineHandle, StateMachine};
 use tokio::net::TcpListener;
 
+use crate::client_sockets::{ClientSockets, NodeSockets};
 use crate::config::Config;
 use crate::error::NodeError;
-use crate::host::Host;
+use crate::host::{ClientListeners, Host};
 use crate::listeners::TlsConfig;
 use crate::restore::install_restored_state;
 use crate::store::initial_members;
@@ -34,8 +38,10 @@ pub(crate) struct SystemHost {
     config: Config,
     reserve: Arc<DiskReserve>,
     tls_config: TlsConfig,
-    /// The bound socket, until the node starts to listen on it.
+    /// The bound sockets, until the node takes them.
     peer_listener: Mutex<Option<TcpListener>>,
+    admin_listener: Mutex<Option<TcpListener>>,
+    client_sockets: Mutex<Option<ClientSockets>>,
     metrics: Arc<Metrics>,
 }
 
@@ -43,14 +49,16 @@ impl SystemHost {
     pub(crate) fn new(
         config: &Config,
         tls_config: TlsConfig,
-        peer_listener: TcpListener,
+        sockets: NodeSockets,
         metrics: Arc<Metrics>,
     ) -> Self {
         Self {
             config: config.clone(),
             reserve: Arc::new(DiskReserve::find(&config.data_dir, config.reserve_bytes)),
             tls_config,
-            peer_listener: Mutex::new(Some(peer_listener)),
+            peer_listener: Mutex::new(Some(sockets.peer)),
+            admin_listener: Mutex::new(sockets.admin),
+            client_sockets: Mutex::new(Some(sockets.clients)),
             metrics,
         }
     }
@@ -149,6 +157,22 @@ impl Host for SystemHost {
             unreachable!("a node starts its peer listener once");
         };
         self.tls_config.listen_to_peers(listener, local, handlers, &self.metrics)
+    }
+
+    fn admin_listener(&self) -> Option<Box<dyn Acceptor>> {
+        let listener = lock(&self.admin_listener).take()?;
+        Some(tcp::acceptor(listener, self.tls_config.api.clone()))
+    }
+
+    fn listen_to_clients(&self) -> Result<ClientListeners, NodeError> {
+        let Some(sockets) = lock(&self.client_sockets).take() else {
+            unreachable!("a node starts its client listeners once");
+        };
+        sockets.listen(self.tls_config.api.as_ref())
+    }
+
+    fn cpu(&self) -> Cpu {
+        Cpu::default()
     }
 
     fn wall_clock(&self) -> fn() -> u64 {

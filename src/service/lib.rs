@@ -49,7 +49,7 @@ use crate::gateway::catch_up::CatchUpRounds;
 use crate::gateway::pause_detector::ProcessPauseDetector;
 use crate::gateway::queue_positions::QueuePositions;
 use crate::gateway::recent_events::RecentEvents;
-use crate::gateway::work_pool::WorkPool;
+use crate::gateway::work_pool::{Cpu, WorkPool};
 use crate::gateway::workloads::NextKeyFetches;
 use crate::leader::LeaderService;
 use crate::replicator::{Leadership, Replicator};
@@ -105,6 +105,8 @@ pub struct Options {
     pub events_kept_max: usize,
     /// Whether authentication is required even while the cluster has no credentials.
     pub auth_required: bool,
+    /// Runs and measures expensive client work.
+    pub cpu: Cpu,
 }
 
 impl Default for Options {
@@ -114,6 +116,7 @@ impl Default for Options {
             streams_max: 15_000,
             events_kept_max: 16_384,
             auth_required: false,
+            cpu: Cpu::default(),
         }
     }
 }
@@ -193,7 +196,7 @@ impl Service {
             call_listener: OnceLock::new(),
             shutdown,
             pauses: Arc::default(),
-            work: WorkPool::default(),
+            work: WorkPool::new(options.cpu),
             this: Weak::clone(this),
             replicator,
         })

@@ -2,9 +2,9 @@
 
 use oarlock_storage::disk::directory::on_disk;
 use oarlock_storage::log::LogOptions;
-use tokio::net::TcpListener;
 
 use super::*;
+use crate::client_sockets::tests::bind_to_free_ports;
 use crate::listeners::TlsConfig;
 use crate::system_host::SystemHost;
 
@@ -15,10 +15,10 @@ async fn single_node(dir: &tempfile::TempDir, stop: &CancellationToken) -> Node 
     let members =
         vec![crate::config::MemberConfig { id: config.node_id, peer_address, api_address }];
     let config = Config { members, ..config };
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let sockets = bind_to_free_ports().await;
     let tls_config = TlsConfig::read(&config).expect("no certificates");
     let metrics = Metrics::new();
-    let host = Arc::new(SystemHost::new(&config, tls_config, listener, Arc::clone(&metrics)));
+    let host = Arc::new(SystemHost::new(&config, tls_config, sockets, Arc::clone(&metrics)));
     let params =
         StartParams { config, host, metrics, traces: Traces::default(), stop: stop.clone() };
     let first_start = FirstStart { new_cluster: true, ..FirstStart::default() };

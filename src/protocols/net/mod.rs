@@ -1,10 +1,10 @@
 //! Networking code that all client protocols share.
 //!
 //! A node runs one listener for each client address. The listener owns everything below the
-//! protocol: accepting connections, the connection limit, TCP keep-alive, TLS and graceful
-//! shutdown. It passes each connection to a [`protocol::Protocol`]. Protocols that run over HTTP do
-//! not need a listener. They implement [`http::HttpProtocol`], and the native API forwards their
-//! path prefixes to them.
+//! protocol: accepting connections, the connection limit and graceful shutdown. [`tcp`] adds
+//! keep-alive and TLS. The listener passes each connection to a [`protocol::Protocol`]. Protocols
+//! that run over HTTP do not need a listener. They implement [`http::HttpProtocol`], and the native
+//! API forwards their path prefixes to them.
 //! ```text
 //!  listener ─> TLS ─> Protocol: the native API (`http`), or `redis`
 //!                        └─> HttpProtocol: `lockgate`, `terraform`, `tracker`
@@ -42,6 +42,7 @@ pub(crate) mod names;
 pub(crate) mod owner;
 pub mod protocol;
 pub mod slow_reader;
+pub mod tcp;
 #[cfg(test)]
 pub(crate) mod test_identities;
 pub(crate) mod timeouts;

@@ -21,7 +21,7 @@ use tokio::net::TcpStream;
 ///
 /// This is `TCP_USER_TIMEOUT` (see tcp(7)). When it is set, Linux closes an unresponsive connection
 /// by this time instead of the probe count. It must therefore match the keep-alive settings in
-/// `listener`, whose total guarantee P3 states.
+/// `tcp`, whose total guarantee P3 states.
 pub(super) const DEAD_PEER_MS: u32 = 10_000;
 /// Time for which the reader of a backup or a watch may stall. A dead reader occupies its stream
 /// for just as long.

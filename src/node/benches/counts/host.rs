@@ -6,11 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
-use oarlock_node::{Host, NodeError};
+use oarlock_node::{ClientListeners, Host, NodeError};
+use oarlock_protocols::net::listener::Acceptor;
 use oarlock_raft::transport::handlers::Handlers;
 use oarlock_raft::transport::local_node::LocalNode;
 use oarlock_raft::transport::server;
 use oarlock_raft::transport::stream::{Connector, Tcp};
+use oarlock_service::gateway::work_pool::Cpu;
 use oarlock_storage::disk::Files;
 use oarlock_storage::disk::directory::on_disk;
 use oarlock_storage::disk::reserve::DiskState;
@@ -122,6 +124,18 @@ impl Host for SteppedHost {
     ) -> BoxFuture<'static, ()> {
         let listener = lock(&self.peer_listener).take().expect("a node listens once");
         server::listen(Box::new(listener), local, handlers)
+    }
+
+    fn admin_listener(&self) -> Option<Box<dyn Acceptor>> {
+        None
+    }
+
+    fn listen_to_clients(&self) -> Result<ClientListeners, NodeError> {
+        unreachable!("the benchmark has its own listener")
+    }
+
+    fn cpu(&self) -> Cpu {
+        Cpu::default()
     }
 
     fn wall_clock(&self) -> fn() -> u64 {

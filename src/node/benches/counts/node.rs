@@ -11,6 +11,7 @@ use oarlock_observe::metrics::Metrics;
 use oarlock_protocols::http::{Api, App};
 use oarlock_protocols::net::connections::ConnectionTable;
 use oarlock_protocols::net::listener::{self, Limits};
+use oarlock_protocols::net::tcp;
 use oarlock_service::replicator::Replicator as _;
 use oarlock_service::telemetry::traces::Traces;
 use oarlock_storage::mutex::lock;
@@ -123,7 +124,11 @@ async fn serve(params: StartParams, api: tokio::net::TcpListener, parts: Arc<Onc
     let protocol = Api::new(App::new(Arc::clone(service), Arc::new(|_| String::new())));
     let connections = ConnectionTable::default().add_listener("connections", CONNECTIONS_MAX);
     let limits = Limits { connections, stop_grace: Duration::ZERO };
-    let clients =
-        listener::serve(api, Arc::new(protocol), limits, None, Box::pin(std::future::pending()));
+    let clients = listener::serve(
+        tcp::acceptor(api, None),
+        Arc::new(protocol),
+        limits,
+        Box::pin(std::future::pending()),
+    );
     node.serve(clients).await.expect("the node keeps running");
 }

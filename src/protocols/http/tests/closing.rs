@@ -14,6 +14,7 @@ use super::Node;
 use super::connections::{post, read_response, read_to_close, start_server};
 use crate::net::listener::{Limits, serve};
 use crate::net::protocol::{CloseReason, LAST_REQUEST_WAIT, Peer, Protocol as _};
+use crate::net::tcp;
 
 const CLOSE: &str = "connection: close";
 const LIVE: &str = "GET /livez HTTP/1.1\r\nhost: x\r\n\r\n";
@@ -87,10 +88,9 @@ async fn rejection_of_revoked_token_announces_the_close() {
     let address = listener.local_addr().expect("an address");
     let api = node.api.clone();
     tokio::spawn(serve(
-        listener,
+        tcp::acceptor(listener, None),
         Arc::new(api),
         Limits::default(),
-        None,
         Box::pin(std::future::pending()),
     ));
     // The query moves the connection from the fast path to hyper.

@@ -23,6 +23,7 @@ use super::connections::{
 use super::{Node, tls};
 use crate::net::connections::ConnectionTable;
 use crate::net::listener::{Limits, serve};
+use crate::net::tcp;
 
 const WAIT: &str = r#"{"owner":"me","ttl_ms":30000,"wait_ms":60000}"#;
 const ACQUIRE: &str = r#"{"owner":"me","ttl_ms":30000}"#;
@@ -239,10 +240,9 @@ async fn http2_connection_is_evicted_only_without_a_stream() {
     let address = listener.local_addr().expect("an address");
     let limits = Limits::of(&ConnectionTable::default(), 1);
     tokio::spawn(serve(
-        listener,
+        tcp::acceptor(listener, None),
         Arc::new(node.api.clone()),
         limits,
-        None,
         Box::pin(std::future::pending()),
     ));
     let connect = async || TcpStream::connect(address).await.expect("a connection");

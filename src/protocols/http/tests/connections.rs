@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use super::{Node, tls};
 use crate::net::connections::ConnectionTable;
 use crate::net::listener::{Limits, serve};
+use crate::net::tcp;
 
 /// An upper bound for every wait in these tests, generous enough for a loaded machine.
 pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -53,7 +54,12 @@ pub(super) async fn start_server_with_tls(
     let stopped = Box::pin(async move {
         let _dropped_counts_too = stopped.await;
     });
-    let serving = tokio::spawn(serve(listener, Arc::new(node.api.clone()), limits, tls, stopped));
+    let serving = tokio::spawn(serve(
+        tcp::acceptor(listener, tls),
+        Arc::new(node.api.clone()),
+        limits,
+        stopped,
+    ));
     TestServer { node, address, stop: Some(stop), serving }
 }
 

@@ -21,6 +21,7 @@ use tokio::time::timeout;
 
 use crate::net::connections::ConnectionTable;
 use crate::net::listener::{Limits, serve};
+use crate::net::tcp;
 use crate::redis::Redis;
 
 struct Client(BufReader<TcpStream>);
@@ -51,7 +52,12 @@ async fn listen(service: &Arc<Service>, connections_max: usize) -> SocketAddr {
     let address = listener.local_addr().expect("an address");
     let limits = Limits::of(&ConnectionTable::default(), connections_max);
     let redis = Redis::new(Arc::clone(service));
-    tokio::spawn(serve(listener, Arc::new(redis), limits, None, Box::pin(std::future::pending())));
+    tokio::spawn(serve(
+        tcp::acceptor(listener, None),
+        Arc::new(redis),
+        limits,
+        Box::pin(std::future::pending()),
+    ));
     address
 }
 

@@ -16,6 +16,7 @@
 //! disabled, a connection. All work is measured in thread CPU time, which a descheduled thread does
 //! not accumulate, and is charged to the caller's account.
 
+mod cpu;
 mod cpu_timer;
 mod threads;
 
@@ -31,6 +32,7 @@ use oarlock_core::ids::AccountId;
 use tokio::sync::{Mutex as FifoMutex, MutexGuard as FifoGuard, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+pub use self::cpu::{Cpu, Worker};
 pub use self::cpu_timer::{CpuTimer, thread_cpu_time};
 use self::threads::{Job, JobLength, PoolThreads};
 use crate::access::caller::Caller;
@@ -57,8 +59,8 @@ const REJECTION_DELAY: Duration = Duration::from_millis(250);
 const TENANTS_PRUNED_FROM: usize = 256;
 
 /// A node's scheduler for expensive client work.
-#[derive(Default)]
 pub struct WorkPool {
+    thread_time: fn() -> Duration,
     threads: Arc<PoolThreads>,
     tenants: Mutex<TenantTable>,
     /// The earliest start of the next chunk of any search.
@@ -131,14 +133,15 @@ pub struct Work<'a> {
 struct Payer {
     caller: Caller,
     tenant: Arc<Tenant>,
+    thread_time: fn() -> Duration,
 }
 
 impl Payer {
     /// Runs `work` and charges its CPU time, which it also returns.
     fn measure<T>(&self, work: impl FnOnce() -> T) -> (T, Duration) {
-        let cpu_time_before = thread_cpu_time();
+        let cpu_time_before = (self.thread_time)();
         let result = work();
-        let cpu_time = thread_cpu_time().saturating_sub(cpu_time_before);
+        let cpu_time = (self.thread_time)().saturating_sub(cpu_time_before);
 
         if self.caller.account().is_some() {
             self.caller.spend_cpu(cpu_time);
@@ -152,6 +155,15 @@ impl Payer {
 }
 
 impl WorkPool {
+    pub(crate) fn new(cpu: Cpu) -> Self {
+        Self {
+            thread_time: cpu.thread_time,
+            threads: Arc::new(PoolThreads::new(cpu)),
+            tenants: Mutex::default(),
+            next_chunk_at: FifoMutex::default(),
+        }
+    }
+
     /// Admits the work of one request, unless the caller has used up its CPU quota. The quota is
     /// not checked again, so a request that costs more than one second's quota can still finish.
     ///
@@ -180,7 +192,9 @@ impl WorkPool {
         if caller.account().is_some_and(|account| !Arc::ptr_eq(account, &tenant.account)) {
             *tenant = Tenant::new(id, caller);
         }
-        Work { pool: self, payer: Payer { caller: caller.clone(), tenant: Arc::clone(tenant) } }
+        let tenant = Arc::clone(tenant);
+        let payer = Payer { caller: caller.clone(), tenant, thread_time: self.thread_time };
+        Work { pool: self, payer }
     }
 }
 

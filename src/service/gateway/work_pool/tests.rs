@@ -13,7 +13,8 @@ use crate::auth::access_token::AccessToken;
 use crate::auth::credential::tests::credential;
 
 fn pool() -> WorkPool {
-    WorkPool { threads: Arc::new(PoolThreads::new(1)), ..WorkPool::default() }
+    let cpu = Cpu::default();
+    WorkPool { threads: Arc::new(PoolThreads::with_thread_count(cpu, 1)), ..WorkPool::new(cpu) }
 }
 
 fn caller(name: &str) -> Caller {

@@ -4,13 +4,12 @@
 //! job arrives, and becomes idle again when all queues are empty.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io;
 use std::num::NonZero;
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 
+use super::cpu::{Cpu, Worker};
 use super::{Tenant, TenantId, lock};
 use crate::accounts::Resource;
 use crate::rpc::error::ServiceError;
@@ -38,8 +37,8 @@ struct PoolState {
     queues: BTreeMap<TenantId, TenantQueue>,
     /// A logical clock, which advances whenever a job is queued or taken.
     sequence: u64,
-    /// The channels through which the idle threads get their next shift.
-    idle_threads: Vec<SyncSender<Shift>>,
+    cpu: Cpu,
+    idle_threads: Vec<Worker>,
     /// The number of threads that may still be started.
     unstarted_threads: usize,
 }
@@ -55,24 +54,21 @@ struct TenantQueue {
 /// An order to a thread to run jobs until none is left.
 struct Shift {
     pool: Arc<PoolThreads>,
-    /// The thread's own channel, which it adds to the idle list at the end.
-    thread_tx: SyncSender<Shift>,
-    /// Dropped at the end of the shift.
-    _running: SyncSender<()>,
-}
-
-impl Default for PoolThreads {
-    fn default() -> Self {
-        let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
-        Self::new((cores / 2).clamp(1, THREADS_MAX))
-    }
+    /// The thread that works this shift, which adds itself to the idle list at the end.
+    worker: Worker,
 }
 
 impl PoolThreads {
-    pub(super) fn new(thread_count: usize) -> Self {
+    pub(super) fn new(cpu: Cpu) -> Self {
+        let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+        Self::with_thread_count(cpu, (cores / 2).clamp(1, THREADS_MAX))
+    }
+
+    pub(super) fn with_thread_count(cpu: Cpu, thread_count: usize) -> Self {
         Self(Mutex::new(PoolState {
             queues: BTreeMap::new(),
             sequence: 0,
+            cpu,
             idle_threads: Vec::new(),
             unstarted_threads: thread_count,
         }))
@@ -88,10 +84,10 @@ impl PoolThreads {
         // Start a thread before queuing the job, so that a failure leaves nothing queued.
         let mut state = lock(&self.0);
         if state.idle_threads.is_empty() && state.unstarted_threads > 0 {
-            let thread_tx = start_thread().map_err(|error| {
+            let worker = (state.cpu.start_worker)().map_err(|error| {
                 ServiceError::Overloaded(format!("cannot start a thread: {error}"))
             })?;
-            state.idle_threads.push(thread_tx);
+            state.idle_threads.push(worker);
             state.unstarted_threads -= 1;
         }
 
@@ -116,20 +112,11 @@ impl PoolThreads {
 
         // A thread runs jobs until none is left, which is called a shift. If all threads are busy,
         // one of them takes this job before its shift ends.
-        let Some(thread_tx) = state.idle_threads.pop() else { return Ok(()) };
+        let Some(worker) = state.idle_threads.pop() else { return Ok(()) };
         drop(state);
 
-        let (running_tx, running_rx) = sync_channel(0);
-        let shift =
-            Shift { pool: Arc::clone(self), thread_tx: thread_tx.clone(), _running: running_tx };
-        // Cannot fail or block: an idle thread waits at its empty channel.
-        let _ = thread_tx.send(shift);
-
-        // This task blocks until the shift drops `running_tx`, which tells the runtime that work is
-        // in progress. The paused clock of a test would otherwise jump to the next timeout. The
-        // jobs cannot run on this blocking thread itself: they run at a low priority, storage uses
-        // the thread too, and a process without privileges cannot raise a priority again.
-        tokio::task::spawn_blocking(move || running_rx.recv());
+        let shift = Shift { pool: Arc::clone(self), worker: Arc::clone(&worker) };
+        worker(Box::new(move || shift.run()));
         Ok(())
     }
 }
@@ -184,26 +171,6 @@ impl Shift {
         }
 
         // The lock has been held since the queues were found empty, so no job can be missed.
-        state.idle_threads.push(self.thread_tx);
-    }
-}
-
-/// Starts a thread that runs each shift that it receives, until its channel closes.
-fn start_thread() -> io::Result<SyncSender<Shift>> {
-    let (thread_tx, shifts) = sync_channel::<Shift>(1);
-    std::thread::Builder::new().name("oarlock-work".to_owned()).spawn(move || {
-        lower_priority();
-        for shift in shifts {
-            shift.run();
-        }
-    })?;
-    Ok(thread_tx)
-}
-
-/// Gives the current thread a third of the weight of the runtime's threads. With less, a Terraform
-/// write would take minutes on a host that other processes keep busy.
-fn lower_priority() {
-    if let Err(error) = oarlock_platform::platform().add_thread_niceness(5) {
-        tracing::debug!(%error, "failed to lower the priority of a work pool thread");
+        state.idle_threads.push(self.worker);
     }
 }
