@@ -18,7 +18,8 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install
-      - run: tests/long sim 1..1001
+      # Each run has new seeds. A failure prints the command that repeats its seed.
+      - run: tests/long sim "$((GITHUB_RUN_NUMBER * 10000))..$((GITHUB_RUN_NUMBER * 10000 + 3000))"
   differential:
     runs-on: ubuntu-24.04
     timeout-minutes: 120

@@ -74,6 +74,7 @@ impl World {
             snapshot_log_entries: 200,
             segment_bytes: 64 * 1024,
             builds: Arc::default(),
+            auth_required: false,
         };
         let first = if random.per_mille(200) { 1 } else { 3 };
         let listed: PeerList = (1..=first).map(|id| (id, id)).collect();

@@ -21,7 +21,7 @@ pub(crate) const BUSY: [&str; 4] =
     ["a waiter queued", "an expiry pending", "a renewal in flight", "a snapshot in flight"];
 
 /// Events that must occur somewhere in a range of seeds, besides the faults.
-pub(crate) const REACHED: [&str; 41] = [
+pub(crate) const REACHED: &[&str] = &[
     "a late piece of an old connection",
     "an old request answered again",
     "a request over two nodes at once",
@@ -63,6 +63,19 @@ pub(crate) const REACHED: [&str; 41] = [
     "a leader replaced with all else healthy",
     "a member removed",
     "a lease or session that ran out in calm time",
+    "a request that arrived after its client had disconnected",
+    "a request that was unread when its client disconnected",
+    "a close that never reached its node",
+    "a retry that raced with its first copy",
+    "a multiplexed connection",
+    "a request rejected by a quota",
+    "a node marked down by a load balancer",
+    "a job that lost its lock",
+    "a job that died",
+    "a job that outlived its JWT",
+    "a waiter that got its lock during a partial fault",
+    "a lock left behind by an unknown outcome",
+    "a client that had lost its access rejected",
 ];
 
 /// Rare in short runs: a node must be down until its peers have purged the entries that it needs,
@@ -176,7 +189,7 @@ impl Tally {
             lines.push(format!("{kind:<14}{planned:>9}{triggered:>9}{met}"));
         }
         for what in REACHED {
-            let count = self.reached.get(what).copied().unwrap_or(0);
+            let count = self.reached.get(*what).copied().unwrap_or(0);
             lines.push(format!("{count:>10} times {what}"));
         }
         lines.join("\n")

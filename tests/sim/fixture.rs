@@ -50,6 +50,7 @@ impl Fixture {
             snapshot_log_entries: 100,
             segment_bytes: 16 * 1024,
             builds: Arc::new(Mutex::new(builds.iter().copied().collect())),
+            auth_required: false,
         };
         Self { cluster: Cluster::new(common, &[], now, random), oracle }
     }

@@ -1,18 +1,21 @@
-//! The simulated computer of a node: its disks, its network address, and its randomness.
+//! The simulated computer of a node: its disks, its ports, its clocks and its randomness.
 //!
 //! This is everything in which a simulated node differs from a real one. The node itself is
-//! assembled by `oarlock_node::Node::start`.
+//! assembled by `oarlock_node::run_on_host`.
 
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use oarlock_node::{Host, NodeError};
+use oarlock_node::{ClientListeners, Host, NodeError};
+use oarlock_protocols::net::listener::Acceptor;
 use oarlock_raft::transport::handlers::Handlers;
 use oarlock_raft::transport::local_node::LocalNode;
 use oarlock_raft::transport::server;
 use oarlock_raft::transport::stream::Connector;
+use oarlock_service::gateway::work_pool::Cpu;
 use oarlock_storage::disk::Files;
 use oarlock_storage::disk::reserve::DiskState;
 use oarlock_storage::identity::Identity;
@@ -26,9 +29,10 @@ use openraft::EntryPayload;
 
 use crate::disk::SimDisk;
 use crate::fault_coverage::{FaultId, HEALING};
+use crate::net::{API_PORT, PEER_PORT, REDIS_PORT};
 use crate::node::{Common, StartConfig};
 use crate::random::Random;
-use crate::trace::lock;
+use crate::trace::{lock, wall_ms};
 
 /// The disks of a host, which outlive its process. Clones share them.
 #[derive(Clone)]
@@ -213,12 +217,26 @@ impl Host for SimHost {
         if let Some(level) = lock(&self.common.builds).get(&self.start.node_id) {
             local.levels.pretend(*level);
         }
-        server::listen(Box::new(self.common.net.listen(self.start.place)), local, handlers)
+        let acceptor = self.common.net.listen(self.start.place, PEER_PORT);
+        server::listen(Box::new(acceptor), local, handlers)
     }
 
-    /// A constant: no decision in the simulation depends on the wall clock.
+    fn admin_listener(&self) -> Option<Box<dyn Acceptor>> {
+        None
+    }
+
+    fn listen_to_clients(&self) -> Result<ClientListeners, NodeError> {
+        let listen = |port| Box::new(self.common.net.listen(self.start.place, port));
+        Ok(ClientListeners { api: listen(API_PORT), redis: Some(listen(REDIS_PORT)) })
+    }
+
+    /// Jobs run inline, and take no time.
+    fn cpu(&self) -> Cpu {
+        Cpu { thread_time: || Duration::ZERO, start_worker: || Ok(Arc::new(|work| work())) }
+    }
+
     fn wall_clock(&self) -> fn() -> u64 {
-        || 1_800_000_000_000
+        wall_ms
     }
 
     fn random_u128(&self) -> u128 {

@@ -11,8 +11,13 @@
 //! ```text
 //!  run ─ cluster ─ node: the real code ────── net, disk
 //!      ├ clients ──────────┘ └─ applied entries ─┐
-//!      └ faults    responses ────────────────────┴─> oracle ─> invariants
+//!      │   └ responses ──────────────────────────┴─> oracle ─> invariants
+//!      ├ users ── net ── the listeners of the nodes
+//!      └ faults
 //! ```
+//!
+//! A run has either `clients`, which call the service and use every lock feature, or `users`, which
+//! connect over the network and have an oracle of their own.
 //!
 //! A failure prints the command that reproduces it. A large range of seeds must also trigger every
 //! kind of fault and reach every expected event; see `fault_coverage.rs`.
@@ -60,6 +65,8 @@ mod slow_commits;
 mod stalls;
 mod trace;
 mod transfers;
+mod users;
+mod workload;
 
 use std::ops::Range;
 

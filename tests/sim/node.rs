@@ -9,13 +9,18 @@ use std::time::Duration;
 
 use oarlock_core::command::{Command, Operation, RecordPrecondition};
 use oarlock_core::ids::{RecordKey, RecordValue};
-use oarlock_node::config::{Config, MemberConfig};
-use oarlock_node::{FirstStart, Node, NodeError, NodeParts, StartParams};
+use oarlock_node::config::{Config, MemberConfig, Protocol};
+use oarlock_node::{FirstStart, Node, NodeError, NodeParts, StartParams, run_on_host};
 use oarlock_observe::metrics::Metrics;
 use oarlock_raft::replicator::RaftReplicator;
 use oarlock_raft::transport::local_node::LocalNode;
 use oarlock_service::Service;
+use oarlock_service::access::PresentedCredential;
+use oarlock_service::auth::access_token::AccessToken;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::request::RequestContext;
+use oarlock_service::rpc::error::ServiceError;
+use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
 use oarlock_service::telemetry::traces::Traces;
 use oarlock_storage::blocking::work_in_place;
 use oarlock_storage::log::manual_writer::ManualLogWriter;
@@ -28,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::fault_coverage::FaultCoverage;
 use crate::host::{Machine, SimHost};
-use crate::net::Net;
+use crate::net::{Net, REDIS_PORT};
 use crate::oracle::{Oracle, sum_of};
 use crate::random::Random;
 use crate::trace::{Trace, lock};
@@ -48,6 +53,22 @@ pub(crate) struct Common {
     pub(crate) segment_bytes: u64,
     /// Overrides of the feature level that nodes advertise, by node id.
     pub(crate) builds: Arc<Mutex<BTreeMap<u64, u16>>>,
+    pub(crate) auth_required: bool,
+}
+
+/// Returns the break-glass token of all nodes.
+pub(crate) fn admin_token() -> AccessToken {
+    AccessToken::new(1, 1)
+}
+
+/// Calls the service of a node, whether or not it requires authentication.
+pub(crate) async fn call_as_admin(
+    service: &Service,
+    request: RpcRequest,
+) -> Result<RpcResponse, ServiceError> {
+    let token = admin_token().to_text();
+    let caller = service.identify(PresentedCredential::Token(&token), format_args!("a call"))?;
+    service.call_as(&RequestContext::new(caller), request).await
 }
 
 /// The part of a node's configuration that differs between the nodes of a run.
@@ -88,6 +109,9 @@ impl StartConfig {
             election_timeout_max_ms: ELECTION_MAX_MS,
             behaviour_level_max: self.level_max,
             snapshot_log_entries: common.snapshot_log_entries,
+            redis_address: format!("node-{}:{REDIS_PORT}", self.place),
+            surfaces: vec![Protocol::Lockgate, Protocol::Terraform, Protocol::Tracker],
+            auth_required: common.auth_required,
             ..Config::default()
         }
     }
@@ -115,8 +139,9 @@ pub(crate) struct Process {
     host: Arc<SimHost>,
     /// Set when the startup has finished.
     node: Arc<OnceLock<RunningNode>>,
-    /// Set when the node has shut itself down.
-    error: Arc<Mutex<Option<NodeError>>>,
+    stop: CancellationToken,
+    /// Set when the node has shut down.
+    exit: Arc<Mutex<Option<Result<(), NodeError>>>>,
 }
 
 /// The components of a process that has finished its startup.
@@ -136,6 +161,7 @@ impl Process {
         hardware: &Machine,
         mut random: Random,
     ) -> Self {
+        common.net.start(start.place);
         let runtime = runtime(&mut random);
         let config = start.to_config(common);
         let first_start = FirstStart { join_token: None, new_cluster: start.new_cluster };
@@ -148,13 +174,27 @@ impl Process {
             stop: CancellationToken::new(),
         };
 
-        let process = Self { runtime, host, node: Arc::default(), error: Arc::default() };
-        let (node, error) = (Arc::clone(&process.node), Arc::clone(&process.error));
+        let stop = params.stop.clone();
+        let process = Self { runtime, host, stop, node: Arc::default(), exit: Arc::default() };
+        let (running, exit) = (Arc::clone(&process.node), Arc::clone(&process.exit));
+        let on_start = Box::new(move |node: &mut Node, _serving| {
+            node.parts.service.set_break_glass(Some(admin_token().hash()));
+            running.get_or_init(|| RunningNode::of(node));
+        });
         process.runtime.spawn(async move {
-            let result = run_node(params, first_start, &node).await;
-            *lock(&error) = Some(result.expect_err("the simulation never asks a node to stop"));
+            let result = run_on_host(params, first_start, on_start).await;
+            *lock(&exit) = Some(result);
         });
         process
+    }
+
+    /// Starts a planned stop, as SIGTERM does.
+    pub(crate) fn stop(&self) {
+        self.stop.cancel();
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stop.is_cancelled()
     }
 
     /// Returns the components, once the startup has finished.
@@ -162,10 +202,10 @@ impl Process {
         self.node.get()
     }
 
-    /// Returns the error with which the process has exited, if it has.
-    pub(crate) fn take_exit(&self) -> Option<NodeError> {
-        let fatal = lock(&self.host.fatal).take().map(NodeError::Failed);
-        fatal.or_else(|| lock(&self.error).take())
+    /// Returns the result with which the process has exited, if it has.
+    pub(crate) fn take_exit(&self) -> Option<Result<(), NodeError>> {
+        let fatal = lock(&self.host.fatal).take().map(|why| Err(NodeError::Failed(why)));
+        fatal.or_else(|| lock(&self.exit).take())
     }
 
     /// Advances the node's clock by `ms` and runs all tasks that become ready. Disk operations
@@ -207,22 +247,13 @@ impl Process {
     }
 }
 
-/// Runs a node until it stops itself. Simulated clients call its service directly, so there are no
-/// connections to drain.
-async fn run_node(
-    params: StartParams,
-    first_start: FirstStart,
-    running: &OnceLock<RunningNode>,
-) -> Result<(), NodeError> {
-    let stop = params.stop.clone();
-    let Some(node) = Node::start(params, first_start).await? else { return Ok(()) };
-    let NodeParts { service, replicator, machine, peers } = node.parts.clone();
-    let (handle, local) = (Handle::current(), Arc::clone(&peers.local));
-    running.get_or_init(|| RunningNode { handle, service, replicator, local, machine });
-    node.serve(stop.cancelled()).await
-}
-
 impl RunningNode {
+    fn of(node: &Node) -> Self {
+        let NodeParts { service, replicator, machine, peers } = node.parts.clone();
+        let (handle, local) = (Handle::current(), Arc::clone(&peers.local));
+        Self { handle, service, replicator, local, machine }
+    }
+
     /// Starts a leadership transfer, even if the target has just crashed.
     pub(crate) fn hand_over(&self, to: u64) {
         let replicator = Arc::clone(&self.replicator);

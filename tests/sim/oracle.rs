@@ -79,6 +79,11 @@ impl Oracle {
         }))
     }
 
+    /// Turns off the invariants that rely on the labels and reports of `clients`.
+    pub(crate) fn check_only_replication(&mut self) {
+        self.invariants = invariants::of_replication();
+    }
+
     #[expect(clippy::needless_pass_by_value, reason = "callers make the text for this")]
     pub(crate) fn report_violation(&mut self, why: String) {
         let at = self.now.ms();

@@ -1,15 +1,19 @@
 //! Tests of network faults that leave a quorum: wrong firewall rules, and distant regions.
 
+use futures_util::FutureExt as _;
 use oarlock_core::command::{Acquire, Operation};
 use oarlock_core::ids::{LeaseId, RequestId};
 use oarlock_core::outcome::Outcome;
 use oarlock_core::time::Grace;
+use oarlock_service::rpc::error::ServiceError;
+use oarlock_service::rpc::messages::RpcRequest;
 
 use crate::disk::Survival;
 use crate::fault_coverage::HEALING;
 use crate::faults::Step;
 use crate::fixture::{Fixture, TIMEOUT_MS, waiting_acquire};
 use crate::net::{HEALTHY_LINKS, LinkQuality};
+use crate::node::call_as_admin;
 
 /// The node that receives the requests of the fixture.
 const GATEWAY: u64 = 1;
@@ -74,6 +78,20 @@ fn leader_that_accepts_no_connection_serves_through_its_followers() {
 #[test]
 fn leader_that_cannot_connect_keeps_its_waiters_as_a_follower() {
     assert_waiter_gets_lock(GATEWAY, &[(GATEWAY, 2), (GATEWAY, 3)]);
+}
+
+#[test]
+fn node_that_is_cut_off_rejects_a_new_wait_immediately() {
+    let mut fixture = cluster_with_leader(LEADER);
+    let links = [2, 3].into_iter().flat_map(|peer| [(GATEWAY, peer), (peer, GATEWAY)]);
+    fixture.cluster.step(HEALING, &Step::Cut(links.collect()));
+    idle(&mut fixture, FAULT_MS);
+
+    let gateway = fixture.cluster.process(GATEWAY);
+    let _runtime = gateway.handle.enter();
+    let wait = RpcRequest::Propose(waiting_acquire(1).into());
+    let result = call_as_admin(&gateway.service, wait).now_or_never();
+    assert_eq!(result, Some(Err(ServiceError::NoLeader)));
 }
 
 #[test]

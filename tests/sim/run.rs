@@ -2,34 +2,34 @@
 //! everything.
 
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::sync::Arc;
 
-use crate::clients::{Client, ClientEnv, Watcher, probe, probe_by_name};
+use crate::clients::ServiceClients;
 use crate::cluster::Cluster;
 use crate::fault_coverage::{FaultCoverage, Tally};
 use crate::faults::outages::{self, Outage};
-use crate::faults::{self, upgrades};
+use crate::faults::{self, Plan, partial, upgrades};
 use crate::net::Net;
-use crate::node::{Common, runtime};
+use crate::node::Common;
 use crate::oracle::{Counts, Oracle};
 use crate::panics;
 use crate::random::Random;
 use crate::trace::{Now, Trace, lock};
+use crate::users::Users;
+use crate::workload::Workload;
 
-/// Time after healing within which all requests must finish, all locks must be acquirable, and all
-/// nodes must agree.
+/// Time after healing within which all requests must finish and all nodes must agree. The final
+/// checks get the same time again.
 const REST_MS_MAX: u64 = 60_000;
 
 /// Time for which the clients keep working in an outage.
 const OUTAGE_WORK_MS: u64 = 10_000;
 
-/// Number of clients that act as named holders.
-const JOBS: u64 = 4;
+/// Probability, per mille, that a run with users ends with a partial fault.
+const PARTIAL_FAULT_PER_MILLE: u64 = 400;
 
-/// Number of clients that watch all events.
-const WATCHERS: u64 = 2;
+/// Time for which jobs acquire and queue before a partial fault starts.
+const PARTIAL_FAULT_LEAD_MS: u64 = 2_000;
 
 /// Result and counts of a run.
 pub(crate) struct Report {
@@ -85,208 +85,204 @@ pub(crate) struct Length {
 }
 
 impl Length {
-    /// Returns the longest outage. Runs with a short fault phase have to stay quick.
-    fn outage_ms_max(self) -> u64 {
-        if self.busy_ms < 20_000 { 70_000 } else { 3_600_000 }
+    /// Returns the longest outage. Runs with a short fault phase have to stay quick, and the health
+    /// checks and retries of users make a long outage expensive.
+    fn outage_ms_max(self, has_users: bool) -> u64 {
+        if self.busy_ms < 20_000 || has_users { 70_000 } else { 3_600_000 }
     }
 }
 
-/// The clients, in a runtime of their own.
-struct Workload {
-    runtime: tokio::runtime::Runtime,
-    tasks: Vec<tokio::task::JoinHandle<()>>,
-    stop: Arc<AtomicBool>,
-    watchers: Vec<Watcher>,
-}
-
-impl Workload {
-    fn gather(env: &ClientEnv, locks: u64, random: &mut Random) -> Self {
-        let runtime = runtime(random);
-        let stop: Arc<AtomicBool> = Arc::default();
-        let client_count = JOBS + random.within(6, 20);
-        let mut client = |id| Client {
-            id,
-            env: env.clone(),
-            random: random.fork(),
-            locks,
-            stop: Arc::clone(&stop),
-            claims: 0,
-            session: None,
-        };
-
-        let mut tasks = Vec::new();
-        tasks.extend((1..=JOBS).map(|id| runtime.spawn(client(id).run_by_name())));
-        tasks.extend((JOBS + 1..=client_count).map(|id| runtime.spawn(client(id).run())));
-        tasks.push(runtime.spawn(client(client_count + 1).poll_job()));
-        tasks.push(runtime.spawn(client(client_count + 2).run_migrations()));
-        let watchers = (1..=WATCHERS).map(|id| Watcher::new(id, env.clone(), random.fork()));
-        let watchers = watchers.collect();
-        Self { runtime, tasks, stop, watchers }
-    }
-
-    fn tick(&mut self, ms: u64) {
-        self.watchers.iter_mut().for_each(Watcher::tick);
-        self.runtime.block_on(async { tokio::time::sleep(Duration::from_millis(ms)).await });
-    }
-
-    fn is_done(&self) -> bool {
-        self.tasks.iter().all(tokio::task::JoinHandle::is_finished)
-    }
-}
-
-fn report_panics(oracle: &Mutex<Oracle>) {
-    if let Some(why) = panics::first() {
-        lock(oracle).report_violation(format!("panicked: {why}"));
-    }
-}
-
-/// Runs one seed to its end or to the first violation.
+/// Runs one seed to its end or to the first violation. Odd seeds have the clients of `clients`, and
+/// even seeds those of `users`.
 pub(crate) fn run(seed: u64, length: Length) -> Report {
     panics::watch();
     let mut random = Random::new(seed);
+    let has_users = seed.is_multiple_of(2);
+    let auth_required = has_users && random.per_mille(500);
+    let mut cluster = new_cluster(&mut random, length, auth_required);
+    let Common { members, coverage, .. } = cluster.common.clone();
+
+    let busy_ms = random.within(length.busy_ms, length.busy_ms_max);
+    let mut plan = faults::plan(&mut random.fork(), &members, busy_ms, has_users, &coverage);
+    upgrades::add_to(&mut plan, &mut random.fork(), &members, &coverage);
+    let outage_ms_max = length.outage_ms_max(has_users);
+    let outage = outages::plan(&mut random.fork(), &members, outage_ms_max, &coverage);
+    let spares = if faults::joins(&plan) { spares_of(&members) } else { Vec::new() };
+    let endpoints = [members, spares].concat();
+
+    if has_users {
+        let mut users = Users::start(&cluster, endpoints, random.fork());
+        run_faults(&plan, outage.as_ref(), &mut cluster, &mut users);
+        if random.per_mille(PARTIAL_FAULT_PER_MILLE) {
+            run_partial_fault(&mut cluster, &mut users, &mut random);
+        }
+        quiesce(&mut cluster, &mut users);
+    } else {
+        let mut clients = ServiceClients::start(&cluster, endpoints, random.fork());
+        run_faults(&plan, outage.as_ref(), &mut cluster, &mut clients);
+        quiesce(&mut cluster, &mut clients);
+    }
+    report(seed, &cluster)
+}
+
+fn new_cluster(random: &mut Random, length: Length, auth_required: bool) -> Cluster {
     let now = Now::default();
     let trace = Trace::new(now.clone(), length.keeps_lines);
     let coverage = FaultCoverage::default();
-    let oracle = Oracle::new(now.clone(), trace.clone(), &coverage);
     let count = if random.per_mille(250) { 5 } else { 3 };
     let members: Vec<u64> = (1..=count).collect();
     // Often small enough that a restarted node needs a snapshot.
     let snapshot_log_entries =
         if random.per_mille(500) { random.within(10, 60) } else { random.within(60, 400) };
+    let spares = spares_of(&members);
     let common = Common {
-        members: members.clone(),
+        members,
         net: Net::new(now.clone(), trace.clone(), random.fork(), coverage.clone()),
-        trace: trace.clone(),
-        oracle: Arc::clone(&oracle),
-        coverage: coverage.clone(),
+        oracle: Oracle::new(now.clone(), trace.clone(), &coverage),
+        trace,
+        coverage,
         snapshot_log_entries,
         segment_bytes: random.within(4, 32) * 1024,
         builds: Arc::default(),
+        auth_required,
     };
-    let spares: Vec<u64> = (count + 1..=count + 2).collect();
-    let mut cluster = Cluster::new(common, &spares, now.clone(), random.fork());
-    let busy_ms = random.within(length.busy_ms, length.busy_ms_max);
-    let mut plan = faults::plan(&mut random.fork(), &members, busy_ms, &coverage);
-    let outage = outages::plan(&mut random.fork(), &members, length.outage_ms_max(), &coverage);
-    let env = ClientEnv {
-        now: now.clone(),
-        listeners: cluster.listeners.clone(),
-        oracle: Arc::clone(&oracle),
-        coverage: coverage.clone(),
-        nodes: if faults::joins(&plan) {
-            [&members[..], &spares].concat()
-        } else {
-            members.clone()
-        },
-    };
-    let locks = random.within(2, 8);
-    let mut workload = Workload::gather(&env, locks, &mut random);
-    upgrades::add_to(&mut plan, &mut random.fork(), &members, &coverage);
+    Cluster::new(common, &spares, now, random.fork())
+}
 
-    while now.ms() < plan.upto_ms && lock(&oracle).violation().is_none() {
-        if plan.quiet_from.contains(&now.ms()) {
-            cluster.heal();
-        }
-        for (fault, step) in plan.steps.get(&now.ms()).into_iter().flatten() {
-            cluster.step(*fault, step);
-        }
-        cluster.tick();
-        workload.tick(1);
-        report_panics(&oracle);
-    }
-    if let Some(outage) = outage {
-        run_outage(&outage, &mut cluster, &mut workload, &oracle);
-    }
-    cluster.heal();
-    workload.stop.store(true, Ordering::Relaxed);
-    quiesce(&mut cluster, &mut workload, &env, locks, &mut random);
-    report_panics(&oracle);
+/// Returns the machines that can join these members.
+fn spares_of(members: &[u64]) -> Vec<u64> {
+    let count = members.len() as u64;
+    vec![count + 1, count + 2]
+}
 
-    let violation = lock(&oracle).violation();
-    let counts = lock(&oracle).counts;
+fn report(seed: u64, cluster: &Cluster) -> Report {
+    let Common { trace, coverage, net, oracle, .. } = &cluster.common;
+    let oracle = lock(oracle);
     Report {
         seed,
-        violation,
+        violation: oracle.violation(),
         trace_hash: trace.hash(),
         trace_count: trace.count(),
         lines: trace.take_lines(),
-        simulated_ms: now.ms(),
+        simulated_ms: cluster.now.ms(),
         tally: coverage.tally(),
-        counts,
+        counts: oracle.counts,
         snapshots: cluster.snapshots(),
         crashes: cluster.crashes,
         leaders: cluster.leaders,
-        held_up: cluster.common.net.held_up(),
+        held_up: net.held_up(),
         slowest_recovery_ms: cluster.slowest_recovery_ms,
         slowest_healing_ms: cluster.slowest_healing_ms,
     }
 }
 
-/// Runs an outage. The clients stop after some seconds, and the rest passes in longer ticks.
-fn run_outage(
-    outage: &Outage,
+/// Returns whether the run has no violation so far, including a panic in any task.
+fn is_passing(cluster: &Cluster) -> bool {
+    let mut oracle = lock(&cluster.common.oracle);
+    if let Some(why) = panics::first() {
+        oracle.report_violation(format!("panicked: {why}"));
+    }
+    oracle.violation().is_none()
+}
+
+/// Runs the planned faults and the outage, heals them, and tells the clients to stop.
+fn run_faults(
+    plan: &Plan,
+    outage: Option<&Outage>,
     cluster: &mut Cluster,
-    workload: &mut Workload,
-    oracle: &Mutex<Oracle>,
+    workload: &mut dyn Workload,
 ) {
+    while cluster.now.ms() < plan.upto_ms && is_passing(cluster) {
+        let now_ms = cluster.now.ms();
+        if plan.quiet_from.contains(&now_ms) {
+            cluster.heal();
+        }
+        for (fault, step) in plan.steps.get(&now_ms).into_iter().flatten() {
+            cluster.step(*fault, step);
+        }
+        cluster.tick();
+        workload.tick(1);
+    }
+    if let Some(outage) = outage {
+        run_outage(outage, cluster, workload);
+    }
+    cluster.heal();
+    workload.stop();
+}
+
+/// Runs an outage. The clients stop after some seconds, and the rest passes in longer ticks.
+fn run_outage(outage: &Outage, cluster: &mut Cluster, workload: &mut dyn Workload) {
     for step in &outage.steps {
         cluster.step(outage.fault, step);
     }
     let mut elapsed_ms = 0;
-    while elapsed_ms < outage.duration_ms && lock(oracle).violation().is_none() {
-        let has_stopped = elapsed_ms >= OUTAGE_WORK_MS;
-        workload.stop.store(has_stopped, Ordering::Relaxed);
+    while elapsed_ms < outage.duration_ms && is_passing(cluster) {
         let mut tick_ms = 1;
-        if has_stopped {
+        if elapsed_ms >= OUTAGE_WORK_MS {
+            workload.stop();
             tick_ms = cluster.tick_in_outage();
         } else {
             cluster.tick();
         }
         workload.tick(tick_ms);
-        report_panics(oracle);
         elapsed_ms += tick_ms;
     }
 }
 
-/// Runs the healed cluster until it is quiescent: all clients have finished, every lock can be
-/// acquired, all nodes agree, and every watcher has received all events.
-fn quiesce(
-    cluster: &mut Cluster,
-    workload: &mut Workload,
-    env: &ClientEnv,
-    locks: u64,
-    random: &mut Random,
-) {
-    let healed_at = env.now.ms();
-    let mut probed = false;
-    while lock(&env.oracle).violation().is_none() {
+/// Runs new jobs through a fault that must cost them neither their locks nor their queue positions.
+fn run_partial_fault(cluster: &mut Cluster, users: &mut Users, random: &mut Random) {
+    run_until_idle(cluster, users, |_, _| true);
+    // The clients may not know all nodes of another membership.
+    let members = cluster.common.members.clone();
+    let Some(leader) = cluster.serving().filter(|_| cluster.there() == members) else { return };
+
+    users.start_patient_jobs();
+    let fault = cluster.common.coverage.plan(partial::KIND);
+    let steps = partial::plan(random, &members, leader);
+    for elapsed_ms in 0..PARTIAL_FAULT_LEAD_MS + partial::DURATION_MS {
+        if !is_passing(cluster) {
+            break;
+        }
+        for (_, step) in steps.iter().filter(|(at, _)| PARTIAL_FAULT_LEAD_MS + at == elapsed_ms) {
+            cluster.step(fault, step);
+        }
         cluster.tick();
-        workload.tick(1);
-        report_panics(&env.oracle);
-        let rests = workload.is_done() && cluster.has_recovered() && cluster.agrees();
-        if rests && !probed {
-            probed = true;
-            for number in 0..locks {
-                let there = ClientEnv { nodes: cluster.there(), ..env.clone() };
-                let probe = probe(there, number, random.fork());
-                workload.tasks.push(workload.runtime.spawn(probe));
-            }
-            let there = ClientEnv { nodes: cluster.there(), ..env.clone() };
-            workload.tasks.push(workload.runtime.spawn(probe_by_name(there, random.fork())));
-        } else if rests {
-            let newest = cluster.newest_revision();
-            if workload.watchers.iter().all(|watcher| watcher.has_seen(newest)) {
-                break;
-            }
-        }
-        if env.now.ms() > healed_at + REST_MS_MAX {
-            let why = format!("progress: no rest within {REST_MS_MAX} ms of healing");
-            lock(&env.oracle).report_violation(why);
-            let newest = cluster.newest_revision();
-            workload.watchers.iter().for_each(|watcher| watcher.rest(newest));
-        }
+        users.tick(1);
     }
+    cluster.heal();
+    users.stop();
+}
+
+/// Runs the healed cluster until the clients have finished and their final checks have passed, and
+/// then compares the nodes.
+fn quiesce(cluster: &mut Cluster, workload: &mut dyn Workload) {
+    run_until_idle(cluster, workload, |_, _| true);
+    workload.start_final_checks(cluster);
+    run_until_idle(cluster, workload, |cluster, workload| workload.has_caught_up(cluster));
+
     cluster.compare();
     cluster.check_members();
-    lock(&env.oracle).rest();
+    lock(&cluster.common.oracle).rest();
+}
+
+/// Runs the healed cluster until the clients have finished, all nodes agree, and `condition` holds.
+fn run_until_idle(
+    cluster: &mut Cluster,
+    workload: &mut dyn Workload,
+    condition: impl Fn(&Cluster, &dyn Workload) -> bool,
+) {
+    let started_at = cluster.now.ms();
+    while is_passing(cluster) {
+        let is_idle = workload.is_idle() && cluster.has_recovered() && cluster.agrees();
+        if is_idle && condition(cluster, workload) {
+            return;
+        }
+        if cluster.now.ms() > started_at + REST_MS_MAX {
+            workload.report_unfinished(cluster);
+            let why = format!("progress: no rest within {REST_MS_MAX} ms of healing");
+            lock(&cluster.common.oracle).report_violation(why);
+        }
+        cluster.tick();
+        workload.tick(1);
+    }
 }

@@ -1,9 +1,32 @@
 //! A running hash of everything in a run: each packet sent and delivered, disk operation, applied
 //! entry and client response, with its time. Equal hashes show that two runs were identical.
 
+use std::cell::Cell;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// The wall-clock time at which every run starts, in Unix milliseconds.
+const START_WALL_MS: u64 = 1_800_000_000_000;
+
+thread_local! {
+    /// The time of this thread's run, for functions that cannot capture a [`Now`].
+    static NOW_MS: Cell<u64> = const { Cell::new(0) };
+    /// The error of the wall clock of the process that is running.
+    static WALL_ERROR_MS: Cell<i64> = const { Cell::new(0) };
+}
+
+/// Returns the wall-clock time of the running process, in Unix milliseconds.
+pub(crate) fn wall_ms() -> u64 {
+    (START_WALL_MS + NOW_MS.get()).saturating_add_signed(WALL_ERROR_MS.get())
+}
+
+/// Runs a process whose wall clock is wrong by `error_ms`.
+pub(crate) fn with_wall_error(error_ms: i64, run: impl FnOnce()) {
+    WALL_ERROR_MS.set(error_ms);
+    run();
+    WALL_ERROR_MS.set(0);
+}
 
 /// The simulated time in milliseconds since the start. Clones share it.
 #[derive(Debug, Clone, Default)]
@@ -16,7 +39,9 @@ impl Now {
 
     /// Advances the time, and returns the new time.
     pub(crate) fn advance(&self, ms: u64) -> u64 {
-        self.0.fetch_add(ms, Ordering::Relaxed) + ms
+        let now_ms = self.0.fetch_add(ms, Ordering::Relaxed) + ms;
+        NOW_MS.set(now_ms);
+        now_ms
     }
 }
 

@@ -89,7 +89,7 @@ impl Host {
         self.is_writing = process.begin_log_write();
         process.flush_state();
 
-        self.ended = process.take_exit().map(|error| error.to_string());
+        self.ended = process.take_exit().and_then(Result::err).map(|error| error.to_string());
         let has_lost_log = self.ended.as_ref().is_some_and(|why| why.contains("is missing, and"));
         assert!(!has_lost_log, "node {} lost its log", self.id);
         self.ended.is_some()

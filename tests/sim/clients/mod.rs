@@ -1,5 +1,6 @@
-//! Simulated clients. They send requests, lose connections, retry at other nodes, and report to the
-//! oracle what each response proves. Without a definite response the outcome is unknown.
+//! Clients that call the service directly, and use every lock feature. They send requests, lose
+//! connections, retry at other nodes, and report to the oracle what each response proves. Without a
+//! definite response the outcome is unknown.
 
 mod connection;
 mod counting;
@@ -12,9 +13,7 @@ mod sessions;
 mod ticks;
 mod watcher;
 mod work;
+mod workload;
 
 pub(crate) use connection::{ClientEnv, Listeners, serve};
-pub(crate) use named::probe_by_name;
-pub(crate) use probe::probe;
-pub(crate) use watcher::Watcher;
-pub(crate) use work::Client;
+pub(crate) use workload::ServiceClients;

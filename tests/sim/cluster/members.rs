@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use oarlock_service::members::{REMOVED, removed_id};
 use oarlock_service::replicator::{MemberChange, MemberStatus, Replicator};
 use oarlock_service::rpc::messages::{KnownMember, MembershipRequest, RpcRequest};
-use oarlock_service::{REQUEST_DEADLINE, Service};
 use oarlock_storage::identity::Identity;
 use oarlock_storage::types::Member;
 
@@ -15,6 +14,7 @@ use super::copy_faults::FIRST_CLONE_PLACE;
 use super::{Cluster, Node};
 use crate::fault_coverage::{FaultId, HEALING};
 use crate::faults::Step;
+use crate::node::call_as_admin;
 use crate::node::{RunningNode, member_at};
 use crate::trace::lock;
 
@@ -87,6 +87,8 @@ impl Roster {
             Step::Cut(cut) | Step::BlockDials(cut) | Step::Heal(cut) => *cut = links(cut)?,
             Step::Crash { node, .. }
             | Step::Start { node }
+            | Step::Stop { node, .. }
+            | Step::Distance { node, .. }
             | Step::Mtu { node, .. }
             | Step::Pause { node }
             | Step::Resume { node }
@@ -96,6 +98,8 @@ impl Roster {
             | Step::ClockRate { node, .. } => *node = other(*node)?,
             Step::Transfer { to } | Step::Replay { to } => *to = other(*to)?,
             Step::LinkQuality(_)
+            | Step::Dns(_)
+            | Step::WallClock { .. }
             | Step::WhenSnapshot(_)
             | Step::CrashLeader { .. }
             | Step::CrashNextVoter { .. }
@@ -241,9 +245,7 @@ impl Cluster {
         let node = *self.random.pick(&running);
         if let Some((handle, service)) = self.listeners.service(node) {
             let request = RpcRequest::Members(request);
-            handle.spawn(async move {
-                Service::call(&service, request, REQUEST_DEADLINE).await.is_ok()
-            });
+            handle.spawn(async move { call_as_admin(&service, request).await.is_ok() });
         }
     }
 

@@ -23,7 +23,7 @@ use crate::faults::{HEALTHY_SYNC_MS, Step};
 use crate::host::Machine;
 use crate::node::{Common, Process, RunningNode, StartConfig};
 use crate::random::Random;
-use crate::trace::{Now, lock};
+use crate::trace::{Now, lock, with_wall_error};
 
 /// Range of the delay before the supervisor restarts a process that exited.
 const SUPERVISOR_MS: (u64, u64) = (200, 2_000);
@@ -41,10 +41,14 @@ struct Node {
     /// Whether the process has finished its startup and accepts clients.
     is_listening: bool,
     starts_at: Option<u64>,
+    /// The fault that has begun a planned stop, and the downtime after it in milliseconds.
+    planned_stop: Option<(FaultId, u64)>,
     paused_at: Option<u64>,
     pause_of: FaultId,
     ppm: i64,
     clock_of: FaultId,
+    /// The error of the wall clock in milliseconds, and its fault.
+    wall_error: (i64, FaultId),
     /// Accumulated clock drift that has not yet been applied, in millionths of a millisecond.
     debt: i64,
     sync_ms: (u64, u64),
@@ -71,10 +75,12 @@ impl Node {
             process: None,
             is_listening: false,
             starts_at,
+            planned_stop: None,
             paused_at: None,
             pause_of: HEALING,
             ppm: 0,
             clock_of: HEALING,
+            wall_error: (0, HEALING),
             debt: 0,
             sync_ms: HEALTHY_SYNC_MS,
             pace_of: HEALING,
@@ -244,7 +250,11 @@ impl Cluster {
             coverage.mark_triggered(node.clock_of);
         }
         if ms > 0 {
-            process.tick(ms, node.disk_delay());
+            let (wall_error_ms, fault) = node.wall_error;
+            if wall_error_ms != 0 {
+                coverage.mark_triggered(fault);
+            }
+            with_wall_error(wall_error_ms, || process.tick(ms, node.disk_delay()));
         }
         if let Some(running) = process.node()
             && !std::mem::replace(&mut node.is_listening, true)
@@ -298,11 +308,13 @@ impl Cluster {
     /// Removes a process that has exited, and restarts it as a supervisor would.
     fn handle_exit(&mut self, id: u64, now: u64) {
         let Some(node) = self.nodes.get(&id) else { return };
-        let Some(error) = node.process.as_ref().and_then(Process::take_exit) else { return };
+        let Some(result) = node.process.as_ref().and_then(Process::take_exit) else { return };
         let is_copy = node.image_of.is_some();
-        self.common.trace.note("exit", &[id], crate::trace::hash(error.to_string().as_bytes()));
-        self.crash(id, Survival::Everything, HEALING);
+        let (fault, away_ms) = node.planned_stop.unwrap_or((HEALING, 0));
+        self.common.trace.note_text("exit", &format!("{id} {result:?}"));
+        self.crash(id, Survival::Everything, fault);
 
+        let Err(error) = result else { return self.start_at(id, now + away_ms) };
         match error {
             NodeError::Failed(why) if why.contains("no storage space") => {
                 let delay_ms = self.random.within(SUPERVISOR_MS.0, SUPERVISOR_MS.1);
@@ -345,7 +357,7 @@ impl Cluster {
         for disk in node.hardware.disks() {
             lost |= disk.crash(survival);
         }
-        (node.paused_at, node.kept_at) = (None, None);
+        (node.paused_at, node.kept_at, node.planned_stop) = (None, None, None);
         // A power cut that lost no unsynced data is equivalent to a kill, and does not count as
         // triggered.
         if lost || !power {

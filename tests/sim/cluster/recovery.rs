@@ -6,9 +6,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use oarlock_core::command::Operation;
+use oarlock_core::ids::LeaseId;
 use oarlock_service::rpc::messages::RpcRequest;
+use tokio::time::timeout;
 
 use super::Cluster;
+use crate::node::call_as_admin;
 use crate::trace::lock;
 
 const RECOVERY_MS_MAX: u64 = 10_000;
@@ -60,11 +63,10 @@ impl Cluster {
             let Some((handle, service)) = self.listeners.service(member) else { continue };
             let served = Arc::clone(served);
             handle.spawn(async move {
-                if service
-                    .call(RpcRequest::Propose(Operation::Advance.into()), WRITE_TIMEOUT)
-                    .await
-                    .is_ok()
-                {
+                // The release of an unknown lease is committed, and changes no lock.
+                let release = Operation::Release { lease_id: LeaseId(0) };
+                let write = call_as_admin(&service, RpcRequest::Propose(release.into()));
+                if let Ok(Ok(_)) = timeout(WRITE_TIMEOUT, write).await {
                     lock(&served).insert(member);
                 }
             });

@@ -25,9 +25,10 @@ impl Node {
         self.running().is_some() && self.image_of.is_none() && self.is_working()
     }
 
-    /// Whether the node has a process that is not paused, and its disk is fast and has free space.
+    /// Whether the node has a process that is neither paused nor stopping, and its disk is fast and
+    /// has free space.
     pub(super) fn is_working(&self) -> bool {
-        self.process.is_some()
+        self.process.as_ref().is_some_and(|process| !process.is_stopping())
             && self.paused_at.is_none()
             && self.stall_of.is_none()
             && self.sync_ms == HEALTHY_SYNC_MS

@@ -5,9 +5,9 @@ use super::{Cluster, Node};
 use crate::disk::Survival;
 use crate::fault_coverage::{FaultId, HEALING};
 use crate::faults::{HEALTHY_SYNC_MS, Step};
-use crate::net::HEALTHY_LINKS;
+use crate::net::{CLIENT_HOSTS, DnsHealth, HEALTHY_LINKS};
 use crate::node::RunningNode;
-use crate::trace::lock;
+use crate::trace::{lock, with_wall_error};
 
 impl Cluster {
     /// Applies a step, also to the replacements of removed members.
@@ -30,6 +30,11 @@ impl Cluster {
             Step::LinkQuality(link_quality) => {
                 self.common.net.set_link_quality(*link_quality, fault);
             }
+            Step::Distance { node, delay_ms } => {
+                self.common.net.set_distance(*node, *delay_ms, fault);
+            }
+            Step::Dns(health) => self.common.net.set_dns(*health, fault),
+            Step::Stop { node, away_ms } => self.stop(*node, fault, *away_ms),
             Step::Mtu { node, bytes } => self.common.net.set_mtu(*node, *bytes, fault),
             Step::Crash { node, survival, away_ms } => {
                 self.crash(*node, *survival, fault);
@@ -45,21 +50,8 @@ impl Cluster {
             }
             Step::CrashNextVoter { away_ms } => self.voter_crash = Some((fault, *away_ms)),
             Step::Replay { to } => self.common.net.replay(*to, fault),
-            Step::Pause { node } => {
-                let pause = |node: &mut Node| {
-                    if node.process.is_some() && node.paused_at.is_none() {
-                        (node.paused_at, node.pause_of) = (Some(now), fault);
-                    }
-                };
-                self.nodes.entry(*node).and_modify(pause);
-            }
-            Step::Resume { node } => {
-                if let Some(node) = self.nodes.get_mut(node)
-                    && let (Some(process), Some(at)) = (&node.process, node.paused_at.take())
-                {
-                    process.skip(now - at, node.disk_delay());
-                }
-            }
+            Step::Pause { node } => self.pause(*node, fault),
+            Step::Resume { node } => self.resume(*node),
             Step::DiskPace { node, sync_ms } => {
                 self.nodes.entry(*node).and_modify(|node| {
                     (node.sync_ms, node.pace_of) = (*sync_ms, fault);
@@ -79,22 +71,54 @@ impl Cluster {
             Step::StartClone { node } => self.start_clone(*node, fault),
             Step::Revert { node } => self.plan_revert(*node, fault),
             Step::EndCopies { node } => self.end_copies(*node),
-            Step::Transfer { to } => {
-                let leader = self.serving().filter(|leader| leader != to);
-                let process = leader.and_then(|id| self.nodes.get(&id)?.running());
-                if let Some(process) = process {
-                    process.hand_over(*to);
-                    self.stable.ends();
-                    self.transfer = Some((fault, *to, now));
-                }
-            }
+            Step::Transfer { to } => self.transfer_to(*to, fault),
             Step::PinLevel { node } => self.pinned_node = *node,
             Step::Join => self.join(fault, now),
             Step::Leave { node } => self.leave(fault, *node),
+            Step::WallClock { node, offset_ms } => {
+                self.nodes.entry(*node).and_modify(|node| node.wall_error = (*offset_ms, fault));
+            }
             Step::ClockRate { node, ppm } => {
                 let set = |node: &mut Node| (node.ppm, node.clock_of) = (*ppm, fault);
                 self.nodes.entry(*node).and_modify(set);
             }
+        }
+    }
+
+    fn stop(&mut self, id: u64, fault: FaultId, away_ms: u64) {
+        if let Some(node) = self.nodes.get_mut(&id)
+            && let Some(process) = &node.process
+            && node.image_of.is_none()
+        {
+            process.stop();
+            node.planned_stop = Some((fault, away_ms));
+        }
+    }
+
+    fn pause(&mut self, id: u64, fault: FaultId) {
+        if let Some(node) = self.nodes.get_mut(&id)
+            && node.process.is_some()
+            && node.paused_at.is_none()
+        {
+            (node.paused_at, node.pause_of) = (Some(self.now.ms()), fault);
+        }
+    }
+
+    fn resume(&mut self, id: u64) {
+        if let Some(node) = self.nodes.get_mut(&id)
+            && let (Some(process), Some(at)) = (&node.process, node.paused_at.take())
+        {
+            let paused_ms = self.now.ms() - at;
+            with_wall_error(node.wall_error.0, || process.skip(paused_ms, node.disk_delay()));
+        }
+    }
+
+    fn transfer_to(&mut self, to: u64, fault: FaultId) {
+        let leader = self.serving().filter(|leader| *leader != to);
+        if let Some(process) = leader.and_then(|id| self.nodes.get(&id)?.running()) {
+            process.hand_over(to);
+            self.stable.ends();
+            self.transfer = Some((fault, to, self.now.ms()));
         }
     }
 
@@ -104,9 +128,16 @@ impl Cluster {
             self.end_copies(member);
         }
         let members: Vec<u64> = self.nodes.keys().copied().collect();
-        let all = members.iter().flat_map(|a| members.iter().map(move |b| (*a, *b)));
-        let mut steps = vec![Step::Heal(all.collect()), Step::LinkQuality(HEALTHY_LINKS)];
+        let hosts: Vec<u64> = members.iter().copied().chain(CLIENT_HOSTS).collect();
+        let all = hosts.iter().flat_map(|a| hosts.iter().map(move |b| (*a, *b)));
+        let mut steps = vec![
+            Step::Heal(all.collect()),
+            Step::LinkQuality(HEALTHY_LINKS),
+            Step::Dns(DnsHealth::Healthy),
+        ];
         for node in members {
+            steps.push(Step::WallClock { node, offset_ms: 0 });
+            steps.push(Step::Distance { node, delay_ms: 0 });
             steps.push(Step::DiskPace { node, sync_ms: HEALTHY_SYNC_MS });
             steps.push(Step::DiskStall { node, is_stalled: false });
             steps.push(Step::DiskRoom { node, low: false, full: false });
@@ -116,6 +147,10 @@ impl Cluster {
         }
         for step in &steps {
             self.step(HEALING, step);
+        }
+        // A node that is still stopping starts again as soon as it has exited.
+        for planned_stop in self.nodes.values_mut().filter_map(|node| node.planned_stop.as_mut()) {
+            planned_stop.1 = 0;
         }
         self.voter_crash = None;
         self.later.clear();

@@ -1,9 +1,10 @@
 //! The fault plan, with one file per kind of fault.
 //!
-//! Each seed enables a random half of the kinds, so that some seeds test a few kinds intensively.
-//! The start and end of every fault are drawn in advance. Whether a fault had an effect is recorded
-//! in `fault_coverage.rs`.
+//! Each seed enables a random half, quarter or eighth of the kinds, because a mix of all of them
+//! rarely reaches a rare case. The start and end of every fault are drawn in advance. Whether a fault
+//! had an effect is recorded in `fault_coverage.rs`.
 
+mod client_network;
 mod clocks;
 mod copies;
 mod crashes;
@@ -15,18 +16,22 @@ mod lossy_network;
 mod members;
 mod mtu;
 pub(crate) mod outages;
+pub(crate) mod partial;
 mod partitions;
 mod pauses;
+mod regions;
 mod replays;
+mod restarts;
 mod transfers;
 pub(crate) mod upgrades;
 mod votes;
+mod wall_clocks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::disk::Survival;
 use crate::fault_coverage::{FaultCoverage, FaultId};
-use crate::net::LinkQuality;
+use crate::net::{DnsHealth, LinkQuality};
 use crate::random::Random;
 
 /// One change that the simulation makes to nodes or network.
@@ -38,6 +43,17 @@ pub(crate) enum Step {
     BlockDials(Vec<(u64, u64)>),
     Heal(Vec<(u64, u64)>),
     LinkQuality(LinkQuality),
+    /// Adds this delay to each packet from or to the node.
+    Distance {
+        node: u64,
+        delay_ms: u64,
+    },
+    Dns(DnsHealth),
+    /// Stops the node as SIGTERM does, and starts it again `away_ms` after its exit.
+    Stop {
+        node: u64,
+        away_ms: u64,
+    },
     /// Drops what this node sends in writes above this size. `None` ends the fault.
     Mtu {
         node: u64,
@@ -120,6 +136,11 @@ pub(crate) enum Step {
     PinLevel {
         node: Option<u64>,
     },
+    /// Sets the error of the node's wall clock.
+    WallClock {
+        node: u64,
+        offset_ms: i64,
+    },
     /// Makes the node's clock run this many millionths fast.
     ClockRate {
         node: u64,
@@ -159,10 +180,24 @@ const KINDS: &[(&str, Kind)] = &[
     ("clone", copies::clone),
     ("revert", copies::revert),
     ("firewall", partitions::firewall),
+    ("region", regions::plan),
+    ("planned stop", restarts::plan),
+];
+
+/// The faults that act between users and the service. Runs with users have these more often than
+/// the others.
+const USER_KINDS: &[(&str, Kind)] = &[
+    ("client link", client_network::cut_links),
+    ("dns", client_network::dns),
+    ("wall clock", wall_clocks::plan),
+    ("pause", pauses::plan),
+    ("one-way", partitions::one_way),
+    ("planned stop", restarts::plan),
 ];
 
 pub(crate) fn kinds() -> impl Iterator<Item = &'static str> {
-    KINDS.iter().map(|(name, _)| *name).chain(outages::KINDS).chain([upgrades::KIND])
+    let planned = KINDS.iter().chain(USER_KINDS).map(|(name, _)| *name);
+    planned.chain(outages::KINDS).chain([upgrades::KIND, partial::KIND])
 }
 
 /// All faults of a run.
@@ -197,10 +232,15 @@ pub(crate) fn plan(
     random: &mut Random,
     nodes: &[u64],
     upto_ms: u64,
+    has_users: bool,
     coverage: &FaultCoverage,
 ) -> Plan {
-    let all: Vec<usize> = (0..KINDS.len()).collect();
-    let switched_on = random.some_of(&all);
+    let mut switched_on = random.some_of(KINDS);
+    // A run has only about ten faults, so a kind rarely meets itself unless there are few kinds.
+    for _ in 0..random.within(0, 3) {
+        switched_on = random.some_of(&switched_on);
+    }
+    let user_kinds = if has_users { random.some_of(USER_KINDS) } else { Vec::new() };
     let mut plan = Plan { upto_ms, ..Plan::default() };
     // Leaves time to elect a first leader.
     let mut at = random.within(1_500, 4_000);
@@ -211,7 +251,8 @@ pub(crate) fn plan(
             at = until;
             continue;
         }
-        let (name, kind) = KINDS[*random.pick(&switched_on)];
+        let kinds = if has_users && random.per_mille(600) { &user_kinds } else { &switched_on };
+        let (name, kind) = *random.pick(kinds);
         let fault = coverage.plan(name);
         for (at, step) in kind(random, nodes, at) {
             plan.steps.entry(at).or_default().push((fault, step));

@@ -309,6 +309,11 @@ pub(crate) trait Invariant: Send {
     }
 }
 
+/// Returns the invariants that hold for any workload.
+pub(crate) fn of_replication() -> Vec<Box<dyn Invariant>> {
+    vec![Box::new(votes::Votes::default())]
+}
+
 pub(crate) fn all(coverage: &FaultCoverage) -> Vec<Box<dyn Invariant>> {
     vec![
         Box::new(exclusion::Exclusion::default()),

@@ -1,67 +1,78 @@
-//! The two ends of a stream, as the transport uses them.
+//! One end of a stream, as the transport, the protocols and the clients use it.
 
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
-use oarlock_raft::transport::stream::{Acceptor, Connector, Stream};
+use oarlock_raft::transport::stream::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::oneshot;
 
-use super::{Net, PendingConnect};
-use crate::trace::{hash, lock};
+use super::{Delivery, Net};
+use crate::trace::lock;
 
 /// Bytes that one direction of a stream holds before its writer has to wait.
 const WINDOW_BYTES: usize = 256 * 1024;
 
-pub(super) struct SimConnector {
-    pub(super) net: Net,
-    pub(super) node: u64,
+/// One end of a stream. Dropping it closes the stream.
+pub(crate) struct Socket {
+    reader: Reader,
+    writer: Writer,
+    pub(crate) remote_host: u64,
 }
 
-impl Connector for SimConnector {
-    fn connect(&self, _to: u64, address: String) -> BoxFuture<'static, io::Result<Stream>> {
-        let (reply, heard) = oneshot::channel();
-        let to = address.trim_start_matches("node-").trim_end_matches(":1").parse();
-        let mut state = lock(&self.net.state);
-        let (from, delay) = (self.node, state.random.within(1, 5));
-        let pending =
-            PendingConnect { from, to: to.unwrap_or(0), at: self.net.now.ms() + delay, reply };
-        state.pending_connects.push(pending);
-        async move { heard.await.unwrap_or_else(|_| Err(io::ErrorKind::ConnectionReset.into())) }
-            .boxed()
+impl Socket {
+    /// Creates the end that reads and writes these pipes.
+    pub(super) fn new(net: &Net, read: u64, write: u64, remote_host: u64) -> Self {
+        let end = |id| PipeEnd { net: net.clone(), id };
+        Self { reader: Reader(end(read)), writer: Writer(end(write)), remote_host }
+    }
+
+    pub(super) fn into_peer_stream(self) -> Stream {
+        Stream { reader: Box::new(self.reader), writer: Box::new(self.writer), certified: None }
+    }
+
+    /// Returns the record of what this end writes, unless the stream has ended.
+    pub(crate) fn delivery(&self) -> Option<Delivery> {
+        let PipeEnd { net, id } = &self.writer.0;
+        lock(&net.state).pipes.get(id).map(|pipe| pipe.delivery.clone())
     }
 }
 
-/// The listener of a node.
-pub(crate) struct SimAcceptor {
-    pub(super) net: Net,
-    pub(super) node: u64,
-}
-
-impl Acceptor for SimAcceptor {
-    fn accept(&mut self) -> BoxFuture<'_, io::Result<(Stream, String)>> {
-        std::future::poll_fn(|context| {
-            let mut state = lock(&self.net.state);
-            let listener = state.listeners.entry(self.node).or_default();
-            let Some(accepted) = listener.backlog.pop_front() else {
-                listener.acceptor = Some(context.waker().clone());
-                return Poll::Pending;
-            };
-            Poll::Ready(Ok(accepted))
-        })
-        .boxed()
+impl AsyncRead for Socket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.reader).poll_read(context, buffer)
     }
 }
 
-pub(super) struct PipeEnd {
-    pub(super) net: Net,
-    pub(super) id: u64,
+impl AsyncWrite for Socket {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.writer).poll_write(context, bytes)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.writer.close();
+        Poll::Ready(Ok(()))
+    }
 }
 
-pub(super) struct Reader(pub(super) PipeEnd);
+struct PipeEnd {
+    net: Net,
+    id: u64,
+}
+
+struct Reader(PipeEnd);
 
 impl AsyncRead for Reader {
     fn poll_read(
@@ -73,6 +84,9 @@ impl AsyncRead for Reader {
         let Some(pipe) = state.pipes.get_mut(&self.0.id) else { return Poll::Ready(Ok(())) };
         if pipe.broken {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+        }
+        if pipe.has_timed_out {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         let taken = buffer.remaining().min(pipe.arrived.len());
         if taken == 0 && !pipe.ended {
@@ -94,7 +108,14 @@ impl Drop for Reader {
     }
 }
 
-pub(super) struct Writer(pub(super) PipeEnd);
+struct Writer(PipeEnd);
+
+impl Writer {
+    fn close(&self) {
+        let now = self.0.net.now.ms();
+        lock(&self.0.net.state).send(self.0.id, now, Vec::new());
+    }
+}
 
 impl AsyncWrite for Writer {
     fn poll_write(
@@ -107,12 +128,16 @@ impl AsyncWrite for Writer {
         let Some(pipe) = state.pipes.get_mut(&id).filter(|pipe| !pipe.broken) else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
+        // An empty packet would close the stream.
+        if bytes.is_empty() {
+            return Poll::Ready(Ok(0));
+        }
         if pipe.flying_bytes + pipe.arrived.len() >= WINDOW_BYTES {
             pipe.writer = Some(context.waker().clone());
             return Poll::Pending;
         }
         let (from, to) = (pipe.from, pipe.to);
-        net.trace.note("send", &[id, from, to], hash(bytes));
+        net.trace.note("send", &[id, from, to], pipe.trace_hash(bytes));
         state.send(id, net.now.ms(), bytes.to_vec());
         Poll::Ready(Ok(bytes.len()))
     }
@@ -128,7 +153,6 @@ impl AsyncWrite for Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        let now = self.0.net.now.ms();
-        lock(&self.0.net.state).send(self.0.id, now, Vec::new());
+        self.close();
     }
 }

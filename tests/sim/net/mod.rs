@@ -1,4 +1,5 @@
-//! The simulated peer network: byte streams with latency, underneath the real transport.
+//! The simulated network of nodes and clients: byte streams with latency, underneath the real
+//! transport and the real protocols.
 //!
 //! As with TCP, data arrives in order or not at all. Each write is one packet.
 //!
@@ -10,33 +11,49 @@
 //!   streams when it returns.
 //! - Streams are independent, so a late packet of an old connection may arrive after the first
 //!   message on a new one.
+//! - The connections of clients have keep-alive probes; see `client_streams.rs`.
 //!
-//! Unlike TCP, the network can also replay an old connection frame by frame. The listener treats it
-//! as a new connection from the same peer, and its responses are dropped.
+//! Unlike TCP, the network can also replay an old peer connection frame by frame. The listener
+//! treats it as a new connection from the same peer, and its responses are dropped.
 
+mod client_streams;
+mod dns;
 mod ends;
+mod listeners;
 mod pipes;
 mod tap;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io;
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
 
-pub(crate) use ends::SimAcceptor;
-use ends::{PipeEnd, Reader, SimConnector, Writer};
+pub(crate) use client_streams::Delivery;
+pub(crate) use dns::{CLUSTER_NAME, DnsHealth, address_of, host_of};
+pub(crate) use ends::Socket;
+use listeners::{Listener, PendingConnect, SimConnector};
 use oarlock_core::ids::LeaseId;
-use oarlock_raft::transport::stream::{Connector, Stream};
+use oarlock_raft::transport::stream::Connector;
 use oarlock_storage::types::Vote;
 use pipes::Pipe;
-use tokio::sync::oneshot;
 
 use crate::fault_coverage::{FaultCoverage, FaultId, HEALING};
 use crate::random::Random;
 use crate::trace::{Now, Trace, lock};
 
+/// The ports of a node.
+pub(crate) const PEER_PORT: u16 = 1;
+pub(crate) const API_PORT: u16 = 2;
+pub(crate) const REDIS_PORT: u16 = 3;
+
+/// The numbers of the hosts on which clients run. Those of the nodes are lower.
+pub(crate) const CLIENT_HOSTS: Range<u64> = 200..206;
+
 /// Range of the retransmission and reconnect interval, in milliseconds.
 const RETRY_MS: (u64, u64) = (40, 400);
+
+/// Interval between keep-alive probes, and between removals of finished streams.
+const SWEEP_INTERVAL_MS: u64 = 100;
 
 /// Latency and failure rates, which apply to all links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,24 +69,6 @@ pub(crate) struct LinkQuality {
 pub(crate) const HEALTHY_LINKS: LinkQuality =
     LinkQuality { delay_ms: (1, 3), lost_per_mille: 0, broken_per_mille: 0 };
 
-/// A finished attempt to connect: where to send the result, and the result.
-type Connected = (oneshot::Sender<io::Result<Stream>>, io::Result<Stream>);
-
-struct PendingConnect {
-    from: u64,
-    to: u64,
-    at: u64,
-    reply: oneshot::Sender<io::Result<Stream>>,
-}
-
-#[derive(Default)]
-struct Listener {
-    powered: bool,
-    listening: bool,
-    backlog: VecDeque<(Stream, String)>,
-    acceptor: Option<Waker>,
-}
-
 /// The frames of an old connection, kept for a replay.
 struct RecordedStream {
     from: u64,
@@ -78,6 +77,7 @@ struct RecordedStream {
 }
 
 struct State {
+    now: Now,
     random: Random,
     coverage: FaultCoverage,
     link_quality: LinkQuality,
@@ -90,10 +90,19 @@ struct State {
     firewalls: BTreeMap<u64, BTreeSet<u64>>,
     /// The largest packet that a node can send, and the fault that limits it.
     mtus: BTreeMap<u64, (usize, FaultId)>,
-    listeners: BTreeMap<u64, Listener>,
+    /// The hosts in another region, each with its extra delay in one direction and its fault.
+    distances: BTreeMap<u64, (u64, FaultId)>,
+    dns: (DnsHealth, FaultId),
+    /// The hosts that have power, and so refuse a connection to a closed port.
+    powered: BTreeSet<u64>,
+    /// The listeners by host and port.
+    listeners: BTreeMap<(u64, u16), Listener>,
     pending_connects: Vec<PendingConnect>,
     pipes: BTreeMap<u64, Pipe>,
+    /// The pipes that may have packets in flight. Most are idle, and each tick looks only at these.
+    active: BTreeSet<u64>,
     next_pipe: u64,
+    swept_at: u64,
     held_up: u64,
     /// The latest stream, per link and purpose, on which a packet arrived.
     newest: BTreeMap<(u64, u64, u8), u64>,
@@ -112,6 +121,19 @@ impl State {
         let by_firewall = (excludes(from, to) || excludes(to, from)).then_some(HEALING);
         self.blocked.get(&(from, to)).copied().or(by_firewall)
     }
+
+    fn active_pipes(&self) -> impl Iterator<Item = &Pipe> {
+        self.active.iter().filter_map(|id| self.pipes.get(id))
+    }
+
+    /// Returns the extra delay of a packet between two hosts.
+    fn distance_ms(&self, from: u64, to: u64) -> u64 {
+        let Some((delay_ms, fault)) = self.distances.get(&from).or(self.distances.get(&to)) else {
+            return 0;
+        };
+        self.coverage.mark_triggered(*fault);
+        *delay_ms
+    }
 }
 
 /// The whole network. Clones share it.
@@ -125,6 +147,7 @@ pub(crate) struct Net {
 impl Net {
     pub(crate) fn new(now: Now, trace: Trace, random: Random, coverage: FaultCoverage) -> Self {
         let state = State {
+            now: now.clone(),
             random,
             coverage,
             link_quality: HEALTHY_LINKS,
@@ -133,10 +156,15 @@ impl Net {
             blocked_dials: BTreeMap::new(),
             firewalls: BTreeMap::new(),
             mtus: BTreeMap::new(),
+            distances: BTreeMap::new(),
+            dns: (DnsHealth::Healthy, HEALING),
+            powered: BTreeSet::new(),
             listeners: BTreeMap::new(),
             pending_connects: Vec::new(),
             pipes: BTreeMap::new(),
+            active: BTreeSet::new(),
             next_pipe: 1,
+            swept_at: 0,
             held_up: 0,
             newest: BTreeMap::new(),
             recorded: VecDeque::new(),
@@ -146,13 +174,10 @@ impl Net {
         Self { now, trace, state: Arc::new(Mutex::new(state)) }
     }
 
-    /// Starts listening for a node's new process, and resets the streams of its previous one.
-    pub(crate) fn listen(&self, node: u64) -> SimAcceptor {
-        self.disconnect(node);
-        let mut state = lock(&self.state);
-        let listener = Listener { powered: true, listening: true, ..Listener::default() };
-        state.listeners.insert(node, listener);
-        SimAcceptor { net: self.clone(), node }
+    /// Prepares a host for a new process, and resets the streams of its previous one.
+    pub(crate) fn start(&self, host: u64) {
+        self.disconnect(host);
+        lock(&self.state).powered.insert(host);
     }
 
     /// Resets all streams of a node, and drops their packets.
@@ -167,22 +192,32 @@ impl Net {
         Arc::new(SimConnector { net: self.clone(), node })
     }
 
-    /// Closes the streams of a node whose process stops. After a power cut its peers are not
+    /// Closes the streams of a host whose process stops. After a power cut the other ends are not
     /// notified.
-    pub(crate) fn stop(&self, node: u64, power: bool) {
-        let backlog = {
-            let mut state = lock(&self.state);
-            // Ends the streams here in a fixed order, because the runtime drops its tasks in any
-            // order.
-            for id in state.pipes_of(node) {
-                state.leave_pipe(id, node, power, self.now.ms());
-            }
-            let listener = state.listeners.entry(node).or_default();
-            listener.powered = !power;
-            listener.listening = false;
-            std::mem::take(&mut listener.backlog)
-        };
-        drop(backlog);
+    pub(crate) fn stop(&self, host: u64, power: bool) {
+        let mut state = lock(&self.state);
+        // Ends the streams here in a fixed order, because the runtime drops its tasks in any order.
+        for id in state.pipes_of(host) {
+            state.leave_pipe(id, host, power, self.now.ms());
+        }
+        if power {
+            state.powered.remove(&host);
+        }
+        let listeners =
+            [PEER_PORT, API_PORT, REDIS_PORT].map(|port| state.listeners.remove(&(host, port)));
+
+        // The sockets in a backlog lock the state when they are dropped.
+        drop(state);
+        drop(listeners);
+    }
+
+    /// Moves a host to another region, or back for a delay of 0.
+    pub(crate) fn set_distance(&self, host: u64, delay_ms: u64, fault: FaultId) {
+        let mut state = lock(&self.state);
+        state.distances.remove(&host);
+        if delay_ms > 0 {
+            state.distances.insert(host, (delay_ms, fault));
+        }
     }
 
     /// Sets the condition of all links. [`HEALTHY_LINKS`] ends the fault.
@@ -240,8 +275,9 @@ impl Net {
         let state = lock(&self.state);
         state.link_quality_fault == HEALING
             && state.mtus.is_empty()
+            && state.distances.is_empty()
             && state.blocked_dials.is_empty()
-            && !state.pipes.values().any(Pipe::is_replaying)
+            && !state.active_pipes().any(Pipe::is_replaying)
     }
 
     /// Whether no link is cut and [`Net::is_fine`] holds.
@@ -251,7 +287,7 @@ impl Net {
 
     /// Whether part of a snapshot is in flight.
     pub(crate) fn carries_snapshot(&self) -> bool {
-        lock(&self.state).pipes.values().any(Pipe::carries_snapshot)
+        lock(&self.state).active_pipes().any(Pipe::carries_snapshot)
     }
 
     /// Takes the votes that were granted since the last call, each with its voter.
@@ -265,14 +301,12 @@ impl Net {
             let mut state = lock(&self.state);
             let some: Vec<usize> =
                 (0..state.recorded.len()).filter(|at| state.recorded[*at].to == to).collect();
-            if some.is_empty()
-                || !state.listeners.get(&to).is_some_and(|listener| listener.listening)
-            {
+            if some.is_empty() || !state.listeners.contains_key(&(to, PEER_PORT)) {
                 return;
             }
             let at = *state.random.pick(&some);
             let (from, frames) = (state.recorded[at].from, state.recorded[at].frames.clone());
-            let (there, back) = state.open(from, to);
+            let (there, back) = state.open(from, to, PEER_PORT);
             state.mark_as_replay((there, back), fault);
             let mut moment = self.now.ms();
             for frame in frames {
@@ -280,9 +314,7 @@ impl Net {
                 state.send(there, moment, frame);
             }
             state.send(there, moment + 1_000, Vec::new());
-            let listener = state.listeners.entry(to).or_default();
-            listener.backlog.push_back((self.stream(there, back), format!("node-{from}:0")));
-            listener.acceptor.take()
+            state.enqueue((to, PEER_PORT), Socket::new(self, there, back, from))
         };
         accepted.into_iter().for_each(Waker::wake);
     }
@@ -300,74 +332,23 @@ impl Net {
         {
             let mut state = lock(&self.state);
             self.complete_connects(&mut state, now, &mut woken, &mut connected);
-            let due = |pipe: &Pipe| pipe.flying.front().is_some_and(|(at, _)| *at <= now);
-            let ids: Vec<u64> =
-                state.pipes.iter().filter(|(_, pipe)| due(pipe)).map(|(id, _)| *id).collect();
-            for id in ids {
+            for id in std::mem::take(&mut state.active) {
                 state.deliver(id, now, &self.trace, &mut woken);
+                if state.pipes.get(&id).is_some_and(|pipe| !pipe.flying.is_empty()) {
+                    state.active.insert(id);
+                }
             }
-            state.forget_ended();
+            if now >= state.swept_at + SWEEP_INTERVAL_MS {
+                state.swept_at = now;
+                state.probe_client_streams(now);
+                state.forget_ended();
+            }
         }
         for (reply, stream) in connected {
             let _gave_up = reply.send(stream);
         }
         for waker in woken {
             waker.wake();
-        }
-    }
-
-    fn complete_connects(
-        &self,
-        state: &mut State,
-        now: u64,
-        woken: &mut Vec<Waker>,
-        connected: &mut Vec<Connected>,
-    ) {
-        let mut later = Vec::new();
-        for mut pending in std::mem::take(&mut state.pending_connects) {
-            let (from, to) = (pending.from, pending.to);
-            if pending.reply.is_closed() {
-                continue;
-            }
-            if pending.at > now {
-                later.push(pending);
-                continue;
-            }
-            let blocked_dial = state.blocked_dials.get(&(from, to)).copied();
-            let cut = state.cut_by(from, to).or(state.cut_by(to, from)).or(blocked_dial);
-            let listener = state.listeners.get(&to);
-            if cut.is_some() || !listener.is_some_and(|listener| listener.powered) {
-                state.held_up += 1;
-                state.coverage.mark_triggered(cut.unwrap_or(HEALING));
-                pending.at = now + state.random.within(RETRY_MS.0, RETRY_MS.1);
-                later.push(pending);
-                continue;
-            }
-            if !listener.is_some_and(|listener| listener.listening) {
-                connected.push((pending.reply, Err(io::ErrorKind::ConnectionRefused.into())));
-                continue;
-            }
-            let (near, far) = self.pair(state, from, to);
-            if let Some(listener) = state.listeners.get_mut(&to) {
-                listener.backlog.push_back((far, format!("node-{from}:0")));
-                woken.extend(listener.acceptor.take());
-            }
-            connected.push((pending.reply, Ok(near)));
-        }
-        state.pending_connects = later;
-    }
-
-    fn pair(&self, state: &mut State, from: u64, to: u64) -> (Stream, Stream) {
-        let (there, back) = state.open(from, to);
-        (self.stream(back, there), self.stream(there, back))
-    }
-
-    fn stream(&self, read: u64, write: u64) -> Stream {
-        let end = |id| PipeEnd { net: self.clone(), id };
-        Stream {
-            reader: Box::new(Reader(end(read))),
-            writer: Box::new(Writer(end(write))),
-            certified: None,
         }
     }
 }

@@ -6,7 +6,7 @@ use std::task::Waker;
 use oarlock_raft::transport::wire::Purpose;
 
 use super::tap::Tap;
-use super::{HEALTHY_LINKS, RETRY_MS, RecordedStream, State};
+use super::{CLIENT_HOSTS, Delivery, HEALTHY_LINKS, PEER_PORT, RETRY_MS, RecordedStream, State};
 use crate::fault_coverage::{FaultId, HEALING};
 use crate::trace::{Trace, hash};
 
@@ -17,6 +17,8 @@ const RECORDED_MAX: usize = 48;
 pub(super) struct Pipe {
     pub(super) from: u64,
     pub(super) to: u64,
+    /// The port to which the stream was opened.
+    port: u16,
     /// The stream's opposite direction.
     pub(super) other: u64,
     /// Packets in flight, in order, each with its arrival time. An empty packet closes the stream.
@@ -30,6 +32,11 @@ pub(super) struct Pipe {
     pub(super) left: bool,
     /// An end lost its power, so nothing more is sent or delivered.
     pub(super) silent: bool,
+    /// Since when the keep-alive probes of a client's stream have been lost.
+    pub(super) probes_lost_since: Option<u64>,
+    /// The reader has given up the stream for that reason.
+    pub(super) has_timed_out: bool,
+    pub(super) delivery: Delivery,
     pub(super) reader: Option<Waker>,
     pub(super) writer: Option<Waker>,
     /// The fault for which this direction replays an old connection.
@@ -40,10 +47,11 @@ pub(super) struct Pipe {
 }
 
 impl Pipe {
-    pub(super) fn new(from: u64, to: u64, other: u64) -> Self {
+    pub(super) fn new(from: u64, to: u64, port: u16, other: u64) -> Self {
         Self {
             from,
             to,
+            port,
             other,
             flying: VecDeque::new(),
             flying_bytes: 0,
@@ -53,12 +61,26 @@ impl Pipe {
             reader_gone: false,
             left: false,
             silent: false,
+            probes_lost_since: None,
+            has_timed_out: false,
+            delivery: Delivery::default(),
             reader: None,
             writer: None,
             replay_fault: None,
             discards: false,
             tap: Tap::default(),
         }
+    }
+
+    /// Whether it leads from a client to a node.
+    pub(super) fn carries_requests(&self) -> bool {
+        CLIENT_HOSTS.contains(&self.from)
+    }
+
+    /// Returns what the trace records of a packet. The content of a client's stream differs between
+    /// runs of one seed, in the header `Date` and in the signature of a JWT, but its size does not.
+    pub(super) fn trace_hash(&self, bytes: &[u8]) -> u64 {
+        if self.port == PEER_PORT { hash(bytes) } else { bytes.len() as u64 }
     }
 
     pub(super) fn is_replaying(&self) -> bool {
@@ -80,6 +102,7 @@ impl State {
     pub(super) fn break_pipe(&mut self, id: u64) {
         if let Some(pipe) = self.pipes.get_mut(&id) {
             pipe.broken = true;
+            pipe.delivery.record_failure(self.now.ms());
             pipe.flying.clear();
             pipe.reader.take().into_iter().chain(pipe.writer.take()).for_each(Waker::wake);
         }
@@ -92,6 +115,7 @@ impl State {
             self.send(id, now, Vec::new());
         } else {
             pipe.reader_gone = true;
+            pipe.delivery.record_failure(now);
             pipe.arrived.clear();
         }
     }
@@ -109,9 +133,14 @@ impl State {
         }
         let after = pipe.flying.back().map_or(0, |(at, _)| *at);
         pipe.flying_bytes += bytes.len();
-        self.listen_in(id, &bytes);
+        let (from, to) = (pipe.from, pipe.to);
+        if pipe.port == PEER_PORT {
+            self.listen_in(id, &bytes);
+        }
+        let delay = delay + self.distance_ms(from, to);
         if let Some(pipe) = self.pipes.get_mut(&id) {
             pipe.flying.push_back(((now + delay).max(after), bytes));
+            self.active.insert(id);
         }
     }
 
@@ -140,11 +169,11 @@ impl State {
     }
 
     /// Opens a stream and returns its two directions.
-    pub(super) fn open(&mut self, from: u64, to: u64) -> (u64, u64) {
+    pub(super) fn open(&mut self, from: u64, to: u64, port: u16) -> (u64, u64) {
         let (there, back) = (self.next_pipe, self.next_pipe + 1);
         self.next_pipe += 2;
-        self.pipes.insert(there, Pipe::new(from, to, back));
-        self.pipes.insert(back, Pipe::new(to, from, there));
+        self.pipes.insert(there, Pipe::new(from, to, port, back));
+        self.pipes.insert(back, Pipe::new(to, from, port, there));
         (there, back)
     }
 
@@ -225,7 +254,8 @@ impl State {
                 return;
             }
             let Some((_, bytes)) = pipe.flying.pop_front() else { return };
-            trace.note("arrive", &[id, from, to], hash(&bytes));
+            trace.note("arrive", &[id, from, to], pipe.trace_hash(&bytes));
+            pipe.delivery.record_packet(&bytes, now);
             pipe.flying_bytes -= bytes.len();
             pipe.ended |= bytes.is_empty();
             if pipe.discards {
@@ -236,13 +266,14 @@ impl State {
                 self.break_pipe(other);
                 return;
             }
-            let last = bytes.is_empty();
-            pipe.arrived.extend(bytes);
             woken.extend(pipe.reader.take());
             woken.extend(pipe.writer.take());
-            if !last {
+            if pipe.port != PEER_PORT {
+                self.note_client_packet(id, &bytes);
+            } else if !bytes.is_empty() {
                 self.note_lateness(id);
             }
+            self.pipes.entry(id).and_modify(|pipe| pipe.arrived.extend(bytes));
         }
     }
 }

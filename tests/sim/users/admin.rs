@@ -1,0 +1,71 @@
+//! The administrator, who prepares the cluster, and looks for leftovers at the end.
+
+use serde_json::json;
+
+use super::connection::Connection;
+use super::jobs::HELD_LOCK;
+use super::wire::{Request, Response};
+use super::{UserEnv, jwt, sleep_ms};
+use crate::node::admin_token;
+use crate::random::Random;
+
+/// The rate quotas of the users on each node, in requests per second. The polls exceed the lowest.
+const RATE_QUOTAS: [Option<u64>; 3] = [None, Some(50), Some(10)];
+
+pub(super) struct Admin {
+    env: UserEnv,
+    connection: Connection,
+    random: Random,
+}
+
+impl Admin {
+    pub(super) fn new(mut connection: Connection, random: Random) -> Self {
+        let env = connection.env.clone();
+        if env.auth_required {
+            connection.set_token(admin_token().to_text());
+        }
+        Self { env, connection, random }
+    }
+
+    pub(super) async fn run(mut self) {
+        // A retry finds that its first copy holds the lock.
+        let body = json!({"owner": "admin", "ttl_ms": null});
+        let hold = Request::http(format!("POST /v1/locks/{HELD_LOCK}"), body);
+        self.connection.send_until(&hold, is_created).await;
+
+        let token =
+            if self.env.auth_required { self.create_credentials().await } else { String::new() };
+        self.env.access_token.get_or_init(|| token);
+    }
+
+    /// Creates the credentials of the users, and returns their access token.
+    async fn create_credentials(&mut self) -> String {
+        let rights = ["acquire", "inspect", "force"];
+        let quotas = json!({"requests_per_second": self.random.pick(&RATE_QUOTAS)});
+        let identities = json!({"identities": [
+            {"name": "users", "rights": rights, "quotas": quotas},
+            {"name": "shop", "rights": rights, "quotas": quotas, "jwt": jwt::CI.conditions()},
+        ]});
+        // A change of identities needs an administrator besides the break-glass token.
+        self.connection.post("/v1/tokens", json!({"name": "root", "rights": ["admin"]})).await;
+        self.connection.post("/v1/issuers", jwt::CI.to_json()).await;
+        self.connection.post("/v1/identities", identities).await;
+        self.connection.post("/v1/tokens", json!({"name": "users"})).await.text("/access_token")
+    }
+
+    /// Lists the locks until nothing is held or queued for a client that has gone.
+    pub(super) async fn wait_until_nothing_is_left(mut self) {
+        let list = Request::http("GET /v1/locks?limit=100", "");
+        loop {
+            let listing = self.connection.send_until(&list, Response::is_success).await;
+            if self.env.oracle().is_clean(&listing.json("/locks")) {
+                return;
+            }
+            sleep_ms(500).await;
+        }
+    }
+}
+
+fn is_created(response: &Response) -> bool {
+    response.is_success() || response.status == 409
+}

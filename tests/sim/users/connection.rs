@@ -1,0 +1,160 @@
+//! The connection of a client with one address. After a timeout the client closes it, and its next
+//! request opens another, which the load balancer usually sends to another node.
+
+use std::io;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::balancer::Balancer;
+use super::wire::{Request, Response};
+use super::{UserEnv, sleep_ms};
+use crate::net::{Delivery, REDIS_PORT, Socket};
+use crate::random::Random;
+
+/// The timeouts of libraries, in milliseconds. With the last, only the load balancer gives up.
+const TIMEOUTS_MS: [u64; 5] = [500, 1_000, 2_000, 5_000, 30_000];
+
+/// The delay before the retry of a failed request.
+const BACKOFF_MS: u64 = 150;
+
+pub(super) struct Connection {
+    pub(super) env: UserEnv,
+    balancer: Balancer,
+    timeout: Duration,
+    /// The probability, per mille, that the client closes a connection that it could reuse.
+    close_per_mille: u64,
+    random: Random,
+    token: String,
+    open: Option<OpenConnection>,
+    /// The last request, if it got no response.
+    abandoned: Option<Delivery>,
+    /// The node that has received the last request.
+    pub(super) last_node: u64,
+}
+
+struct OpenConnection {
+    socket: BufReader<Socket>,
+    port: u16,
+    marked_down: CancellationToken,
+}
+
+/// The reason why a request has no response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SendError {
+    NotSent,
+    Unknown,
+}
+
+impl Connection {
+    pub(super) fn new(env: &UserEnv, balancer: &Balancer, random: &mut Random) -> Self {
+        Self {
+            env: env.clone(),
+            balancer: balancer.clone(),
+            timeout: Duration::from_millis(*random.pick(&TIMEOUTS_MS)),
+            close_per_mille: *random.pick(&[0, 200, 1_000]),
+            random: random.fork(),
+            token: String::new(),
+            open: None,
+            abandoned: None,
+            last_node: 0,
+        }
+    }
+
+    /// Uses this access token from now on.
+    pub(super) fn set_token(&mut self, token: String) {
+        self.token = token;
+        self.close();
+    }
+
+    pub(super) fn close(&mut self) {
+        self.open = None;
+    }
+
+    pub(super) async fn send(&mut self, request: &Request) -> Result<Response, SendError> {
+        self.send_observed(request, |_| {}).await
+    }
+
+    /// Like [`Self::send`], and calls `on_send` just before it writes the request.
+    pub(super) async fn send_observed(
+        &mut self,
+        request: &Request,
+        on_send: impl FnOnce(Delivery),
+    ) -> Result<Response, SendError> {
+        let mut open = self.reuse_or_connect(request.port()).await.ok_or(SendError::NotSent)?;
+        let delivery = open.socket.get_ref().delivery().ok_or(SendError::NotSent)?;
+        on_send(delivery.clone());
+        self.last_node = open.socket.get_ref().remote_host;
+        if self.abandoned.take().is_some_and(|first| first.disconnect_visible_at().is_none()) {
+            self.env.coverage.reach("a retry that raced with its first copy");
+        }
+
+        let Ok((response, stays_open)) = self.exchange(&mut open, request).await else {
+            self.abandoned = Some(delivery);
+            return Err(SendError::Unknown);
+        };
+        self.env.oracle().record_response(request, &response);
+        if stays_open && !self.random.per_mille(self.close_per_mille) {
+            self.open = Some(open);
+        }
+        Ok(response)
+    }
+
+    /// Sends a request until `is_final` accepts its response.
+    pub(super) async fn send_until(
+        &mut self,
+        request: &Request,
+        is_final: impl Fn(&Response) -> bool,
+    ) -> Response {
+        loop {
+            match self.send(request).await {
+                Ok(response) if is_final(&response) => return response,
+                _ => Self::back_off().await,
+            }
+        }
+    }
+
+    /// Posts a body until that succeeds.
+    pub(super) async fn post(&mut self, path: &str, body: serde_json::Value) -> Response {
+        self.send_until(&Request::http(format!("POST {path}"), body), Response::is_success).await
+    }
+
+    pub(super) async fn back_off() {
+        sleep_ms(BACKOFF_MS).await;
+    }
+
+    async fn reuse_or_connect(&mut self, port: u16) -> Option<OpenConnection> {
+        // Like redis-py and Go, the client notices that an idle connection was closed.
+        if let Some(mut open) = self.open.take()
+            && open.port == port
+            && !open.marked_down.is_cancelled()
+            && open.socket.fill_buf().now_or_never().is_none()
+        {
+            return Some(open);
+        }
+
+        let (socket, marked_down) = self.balancer.connect(port).await?;
+        let mut open = OpenConnection { socket: BufReader::new(socket), port, marked_down };
+        if port == REDIS_PORT && !self.token.is_empty() {
+            // After a rejection, the next command reports that it is not authenticated.
+            self.exchange(&mut open, &Request::redis(&["AUTH", &self.token])).await.ok()?;
+        }
+        Some(open)
+    }
+
+    async fn exchange(
+        &self,
+        open: &mut OpenConnection,
+        request: &Request,
+    ) -> io::Result<(Response, bool)> {
+        let exchanging = async {
+            open.socket.write_all(request.encode(&self.token).as_bytes()).await?;
+            request.read_response(&mut open.socket).await
+        };
+        let result = open.marked_down.run_until_cancelled(timeout(self.timeout, exchanging)).await;
+        result.ok_or(io::ErrorKind::ConnectionReset)??
+    }
+}

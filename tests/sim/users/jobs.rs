@@ -1,0 +1,253 @@
+//! Jobs that use the real Rust client, with its retries, hedging, renewals and local deadline.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use oarlock_client::{Client, Connector, Identity, LockBuilder, LockGuard, Loss, Options};
+use tokio::time::{sleep, timeout};
+
+use super::oracle::Work;
+use super::process::UserProcess;
+use super::{UserEnv, jwt, sleep_ms};
+use crate::net::{API_PORT, CLUSTER_NAME};
+use crate::random::Random;
+
+/// A lock that the administrator holds throughout the run, like a long deployment.
+pub(super) const HELD_LOCK: &str = "held";
+
+const LOCKS: [&str; 4] = ["work-a", "work-b", "work-c", HELD_LOCK];
+const PATIENT_LOCKS: [&str; 3] = ["work-x", "work-y", "work-z"];
+
+const LONG_WAIT: Duration = Duration::from_mins(10);
+
+/// The range of the time after which a process dies, and after which the next one starts.
+const LIFETIME_MS: (u64, u64) = (3_000, 60_000);
+const DOWNTIME_MS: (u64, u64) = (100, 3_000);
+
+/// The processes that run on one host, one after another.
+pub(super) struct JobProcess {
+    host: u64,
+    env: UserEnv,
+    random: Random,
+    process: Option<UserProcess>,
+    /// When the process dies, or the next one starts.
+    changes_at: u64,
+}
+
+impl JobProcess {
+    pub(super) fn start(host: u64, env: &UserEnv, random: Random) -> Self {
+        Self { host, env: env.clone(), random, process: None, changes_at: 0 }
+    }
+
+    pub(super) fn tick(&mut self, ms: u64) {
+        if self.env.now.ms() >= self.changes_at && !self.env.is_stopping() {
+            if self.process.is_some() {
+                self.die();
+            } else {
+                self.start_process(false);
+            }
+        }
+        if let Some(process) = &self.process {
+            process.tick(ms);
+        }
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.process.as_ref().is_none_or(UserProcess::is_idle)
+    }
+
+    pub(super) fn start_patient_jobs(&mut self) {
+        self.process = None;
+        self.start_process(true);
+        self.changes_at = u64::MAX;
+    }
+
+    /// Kills the process, or cuts the power of its host.
+    fn die(&mut self) {
+        self.env.coverage.reach("a job that died");
+        self.env.net.stop(self.host, self.random.per_mille(300));
+        self.process = None;
+        self.changes_at = self.env.now.ms() + self.random.within(DOWNTIME_MS.0, DOWNTIME_MS.1);
+    }
+
+    fn start_process(&mut self, is_patient: bool) {
+        let mut process = UserProcess::start(self.host, &self.env, self.random.fork());
+        let names: Vec<String> = if self.random.per_mille(250) {
+            vec![CLUSTER_NAME.to_owned()]
+        } else {
+            self.env.nodes.iter().map(|node| format!("node-{node}")).collect()
+        };
+        let mut endpoints: Vec<_> = names.iter().map(|name| format!("{name}:{API_PORT}")).collect();
+        let first = self.random.within(0, endpoints.len() as u64) as usize;
+        endpoints.rotate_left(first);
+        let settings = Arc::new(Settings {
+            endpoints,
+            connector: process.connector(),
+            uses_jwts: self.env.auth_required && self.random.per_mille(400),
+            shared_client: std::sync::OnceLock::new(),
+        });
+
+        // With several tasks, the client of a service multiplexes their requests.
+        for task in 0..*self.random.pick(&[1, 2, 2, 6]) {
+            let runner = JobRunner {
+                name: format!("job-{}-{}-{task}", self.host, self.env.now.ms()),
+                settings: Arc::clone(&settings),
+                env: self.env.clone(),
+                random: self.random.fork(),
+            };
+            process.spawn(runner.run(is_patient));
+        }
+        self.process = Some(process);
+        self.changes_at = self.env.now.ms() + self.random.within(LIFETIME_MS.0, LIFETIME_MS.1);
+    }
+}
+
+/// How the jobs of one process reach the cluster.
+struct Settings {
+    endpoints: Vec<String>,
+    connector: Connector,
+    /// Whether each job has a client of its own, with a JWT that expires soon.
+    uses_jwts: bool,
+    shared_client: std::sync::OnceLock<Client>,
+}
+
+impl Settings {
+    fn new_client(&self, token: &str) -> Client {
+        let identity = Identity::default().with_token(token).expect("a token");
+        let identity = identity.with_connector(Arc::clone(&self.connector));
+        Client::new(Options { endpoints: self.endpoints.clone(), identity, ..Options::default() })
+    }
+}
+
+/// One job: it acquires a lock, works, and releases the lock.
+struct Job {
+    owner: String,
+    lock: &'static str,
+    client: Client,
+    /// A time at which its JWT has certainly expired.
+    jwt_expired_at: Option<u64>,
+    work: Duration,
+}
+
+/// A task that runs one job after another.
+struct JobRunner {
+    name: String,
+    settings: Arc<Settings>,
+    env: UserEnv,
+    random: Random,
+}
+
+impl JobRunner {
+    async fn run(mut self, is_patient: bool) {
+        let token = self.env.wait_for_token().await;
+        for number in 0.. {
+            if self.env.is_stopping() {
+                return;
+            }
+            let job = self.draw_job(&token, number, is_patient);
+            if is_patient {
+                self.run_patient(&job).await;
+            } else {
+                self.run_impatient(&job).await;
+            }
+            job.client.given_back().await;
+            sleep_ms(self.random.within(0, 600)).await;
+        }
+    }
+
+    fn draw_job(&mut self, token: &str, number: u64, is_patient: bool) -> Job {
+        let owner = format!("{}-{number}", self.name);
+        let settings = &self.settings;
+        let (client, jwt_expired_at) = if settings.uses_jwts {
+            // A patient job has to be queued before its JWT expires, which a fault can delay.
+            let valid_s = if is_patient { 18 } else { self.random.within(2, 6) };
+            let expired_at = self.env.now.ms() + (valid_s + 1) * 1_000;
+            (settings.new_client(&jwt::CI.sign(&owner, valid_s)), Some(expired_at))
+        } else {
+            (settings.shared_client.get_or_init(|| settings.new_client(token)).clone(), None)
+        };
+        let (lock, work_ms) = if is_patient {
+            (*self.random.pick(&PATIENT_LOCKS), *self.random.pick(&[500, 3_000, 6_000, 30_000]))
+        } else {
+            (*self.random.pick(&LOCKS), *self.random.pick(&[10, 200, 1_000, 5_000]))
+        };
+        Job { owner, lock, client, jwt_expired_at, work: Duration::from_millis(work_ms) }
+    }
+
+    /// Runs a job with a short TTL, which may give up or cancel its wait.
+    async fn run_impatient(&mut self, job: &Job) {
+        let ttl = Duration::from_secs(*self.random.pick(&[1, 3, 8]));
+        let wait = *self.random.pick(&[Duration::ZERO, Duration::from_secs(2), LONG_WAIT]);
+        let mut request = job.request().ttl(ttl).wait(wait);
+        if self.random.per_mille(200) {
+            request = request.holder(&job.owner);
+        }
+
+        let sent_at = self.env.now.ms();
+        let patience = Duration::from_millis(self.random.within(100, 12_000));
+        if let Ok(Ok(guard)) = timeout(patience, request.acquire()).await
+            && self.work(job, guard, sent_at).await.is_some()
+        {
+            self.env.coverage.reach("a job that lost its lock");
+        }
+    }
+
+    /// Runs a job with the default TTL, which waits until it gets its lock.
+    async fn run_patient(&mut self, job: &Job) {
+        let sent_at = self.env.now.ms();
+        self.env.oracle().record_waiter(job.lock, &job.owner);
+        let (env, owner) = (self.env.clone(), job.owner.clone());
+        let request =
+            job.request().wait(LONG_WAIT).on_queued(move |_| env.oracle().record_queued(&owner));
+
+        let result = tokio::select! {
+            biased;
+            () = until_stopping(&self.env) => return,
+            result = request.acquire() => result,
+        };
+        let guard = match result {
+            Ok(guard) => guard,
+            Err(error) => return self.env.oracle().report_unavailable(&job.owner, &error),
+        };
+        self.env.oracle().check_turn(&job.owner);
+        if let Some(loss) = self.work(job, guard, sent_at).await {
+            self.env.oracle().report_unavailable(&job.owner, &loss);
+        }
+    }
+
+    /// Works under the lock, and releases it. Returns the loss that has ended the work, if any.
+    async fn work(&self, job: &Job, guard: LockGuard, sent_at: u64) -> Option<Loss> {
+        let work = Work::start(&self.env.oracle, job.lock, &job.owner, sent_at);
+        self.env.oracle().check_token(job.lock, guard.token());
+        let loss = tokio::select! {
+            biased;
+            loss = guard.lost() => Some(loss),
+            () = until_stopping(&self.env) => None,
+            () = sleep(job.work) => None,
+        };
+        if matches!(loss, Some(Loss::NotRenewed(_))) {
+            // The work may take until the local deadline to stop.
+            sleep(guard.trust().left().unwrap_or_default()).await;
+        }
+        drop(work);
+
+        if loss.is_none() && job.jwt_expired_at.is_some_and(|at| at < self.env.now.ms()) {
+            self.env.coverage.reach("a job that outlived its JWT");
+        }
+        let _any_result = guard.release().await;
+        loss
+    }
+}
+
+impl Job {
+    fn request(&self) -> LockBuilder {
+        // The default has the id of the real process, which differs between runs.
+        self.client.lock(self.lock).owner(&self.owner).metadata("host", "simulated")
+    }
+}
+
+async fn until_stopping(env: &UserEnv) {
+    while !env.is_stopping() {
+        sleep_ms(250).await;
+    }
+}

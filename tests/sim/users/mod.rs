@@ -1,0 +1,194 @@
+//! The users of a cluster: programs on other hosts, which reach the nodes only through the simulated
+//! network and the real protocols.
+//!
+//! ```text
+//!  jobs ───────── the real Rust client ──── DNS ──┐
+//!  pollers ─┬─ connection ── load balancer ───────┴─> net ─> listeners of the nodes
+//!  writers ─┤
+//!  visitors ┤
+//!  admin ───┘        what they saw ─> oracle
+//! ```
+//!
+//! `jobs` use the native API, and `pollers` take locks as the libraries of other protocols do.
+//! `writers` overwrite data without a lock, and `visitors` lose their credentials. Each seed turns
+//! on a random subset of them.
+
+mod admin;
+mod balancer;
+mod connection;
+mod jobs;
+mod jwt;
+mod oracle;
+mod pollers;
+mod process;
+mod recipes;
+mod visitors;
+mod wire;
+mod writers;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::Duration;
+
+use self::admin::Admin;
+use self::balancer::Balancer;
+use self::connection::Connection;
+use self::jobs::JobProcess;
+use self::oracle::UserOracle;
+use self::pollers::Poller;
+use self::process::UserProcess;
+use self::recipes::Recipe;
+use self::visitors::Visitors;
+use self::writers::{Register, Writer};
+use crate::cluster::Cluster;
+use crate::fault_coverage::FaultCoverage;
+use crate::net::{CLIENT_HOSTS, Net};
+use crate::random::Random;
+use crate::trace::{Now, lock};
+use crate::workload::Workload;
+
+/// The number of pollers that compete for the lock of one recipe.
+const POLLERS_PER_LOCK: u64 = 3;
+
+/// What all users of a run share.
+#[derive(Clone)]
+struct UserEnv {
+    now: Now,
+    net: Net,
+    coverage: FaultCoverage,
+    oracle: Arc<Mutex<UserOracle>>,
+    /// The nodes whose names and addresses the users know.
+    nodes: Vec<u64>,
+    auth_required: bool,
+    /// Set once the cluster is prepared. It is empty without authentication.
+    access_token: Arc<OnceLock<String>>,
+    is_stopping: Arc<AtomicBool>,
+}
+
+impl UserEnv {
+    fn oracle(&self) -> MutexGuard<'_, UserOracle> {
+        lock(&self.oracle)
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Relaxed)
+    }
+
+    /// Waits until the cluster is prepared, and returns the access token of the users.
+    async fn wait_for_token(&self) -> String {
+        loop {
+            if let Some(token) = self.access_token.get() {
+                return token.clone();
+            }
+            sleep_ms(10).await;
+        }
+    }
+}
+
+async fn sleep_ms(ms: u64) {
+    tokio::time::sleep(Duration::from_millis(ms)).await;
+}
+
+pub(crate) struct Users {
+    env: UserEnv,
+    random: Random,
+    /// The host of all clients with one address, and its load balancer.
+    scripts: UserProcess,
+    balancer: Balancer,
+    job_processes: Vec<JobProcess>,
+}
+
+impl Users {
+    pub(crate) fn start(cluster: &Cluster, nodes: Vec<u64>, mut random: Random) -> Self {
+        let common = &cluster.common;
+        lock(&common.oracle).check_only_replication();
+        let env = UserEnv {
+            now: cluster.now.clone(),
+            net: common.net.clone(),
+            coverage: common.coverage.clone(),
+            oracle: Arc::new(Mutex::new(UserOracle::new(cluster))),
+            nodes,
+            auth_required: common.auth_required,
+            access_token: Arc::default(),
+            is_stopping: Arc::default(),
+        };
+
+        let scripts = UserProcess::start(CLIENT_HOSTS.start, &env, random.fork());
+        let balancer = Balancer::start(&scripts, &env);
+        let job_hosts = CLIENT_HOSTS.skip(1).take(random.within(2, 6) as usize);
+        let job_processes = job_hosts.map(|host| JobProcess::start(host, &env, random.fork()));
+        let job_processes = job_processes.collect();
+
+        let mut users = Self { env, random, scripts, balancer, job_processes };
+        users.start_scripts();
+        users
+    }
+
+    fn start_scripts(&mut self) {
+        let admin = self.admin();
+        self.scripts.spawn(admin.run());
+        if self.env.auth_required {
+            let visitors = Visitors::new(self.connection(), self.connection(), self.random.fork());
+            self.scripts.spawn(visitors.run());
+        }
+
+        for recipe in self.random.some_of(&Recipe::ALL) {
+            for number in 0..POLLERS_PER_LOCK {
+                let poller = Poller::new(recipe, number, self.connection(), self.random.fork());
+                self.scripts.spawn(poller.run());
+            }
+        }
+        for register in self.random.some_of(&Register::ALL) {
+            let writer = Writer::new(register, self.connection(), self.random.fork());
+            self.scripts.spawn(writer.run());
+        }
+    }
+
+    fn connection(&mut self) -> Connection {
+        Connection::new(&self.env, &self.balancer, &mut self.random)
+    }
+
+    fn admin(&mut self) -> Admin {
+        Admin::new(self.connection(), self.random.fork())
+    }
+
+    /// Starts jobs with the default settings, which must keep their locks and queue positions until
+    /// [`Workload::stop`].
+    pub(crate) fn start_patient_jobs(&mut self) {
+        self.env.is_stopping.store(false, Ordering::Relaxed);
+        self.env.oracle().expect_availability(true);
+        self.job_processes.iter_mut().for_each(JobProcess::start_patient_jobs);
+    }
+}
+
+impl Workload for Users {
+    fn tick(&mut self, ms: u64) {
+        self.scripts.tick(ms);
+        for process in &mut self.job_processes {
+            process.tick(ms);
+        }
+        self.env.oracle().check_progress();
+    }
+
+    fn stop(&mut self) {
+        self.env.is_stopping.store(true, Ordering::Relaxed);
+        self.env.oracle().expect_availability(false);
+    }
+
+    fn is_idle(&self) -> bool {
+        self.scripts.is_idle() && self.job_processes.iter().all(JobProcess::is_idle)
+    }
+
+    fn start_final_checks(&mut self, _: &Cluster) {
+        let admin = self.admin();
+        self.scripts.spawn(admin.wait_until_nothing_is_left());
+    }
+
+    fn has_caught_up(&self, _: &Cluster) -> bool {
+        true
+    }
+
+    fn report_unfinished(&self, _: &Cluster) {
+        self.env.oracle().report_unfinished();
+    }
+}

@@ -1,0 +1,77 @@
+//! P1 and P2, as users see them: no two clients work under one lock, and each has a higher fencing
+//! token than the previous one.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use super::UserOracle;
+use crate::trace::lock;
+
+#[derive(Default)]
+pub(super) struct Holders {
+    /// The time at which each working client has sent its acquire, by lock and client.
+    working: BTreeMap<(String, String), u64>,
+    /// The time at which the last work under each lock has ended.
+    ended_at: BTreeMap<String, u64>,
+    last_tokens: BTreeMap<String, u64>,
+}
+
+impl Holders {
+    /// Returns since when no client has worked under the lock.
+    pub(super) fn idle_since(&self, lock: &str) -> Option<u64> {
+        let is_in_use = self.working.keys().any(|(name, _)| name == lock);
+        (!is_in_use).then(|| self.ended_at.get(lock).copied().unwrap_or(0))
+    }
+}
+
+/// Work under a lock, which lasts until this value is dropped.
+pub(crate) struct Work {
+    oracle: Arc<Mutex<UserOracle>>,
+    key: (String, String),
+}
+
+impl Work {
+    /// Starts the work of a client that has sent its acquire at `sent_at`.
+    pub(crate) fn start(
+        shared: &Arc<Mutex<UserOracle>>,
+        name: &str,
+        client: &str,
+        sent_at: u64,
+    ) -> Self {
+        let mut oracle = lock(shared);
+        oracle.trace.note_text("work", &format!("{name} {client}"));
+        for ((other_lock, other), other_sent_at) in &oracle.holders.working {
+            if other_lock == name && !oracle.may_be_harmed(name, None, sent_at.min(*other_sent_at))
+            {
+                oracle.report(format!(
+                    "overlap: {client} works under {name} beside {other}, which sent its acquire at \
+                     {other_sent_at} ms"
+                ));
+            }
+        }
+
+        let key = (name.to_owned(), client.to_owned());
+        oracle.holders.working.insert(key.clone(), sent_at);
+        Self { oracle: Arc::clone(shared), key }
+    }
+}
+
+impl Drop for Work {
+    fn drop(&mut self) {
+        let mut oracle = lock(&self.oracle);
+        let now = oracle.now.ms();
+        oracle.holders.working.remove(&self.key);
+        oracle.holders.ended_at.insert(self.key.0.clone(), now);
+    }
+}
+
+impl UserOracle {
+    /// Checks the token with which a client starts to work.
+    pub(crate) fn check_token(&mut self, lock: &str, token: u64) {
+        if let Some(last) = self.holders.last_tokens.insert(lock.to_owned(), token)
+            && last >= token
+        {
+            self.report(format!("fencing: token {token} of {lock} follows token {last}"));
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! P4 and P8, as users see them: after all clients have gone, every queue empties and every lock for
+//! their work becomes free.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::UserOracle;
+
+#[derive(Default)]
+pub(super) struct Leftovers {
+    /// The locks without a TTL for which an acquire had an unknown outcome.
+    allowed: BTreeSet<String>,
+    /// The offending locks of the latest listing.
+    listed: Vec<String>,
+}
+
+impl Leftovers {
+    pub(super) fn first(&self) -> Option<&String> {
+        self.listed.first()
+    }
+}
+
+impl UserOracle {
+    pub(crate) fn allow_leftover(&mut self, lock: String) {
+        self.leftovers.allowed.insert(lock);
+    }
+
+    pub(crate) fn allows_leftover(&self, lock: &str) -> bool {
+        self.leftovers.allowed.contains(lock)
+    }
+
+    /// Returns whether a listing of all locks has no leftover.
+    pub(crate) fn is_clean(&mut self, locks: &Value) -> bool {
+        let locks = locks.as_array().expect("a listing").iter();
+        self.leftovers.listed =
+            locks.filter(|lock| self.is_leftover(lock)).map(Value::to_string).collect();
+        self.leftovers.listed.is_empty()
+    }
+
+    fn is_leftover(&self, lock: &Value) -> bool {
+        let path = lock["lock"].as_str().expect("a name");
+        let name = path.rsplit('/').next().unwrap_or(path);
+        // Stored data is listed as a held lock too.
+        let is_for_work = name.starts_with("work-") && !path.starts_with("terraform-state/");
+        lock["queue_length"] != 0
+            || (lock["held"] == true && is_for_work && !self.allows_leftover(name))
+    }
+}

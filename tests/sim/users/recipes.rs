@@ -1,0 +1,153 @@
+//! The requests with which the supported libraries acquire and release a lock. Each recipe has a lock
+//! of its own.
+
+use serde_json::json;
+
+use super::wire::{Request, Response};
+
+/// The TTL that Redis clients choose, and the fixed one of lockgate.
+const REDIS_TTL_MS: u64 = 8_000;
+const LOCKGATE_TTL_MS: u64 = 10_000;
+
+const COMPARE_AND_DELETE: &str = r#"if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("del", KEYS[1]) else return 0 end"#;
+const CREATE_HASH: &str = "if redis.call('exists', KEYS[1]) == 1 then return 0 end \
+    redis.call('hincrby', KEYS[1], ARGV[1], 1) redis.call('pexpire', KEYS[1], ARGV[2]) return 1";
+const DELETE_OWN_HASH: &str = "if redis.call('hexists', KEYS[1], ARGV[1]) == 0 then return 0 end \
+    return redis.call('del', KEYS[1])";
+const ADD_DEADLINE: &str = "local time = redis.call('time') \
+    local now = time[1] * 1000 + math.floor(time[2] / 1000) \
+    redis.call('zremrangebyscore', KEYS[1], '-inf', now) \
+    if redis.call('zcard', KEYS[1]) > 0 then return 0 end \
+    redis.call('zadd', KEYS[1], now + ARGV[2], ARGV[1]) redis.call('pexpire', KEYS[1], ARGV[2]) return 1";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Recipe {
+    /// `SET NX`, and the standard script that compares and deletes.
+    RedisPy,
+    /// `SET NX` and `DEL`, as in the `cache.add` locks of Django and Rails.
+    CacheAdd,
+    /// The same with `DEL` inside `MULTI`, as redis-py's `pipeline()` sends it.
+    Pipeline,
+    /// A hash with a field for the holder, in scripts that run in Lua.
+    Redisson,
+    /// A sorted set with the deadline of the holder, by the clock of `TIME`.
+    Symfony,
+    /// `HSETNX` and `HDEL`, without a TTL.
+    Huey,
+    Terraform,
+    Lockgate,
+    Tracker,
+    /// A shell script with the native API, whose lock has no TTL.
+    Curl,
+}
+
+impl Recipe {
+    pub(super) const ALL: [Self; 10] = [
+        Self::RedisPy,
+        Self::CacheAdd,
+        Self::Pipeline,
+        Self::Redisson,
+        Self::Symfony,
+        Self::Huey,
+        Self::Terraform,
+        Self::Lockgate,
+        Self::Tracker,
+        Self::Curl,
+    ];
+
+    /// Returns the name of the lock, without the prefix of its protocol.
+    pub(super) fn lock(self) -> String {
+        format!("work-{self:?}").to_lowercase()
+    }
+
+    pub(super) fn ttl_ms(self) -> Option<u64> {
+        match self {
+            Self::RedisPy | Self::CacheAdd | Self::Pipeline | Self::Redisson | Self::Symfony => {
+                Some(REDIS_TTL_MS)
+            }
+            Self::Lockgate => Some(LOCKGATE_TTL_MS),
+            Self::Huey | Self::Terraform | Self::Tracker | Self::Curl => None,
+        }
+    }
+
+    /// Returns the request with which the holder `id` tries to acquire the lock.
+    pub(super) fn acquire(self, id: &str) -> Request {
+        let (lock, ttl) = (self.lock(), REDIS_TTL_MS.to_string());
+        match self {
+            Self::RedisPy | Self::CacheAdd | Self::Pipeline => {
+                Request::redis(&["SET", &lock, id, "NX", "PX", &ttl])
+            }
+            Self::Redisson => Request::redis(&["EVAL", CREATE_HASH, "1", &lock, id, &ttl]),
+            Self::Symfony => Request::redis(&["EVAL", ADD_DEADLINE, "1", &lock, id, &ttl]),
+            Self::Huey => Request::redis(&["HSETNX", &lock, "task", id]),
+            Self::Terraform => {
+                Request::http(format!("LOCK /terraform/{lock}"), json!({"ID": id, "Who": id}))
+            }
+            Self::Lockgate => Request::http("POST /lockgate/ci/acquire", json!({"lockName": lock})),
+            Self::Tracker => {
+                Request::http("POST /api/v1alpha1/lock", json!({"service": lock, "who": id}))
+            }
+            Self::Curl => Request::http(
+                format!("POST /v1/locks/{lock}"),
+                json!({"owner": id, "ttl_ms": null}),
+            ),
+        }
+    }
+
+    /// Returns the handle with which `id` releases the lock, if the response grants it.
+    pub(super) fn handle_in(self, response: &Response, id: &str) -> Option<String> {
+        let handle = match self {
+            _ if !response.is_success() => return None,
+            Self::Terraform => id.to_owned(),
+            Self::Lockgate => response.text("/lockHandle/uuid"),
+            Self::Tracker => response.text("/id"),
+            Self::Curl => response.text("/lease_id"),
+            _ if matches!(response.body.as_str(), "OK" | "1") => id.to_owned(),
+            _ => return None,
+        };
+        (!handle.is_empty()).then_some(handle)
+    }
+
+    /// Returns the request that shows the holder, if the rejection of an acquire does not.
+    pub(super) fn inspect(self) -> Option<Request> {
+        (self == Self::Huey).then(|| Request::redis(&["HGET", &self.lock(), "task"]))
+    }
+
+    /// Returns the release that names its grant, if the recipe has one.
+    pub(super) fn release_by_handle(self, handle: &str) -> Option<Request> {
+        let lock = self.lock();
+        Some(match self {
+            Self::RedisPy => Request::redis(&["EVAL", COMPARE_AND_DELETE, "1", &lock, handle]),
+            Self::Redisson => Request::redis(&["EVAL", DELETE_OWN_HASH, "1", &lock, handle]),
+            Self::Symfony => Request::redis(&["ZREM", &lock, handle]),
+            Self::Terraform => {
+                Request::http(format!("UNLOCK /terraform/{lock}"), json!({"ID": handle}))
+            }
+            Self::Lockgate => {
+                let body = json!({"lockHandle": {"uuid": handle, "lockName": lock}});
+                Request::http("POST /lockgate/ci/release", body)
+            }
+            Self::Tracker => Request::http(format!("GET /api/v1alpha1/unlock/{handle}"), ""),
+            Self::Curl => Request::http(format!("DELETE /v1/leases/{handle}"), ""),
+            Self::CacheAdd | Self::Pipeline | Self::Huey => return None,
+        })
+    }
+
+    /// Returns the release that has only the name of the lock, if the recipe has one. For Terraform
+    /// and curl, it is what an operator sends after the holder has died.
+    pub(super) fn release_by_name(self) -> Option<Request> {
+        let lock = self.lock();
+        Some(match self {
+            Self::CacheAdd => Request::redis(&["DEL", &lock]),
+            Self::Pipeline => Request::pipeline(&[&["MULTI"], &["DEL", &lock], &["EXEC"]]),
+            Self::Huey => Request::redis(&["HDEL", &lock, "task"]),
+            Self::Terraform => Request::http(format!("UNLOCK /terraform/{lock}"), ""),
+            Self::Curl => {
+                Request::http(format!("DELETE /v1/locks/{lock}?all=true&reason=died"), "")
+            }
+            Self::RedisPy | Self::Redisson | Self::Symfony | Self::Lockgate | Self::Tracker => {
+                return None;
+            }
+        })
+    }
+}

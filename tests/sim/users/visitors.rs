@@ -1,0 +1,156 @@
+//! Visitors get access, use it, and lose it. From then on none of their writes may succeed, even on a
+//! connection that has stayed open.
+
+use serde_json::{Value, json};
+
+use super::connection::Connection;
+use super::jwt::{self, Issuer};
+use super::wire::{Request, Response};
+use super::{UserEnv, sleep_ms};
+use crate::node::admin_token;
+use crate::random::Random;
+
+const ISSUER: &str = "guests";
+const JWT_VALID_S: u64 = 2;
+
+/// The ways in which a visitor loses its access.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum AccessEnd {
+    TokenRevoked,
+    PermissionWithdrawn,
+    IssuerReplaced,
+    JwtExpired,
+}
+
+impl AccessEnd {
+    const ALL: [Self; 4] =
+        [Self::TokenRevoked, Self::PermissionWithdrawn, Self::IssuerReplaced, Self::JwtExpired];
+}
+
+pub(super) struct Visitors {
+    env: UserEnv,
+    admin: Connection,
+    visitor: Connection,
+    random: Random,
+    /// Set once a change has needed a retry. Its first copy may then still undo a later change, as the
+    /// manual says.
+    has_retried_change: bool,
+}
+
+impl Visitors {
+    pub(super) fn new(mut admin: Connection, visitor: Connection, random: Random) -> Self {
+        admin.set_token(admin_token().to_text());
+        Self { env: admin.env.clone(), admin, visitor, random, has_retried_change: false }
+    }
+
+    pub(super) async fn run(mut self) {
+        self.env.wait_for_token().await;
+        let ends = self.random.some_of(&AccessEnd::ALL);
+        for number in 0.. {
+            if self.env.is_stopping() {
+                return;
+            }
+            let end = *self.random.pick(&ends);
+            self.visit(&format!("visitor-{number}"), end).await;
+        }
+    }
+
+    async fn visit(&mut self, name: &str, end: AccessEnd) {
+        let token_id = self.give_access(name, end).await;
+        // A Redis connection keeps its permissions when its JWT expires.
+        let write = if end != AccessEnd::JwtExpired && self.random.per_mille(500) {
+            Request::redis(&["SET", "visit", "1", "PX", "100"])
+        } else {
+            Request::http("POST /v1/locks/visit", json!({"owner": name, "ttl_ms": 100}))
+        };
+        let had_access =
+            self.visitor.send(&write).await.is_ok_and(|response| response.is_success());
+        sleep_ms(self.random.within(100, 2_000)).await;
+
+        self.end_access(name, end, &token_id).await;
+        let may_be_undone = self.has_retried_change
+            && matches!(end, AccessEnd::PermissionWithdrawn | AccessEnd::IssuerReplaced);
+        let informed_nodes = self.nodes_that_know(end).await;
+        for _ in 0..2 {
+            let result = self.visitor.send(&write).await;
+            let must_fail = !may_be_undone && informed_nodes.contains(&self.visitor.last_node);
+            match result {
+                Ok(response) if response.is_success() && must_fail => {
+                    self.env.oracle().report(format!("access: {write:?} succeeded after {end:?}"));
+                }
+                Ok(Response { status: 401 | 403, .. }) if had_access => {
+                    self.env.coverage.reach("a client that had lost its access rejected");
+                }
+                _ => {}
+            }
+            sleep_ms(self.random.within(0, 1_000)).await;
+        }
+    }
+
+    /// Returns the id of the visitor's access token, which is empty for a JWT.
+    async fn give_access(&mut self, name: &str, end: AccessEnd) -> String {
+        match end {
+            AccessEnd::TokenRevoked | AccessEnd::PermissionWithdrawn => {
+                let token = json!({"name": name, "rights": ["acquire"]});
+                let created = self.admin.post("/v1/tokens", token).await;
+                self.visitor.set_token(created.text("/access_token"));
+                return created.text("/token_id");
+            }
+            AccessEnd::IssuerReplaced => {
+                let issuer = Issuer { name: ISSUER, host: name };
+                self.change("/v1/issuers", issuer.to_json()).await;
+                let identity =
+                    json!({"name": ISSUER, "rights": ["acquire"], "jwt": issuer.conditions()});
+                self.change("/v1/identities", json!({"identities": [identity]})).await;
+                self.visitor.set_token(issuer.sign(name, 3_600));
+            }
+            AccessEnd::JwtExpired => self.visitor.set_token(jwt::CI.sign(name, JWT_VALID_S)),
+        }
+        String::new()
+    }
+
+    async fn end_access(&mut self, name: &str, end: AccessEnd, token_id: &str) {
+        match end {
+            AccessEnd::TokenRevoked => {
+                let revoke = Request::http(format!("DELETE /v1/tokens/{token_id}"), "");
+                let is_revoked =
+                    |response: &Response| response.is_success() || response.status == 404;
+                self.admin.send_until(&revoke, is_revoked).await;
+            }
+            AccessEnd::PermissionWithdrawn => {
+                let identity = json!({"name": name, "rights": ["inspect"]});
+                self.change("/v1/identities", json!({"identities": [identity]})).await;
+            }
+            AccessEnd::IssuerReplaced => {
+                self.change("/v1/issuers", Issuer { name: ISSUER, host: "other" }.to_json()).await;
+            }
+            // The nodes know the time only within a second.
+            AccessEnd::JwtExpired => sleep_ms((JWT_VALID_S + 3) * 1_000).await,
+        }
+    }
+
+    /// Returns the nodes that must reject the visitor now. The leader rechecks every credential, but
+    /// the change of an issuer takes effect at a node when that node has applied it.
+    async fn nodes_that_know(&mut self, end: AccessEnd) -> Vec<u64> {
+        if end != AccessEnd::IssuerReplaced {
+            return self.env.nodes.clone();
+        }
+        let mut nodes = Vec::new();
+        for _ in 0..self.env.nodes.len() {
+            self.admin.close();
+            self.admin
+                .send_until(&Request::http("GET /v1/issuers", ""), Response::is_success)
+                .await;
+            nodes.push(self.admin.last_node);
+        }
+        nodes
+    }
+
+    async fn change(&mut self, path: &str, body: Value) {
+        let request = Request::http(format!("POST {path}"), &body);
+        if !self.admin.send(&request).await.is_ok_and(|response| response.is_success()) {
+            self.has_retried_change = true;
+            self.admin.post(path, body).await;
+        }
+    }
+}

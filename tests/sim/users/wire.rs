@@ -1,0 +1,169 @@
+//! Requests and responses of HTTP/1.1 and of the Redis protocol, as bytes. They are written apart
+//! from the parsers of the server.
+
+use std::fmt::{Display, Write as _};
+use std::io;
+
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
+
+use crate::net::{API_PORT, REDIS_PORT, Socket};
+
+#[derive(Debug, Clone)]
+pub(super) enum Request {
+    /// `target` has the method and the path, such as `GET /readyz`.
+    Http { target: String, body: String },
+    /// A pipeline of commands. Only the last reply and the first error count.
+    Redis(Vec<Vec<String>>),
+}
+
+/// A response. A Redis reply has the status of an HTTP response with the same meaning.
+#[derive(Debug, Clone)]
+pub(super) struct Response {
+    pub(super) status: u16,
+    pub(super) body: String,
+}
+
+impl Response {
+    pub(super) fn is_success(&self) -> bool {
+        (200..300).contains(&self.status)
+    }
+
+    /// Whether the request may have been applied, or may still be, although it has not succeeded.
+    pub(super) fn is_unknown(&self) -> bool {
+        let is_not_done = self.body.starts_with("LOADING") || self.body.contains("not_done");
+        self.status >= 500 && !is_not_done && !self.is_decided()
+    }
+
+    /// Whether a retry would not change the result.
+    pub(super) fn is_decided(&self) -> bool {
+        // Tracker reports an unknown lock with 500. A node that has just started may not know an
+        // access token yet.
+        let is_unknown_lock = self.body.contains("no event found");
+        is_unknown_lock || (self.status < 500 && !matches!(self.status, 401 | 429))
+    }
+
+    /// Returns the JSON value at a pointer such as `/lockHandle/uuid`, or null.
+    pub(super) fn json(&self, pointer: &str) -> serde_json::Value {
+        let body: serde_json::Value = serde_json::from_str(&self.body).unwrap_or_default();
+        body.pointer(pointer).cloned().unwrap_or_default()
+    }
+
+    /// Returns the JSON string at a pointer, or an empty string.
+    pub(super) fn text(&self, pointer: &str) -> String {
+        self.json(pointer).as_str().unwrap_or_default().to_owned()
+    }
+}
+
+impl Request {
+    pub(super) fn http(target: impl Into<String>, body: impl Display) -> Self {
+        Self::Http { target: target.into(), body: body.to_string() }
+    }
+
+    pub(super) fn redis(command: &[&str]) -> Self {
+        Self::pipeline(&[command])
+    }
+
+    pub(super) fn pipeline(commands: &[&[&str]]) -> Self {
+        let owned = |command: &&[&str]| command.iter().map(|word| (*word).to_owned()).collect();
+        Self::Redis(commands.iter().map(owned).collect())
+    }
+
+    pub(super) fn port(&self) -> u16 {
+        match self {
+            Self::Http { .. } => API_PORT,
+            Self::Redis(_) => REDIS_PORT,
+        }
+    }
+
+    /// Encodes the request. Only HTTP has the token in each request.
+    pub(super) fn encode(&self, token: &str) -> String {
+        let mut text = String::new();
+        match self {
+            Self::Http { target, body } => {
+                let _ = write!(text, "{target} HTTP/1.1\r\nhost: 10.0.0.1\r\n");
+                if !token.is_empty() {
+                    let _ = write!(text, "authorization: Bearer {token}\r\n");
+                }
+                let _ = write!(text, "content-length: {}\r\n\r\n{body}", body.len());
+            }
+            Self::Redis(commands) => {
+                for command in commands {
+                    let _ = write!(text, "*{}\r\n", command.len());
+                    for word in command {
+                        let _ = write!(text, "${}\r\n{word}\r\n", word.len());
+                    }
+                }
+            }
+        }
+        text
+    }
+
+    /// Reads the response, and returns whether the node keeps the connection open after it.
+    pub(super) async fn read_response(
+        &self,
+        socket: &mut BufReader<Socket>,
+    ) -> io::Result<(Response, bool)> {
+        match self {
+            Self::Http { .. } => read_http(socket).await,
+            Self::Redis(commands) => Ok((read_redis(socket, commands.len()).await?, true)),
+        }
+    }
+}
+
+async fn read_http(socket: &mut BufReader<Socket>) -> io::Result<(Response, bool)> {
+    let status = read_line(socket).await?[9..12].parse().expect("a status");
+    let mut length = 0;
+    let mut stays_open = true;
+    loop {
+        let line = read_line(socket).await?.to_ascii_lowercase();
+        match line.split_once(": ") {
+            Some(("content-length", value)) => length = value.parse().expect("a length"),
+            Some(("connection", "close")) => stays_open = false,
+            Some((name, _)) => assert_ne!(name, "transfer-encoding", "no response is a stream"),
+            None => break,
+        }
+    }
+    Ok((Response { status, body: read_text(socket, length).await? }, stays_open))
+}
+
+/// Reads this many replies. An array counts as its last element.
+async fn read_redis(socket: &mut BufReader<Socket>, mut replies: usize) -> io::Result<Response> {
+    let mut error = None;
+    let mut body = String::new();
+    while replies > 0 {
+        replies -= 1;
+        let line = read_line(socket).await?;
+        let (kind, rest) = line.split_at(1);
+        match (kind, rest.parse::<usize>()) {
+            ("-", _) => error = error.or(Some(rest.to_owned())),
+            ("*", Ok(count)) => replies += count,
+            ("$", Ok(length)) => {
+                read_text(socket, length + 2).await?.trim_end().clone_into(&mut body)
+            }
+            ("$" | "*", Err(_)) => "nil".clone_into(&mut body),
+            _ => rest.clone_into(&mut body),
+        }
+    }
+
+    let Some(error) = error else { return Ok(Response { status: 200, body }) };
+    let status = match error.split(' ').next() {
+        Some("NOAUTH" | "WRONGPASS") => 401,
+        Some("NOPERM") => 403,
+        _ if error.contains("quota") => 429,
+        _ => 503,
+    };
+    Ok(Response { status, body: error })
+}
+
+async fn read_line(socket: &mut BufReader<Socket>) -> io::Result<String> {
+    let mut line = String::new();
+    socket.read_line(&mut line).await?;
+    let line = line.strip_suffix("\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
+    Ok(line.to_owned())
+}
+
+async fn read_text(socket: &mut BufReader<Socket>, length: usize) -> io::Result<String> {
+    let mut bytes = vec![0; length];
+    socket.read_exact(&mut bytes).await?;
+    Ok(String::from_utf8(bytes).expect("a response is text"))
+}

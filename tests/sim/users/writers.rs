@@ -1,0 +1,143 @@
+//! Clients that overwrite data with ever higher versions, and read it back.
+
+use serde_json::json;
+
+use super::connection::Connection;
+use super::recipes::Recipe;
+use super::sleep_ms;
+use super::wire::{Request, Response};
+use crate::node::admin_token;
+use crate::random::Random;
+
+/// The range of the time between two requests.
+const PAUSE_MS: (u64, u64) = (100, 900);
+
+/// A piece of data that has a version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Register {
+    RedisKey,
+    /// A state that Terraform writes with `-lock=false`.
+    UnlockedState,
+    /// The permissions of an identity. Each version withdraws the previous one.
+    Permissions,
+    /// The state that the pollers of [`Recipe::Terraform`] write under their lock.
+    LockedState,
+}
+
+impl Register {
+    /// The registers that have a [`Writer`].
+    pub(super) const ALL: [Self; 3] = [Self::RedisKey, Self::UnlockedState, Self::Permissions];
+
+    fn name(self) -> String {
+        format!("{self:?}")
+    }
+
+    fn state_path(self) -> String {
+        let name = if self == Self::LockedState { Recipe::Terraform.lock() } else { self.name() };
+        format!("/terraform/{name}")
+    }
+
+    fn write(self, version: u64, lock_id: &str) -> Request {
+        let text = format!("version-{version}/");
+        let state = json!({"serial": version, "content": text});
+        match self {
+            Self::RedisKey => Request::redis(&["SET", "data", &text]),
+            Self::UnlockedState => Request::http(format!("POST {}", self.state_path()), state),
+            Self::LockedState => {
+                Request::http(format!("POST {}?ID={lock_id}", self.state_path()), state)
+            }
+            Self::Permissions => {
+                let identity = json!({"name": "team", "rights": [format!("acquire:{text}")]});
+                Request::http("POST /v1/identities", json!({"identities": [identity]}))
+            }
+        }
+    }
+
+    fn read(self) -> Request {
+        match self {
+            Self::RedisKey => Request::redis(&["GET", "data"]),
+            Self::UnlockedState | Self::LockedState => {
+                Request::http(format!("GET {}", self.state_path()), "")
+            }
+            Self::Permissions => Request::http("GET /v1/identities", ""),
+        }
+    }
+}
+
+/// The only client that writes a register.
+pub(super) struct Writer {
+    register: Register,
+    connection: Connection,
+    random: Random,
+}
+
+impl Writer {
+    pub(super) fn new(register: Register, connection: Connection, random: Random) -> Self {
+        Self { register, connection, random }
+    }
+
+    pub(super) async fn run(mut self) {
+        let env = self.connection.env.clone();
+        self.connection.set_token(env.wait_for_token().await);
+        if self.register == Register::Permissions {
+            if !env.auth_required {
+                return;
+            }
+            self.connection.set_token(admin_token().to_text());
+        }
+
+        let mut version = 0;
+        while !env.is_stopping() {
+            version += 1;
+            write_version(&mut self.connection, self.register, version, "").await;
+            sleep_ms(self.random.within(PAUSE_MS.0, PAUSE_MS.1)).await;
+            read_version(&mut self.connection, self.register).await;
+        }
+    }
+}
+
+/// Writes a version until the result is known, and returns whether it was stored.
+pub(super) async fn write_version(
+    connection: &mut Connection,
+    register: Register,
+    version: u64,
+    lock_id: &str,
+) -> bool {
+    let (env, name) = (connection.env.clone(), register.name());
+    let request = register.write(version, lock_id);
+    loop {
+        let sent_at = env.now.ms();
+        let mut copy = None;
+        let record =
+            |delivery| copy = Some(env.oracle().record_copy(&name, Some(version), delivery));
+        if let Ok(response) = connection.send_observed(&request, record).await {
+            let copy = copy.expect("it was sent");
+            if response.is_unknown() {
+                env.oracle().record_unknown_outcome(copy);
+            } else {
+                env.oracle().record_answer(copy);
+            }
+            if response.is_success() {
+                env.oracle().record_write(&name, version, sent_at);
+            }
+            if response.is_decided() {
+                return response.is_success();
+            }
+        }
+        Connection::back_off().await;
+    }
+}
+
+/// Reads the current version, which is 0 before the first write.
+pub(super) async fn read_version(connection: &mut Connection, register: Register) -> u64 {
+    let sent_at = connection.env.now.ms();
+    let response = connection.send_until(&register.read(), Response::is_decided).await;
+    let version = version_in(&response).unwrap_or(0);
+    connection.env.oracle().check_read(&register.name(), version, sent_at);
+    version
+}
+
+fn version_in(response: &Response) -> Option<u64> {
+    let (_, rest) = response.body.split_once("version-")?;
+    rest.split('/').next()?.parse().ok()
+}
