@@ -95,8 +95,8 @@ impl Host for SystemHost {
     }
 
     /// The system's resolver blocks, and cannot be canceled. Each lookup has a dedicated thread,
-    /// because in tokio's blocking pool it could wait behind the application's work, and would delay
-    /// the shutdown of the runtime.
+    /// because in tokio's blocking pool it could wait behind the application's work, and would
+    /// delay the shutdown of the runtime.
     fn start_lookup(&self, name: &str, finish: FinishLookup) -> io::Result<()> {
         let name = name.to_owned();
         let look_up = move || finish((name.as_str(), 0).to_socket_addrs().map(Vec::from_iter));

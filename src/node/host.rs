@@ -83,10 +83,12 @@ pub trait Host: Send + Sync + 'static {
         handlers: Arc<Handlers>,
     ) -> BoxFuture<'static, ()>;
 
-    /// Returns the listener for administration and metrics, if one is configured. It is called once.
+    /// Returns the listener for administration and metrics, if one is configured. It is called
+    /// once.
     fn admin_listener(&self) -> Option<Box<dyn Acceptor>>;
 
-    /// Starts to accept the connections of clients, which are refused until then. It is called once.
+    /// Starts to accept the connections of clients, which are refused until then. It is called
+    /// once.
     fn listen_to_clients(&self) -> Result<ClientListeners, NodeError>;
 
     /// Returns the threads and the clock for expensive client work.

@@ -82,16 +82,21 @@ fn leader_that_cannot_connect_keeps_its_waiters_as_a_follower() {
 
 #[test]
 fn node_that_is_cut_off_rejects_a_new_wait_immediately() {
-    let mut fixture = cluster_with_leader(LEADER);
-    let links = [2, 3].into_iter().flat_map(|peer| [(GATEWAY, peer), (peer, GATEWAY)]);
-    fixture.cluster.step(HEALING, &Step::Cut(links.collect()));
-    idle(&mut fixture, FAULT_MS);
+    for restarts in [false, true] {
+        let mut fixture = cluster_with_leader(LEADER);
+        let links = [2, 3].into_iter().flat_map(|peer| [(GATEWAY, peer), (peer, GATEWAY)]);
+        fixture.cluster.step(HEALING, &Step::Cut(links.collect()));
+        if restarts {
+            fixture.cluster.step(HEALING, &Step::Stop { node: GATEWAY, away_ms: 0 });
+        }
+        idle(&mut fixture, FAULT_MS);
 
-    let gateway = fixture.cluster.process(GATEWAY);
-    let _runtime = gateway.handle.enter();
-    let wait = RpcRequest::Propose(waiting_acquire(1).into());
-    let result = call_as_admin(&gateway.service, wait).now_or_never();
-    assert_eq!(result, Some(Err(ServiceError::NoLeader)));
+        let gateway = fixture.cluster.process(GATEWAY);
+        let _runtime = gateway.handle.enter();
+        let wait = RpcRequest::Propose(waiting_acquire(1).into());
+        let result = call_as_admin(&gateway.service, wait).now_or_never();
+        assert_eq!(result, Some(Err(ServiceError::NoLeader)), "restarts: {restarts}");
+    }
 }
 
 #[test]

@@ -146,8 +146,8 @@ impl Client {
         self.0.is_eof.load(Ordering::Acquire)
     }
 
-    /// Whether the client itself has ended the connection. After a keep-alive timeout, it may instead
-    /// be on its way to another node.
+    /// Whether the client itself has ended the connection. After a keep-alive timeout, it may
+    /// instead be on its way to another node.
     pub(crate) fn has_closed(&self) -> bool {
         self.is_eof() && !self.0.is_lost.load(Ordering::Acquire)
     }

@@ -68,6 +68,9 @@ impl Service {
                 if self.is_draining() {
                     return Err(ServiceError::ShuttingDown);
                 }
+                if self.is_cut_off() {
+                    return Err(ServiceError::NoLeader);
+                }
             }
             Ok(())
         };

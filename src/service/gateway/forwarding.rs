@@ -373,7 +373,8 @@ impl Service {
             ambiguous: None,
             resumed: None,
         };
-        // A client does not try other nodes while it waits, so a node that is cut off accepts no wait.
+        // A client does not try other nodes while it waits, so a node that is cut off accepts no
+        // wait.
         let cannot_wait = may_wait && self.is_cut_off();
         // Nothing has been sent, and `NoLeader` is the error that means "not applied".
         if is_too_late || cannot_wait || pending.is_cancelled() {

@@ -69,6 +69,11 @@ impl ProcessPauseDetector {
         now_ms > self.last_tick_ms.load(Relaxed) + ms(kind.gap_min)
     }
 
+    /// Returns the time since the first tick, which is when the node has started to serve.
+    pub(super) fn uptime(&self) -> Duration {
+        self.started_at.get().map_or(Duration::ZERO, |started_at| Instant::now() - *started_at)
+    }
+
     /// Whether a request that is read now may have waited during a short or a long pause.
     pub fn is_catching_up(&self) -> bool {
         let ends_at_ms =

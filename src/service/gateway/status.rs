@@ -136,11 +136,15 @@ impl Service {
         self.replicator.staleness().is_some_and(|age| age > READY_STALENESS_MAX)
     }
 
-    /// Whether this node has lost the quorum, and has no leader to which it could forward a request.
-    /// Just after an outage, its state is still old, but it can forward again.
+    /// Whether this node has lost the quorum, and has no leader to which it could forward a
+    /// request. Just after an outage, its state is still old, but it can forward again.
     pub(super) fn is_cut_off(&self) -> bool {
         let can_forward = |leader| leader != self.node_id && self.replicator.can_forward_to(leader);
-        self.has_lost_quorum() && !self.leadership().leader_id.is_some_and(can_forward)
+        // A node that has restarted may never have had contact.
+        let time_without_quorum =
+            self.replicator.staleness().unwrap_or_else(|| self.pauses.uptime());
+        time_without_quorum > READY_STALENESS_MAX
+            && !self.leadership().leader_id.is_some_and(can_forward)
     }
 
     /// Checks whether a load balancer should send requests to this node. The error gives the
