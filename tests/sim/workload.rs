@@ -2,8 +2,8 @@
 
 use crate::cluster::Cluster;
 
-/// The clients of one run: those of `clients`, which call the service and use every lock feature, or
-/// those of `users`, which connect over the network.
+/// The clients of one run: those of `clients`, which call the service and use every lock feature,
+/// or those of `users`, which connect over the network.
 pub(crate) trait Workload {
     /// Runs the clients for `ms`.
     fn tick(&mut self, ms: u64);

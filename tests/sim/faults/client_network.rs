@@ -7,8 +7,8 @@ use crate::random::Random;
 pub(super) const DNS_FAULTS: [DnsHealth; 3] =
     [DnsHealth::Slow, DnsHealth::Failing, DnsHealth::Silent];
 
-/// Holds back the requests or the responses of some clients. A request then arrives after its client
-/// has closed the connection or retried. If the cut is long, the close never arrives.
+/// Holds back the requests or the responses of some clients. A request then arrives after its
+/// client has closed the connection or retried. If the cut is long, the close never arrives.
 pub(super) fn cut_links(random: &mut Random, nodes: &[u64], at: u64) -> Vec<TimedStep> {
     let clients = random.some_of(&CLIENT_HOSTS.collect::<Vec<_>>());
     let cuts_requests = random.per_mille(500);

@@ -1,8 +1,8 @@
 //! The fault plan, with one file per kind of fault.
 //!
 //! Each seed enables a random half, quarter or eighth of the kinds, because a mix of all of them
-//! rarely reaches a rare case. The start and end of every fault are drawn in advance. Whether a fault
-//! had an effect is recorded in `fault_coverage.rs`.
+//! rarely reaches a rare case. The start and end of every fault are drawn in advance. Whether a
+//! fault had an effect is recorded in `fault_coverage.rs`.
 
 mod client_network;
 mod clocks;

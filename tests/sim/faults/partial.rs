@@ -33,7 +33,11 @@ pub(crate) fn plan(random: &mut Random, nodes: &[u64], leader: u64) -> Vec<Timed
             Step::Crash { node, survival, away_ms: DURATION_MS }
         }
         6 => Step::DiskStall { node, is_stalled: true },
-        7 => Step::Distance { node, delay_ms: random.within(20, 120) },
+        7 => {
+            let delay_ms = random.within(20, 120);
+            let distant_nodes = random.some_of(nodes).into_iter();
+            return distant_nodes.map(|node| (0, Step::Distance { node, delay_ms })).collect();
+        }
         _ => return rolling_restart(random, nodes),
     };
     vec![(0, step)]

@@ -1,5 +1,5 @@
-//! What only the connections of clients have: keep-alive probes, and a record of when the node could
-//! see that the client had gone.
+//! What only the connections of clients have: keep-alive probes, and a record of when the node
+//! could see that the client had gone.
 
 use std::sync::{Arc, Mutex};
 
@@ -24,17 +24,16 @@ pub(crate) struct Delivery(Arc<Mutex<Arrivals>>);
 struct Arrivals {
     last_data: u64,
     close: Option<u64>,
-    failure: Option<u64>,
+    end: Option<u64>,
 }
 
 impl Delivery {
-    /// Returns the time from which the receiver could tell that the sender had disconnected.
+    /// Returns the time from which the receiver could tell that the sender had disconnected, or at
+    /// which it has ended the stream itself.
     pub(crate) fn disconnect_visible_at(&self) -> Option<u64> {
         let arrivals = lock(&self.0);
-        match arrivals.close {
-            Some(at) => (at >= arrivals.last_data + HALF_CLOSE_MS_MAX).then_some(at),
-            None => arrivals.failure,
-        }
+        let disconnect = arrivals.close.filter(|at| *at >= arrivals.last_data + HALF_CLOSE_MS_MAX);
+        disconnect.into_iter().chain(arrivals.end).min()
     }
 
     /// Records an arriving packet. An empty one closes the stream.
@@ -47,9 +46,9 @@ impl Delivery {
         }
     }
 
-    /// Records a reset, a timeout, or the end of the receiver's process.
-    pub(super) fn record_failure(&self, now: u64) {
-        lock(&self.0).failure.get_or_insert(now);
+    /// Records that the receiver has closed the stream or lost it, or that its process has ended.
+    pub(super) fn record_end(&self, now: u64) {
+        lock(&self.0).end.get_or_insert(now);
     }
 }
 
@@ -76,9 +75,11 @@ impl State {
             self.break_pipe(id);
             self.break_pipe(other);
         } else if lost_ms >= NODE_TIMEOUT_MS && !has_timed_out {
-            self.coverage.reach("a close that never reached its node");
+            if pipe.left || silent {
+                self.coverage.reach("a close that never reached its node");
+            }
             pipe.has_timed_out = true;
-            pipe.delivery.record_failure(now);
+            pipe.delivery.record_end(now);
             pipe.reader.take().into_iter().for_each(std::task::Waker::wake);
             if let Some(responses) = self.pipes.get_mut(&other) {
                 responses.silent = true;

@@ -102,7 +102,7 @@ impl State {
     pub(super) fn break_pipe(&mut self, id: u64) {
         if let Some(pipe) = self.pipes.get_mut(&id) {
             pipe.broken = true;
-            pipe.delivery.record_failure(self.now.ms());
+            pipe.delivery.record_end(self.now.ms());
             pipe.flying.clear();
             pipe.reader.take().into_iter().chain(pipe.writer.take()).for_each(Waker::wake);
         }
@@ -115,7 +115,7 @@ impl State {
             self.send(id, now, Vec::new());
         } else {
             pipe.reader_gone = true;
-            pipe.delivery.record_failure(now);
+            pipe.delivery.record_end(now);
             pipe.arrived.clear();
         }
     }
@@ -133,9 +133,13 @@ impl State {
         }
         let after = pipe.flying.back().map_or(0, |(at, _)| *at);
         pipe.flying_bytes += bytes.len();
-        let (from, to) = (pipe.from, pipe.to);
+        let (from, to, other) = (pipe.from, pipe.to, pipe.other);
         if pipe.port == PEER_PORT {
             self.listen_in(id, &bytes);
+        } else if bytes.is_empty()
+            && let Some(inbound) = self.pipes.get(&other)
+        {
+            inbound.delivery.record_end(now);
         }
         let delay = delay + self.distance_ms(from, to);
         if let Some(pipe) = self.pipes.get_mut(&id) {

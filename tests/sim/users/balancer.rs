@@ -1,5 +1,5 @@
-//! The load balancer of the clients with one address, with the settings of `cluster/haproxy.cfg`. It
-//! runs on their host, so it opens and closes their connections instead of copying their bytes.
+//! The load balancer of the clients with one address, with the settings of `cluster/haproxy.cfg`.
+//! It runs on their host, so it opens and closes their connections instead of copying their bytes.
 
 use std::collections::BTreeMap;
 use std::io;

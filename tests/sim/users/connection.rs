@@ -31,7 +31,7 @@ pub(super) struct Connection {
     token: String,
     open: Option<OpenConnection>,
     /// The last request, if it got no response.
-    abandoned: Option<Delivery>,
+    abandoned: Option<(Request, Delivery)>,
     /// The node that has received the last request.
     pub(super) last_node: u64,
 }
@@ -88,12 +88,15 @@ impl Connection {
         let delivery = open.socket.get_ref().delivery().ok_or(SendError::NotSent)?;
         on_send(delivery.clone());
         self.last_node = open.socket.get_ref().remote_host;
-        if self.abandoned.take().is_some_and(|first| first.disconnect_visible_at().is_none()) {
+        if let Some((first, first_delivery)) = self.abandoned.take()
+            && first == *request
+            && first_delivery.disconnect_visible_at().is_none()
+        {
             self.env.coverage.reach("a retry that raced with its first copy");
         }
 
         let Ok((response, stays_open)) = self.exchange(&mut open, request).await else {
-            self.abandoned = Some(delivery);
+            self.abandoned = Some((request.clone(), delivery));
             return Err(SendError::Unknown);
         };
         self.env.oracle().record_response(request, &response);

@@ -1,5 +1,5 @@
-//! The users of a cluster: programs on other hosts, which reach the nodes only through the simulated
-//! network and the real protocols.
+//! The users of a cluster: programs on other hosts, which reach the nodes only through the
+//! simulated network and the real protocols.
 //!
 //! ```text
 //!  jobs ───────── the real Rust client ──── DNS ──┐

@@ -1,5 +1,9 @@
 //! A client that polls for a lock, works, and releases the lock, with the requests of a [`Recipe`].
 
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
 use super::connection::{Connection, SendError};
 use super::oracle::Work;
 use super::recipes::Recipe;
@@ -11,6 +15,15 @@ use crate::random::Random;
 /// The range of the time between two polls, and of the work under the lock.
 const POLL_MS: (u64, u64) = (100, 500);
 const WORK_MS: (u64, u64) = (50, 1_500);
+
+/// Some steps of work are long, so that two of them outlast a TTL. Those are followed by a renewal
+/// and another step, as are some of the others.
+const LONG_WORK_MS: u64 = 5_000;
+const LONG_WORK_PER_MILLE: u64 = 50;
+const RENEWAL_PER_MILLE: u64 = 250;
+
+/// The nodes agree on the wall-clock time, which some recipes use, only within a second.
+const DEADLINE_MARGIN_MS: u64 = 1_500;
 
 /// Probability, per mille, that a holder dies, so that an operator releases its lock by name.
 const DEATH_PER_MILLE: u64 = 400;
@@ -41,14 +54,16 @@ impl Poller {
 
     async fn poll(&mut self) {
         self.holders += 1;
-        let id = format!("{}{}", self.name, self.holders);
+        let id = format!("{}{}.", self.name, self.holders);
         let sent_at = self.env.now.ms();
         let response = match self.connection.send(&self.recipe.acquire(&id)).await {
             Ok(response) if !response.is_unknown() => response,
             Err(SendError::NotSent) => return,
             Ok(_) | Err(SendError::Unknown) => {
                 if self.recipe.ttl_ms().is_none() {
-                    self.env.oracle().allow_leftover(self.recipe.lock());
+                    // The listing does not show the value of a Redis key.
+                    let holder = if self.recipe == Recipe::Huey { "" } else { &id };
+                    self.env.oracle().allow_leftover(self.recipe.lock(), holder);
                 }
                 return;
             }
@@ -57,26 +72,46 @@ impl Poller {
         let Some(handle) = self.recipe.handle_in(&response, &id) else {
             return self.release_orphan(response).await;
         };
-        self.work(&id, sent_at).await;
+        self.env.coverage.reach(self.recipe.grant_situation());
+        self.work(&id, &handle, sent_at).await;
         self.release(&handle).await;
     }
 
-    /// Works for a while, but not beyond the local lease deadline.
-    async fn work(&mut self, id: &str, sent_at: u64) {
-        let mut work_ms = self.random.within(WORK_MS.0, WORK_MS.1);
-        if let Some(ttl_ms) = self.recipe.ttl_ms() {
-            // The nodes agree on the wall-clock time only within a second.
-            let deadline = sent_at + ttl_ms - 1_500;
-            let Some(left_ms) = deadline.checked_sub(self.env.now.ms()) else { return };
-            work_ms = work_ms.min(left_ms);
+    async fn work(&mut self, id: &str, handle: &str, sent_at: u64) {
+        if self.time_left(sent_at).is_zero() {
+            return;
         }
-
         let _work = Work::start(&self.env.oracle, &self.recipe.lock(), id, sent_at);
         if self.recipe == Recipe::Terraform {
-            self.apply(id).await;
-        } else {
-            sleep_ms(work_ms).await;
+            return self.apply(id).await;
         }
+
+        let mut renewed_at = sent_at;
+        loop {
+            let is_long = self.random.per_mille(LONG_WORK_PER_MILLE);
+            let work_ms =
+                if is_long { LONG_WORK_MS } else { self.random.within(WORK_MS.0, WORK_MS.1) };
+            sleep(self.time_left(renewed_at).min(Duration::from_millis(work_ms))).await;
+
+            let continues = is_long || self.random.per_mille(RENEWAL_PER_MILLE);
+            let Some(renewal) = self.recipe.renew(handle).filter(|_| continues) else { return };
+            let renewal_sent_at = self.env.now.ms();
+            match timeout(self.time_left(renewed_at), self.connection.send(&renewal)).await {
+                Ok(Ok(response)) if self.recipe.is_renewed(&response) => {
+                    renewed_at = renewal_sent_at;
+                }
+                _ => return,
+            }
+            self.env.coverage.reach("a renewal by a client with one address");
+        }
+    }
+
+    /// Returns the time until the local deadline of a lease that was requested or renewed at
+    /// `sent_at`.
+    fn time_left(&self, sent_at: u64) -> Duration {
+        let Some(ttl_ms) = self.recipe.ttl_ms() else { return Duration::MAX };
+        let deadline = sent_at + ttl_ms - DEADLINE_MARGIN_MS;
+        Duration::from_millis(deadline.saturating_sub(self.env.now.ms()))
     }
 
     /// Reads the state of Terraform, and writes newer ones under the lock.

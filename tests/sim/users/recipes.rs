@@ -1,5 +1,5 @@
-//! The requests with which the supported libraries acquire and release a lock. Each recipe has a lock
-//! of its own.
+//! The requests with which the supported libraries acquire and release a lock. Each recipe has a
+//! lock of its own.
 
 use serde_json::json;
 
@@ -10,6 +10,9 @@ const REDIS_TTL_MS: u64 = 8_000;
 const LOCKGATE_TTL_MS: u64 = 10_000;
 
 const COMPARE_AND_DELETE: &str = r#"if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("del", KEYS[1]) else return 0 end"#;
+const COMPARE_AND_EXPIRE: &str = r#"if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("pexpire", KEYS[1], ARGV[2]) else return 0 end"#;
+const EXPIRE_OWN_HASH: &str = "if redis.call('hexists', KEYS[1], ARGV[1]) == 0 then return 0 end \
+    return redis.call('pexpire', KEYS[1], ARGV[2])";
 const CREATE_HASH: &str = "if redis.call('exists', KEYS[1]) == 1 then return 0 end \
     redis.call('hincrby', KEYS[1], ARGV[1], 1) redis.call('pexpire', KEYS[1], ARGV[2]) return 1";
 const DELETE_OWN_HASH: &str = "if redis.call('hexists', KEYS[1], ARGV[1]) == 0 then return 0 end \
@@ -106,6 +109,44 @@ impl Recipe {
             _ => return None,
         };
         (!handle.is_empty()).then_some(handle)
+    }
+
+    /// Returns the renewal, if the library has one.
+    pub(super) fn renew(self, handle: &str) -> Option<Request> {
+        let (lock, ttl) = (self.lock(), REDIS_TTL_MS.to_string());
+        match self {
+            Self::RedisPy => {
+                Some(Request::redis(&["EVAL", COMPARE_AND_EXPIRE, "1", &lock, handle, &ttl]))
+            }
+            Self::Redisson => {
+                Some(Request::redis(&["EVAL", EXPIRE_OWN_HASH, "1", &lock, handle, &ttl]))
+            }
+            Self::Lockgate => {
+                let body = json!({"lockHandle": {"uuid": handle, "lockName": lock}});
+                Some(Request::http("POST /lockgate/ci/renew-lease", body))
+            }
+            _ => None,
+        }
+    }
+
+    pub(super) fn is_renewed(self, response: &Response) -> bool {
+        if self == Self::Lockgate { response.json("/err") == "" } else { response.body == "1" }
+    }
+
+    /// Returns the situation that shows that the recipe works.
+    pub(super) fn grant_situation(self) -> &'static str {
+        match self {
+            Self::RedisPy => "a grant to redis-py",
+            Self::CacheAdd => "a grant to cache.add",
+            Self::Pipeline => "a grant to a pipeline",
+            Self::Redisson => "a grant to Redisson",
+            Self::Symfony => "a grant to Symfony",
+            Self::Huey => "a grant to huey",
+            Self::Terraform => "a grant to Terraform",
+            Self::Lockgate => "a grant to lockgate",
+            Self::Tracker => "a grant to Tracker",
+            Self::Curl => "a grant to curl",
+        }
     }
 
     /// Returns the request that shows the holder, if the rejection of an acquire does not.

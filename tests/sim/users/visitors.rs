@@ -1,9 +1,9 @@
-//! Visitors get access, use it, and lose it. From then on none of their writes may succeed, even on a
-//! connection that has stayed open.
+//! Visitors get access, use it, and lose it. From then on none of their writes may succeed, even on
+//! a connection that has stayed open.
 
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::connection::Connection;
+use super::connection::{Connection, SendError};
 use super::jwt::{self, Issuer};
 use super::wire::{Request, Response};
 use super::{UserEnv, sleep_ms};
@@ -32,15 +32,15 @@ pub(super) struct Visitors {
     admin: Connection,
     visitor: Connection,
     random: Random,
-    /// Set once a change has needed a retry. Its first copy may then still undo a later change, as the
-    /// manual says.
-    has_retried_change: bool,
+    /// Set once the change of an issuer has had an unknown outcome. It may then still undo a later
+    /// change, as the manual says.
+    has_unknown_change: bool,
 }
 
 impl Visitors {
     pub(super) fn new(mut admin: Connection, visitor: Connection, random: Random) -> Self {
         admin.set_token(admin_token().to_text());
-        Self { env: admin.env.clone(), admin, visitor, random, has_retried_change: false }
+        Self { env: admin.env.clone(), admin, visitor, random, has_unknown_change: false }
     }
 
     pub(super) async fn run(mut self) {
@@ -68,12 +68,10 @@ impl Visitors {
         sleep_ms(self.random.within(100, 2_000)).await;
 
         self.end_access(name, end, &token_id).await;
-        let may_be_undone = self.has_retried_change
-            && matches!(end, AccessEnd::PermissionWithdrawn | AccessEnd::IssuerReplaced);
         let informed_nodes = self.nodes_that_know(end).await;
         for _ in 0..2 {
             let result = self.visitor.send(&write).await;
-            let must_fail = !may_be_undone && informed_nodes.contains(&self.visitor.last_node);
+            let must_fail = informed_nodes.contains(&self.visitor.last_node);
             match result {
                 Ok(response) if response.is_success() && must_fail => {
                     self.env.oracle().report(format!("access: {write:?} succeeded after {end:?}"));
@@ -98,10 +96,10 @@ impl Visitors {
             }
             AccessEnd::IssuerReplaced => {
                 let issuer = Issuer { name: ISSUER, host: name };
-                self.change("/v1/issuers", issuer.to_json()).await;
+                self.put_issuer(issuer).await;
                 let identity =
                     json!({"name": ISSUER, "rights": ["acquire"], "jwt": issuer.conditions()});
-                self.change("/v1/identities", json!({"identities": [identity]})).await;
+                self.admin.post("/v1/identities", json!({"identities": [identity]})).await;
                 self.visitor.set_token(issuer.sign(name, 3_600));
             }
             AccessEnd::JwtExpired => self.visitor.set_token(jwt::CI.sign(name, JWT_VALID_S)),
@@ -119,21 +117,24 @@ impl Visitors {
             }
             AccessEnd::PermissionWithdrawn => {
                 let identity = json!({"name": name, "rights": ["inspect"]});
-                self.change("/v1/identities", json!({"identities": [identity]})).await;
+                self.admin.post("/v1/identities", json!({"identities": [identity]})).await;
             }
             AccessEnd::IssuerReplaced => {
-                self.change("/v1/issuers", Issuer { name: ISSUER, host: "other" }.to_json()).await;
+                self.put_issuer(Issuer { name: ISSUER, host: "other" }).await;
             }
             // The nodes know the time only within a second.
             AccessEnd::JwtExpired => sleep_ms((JWT_VALID_S + 3) * 1_000).await,
         }
     }
 
-    /// Returns the nodes that must reject the visitor now. The leader rechecks every credential, but
-    /// the change of an issuer takes effect at a node when that node has applied it.
+    /// Returns the nodes that must reject the visitor now. The leader rechecks every credential,
+    /// but the change of an issuer takes effect at a node when that node has applied it.
     async fn nodes_that_know(&mut self, end: AccessEnd) -> Vec<u64> {
         if end != AccessEnd::IssuerReplaced {
             return self.env.nodes.clone();
+        }
+        if self.has_unknown_change {
+            return Vec::new();
         }
         let mut nodes = Vec::new();
         for _ in 0..self.env.nodes.len() {
@@ -146,11 +147,15 @@ impl Visitors {
         nodes
     }
 
-    async fn change(&mut self, path: &str, body: Value) {
-        let request = Request::http(format!("POST {path}"), &body);
-        if !self.admin.send(&request).await.is_ok_and(|response| response.is_success()) {
-            self.has_retried_change = true;
-            self.admin.post(path, body).await;
+    async fn put_issuer(&mut self, issuer: Issuer<'_>) {
+        let request = Request::http("POST /v1/issuers", issuer.to_json());
+        loop {
+            match self.admin.send(&request).await {
+                Ok(response) if response.is_success() => return,
+                Ok(response) => self.has_unknown_change |= response.is_unknown(),
+                Err(error) => self.has_unknown_change |= error == SendError::Unknown,
+            }
+            Connection::back_off().await;
         }
     }
 }

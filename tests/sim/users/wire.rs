@@ -8,7 +8,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 
 use crate::net::{API_PORT, REDIS_PORT, Socket};
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Request {
     /// `target` has the method and the path, such as `GET /readyz`.
     Http { target: String, body: String },
@@ -138,7 +138,7 @@ async fn read_redis(socket: &mut BufReader<Socket>, mut replies: usize) -> io::R
             ("-", _) => error = error.or(Some(rest.to_owned())),
             ("*", Ok(count)) => replies += count,
             ("$", Ok(length)) => {
-                read_text(socket, length + 2).await?.trim_end().clone_into(&mut body)
+                read_text(socket, length + 2).await?.trim_end().clone_into(&mut body);
             }
             ("$" | "*", Err(_)) => "nil".clone_into(&mut body),
             _ => rest.clone_into(&mut body),

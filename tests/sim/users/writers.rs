@@ -20,13 +20,16 @@ pub(super) enum Register {
     UnlockedState,
     /// The permissions of an identity. Each version withdraws the previous one.
     Permissions,
+    /// A freeze, whose reason has the version. A thaw by name, which is version 0, precedes each.
+    Freeze,
     /// The state that the pollers of [`Recipe::Terraform`] write under their lock.
     LockedState,
 }
 
 impl Register {
     /// The registers that have a [`Writer`].
-    pub(super) const ALL: [Self; 3] = [Self::RedisKey, Self::UnlockedState, Self::Permissions];
+    pub(super) const ALL: [Self; 4] =
+        [Self::Freeze, Self::RedisKey, Self::UnlockedState, Self::Permissions];
 
     fn name(self) -> String {
         format!("{self:?}")
@@ -46,6 +49,14 @@ impl Register {
             Self::LockedState => {
                 Request::http(format!("POST {}?ID={lock_id}", self.state_path()), state)
             }
+            Self::Freeze if version == 0 => {
+                Request::http("POST /v1/freezes/lift", json!({"name": "frozen/", "reason": "done"}))
+            }
+            Self::Freeze => {
+                let freeze =
+                    json!({"name": "frozen/", "owner": "operator", "reason": text, "for_ms": null});
+                Request::http("POST /v1/freezes", freeze)
+            }
             Self::Permissions => {
                 let identity = json!({"name": "team", "rights": [format!("acquire:{text}")]});
                 Request::http("POST /v1/identities", json!({"identities": [identity]}))
@@ -60,6 +71,18 @@ impl Register {
                 Request::http(format!("GET {}", self.state_path()), "")
             }
             Self::Permissions => Request::http("GET /v1/identities", ""),
+            Self::Freeze => Request::http("GET /v1/freezes", ""),
+        }
+    }
+
+    /// Returns the situation that shows that its write and its read work.
+    fn read_situation(self) -> &'static str {
+        match self {
+            Self::RedisKey => "a Redis key read back",
+            Self::UnlockedState => "an unlocked state read back",
+            Self::Permissions => "permissions read back",
+            Self::Freeze => "a freeze read back",
+            Self::LockedState => "a locked state read back",
         }
     }
 }
@@ -89,6 +112,9 @@ impl Writer {
         let mut version = 0;
         while !env.is_stopping() {
             version += 1;
+            if self.register == Register::Freeze {
+                write_version(&mut self.connection, self.register, 0, "").await;
+            }
             write_version(&mut self.connection, self.register, version, "").await;
             sleep_ms(self.random.within(PAUSE_MS.0, PAUSE_MS.1)).await;
             read_version(&mut self.connection, self.register).await;
@@ -133,11 +159,15 @@ pub(super) async fn read_version(connection: &mut Connection, register: Register
     let sent_at = connection.env.now.ms();
     let response = connection.send_until(&register.read(), Response::is_decided).await;
     let version = version_in(&response).unwrap_or(0);
+    if version > 0 {
+        connection.env.coverage.reach(register.read_situation());
+    }
     connection.env.oracle().check_read(&register.name(), version, sent_at);
     version
 }
 
+/// Returns the highest version in a response. A late copy of a freeze adds a second one.
 fn version_in(response: &Response) -> Option<u64> {
-    let (_, rest) = response.body.split_once("version-")?;
-    rest.split('/').next()?.parse().ok()
+    let versions = response.body.split("version-").skip(1);
+    versions.filter_map(|rest| rest.split('/').next()?.parse().ok()).max()
 }

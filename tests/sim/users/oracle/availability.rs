@@ -1,13 +1,13 @@
-//! While a job can reach a working quorum, it keeps its lock and its queue position, and gets a lock
-//! that has become free.
+//! While a job can reach a working quorum, it keeps its lock and its queue position, and gets a
+//! lock that has become free.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use super::UserOracle;
 
-/// The time for which a lock may be idle although a job waits for it. A waiter leaves a node that is
-/// cut off after about 10 s.
+/// The time for which a lock may be idle although a job waits for it. A waiter leaves a node that
+/// is cut off after about 10 s.
 const IDLE_MS_MAX: u64 = 15_000;
 
 #[derive(Default)]
@@ -41,7 +41,8 @@ impl UserOracle {
         }
     }
 
-    /// Checks that a job that has got its lock has overtaken no job that was queued before it started.
+    /// Checks that a job that has got its lock has overtaken no job that was queued before it
+    /// started.
     pub(crate) fn check_turn(&mut self, owner: &str) {
         let Some(granted) = self.queues.waiters.remove(owner) else { return };
         if granted.queued_at.is_some() {

@@ -1,7 +1,7 @@
 //! The limits that `docs/operations/failure-modes.md` states for requests that have only a name.
 //!
-//! Such a request acts on whatever has that name until its client gets a response, or until the node
-//! can see that the client has disconnected. It may therefore harm a grant or a write that was
+//! Such a request acts on whatever has that name until its client gets a response, or until the
+//! node can see that the client has disconnected. It may therefore harm a grant or a write that was
 //! requested before that moment, but no later one. If the node cannot see the disconnect, there is
 //! no limit.
 
@@ -55,8 +55,8 @@ impl UserOracle {
         self.copies[copy.0].answered_at = Some(self.now.ms());
     }
 
-    /// Records that a node has reported an unknown outcome of a write, which can then still undo the
-    /// next one.
+    /// Records that a node has reported an unknown outcome of a write, which can then still undo
+    /// the next one.
     pub(crate) fn record_unknown_outcome(&mut self, copy: CopyId) {
         self.copies[copy.0].answered_at = Some(u64::MAX);
     }

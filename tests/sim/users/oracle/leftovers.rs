@@ -1,7 +1,7 @@
-//! P4 and P8, as users see them: after all clients have gone, every queue empties and every lock for
-//! their work becomes free.
+//! P4 and P8, as users see them: after all clients have gone, every queue empties and every lock
+//! for their work becomes free.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use serde_json::Value;
 
@@ -9,8 +9,8 @@ use super::UserOracle;
 
 #[derive(Default)]
 pub(super) struct Leftovers {
-    /// The locks without a TTL for which an acquire had an unknown outcome.
-    allowed: BTreeSet<String>,
+    /// For each lock without a TTL, the holders whose acquires had an unknown outcome.
+    allowed: BTreeMap<String, Vec<String>>,
     /// The offending locks of the latest listing.
     listed: Vec<String>,
 }
@@ -22,12 +22,13 @@ impl Leftovers {
 }
 
 impl UserOracle {
-    pub(crate) fn allow_leftover(&mut self, lock: String) {
-        self.leftovers.allowed.insert(lock);
+    /// Allows the lock to stay held, if its entry in the listing contains `holder`.
+    pub(crate) fn allow_leftover(&mut self, lock: String, holder: &str) {
+        self.leftovers.allowed.entry(lock).or_default().push(holder.to_owned());
     }
 
     pub(crate) fn allows_leftover(&self, lock: &str) -> bool {
-        self.leftovers.allowed.contains(lock)
+        self.leftovers.allowed.contains_key(lock)
     }
 
     /// Returns whether a listing of all locks has no leftover.
@@ -43,7 +44,8 @@ impl UserOracle {
         let name = path.rsplit('/').next().unwrap_or(path);
         // Stored data is listed as a held lock too.
         let is_for_work = name.starts_with("work-") && !path.starts_with("terraform-state/");
-        lock["queue_length"] != 0
-            || (lock["held"] == true && is_for_work && !self.allows_leftover(name))
+        let mut allowed_holders = self.leftovers.allowed.get(name).into_iter().flatten();
+        let is_allowed = allowed_holders.any(|holder| lock.to_string().contains(holder));
+        lock["queue_length"] != 0 || (lock["held"] == true && is_for_work && !is_allowed)
     }
 }

@@ -1,5 +1,5 @@
-//! P5 and P6, as users see them: a read returns no older version than one that was acknowledged before
-//! the read started.
+//! P5 and P6, as users see them: a read returns no older version than one that was acknowledged
+//! before the read started.
 
 use super::UserOracle;
 
