@@ -38,13 +38,23 @@ pub(crate) struct CliError {
     pub(crate) has_result: bool,
     /// The signal that ended the command. This process terminates by the same signal.
     pub(crate) signal: Option<Signal>,
+    /// The exit code that selects the JSON problem, if the command exits with another one.
+    pub(crate) problem_code: Option<u8>,
 }
 
 impl CliError {
     pub(crate) fn exit(exit_code: u8, message: impl Into<String>) -> Self {
         let message = message.into();
         let extensions = Box::default();
-        Self { exit_code, message, problem: None, extensions, has_result: false, signal: None }
+        Self {
+            exit_code,
+            message,
+            problem: None,
+            extensions,
+            has_result: false,
+            signal: None,
+            problem_code: None,
+        }
     }
 
     /// A permanent error: the command or its configuration has to be changed.
@@ -100,6 +110,11 @@ impl CliError {
         self
     }
 
+    /// Replaces the exit code, keeping the type and the outcome of the JSON problem.
+    pub(crate) fn with_exit_code(self, exit_code: u8) -> Self {
+        Self { exit_code, problem_code: Some(self.exit_code), ..self }
+    }
+
     /// Marks the error as permanent: retrying the same command cannot succeed.
     pub(crate) fn permanent(mut self) -> Self {
         self.exit_code = PERMANENT;
@@ -147,7 +162,8 @@ impl CliError {
             return json!(ProblemBody { problem, extensions: &self.extensions });
         }
 
-        let (kind, title, status) = match self.exit_code {
+        let code = self.problem_code.unwrap_or(self.exit_code);
+        let (kind, title, status) = match code {
             RETRY_LATER => ("refused", "The command was rejected", 409),
             PERMANENT => ("usage", "The command or its configuration is wrong", 400),
             NOT_DONE => ("unreachable", "No node or no leader was reached", 503),
@@ -157,7 +173,7 @@ impl CliError {
         };
 
         // An interrupted command may have sent its request already.
-        let is_unknown = matches!(self.exit_code, UNKNOWN | INTERRUPTED);
+        let is_unknown = matches!(code, UNKNOWN | INTERRUPTED);
         let outcome = if is_unknown { "unknown" } else { "not_done" };
         json!({
             "type": kind, "title": title, "status": status, "detail": self.message,
@@ -271,6 +287,7 @@ mod tests {
             (CliError::usage("a"), "usage", "not_done"),
             (CliError::unreachable("a"), "unreachable", "not_done"),
             (CliError::unknown("a"), "unknown-outcome", "unknown"),
+            (CliError::unknown("a").with_exit_code(69), "unknown-outcome", "unknown"),
             (CliError::node("a"), "node-failed", "not_done"),
             (CliError::interrupted("a"), "interrupted", "unknown"),
         ];

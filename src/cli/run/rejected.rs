@@ -43,7 +43,7 @@ impl RunArgs {
             (_, NOT_DONE | UNKNOWN) => NO_CLUSTER,
             (_, exit_code) => exit_code,
         };
-        CliError { exit_code, ..with_other_blocked_locks(error) }
+        with_other_blocked_locks(error).with_exit_code(exit_code)
     }
 
     /// Whether so many locks are frozen or kept after a failure that no machine can do this job.
