@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
 
-use super::cpu_timer::thread_cpu_time;
+use super::cpu_timer::system_cpu_time;
 
 /// Passes a function to an idle worker, which runs it.
 pub type Worker = Arc<dyn Fn(Box<dyn FnOnce() + Send>) + Send + Sync>;
@@ -21,7 +21,7 @@ pub struct Cpu {
 
 impl Default for Cpu {
     fn default() -> Self {
-        Self { thread_time: thread_cpu_time, start_worker: start_thread }
+        Self { thread_time: system_cpu_time, start_worker: start_thread }
     }
 }
 

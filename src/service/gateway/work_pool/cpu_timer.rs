@@ -1,11 +1,21 @@
 //! Measures the CPU time of the current thread.
 
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
+thread_local! {
+    /// The clock of the pool whose job this thread runs, so that a job's own limits use it too.
+    pub(super) static CLOCK: Cell<fn() -> Duration> = const { Cell::new(system_cpu_time) };
+}
+
 /// Returns the CPU time that the current thread has used.
 pub fn thread_cpu_time() -> Duration {
+    CLOCK.get()()
+}
+
+pub(super) fn system_cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 

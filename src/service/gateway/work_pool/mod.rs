@@ -139,9 +139,10 @@ struct Payer {
 impl Payer {
     /// Runs `work` and charges its CPU time, which it also returns.
     fn measure<T>(&self, work: impl FnOnce() -> T) -> (T, Duration) {
-        let cpu_time_before = (self.thread_time)();
+        cpu_timer::CLOCK.set(self.thread_time);
+        let cpu_time_before = thread_cpu_time();
         let result = work();
-        let cpu_time = (self.thread_time)().saturating_sub(cpu_time_before);
+        let cpu_time = thread_cpu_time().saturating_sub(cpu_time_before);
 
         if self.caller.account().is_some() {
             self.caller.spend_cpu(cpu_time);
