@@ -56,10 +56,17 @@ export function keyed(key, element) {
  */
 export function fill(element, ...children) {
   const wanted = nodes(children);
+  // A keyed child that comes or goes must not shift the others, which would replace them.
+  const keyOf = (node) => node.dataset?.key;
+  const wantedKeys = new Set(wanted.map(keyOf));
+  for (const old of [...element.childNodes]) if (keyOf(old) !== undefined && !wantedKeys.has(keyOf(old))) old.remove();
+  const oldKeys = new Set([...element.childNodes].map(keyOf));
+
   wanted.forEach((fresh, at) => {
     const old = element.childNodes[at];
     if (!old) element.append(fresh);
-    else if (old.nodeName !== fresh.nodeName || old.dataset?.key !== fresh.dataset?.key) old.replaceWith(fresh);
+    else if (keyOf(old) !== undefined && keyOf(fresh) !== undefined && !oldKeys.has(keyOf(fresh))) old.before(fresh);
+    else if (old.nodeName !== fresh.nodeName || keyOf(old) !== keyOf(fresh)) old.replaceWith(fresh);
     else if (old instanceof Element) adjust(old, fresh);
     else if (old.data !== fresh.data) old.data = fresh.data;
   });
