@@ -12,7 +12,7 @@ use crate::request::json::encode;
 use crate::wire::{IssuerChanged, IssuerRequest, Issuers};
 
 impl Client {
-    /// Lists the issuers.
+    /// Lists the issuers. Without a quorum, the list can be out of date.
     pub async fn issuers(&self) -> Result<Issuers, ClientError> {
         self.get("/v1/issuers").await
     }

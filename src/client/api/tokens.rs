@@ -16,7 +16,7 @@ use crate::wire::{
 };
 
 impl Client {
-    /// Lists the tokens, without their secrets.
+    /// Lists the tokens, without their secrets. Without a quorum, the list can be out of date.
     pub async fn tokens(&self) -> Result<AccessTokens, ClientError> {
         self.get("/v1/tokens").await
     }

@@ -60,9 +60,14 @@ impl Service {
         timeout(CATCH_UP_TIMEOUT, has_succeeded).await.unwrap_or(false)
     }
 
-    /// Catches up with the leader, and waits for an election as long as any other request would. A
-    /// read of this node's state is then linearizable.
-    pub async fn catch_up_within(&self, context: &RequestContext) -> Result<(), ServiceError> {
+    /// Catches up before this node lists credentials. Without a quorum, an operator still gets the
+    /// list as this node knows it.
+    pub async fn catch_up_if_possible(&self) {
+        self.catch_up().await;
+    }
+
+    /// Catches up with the leader, and waits for an election as long as any other request would.
+    pub(super) async fn catch_up_within(&self, context: &RequestContext) -> Result<(), ServiceError> {
         let attempts = async {
             while !self.catch_up().await {
                 if self.is_draining() {

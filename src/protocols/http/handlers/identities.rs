@@ -32,7 +32,7 @@ const WARNINGS_MAX: usize = 2_000;
 
 pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
     request.query(&[])?;
-    request.app.service.catch_up_within(&request.app.request).await?;
+    request.app.service.catch_up_if_possible().await;
 
     let mut response = wire::Identities::default();
     for (name, settings) in request.app.service.identities() {

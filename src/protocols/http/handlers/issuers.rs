@@ -20,7 +20,7 @@ const AUTHORITIES_MAX: usize = 16;
 
 pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
     request.query(&[])?;
-    request.app.service.catch_up_within(&request.app.request).await?;
+    request.app.service.catch_up_if_possible().await;
 
     let now_ms = request.app.service.cluster_wall_ms();
     let mut response = wire::Issuers::default();

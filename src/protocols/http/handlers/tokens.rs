@@ -25,7 +25,7 @@ use crate::net::protocol::Peer;
 
 pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
     request.query(&[])?;
-    request.app.service.catch_up_within(&request.app.request).await?;
+    request.app.service.catch_up_if_possible().await;
 
     let mut response = CredentialList::default();
     let service = &request.app.service;
