@@ -18,7 +18,7 @@ const INTRODUCTION: &str = "\
 
 This page lists every metric that a node serves at `GET /metrics`.
 [Monitoring](../operations/monitoring.md#metrics-and-alerts) explains how to scrape them. The
-Kubernetes gate has [metrics of its own](../guides/kubernetes-freezes.md#monitor-the-gate), which
+Kubernetes gate has [metrics of its own](gate.md#metrics-and-alerts), which
 start with `oarlock_gate_`.
 
 A metric with labels is absent until it has a sample. A histogram has the series `_bucket`, `_sum`

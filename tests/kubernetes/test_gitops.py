@@ -177,6 +177,9 @@ class GitOps(GateTest):
         )
 
     def test_sync_continues_after_a_hotfix_in_a_fenced_namespace(self) -> None:
+        # The hotfix needs a field manager of its own. Flux removes the fields that kubectl wrote under
+        # its default field managers, and Argo CD removes those of an earlier `kubectl apply`. The
+        # fencing policy would reject that removal of the token at every sync.
         guide = Path("docs", FREEZES).read_text()
         [annotate] = re.findall(r"`(kubectl annotate --overwrite [^`]*)`", guide)
         patch = f"""oarlock run prod/shop --override fix -- bash -euc 'wait-for-gate shop
