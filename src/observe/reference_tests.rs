@@ -70,7 +70,7 @@ const NOTES: &[(&str, &str)] = &[
     ),
     (
         "oarlock_credential_open",
-        "See [Open credentials](../guides/workload-identity.md#open-credentials).",
+        "See [Open credentials](jwts.md#open-credentials).",
     ),
     (
         "oarlock_certificate_left_seconds",

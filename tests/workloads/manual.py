@@ -9,6 +9,7 @@ import yaml
 
 ROOT = Path(__file__).resolve().parents[2]
 GUIDE = "docs/guides/workload-identity.md"
+REFERENCE = "docs/reference/jwts.md"
 RECIPES = ROOT / "docs/recipes/jobs"
 
 
@@ -19,9 +20,9 @@ def blocks(heading: str, language: str = "sh", page: str = GUIDE) -> list[str]:
     return re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)
 
 
-def block(heading: str, containing: str) -> str:
-    """Returns the only shell block of a section of the guide that contains a text."""
-    [found] = [code for code in blocks(heading) if containing in code]
+def block(heading: str, containing: str, page: str = GUIDE) -> str:
+    """Returns the only shell block of a section that contains a text."""
+    [found] = [code for code in blocks(heading, page=page) if containing in code]
     return found
 
 

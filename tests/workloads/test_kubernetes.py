@@ -11,8 +11,8 @@ import manual
 from github import openssl
 
 LEASE = {"owner": "pod", "ttl_ms": 600_000}
-#: The URLs that stand for the issuer in the guide.
-EXAMPLE_URLS = ["https://oidc.example.com/cluster-1", "https://kubernetes.default.svc.cluster.local"]
+#: The URL that stands for the issuer in the manual.
+EXAMPLE_URL = "https://kubernetes.default.svc.cluster.local"
 
 
 class ApiServer(unittest.TestCase):
@@ -64,8 +64,7 @@ class ApiServer(unittest.TestCase):
 
     def shell(self, script, check=True):
         """Runs a block of the guide with the kubeconfig and the oarlock token of an administrator."""
-        for url in EXAMPLE_URLS:
-            script = script.replace(url, self.url)
+        script = script.replace(EXAMPLE_URL, self.url)
         environment = self.cluster.environment(
             OARLOCK_ACCESS_TOKEN=self.cluster.admin_token,
             HOME=str(self.directory),
@@ -121,17 +120,19 @@ class ApiServer(unittest.TestCase):
             "kubectl config set-context test --cluster test --user test && kubectl config use-context test\n"
             "kubectl create namespace shop"
         )
-        printed = self.shell(manual.block("Kubernetes", "openid-configuration").splitlines()[0])
+        find_issuer = manual.blocks("Kubernetes")[0].splitlines()[0]
+        printed = self.shell(f'{find_issuer} && echo "$issuer"')
         self.assertEqual(printed.stdout.strip(), self.url)
-        *prepare, add = manual.block("Kubernetes", "--issuer-ca").replace("\\\n", "").splitlines()
+        fetch_keys = manual.block("Keys of a private Kubernetes cluster", "--issuer-ca", manual.REFERENCE)
+        *prepare, add = fetch_keys.replace("\\\n", "").splitlines()
         self.shell("\n".join(prepare))
         eventually("discovery is public", lambda: self.shell(add, check=False).returncode == 0)
-        other_address = add.replace(EXAMPLE_URLS[1], f"https://localhost:{self.port}")
+        other_address = add.replace(EXAMPLE_URL, f"https://localhost:{self.port}")
         self.assertIn("must be exactly the same", self.shell(other_address, check=False).stderr)
 
         self.shell(manual.block("Kubernetes", "tokens create nightly"))
         self.assertIn("as nightly", self.shell(manual.block("Kubernetes", "oarlock whoami")).stdout)
-        self.shell(manual.block("Kubernetes", "tokens create worker"))
+        self.shell(manual.block("On Kubernetes", "tokens create worker", "docs/guides/leader-election.md"))
         for name in ["cronjob.yaml", "deployment.yaml", "sidecar.yaml"]:
             with self.subTest(name):
                 self.run_pod(name)

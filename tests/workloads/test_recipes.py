@@ -207,7 +207,7 @@ class Recipes(Case):
         self.assertEqual(manual.commands(setup), manual.commands(manual.blocks("GitHub Actions")[0]))
         created = self.credentials()
         self.cluster.cli("tokens", "revoke", "shop")
-        self.apply(manual.blocks("Conditions", "toml")[0])
+        self.apply(manual.blocks("Conditions", "toml", manual.REFERENCE)[0])
         eventually("the file has created the credential", lambda: self.credentials() == created)
 
     def test_gitlab_recipes_run_with_credential_of_guide(self):
@@ -234,7 +234,7 @@ class OpenCredentials(Case):
         monitor = self.cluster.request(
             self.cluster.admin_token, "POST", "/v1/tokens", {"name": "m", "rights": ["inspect"]}
         )[1]
-        safe = manual.blocks("Conditions", "toml")[0]
+        safe = manual.blocks("Conditions", "toml", manual.REFERENCE)[0]
         unsafe = safe.replace('repository_id = "456789", ', "")
         for flags in [["--dry-run"], [], ["--dry-run"]]:
             self.assertEqual(self.apply(unsafe, *flags).count(OPEN), 1, flags)
