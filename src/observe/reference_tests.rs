@@ -60,7 +60,7 @@ const NOTES: &[(&str, &str)] = &[
     ),
     (
         "oarlock_identity_quota",
-        "[Shared clusters](../operations/shared-cluster.md) lists the resources.",
+        "[Quotas](quotas.md#shared-resources) lists the resources.",
     ),
     ("oarlock_identity_rejections_total", "Each is counted by one node, so aggregate with `sum`."),
     (

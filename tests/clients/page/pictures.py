@@ -33,7 +33,7 @@ IMAGES = Path(__file__).resolve().parents[3] / "docs/images"
 HOUR_MS = 3_600_000
 TEAMS = """accounts ads analytics android billing catalog checkout data delivery docs email fraud growth identity
 ios legal loyalty maps media ml network payments pricing reviews search security shop storage support web"""
-# The suggested quotas of docs/operations/shared-cluster.md.
+# The suggested quotas of docs/reference/quotas.md.
 QUOTAS = {
     "requests_per_second": 100,
     "cpu_ms_per_second": 100,
