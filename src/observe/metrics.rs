@@ -119,7 +119,7 @@ impl ProtocolMetrics {
 type GaugeSpec = (&'static str, &'static str, fn(&NodeState) -> u64);
 
 #[rustfmt::skip]
-const GAUGES: [GaugeSpec; 20] = [
+const GAUGES: [GaugeSpec; 21] = [
     ("locks", "Locks that are held or have waiters", |node| node.totals.locks),
     ("leases_held", "Leases that hold a lock", |node| node.totals.leases_held),
     ("leases_waiting", "Leases that wait in a queue", |node| node.totals.leases_waiting),
@@ -135,7 +135,8 @@ const GAUGES: [GaugeSpec; 20] = [
     ("snapshot_index", "Index of the last log entry in the latest snapshot", |node| node.status.snapshot_index),
     ("view_hangs", "1 if the state store (sled) stopped responding and is kept in memory until a restart", |node| node.status.view_hangs.into()),
     ("lease_clock_ms", "Current time of the lease clock, in milliseconds", |node| node.lease_now.0 / 1000),
-    ("members_different", "Members whose state differs from that of this leader", |node| node.status.different.len() as u64),
+    ("members_different", "Members whose state differs from that of this leader", |node| node.status.different().len() as u64),
+    ("comparison_age_seconds", "Seconds within which this leader has compared its state with every other voter; 2^64-1 if it has not, or is no leader", |node| node.status.comparison_age().map_or(u64::MAX, |age| age.as_secs())),
     ("peer_conflicts", "Members for which this node rejected a process with copied data in the last minute", |node| node.status.conflicting.len() as u64),
     ("commit_stalled", "1 if this node could not commit as leader in the last five minutes", |node| node.status.stalled_recently.into()),
     ("freezes_missing", "Scheduled freezes that are due but not active", |node| node.freezes_missing as u64),

@@ -67,7 +67,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use self::commit_stall::StallDetector;
 use self::elections::ElectionBlocks;
-use self::hash_check::HashCheckResult;
+use self::hash_check::{HashCheckResult, LastComparison};
 use self::staleness::StalenessTracker;
 pub(crate) use self::transfer::acknowledged_within;
 use crate::batcher::Batcher;
@@ -116,6 +116,7 @@ pub struct RaftReplicator {
     staleness_tracker: Mutex<StalenessTracker>,
     /// Result of the latest comparison of state hashes.
     hash_check: Mutex<HashCheckResult>,
+    last_comparisons: Mutex<BTreeMap<NodeId, LastComparison>>,
     stall_detector: Mutex<StallDetector>,
     /// The last time at which this node had a connection for forwarding to each member.
     connected_at: Mutex<BTreeMap<NodeId, Instant>>,
@@ -160,6 +161,7 @@ impl RaftReplicator {
             transferring: watch::Sender::new(None),
             staleness_tracker: Mutex::new(staleness_tracker),
             hash_check: Mutex::default(),
+            last_comparisons: Mutex::default(),
             stall_detector: Mutex::default(),
             connected_at: Mutex::default(),
             is_saving_vote: params.is_saving_vote,
@@ -634,9 +636,10 @@ impl Replicator for RaftReplicator {
         let members = self.members();
         let applied_index = self.applied_index();
 
-        // Call this before the metrics are borrowed below. It borrows them too, and a second borrow
-        // deadlocks while openraft waits to write them.
+        // Call these before the metrics are borrowed below. They borrow them too, and a second
+        // borrow deadlocks while openraft waits to write them.
         let quorum_age = self.staleness();
+        let comparisons = self.comparisons();
 
         // Only a leader receives acknowledgements. A follower goes by its connections.
         let responsive = if leadership.serving_here {
@@ -665,12 +668,7 @@ impl Replicator for RaftReplicator {
             members,
             quorum_age,
             answering: Some(responsive),
-            // A follower may still have the result of a check from its time as the leader.
-            different: if leadership.serving_here {
-                lock(&self.hash_check).different.iter().copied().collect()
-            } else {
-                Vec::new()
-            },
+            comparisons,
             conflicting,
             stalled_recently,
             view_hangs: self.machine.view_hangs(),

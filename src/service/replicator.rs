@@ -80,8 +80,8 @@ pub struct ClusterStatus {
     /// The other members that are responsive: on the leader those that acknowledged a recent
     /// heartbeat, and on other nodes those to which a connection is up.
     pub answering: Option<Vec<NodeId>>,
-    /// Members whose state has diverged from this leader's.
-    pub different: Vec<NodeId>,
+    /// The latest comparison of states with each other voter. Only set on the leader.
+    pub comparisons: Option<Vec<Comparison>>,
     /// Members for which this node recently rejected a process that runs on copied data.
     pub conflicting: Vec<NodeId>,
     /// Whether this node was a leader that could not commit within the last five minutes.
@@ -89,6 +89,30 @@ pub struct ClusterStatus {
     /// Whether the state store's backend hangs, so that this node keeps the store in memory.
     pub view_hangs: bool,
     pub level: LevelStatus,
+}
+
+impl ClusterStatus {
+    /// Returns the members whose state has diverged from this leader's.
+    pub fn different(&self) -> Vec<NodeId> {
+        let comparisons = self.comparisons.iter().flatten();
+        comparisons.filter(|voter| voter.differs).map(|voter| voter.node_id).collect()
+    }
+
+    /// Returns the time within which this leader has compared its state with every other voter.
+    /// Returns `None` on a follower, or if some voter was not compared yet.
+    pub fn comparison_age(&self) -> Option<Duration> {
+        let mut comparisons = self.comparisons.as_ref()?.iter();
+        comparisons.try_fold(Duration::ZERO, |oldest, voter| Some(oldest.max(voter.age?)))
+    }
+}
+
+/// The latest comparison of the leader's state with that of another voter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Comparison {
+    pub node_id: NodeId,
+    /// `None` if the states were not compared since this node became the leader.
+    pub age: Option<Duration>,
+    pub differs: bool,
 }
 
 /// The cluster's feature level, and the members that keep it from rising.

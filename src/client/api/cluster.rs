@@ -7,7 +7,7 @@ use crate::client::Client;
 use crate::error::{ClientError, response_error};
 use crate::request::api_request::{ApiRequest, RetryPolicy};
 use crate::request::json::encode;
-use crate::wire::{Cluster, Leader, LeaderRequest, Level, Stoppages};
+use crate::wire::{Cluster, Comparison, Leader, LeaderRequest, Level, Stoppages};
 
 impl Client {
     /// Returns the cluster status as seen by the responding node.
@@ -33,6 +33,19 @@ impl Client {
 
         let reachability: Reachability = self.get("/v1/cluster").await?;
         Ok(reachability.silent)
+    }
+
+    /// Returns when the responding node last compared its state with each other voter. Returns
+    /// `None` if that node is not the leader, or runs a release before 0.5.0.
+    pub async fn comparisons(&self) -> Result<Option<Vec<Comparison>>, ClientError> {
+        /// The part of the `GET /v1/cluster` response that lists the comparisons.
+        #[derive(serde::Deserialize)]
+        struct Compared {
+            comparisons: Option<Vec<Comparison>>,
+        }
+
+        let compared: Compared = self.get("/v1/cluster").await?;
+        Ok(compared.comparisons)
     }
 
     /// Returns the leader's active alarms ("stoppages"): conditions that block all grants.

@@ -46,6 +46,19 @@ pub struct Member {
     pub lag_entries: Option<u64>,
 }
 
+/// The latest comparison of the leader's state with that of another voter.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct Comparison {
+    /// The ID of the voter.
+    pub node_id: u64,
+    /// Time since the comparison. Null if there was none since the leader was elected.
+    pub age_ms: Option<u64>,
+    /// Whether the comparison found different states.
+    pub differs: bool,
+}
+
 /// The cluster's feature level, the version of the replicated rules, and the members that pin it.
 ///
 /// Response of `GET /v1/cluster/level`.

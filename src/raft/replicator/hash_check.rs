@@ -8,22 +8,31 @@
 //! If any member differs from the leader, the leader grants locks only while a quorum agrees with
 //! it. Otherwise it raises the `states-differ` alarm, and transfers leadership if a quorum agrees
 //! with another member.
+//!
+//! A member that cannot be compared raises no alarm. The leader reports when it last compared each
+//! voter, so that a missing comparison is not mistaken for agreement.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use oarlock_service::replicator::Comparison;
 use oarlock_service::rpc::alarm::Alarm;
 use oarlock_service::rpc::messages::{NodeId, ResponseBody, RpcRequest, RpcResponse};
 use oarlock_storage::mutex::lock;
 use oarlock_storage::state_machine::StateHash;
+use tokio::time::Instant;
 
-use super::{RaftReplicator, ticks_every};
+use super::RaftReplicator;
+use crate::clock;
 use crate::convert::id_list;
 
-/// Interval between two periodic checks.
-const INTERVAL: Duration = Duration::from_secs(10);
+/// The age at which the comparison with a voter is repeated.
+const COMPARISON_AGE_MAX: Duration = Duration::from_secs(5);
+
+/// Interval between two checks while the comparison with some voter is missing or too old.
+const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay before a new leader retries a check in which a member had no hash at a common index.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -39,6 +48,14 @@ pub(super) struct HashCheckResult {
     successor: Option<NodeId>,
 }
 
+/// The leader's latest comparison with one voter.
+#[derive(Clone, Copy)]
+pub(super) struct LastComparison {
+    /// The key of the compared hashes, which grows with their log index.
+    key: u64,
+    at: Instant,
+}
+
 /// The recent hashes of the leader and of each member that has responded, oldest first.
 type MemberHashes = BTreeMap<NodeId, Vec<StateHash>>;
 
@@ -52,17 +69,18 @@ enum CheckScope {
 /// Compares two members at the latest index for which both have a hash. Returns `None` if there is
 /// no such index, or if one of them has not responded.
 fn agree(hashes: &MemberHashes, first: NodeId, second: NodeId) -> Option<bool> {
+    compare(hashes, first, second).map(|(_, is_equal)| is_equal)
+}
+
+/// Like [`agree`], but also returns the key of the compared hashes.
+fn compare(hashes: &MemberHashes, first: NodeId, second: NodeId) -> Option<(u64, bool)> {
     let first_hashes = hashes.get(&first)?;
     let second_hashes = hashes.get(&second)?;
 
-    for (first_index, first_hash) in first_hashes.iter().rev() {
-        for (second_index, second_hash) in second_hashes.iter().rev() {
-            if first_index == second_index {
-                return Some(first_hash == second_hash);
-            }
-        }
-    }
-    None
+    first_hashes.iter().rev().find_map(|&(key, hash)| {
+        let position = second_hashes.binary_search_by_key(&key, |&(key, _)| key).ok()?;
+        Some((key, second_hashes[position].1 == hash))
+    })
 }
 
 /// Returns whether a quorum of the voters is known to have the state of `member`.
@@ -123,13 +141,37 @@ fn reevaluate(
 impl RaftReplicator {
     /// Checks the hashes periodically while this node is the leader. Never returns.
     pub(super) async fn check_hashes_periodically(&self) {
-        let mut ticks = ticks_every(INTERVAL);
+        let mut leadership = self.leadership.subscribe();
+        let is_due = |voter: &Comparison| voter.age.is_none_or(|age| age >= COMPARISON_AGE_MAX);
         loop {
-            ticks.tick().await;
-            if self.leadership.borrow().serving_here {
+            // A new leader has waited only for a quorum, and compares the other voters at once.
+            let _ = tokio::time::timeout(INTERVAL, leadership.changed()).await;
+            if self.comparisons().is_some_and(|voters| voters.iter().any(is_due)) {
                 self.check_hashes(CheckScope::AllVoters).await;
             }
         }
+    }
+
+    /// Returns the latest comparison with each other voter, or `None` unless this node is the
+    /// leader. A follower may still have the results from its time as the leader.
+    pub(super) fn comparisons(&self) -> Option<Vec<Comparison>> {
+        if !self.leadership.borrow().serving_here {
+            return None;
+        }
+        let other_voters = self.voter_ids().into_iter().filter(|&id| id != self.node_id);
+        let different = lock(&self.hash_check).different.clone();
+        let last_comparisons = lock(&self.last_comparisons);
+        let age_of = |last: &LastComparison| clock::now().saturating_duration_since(last.at);
+        let comparisons = other_voters.map(|node_id| Comparison {
+            node_id,
+            age: last_comparisons.get(&node_id).map(age_of),
+            differs: different.contains(&node_id),
+        });
+        Some(comparisons.collect())
+    }
+
+    fn voter_ids(&self) -> BTreeSet<NodeId> {
+        self.members().iter().filter(|member| member.voter).map(|member| member.id).collect()
     }
 
     /// Checks the hashes before a new leader serves. Returns when a quorum was compared, which
@@ -137,21 +179,25 @@ impl RaftReplicator {
     pub(super) async fn check_hashes_before_serving(&self) {
         // Discard the result of an earlier leadership.
         *lock(&self.hash_check) = HashCheckResult::default();
+        lock(&self.last_comparisons).clear();
 
-        let quorum_compared = async {
-            while !self.check_hashes(CheckScope::Quorum).await {
-                tokio::time::sleep(RETRY_INTERVAL).await;
-            }
-        };
-        // Clients are waiting, so the leader also serves if the deadline passes.
-        let deadline = self.hash_response_deadline() + self.heartbeat_interval;
-        let _ = tokio::time::timeout(deadline, quorum_compared).await;
+        // Clients are waiting, so the leader also serves if the deadline passes. A running check is
+        // never cancelled, because it may have found a difference already.
+        let time_limit = self.hash_response_deadline(CheckScope::Quorum) + self.heartbeat_interval;
+        let deadline = clock::now() + time_limit;
+        while !self.check_hashes(CheckScope::Quorum).await && clock::now() < deadline {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
     }
 
-    /// A member that does not respond within this time is skipped until the next check. The leader
-    /// lease must cover two round trips, so this covers one at any distance.
-    fn hash_response_deadline(&self) -> Duration {
-        self.leader_lease / 2
+    /// A member that does not respond within this time is skipped until the next check.
+    fn hash_response_deadline(&self, scope: CheckScope) -> Duration {
+        match scope {
+            // The leader lease must cover two round trips, so this covers one at any distance.
+            CheckScope::Quorum => self.leader_lease / 2,
+            // No client waits, and under load the response queues behind other messages.
+            CheckScope::AllVoters => 2 * self.leader_lease,
+        }
     }
 
     /// Collects the hashes of the voters, and acts on the result.
@@ -159,14 +205,28 @@ impl RaftReplicator {
     /// Returns false if a response had no index in common with the leader, so that a retry may
     /// help. A member that is down or runs an older release does not cause a retry.
     async fn check_hashes(&self, scope: CheckScope) -> bool {
-        let voters: BTreeSet<NodeId> =
-            self.members().iter().filter(|member| member.voter).map(|member| member.id).collect();
+        let voters = self.voter_ids();
         let hashes = self.collect_hashes(&voters, scope).await;
         let is_comparable = hashes.keys().all(|&id| agree(&hashes, self.node_id, id).is_some());
+        self.record_comparisons(&hashes);
 
         let previous = lock(&self.hash_check).clone();
         self.apply_hash_check(reevaluate(previous, self.node_id, &hashes, &voters)).await;
         is_comparable
+    }
+
+    /// Records the time for each member that was compared at a later index than before, or at the
+    /// last applied one. Otherwise two old hashes would count as a new comparison at every check.
+    fn record_comparisons(&self, hashes: &MemberHashes) {
+        let applied_key = self.machine.applied_hash_key();
+        let mut last_comparisons = lock(&self.last_comparisons);
+        for &id in hashes.keys() {
+            let Some((key, _)) = compare(hashes, self.node_id, id) else { continue };
+            let is_later = last_comparisons.get(&id).is_none_or(|last| key > last.key);
+            if is_later || key == applied_key {
+                last_comparisons.insert(id, LastComparison { key, at: clock::now() });
+            }
+        }
     }
 
     /// Queries the voters until those of `scope` have responded, the leader included. If one
@@ -180,7 +240,7 @@ impl RaftReplicator {
         let mut hashes = MemberHashes::from([(self.node_id, self.machine.sums())]);
         let other_voters = voters.iter().copied().filter(|id| *id != self.node_id);
         let mut requests: FuturesUnordered<_> =
-            other_voters.map(|id| self.fetch_hashes(id)).collect();
+            other_voters.map(|id| self.fetch_hashes(id, scope)).collect();
 
         while hashes.len() < responses_min || any_differs(self.node_id, &hashes) {
             let Some((id, response)) = requests.next().await else { break };
@@ -192,9 +252,13 @@ impl RaftReplicator {
     }
 
     /// Requests a member's hashes. There are none if it is down, slow or runs an older release.
-    async fn fetch_hashes(&self, id: NodeId) -> (NodeId, Option<Vec<StateHash>>) {
+    async fn fetch_hashes(
+        &self,
+        id: NodeId,
+        scope: CheckScope,
+    ) -> (NodeId, Option<Vec<StateHash>>) {
         let request = self.peers.forward(id, None, RpcRequest::StateHashes);
-        let response = tokio::time::timeout(self.hash_response_deadline(), request).await;
+        let response = tokio::time::timeout(self.hash_response_deadline(scope), request).await;
         let hashes = match response {
             Ok(Ok(RpcResponse { body: ResponseBody::StateHashes(hashes), .. })) => Some(hashes),
             Ok(Ok(_) | Err(_)) | Err(_) => None,

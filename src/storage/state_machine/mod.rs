@@ -362,6 +362,11 @@ impl MachineHandle {
         lock(&self.shared.hashes).iter().copied().collect()
     }
 
+    /// Returns the key that a [`StateHash`] of the current state has.
+    pub fn applied_hash_key(&self) -> u64 {
+        hash_key(ROW_VERSION, index_of(self.shared.lock().position.last_log_id))
+    }
+
     /// Returns whether the state store had to be rebuilt at startup because it was missing or
     /// rejected.
     pub fn was_rebuilt(&self) -> bool {

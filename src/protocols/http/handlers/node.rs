@@ -4,7 +4,9 @@
 use axum::http::StatusCode;
 use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
-use oarlock_client::wire::{Cluster, Leader, LeaderRequest, Level, LevelHold, Stoppage, Stoppages};
+use oarlock_client::wire::{
+    Cluster, Comparison, Leader, LeaderRequest, Level, LevelHold, Stoppage, Stoppages,
+};
 use oarlock_service::rpc::messages::TransferResult;
 use oarlock_service::rpc::typed;
 use serde::Serialize;
@@ -31,6 +33,9 @@ pub(crate) struct ClusterResponse {
     /// The members that this node currently cannot reach.
     #[serde(skip_serializing_if = "Option::is_none")]
     silent: Option<Vec<u64>>,
+    /// The latest comparison of states with each other voter. Reported only by the leader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    comparisons: Option<Vec<Comparison>>,
 }
 
 /// Serves the `OpenAPI` 3.1 document.
@@ -68,7 +73,11 @@ pub(crate) fn cluster(request: &ApiRequest) -> Result<Response, ApiError> {
         let members = status.members.iter().map(|member| member.id);
         members.filter(|id| *id != status.node_id && !reachable.contains(id)).collect()
     });
-    Ok(json_response(&ClusterResponse { cluster: translate::cluster(&state), silent: unreachable }))
+    Ok(json_response(&ClusterResponse {
+        cluster: translate::cluster(&state),
+        silent: unreachable,
+        comparisons: status.comparisons.as_deref().map(translate::comparisons),
+    }))
 }
 
 pub(crate) fn level(request: &ApiRequest) -> Result<Response, ApiError> {

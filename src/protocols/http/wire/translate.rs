@@ -10,6 +10,7 @@ use oarlock_core::outcome::{Freeze, Grant, Holder, SessionInfo, TickRun, ValueIn
 use oarlock_core::query::{LockView, WaiterView};
 use oarlock_core::time::{LeaseTime, ms};
 use oarlock_service::gateway::status::NodeState;
+use oarlock_service::replicator::Comparison;
 use oarlock_service::telemetry::labels;
 use serde::Serialize;
 
@@ -203,6 +204,17 @@ pub(crate) fn cluster(state: &NodeState) -> wire::Cluster {
         quorum_age_ms: status.quorum_age.map(ms),
         ready: state.ready,
     }
+}
+
+pub(crate) fn comparisons(voters: &[Comparison]) -> Vec<wire::Comparison> {
+    let translate = |voter: &Comparison| {
+        let mut comparison = wire::Comparison::default();
+        comparison.node_id = voter.node_id;
+        comparison.age_ms = voter.age.map(ms);
+        comparison.differs = voter.differs;
+        comparison
+    };
+    voters.iter().map(translate).collect()
 }
 
 pub(crate) fn value(lock: &str, info: &ValueInfo, is_current: bool) -> wire::Value {

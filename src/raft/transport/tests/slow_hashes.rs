@@ -42,7 +42,7 @@ async fn leader_detects_diverged_member_in_distant_region() {
     leader.raft.initialize(members).await.expect("a new cluster");
 
     let detected = async {
-        while leader.replicator.status().different != [2] {
+        while leader.replicator.status().different() != [2] {
             sleep(Duration::from_millis(10)).await;
         }
     };
