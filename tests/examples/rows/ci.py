@@ -253,7 +253,6 @@ ROWS = [
 WITHOUT_TRIALS = [
     WithoutTrials(section, "types the commands of several jobs by hand; the row `github-pipeline` runs them")
     for section in (
-        "docs/concepts.md#Named holder",
         "docs/guides/pipeline.md#Try it locally",
         "docs/reference/named-holders.md#Reserve an environment for a pull request",
     )

@@ -132,11 +132,12 @@ fn examples_match_real_output_in_reading_order() {
     require(&[CURL, JQ]);
     let cluster = Cluster::with(STABLE_LEADER);
     assert!(type_page(&cluster, "README.md") >= 4);
-    for (section, commands_min) in [("Introduction", 25), ("Guides", 12)] {
+    for (section, commands_min) in [("Start here", 18), ("Guides", 12), ("Integrations", 0)] {
         let pages = pages_in_section(section);
         let commands: usize = pages.iter().map(|page| type_page(&cluster, page)).sum();
         assert!(commands >= commands_min, "{section} has only {commands} commands");
     }
+    assert!(type_page(&cluster, "docs/reference/ways-to-hold.md") >= 3);
     let locks = cluster.retry_request("GET", "/v1/overview", "");
     assert_eq!(locks.body["held"], 0, "the examples leave a lock held: {}", locks.body);
 }

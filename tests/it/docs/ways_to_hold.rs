@@ -1,4 +1,4 @@
-//! Checks the table "Ways to hold a lock" in docs/concepts.md against the real binary.
+//! Checks the table in docs/reference/ways-to-hold.md against the real binary.
 //!
 //! Each check takes its commands from the column "Use". It is selected by the other two columns, so
 //! a new row, or a new claim about who is excluded, fails until it has a check.
@@ -124,12 +124,11 @@ fn string_field(shell: &Shell, command: &str, field: &str) -> String {
 
 /// Returns the cells of each row of the table.
 fn documented_rows() -> Vec<[String; 3]> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/concepts.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/ways-to-hold.md");
     let page = fs::read_to_string(path).expect("read the page");
-    let section = page.split("\n## ").find(|section| section.starts_with("Ways to hold a lock"));
 
     let mut rows = Vec::new();
-    let table = section.expect("the section").lines().filter(|line| line.starts_with('|'));
+    let table = page.lines().filter(|line| line.starts_with('|'));
     // The first two lines are the header.
     for line in table.skip(2) {
         let cells: Vec<String> =
