@@ -132,7 +132,7 @@ async def hold_program(host: Host) -> list[str]:
 
 
 ROWS = [
-    demonstration("readme", "README.md#Your first lock", "$OARLOCK_TOKEN", "deploy/prod"),
+    demonstration("readme", "README.md#oarlock", "deploying 42", "deploy/prod", Rival.QUEUES),
     demonstration("tour-hold", "docs/tour.md#Hold a lock", "Anna works", "report"),
     demonstration("tour-wait", "docs/tour.md#Wait in the queue", "Ben works", "report", Rival.QUEUES),
     demonstration("tour-lose", "docs/tour.md#Lose a lock", "sleep 600", "report"),
@@ -223,7 +223,7 @@ ROWS = [
 ]
 
 WITHOUT_TRIALS = [
-    WithoutTrials("README.md#oarlock", "shows a reservation and a rejection"),
+    WithoutTrials("README.md#Locks over HTTP", "shows two requests, with no work between them"),
     WithoutTrials("docs/guides/notifications.md#Set it up", "runs no work of the user; tests/it stops its instances"),
     WithoutTrials("docs/tour.md#Fence a stale writer", "imitates a stale write; the row `fenced-file` has the command"),
     WithoutTrials("docs/concepts.md#Lease", "acquires a lease to show it"),
