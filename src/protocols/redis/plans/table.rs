@@ -1,6 +1,6 @@
 //! The table of all supported commands on keys.
 //!
-//! A command is included only if a lock client uses it; `docs/protocols/redis.md` lists the
+//! A command is included only if a lock client uses it; `docs/reference/redis.md` lists the
 //! clients. Commands that only caches and queues need are reported as unknown.
 
 use bytes::Bytes;
