@@ -32,6 +32,7 @@ mod cluster;
 mod convergence;
 mod coverage;
 mod disks;
+mod doctor;
 mod drain;
 mod failpoints;
 mod growth;

@@ -17,10 +17,9 @@ use oarlock_prove::workload::{self, Plan, Workload};
 use tokio::time::Instant;
 
 use crate::cluster::{self, Cluster, ClusterConfig};
-use crate::coverage;
 use crate::nemesis::{self, Kind};
 use crate::network::Network;
-use crate::{print_progress, wait_for};
+use crate::{coverage, doctor, print_progress, wait_for};
 
 /// Grants that clients must get after each round. A round without progress proves nothing.
 const GRANTS_PER_ROUND: usize = 20;
@@ -30,6 +29,10 @@ const SPARES: usize = 1;
 
 /// The run fails if a kind of fault was injected this many times and never had an effect.
 const INJECTIONS_MIN: u64 = 4;
+
+/// From this many rounds on, a run also waits for `oarlock doctor` to calm down, which can take a
+/// minute.
+const LONG_RUN_ROUNDS: u32 = 20;
 
 /// Maximum time for the clients to stop: enough for a few requests to reach their deadlines.
 const TIMEOUT: Duration = Duration::from_mins(3);
@@ -122,7 +125,7 @@ impl RunArgs {
             proxies: kinds.iter().any(|kind| kind.needs_links()),
             seed: self.seed,
             settings: cluster::FAULT_SETTINGS,
-            ..ClusterConfig::of(binary)
+            ..ClusterConfig::of(binary.clone())
         })
         .await?;
         let history = Arc::new(History::default());
@@ -134,6 +137,9 @@ impl RunArgs {
         let worked = self.all_rounds(&mut rounds, &mut cluster, &history).await;
         let stopped = workload.stop(TIMEOUT).await;
         let mut ended = worked.and(stopped);
+        if ended.is_ok() && self.rounds >= LONG_RUN_ROUNDS {
+            ended = doctor::wait_for_no_alarm(&binary, &cluster.endpoints()).await;
+        }
         if ended.is_ok() {
             ended = check_final_state(&mut cluster, &plan).await;
         }

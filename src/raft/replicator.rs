@@ -46,6 +46,7 @@ use oarlock_core::ids::Revision;
 use oarlock_core::machine::Machine;
 use oarlock_core::outcome::Outcome;
 use oarlock_core::time::{LeaseTime, ms};
+use oarlock_service::diagnostics::{RaftDiagnostics, RecentEvents};
 use oarlock_service::replicator::{
     Backup, ClusterStatus, ForwardError, Leadership, MemberChange, ProposeError, Replicator,
 };
@@ -118,6 +119,9 @@ pub struct RaftReplicator {
     hash_check: Mutex<HashCheckResult>,
     last_comparisons: Mutex<BTreeMap<NodeId, LastComparison>>,
     stall_detector: Mutex<StallDetector>,
+    /// The changes of the leader that were not transfers.
+    elections: RecentEvents,
+    election_timeout_min: Duration,
     /// The last time at which this node had a connection for forwarding to each member.
     connected_at: Mutex<BTreeMap<NodeId, Instant>>,
     is_saving_vote: watch::Receiver<bool>,
@@ -163,6 +167,8 @@ impl RaftReplicator {
             hash_check: Mutex::default(),
             last_comparisons: Mutex::default(),
             stall_detector: Mutex::default(),
+            elections: RecentEvents::default(),
+            election_timeout_min: params.election_timeout_min,
             connected_at: Mutex::default(),
             is_saving_vote: params.is_saving_vote,
             election_blocks: Mutex::default(),
@@ -695,6 +701,16 @@ impl Replicator for RaftReplicator {
 
     fn state_sums(&self) -> Vec<(u64, u64)> {
         self.machine.sums()
+    }
+
+    fn diagnostics(&self) -> RaftDiagnostics {
+        let others = self.members().into_iter().filter(|member| member.id != self.node_id);
+        RaftDiagnostics {
+            links: others.map(|member| self.peers.link_to(member.id)).collect(),
+            recent_elections: self.elections.count(),
+            election_timeout_min: self.election_timeout_min,
+            election_timeout_max: self.leader_lease,
+        }
     }
 
     fn can_forward_to(&self, node: NodeId) -> bool {

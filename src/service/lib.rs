@@ -61,6 +61,7 @@ use crate::wait_estimate::HoldTimes;
 pub mod access;
 pub mod accounts;
 pub mod auth;
+pub mod diagnostics;
 pub mod gateway;
 mod leader;
 pub mod members;

@@ -16,6 +16,7 @@ use oarlock_core::time::LeaseTime;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::diagnostics::RaftDiagnostics;
 use crate::rpc::alarm::Alarm;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
@@ -297,6 +298,11 @@ pub trait Replicator: Send + Sync + 'static {
 
     /// Returns this node's view of the cluster.
     fn status(&self) -> ClusterStatus;
+
+    /// Returns this node's links and recent elections.
+    fn diagnostics(&self) -> RaftDiagnostics {
+        RaftDiagnostics::default()
+    }
 
     /// Returns the replication alarms that block new grants while this node is the leader.
     fn alarms(&self) -> Vec<Alarm> {

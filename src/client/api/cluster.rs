@@ -7,7 +7,7 @@ use crate::client::Client;
 use crate::error::{ClientError, response_error};
 use crate::request::api_request::{ApiRequest, RetryPolicy};
 use crate::request::json::encode;
-use crate::wire::{Cluster, Comparison, Leader, LeaderRequest, Level, Stoppages};
+use crate::wire::{Cluster, Diagnostics, Leader, LeaderRequest, Level, Stoppages};
 
 impl Client {
     /// Returns the cluster status as seen by the responding node.
@@ -35,17 +35,17 @@ impl Client {
         Ok(reachability.silent)
     }
 
-    /// Returns when the responding node last compared its state with each other voter. Returns
-    /// `None` if that node is not the leader, or runs a release before 0.5.0.
-    pub async fn comparisons(&self) -> Result<Option<Vec<Comparison>>, ClientError> {
-        /// The part of the `GET /v1/cluster` response that lists the comparisons.
+    /// Returns what the responding node has recently observed about the cluster's health. Returns
+    /// `None` if it runs a release before 0.5.0.
+    pub async fn diagnostics(&self) -> Result<Option<Diagnostics>, ClientError> {
+        /// The part of the `GET /v1/cluster` response that has the diagnostics.
         #[derive(serde::Deserialize)]
-        struct Compared {
-            comparisons: Option<Vec<Comparison>>,
+        struct Status {
+            diagnostics: Option<Diagnostics>,
         }
 
-        let compared: Compared = self.get("/v1/cluster").await?;
-        Ok(compared.comparisons)
+        let status: Status = self.get("/v1/cluster").await?;
+        Ok(status.diagnostics)
     }
 
     /// Returns the leader's active alarms ("stoppages"): conditions that block all grants.

@@ -46,6 +46,44 @@ pub struct Member {
     pub lag_entries: Option<u64>,
 }
 
+/// What one node has recently observed about the cluster's health. `oarlock doctor` judges it.
+///
+/// The field `diagnostics` in the response of `GET /v1/cluster`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct Diagnostics {
+    /// The ID of the node that reports this.
+    pub node_id: u64,
+    /// Its link to each other member.
+    pub links: Vec<Link>,
+    /// The latest comparison of states with each other voter. Reported only by the leader.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub comparisons: Option<Vec<Comparison>>,
+    /// The leaders that it has seen elected in the last minute, without leadership transfers.
+    pub recent_elections: u64,
+    /// How often its process did not run for 250 ms or more in the last minute.
+    pub recent_pauses: u64,
+    /// Its setting of this name.
+    pub election_timeout_min_ms: u64,
+    /// Its setting of this name.
+    pub election_timeout_max_ms: u64,
+}
+
+/// A node's link to another member.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct Link {
+    /// The ID of the other member.
+    pub node_id: u64,
+    /// Whether either of the two nodes has a connection to the other.
+    pub has_contact: bool,
+    /// The round trips of the latest ten pings, one per second, oldest first. Empty while the node
+    /// cannot connect to that member.
+    pub round_trips_ms: Vec<u64>,
+}
+
 /// The latest comparison of the leader's state with that of another voter.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

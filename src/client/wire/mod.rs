@@ -39,8 +39,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 pub use acquire_options::{Terms, WithTerms};
 pub use cluster::{
-    BackupProgress, Cluster, Comparison, Leader, LeaderRequest, Level, LevelHold, Member, Stoppage,
-    Stoppages,
+    BackupProgress, Cluster, Comparison, Diagnostics, Leader, LeaderRequest, Level, LevelHold,
+    Link, Member, Stoppage, Stoppages,
 };
 pub use competing_request::Wanted;
 pub use dry_run::{DryRun, Obstacle};

@@ -3,6 +3,7 @@
 //! A node logs one line for each new leader, one when it loses contact with any leader that has a
 //! quorum, and one when contact is restored.
 
+use std::fmt;
 use std::time::Duration;
 
 use oarlock_service::replicator::Leadership;
@@ -26,6 +27,25 @@ const STARTUP_GRACE: Duration = Duration::from_secs(10);
 
 /// A leader and its term.
 type Leader = (NodeId, u64);
+
+/// The reason for a new leader or term.
+enum Cause {
+    Startup,
+    Transfer(NodeId),
+    Reelection,
+    LostContact(NodeId),
+}
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Startup => f.write_str("first leader since startup"),
+            Self::Transfer(source) => write!(f, "transferred from node {source}"),
+            Self::Reelection => f.write_str("re-elected"),
+            Self::LostContact(previous) => write!(f, "lost contact with node {previous}"),
+        }
+    }
+}
 
 /// A change in the contact with a leader that has a quorum, with the duration of the outage.
 #[derive(Debug, PartialEq, Eq)]
@@ -61,11 +81,7 @@ impl LeaderLog {
 
     /// Returns the cause of a leader change, or `None` if `leader` was already logged. `transfers`
     /// are the latest leaders that started a leadership transfer.
-    fn describe_change(
-        &mut self,
-        leader: Leader,
-        transfers: [Option<Leader>; 2],
-    ) -> Option<String> {
+    fn describe_change(&mut self, leader: Leader, transfers: [Option<Leader>; 2]) -> Option<Cause> {
         let previous = self.leader.replace(leader);
         if previous == Some(leader) {
             return None;
@@ -77,14 +93,14 @@ impl LeaderLog {
         let previous_term = previous.map_or(0, |(_, previous_term)| previous_term);
         for (source, transfer_term) in transfers.into_iter().flatten() {
             if source != leader_id && (previous_term..term).contains(&transfer_term) {
-                return Some(format!("transferred from node {source}"));
+                return Some(Cause::Transfer(source));
             }
         }
 
         let cause = match previous {
-            Some((previous_id, _)) if previous_id == leader_id => "re-elected".to_owned(),
-            Some((previous_id, _)) => format!("lost contact with node {previous_id}"),
-            None => "first leader since startup".to_owned(),
+            Some((previous_id, _)) if previous_id == leader_id => Cause::Reelection,
+            Some((previous_id, _)) => Cause::LostContact(previous_id),
+            None => Cause::Startup,
         };
         Some(cause)
     }
@@ -150,6 +166,9 @@ impl RaftReplicator {
                 && let Some(cause) = leader_log.describe_change((leader, term), transfers)
             {
                 tracing::info!(leader, term, "leader elected: node {leader} ({cause})");
+                if matches!(cause, Cause::Reelection | Cause::LostContact(_)) {
+                    self.elections.record();
+                }
             }
 
             match leader_log.observe_contact(contact_age, clock::now()) {
@@ -193,8 +212,10 @@ mod tests {
     #[test]
     fn leader_change_is_logged_once_with_cause() {
         let mut logged = LeaderLog::new(clock::now());
-        let mut describe_change =
-            |leader, transfer| logged.describe_change(leader, [None, transfer]).unwrap_or_default();
+        let mut describe_change = |leader, transfer| {
+            let cause = logged.describe_change(leader, [None, transfer]);
+            cause.map(|cause| cause.to_string()).unwrap_or_default()
+        };
         assert!(describe_change((1, 1), None).contains("first"));
         assert_eq!(describe_change((1, 1), None), "");
         assert_eq!(describe_change((2, 2), Some((1, 1))), "transferred from node 1");

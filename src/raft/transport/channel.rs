@@ -254,6 +254,14 @@ impl PeerChannel {
         matches!(attempt.result.peek(), Some(Ok(connection)) if connection.is_open())
     }
 
+    /// Returns the round trips of the latest pings, or none if the channel is not connected.
+    pub(super) fn round_trips(&self) -> Vec<Duration> {
+        match lock(&self.attempt).as_ref().and_then(|attempt| attempt.result.peek()) {
+            Some(Ok(connection)) if connection.is_open() => connection.round_trips(),
+            _ => Vec::new(),
+        }
+    }
+
     /// Returns whether there is an open connection for forwarded requests.
     pub(super) fn can_forward(&self) -> bool {
         self.is_connected() || self.remote.reverse_connection().is_some()

@@ -10,7 +10,7 @@
 //! closes and all waiting callers get an error. A request that was already queued may have reached
 //! the peer, so that error means an unknown outcome, not a failure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -39,6 +39,9 @@ const PENDING_MAX: usize = 65_536;
 /// timeout from expiring.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Number of pings whose round trips a connection remembers.
+const ROUND_TRIPS_MAX: usize = 10;
+
 /// Returns the read timeout of a connection. It is longer for appends and snapshots, where a ping
 /// can be queued behind requests that wait for the disk.
 pub(super) const fn silence_max(purpose: Purpose) -> Duration {
@@ -61,6 +64,7 @@ pub(super) struct PeerConnection {
     peer: NodeId,
     frames: mpsc::Sender<Vec<u8>>,
     inflight: InflightRequests,
+    round_trips: Arc<Mutex<VecDeque<Duration>>>,
     task: Arc<TaskGuard>,
 }
 
@@ -89,13 +93,26 @@ impl PeerConnection {
         // The peer needs the transit of a ping before it can tell whether a request is late.
         ping(&timed_ids, &frames);
 
+        let round_trips = Arc::<Mutex<VecDeque<Duration>>>::default();
+        let on_pong = {
+            let (timed_ids, round_trips) = (Arc::clone(&timed_ids), Arc::clone(&round_trips));
+            move |id| {
+                reachability.note_activity(peer);
+                let mut round_trips = lock(&round_trips);
+                round_trips.extend(timed_ids.age_of(id));
+                if round_trips.len() > ROUND_TRIPS_MAX {
+                    round_trips.pop_front();
+                }
+            }
+        };
+
         let task = tokio::spawn({
             let frames = frames.clone();
             let inflight = Arc::clone(&inflight);
             async move {
                 let result = tokio::select! {
                     result = frame::write_frames(frame_queue, stream.writer) => result,
-                    result = read_responses(stream.reader, &inflight, &reachability, peer) => result,
+                    result = read_responses(stream.reader, &inflight, on_pong) => result,
                     () = keep_pinging(&timed_ids, frames) => Ok(()),
                     () = displaced(guard.as_ref()) => {
                         Err(io::Error::other("the peer was replaced by a newer process"))
@@ -109,7 +126,7 @@ impl PeerConnection {
                 }
             }
         });
-        Self { peer, frames, inflight, task: Arc::new(TaskGuard(task.abort_handle())) }
+        Self { peer, frames, inflight, round_trips, task: Arc::new(TaskGuard(task.abort_handle())) }
     }
 
     /// Queues the frame of the request `id`. If this fails or is cancelled, nothing was sent. The
@@ -154,6 +171,11 @@ impl PeerConnection {
     /// Waits until the connection has closed.
     pub(super) async fn closed(&self) {
         self.frames.closed().await;
+    }
+
+    /// Returns the round trips of the latest pings, oldest first.
+    pub(super) fn round_trips(&self) -> Vec<Duration> {
+        lock(&self.round_trips).iter().copied().collect()
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -236,13 +258,12 @@ fn ping(timed_ids: &TimedIds, frames: &mpsc::Sender<Vec<u8>>) {
 async fn read_responses(
     mut reader: FrameReader<impl AsyncRead + Unpin>,
     inflight: &InflightRequests,
-    reachability: &Reachability,
-    peer: NodeId,
+    on_pong: impl Fn(u64),
 ) -> io::Result<()> {
     loop {
         let (id, response) = reader.next::<Response>(KIND_RESPONSE).await?;
         if matches!(response, Response::Pong) {
-            reachability.note_activity(peer);
+            on_pong(id);
         }
 
         // No caller waits for a pong, and the caller of a request may have stopped waiting.

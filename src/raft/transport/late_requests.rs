@@ -17,6 +17,7 @@
 //! negotiated.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use oarlock_core::time::ms;
 use tokio::time::Instant;
@@ -56,6 +57,12 @@ impl TimedIds {
         let sent_ms = ms(time.saturating_duration_since(self.created_at));
         let count = self.counter.fetch_add(1, Ordering::Relaxed) % (1 << COUNTER_BITS);
         TIMED | (sent_ms << COUNTER_BITS) | count
+    }
+
+    /// Returns the time since the request with this id was sent, or `None` if it is not timed.
+    pub(super) fn age_of(&self, id: u64) -> Option<Duration> {
+        let sent_after = Duration::from_millis(id.checked_sub(TIMED)? >> COUNTER_BITS);
+        clock::timer_now().saturating_duration_since(self.created_at).checked_sub(sent_after)
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use oarlock_service::diagnostics::Link;
 use oarlock_service::replicator::ForwardError;
 use oarlock_service::rpc::batch::is_checked_in_batch;
 use oarlock_service::rpc::disconnect_policy::DisconnectPolicy;
@@ -296,6 +297,16 @@ impl Peers {
     /// Returns whether this node has an open connection on which it can forward to the peer.
     pub(crate) fn can_forward_to(&self, id: NodeId) -> bool {
         lock(&self.channels).get(&id).is_some_and(|peer| peer.control.can_forward())
+    }
+
+    /// Describes the control connection to a peer.
+    pub(crate) fn link_to(&self, id: NodeId) -> Link {
+        let round_trips = lock(&self.channels).get(&id).map(|peer| peer.control.round_trips());
+        Link {
+            node_id: id,
+            has_contact: self.can_forward_to(id),
+            round_trips: round_trips.unwrap_or_default(),
+        }
     }
 
     /// Requests a peer's identity and its list of initial members.

@@ -11,6 +11,8 @@ use oarlock_core::time::ms;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
+use crate::diagnostics::RecentEvents;
+
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay of a write after a pause, so that a pending EOF is read before the write is sent.
 const DELAY_AFTER_PAUSE: Duration = Duration::from_millis(20);
@@ -41,6 +43,7 @@ pub struct ProcessPauseDetector {
     /// milliseconds since `started_at`.
     short_ends_at_ms: AtomicU64,
     long_ends_at_ms: AtomicU64,
+    pub(super) recent_pauses: RecentEvents,
 }
 
 impl ProcessPauseDetector {
@@ -61,6 +64,9 @@ impl ProcessPauseDetector {
             if self.is_tick_overdue(&kind, now_ms) {
                 ends_at_ms.store(now_ms + ms(kind.catch_up), Relaxed);
             }
+        }
+        if self.is_tick_overdue(&SHORT, now_ms) {
+            self.recent_pauses.record();
         }
         self.last_tick_ms.store(now_ms, Relaxed);
     }

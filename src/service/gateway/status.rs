@@ -11,6 +11,7 @@ use oarlock_core::time::LeaseTime;
 use crate::Service;
 use crate::auth::expiry_warnings::ExpiryReport;
 use crate::auth::identity;
+use crate::diagnostics::RaftDiagnostics;
 use crate::gateway::issuers::KeyFreshness;
 use crate::leader::{CREDENTIALS_MAX, IDENTITIES_MAX, ISSUER_RECORDS_MAX};
 use crate::replicator::{ClusterStatus, Leadership, Replicator};
@@ -56,6 +57,15 @@ impl Service {
     /// Returns this node's view of the cluster.
     pub fn status(&self) -> ClusterStatus {
         self.replicator.status()
+    }
+
+    pub fn raft_diagnostics(&self) -> RaftDiagnostics {
+        self.replicator.diagnostics()
+    }
+
+    /// Returns how often this process was paused in the last minute.
+    pub fn recent_pauses(&self) -> u64 {
+        self.pauses.recent_pauses.count()
     }
 
     /// Collects the data for the status endpoint and the metrics.

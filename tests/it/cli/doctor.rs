@@ -106,8 +106,13 @@ fn cluster_check_detects_paused_node_and_quorum_loss() {
     // One endpoint is enough, because that node reports the other members.
     let findings = eventually("all is well", || {
         let (output, findings) = doctor(&["--endpoint", &all[0]]);
-        let healthy = findings["warnings"] == 0 && output.status.success();
-        healthy.then_some(findings)
+        // A busy host may really pause the nodes, or cause elections.
+        let is_fine = |finding: &Value| {
+            finding["verdict"] == "pass"
+                || matches!(finding["check"].as_str(), Some("pauses" | "elections"))
+        };
+        let healthy = findings["findings"].as_array()?.iter().all(is_fine);
+        (healthy && output.status.success()).then_some(findings)
     });
     assert!(verdict(&findings, "reachable").1.contains("3 of 3"), "{findings}");
     for check in ["grants", "disks", "date", "limits", "tokens"] {
@@ -125,6 +130,14 @@ fn cluster_check_detects_paused_node_and_quorum_loss() {
     assert_eq!(output.status.code(), Some(0), "two of three serve: {findings}");
     let (warned, found) = verdict(&findings, "reachable");
     assert!(warned == "warn" && found.contains(cluster.api(follower)), "{found}");
+    for check in ["disks", "copies", "commits", "snapshots", "timeouts", "builds", "limits"] {
+        let unchecked = ("warn".to_owned(), format!("not checked on node {follower}"));
+        assert_eq!(verdict(&findings, check), unchecked, "{check}");
+    }
+    eventually("the broken links are named", || {
+        let found = verdict(&doctor(&["--endpoint", &all.join(",")]).1, "links").1;
+        (found.matches(&format!("cannot connect to node {follower}")).count() == 2).then_some(())
+    });
     cluster.resume(follower);
 
     // Two of three nodes are down, so there is no quorum.
@@ -140,6 +153,38 @@ fn cluster_check_detects_paused_node_and_quorum_loss() {
         (output.status.code(), verdict(&findings, "reachable").0.as_str()),
         (Some(1), "fail")
     );
+}
+
+#[test]
+fn unequal_leader_leases_fail() {
+    let mut cluster = Cluster::configured("");
+    let settings = fs::read_to_string(cluster.config(3)).expect("the configuration of node 3");
+    let other_lines = settings.lines().filter(|line| !line.starts_with("election_timeout_max_ms"));
+    let lines: Vec<_> = ["election_timeout_max_ms = 9000"].into_iter().chain(other_lines).collect();
+    fs::write(cluster.config(3), lines.join("\n")).expect("the configuration is writable");
+    cluster.start_all();
+
+    eventually("the timeouts are reported", || {
+        let (output, findings) = doctor(&["--endpoint", &cluster.endpoints().join(",")]);
+        let is_reported = findings.to_string().contains("to 9000 ms on node 3")
+            && verdict(&findings, "timeouts").0 == "fail";
+        (is_reported && output.status.code() == Some(1)).then_some(())
+    });
+}
+
+#[test]
+#[ignore = "slow: causes several elections"]
+fn frequent_elections_cause_a_warning() {
+    let cluster = Cluster::start();
+    let endpoints = cluster.endpoints().join(",");
+    eventually("the elections are reported", || {
+        let leader = cluster.leader(None);
+        cluster.pause(leader);
+        cluster.leader(Some(leader));
+        cluster.resume(leader);
+        let (verdict, found) = verdict(&doctor(&["--endpoint", &endpoints]).1, "elections");
+        (verdict == "warn" && found.starts_with("elections in the last minute")).then_some(())
+    });
 }
 
 #[test]

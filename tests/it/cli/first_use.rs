@@ -57,7 +57,7 @@ fn doctor_passes_no_check_whose_metrics_it_cannot_read() {
     let cluster = Cluster::single_with(&settings);
     let report: Value = serde_json::from_str(&output_of(oarlock(&cluster, "", "doctor -o json")))
         .expect("a report");
-    for check in ["commits", "copies", "states", "disks", "snapshots"] {
+    for check in ["commits", "copies", "disks", "snapshots", "builds", "limits"] {
         let findings = report["findings"].as_array().expect("findings");
         let finding = findings.iter().find(|finding| finding["check"] == check).expect(check);
         assert_eq!(finding["verdict"], "warn", "{finding}");

@@ -35,7 +35,7 @@ curl() {
 
 /// Values that differ between runs or nodes, although they are not numbers.
 const VARYING_FIELDS: &[&str] =
-    &["estimate_ms", "lag_entries", "snapshot_index", "complete_from", "comparisons"];
+    &["estimate_ms", "lag_entries", "snapshot_index", "complete_from", "comparisons", "links"];
 
 /// The key that stands for the fields that a documented object leaves out.
 const OMITTED_FIELDS: &str = "…";

@@ -5,7 +5,7 @@ use axum::http::StatusCode;
 use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use oarlock_client::wire::{
-    Cluster, Comparison, Leader, LeaderRequest, Level, LevelHold, Stoppage, Stoppages,
+    Cluster, Diagnostics, Leader, LeaderRequest, Level, LevelHold, Stoppage, Stoppages,
 };
 use oarlock_service::rpc::messages::TransferResult;
 use oarlock_service::rpc::typed;
@@ -33,9 +33,9 @@ pub(crate) struct ClusterResponse {
     /// The members that this node currently cannot reach.
     #[serde(skip_serializing_if = "Option::is_none")]
     silent: Option<Vec<u64>>,
-    /// The latest comparison of states with each other voter. Reported only by the leader.
+    /// Absent in releases before 0.5.0.
     #[serde(skip_serializing_if = "Option::is_none")]
-    comparisons: Option<Vec<Comparison>>,
+    diagnostics: Option<Diagnostics>,
 }
 
 /// Serves the `OpenAPI` 3.1 document.
@@ -76,7 +76,7 @@ pub(crate) fn cluster(request: &ApiRequest) -> Result<Response, ApiError> {
     Ok(json_response(&ClusterResponse {
         cluster: translate::cluster(&state),
         silent: unreachable,
-        comparisons: status.comparisons.as_deref().map(translate::comparisons),
+        diagnostics: Some(translate::diagnostics(&request.app.service, status)),
     }))
 }
 

@@ -9,8 +9,10 @@ use oarlock_core::ids::{Metadata, Owner};
 use oarlock_core::outcome::{Freeze, Grant, Holder, SessionInfo, TickRun, ValueInfo};
 use oarlock_core::query::{LockView, WaiterView};
 use oarlock_core::time::{LeaseTime, ms};
+use oarlock_service::Service;
+use oarlock_service::diagnostics::Link;
 use oarlock_service::gateway::status::NodeState;
-use oarlock_service::replicator::Comparison;
+use oarlock_service::replicator::{ClusterStatus, Comparison};
 use oarlock_service::telemetry::labels;
 use serde::Serialize;
 
@@ -206,7 +208,28 @@ pub(crate) fn cluster(state: &NodeState) -> wire::Cluster {
     }
 }
 
-pub(crate) fn comparisons(voters: &[Comparison]) -> Vec<wire::Comparison> {
+pub(crate) fn diagnostics(service: &Service, status: &ClusterStatus) -> wire::Diagnostics {
+    let raft = service.raft_diagnostics();
+    let mut diagnostics = wire::Diagnostics::default();
+    diagnostics.node_id = status.node_id;
+    diagnostics.links = raft.links.into_iter().map(link).collect();
+    diagnostics.comparisons = status.comparisons.as_deref().map(comparisons);
+    diagnostics.recent_elections = raft.recent_elections;
+    diagnostics.recent_pauses = service.recent_pauses();
+    diagnostics.election_timeout_min_ms = ms(raft.election_timeout_min);
+    diagnostics.election_timeout_max_ms = ms(raft.election_timeout_max);
+    diagnostics
+}
+
+fn link(observed: Link) -> wire::Link {
+    let mut link = wire::Link::default();
+    link.node_id = observed.node_id;
+    link.has_contact = observed.has_contact;
+    link.round_trips_ms = observed.round_trips.into_iter().map(ms).collect();
+    link
+}
+
+fn comparisons(voters: &[Comparison]) -> Vec<wire::Comparison> {
     let translate = |voter: &Comparison| {
         let mut comparison = wire::Comparison::default();
         comparison.node_id = voter.node_id;

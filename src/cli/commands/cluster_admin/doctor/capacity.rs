@@ -140,8 +140,16 @@ fn describe_limit(limit: &str, fullest: LimitUse, usage: &Usage) -> String {
     text
 }
 
-/// Reports the identities that a quota or share has rejected. Returns `None` if nothing is known.
-pub(super) fn rejections(usage: &Usage) -> Option<Finding> {
+/// Reports the identities that a quota or share has rejected. Returns `None` if the caller sees no
+/// identity but its own, which was not rejected.
+pub(super) fn rejections(usage: Option<&Usage>) -> Option<Finding> {
+    let Some(usage) = usage else {
+        return Some(warn(
+            "not checked: no ready node reports the usage by identity",
+            "fix the other findings or finish the upgrade, then run the doctor again",
+        ));
+    };
+
     let mut problems = Vec::new();
     for (name, label, resource_usage) in rejected(usage) {
         problems.push(format!("`{name}` for {label} ({})", resource_usage.rejected));
@@ -198,8 +206,9 @@ mod tests {
 
     #[test]
     fn rejected_identity_is_reported() {
-        let found = rejections(&thirty_teams()).expect("a finding").found;
+        let found = rejections(Some(&thirty_teams())).expect("a finding").found;
         assert_eq!(found, "rejected in the last minute: `team-17` for payload_bytes (35)");
-        assert_eq!(rejections(&Usage::default()), None);
+        assert_eq!(rejections(Some(&Usage::default())), None);
+        assert!(rejections(None).expect("a finding").found.starts_with("not checked"));
     }
 }

@@ -8,7 +8,7 @@ use hyper::HeaderMap;
 use hyper::header::DATE;
 use tokio::time::{Instant, timeout};
 
-use super::{Finding, pass, warn};
+use super::{Finding, Verdict, pass, warn};
 use crate::cli::cluster::probe;
 
 const DEADLINE: Duration = Duration::from_secs(2);
@@ -22,18 +22,24 @@ struct ClockReading<'a> {
     local_time: SystemTime,
 }
 
-/// Returns `None` if no node responds at these addresses.
-pub(super) async fn examine(addresses: Vec<&str>, uses_tls: bool) -> Option<Finding> {
-    let requests = addresses.into_iter().map(|address| read_clock(address, uses_tls));
+pub(super) async fn examine(addresses: Vec<&str>, uses_tls: bool) -> Finding {
+    let requests = addresses.iter().map(|address| read_clock(address, uses_tls));
     let readings: Vec<_> = join_all(requests).await.into_iter().flatten().collect();
-    if readings.is_empty() {
-        return None;
+    let finding = compare(&readings);
+
+    let mut unread = addresses;
+    unread.retain(|address| readings.iter().all(|reading| reading.address != *address));
+    if finding.verdict != Verdict::Pass || unread.is_empty() {
+        return finding;
     }
-    Some(compare(&readings))
+    warn(
+        format!("not checked: cannot read the clock of {}", unread.join(", ")),
+        "run the doctor again when those nodes respond",
+    )
 }
 
 /// Reads a node's clock from the `Date` header of a response. Returns `None` if there is no
-/// response, which other checks report, or if it has no date.
+/// response, or if it has no date.
 #[expect(clippy::disallowed_methods, reason = "the check is about the wall clock")]
 async fn read_clock(address: &str, uses_tls: bool) -> Option<ClockReading<'_>> {
     let sent_at = Instant::now();
@@ -66,7 +72,7 @@ fn compare(readings: &[ClockReading<'_>]) -> Finding {
 
     if problems.is_empty() {
         return pass(format!(
-            "the clocks of the responding nodes are within {} s of this host",
+            "the clocks of the nodes are within {} s of this host",
             SKEW_MAX.as_secs()
         ));
     }

@@ -78,7 +78,11 @@ fn file_system(dir: &Path) -> Finding {
             observation,
             "data in a container's writable layer is deleted with the container; mount a volume",
         ),
-        _ => pass(observation),
+        Some(_) => pass(observation),
+        None => warn(
+            format!("not checked: {observation}"),
+            "make sure that it is on a local disk, and keeps synced data through a power loss",
+        ),
     }
 }
 
@@ -149,10 +153,10 @@ fn unwritable(dir: &Path, data_dir: &Path, error: &io::Error) -> Finding {
 
     // The data directory does not exist yet. The service user need not be able to create this one.
     if data_dir == Path::new(STATE_DIRECTORY) && error.kind() == io::ErrorKind::PermissionDenied {
-        return pass(format!(
-            "systemd creates {STATE_DIRECTORY} at the first start; run the doctor again then to \
-             measure fsync latency"
-        ));
+        return warn(
+            format!("not checked: systemd creates {STATE_DIRECTORY} only at the first start"),
+            "run the doctor again then, which also measures the fsync latency",
+        );
     }
 
     let command = format!("install -d -m 0700 -o oarlock -g oarlock {}", data_dir.display());
@@ -252,7 +256,7 @@ mod tests {
             let denied = io::Error::from(io::ErrorKind::PermissionDenied);
             unwritable(Path::new("/var/lib"), Path::new(data_dir), &denied)
         };
-        assert_eq!(checked(STATE_DIRECTORY).verdict, Verdict::Pass);
+        assert_eq!(checked(STATE_DIRECTORY).verdict, Verdict::Warn);
         let other = checked("/var/lib/locks");
         assert_eq!(other.verdict, Verdict::Fail);
         assert!(other.advice.is_some_and(|it| it.ends_with(" /var/lib/locks")));

@@ -66,9 +66,11 @@ pub(super) async fn examine(path: &Path, ca: Option<Vec<u8>>) -> Vec<Check> {
 
     // The clocks.
     checks.extend(clocks().await.map(|finding| finding.named("clocks")));
-    let addresses = other_members(&config).map(|member| member.api_address.as_str()).collect();
-    let clock_skew = clock_skew::examine(addresses, !config.tls_cert.is_empty()).await;
-    checks.extend(clock_skew.map(|finding| finding.named("date")));
+    let addresses: Vec<_> = other_members(&config).map(|member| &*member.api_address).collect();
+    if !addresses.is_empty() {
+        let clock_skew = clock_skew::examine(addresses, !config.tls_cert.is_empty()).await;
+        checks.push(clock_skew.named("date"));
+    }
 
     // The listeners and their security.
     for finding in foreign_addresses(&config).await {
@@ -153,8 +155,11 @@ async fn configuration(path: &Path, config: &Config) -> (Finding, u64) {
             );
             return (finding, config.node_id);
         }
-        // The task panicked or timed out. The disk checks report the details.
-        Ok(Err(_)) | Err(_) => config.node_id,
+        // The task panicked or timed out.
+        Ok(Err(_)) | Err(_) => {
+            let observation = format!("{path} is valid, but the data directory was not checked");
+            return (warn(observation, "see the checks of the disk"), config.node_id);
+        }
     };
     (pass(format!("{path} is valid: node {node_id}")), node_id)
 }
@@ -461,8 +466,11 @@ async fn peers(config: &Config) -> Finding {
 
     let count = results.len();
     let unreachable: Vec<String> = results.into_iter().flatten().collect();
+    if count == 0 {
+        return pass("the configuration lists no other member");
+    }
     if unreachable.is_empty() {
-        return pass(format!("all {count} peers are reachable"));
+        return pass(format!("the peer ports of all {count} other members accept connections"));
     }
 
     let addresses = unreachable.join(", ");

@@ -8,6 +8,7 @@ use oarlock_client::wire::Usage;
 use super::capacity::{rejections, utilization};
 use super::certificates::span;
 use super::metrics::{NodeMetrics, labelled, number, series};
+use super::reports::{NodeReport, unless_incomplete};
 use super::{Check, Finding, NAMES_MAX, abbreviate, fail, pass, warn};
 
 const DAY_S: i64 = 86_400;
@@ -16,21 +17,41 @@ const WARN_S: i64 = 14 * DAY_S;
 /// only in the last third of its lifetime.
 const SHORT_LIFE_S: i64 = 9 * DAY_S;
 
-pub(super) fn examine(nodes: &[NodeMetrics<'_>], usage: &Usage) -> Vec<Check> {
+/// `usage` is `None` if no node has reported it.
+pub(super) fn examine(reports: &[NodeReport], usage: Option<&Usage>) -> Vec<Check> {
     // Without these metrics, the checks below would find no problem and wrongly pass. The metric of
     // the limits serves as a sample of them.
     let has_metrics =
-        nodes.iter().any(|(_, metrics)| series(metrics, "oarlock_limit_max").next().is_some());
-    if !has_metrics {
+        |report: &NodeReport| series(&report.metrics, "oarlock_limit_max").next().is_some();
+    let mut nodes = Vec::new();
+    for report in reports.iter().filter(|report| has_metrics(report)) {
+        if let Ok(view) = &report.cluster {
+            nodes.push((view.node_id, report.metrics.as_str()));
+        }
+    }
+
+    let mut checks = examine_metrics(&nodes, usage);
+    // All nodes report the same tokens and credentials, but each has its own connections and files.
+    for Check { check, finding } in &mut checks {
+        if !matches!(*check, "tokens" | "quotas") {
+            *finding = unless_incomplete(finding.clone(), reports, has_metrics);
+        }
+    }
+    checks
+}
+
+fn examine_metrics(nodes: &[NodeMetrics<'_>], usage: Option<&Usage>) -> Vec<Check> {
+    if nodes.is_empty() {
         let finding = warn(
-            "no node reports its limits, or the expiry of access tokens and certificates",
+            "not checked: no node reports its limits, or the expiry of access tokens and \
+             certificates",
             "use admin_address as the endpoint and an access token with the `inspect` permission, \
              or upgrade the nodes",
         );
         return vec![finding.named("limits")];
     }
 
-    let mut checks = vec![utilization(nodes, usage).named("limits")];
+    let mut checks = vec![utilization(nodes, usage.unwrap_or(&Usage::default())).named("limits")];
     // A check that returns `None` has nothing to report, as in a cluster without JWT issuers.
     checks.extend(rejections(usage).map(|finding| finding.named("quotas")));
     checks.push(tokens(nodes).named("tokens"));
@@ -213,6 +234,7 @@ fn node_certificates(nodes: &[NodeMetrics<'_>]) -> Option<Finding> {
 mod tests {
     use super::*;
     use crate::cli::commands::cluster_admin::doctor::Verdict;
+    use crate::cli::commands::cluster_admin::doctor::reports::tests::node;
 
     fn line(metric: &str, label: &str, value: i64) -> String {
         format!("oarlock_{metric}{{a=\"{label}\"}} {value}\n")
@@ -220,7 +242,7 @@ mod tests {
 
     #[test]
     fn missing_metrics_cause_warning() {
-        assert_eq!(examine(&[(1, "")], &Usage::default())[0].finding.verdict, Verdict::Warn);
+        assert_eq!(examine(&[node(1, |_| ())], None)[0].finding.verdict, Verdict::Warn);
     }
 
     #[test]

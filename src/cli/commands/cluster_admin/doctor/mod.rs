@@ -11,6 +11,10 @@ mod disk;
 mod host;
 mod metric_alerts;
 mod metrics;
+mod network;
+mod nodes;
+mod reachability;
+mod reports;
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -26,14 +30,14 @@ const NAMES_MAX: usize = 5;
 
 const EXAMPLES: &str = "\
 Without --config, checks the cluster at the endpoints: reachability, leader, quorum, alarms,
-members, versions, limits, rejected identities, JWT credentials that strangers can use, and the
-expiry of access tokens and certificates.
+members, the links between them, elections, versions, limits, rejected identities, JWT credentials
+that strangers can use, and the expiry of access tokens and certificates.
 
 With --config, checks this host for a node with that configuration: settings, disk, clocks,
 limits, certificates, authentication, peers and audit log. The node need not be running.
 
-Each finding is `pass`, `warn` (works, but needs attention) or `FAIL` (does not work, or puts
-a guarantee at risk). The exit code is 1 if a check fails, and otherwise 0.
+Each finding is `pass`, `warn` (needs attention, or could not be checked) or `FAIL` (does not
+work, or puts a guarantee at risk). The exit code is 1 if a check fails, and otherwise 0.
 
 Examples:
   oarlock doctor --config /etc/oarlock/oarlock.toml
