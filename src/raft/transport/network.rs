@@ -160,6 +160,12 @@ impl Network {
 async fn read_chunk(file: SnapshotFile, offset: u64) -> io::Result<Vec<u8>> {
     let remaining_bytes = usize::try_from(file.bytes() - offset).unwrap_or(usize::MAX);
     blocking(move || {
+        // The peer would reject a corrupt file every time. It is verified before the last chunk and
+        // not the first, so that a peer that fails early does not make this node read all of it.
+        if remaining_bytes <= CHUNK_BYTES || file.is_damaged() {
+            file.check()?;
+        }
+
         let mut chunk = vec![0; remaining_bytes.min(CHUNK_BYTES)];
         file.read_at(&mut chunk, offset)?;
         Ok(chunk)

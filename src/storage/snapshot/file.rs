@@ -10,6 +10,7 @@
 
 use std::fmt;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -21,7 +22,7 @@ use crate::codec::{self, CodecError, FRAME_BYTES, invalid};
 use crate::disk::{FileHandle, Files};
 use crate::snapshot::block;
 use crate::snapshot::checksum::row_hash;
-use crate::types::SnapshotMeta;
+use crate::types::{SnapshotMeta, index_of};
 use crate::util::mutex::lock;
 
 /// Version of the file format, stored in the header. Other versions are rejected.
@@ -179,6 +180,7 @@ impl SnapshotWriter {
             row_sum: self.row_sum,
             temporary: Mutex::new(Some(self.temporary)),
             machine: Mutex::default(),
+            is_damaged: AtomicBool::new(false),
         })))
     }
 
@@ -237,6 +239,7 @@ struct SharedSnapshotFile {
     temporary: Mutex<Option<TempFileGuard>>,
     /// The state that [`SnapshotFile::load`] decoded in advance, until `machine` takes it.
     machine: Mutex<Option<Machine>>,
+    is_damaged: AtomicBool,
 }
 
 impl fmt::Debug for SharedSnapshotFile {
@@ -277,9 +280,40 @@ impl SnapshotFile {
         while reader.next_row()?.is_some() {}
 
         let SnapshotReader { header, row_sum, .. } = reader;
-        let temporary = Mutex::new(temporary);
-        let machine = Mutex::default();
-        Ok(Self(Arc::new(SharedSnapshotFile { file, header, len, row_sum, temporary, machine })))
+        Ok(Self(Arc::new(SharedSnapshotFile {
+            file,
+            header,
+            len,
+            row_sum,
+            temporary: Mutex::new(temporary),
+            machine: Mutex::default(),
+            is_damaged: AtomicBool::new(false),
+        })))
+    }
+
+    /// Verifies the file again, because the disk may have damaged it since it was opened. Blocks
+    /// while it reads the file. A failure is permanent, and makes the node write a new snapshot.
+    pub fn check(&self) -> io::Result<()> {
+        if self.is_damaged() {
+            return Err(corrupt("the file is damaged"));
+        }
+        let verified = Self::of_any_cluster(Arc::clone(&self.0.file));
+        verified.map(drop).inspect_err(|error| self.mark_damaged(error))
+    }
+
+    /// Returns whether [`Self::check`] or [`Self::read_at`] has failed.
+    pub fn is_damaged(&self) -> bool {
+        self.0.is_damaged.load(Ordering::Relaxed)
+    }
+
+    fn mark_damaged(&self, error: &io::Error) {
+        if !self.0.is_damaged.swap(true, Ordering::Relaxed) {
+            tracing::error!(
+                %error,
+                position = index_of(self.meta().last_log_id),
+                "this node's snapshot is corrupt or unreadable; writing a new one. Check the disk"
+            );
+        }
     }
 
     /// Returns the metadata for openraft.
@@ -308,7 +342,7 @@ impl SnapshotFile {
 
     /// Reads raw bytes at `offset`, to send the file to a peer or a client. Blocks on disk I/O.
     pub fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.0.file.read_at(buffer, offset)
+        self.0.file.read_at(buffer, offset).inspect_err(|error| self.mark_damaged(error))
     }
 
     /// Iterates over the decoded rows in file order, verifying the checksums again.

@@ -15,8 +15,8 @@ use std::sync::{Arc, Mutex};
 use oarlock_core::machine::Machine;
 use tokio::sync::watch;
 
-use crate::disk::Files;
 use crate::disk::directory::on_disk;
+use crate::disk::{Files, if_exists};
 use crate::snapshot::file::{Header, SnapshotFile, SnapshotReceiver, SnapshotWriter};
 use crate::types::{LogId, SnapshotMeta, index_of, term_and_index};
 use crate::util::mutex::lock;
@@ -69,10 +69,7 @@ impl Snapshots {
         }
         // The selection can quarantine further files, so old ones are removed after it.
         snapshots.select_current(last_purged)?;
-        for name in names(&*snapshots.files, ".bad")?.iter().skip(CORRUPT_SNAPSHOTS_KEPT) {
-            tracing::warn!(name, "removing an old corrupt snapshot");
-            snapshots.files.remove(name)?;
-        }
+        snapshots.remove_old_corrupt()?;
         snapshots.files.sync_dir()?;
         Ok(snapshots)
     }
@@ -114,6 +111,14 @@ impl Snapshots {
             "quarantined a corrupt snapshot; trying the previous one"
         );
         self.files.rename(name, &format!("{name}.bad"))
+    }
+
+    fn remove_old_corrupt(&self) -> io::Result<()> {
+        for name in names(&*self.files, ".bad")?.iter().skip(CORRUPT_SNAPSHOTS_KEPT) {
+            tracing::warn!(name, "removing an old corrupt snapshot");
+            self.files.remove(name)?;
+        }
+        Ok(())
     }
 
     /// Quarantines a corrupt snapshot and falls back to the previous one, if the log continues from
@@ -160,6 +165,14 @@ impl Snapshots {
     /// one exists. Deletes all but the latest `SNAPSHOTS_KEPT` snapshots.
     pub fn put(&self, file: &SnapshotFile) -> io::Result<()> {
         let _change_guard = lock(&self.change_mutex);
+
+        // A damaged snapshot must not become the fallback, up to which the log is purged. It has
+        // stayed current until now, because openraft shuts down if it finds no snapshot to send.
+        if let Some(damaged) = self.current().filter(SnapshotFile::is_damaged) {
+            let name = name_of(&damaged);
+            if_exists(self.files.rename(&name, &format!("{name}.bad")))?;
+            self.remove_old_corrupt()?;
+        }
 
         // The new name must be durable before any older snapshot is deleted.
         if file.persist(&name_of(file))? {

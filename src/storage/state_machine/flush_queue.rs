@@ -9,6 +9,11 @@
 //! Rows are normally collected by the thread that applies entries, at the flusher's request. The
 //! flusher has a low scheduling priority, and could be preempted while it holds the mutex that
 //! apply needs. It collects rows itself only when the node is idle or stopping.
+//!
+//! Members can compare their states only at a checkpoint that they have in common, and a busy node
+//! may reach none on its own. The first entry in each `HASH_PERIOD_US` of lease time is therefore a
+//! *hash point*, at which apply collects all dirty rows. Lease time is in the log, so all members
+//! choose the same entries without a message.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,13 +25,27 @@ use tokio::sync::oneshot;
 use crate::snapshot::SnapshotFile;
 use crate::types::{LogId, SnapshotMeta};
 
-/// Maximum number of queued batches, unless a snapshot is requested. Further changes remain in the
-/// dirty set, which costs almost nothing.
+/// Maximum number of queued batches, except for a snapshot or a hash point. Further changes remain
+/// in the dirty set, which costs almost nothing.
 const BATCHES_WAITING_MAX: usize = 4;
 
-/// A checkpoint is made at every log index that is a multiple of this, if the dirty rows fit in one
-/// batch and the queue is not full. This gives the members state hashes at common indexes, which
-/// they can compare.
+/// Lease time between two hash points. Members must agree on it to compare their states under load.
+/// A shorter period would make a busy flusher write more rows that are about to change again.
+const HASH_PERIOD_US: u64 = 10_000_000;
+
+/// Maximum number of batches that are collected at a hash point, which blocks apply meanwhile.
+const HASH_BATCHES_MAX: usize = 16;
+
+/// In this time before a hash point, each entry collects one batch of a large dirty set, so that
+/// the rest fits into `HASH_BATCHES_MAX`.
+const HASH_LEAD_US: u64 = 500_000;
+
+/// No rows are collected for a hash point while this many batches are queued. This bounds the
+/// memory if the flusher is stuck, or slower than the state grows.
+const HASH_BATCHES_WAITING_MAX: usize = 128;
+
+/// Releases before 0.5.0 have no hash points. They make a checkpoint at every log index that is a
+/// multiple of this, if the dirty rows fit in one batch, and are compared there.
 const HASH_CHECK_INTERVAL: u64 = 1_024;
 
 /// The channel on which a snapshot request receives its result.
@@ -81,6 +100,8 @@ pub(crate) struct MachineState {
     is_flush_requested: bool,
     /// Whether an entry was applied since the last checkpoint was queued.
     is_changed: bool,
+    /// The number of the `HASH_PERIOD_US` in which the last entry was applied.
+    hash_period: u64,
     /// Snapshot requests, which move to the next checkpoint.
     replies: Vec<SnapshotReply>,
     /// The applied position at the last idle check.
@@ -110,6 +131,7 @@ impl MachineState {
         batch_rows_max: usize,
     ) -> Self {
         Self {
+            hash_period: machine.now().0 / HASH_PERIOD_US,
             machine,
             position,
             batch_rows_max,
@@ -143,16 +165,42 @@ impl MachineState {
         self.phase = Phase::Failed;
     }
 
-    /// Called after each applied entry. Collects a batch if one is needed, and returns whether the
-    /// flusher must be woken.
+    /// Called after each applied entry. Collects the batches that are needed, and returns whether
+    /// the flusher must be woken.
     pub(crate) fn on_applied(&mut self) -> bool {
         let was_changed = std::mem::replace(&mut self.is_changed, true);
-        if self.needs_batch() {
+        let period = self.machine.now().0 / HASH_PERIOD_US;
+        let is_hash_point = std::mem::replace(&mut self.hash_period, period) != period;
+
+        if is_hash_point && self.has_room_for_hash() && self.dirty_batches() <= HASH_BATCHES_MAX {
+            while self.is_changed {
+                self.take_batch();
+            }
+            return true;
+        }
+        if self.needs_batch() || self.needs_batch_before_hash_point() {
             self.take_batch();
             return true;
         }
         // Without changes, the flusher sleeps with no timeout, so the first change must wake it.
         !was_changed
+    }
+
+    fn needs_batch_before_hash_point(&self) -> bool {
+        let time_left_us = HASH_PERIOD_US - self.machine.now().0 % HASH_PERIOD_US;
+        time_left_us <= HASH_LEAD_US
+            && self.has_room_for_hash()
+            && self.dirty_batches() > HASH_BATCHES_MAX / 2
+    }
+
+    /// Batches can also wait for a store that is being created, so that a compaction costs no hash.
+    fn has_room_for_hash(&self) -> bool {
+        self.batches.len() < HASH_BATCHES_WAITING_MAX
+    }
+
+    /// Returns an upper bound on the number of batches that the dirty rows fill.
+    fn dirty_batches(&self) -> usize {
+        self.machine.changed_row_count().div_ceil(self.batch_rows_max)
     }
 
     /// Returns whether the dirty rows must be collected after the entry that was just applied.
@@ -340,6 +388,12 @@ impl MachineState {
         if matches!(self.store, StoreStatus::Creating) {
             self.store = store;
         }
+    }
+
+    /// Gives up a store whose snapshot cannot be read, and schedules one that is built from memory.
+    pub(crate) fn abandon_store_creation(&mut self) {
+        self.finish_store_creation(StoreStatus::Ready);
+        self.discard_store(Vec::new());
     }
 
     /// Drops the queued batches. Their snapshot requests wait for the next checkpoint.

@@ -120,6 +120,9 @@ impl Flusher {
         // A full disk is temporary, so it never counts towards the limit.
         if error.kind() == io::ErrorKind::StorageFull {
             self.log_full_disk();
+        } else if file.as_ref().is_some_and(|file| file.check().is_err()) {
+            self.shared.lock().abandon_store_creation();
+            return Duration::ZERO;
         } else {
             self.failures += 1;
             // Without a store there are no snapshots, and the log would fill the disk.
@@ -212,6 +215,8 @@ impl Flusher {
             if store.row_sum() != file.row_sum() || store.row_count() != file.row_count() {
                 return Err(invalid("the rebuilt state store does not match its snapshot"));
             }
+            // In an idle cluster, no later checkpoint follows.
+            self.shared.record_hash(&store.position, store.row_sum());
         }
 
         store.sync()?;
@@ -330,7 +335,7 @@ impl Flusher {
     }
 
     /// Writes a snapshot of the store, which must be at a checkpoint. Reuses the current snapshot
-    /// if it has the same position.
+    /// if it has the same position and is not damaged.
     ///
     /// At a checkpoint, the store equals the state at one log entry.
     fn snapshot(&self) -> io::Result<SnapshotFile> {
@@ -345,6 +350,7 @@ impl Flusher {
         if let Some(current) = self.shared.snapshots.current()
             && position.last_log_id.is_some()
             && current.meta().last_log_id == position.last_log_id
+            && !current.is_damaged()
         {
             return Ok(current);
         }

@@ -24,7 +24,8 @@
 //! If an entry cannot be applied, for example because it needs an unsupported feature level, the
 //! process exits. Skipping the entry would make this node diverge from the others. The effects of a
 //! partly applied entry never reach the state store. A full disk is not fatal: snapshots are
-//! retried until there is space.
+//! retried until there is space. Neither is a damaged snapshot, because the state is in memory; see
+//! [`SnapshotFile::check`].
 //!
 //! # Divergence detection
 //!
@@ -111,8 +112,9 @@ fn hash_key(row_version: u8, index: u64) -> u64 {
     u64::from(row_version.saturating_sub(1)) << 56 | index
 }
 
-/// Number of recent state hashes to retain, which covers a few seconds.
-const HASHES_KEPT: usize = 64;
+/// Number of recent state hashes to retain. A node makes up to five checkpoints per second, and one
+/// per 1,024 entries. This covers several hash points, so a slower member can still be compared.
+const HASHES_KEPT: usize = 512;
 
 impl SharedMachine {
     /// Creates the state that openraft, the readers and the flusher thread share. The callbacks and

@@ -150,6 +150,10 @@ fn load_existing_store(
             Some(rejection) => rejection,
         },
         Ok(None) => StoreRejection::Outdated("the process exited before the first checkpoint"),
+        // sled writes to a store when it opens it.
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+            StoreRejection::Outdated("the disk is full")
+        }
         Err(error) => StoreRejection::Corrupt(error.to_string()),
     };
 

@@ -5,6 +5,7 @@ mod checkpoints;
 mod golden;
 mod interleavings;
 mod load;
+mod repairs;
 mod sled_hangs;
 mod snapshots;
 mod state_store;

@@ -60,8 +60,8 @@ fn follower_behind_purged_log_catches_up_by_snapshot() {
 }
 
 #[test]
-#[ignore = "slow: restarts two nodes and transfers snapshots"]
-fn follower_reports_corrupt_snapshot_and_catches_up_after_restart_of_leader() {
+#[ignore = "slow: restarts a node and transfers snapshots"]
+fn leader_reports_and_replaces_corrupt_snapshot() {
     let mut cluster = Cluster::with(&format!("{STABLE_LEADER}\nsnapshot_log_entries = 100000"));
     let leader = cluster.leader(None);
     let follower = leader % 3 + 1;
@@ -83,12 +83,10 @@ fn follower_reports_corrupt_snapshot_and_catches_up_after_restart_of_leader() {
     file.write_all_at(b"corrupt", middle).expect("written");
 
     cluster.restart(follower);
-    eventually("the follower names the remedy", || {
-        cluster.log(follower).contains("restart the leader").then_some(())
-    });
-    cluster.kill(leader);
-    cluster.restart(leader);
     cluster.wait_ready(follower);
+    eventually("the leader logs the fault", || {
+        cluster.log(leader).contains("snapshot is corrupt or unreadable").then_some(())
+    });
 }
 
 #[test]

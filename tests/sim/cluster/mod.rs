@@ -6,6 +6,7 @@ mod copy_faults;
 mod members;
 mod progress;
 mod recovery;
+mod snapshot_files;
 mod stable_periods;
 mod steps;
 

@@ -1,5 +1,7 @@
 //! Tests of when a batch of dirty rows becomes a checkpoint.
 
+use std::ops::Range;
+
 use oarlock_core::command::{
     Acquire, Claim, Claims, Command, Entry, LEVEL, LeaseLifetime, Mode, Operation,
 };
@@ -65,4 +67,59 @@ fn recreated_locks_do_not_prevent_checkpoint_at_hash_index() {
     assert_eq!(batch.rows, changes);
 
     assert!(batch_at_hash_index(row_count - 1).checkpoint.is_none(), "one row is still dirty");
+}
+
+/// Returns a state with batches of two rows, and a flusher that does not run.
+fn with_small_batches() -> MachineState {
+    MachineState::new(Machine::new(), at(1), StoreStatus::Ready, 2)
+}
+
+/// Applies an entry that acquires these locks at `at_ms`. Returns the number of collected rows.
+fn acquire_at(state: &mut MachineState, at_ms: u64, locks: Range<u64>) -> usize {
+    let now = LeaseTime(at_ms * 1_000);
+    let mut commands: Vec<_> = locks.map(|lock| (now, acquire(1, lock))).collect();
+    commands.push((now, Operation::Advance.into()));
+    state.machine.apply(&Entry { level: LEVEL, wall_ms: 1, commands }).expect("a known level");
+
+    let dirty_before = state.machine.changed_row_count();
+    state.on_applied();
+    dirty_before - state.machine.changed_row_count()
+}
+
+/// Takes the queued batches, and returns whether each is a checkpoint.
+fn take_queued(state: &mut MachineState) -> Vec<bool> {
+    let next = || match state.next(false)? {
+        FlushTask::Flush(batch) => Some(batch.checkpoint.is_some()),
+        FlushTask::CreateStore(_) | FlushTask::Stop => None,
+    };
+    std::iter::from_fn(next).collect()
+}
+
+#[test]
+fn large_dirty_set_is_collected_in_steps_before_hash_point() {
+    let mut state = with_small_batches();
+    assert_eq!(acquire_at(&mut state, 9_000, 0..50), 0, "the hash point is far away");
+    for at_ms in 9_500..9_600 {
+        assert!(acquire_at(&mut state, at_ms, 0..0) <= 2);
+    }
+    assert!(!take_queued(&mut state).contains(&true));
+
+    assert!(acquire_at(&mut state, 10_001, 0..0) > 2);
+    assert_eq!(take_queued(&mut state).last(), Some(&true));
+    assert_eq!(acquire_at(&mut state, 10_002, 50..51), 0, "a period has one hash point");
+}
+
+#[test]
+fn hash_point_is_skipped_if_it_would_block_apply_for_long() {
+    let mut state = with_small_batches();
+    assert_eq!(acquire_at(&mut state, 10_000, 0..50), 0);
+}
+
+#[test]
+fn hash_points_queue_bounded_number_of_batches_for_stuck_flusher() {
+    let mut state = with_small_batches();
+    for period in 1..=300 {
+        acquire_at(&mut state, period * 10_000 - 1, period..period + 1);
+    }
+    assert!((128..=128 + 16).contains(&take_queued(&mut state).len()));
 }
