@@ -19,6 +19,7 @@ ROOT = Path(__file__).resolve().parents[2]
 RULES = ROOT / "cluster/alerts.yml"
 DAY = 86_400
 LAST_BACKUP = "oarlock_last_backup_timestamp_seconds"
+COMPARISON_AGE = "oarlock_comparison_age_seconds"
 
 # Maps a series to its first value and its increase per minute. The name "ready" stands for
 # up{job="oarlock-ready"}.
@@ -46,11 +47,14 @@ NEIGHBOR: Node = {name: it for name, it in HEALTHY.items() if "build" not in nam
     'oarlock_http_requests_total{status="200"}': (0, 1e6),
     "oarlock_redis_replies_total": (0, 1e6),
     LAST_BACKUP: (0, 60),
+    COMPARISON_AGE: (3, 0),
+    'oarlock_issuer_keys_age_seconds{name="github"}': (60, 0),
     'oarlock_client_certificate_left_seconds{name="ci"}': (90 * DAY, 0),
     'oarlock_token_left_seconds{name="ci"}': (90 * DAY, 0),
 }
 DOWN: Node = {"up": (0, 0), "ready": (0, 0)}
 NOT_READY: Node = HEALTHY | {"ready": (0, 0), "oarlock_ready": (0, 0)}
+FOLLOWER: Node = HEALTHY | {COMPARISON_AGE: (2.0**64, 0)}
 SLOW_DISK: Node = {
     'oarlock_fsync_seconds_bucket{le="0.01"}': (0, 0),
     'oarlock_fsync_seconds_bucket{le="1"}': (0, 9),
@@ -77,8 +81,14 @@ SCENARIOS: list[tuple[str, int, list[Node]]] = [
     ("NoLeader NodeDown", 10, [DOWN] * 3),
     ("NodeDown", 10, [DOWN, HEALTHY, HEALTHY]),
     ("LockedOut", 10, [DOWN | {"ready": (1, 0)}] * 3),
+    ("LockedOut", 10, [{"ready": (1, 0)}] * 3),
     ("GrantsNothing", 10, first_node({'oarlock_stoppage{reason="leases-full"}': (1, 0)})),
     ("StatesDiffer", 10, first_node({"oarlock_members_different": (1, 0)})),
+    ("", 20, [HEALTHY | {COMPARISON_AGE: (15, 0)}, FOLLOWER, FOLLOWER]),
+    ("StatesNotCompared", 20, [HEALTHY | {COMPARISON_AGE: (0, 60)}, FOLLOWER, FOLLOWER]),
+    # The leader has never compared some voter, or is not scraped.
+    ("StatesNotCompared", 20, [FOLLOWER] * 3),
+    ("", 5, [FOLLOWER] * 3),
     ("CopiedNode", 10, first_node({"oarlock_peer_conflicts": (1, 0)})),
     ("CommitStalled", 10, first_node({"oarlock_commit_stalled": (1, 0)})),
     ("DiskFull", 10, first_node({"oarlock_disk_low": (1, 0), "oarlock_is_leader": (0, 0)})),
@@ -91,6 +101,8 @@ SCENARIOS: list[tuple[str, int, list[Node]]] = [
     ("FreezeMissing", 10, first_node({"oarlock_freezes_missing": (1, 0)})),
     ("IssuerKeysStale", 40, first_node({'oarlock_issuer_fetch_failing{name="github"}': (1, 0)})),
     ("", 20, first_node({'oarlock_issuer_fetch_failing{name="github"}': (1, 0)})),
+    ("IssuerKeysStale", 40, first_node({'oarlock_issuer_keys_age_seconds{name="github"}': (DAY, 60)})),
+    ("", 60, first_node({'oarlock_issuer_keys_age_seconds{name="github"}': (0, 60)})),
     ("NoSnapshot", 20, first_node({"oarlock_log_last_index": (600_000, 0)})),
     # promtool's clock starts at 0.
     ("NoBackup", 26 * 60, first_node({LAST_BACKUP: (-2 * DAY, 0)})),
@@ -99,6 +111,8 @@ SCENARIOS: list[tuple[str, int, list[Node]]] = [
     ("ServerErrors", 20, first_node({'oarlock_http_requests_total{status="503"}': (0, 9)})),
     ("RedisUnavailable", 20, first_node({'oarlock_redis_replies_total{error="LOADING"}': (0, 9)})),
     ("AuditLacksLines", 10, first_node({"oarlock_audit_entries_missing_total": (0, 1)})),
+    ("AuditLacksLines", 5, first_node({"oarlock_audit_entries_missing_total": (7, 0)})),
+    ("", 20, first_node({"oarlock_audit_entries_missing_total": (7, 0)})),
     ("MixedBuilds", 25 * 60, first_node({'oarlock_build{version="2"}': (1, 0)})),
     ("NearLimit", 20, first_node({'oarlock_limit_used{limit="streams"}': (80, 0)})),
     ("", 20, [HEALTHY | {'oarlock_limit_used{limit="streams"}': (79, 0)}] * 3),

@@ -283,16 +283,23 @@ fn synthetic_scenarios(now: &Scrape) -> Vec<Scenario> {
     let full = with(now, "oarlock_stoppage", ",reason=\"leases-full\"", 1.0);
     let upgrade = with(now, "oarlock_build", ",version=\"0.0.9\"", 1.0);
     let different = with(now, "oarlock_members_different", "", 1.0);
+    let mut uncompared = now.clone();
+    for (series, age) in &mut uncompared {
+        if series.starts_with("oarlock_comparison_age_seconds") {
+            *age += 61.0;
+        }
+    }
     let hangs = with(now, "oarlock_view_hangs", "", 1.0);
     let missing = with(now, "oarlock_freezes_missing", "", 1.0);
     let grows = with(now, "oarlock_log_last_index", "", 600_000.0);
     let of_node = &["OarlockCertificateRunsOut", "OarlockCertificateRunsOutSoon"];
     let of_client = &["OarlockClientCertificateRunsOut", "OarlockClientCertificateRunsOutSoon"];
     #[rustfmt::skip]
-    let all: [(_, &'static [&'static str], _, _); 17] = [
+    let all: [(_, &'static [&'static str], _, _); 18] = [
         ("the cluster never had a backup", &["OarlockNoBackup"], 51 * 60, now.clone()),
         ("an upgrade is not finished", &["OarlockMixedBuilds"], 25 * 60, upgrade),
         ("a member has another state", &["OarlockStatesDiffer"], 20, different),
+        ("a member cannot be compared", &["OarlockStatesNotCompared"], 20, uncompared),
         ("a clone connects", &["OarlockCopiedNode"], 20, with(now, "oarlock_peer_conflicts", "", 1.0)),
         ("a leader cannot commit", &["OarlockCommitStalled"], 20, with(now, "oarlock_commit_stalled", "", 1.0)),
         ("an authority runs out", &of_node[..1], 90, certificate("api-authority", 9.0, 3650.0)),

@@ -101,8 +101,12 @@ impl Scenario {
         // The disk of a busy host can be slow too. Include the fsync histogram only in scenarios
         // that slow the disk on purpose.
         let checks_disk = self.fires.contains(&"OarlockSlowSync");
-        let is_included =
-            |name: &&String| checks_disk || !name.starts_with("oarlock_fsync_seconds_bucket");
+        // The age of the last comparison rises and falls, so two scrapes show no trend.
+        let checks_comparison = self.fires.contains(&"OarlockStatesNotCompared");
+        let is_included = |name: &&String| {
+            (checks_disk || !name.starts_with("oarlock_fsync_seconds_bucket"))
+                && (checks_comparison || !name.starts_with("oarlock_comparison_age_seconds"))
+        };
         let names = self.before.keys().chain(self.after.keys()).filter(is_included);
         let names: BTreeSet<&String> = names.collect();
         let value = |name: &String| match (self.before.get(name), self.after.get(name)) {

@@ -30,7 +30,10 @@ groups:
             leader, Prometheus cannot reach the nodes.
           runbook: docs/operations/runbooks.md#oarlocknoleader
       - alert: OarlockLockedOut
-        expr: up{job="oarlock"} == 0 and on (cluster, namespace, instance) up{job="oarlock-ready"} == 1
+        # The second part covers a cluster that the job `oarlock` does not scrape at all.
+        expr: >-
+          (up{job="oarlock"} == 0 and on (cluster, namespace, instance) up{job="oarlock-ready"} == 1)
+          or (up{job="oarlock-ready"} == 1 unless on (cluster, namespace) up{job="oarlock"})
         for: 1m
         labels: {severity: ticket}
         annotations:
@@ -59,6 +62,18 @@ groups:
             The leader's log names the members. Replace them, or restore the cluster if the leader
             grants nothing.
           runbook: docs/operations/runbooks.md#oarlockstatesdiffer
+      - alert: OarlockStatesNotCompared
+        # Only the leader reports a finite age, so this also fires if the leader is not scraped, or
+        # if a voter is down whose target has disappeared.
+        expr: min by (cluster, namespace) (oarlock_comparison_age_seconds{job="oarlock"}) > 60
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The state of some voter has not been compared for 10 minutes, so a difference would go unnoticed"
+          description: >-
+            Run `oarlock doctor`. Start the voter if it is down, and otherwise check its disk and
+            CPU. Locks are still granted.
+          runbook: docs/operations/runbooks.md#oarlockstatesnotcompared
       - alert: OarlockCopiedNode
         expr: oarlock_peer_conflicts{job="oarlock"} > 0
         labels: {severity: page}
@@ -244,7 +259,11 @@ groups:
             The node finds no leader or is overloaded, or an upgrade is incomplete. Check its log.
           runbook: docs/operations/runbooks.md#oarlockredisunavailable
       - alert: OarlockAuditLacksLines
-        expr: increase(oarlock_audit_entries_missing_total{job="oarlock"}[10m]) > 0
+        # A node counts a gap at its start before the first scrape, which increase() cannot see.
+        expr: >-
+          increase(oarlock_audit_entries_missing_total{job="oarlock"}[10m]) > 0
+          or (oarlock_audit_entries_missing_total{job="oarlock"} > 0
+          unless oarlock_audit_entries_missing_total{job="oarlock"} offset 10m)
         labels: {severity: ticket}
         annotations:
           summary: "The audit log of {{ $labels.instance }} has a gap"
@@ -364,8 +383,11 @@ groups:
             clients, or revoke it if it is no longer needed.
           runbook: docs/operations/runbooks.md#oarlocktokenrunsoutsoon
       - alert: OarlockIssuerKeysStale
-        # The state is replicated, so every node reports it.
-        expr: max by (cluster, namespace, name) (oarlock_issuer_fetch_failing{job="oarlock"}) == 1
+        # The state is replicated, so every node reports it. Keys are fetched every hour, and their
+        # age covers a fetch that did not run or whose result could not be stored.
+        expr: >-
+          max by (cluster, namespace, name) (oarlock_issuer_fetch_failing{job="oarlock"}) == 1
+          or min by (cluster, namespace, name) (oarlock_issuer_keys_age_seconds{job="oarlock"}) > 2 * 3600
         for: 30m
         labels: {severity: ticket}
         annotations:
