@@ -122,6 +122,11 @@ class GateTest(ShopTest):
 
 
 class Freezes(GateTest):
+    def test_installation_check_of_the_guide_is_rejected(self) -> None:
+        self.start_gate()
+        check = block(FREEZES, "Install", 2).strip()
+        self.assertIn("prod/shop is frozen", self.shell.fails(check))
+
     def test_freeze_rejects_every_tool_until_thaw(self) -> None:
         gate = self.start_gate()
         self.shell(self.apply(*map(workload, KINDS)))
