@@ -58,20 +58,14 @@ const NOTES: &[(&str, &str)] = &[
          cluster-wide usage, and each reports its own rates and connections, so aggregate with \
          `max`.",
     ),
-    (
-        "oarlock_identity_quota",
-        "[Quotas](quotas.md#shared-resources) lists the resources.",
-    ),
+    ("oarlock_identity_quota", "[Quotas](quotas.md#shared-resources) lists the resources."),
     ("oarlock_identity_rejections_total", "Each is counted by one node, so aggregate with `sum`."),
     (
         "oarlock_token_left_seconds",
         "[Expiry](../operations/monitoring.md#expiry) says which tokens and certificates are \
          reported.",
     ),
-    (
-        "oarlock_credential_open",
-        "See [Open credentials](jwts.md#open-credentials).",
-    ),
+    ("oarlock_credential_open", "See [Open credentials](jwts.md#open-credentials)."),
     (
         "oarlock_certificate_left_seconds",
         "`of` is `api` or `peers` for the certificate of that listener. The suffix `-authority` \
