@@ -101,6 +101,7 @@ fn dashboard_and_alerts_reference_only_exported_metrics() {
         ("oarlock_client_certificate_left_seconds", "name"),
         ("oarlock_token_left_seconds", "name"),
         ("oarlock_issuer_fetch_failing", "name"),
+        ("oarlock_issuer_keys_age_seconds", "name"),
         ("oarlock_stoppage", "reason"),
     ] {
         series.insert(name.to_owned(), BTreeSet::from([label.to_owned()]));
