@@ -329,10 +329,12 @@ func (t *attempt) parse(status int, body []byte) (*reply, error) {
 	var fields map[string]json.RawMessage
 	if json.Unmarshal(body, &fields) == nil {
 		if _, ok := fields[t.request.expects]; ok && status >= 200 && status < 300 {
+			t.nodes.quorumHint.recordResponse(status, "")
 			return &reply{body, time.Duration(t.sentAt.Load())}, nil
 		}
 		if fields["type"] != nil && fields["outcome"] != nil && status >= 400 {
 			rejection := parseRejection(body)
+			t.nodes.quorumHint.recordResponse(status, rejection.Type)
 			if rejection.authError() == jwtKeyPending {
 				// The fetch can take longer than a short TTL, so the retry must not wait for it.
 				// That also applies if the client has got a newer JWT of the same key meanwhile.

@@ -193,13 +193,15 @@ func (h *heldLeases) state() error {
 	defer h.mutex.Unlock()
 	if h.err == nil && h.until() <= sinceBoot() {
 		reason := "no renewal was acknowledged in time"
-		switch {
+		switch hint := h.client.nodes.quorumHint.text(); {
 		case h.isCapped:
 			reason = "its maximum hold time (MaxHold) has passed"
 		case h.lastRejection != "":
 			reason += " (" + h.lastRejection + ")"
 		case h.client.nodes.isOutOfDescriptors.Load():
 			reason += " (this process is out of file descriptors)"
+		case hint != "":
+			reason += " (" + hint + ")"
 		}
 		h.end(newLostError(h.leases[0].Lock, h.names, reason))
 	}

@@ -68,6 +68,7 @@ type nodes struct {
 	// isOutOfDescriptors is true if an attempt could not open a socket, and no node has responded
 	// since. It explains a loss.
 	isOutOfDescriptors atomic.Bool
+	quorumHint         quorumHint
 
 	mutex sync.Mutex
 	// first is the index of the node to try first. It advances when that node fails.
@@ -202,12 +203,16 @@ func (s *retryState) follow(
 				timer.Reset(extension)
 				continue
 			}
+			s.nodes.quorumHint.recordSilence(newest)
 			s.nodes.avoid(newest, true)
 			if !s.request.isLeaseRenewal {
 				*hedgeDelay = longer(*hedgeDelay)
 			}
 			return nil, nil
 		case <-ctx.Done():
+			if ctx.Err() == context.DeadlineExceeded {
+				s.nodes.quorumHint.recordSilence(newest)
+			}
 			return nil, nil
 		}
 	}
@@ -363,11 +368,15 @@ func (s *retryState) isAmbiguous() bool {
 
 // failure returns the error for a call that got no definite response.
 func (s *retryState) failure() error {
+	last := *s.last
+	if hint := s.nodes.quorumHint.text(); hint != "" && !last.isOutOfDescriptors {
+		last.why = hint + "; " + last.why
+	}
 	if s.isAmbiguous() {
 		return errorf(ErrUnknown, "response was lost, so the request may have been applied (%s); "+
-			"check the lock's state before you retry", s.last.why)
+			"check the lock's state before you retry", last.why)
 	}
-	return s.nodes.unreachable(s.last)
+	return s.nodes.unreachable(&last)
 }
 
 func (n *nodes) unreachable(last *attemptError) error {

@@ -110,6 +110,18 @@ impl Client {
         self.copies.has_unresolved()
     }
 
+    /// Describes the evidence of a lost quorum since a node last served a request, if there is any.
+    #[doc(hidden)]
+    pub fn quorum_hint(&self) -> Option<&'static str> {
+        self.nodes.quorum_hint.text()
+    }
+
+    /// Whether a node has reported since then that it has no leader with a quorum.
+    #[doc(hidden)]
+    pub fn has_no_leader(&self) -> bool {
+        self.nodes.quorum_hint.is_confirmed()
+    }
+
     /// Returns a client for a request that needs this feature level. The default is level 7, which
     /// suffices for most requests, so most calls need no clone.
     pub(crate) fn requiring_level(&self, required_level: u16) -> Cow<'_, Self> {

@@ -275,8 +275,10 @@ class Attempt {
    * @param {number} [ends]
    */
   #endAfter(span, why, ends = Infinity) {
-    const late = () =>
+    const late = () => {
+      this.#connections.quorumHint.recordSilence(this);
       this.#end(new AttemptError(`${this.endpoint.text}: ${why}`, { isLate: true }));
+    };
     const cancelTimer = startTimer(span, late, { ends, isBackground: this.#isBackground });
     this.ended.finally(cancelTimer);
     return cancelTimer;
@@ -435,6 +437,7 @@ class Attempt {
     const body = status >= 300 ? maskJwts(text) : text;
     const data = parsed(body);
     if (data !== undefined) {
+      this.#connections.quorumHint.recordResponse(status, data.type);
       if (status >= 200 && status < 300 && this.#request.expects in data) {
         return { data, sentAt };
       }

@@ -7,6 +7,7 @@ const { clearTimeout, http, https, setTimeout } = require("./builtins.js");
 const { CredentialReloader } = require("./credentials.js");
 const { SettingsError } = require("./errors.js");
 const { findMissingAddresses, Host, lookupOption } = require("./lookup.js");
+const { QuorumHint } = require("./quorum.js");
 const { addresses, wouldLeak } = require("./settings.js");
 
 /** @typedef {import("node:http").IncomingMessage} IncomingMessage */
@@ -129,6 +130,7 @@ class Connections {
   #tls;
   /** @type {Map<Endpoint, Addresses>} */
   #known;
+  quorumHint = new QuorumHint();
 
   /** @param {Settings} settings */
   constructor(settings) {

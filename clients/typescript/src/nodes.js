@@ -110,6 +110,7 @@ class Nodes {
   /** @param {Settings} settings */
   constructor(settings) {
     this.#connections = new Connections(settings);
+    this.quorumHint = this.#connections.quorumHint;
     this.#endpoints = settings.endpoints;
     /** Identifies the cluster within this process. */
     this.cluster = settings.endpoints.map(({ text }) => text).sort().join();
@@ -235,6 +236,7 @@ class Nodes {
             isBackground,
           );
           if (ended === undefined) {
+            this.quorumHint.recordSilence(newest);
             this.avoid(newest);
             hedgeDelay = isRenewal ? hedgeDelay : longer(hedgeDelay);
             break;
@@ -646,6 +648,8 @@ class RetryState {
    * @param {string} [why]
    */
   failure(why = [...this.#reasons.values()].join("; ") || "no node responded") {
+    const hint = this.#nodes.quorumHint.text;
+    why = hint ? `${hint}; ${why}` : why;
     if (this.isAmbiguous) {
       return new UnknownOutcome(
         `the request may or may not have been applied, because its response was lost (${why}); ` +

@@ -173,7 +173,8 @@ class HeldLeases {
   /** Reports a loss if the deadline has passed. */
   #check() {
     if (this.#state === "held" && this.#left() <= 0) {
-      const cause = exhaustionWithin(this.#ttl) ?? this.#lastRejection;
+      const cause = exhaustionWithin(this.#ttl) ??
+        (this.#lastRejection || this.nodes.quorumHint.text);
       const why = `no renewal was acknowledged in time${cause && ` (${cause})`}`;
       this.#lose(this.#isCapped ? "it reached its maximum hold time (maxHold)" : why);
     }

@@ -172,6 +172,7 @@ pub(crate) async fn acquire_persistent(
     let response = tokio::select! {
         response = acquire => response,
         never = show_progress(&positions, request) => match never {},
+        never = report_lost_quorum(holder.client(), request) => match never {},
     };
 
     clear_progress(&positions);
@@ -188,6 +189,22 @@ async fn show_progress(positions: &QueuePositions, request: &LockRequest) -> Inf
     } else {
         // A request that does not wait has no progress to log.
         pending().await
+    }
+}
+
+/// Logs that the cluster has no quorum. The client retries for the whole wait, which may be hours.
+async fn report_lost_quorum(client: &Client, request: &LockRequest) -> Infallible {
+    loop {
+        sleep(REFRESH_INTERVAL).await;
+        if request.wait_ms > Some(0) && client.has_no_leader() {
+            clear_line();
+            note(&format!(
+                "oarlock: waiting for {}: no reachable node has a leader with a quorum; see \
+                 `oarlock status`",
+                request.names.join(", ")
+            ));
+            sleep(LOG_EVERY).await;
+        }
     }
 }
 
@@ -241,6 +258,7 @@ pub(crate) async fn acquire(
             return wait_end;
         }
         never = show_progress(&positions, request) => match never {},
+        never = report_lost_quorum(client, request) => match never {},
     };
 
     // The wait was interrupted.
@@ -446,7 +464,7 @@ async fn show_in_log(
             let line = match request.displayed_position(&positions) {
                 Some(position) => position.status_line(request),
                 None => {
-                    format!("waiting for {}: no node has responded yet", request.names.join(", "))
+                    format!("waiting for {}: not queued yet", request.names.join(", "))
                 }
             };
             (line, blocking_tokens(request, &positions))

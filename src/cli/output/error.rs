@@ -242,6 +242,10 @@ impl From<AcquireError> for CliError {
             ClientError::Unreachable(ref reason) if is_peer_port(reason) => {
                 Self::unreachable(format!("{error}; {PEER_PORT_ADVICE}"))
             }
+            // The client has reached a node, so the endpoints are not the problem.
+            ClientError::Unreachable(ref reason) if reason.contains("quorum") => {
+                Self::unreachable(format!("{error}; run `oarlock status`"))
+            }
             ClientError::Unreachable(_) => {
                 Self::unreachable(format!("{error}; check --endpoint, or run `oarlock status`"))
             }

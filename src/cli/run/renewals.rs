@@ -70,7 +70,7 @@ async fn diagnose_overdue(
         Ok(Ok(_)) => return None,
         Ok(Err(error)) if as_lease_end(error.clone()).is_some() => return None,
         Ok(Err(error)) => error.to_string(),
-        Err(_) => "the request timed out".to_owned(),
+        Err(_) => client.quorum_hint().unwrap_or("the request timed out").to_owned(),
     };
 
     let names = lock_names(lock);

@@ -217,7 +217,9 @@ impl Watch<'_> {
     async fn connect_with_current_identity(&self) -> Result<WatchStream, ClientError> {
         let deadline = deadline_after(self.client.options.deadline);
         let is_write = false;
-        let hedge_config = self.client.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, is_write);
+        let mut hedge_config =
+            self.client.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, is_write);
+        hedge_config.is_local = true;
         let mut attempt_log = AttemptLog::default();
 
         let (_node, result) =

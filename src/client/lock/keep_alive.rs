@@ -344,7 +344,7 @@ impl KeepAlive {
     async fn renew(&self, plan: RenewalPlan) -> Result<Renewed, Loss> {
         // While a request gets no response, the client resends it on new connections.
         let client = Client { resend_interval: plan.resend_interval(), ..self.client.clone() };
-        let mut last_error = "no node responded".to_owned();
+        let mut last_error = None;
         let mut send_at = Duration::ZERO;
 
         loop {
@@ -358,7 +358,9 @@ impl KeepAlive {
                 // reported the loss, and a late response must not undo that.
                 biased;
                 () = sleep_until(plan.lost_at.unwrap_or(Duration::MAX)) => {
-                    return Err(self.state.borrow().loss_by_timeout(last_error));
+                    let hint = client.quorum_hint().unwrap_or("no node responded");
+                    let reason = last_error.unwrap_or_else(|| hint.to_owned());
+                    return Err(self.state.borrow().loss_by_timeout(reason));
                 }
                 result = renewal => result,
             };
@@ -370,11 +372,11 @@ impl KeepAlive {
                 }
                 Err(error) => error,
             };
-            last_error = error.to_string();
+            last_error = Some(error.to_string());
 
             // Without a source for another certificate, every retry would fail too.
             if error.is_certificate_rejected() && !client.nodes.credentials.can_change() {
-                return Err(Loss::NotRenewed(last_error));
+                return Err(Loss::NotRenewed(error.to_string()));
             }
         }
     }

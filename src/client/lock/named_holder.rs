@@ -88,6 +88,12 @@ impl HolderClient {
         &self.name
     }
 
+    /// The client that sends the holder's requests.
+    #[doc(hidden)]
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
     /// Acquires an exclusive lock, waiting up to `wait`. A retry returns the same lease. All locks
     /// of the holder expire `ttl` after the last use of its name.
     pub async fn acquire(

@@ -71,4 +71,13 @@ impl<'a> ApiRequest<'a> {
     pub(crate) fn is_write(&self) -> bool {
         self.method != Method::GET
     }
+
+    /// Whether a node responds to this request about itself without a leader.
+    pub(crate) fn is_local(&self) -> bool {
+        !self.is_write()
+            && matches!(
+                self.path,
+                "/livez" | "/metrics" | "/v1/cluster" | "/v1/cluster/level" | "/v1/members"
+            )
+    }
 }

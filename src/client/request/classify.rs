@@ -12,6 +12,7 @@ impl Client {
     /// Decides whether a response is final (`Ok`) or a failed attempt that may be retried (`Err`).
     /// This adds the cases that depend on the client to the free function [`classify`].
     pub(crate) fn classify(&self, response: RawResponse) -> Result<RawResponse, AttemptError> {
+        self.nodes.quorum_hint.record_response(&response);
         let (status, body) = &response;
         let credentials = &self.nodes.credentials;
 

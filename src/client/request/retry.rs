@@ -132,6 +132,7 @@ impl Client {
             idle_timeout,
             resend_interval: None,
             is_write,
+            is_local: false,
             wait_ends_at: None,
         }
     }
@@ -199,6 +200,7 @@ impl Client {
         let mut hedge_config =
             self.hedge_config(deadline, request.hedge_delay, IDLE_TIMEOUT, request.is_write());
         hedge_config.wait_ends_at = request.wait_ends_at;
+        hedge_config.is_local = request.is_local();
         if request.lane == Lane::Holding {
             hedge_config.resend_interval = Some(self.resend_interval);
         }
@@ -334,8 +336,9 @@ impl Client {
         let mut request = ApiRequest::new(Method::GET, "/livez", Bytes::new(), RetryPolicy::Hedged);
         request.lane = lane;
 
-        let hedge_config =
+        let mut hedge_config =
             self.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, request.is_write());
+        hedge_config.is_local = request.is_local();
         hedge(&self.nodes, hedge_config, attempt_log, |context| self.probe(&request, context)).await
     }
 
@@ -435,7 +438,10 @@ impl Client {
 
         match timeout_at(deadline, exchange).await {
             Ok(response) => self.classify(response?),
-            Err(_elapsed) => Err(AttemptError::Ambiguous(no_response_message(started_at))),
+            Err(_elapsed) => {
+                self.nodes.quorum_hint.record_silence();
+                Err(AttemptError::Ambiguous(no_response_message(started_at)))
+            }
         }
     }
 }

@@ -279,7 +279,9 @@ async fn loss_is_reported_before_local_deadline() {
     let (lost, again) = (lock.lost(), lock.lost().clone());
     let lost = tokio::spawn(lost).await.expect("no panic");
     let took = began.elapsed();
-    assert!(matches!(lost, Loss::NotRenewed(_)), "{lost:?}");
+    // On a busy host, the timer reports the loss before the task that knows the reason.
+    let Loss::NotRenewed(reason) = lost else { panic!("{lost:?}") };
+    assert!(reason.contains("lost its quorum") || reason.contains("was paused"), "{reason}");
     assert!(matches!(again.await, Loss::NotRenewed(_)));
     assert!(took > TTL, "it tries for a while: {took:?}");
     assert!(node.renewals.load(Relaxed) > 1, "one silent try does not hold up the next");

@@ -452,8 +452,9 @@ async fn error_lists_each_endpoint_with_reason() {
     let Err(ClientError::Unreachable(why)) = client.cluster().await else { panic!("no node") };
     assert!(why.contains(&format!("{}: no response within 2 s", silent.address)), "{why}");
     assert!(why.contains(&format!("{closed}: Connection refused")), "{why}");
+    assert!(!why.contains("quorum"), "a node reports its status without a quorum: {why}");
     let Err(ClientError::Unknown(why)) = client.renew("0").await else { panic!("it was sent") };
-    assert!(why.contains(&silent.address), "{why}");
+    assert!(why.contains(&silent.address) && why.contains("may have lost its quorum"), "{why}");
     let client = Client::new(Options { endpoints: Vec::new(), deadline, ..Options::default() });
     let Err(ClientError::Unreachable(why)) = client.cluster().await else { panic!("no node") };
     assert_eq!(why, "no endpoint is configured");
@@ -468,7 +469,7 @@ async fn a_cluster_without_a_leader_is_not_flooded() {
     let Err(ClientError::Unreachable(why)) = client.acquire("a", request(0)).await else {
         panic!("no leader, and nothing done")
     };
-    assert!(why.contains("no leader"), "{why}");
+    assert!(why.starts_with("no reachable node has a leader with a quorum ("), "{why}");
     // One minute of backoff that grows from 50 ms to 1 s.
     let asked = one.received().len() + two.received().len();
     assert!((2..=300).contains(&asked), "{asked} requests");

@@ -71,6 +71,8 @@ pub(crate) struct HedgeConfig {
     pub(crate) resend_interval: Option<Duration>,
     /// Whether the request is a write.
     pub(crate) is_write: bool,
+    /// Whether a node responds by itself. Its silence then says nothing about the quorum.
+    pub(crate) is_local: bool,
     /// For an acquire that may wait: the end of its wait.
     pub(crate) wait_ends_at: Option<Instant>,
 }
@@ -183,7 +185,10 @@ impl AttemptLog {
     /// Builds the error for a request that got no final response.
     pub(crate) fn error(&self, nodes: &Nodes) -> ClientError {
         // A JWT may have been given as an endpoint.
-        let message = jwt::mask(&self.describe(nodes)).into_owned();
+        let mut message = jwt::mask(&self.describe(nodes)).into_owned();
+        if let Some(hint) = nodes.quorum_hint.text() {
+            message = format!("{hint} ({message})");
+        }
         if self.is_ambiguous {
             ClientError::Unknown(message)
         } else {
@@ -311,6 +316,7 @@ where
             return Err(response_error(status, &body));
         }
 
+        call.record_silence(now);
         call.fail_timed_out_attempts(now);
 
         // Retries cannot fix a rejected client certificate, or a token that would travel without
@@ -571,6 +577,9 @@ impl<F> HedgedCall<'_, F> {
                 // Later requests try this node first, unless another node is the known leader.
                 self.winner = Some(node);
                 self.nodes.promote(node);
+                if !self.config.is_local {
+                    self.nodes.quorum_hint.clear();
+                }
                 Some((node, value))
             }
             Err(error) => {
@@ -633,6 +642,16 @@ impl<F> HedgedCall<'_, F> {
         self.attempt_log.add(node, reason);
         self.nodes.demote(node);
         self.schedule_next_attempt(Instant::now(), Duration::ZERO);
+    }
+
+    /// Records it as evidence of a lost quorum if a node has had the request for a hedging delay.
+    fn record_silence(&self, now: Instant) {
+        let is_overdue = |attempt: &Attempt<F>| {
+            now >= attempt.started_at + self.config.hedge_delay && attempt.send_state.was_sent()
+        };
+        if !self.config.is_local && self.in_flight.iter().any(is_overdue) {
+            self.nodes.quorum_hint.record_silence();
+        }
     }
 
     /// Cancels the attempts that have reached the idle timeout.
@@ -749,6 +768,7 @@ mod tests {
             idle_timeout,
             resend_interval: None,
             is_write: true,
+            is_local: false,
             wait_ends_at: None,
         }
     }

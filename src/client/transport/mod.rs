@@ -12,6 +12,7 @@
 //! - `hedge` sends a request to one node after another, until an attempt has a final response.
 //! - `backoff` computes the delays between attempts.
 //! - `copies` tracks whether an attempt may still take effect after its request has ended.
+//! - `quorum_hint` collects the evidence of a lost quorum for error messages.
 //! - `nodes` ranks the endpoints by their recent responses, and pools their connections.
 //! - `connection` carries one request at a time, and `multiplex` the requests of a busy client.
 //! - `socket` connects, and refuses to send an access token to a remote host in plaintext.
@@ -27,5 +28,6 @@ pub(crate) mod event_stream;
 pub(crate) mod hedge;
 pub(crate) mod multiplex;
 pub(crate) mod nodes;
+pub(crate) mod quorum_hint;
 pub(crate) mod socket;
 pub(crate) mod wait_budget;

@@ -21,6 +21,7 @@ use crate::net::endpoint::Endpoint;
 use crate::transport::budget::{ConnectionBudget, RequestBudget};
 use crate::transport::connection::{AttemptError, ConnectionPurpose, HttpConnection};
 use crate::transport::multiplex::MultiplexedConnection;
+use crate::transport::quorum_hint::QuorumHint;
 
 /// Maximum number of pooled idle connections.
 const IDLE_MAX: usize = 32;
@@ -97,6 +98,7 @@ pub(crate) struct Nodes {
     endpoints: Vec<Node>,
     pub(crate) request_budget: RequestBudget,
     pub(crate) credentials: Credentials,
+    pub(crate) quorum_hint: QuorumHint,
     /// Random offset that spreads the renewals of different clients over time.
     pub(crate) renewal_phase: Duration,
     /// Time of the last leader lookup, in milliseconds since boot.
@@ -127,6 +129,7 @@ impl Nodes {
             endpoints,
             request_budget: RequestBudget::new(),
             credentials: Credentials::new(identity),
+            quorum_hint: QuorumHint::default(),
             renewal_phase,
             leader_lookup_at_ms: AtomicU64::new(0),
             last_wait_ms: AtomicU64::new(0),

@@ -400,7 +400,8 @@ impl Service {
         };
         let result = completed.unwrap_or_else(|reason| {
             context.mark_overdue();
-            Err(pending.timeout_error(reason))
+            // If this node is not ready, as after the loss of its quorum, that is the cause.
+            Err(pending.timeout_error(self.readiness().err().unwrap_or(reason)))
         });
 
         // If the client has disconnected meanwhile, nobody else could release what it was granted.

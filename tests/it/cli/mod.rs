@@ -15,6 +15,7 @@ mod gate;
 mod habits;
 mod id_token;
 mod late_grants;
+mod lost_quorum;
 mod message_independence;
 mod misread_input;
 mod named_holder_rules;

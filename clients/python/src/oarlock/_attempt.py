@@ -174,6 +174,11 @@ class Attempt:
         """Whether `run` would now use a pooled connection, which may be dead."""
         return self._may_reuse and not self._connections.idle(self.endpoint).is_empty
 
+    def record_silence(self) -> None:
+        """Records an overdue response as evidence of a lost quorum, if a node has the request."""
+        if self.is_sent and not self.has_response:
+            self._connections.quorum_hint.record_silence()
+
     async def run(self, limit: float) -> Reply:
         """Sends the request and returns the node's reply, within `limit` seconds."""
         if self._request.idempotent:
@@ -278,6 +283,7 @@ class Attempt:
                 self._avoid(self)
             raise
         except DeadlineError:
+            self.record_silence()
             self._avoid(self)
             raise AttemptError(f"{self.endpoint}: the request timed out") from None
         except OarlockError as error:
@@ -358,6 +364,7 @@ class Attempt:
         except ValueError:
             data = None
         if isinstance(data, dict):
+            self._connections.quorum_hint.record_response(status, data.get("type"))
             if 200 <= status < 300 and self._request.expects in data:
                 return Reply(data, sent_at)
             if status >= 400 and "type" in data and "outcome" in data:

@@ -16,6 +16,7 @@ from ._http import IN_MEMORY_HOST, Connection, Pool
 from ._loop import running_loop
 from ._native import forks_without_hooks
 from ._priority import is_urgent
+from ._quorum import QuorumHint
 from ._resolver import AddressList
 from ._settings import Endpoint, Settings
 
@@ -119,6 +120,7 @@ class Connections:
         self._tls = settings.tls
         #: The error of the last attempt to connect, if it failed for lack of a file descriptor.
         self.exhaustion: str | None = None
+        self.quorum_hint = QuorumHint()
         proxy = settings.source.proxy
         first_hops = [proxy.address] if proxy else settings.endpoints
         #: The hosts to which this process connects, and whose names it must resolve.

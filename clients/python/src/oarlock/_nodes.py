@@ -283,6 +283,7 @@ class Nodes:
                     done = await wait_for_node(set(waiting), max(left, 0))
                     waiting = [task for task in waiting if task not in done]
                     if not done:
+                        attempt.record_silence()
                         self.avoid(attempt)
                         hedge_delay = steady_delay or _longer(hedge_delay)
                         break
@@ -534,6 +535,8 @@ class _RetryState:
     def failure(self, why: str = "") -> OarlockError:
         """Returns the error for a call that got no definite response."""
         why = why or self._why
+        if (hint := self._nodes.connections.quorum_hint.text) and not self._is_exhausted:
+            why = f"{hint}; {why}"
         if self._is_ambiguous:
             return UnknownOutcome(
                 f"no response arrived, and the request may have been applied ({why}); inspect the "

@@ -111,8 +111,7 @@ class HeldLeases:
         self.leases = leases
         #: Whether the leases expire because of `max_hold`, so that renewals cannot extend them.
         self._is_capped = max_hold is not None and max_hold <= ttl
-        #: The reason to report if the leases are lost.
-        self.reason = _MAX_HOLD_OVER if self._is_capped else _NOT_RENEWED
+        self._reason = _MAX_HOLD_OVER if self._is_capped else _NOT_RENEWED
         #: How the cluster ended the leases, and the operator's reason for a force release.
         self.how: str | None = None
         self.force_reason: str | None = None
@@ -154,6 +153,16 @@ class HeldLeases:
             self._expired = True
             return "lost"
         return self._state
+
+    @property
+    def reason(self) -> str:
+        """The reason to report if the leases are lost."""
+        connections = self.nodes.connections
+        cause = connections.exhaustion or connections.quorum_hint.text
+        # The program may see the loss before the background thread has recorded its reason.
+        if cause and self._reason == _NOT_RENEWED and self._state == "held":
+            return f"{self._reason}: {cause}"
+        return self._reason
 
     def remaining(self) -> float:
         """Returns the seconds until the leases are considered lost, unless they are renewed."""
@@ -199,13 +208,13 @@ class HeldLeases:
     def record_end(self, gone: Refused) -> None:
         """Takes the cause of the loss from the cluster's response about an ended lease."""
         self.how = gone.problem.get("how")
-        self.reason = _HOW.get(str(self.how), str(gone))
+        self._reason = _HOW.get(str(self.how), str(gone))
         if self.how == "forced":
             # Older nodes have the operator's reason only in the description.
             described = str(gone.problem.get("detail")).partition("it was force-released: ")[2]
             self.force_reason = gone.problem.get("reason") or described or None
         if self.force_reason is not None:
-            self.reason += f" (reason: {self.force_reason})"
+            self._reason += f" (reason: {self.force_reason})"
 
     def check(self) -> float:
         """Reports a loss if the deadline has passed. Returns the seconds that remain."""
@@ -281,7 +290,7 @@ class HeldLeases:
                 if isinstance(error, Refused):
                     if error.type in _GONE:
                         raise
-                    self.reason = f"{_NOT_RENEWED}: {error}"
+                    self._reason = f"{_NOT_RENEWED}: {error}"
                 if _clock.now() >= ends:
                     raise
                 if self.is_delivered:
@@ -299,7 +308,7 @@ class HeldLeases:
         if self._notice and remaining_ms is not None:
             until = min(until, _clock.lease_deadline(sent_at, remaining_ms) - self._notice)
             self._is_capped = remaining_ms < milliseconds(self._ttl) * 0.9
-        self.reason = _MAX_HOLD_OVER if self._is_capped else _NOT_RENEWED
+        self._reason = _MAX_HOLD_OVER if self._is_capped else _NOT_RENEWED
         lease.until = max(lease.until, until)
 
     @property
@@ -315,9 +324,7 @@ class HeldLeases:
     def _end(self, state: str, reason: str) -> None:
         if self.ended.is_set:
             return
-        if reason == _NOT_RENEWED and (exhaustion := self.nodes.connections.exhaustion):
-            reason = f"{reason}: {exhaustion}"
-        self._state, self.reason = state, reason
+        self._reason, self._state = reason, state
         self.nodes.scheduler.forget(self)
         self.ended.set()
         if self._renewing is not None and self._renewing is not asyncio.current_task():
