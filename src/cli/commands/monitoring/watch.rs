@@ -1,13 +1,15 @@
 //! `oarlock watch`: streams lock events.
 //!
-//! The client resumes a broken stream, at another node if necessary. With `--output json`, each
-//! line is one event as the API sends it.
+//! The client resumes a broken stream, at another node if necessary. If that node no longer has the
+//! events in between, the command prints a gap and continues. With `--output json`, each line is one
+//! event as the API sends it.
 
 use std::fmt::Write as _;
 
 use clap::Args;
-use oarlock_client::StreamEvent;
 use oarlock_client::stream::Only;
+use oarlock_client::{ClientError, StreamEvent};
+use serde_json::json;
 
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::flags::parsers;
@@ -41,10 +43,25 @@ pub(crate) async fn run(globals: &GlobalArgs, args: WatchArgs) -> Result<(), Cli
     tokio::pin!(stopped);
 
     let mut printed_count = 0;
+    let mut has_started = false;
     while args.count.is_none_or(|count| printed_count < count) {
-        let event = tokio::select! {
+        let result = tokio::select! {
             () = &mut stopped => return Ok(()),
-            event = events.next() => event?,
+            result = events.next() => result,
+        };
+
+        // A node that has restarted has no earlier events. That is an error only if it affects
+        // `--from-revision`, before any node has accepted the watch.
+        has_started |= events.revision().is_some();
+        let event = match result {
+            Err(ClientError::Refused(problem))
+                if has_started && problem.kind == "revision-gone" =>
+            {
+                events = client.watch(&args.prefix, problem.oldest_revision);
+                let data = json!({ "oldest_revision": problem.oldest_revision });
+                StreamEvent { kind: "gap".to_owned(), revision: None, data }
+            }
+            result => result?,
         };
 
         // This is no lock event. It lists the prefixes to which the caller's permissions restrict
@@ -117,9 +134,9 @@ mod tests {
     #[test]
     fn event_time_falls_back_to_current_time() {
         let event = |data| StreamEvent { kind: "granted".to_owned(), revision: Some(7), data };
-        let old = event(serde_json::json!({ "at": "2026-12-21T08:00:05.123Z" }));
+        let old = event(json!({ "at": "2026-12-21T08:00:05.123Z" }));
         assert_eq!(format_time(&old, &berlin()), "2026-12-21 09:00:05");
-        assert_eq!(format_time(&event(serde_json::json!({})), &berlin()), "2026-12-22 12:44:03");
+        assert_eq!(format_time(&event(json!({})), &berlin()), "2026-12-22 12:44:03");
     }
 
     #[test]

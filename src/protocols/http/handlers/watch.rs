@@ -242,6 +242,8 @@ impl Watch {
 
     fn end(&mut self, reason: &str) {
         self.is_finished = true;
+        // In a rolling restart, the next node may have started after the last keep-alive comment.
+        self.frames.push_back(sse::progress_comment(self.cursor.position()));
         self.frames.push_back(sse::event("end", None, &End { why: reason.to_owned() }));
     }
 

@@ -267,6 +267,22 @@ async fn watch_reports_reason_for_closing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn quiet_watch_gets_current_revision_before_node_stops() {
+    let node = Node::new();
+    let mut events = node.watch("?prefix=quiet/").await;
+    node.acquire("/v1/locks/busy").await;
+    let revision = node.service.recent().next_revision() - 1;
+    node.service.drain();
+
+    let mut frames = String::new();
+    while let Some(frame) = events.frame().await {
+        frames.push_str(&frame);
+    }
+    let comment = frames.find(&format!("id: {revision}\n"));
+    assert!(comment.is_some() && comment < frames.find("event: end"), "{frames}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn hold_closes_with_reason_when_node_loses_quorum() {
     let node = Node::new();
     let mut events = node.hold("a").await;
