@@ -50,7 +50,7 @@ pub use oarlock_storage::restore::progress::RestoreStep;
 pub use oarlock_storage::restore::source::{Origin, Source, Summary};
 pub use oarlock_storage::restore::{PreparedRestore, TokenBound};
 pub use process::run;
-pub use restore::{RestoreOptions, inspect, restore};
+pub use restore::{RestoreOptions, inspect, restore, verify_backup};
 pub use run::{OnStart, run_on_host};
 pub use server::{Node, NodeParts, StartParams};
 pub use startup::{FirstStart, node_id};

@@ -18,7 +18,7 @@ use oarlock_storage::disk::{DirectoryLock, Disk};
 use oarlock_storage::identity::Identity;
 use oarlock_storage::log::LogStore;
 use oarlock_storage::restore::progress::OnProgress;
-use oarlock_storage::restore::source::{Source, Summary};
+use oarlock_storage::restore::source::{self, Source, Summary};
 use oarlock_storage::restore::{self, PreparedRestore, TokenBound};
 
 use crate::config::Config;
@@ -41,6 +41,11 @@ pub fn inspect(source: &Source<'_>, on_progress: OnProgress<'_>) -> Result<Summa
     source.inspect(on_progress).map_err(context("read the state"))
 }
 
+/// Verifies a new backup, which may be of a newer release, and summarizes its content.
+pub fn verify_backup(file: &Path) -> Result<Summary, NodeError> {
+    source::verify_backup(file).map_err(context("read the state"))
+}
+
 /// Prepares the data directory, so that the node bootstraps a new cluster with the source's state.
 pub fn restore(
     config: &Config,
@@ -51,7 +56,7 @@ pub fn restore(
     // Taking the lock creates the directory and a file in it, so the target is checked first.
     let dir = &config.data_dir;
     // Only the initial member with the lowest id bootstraps a cluster.
-    restore::require_lowest_id(config.node_id, &initial_members(config))
+    restore::require_lowest_id(config.node_id, &initial_members(config), source)
         .map_err(context("restore"))?;
     source.create_target(dir).map_err(context("restore"))?;
     let _directory_lock = DirectoryLock::take(dir).map_err(context("open the data directory"))?;

@@ -147,7 +147,8 @@ async fn become_member(
     metrics.speaks(PROTOCOL);
     let store = Store::open(config, &**host, metrics)?;
 
-    let (node_id, token) = first_start.resolve_id(config, store.identity.as_ref())?;
+    let (node_id, token) =
+        first_start.resolve_id(config, store.identity.as_ref(), store.is_restored)?;
     let connector = host.connector(node_id, store.identity.is_some())?;
     let addresses =
         initial_members(config).into_iter().map(|(id, member)| (id, member.peer_address));

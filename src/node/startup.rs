@@ -14,6 +14,7 @@ use oarlock_raft::transport::handlers::Handlers;
 use oarlock_service::rpc::messages::{JoinToken, NodeId};
 use oarlock_storage::disk::ReadOnly;
 use oarlock_storage::identity::Identity;
+use oarlock_storage::restore;
 use oarlock_storage::types::Member;
 
 use crate::config::{self, Config};
@@ -34,16 +35,20 @@ pub struct FirstStart {
 
 impl FirstStart {
     /// Returns the node id, and the parsed join token if the node has no identity yet.
+    ///
+    /// A restore takes precedence over a token, which may be left over from the node's first join.
     pub(super) fn resolve_id(
         &self,
         config: &Config,
         identity: Option<&Identity>,
+        is_restored: bool,
     ) -> Result<(NodeId, Option<JoinToken>), NodeError> {
         if let Some(identity) = identity {
             return Ok((identity.node_id, None));
         }
 
-        let Some(text) = &self.join_token else { return Ok((config.node_id, None)) };
+        let join_token = self.join_token.as_ref().filter(|_| !is_restored);
+        let Some(text) = join_token else { return Ok((config.node_id, None)) };
         match text.parse::<JoinToken>() {
             Ok(token) => Ok((token.node_id, Some(token))),
             Err(reason) => Err(NodeError::Refused(reason.to_owned())),
@@ -83,6 +88,7 @@ impl FirstStart {
             token,
             number: config.node_id,
             force_new_cluster: self.new_cluster || store.is_restored,
+            is_restored: store.is_restored,
             leader_lease: Duration::from_millis(config.election_timeout_max_ms),
             address,
             dir: Arc::clone(&store.root),
@@ -101,7 +107,9 @@ impl FirstStart {
 /// another host.
 pub fn node_id(config: &Config, first_start: &FirstStart) -> Result<NodeId, NodeError> {
     let identity = store::identity(config, &ReadOnly(config.data_dir.clone()))?;
-    Ok(first_start.resolve_id(config, identity.as_ref())?.0)
+    // The start of the node reports an error.
+    let is_restored = restore::is_prepared(&config.data_dir).unwrap_or(false);
+    Ok(first_start.resolve_id(config, identity.as_ref(), is_restored)?.0)
 }
 
 /// Returns the addresses at which others reach this node, if the configuration has usable ones.

@@ -32,6 +32,7 @@ impl RaftReplicator {
         let mut last_dialed_at = None;
         let mut published_revision = Revision::default();
         let mut unlisted_members = BTreeSet::new();
+        let mut former_members = BTreeSet::new();
         loop {
             ticks.tick().await;
             // Give the transport the applied feature level and member records, which its handshakes
@@ -39,6 +40,7 @@ impl RaftReplicator {
             self.peers.local.levels.applied(self.machine.with(Machine::level));
             self.publish_members(&mut published_revision);
             self.warn_of_unlisted(&mut unlisted_members);
+            self.warn_of_former(&mut former_members);
 
             // openraft ignores the request while it builds a snapshot, and fails only at shutdown.
             if self.machine.snapshots().current().is_some_and(|file| file.is_damaged()) {
@@ -162,6 +164,30 @@ impl RaftReplicator {
             );
         }
         *previously_unlisted = unlisted;
+    }
+
+    /// Warns when this node's configuration lists an address that no member has. A restore with that
+    /// configuration would wait for a node there.
+    fn warn_of_former(&self, previously_former: &mut BTreeSet<NodeId>) {
+        // A node that has just joined does not know the membership yet.
+        let members = self.members();
+        if members.iter().all(|member| member.id != self.node_id) {
+            return;
+        }
+
+        let listed = self.peers.local.first_members.iter();
+        let former: BTreeSet<NodeId> = listed
+            .filter(|(_, address)| members.iter().all(|member| member.peer_address != *address))
+            .map(|(id, _)| *id)
+            .collect();
+        if !former.is_subset(previously_former) {
+            tracing::warn!(
+                listed = %id_list(&former),
+                "the `members` setting of this node lists addresses that no member has, and a \
+                 restore would wait for them; update it on all nodes"
+            );
+        }
+        *previously_former = former;
     }
 
     /// Returns whether this node's configuration lists the member. A host that rejoined under a new

@@ -7,7 +7,7 @@
 //! # Protocol
 //!
 //! 1. A node without data probes all initial members. Every one of them must respond, must have no
-//!    running cluster, and must be configured with the same member list.
+//!    running cluster, and must be configured with the same peer addresses.
 //! 2. The nodes wait for a few seconds, so that an existing cluster has time to contact them.
 //! 3. The node with the lowest id creates the cluster id and the instance ids, and offers each node
 //!    its identity. A node persists its identity before it accepts.
@@ -16,6 +16,13 @@
 //! Retries offer the same identities, however slow a disk is. A node that already has an identity
 //! reports it in its probe response, so a bootstrap that a crash interrupted completes with the
 //! same cluster id.
+//!
+//! # Restores
+//!
+//! After a replacement, the configurations may list the old id of a host, and the host may still
+//! have its join token. Neither must block a restore. The restored node therefore bootstraps with
+//! the nodes that respond at the listed addresses, whatever their ids, and a node with a join token
+//! accepts its offer.
 //!
 //! # Detecting a lost disk
 //!
@@ -26,7 +33,7 @@
 //! An earlier cluster whose members are all down or empty cannot be detected. Every automatic
 //! bootstrap is therefore logged as a warning.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
@@ -61,12 +68,20 @@ type Offer = (Identity, oneshot::Sender<Result<(), String>>);
 /// two seconds.
 const OFFERS_MAX: usize = 4;
 
+/// The `node_id` that marks an offer as that of a restore. No node has this id, and nodes of all
+/// releases replace the field with their own id. Part of the peer protocol.
+const RESTORE_OFFER: NodeId = 0;
+
 /// The configuration and the callbacks that a node needs to bootstrap a cluster.
 pub struct BootstrapParams<'a> {
     pub first_members: &'a BTreeMap<NodeId, Member>,
     /// Whether the operator requested a new cluster, with `--new-cluster` or by a restore.
     /// Connections from another running cluster then do not prevent the bootstrap.
     pub is_forced: bool,
+    /// Whether this node has the restored state with which the cluster starts.
+    pub is_restored: bool,
+    /// Whether this node has a join token, and therefore accepts only the offer of a restore.
+    pub has_join_token: bool,
     pub leader_lease: Duration,
     /// Persists the identity, and returns once it is durable.
     pub save: &'a (dyn Fn(Identity) -> BoxFuture<'static, io::Result<()>> + Send + Sync),
@@ -81,6 +96,16 @@ pub async fn bootstrap_cluster(
     peers: &Peers,
     handlers: &Handlers,
 ) -> io::Result<Identity> {
+    accept_offers_during(probe_initial_members(params, peers), params, peers, handlers).await
+}
+
+/// Returns the identity that `work` obtains, unless this node accepts an offer first.
+pub(super) async fn accept_offers_during(
+    work: impl Future<Output = io::Result<Identity>>,
+    params: &BootstrapParams<'_>,
+    peers: &Peers,
+    handlers: &Handlers,
+) -> io::Result<Identity> {
     let (offer_sender, offers) = mpsc::channel(OFFERS_MAX);
     let _ = handlers
         .bootstrap
@@ -91,7 +116,7 @@ pub async fn bootstrap_cluster(
         // cluster that was just bootstrapped, and would look like proof of a lost disk.
         biased;
         result = accept_offers(params, &peers.local, offers) => result,
-        result = probe_initial_members(params, peers) => result,
+        result = work => result,
     }
 }
 
@@ -114,9 +139,8 @@ async fn probe_initial_members(
     params: &BootstrapParams<'_>,
     peers: &Peers,
 ) -> io::Result<Identity> {
-    let BootstrapParams { first_members, is_forced, leader_lease, save, random } = *params;
+    let BootstrapParams { first_members, is_forced, leader_lease, save, random, .. } = *params;
     let local = &peers.local;
-    let has_lowest_id = first_members.keys().next() == Some(&local.node_id);
 
     let mut rounds = 0_u32;
     let mut offered_identity = None;
@@ -124,19 +148,20 @@ async fn probe_initial_members(
     let mut all_empty_since: Option<Instant> = None;
     loop {
         tokio::time::sleep(PROBE_INTERVAL).await;
-        let replies = probe_all(peers, rounds).await;
+        let replies = probe_all(peers, rounds, params.is_restored).await;
         rounds = rounds.saturating_add(1);
 
         // A peer rejects this node permanently if its id was removed.
         peer_check::check_not_rejected(local)?;
         // Fail if a peer already runs a cluster, or lists different initial members.
-        for reply in &replies {
+        for reply in replies.values() {
             check_probe_reply(local, reply)?;
         }
 
         // A quorum is not enough: the member that is missing may be the one that still has data. If
         // a running cluster has contacted an initial member, a second one must not be created.
-        let is_member_missing = replies.len() + 1 < first_members.len();
+        let members = responding_members(params, local.node_id, &replies)?;
+        let is_member_missing = members.len() < first_members.len();
         if is_member_missing || is_blocked_by_foreign_cluster(params, local, rounds) {
             all_empty_since = None;
             continue;
@@ -147,29 +172,58 @@ async fn probe_initial_members(
         let waited = now - *all_empty_since.get_or_insert(now);
         let may_bootstrap = is_forced || waited >= 2 * leader_lease + FOREIGN_CLUSTER_WAIT;
         // Only the node with the lowest id creates the identity. The others wait for its offer.
-        if !has_lowest_id || !may_bootstrap {
+        if members.keys().next() != Some(&local.node_id) || !may_bootstrap {
             continue;
         }
 
         // A peer that has accepted one identity rejects any other, so continue an earlier attempt.
         // After a restart of this node, only the peers still have that identity. One that is marked
         // as `joined` belongs to a running cluster instead.
-        let identity = match replies.iter().find_map(|reply| reply.identity.clone()) {
+        let identity = match replies.values().find_map(|reply| reply.identity.clone()) {
             Some(accepted) if !accepted.joined => accepted,
             Some(_) | None => {
-                offered_identity.unwrap_or_else(|| new_identity(first_members, is_forced, random))
+                offered_identity.unwrap_or_else(|| new_identity(&members, is_forced, random))
             }
         };
         let identity = Identity { node_id: local.node_id, joined: false, ..identity };
         offered_identity = Some(identity.clone());
 
         // A node with a stored identity skips the bootstrap, so this node stores its own last.
-        if offer_all(peers, &identity, is_forced).await {
+        if offer_all(params, peers, &identity).await {
             save(identity.clone()).await?;
             local.set_identity(identity.clone());
             log_bootstrap(is_forced);
             return Ok(identity);
         }
+    }
+}
+
+/// Returns this node and the initial members that have responded, under the ids that they reported.
+///
+/// Fails if this node is restored, but another has a lower id. That node would initialize Raft with
+/// an empty state.
+fn responding_members(
+    params: &BootstrapParams<'_>,
+    own_id: NodeId,
+    replies: &BTreeMap<NodeId, ProbeReply>,
+) -> io::Result<BTreeMap<NodeId, Member>> {
+    let mut members = BTreeMap::new();
+    for (listed_id, member) in params.first_members {
+        if *listed_id == own_id {
+            members.insert(own_id, member.clone());
+        } else if let Some(reply) = replies.get(listed_id) {
+            members.insert(reply.node_id, member.clone());
+        }
+    }
+
+    match members.keys().next() {
+        Some(lowest_id) if params.is_restored && *lowest_id != own_id => {
+            Err(io::Error::other(format!(
+                "the initial member with the lowest ID bootstraps the cluster: restore on node \
+                 {lowest_id}, and start node {own_id} with an empty data directory"
+            )))
+        }
+        Some(_) | None => Ok(members),
     }
 }
 
@@ -207,6 +261,14 @@ async fn accept_offer(
     // even if an older one is running.
     let is_forced = offer.joined;
 
+    if params.is_restored {
+        return Err("the peer has a restored state, and bootstraps the cluster itself".to_owned());
+    }
+    // A node with a token was meant to join a cluster, whose locks an empty one would grant again.
+    if params.has_join_token && offer.node_id != RESTORE_OFFER {
+        return Err("the peer has a join token, and takes part only in a restore".to_owned());
+    }
+
     // A running cluster may have connected since the sender's last probe.
     if let Some(ForeignCluster { cluster_id, .. }) = local.foreign_cluster.first()
         && !is_forced
@@ -214,8 +276,10 @@ async fn accept_offer(
         return Err(format!("the peer was contacted by the running cluster {cluster_id:032x}"));
     }
 
-    // In a stored identity, `joined` means that the log is in use, which it is not yet.
-    let identity = Identity { node_id: local.node_id, joined: false, ..offer };
+    // In a stored identity, `joined` means that the log is in use, which it is not yet. With
+    // `invited`, a node that has its id from a token may keep its configured `node_id`.
+    let invited = params.has_join_token;
+    let identity = Identity { node_id: local.node_id, joined: false, invited, ..offer };
     if let Err(error) = (params.save)(identity.clone()).await {
         return Err(format!("the peer cannot write its identity file: {error}"));
     }
@@ -275,18 +339,21 @@ fn is_wait_logged(round: u32) -> bool {
     round == 0 || (round >= 64 && round.is_power_of_two())
 }
 
-/// Probes the other initial members, and returns the responses of those that are reachable.
-async fn probe_all(peers: &Peers, round: u32) -> Vec<ProbeReply> {
-    let mut replies = Vec::new();
+/// Probes the other initial members, and returns the responses of those that are reachable, by
+/// their listed ids.
+async fn probe_all(peers: &Peers, round: u32, is_restore: bool) -> BTreeMap<NodeId, ProbeReply> {
+    let mut replies = BTreeMap::new();
     for id in peers.configured() {
-        match replaced_members::probe(peers, id).await {
-            Ok(reply) => replies.push(reply),
+        match replaced_members::probe(peers, id, is_restore).await {
+            Ok(reply) => {
+                replies.insert(id, reply);
+            }
             Err(error) if is_wait_logged(round) => {
                 tracing::info!(
                     peer = id,
                     %error,
                     "waiting for node {id}: all initial members must be running to bootstrap the \
-                     cluster"
+                     cluster. If it is no longer a member, update `members` on all nodes"
                 );
             }
             Err(_) => {}
@@ -315,7 +382,11 @@ fn check_probe_reply(local: &LocalNode, reply: &ProbeReply) -> io::Result<()> {
         local.foreign_cluster.note(ForeignCluster { cluster_id: *cluster_id, member_id: *node_id });
     }
 
-    if reply.first_members != local.first_members {
+    // The ids may differ, because a host keeps its address when it is replaced under a new id.
+    let addresses = |members: &[(NodeId, String)]| -> BTreeSet<String> {
+        members.iter().map(|(_, address)| address.clone()).collect()
+    };
+    if addresses(&reply.first_members) != addresses(&local.first_members) {
         return Err(io::Error::other(format!(
             "node {} is configured with different initial members; make the `members` setting \
              identical on all nodes",
@@ -341,10 +412,11 @@ fn new_identity(
 }
 
 /// Offers the identity to the other initial members. Returns whether all have persisted it.
-async fn offer_all(peers: &Peers, identity: &Identity, is_forced: bool) -> bool {
-    for id in peers.configured() {
+async fn offer_all(params: &BootstrapParams<'_>, peers: &Peers, identity: &Identity) -> bool {
+    let node_id = if params.is_restored { RESTORE_OFFER } else { identity.node_id };
+    for &(id, _) in identity.members.iter().filter(|(id, _)| *id != identity.node_id) {
         // In an offer, `joined` means that the bootstrap is forced.
-        let offer = Identity { joined: is_forced, ..identity.clone() };
+        let offer = Identity { node_id, joined: params.is_forced, ..identity.clone() };
         if let Err(error) = peers.offer_identity(id, offer).await {
             tracing::warn!(
                 peer = id,

@@ -5,6 +5,9 @@
 //! retries as the same instance after a crash. It tries the configured members in turn until the
 //! cluster adds it or rejects it permanently.
 //!
+//! A token often stays in the node's environment. Meanwhile, the node therefore also accepts the
+//! offer of a node that starts from a restore, but takes part in no other bootstrap.
+//!
 //! The response lists the members. From then on the node needs no token, and the leader replicates
 //! to it. Once the first entry is durable, the node sets `Identity::joined`.
 
@@ -48,6 +51,8 @@ pub struct StartingNode<'a> {
     pub number: NodeId,
     /// Whether to bootstrap even if an older cluster may still be running.
     pub force_new_cluster: bool,
+    /// Whether this node has a restored state, with which it bootstraps a cluster.
+    pub is_restored: bool,
     pub leader_lease: Duration,
     /// The addresses that this node advertises, or the reason why they are unusable.
     pub address: Result<Member, String>,
@@ -68,6 +73,21 @@ impl StartingNode<'_> {
             return Ok(identity);
         }
 
+        let dir = Arc::clone(&self.dir);
+        let save = move |identity: Identity| -> BoxFuture<'static, io::Result<()>> {
+            let dir = Arc::clone(&dir);
+            Box::pin(blocking(move || identity.save(&*dir)))
+        };
+        let params = BootstrapParams {
+            first_members: &self.first_members,
+            is_forced: self.force_new_cluster,
+            is_restored: self.is_restored,
+            has_join_token: self.token.is_some(),
+            leader_lease: self.leader_lease,
+            save: &save,
+            random: self.random,
+        };
+
         if let Some(token) = self.token {
             // The members have to reach this node, so its advertised addresses must be usable, and
             // no other node may run at the address that is listed for its configured id (`number`).
@@ -78,7 +98,8 @@ impl StartingNode<'_> {
             // durable before it is sent.
             let dir = &*self.dir;
             let identity = save_pending_identity(dir, &token, &address, self.number, self.random)?;
-            return await_admission(dir, peers, &token, &address, identity).await;
+            let admission = await_admission(dir, peers, &token, &address, identity);
+            return bootstrap::accept_offers_during(admission, &params, peers, handlers).await;
         }
 
         let node_id = peers.local.node_id;
@@ -88,19 +109,6 @@ impl StartingNode<'_> {
                  cluster, start it {JOIN_HINT}"
             )));
         }
-
-        let dir = self.dir;
-        let save = move |identity: Identity| -> BoxFuture<'static, io::Result<()>> {
-            let dir = Arc::clone(&dir);
-            Box::pin(blocking(move || identity.save(&*dir)))
-        };
-        let params = BootstrapParams {
-            first_members: &self.first_members,
-            is_forced: self.force_new_cluster,
-            leader_lease: self.leader_lease,
-            save: &save,
-            random: self.random,
-        };
         bootstrap::bootstrap_cluster(&params, peers, handlers).await
     }
 }
@@ -125,7 +133,9 @@ async fn check_address_not_taken(
     let Some(listed) = initial_members.get(&configured_id) else { return Ok(()) };
 
     // If the address is this node's own, the probe is rejected, because the id differs.
-    let Ok(reply) = replaced_members::probe(peers, configured_id).await else { return Ok(()) };
+    let Ok(reply) = replaced_members::probe(peers, configured_id, false).await else {
+        return Ok(());
+    };
     Err(rejected(format!(
         "node_id = {configured_id} selects the address {} in `members`, but node {} is running \
          there; set node_id = {token_id}",

@@ -9,6 +9,8 @@
 //! | no              | yes        | [`join`] a running cluster under the token's node id      |
 //! | no              | no         | [`bootstrap`] a cluster with the other initial members    |
 //!
+//! A restore takes precedence over a join token, on the restored node and on those that it probes.
+//!
 //! Node ids are never reused. A host that lost its disk has also lost its vote, so it cannot return
 //! under its old id and has to join under a new one. The configuration of other nodes may still
 //! list the old id at that address, which `replaced_members` resolves.

@@ -14,16 +14,21 @@ use crate::transport::local_node::ACTUAL_NODE_ID;
 use crate::transport::wire::ProbeReply;
 
 /// Probes a configured member, or the member that has replaced it at its address.
-pub(crate) async fn probe(peers: &Peers, listed_id: NodeId) -> io::Result<ProbeReply> {
+pub(crate) async fn probe(
+    peers: &Peers,
+    listed_id: NodeId,
+    is_restore: bool,
+) -> io::Result<ProbeReply> {
     let error = match peers.probe(listed_id).await {
         Ok(reply) => return Ok(reply),
         Err(error) => error,
     };
     let Some(replacement_id) = find(peers, listed_id, &error) else { return Err(error) };
 
-    // A node without an identity is about to join a cluster, and takes no part in a bootstrap.
+    // A node without an identity is about to join a cluster, and takes no part in a bootstrap. For
+    // a restore, however, the operator has emptied the replacement like all other nodes.
     let reply = peers.probe(replacement_id).await?;
-    if reply.identity.is_some() { Ok(reply) } else { Err(error) }
+    if reply.identity.is_some() || is_restore { Ok(reply) } else { Err(error) }
 }
 
 /// Returns the id of the node that has replaced the member `listed_id` at its address, if the

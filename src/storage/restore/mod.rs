@@ -25,6 +25,7 @@ pub mod source;
 pub(crate) mod stopped_node;
 mod token_floor;
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
@@ -191,7 +192,7 @@ fn require_empty(dir: &Path) -> io::Result<()> {
 
 /// Returns whether a seed exists. An I/O error must fail the start: without the seed, the node
 /// would bootstrap an empty cluster whose fencing tokens start at 1.
-fn is_prepared(dir: &Path) -> io::Result<bool> {
+pub fn is_prepared(dir: &Path) -> io::Result<bool> {
     let seed_path = dir.join(SEED_DIR).join(SEED_FILE);
     seed_path.try_exists().map_err(|error| {
         io::Error::new(error.kind(), format!("cannot access {}: {error}", seed_path.display()))
@@ -200,11 +201,24 @@ fn is_prepared(dir: &Path) -> io::Result<bool> {
 
 /// Fails unless this node is the initial member with the lowest id, the only one that can seed a
 /// cluster.
+///
+/// The configuration may still list a replaced member. Its id does not count if the source has a
+/// member with a higher id than this node's at its address. The bootstrap checks the actual ids.
 pub fn require_lowest_id(
     node_id: NodeId,
     initial_members: &BTreeMap<NodeId, Member>,
+    source: &Source<'_>,
 ) -> io::Result<()> {
-    match initial_members.keys().next() {
+    // Reading the source takes time, and is rarely necessary.
+    let state = LazyCell::new(|| source.read(&|_| {}).ok());
+    let is_replaced = |listed: &Member| {
+        let mut members = state.iter().flat_map(|state| state.position.last_membership.nodes());
+        members.any(|(id, member)| *id > node_id && member.peer_address == listed.peer_address)
+    };
+
+    let lowest =
+        initial_members.iter().find(|(id, listed)| **id >= node_id || !is_replaced(listed));
+    match lowest.map(|(id, _)| id) {
         Some(&lowest) if lowest != node_id => Err(input_error(format!(
             "the initial member with the lowest ID bootstraps the cluster: restore on node \
              {lowest}, and start node {node_id} with an empty data directory. If the host of node \
@@ -234,7 +248,8 @@ pub fn check(
 
     if is_prepared(dir)? {
         // Only the initial member with the lowest id bootstraps a cluster.
-        require_lowest_id(node_id, initial_members)?;
+        let file = &dir.join(SEED_DIR).join(SEED_FILE);
+        require_lowest_id(node_id, initial_members, &Source::Backup { file, others: &[] })?;
         return Ok(true);
     }
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use oarlock_core::machine::Machine;
+use oarlock_core::snapshot;
 
 use crate::codec::invalid;
 use crate::disk::create_dir_for;
@@ -38,10 +39,12 @@ pub struct Summary {
     /// Index of the last applied entry.
     pub applied_index: u64,
     pub rows: u64,
-    /// Number of locks that are held, have waiters, are in lock-delay or store a value.
-    pub locks: u64,
-    /// Upper bound of the fencing tokens that were granted up to the last applied entry.
-    pub token_ceiling: u64,
+    /// Number of locks that are held, have waiters, are in lock-delay or store a value. `None`
+    /// for a backup of a newer release.
+    pub locks: Option<u64>,
+    /// Upper bound of the fencing tokens that were granted up to the last applied entry. `None` for
+    /// a backup of a newer release.
+    pub token_ceiling: Option<u64>,
     pub origin: Origin,
 }
 
@@ -75,6 +78,35 @@ pub(crate) fn open_backup(path: &Path) -> io::Result<SnapshotFile> {
     SnapshotFile::of_any_cluster(Arc::new(file)).map_err(|error| with_path(path, &error))
 }
 
+/// Verifies a new backup. A backup of a newer release is valid if its checksums are, although this
+/// release cannot load its state: a backup job must keep working when the cluster is upgraded.
+pub fn verify_backup(path: &Path) -> io::Result<Summary> {
+    let file = open_backup(path)?;
+    match SourceState::of_backup(&file) {
+        Err(error) if error.kind() == io::ErrorKind::Unsupported => {}
+        result => return result.map(|state| state.summary),
+    }
+
+    let (term, applied_index) = term_and_index(file.meta().last_log_id);
+    Ok(Summary {
+        cluster_id: file.cluster_id(),
+        term,
+        applied_index,
+        rows: file.row_count(),
+        locks: None,
+        token_ceiling: None,
+        origin: Origin::Backup { bytes: file.bytes() },
+    })
+}
+
+/// Whether a newer release wrote the backup. Some of its rows may be undecodable, but the row with
+/// the feature level is not.
+fn is_newer(file: &SnapshotFile) -> io::Result<bool> {
+    // After a read error, the iterator would repeat that error forever.
+    let rows = file.rows()?.zip(0..file.row_count());
+    Ok(rows.filter_map(|(row, _)| row.ok()).any(|row| snapshot::is_newer(&[row])))
+}
+
 /// Checks all invariants of the state machine. The state comes from outside this node, and valid
 /// checksums do not prove that it is consistent.
 fn checked(machine: Machine) -> io::Result<Machine> {
@@ -102,17 +134,27 @@ impl SourceState {
             term,
             applied_index,
             rows: machine.rows().count() as u64,
-            locks: machine.totals().locks,
-            token_ceiling: machine.token_ceiling().0,
+            locks: Some(machine.totals().locks),
+            token_ceiling: Some(machine.token_ceiling().0),
             origin,
         };
         Self { machine, position, summary, closed_locks: 0 }
     }
 
-    fn of_backup(path: &Path) -> io::Result<Self> {
-        let file = open_backup(path)?;
+    /// Loads a backup. The error is `Unsupported` if a newer release wrote it.
+    fn of_backup(file: &SnapshotFile) -> io::Result<Self> {
+        let machine = match file.machine() {
+            Err(_) if is_newer(file)? => {
+                return Err(io::Error::new(
+                    io::ErrorKind::Unsupported,
+                    "the backup has valid checksums, but was written by a newer oarlock; inspect \
+                     and restore it with the release of its cluster, or a later one",
+                ));
+            }
+            result => checked(result?)?,
+        };
         let origin = Origin::Backup { bytes: file.bytes() };
-        Ok(Self::new(file.cluster_id(), checked(file.machine()?)?, file.meta().clone(), origin))
+        Ok(Self::new(file.cluster_id(), machine, file.meta().clone(), origin))
     }
 
     fn of_node(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<Self> {
@@ -125,7 +167,7 @@ impl SourceState {
     /// Loads the backup of another member, and puts the locks that are held only there into
     /// lock-delay, so that the new cluster does not grant them to a second holder.
     fn protect(&mut self, path: &Path) -> io::Result<()> {
-        let other = Self::of_backup(path)?;
+        let other = Self::of_backup(&open_backup(path)?)?;
         if other.summary.cluster_id != self.summary.cluster_id {
             return Err(input_error(format!(
                 "{} belongs to a different cluster than the first backup",
@@ -142,7 +184,7 @@ impl Source<'_> {
         match *self {
             Self::Backup { file, others } => {
                 on_progress(RestoreStep::Reading);
-                let mut state = SourceState::of_backup(file)?;
+                let mut state = SourceState::of_backup(&open_backup(file)?)?;
                 for other in others {
                     state.protect(other)?;
                 }

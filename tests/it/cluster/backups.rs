@@ -1,11 +1,18 @@
 //! Tests backups of a running cluster, and restoring a new cluster from them.
 
 use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use oarlock_core::command::LEVEL;
+use oarlock_storage::disk::{Disk, Files};
+use oarlock_storage::snapshot::{Header, SnapshotWriter};
+use oarlock_storage::types::SnapshotMeta;
 use serde_json::Value;
 
 use crate::support::cluster::{Cluster, eventually, free_address};
@@ -228,6 +235,65 @@ fn corrupt_or_truncated_backup_is_rejected() {
     }
     let missing = inspect(&backup.with_extension("nowhere"));
     assert!(stderr_of_failure(&missing).contains("No such file"));
+}
+
+/// Writes a backup of this feature level, with valid checksums and a row of an unknown type.
+fn backup_with_unknown_row(dir: &Path, level: u16) -> Vec<u8> {
+    let files: Arc<dyn Files> = Arc::new(Disk::open(dir).expect("a directory"));
+    let header = Header::new(7, SnapshotMeta::default(), 2);
+    let writer = SnapshotWriter::create(&files, "made".to_owned(), header).expect("a file");
+    // A key is a variant number. A row is a version, a variant number and the fields of `Meta`.
+    let row = |variant: u8| (variant, (1_u8, variant, level, 0_u8, 0_u8, 0_u8));
+    let _file = writer.write_all([row(200), row(0)].into_iter()).expect("the rows");
+    fs::read(dir.join("made")).expect("the backup")
+}
+
+/// Starts a fake node that serves this backup, and responds to other requests with an empty object.
+fn serve_backup(backup: Vec<u8>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = listener.local_addr().expect("an address").to_string();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let reader = BufReader::new(stream.try_clone().expect("a socket"));
+            let backup = backup.clone();
+            std::thread::spawn(move || {
+                for line in
+                    reader.lines().map_while(Result::ok).filter(|it| it.ends_with("HTTP/1.1"))
+                {
+                    let body =
+                        if line.starts_with("POST /v1/backup ") { &backup[..] } else { b"{}" };
+                    let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", body.len());
+                    let _ = stream.write_all(&[head.as_bytes(), body].concat());
+                }
+            });
+        }
+    });
+    address
+}
+
+#[test]
+fn backup_of_higher_level_is_kept_if_its_checksums_are_valid() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("locks.backup");
+    let download = |backup| {
+        oarlock(&["backup", path(&file), "--endpoint", &serve_backup(backup), "--output", "json"])
+    };
+    let newer = backup_with_unknown_row(dir.path(), LEVEL + 1);
+
+    let mut corrupt = newer.clone();
+    corrupt[newer.len() / 2] ^= 1;
+    assert!(stderr_of_failure(&download(corrupt)).contains("cannot be used"));
+    let invalid = backup_with_unknown_row(dir.path(), LEVEL);
+    assert!(stderr_of_failure(&download(invalid)).contains("cannot decode"));
+    assert!(!file.exists());
+
+    let shown = json_of(&download(newer.clone()));
+    assert_eq!((&shown["rows"], &shown["locks"]), (&2.into(), &Value::Null));
+    assert_eq!(fs::read(&file).expect("the backup"), newer);
+
+    // The restore procedure relies on this check before it stops the nodes.
+    let why = stderr_of_failure(&oarlock(&["restore", path(&file), "--inspect"]));
+    assert!(why.contains("valid checksums, but was written by a newer oarlock"), "{why}");
 }
 
 #[test]

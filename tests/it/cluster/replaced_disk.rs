@@ -1,8 +1,8 @@
 //! Follows "Replace a lost node" in docs/operations/membership.md on a cluster with the files of
 //! `oarlock pki`, and then restores a backup on the same hosts.
 //!
-//! A host is a directory and a loopback address. Shell functions replace `scp` and `systemctl`, and
-//! the test starts the nodes itself.
+//! A host is a directory and a loopback address. Shell functions replace `scp`, `ssh` and
+//! `systemctl`, and the test starts the nodes itself.
 
 use std::fs;
 use std::path::PathBuf;
@@ -20,6 +20,7 @@ const FUNCTIONS: &str = r#"
 oarlock() { "$BINARY" "$@"; }
 systemctl() { :; }
 scp() { local host=${!#}; host=${host#root@}; cp "${@:1:$#-1}" "$HOSTS/${host%:}/"; }
+ssh() { (cd "$HOSTS/${1#root@}" && "${@:2}"); }
 "#;
 
 /// The number of the operator's machine. The nodes are on the hosts 1 to 3.
@@ -141,18 +142,11 @@ fn documented_blocks() -> Vec<String> {
     without_language.map(|code| code.split_inclusive('\n').map(unindent).collect()).collect()
 }
 
-/// Returns the lines of the setting `members`.
-fn members_of(config: &str) -> &str {
-    let start = config.find("members = [").expect("the setting");
-    let length = config[start..].find("]\n").expect("its end") + 2;
-    &config[start..start + length]
-}
-
 #[test]
 #[ignore = "slow: waits for two bootstraps and a join"]
 fn documented_replacement_of_disk_works_with_tls_and_permits_later_restore() {
     let blocks = documented_blocks();
-    let [move_data, prepare, join, replace, clean_up, members, revoke] = blocks.as_slice() else {
+    let [move_data, prepare, join, replace] = blocks.as_slice() else {
         panic!("the page has other steps than this test: {blocks:?}");
     };
     let mut hosts = Hosts::install();
@@ -163,26 +157,19 @@ fn documented_replacement_of_disk_works_with_tls_and_permits_later_restore() {
         hosts.try_run(WORKSTATION, "oarlock inspect survivor").status.success().then_some(())
     });
 
-    let prepared = hosts.run(WORKSTATION, prepare);
+    // The function that replaces `scp` takes the target directory as a part of the host.
+    let prepared = hosts.run(WORKSTATION, &prepare.replace(":/etc/oarlock/", "/etc:"));
+    assert_eq!(hosts.read(3, "etc/ca.crl"), hosts.read(WORKSTATION, "pki/ca.crl"));
     let join_token =
         prepared.split_whitespace().find(|word| word.starts_with("OARLOCK_JOIN_TOKEN="));
     hosts.run(2, &join.replace("OARLOCK_JOIN_TOKEN=…", join_token.expect("a join token")));
     hosts.start(2);
     hosts.wait_until_ready();
-    hosts.run(WORKSTATION, replace);
-    hosts.run(2, clean_up);
+    hosts.run(WORKSTATION, &replace.replace("/var/lib/oarlock", "data"));
     assert!(!hosts.home(2).join("etc/node-2.key").exists());
-    let members = members.replace("10.0.0.", "127.0.0.");
-    assert_eq!(members, members_of(&hosts.read(WORKSTATION, "pki/node-4.toml")));
-    for host in [1, 3] {
-        let config = hosts.read(host, "etc/oarlock.toml");
-        let updated = config.replace(members_of(&config), &members);
-        fs::write(hosts.home(host).join("etc/oarlock.toml"), updated).expect("written");
-    }
-    // The function that replaces `scp` takes the target directory as a part of the host.
-    hosts.run(WORKSTATION, &revoke.replace(":/etc/oarlock/", "/etc:"));
-    assert_eq!(hosts.read(3, "etc/ca.crl"), hosts.read(WORKSTATION, "pki/ca.crl"));
+    assert!(!hosts.home(2).join("data.old").exists());
 
+    // Host 2 still has its join token, and the other hosts still list node 2.
     hosts.run(WORKSTATION, "oarlock backup locks.backup; scp locks.backup root@10.0.0.1:");
     (1..=3).for_each(|host| hosts.lose_disk(host));
     hosts.configure(1);

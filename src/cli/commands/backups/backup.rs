@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use oarlock_client::Client;
 use oarlock_client::backup::Backup as Download;
-use oarlock_node::{Source, Summary};
+use oarlock_node::Summary;
 
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::backups::backup_dir::{PARTIAL_SUFFIX, next_file, prune};
@@ -103,6 +103,12 @@ pub(crate) async fn backup(globals: &GlobalArgs, args: BackupArgs) -> Result<(),
         }
     };
     confirm(&client).await;
+    if summary.locks.is_none() {
+        note(
+            "warning: the cluster runs a newer release, so only the checksums of the backup were \
+             verified; upgrade this CLI, which cannot inspect or restore the backup",
+        );
+    }
 
     // Older backups are deleted only now that the new one is verified and on disk.
     if let Some(count) = args.keep
@@ -193,9 +199,7 @@ async fn save(
     receive(download, &mut output).await?;
     output.sync_all().map_err(|error| write_error(partial_file, &error))?;
 
-    // The inspection verifies the checksums.
-    let source = Source::Backup { file: partial_file, others: &[] };
-    let summary = oarlock_node::inspect(&source, &|_| {})?;
+    let summary = oarlock_node::verify_backup(partial_file)?;
 
     fs::rename(partial_file, file).map_err(|error| write_error(partial_file, &error))?;
     sync_parent_directory(file).map_err(|error| write_error(file, &error))?;

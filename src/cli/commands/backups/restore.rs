@@ -150,12 +150,13 @@ pub(crate) struct StateSummary {
     /// The time at which the leader wrote the node's latest entry, if known.
     #[serde(skip_serializing_if = "Option::is_none")]
     written: Option<String>,
-    locks: u64,
+    /// This and `token_ceiling` are unknown for a backup of a newer release.
+    locks: Option<u64>,
     rows: u64,
     /// Present if the source is a backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     bytes: Option<u64>,
-    token_ceiling: u64,
+    token_ceiling: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     tokens_go_on_above: Option<u64>,
     /// The date on this host's clock that the restore used. Present after a restore.
@@ -213,6 +214,9 @@ impl StateSummary {
 #[expect(clippy::disallowed_methods, reason = "an age for display")]
 fn describe_state(summary: &Summary, written_at: Option<SystemTime>) -> String {
     let Summary { cluster_id, term, applied_index, locks, token_ceiling, .. } = summary;
+    let (Some(locks), Some(token_ceiling)) = (locks, token_ceiling) else {
+        return format!("state of cluster {cluster_id:032x} at entry {applied_index}\n");
+    };
     match summary.origin {
         Origin::Backup { bytes } => format!(
             "state of cluster {cluster_id:032x} at entry {applied_index}: {locks} locks, {bytes} \

@@ -101,6 +101,7 @@ struct Node {
     first: BTreeMap<NodeId, Member>,
     /// Time that its disk takes to persist an identity.
     sync: Duration,
+    is_restored: bool,
 }
 
 impl Drop for Node {
@@ -134,7 +135,16 @@ impl Node {
         let listening = tokio::spawn(serving);
         let wire = Arc::new(MemoryConnector(Arc::clone(network)));
         let peers = Peers::new(Arc::clone(&local), wire);
-        Self { dir, local, listening, handlers, peers, first, sync: Duration::ZERO }
+        Self {
+            dir,
+            local,
+            listening,
+            handlers,
+            peers,
+            first,
+            sync: Duration::ZERO,
+            is_restored: false,
+        }
     }
 
     /// Stops the node and returns its data directory.
@@ -159,7 +169,15 @@ impl Node {
             })
         };
         let (save, random, leader_lease) = (&save, &random_u128, LEASE);
-        let params = BootstrapParams { first_members, is_forced, leader_lease, save, random };
+        let params = BootstrapParams {
+            first_members,
+            is_forced,
+            is_restored: self.is_restored,
+            has_join_token: false,
+            leader_lease,
+            save,
+            random,
+        };
         let bootstrapped = bootstrap_cluster(&params, peers, handlers);
         // The timeout, in paused time, fails a test whose node would probe forever.
         tokio::time::timeout(Duration::from_mins(5), bootstrapped)
@@ -267,6 +285,22 @@ async fn different_member_lists_prevent_bootstrap() {
         assert!(why.contains("make the `members` setting identical"), "{why}");
         assert_eq!((a.on_disk(), b.on_disk()), (None, None));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restored_node_takes_no_part_in_bootstrap_of_lower_id() {
+    let network = Arc::new(Network::default());
+    let [empty, mut restored] = [1, 2].map(|id| Node::start(&network, id, members(1..=2)));
+    restored.is_restored = true;
+
+    let offer = Identity { node_id: 1, ..new_identity(&members(1..=2), true, &random_u128) };
+    let (result, offered) =
+        tokio::join!(restored.bootstrapped_with(true), empty.peers.offer_identity(2, offer));
+    let rejection = offered.expect_err("the offer has no state").to_string();
+    assert!(rejection.contains("has a restored state"), "{rejection}");
+    let why = result.expect_err("node 1 would start an empty log").to_string();
+    assert!(why.contains("restore on node 1"), "{why}");
+    assert_eq!((empty.on_disk(), restored.on_disk()), (None, None));
 }
 
 #[tokio::test(start_paused = true)]

@@ -93,8 +93,8 @@ pub(super) fn forget(dir: &Path, id: u64) -> Result<(), CliError> {
     let member_ids = write_configurations(dir, &cluster_name)?;
     let member_ids: Vec<String> = member_ids.iter().map(u64::to_string).collect();
     print(&format!(
-        "The configuration files in {} now list these nodes: {}. Copy the `members` setting to \
-         each node; it takes effect at the next start.\n\
+        "The configuration files in {} now list these nodes: {}. Unless a replacement gets the \
+         same address, copy the `members` setting to each node.\n\
          The certificate of node {id} stays valid until you run `oarlock pki revoke node-{id}`.\n",
         dir.display(),
         member_ids.join(", ")
