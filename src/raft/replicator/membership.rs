@@ -159,10 +159,9 @@ impl RaftReplicator {
         old: NodeId,
         new: NodeId,
     ) -> ChangeResult {
-        // If `new` already votes, only the removal is left, and it must leave enough voters. This
-        // also covers a retry after a lost response.
-        if is_voter(membership, new) {
-            return self.remove(membership, old, false).await;
+        // A retry after a lost response succeeds.
+        if is_voter(membership, new) && !is_member(membership, old) {
+            return Ok(Ok(()));
         }
         for id in [old, new] {
             if !is_member(membership, id) {
@@ -170,9 +169,23 @@ impl RaftReplicator {
             }
         }
 
-        // A voter that is down or lags behind would stall every commit for which it is needed.
-        if let Err(error) = self.await_catch_up(new).await? {
+        // The arguments are swapped: the change would remove the learner that was meant to vote.
+        // Peers of older releases could not decode a more specific error.
+        if is_voter(membership, new) && !is_voter(membership, old) {
+            return Ok(Err(MembershipError::NoSuchMember(new)));
+        }
+
+        // A voter that is down or lags behind would stall every commit for which it is needed. If
+        // `new` already votes, this keeps a lost node from replacing a healthy one.
+        if new != self.node_id
+            && let Err(error) = self.await_catch_up(new).await?
+        {
             return Ok(Err(error));
+        }
+
+        // If `new` already votes, only the removal is left, and it must leave enough voters.
+        if is_voter(membership, new) {
+            return self.remove(membership, old, false).await;
         }
 
         // The number of voters does not shrink, so only check that a quorum is responsive.

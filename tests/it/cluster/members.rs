@@ -3,11 +3,14 @@
 //! The `Cluster` fixture addresses hosts by number. A host that rejoins after losing its disk keeps
 //! its number, but gets a new node id.
 
+use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use oarlock_jepsen::config::Member;
+use oarlock_jepsen::machine::StartOptions;
 
+use crate::cli::named_holders::{assert_contains, output_expecting};
 use crate::support::cluster::{Cluster, eventually};
 use crate::support::http::{Response, send_request};
 use crate::support::stop_guard::StopGuard;
@@ -231,6 +234,9 @@ fn member_is_replaced_in_one_request() {
     wait_roles(&cluster, &expected);
     let taken = cluster.acquire("after", r#"{"owner":"me","ttl_ms":60000}"#);
     assert_eq!(taken.status, 200, "{taken:?}");
+    eventually("the new node warns of its stale list", || {
+        cluster.log(new).contains("a restore would wait for them").then_some(())
+    });
 }
 
 /// Requests a membership change. On a busy host, a retry can arrive while the first attempt is
@@ -260,6 +266,107 @@ fn replacement_by_voter_must_leave_three_voters() {
         eventually(path, || (request_change(&cluster, path, body).status == 200).then_some(()));
     }
     wait_roles(&cluster, &[(1, true), (3, true), (4, true)]);
+}
+
+fn oarlock(cluster: &Cluster, arguments: &str) -> Output {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+    command.args(arguments.split(' ')).current_dir(&cluster.dir);
+    command.env("OARLOCK_ENDPOINTS", cluster.endpoints().join(",")).output().expect("it runs")
+}
+
+#[test]
+fn swapped_replacement_is_rejected_and_list_marks_lost_node() {
+    let mut cluster = Cluster::start();
+    join_host(&mut cluster);
+    cluster.kill(2);
+    eventually("only node 2 is marked", || {
+        let list = String::from_utf8(oarlock(&cluster, "members list").stdout).ok()?;
+        let marked = list.lines().filter(|line| line.ends_with("unreachable"));
+        let ids: Vec<_> = marked.filter_map(|line| line.split_whitespace().next()).collect();
+        (ids == ["2"]).then_some(())
+    });
+
+    let rejected = request_change(&cluster, "/v1/members/4/replace", r#"{"with":2}"#);
+    assert_eq!(rejected.status, 400, "{rejected:?}");
+    assert_contains(&rejected.text("detail"), "swapped");
+    wait_roles(&cluster, &[(1, true), (2, true), (3, true), (4, false)]);
+}
+
+#[test]
+#[ignore = "slow: waits until a replacement times out"]
+fn lost_voter_does_not_replace_healthy_voter() {
+    let mut cluster = Cluster::start();
+    join_host(&mut cluster);
+    eventually("node 4 votes", || {
+        (request_change(&cluster, "/v1/members/4/promote", "").status == 200).then_some(())
+    });
+    cluster.kill(2);
+
+    let rejected = request_change(&cluster, "/v1/members/4/replace", r#"{"with":2}"#);
+    assert_eq!(rejected.text("type"), "member-behind", "{rejected:?}");
+    wait_roles(&cluster, &[(1, true), (2, true), (3, true), (4, true)]);
+}
+
+/// Replaces node 1 with node 4 on its host, and changes no configuration. Then takes a backup, and
+/// empties all hosts. The join token stays in the environment of host 1.
+fn lose_cluster_after_replacement() -> Cluster {
+    let mut cluster = Cluster::start();
+    cluster.acquire("kept", r#"{"owner":"me","ttl_ms":3600000}"#);
+    lose_disks(&mut cluster, &[1]);
+    let token = invite(&cluster, r#"{"ttl_ms":3600000}"#).text("join_token");
+    cluster.variables.push((1, vec![("OARLOCK_JOIN_TOKEN".to_owned(), token)]));
+    cluster.restart(1);
+    cluster.wait_ready(1);
+    let with = format!(r#"{{"with":{}}}"#, node_id(&cluster, 1));
+    eventually("node 1 is replaced", || {
+        (request_change(&cluster, "/v1/members/1/replace", &with).status == 200).then_some(())
+    });
+    eventually("a backup", || {
+        oarlock(&cluster, "backup locks.backup").status.success().then_some(())
+    });
+    assert!(!cluster.log(2).contains("`members` setting"), "the addresses are still correct");
+    lose_disks(&mut cluster, &[1, 2, 3]);
+    cluster
+}
+
+fn node_id(cluster: &Cluster, host: u64) -> u64 {
+    cluster.get(host, "/v1/cluster").expect("a response").number("node_id")
+}
+
+#[test]
+#[ignore = "slow: replaces a member and restores twice"]
+fn restore_works_with_used_join_token_and_stale_member_list() {
+    let mut cluster = lose_cluster_after_replacement();
+    // The host with the token first takes part under the token's id, and then restores as node 1.
+    for restoring_host in [2, 1] {
+        let config = cluster.config(restoring_host).display().to_string();
+        let restore = format!("restore locks.backup --first-restore --config {config}");
+        output_expecting(0, oarlock(&cluster, &restore));
+        cluster.start_all();
+        assert_eq!(node_id(&cluster, 1) == 1, restoring_host == 1);
+
+        cluster.kill(1);
+        cluster.restart(1);
+        cluster.wait_ready(1);
+        assert_eq!(cluster.retry_request("GET", "/v1/locks/kept", "").body["held"], true);
+        assert_eq!(roles(&cluster).iter().filter(|(_, is_voter)| *is_voter).count(), 3);
+        lose_disks(&mut cluster, &[1, 2, 3]);
+    }
+}
+
+#[test]
+fn node_with_join_token_rejects_bootstrap_without_restore() {
+    let mut cluster = Cluster::of(2, "");
+    let token = "oarlock1-00000000000000000000000000000007-2-00000000000000000000000000000008";
+    cluster.restart_with(2, token);
+    let forced = StartOptions { is_new_cluster: true, ..StartOptions::default() };
+    let program = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+    cluster.machine(1).start(program, forced).expect("the node starts");
+
+    eventually("node 2 rejects the offer", || {
+        cluster.log(1).contains("the peer has a join token").then_some(())
+    });
+    assert!(!cluster.data(1).join("identity").exists());
 }
 
 #[test]

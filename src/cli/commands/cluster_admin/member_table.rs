@@ -1,13 +1,24 @@
 //! The terminal output of `oarlock members list`. `oarlock status` shows roles in the same way.
 
-use oarlock_client::wire::{Member, Members};
+use oarlock_client::wire::Member;
+use serde::Serialize;
 
 use crate::cli::output::screen::{Screen, Style};
 use crate::cli::output::table::{Cell, Fit, Table, plain};
 
-pub(super) fn draw(list: &Members, screen: &Screen) -> String {
+/// The result of `oarlock members list`.
+#[derive(Serialize)]
+pub(super) struct MemberList {
+    pub(super) leader_id: Option<u64>,
+    pub(super) members: Vec<Member>,
+    /// The members that the responding node, usually the leader, cannot reach.
+    pub(super) silent: Vec<u64>,
+}
+
+pub(super) fn draw(list: &MemberList, screen: &Screen) -> String {
     let rows = list.members.iter().map(|member| {
         let lag = match member.lag_entries {
+            _ if list.silent.contains(&member.id) => (Style::Alarm, "unreachable".to_owned()),
             // Only the leader knows the lag.
             None => plain("-"),
             Some(0) => plain("0"),

@@ -14,7 +14,8 @@ use tokio::time::timeout;
 use crate::cli::cluster::diagnosis::NODE_DEADLINE;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::cluster::probe;
-use crate::cli::commands::cluster_admin::{member_table, status};
+use crate::cli::commands::cluster_admin::member_table::{self, MemberList};
+use crate::cli::commands::cluster_admin::status;
 use crate::cli::flags::duration::{self, ms};
 use crate::cli::output::time_format::span_ms;
 use crate::cli::{CliError, note};
@@ -32,7 +33,7 @@ const LEADER_DEADLINE: Duration = Duration::from_secs(3);
 /// Subcommands of `oarlock members`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum MembersCommand {
-    /// List the members, with their roles and replication lag
+    /// List the members, with their roles and replication lag, and mark unreachable ones
     List,
     /// Create a join token for a new node
     ///
@@ -109,6 +110,10 @@ pub(crate) async fn run(globals: &GlobalArgs, command: MembersCommand) -> Result
         MembersCommand::Replace { old, new, within } => {
             let change = retry_change(within, || client.replace_member(old, new)).await?;
             globals.show(&change, describe_change);
+            note(&format!(
+                "node {new} is now a voter. Unless it has the address of node {old}, update \
+                 `members` on all nodes, or a restore would wait for node {old}"
+            ));
         }
     }
     Ok(())
@@ -145,9 +150,9 @@ async fn list(globals: &GlobalArgs, client: &Client) -> Result<(), CliError> {
 async fn members_from_leader(
     globals: &GlobalArgs,
     client: &Client,
-) -> Result<Members, ClientError> {
+) -> Result<MemberList, ClientError> {
     // Only the leader's list includes the replication lag.
-    let first_response = client.members().await?;
+    let first_response = fetch_members(client).await?;
     if is_from_leader(&first_response) {
         return Ok(first_response);
     }
@@ -155,22 +160,27 @@ async fn members_from_leader(
     // The leader may be reachable from here at a different address than the one it advertises, so
     // all endpoints are queried too. A gateway must not be bypassed.
     let mut addresses = globals.addresses();
-    let Members { members, leader_id, .. } = &first_response;
+    let MemberList { members, leader_id, .. } = &first_response;
     if !globals.has_gateway()
         && let Some(leader) = members.iter().find(|member| Some(member.id) == *leader_id)
     {
         addresses.push(leader.api_address.clone());
     }
 
-    let requests = addresses
-        .iter()
-        .map(async |address| globals.client_at(address, LEADER_DEADLINE).members().await.ok());
+    let requests = addresses.iter().map(async |address| {
+        fetch_members(&globals.client_at(address, LEADER_DEADLINE)).await.ok()
+    });
     let mut responses = join_all(requests).await.into_iter().flatten();
     Ok(responses.find(is_from_leader).unwrap_or(first_response))
 }
 
+async fn fetch_members(client: &Client) -> Result<MemberList, ClientError> {
+    let (Members { leader_id, members }, silent) = client.members_and_silent().await?;
+    Ok(MemberList { leader_id, members, silent })
+}
+
 /// Only the leader reports the replication lag.
-fn is_from_leader(response: &Members) -> bool {
+fn is_from_leader(response: &MemberList) -> bool {
     response.members.iter().any(|member| member.lag_entries.is_some())
 }
 
@@ -312,7 +322,7 @@ fn describe_change(change: &MembersChanged) -> String {
     }
 }
 
-fn pipe_table(list: &Members) -> String {
+fn pipe_table(list: &MemberList) -> String {
     let mut text = format!("{:>6}  {:<8} {:<24} {:<24} BEHIND\n", "ID", "ROLE", "API", "PEERS");
     for member in &list.members {
         let (_, role) = member_table::role(member, list.leader_id);
@@ -320,9 +330,11 @@ fn pipe_table(list: &Members) -> String {
             Some(entries) => entries.to_string(),
             None => "-".to_owned(),
         };
+        // The mark comes last, so that scripts find the other columns in their places.
+        let mark = if list.silent.contains(&member.id) { "  unreachable" } else { "" };
         let _ = writeln!(
             text,
-            "{:>6}  {role:<8} {:<24} {:<24} {lag}",
+            "{:>6}  {role:<8} {:<24} {:<24} {lag}{mark}",
             member.id, member.api_address, member.peer_address
         );
     }

@@ -10,6 +10,7 @@ use oarlock_service::rpc::messages::{
     MembershipError, MembershipRequest, MembershipResponse, NodeId,
 };
 use oarlock_service::rpc::typed;
+use serde::Serialize;
 
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
@@ -17,11 +18,28 @@ use crate::http::wire::error::{ApiError, unexpected};
 use crate::http::wire::{body, problems, translate};
 use crate::net::http::json_response;
 
+/// The response of `GET /v1/members`: the nodes that belong to the cluster.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, schemars(rename = "Members"))]
+pub(crate) struct MembersResponse {
+    #[serde(flatten)]
+    members: Members,
+    /// The members that this node currently cannot reach.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    silent: Option<Vec<u64>>,
+}
+
 pub(crate) fn list(request: &ApiRequest) -> Result<Response, ApiError> {
     request.query(&[])?;
-    let cluster = translate::cluster(&request.app.service.node_state());
+    let state = request.app.service.node_state();
+    let cluster = translate::cluster(&state);
     let members = Members { leader_id: cluster.leader_id, members: cluster.members };
-    Ok(json_response(&members))
+    let silent = state.status.answering.as_ref().map(|reachable| {
+        let ids = members.members.iter().map(|member| member.id);
+        ids.filter(|id| *id != state.status.node_id && !reachable.contains(id)).collect()
+    });
+    Ok(json_response(&MembersResponse { members, silent }))
 }
 
 pub(crate) async fn invite(mut request: ApiRequest) -> Result<Response, ApiError> {
@@ -76,7 +94,24 @@ fn node_id(request: &ApiRequest) -> Result<NodeId, ApiError> {
 }
 
 async fn change(app: &App, request: MembershipRequest) -> Result<(), ApiError> {
-    match app.call_leader(typed::members(request)).await?.body {
+    let replacement = match request {
+        MembershipRequest::Replace { old, new } => Some((old, new)),
+        _ => None,
+    };
+    let response = app.call_leader(typed::members(request)).await?.body;
+
+    // The leader rejects the replacement of a learner by a voter as if the voter were unknown.
+    if let Some((old, new)) = replacement
+        && response == MembershipResponse::Rejected(MembershipError::NoSuchMember(new))
+        && app.service.status().members.iter().any(|member| member.id == new)
+    {
+        return Err(ApiError::bad_request(format!(
+            "node {old} is a learner and node {new} is a voter, so the IDs are probably swapped; \
+             specify the member to remove first, and then its replacement"
+        )));
+    }
+
+    match response {
         MembershipResponse::Rejected(error) => Err(membership_error(&error)),
         MembershipResponse::Changed
         | MembershipResponse::Invited { .. }

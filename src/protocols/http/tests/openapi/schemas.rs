@@ -12,6 +12,7 @@ use serde_json::{Map, Value, json};
 
 use crate::http::handlers::failures::FailureResponse;
 use crate::http::handlers::locks::ForceReleaseResponse;
+use crate::http::handlers::members::MembersResponse;
 use crate::http::handlers::node::ClusterResponse;
 use crate::http::wire::error;
 use crate::http::wire::problems::PROBLEMS;
@@ -134,7 +135,7 @@ fn add_responses(responses: &mut SchemaGenerator) {
     responses.subschema_for::<wire::BackupProgress>();
     responses.subschema_for::<wire::Level>();
     responses.subschema_for::<wire::Stoppages>();
-    responses.subschema_for::<wire::Members>();
+    responses.subschema_for::<MembersResponse>();
     responses.subschema_for::<wire::Invitation>();
     responses.subschema_for::<wire::MembersChanged>();
     responses.subschema_for::<wire::IssuedToken>();
