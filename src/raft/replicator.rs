@@ -55,6 +55,7 @@ use oarlock_service::rpc::command_info::CommandInfo;
 use oarlock_service::rpc::messages::{
     MembershipError, NodeId, RpcRequest, RpcResponse, TransferResult,
 };
+use oarlock_storage::blocking::blocking;
 use oarlock_storage::mutex::lock;
 use oarlock_storage::snapshot::SnapshotFile;
 use oarlock_storage::state_machine::{MachineHandle, RaftHandle};
@@ -568,7 +569,7 @@ impl Replicator for RaftReplicator {
         Box::pin(self.change(change))
     }
 
-    /// Returns a snapshot that includes the entry at `applied_index`, and has one built if
+    /// Returns an intact snapshot that includes the entry at `applied_index`, and has one built if
     /// necessary. Fails only if the node is stopping.
     fn backup(&self, applied_index: u64) -> BoxFuture<'_, Result<Backup, ProposeError>> {
         Box::pin(async move {
@@ -584,6 +585,7 @@ impl Replicator for RaftReplicator {
             loop {
                 if let Some(file) = snapshots.current()
                     && has_reached(file.meta().last_log_id, applied_index)
+                    && let Ok(file) = blocking(move || file.check().map(|()| file)).await
                 {
                     return Ok(as_backup(file));
                 }

@@ -340,6 +340,22 @@ async fn backup_contains_all_acknowledged_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn backup_replaces_truncated_snapshot() {
+    let disk = Disk::new();
+    let node = Node::alone(&disk).await;
+    let applied_index = node.replicator.status().applied_index;
+    node.replicator.backup(applied_index).await.expect("a first backup");
+    for entry in std::fs::read_dir(disk.dir.path().join("snapshots")).expect("a directory") {
+        std::fs::write(entry.expect("a snapshot").path(), b"short").expect("truncated");
+    }
+
+    let backup = node.replicator.backup(applied_index).await.expect("a second backup");
+    let mut bytes = vec![0; usize::try_from(backup.bytes).expect("a small file")];
+    (backup.read_at)(&mut bytes, 0).expect("the backup is complete");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn leadership_is_not_transferred_to_unresponsive_voter() {
     let disk = Disk::new();
     let node = Node::alone(&disk).await;
