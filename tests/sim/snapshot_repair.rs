@@ -17,7 +17,7 @@ fn follower_catches_up_although_leaders_snapshot_is_corrupt() {
     // The leader purges the entries that the follower lacks.
     let (survival, away_ms) = (Survival::Everything, 10 * TIMEOUT_MS);
     fixture.cluster.step(HEALING, &Step::Crash { node: follower, survival, away_ms });
-    let files = fixture.cluster.snapshot_files(leader).clone();
+    let files = fixture.cluster.hardware(leader).snapshots.clone();
     let renamed = files.renamed();
     assert!(fixture.runs_until(TIMEOUT_MS, |_| files.renamed() >= renamed + 4), "no snapshots");
 

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use oarlock_core::command::{Claims, Command, Operation};
 use oarlock_core::ids::{LeaseId, LockName};
-use oarlock_core::snapshot::RowKey;
+use oarlock_core::snapshot::{Row, RowKey};
 use oarlock_service::replicator::{ClusterStatus, Replicator as _};
 use oarlock_service::rpc::alarm::Alarm;
+use oarlock_storage::codec;
 
 use crate::disk::Survival;
 use crate::fault_coverage::HEALING;
@@ -23,8 +24,10 @@ const REPORT_MS_MAX: u64 = 30_000;
 const LEASES: u64 = 100;
 const RENEWAL_INTERVAL_MS: u64 = 25;
 
-/// The lease that the diverged member loses. It is not renewed.
-const LOST_LEASE: u64 = LEASES + 1;
+/// The lease that is damaged on the diverged member. It is not renewed.
+const DAMAGED_LEASE: u64 = LEASES + 1;
+
+type Rows = Vec<(RowKey, Row)>;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Load {
@@ -51,6 +54,21 @@ fn acquire(lease: u64) -> Command {
     acquire.into()
 }
 
+fn lose_lock(rows: &mut Rows) {
+    let lost = [RowKey::Lock(lock_of(DAMAGED_LEASE)), RowKey::Lease(LeaseId(DAMAGED_LEASE.into()))];
+    rows.retain(|(key, _)| !lost.contains(key));
+}
+
+/// Flips a bit in the owner of a lease. No counter changes, so only a hash of the rows reveals it.
+fn change_owner(rows: &mut Rows) {
+    let lease = RowKey::Lease(LeaseId(DAMAGED_LEASE.into()));
+    let (_, row) = rows.iter_mut().find(|(key, _)| *key == lease).expect("the lease is held");
+    let mut bytes = codec::encode(&*row);
+    let owner_at = bytes.windows(6).position(|word| word == b"runner").expect("an owner");
+    bytes[owner_at] ^= 1;
+    *row = codec::decode(&bytes).expect("a row");
+}
+
 impl Scenario {
     /// Starts a cluster in which all leases are held, and whose leader is `round_trip_ms` away from
     /// both followers.
@@ -62,10 +80,11 @@ impl Scenario {
         let leader = fixture.cluster.serving().expect("it serves");
         let mut scenario = Self { fixture, load: Load::Idle, leader, follower: leader % 3 + 1 };
 
-        scenario.propose((1..=LOST_LEASE).map(acquire).collect());
+        scenario.propose((1..=DAMAGED_LEASE).map(acquire).collect());
         let are_held = |it: &Self| {
             let mut machines = it.fixture.cluster.machines();
-            machines.all(|machine| machine.with(|state| state.totals().leases_held) == LOST_LEASE)
+            machines
+                .all(|machine| machine.with(|state| state.totals().leases_held) == DAMAGED_LEASE)
         };
         assert!(scenario.runs_until(TIMEOUT_MS, are_held), "the locks are not granted");
 
@@ -106,22 +125,21 @@ impl Scenario {
         process.replicator.status()
     }
 
-    /// Restarts the follower from a snapshot that has valid checksums, but lacks a held lock.
-    fn lose_lock(&mut self) {
+    /// Restarts the follower from a snapshot that has valid checksums, but damaged rows.
+    fn diverge(&mut self, damage: fn(&mut Rows)) {
         // A restart prefers the state store, unless the snapshot is newer.
         let node = self.follower;
         self.propose(vec![Operation::Advance.into()]);
         let is_store_behind = |it: &Self| {
             let machine = &it.fixture.cluster.process(node).machine;
-            machine.sums().iter().all(|(key, _)| *key < machine.applied_hash_key())
+            machine.sums().iter().all(|(key, _)| *key != machine.applied_hash_key())
         };
         assert!(self.runs_until(TIMEOUT_MS, is_store_behind));
 
         let machine = &self.fixture.cluster.process(node).machine;
-        let (mut rows, position): (Vec<_>, _) =
+        let (mut rows, position): (Rows, _) =
             machine.with_position(|state, position| (state.rows().collect(), position.clone()));
-        let lost = [RowKey::Lock(lock_of(LOST_LEASE)), RowKey::Lease(LeaseId(LOST_LEASE.into()))];
-        rows.retain(|(key, _)| !lost.contains(key));
+        damage(&mut rows);
         let snapshots = machine.snapshots();
         let writer = snapshots.begin(position, rows.len() as u64).expect("a file");
         snapshots.put(&writer.write_all(rows.into_iter()).expect("written")).expect("renamed");
@@ -129,9 +147,9 @@ impl Scenario {
         self.step(&Step::Crash { node, survival: Survival::Everything, away_ms: 1 });
     }
 
-    /// Asserts that the leader reports a follower that has lost a lock, and no other member.
-    fn assert_difference_is_reported(&mut self) {
-        self.lose_lock();
+    /// Asserts that the leader reports a follower with this damage, and no other member.
+    fn assert_is_reported(&mut self, damage: fn(&mut Rows)) {
+        self.diverge(damage);
         let is_reported = |it: &Self| !it.status(it.leader).different().is_empty();
         assert!(self.runs_until(REPORT_MS_MAX, is_reported), "the difference is not reported");
         assert_eq!(self.status(self.leader).different(), [self.follower]);
@@ -140,36 +158,42 @@ impl Scenario {
 
 #[test]
 fn difference_is_reported_when_idle() {
-    Scenario::new(Load::Idle, 0).assert_difference_is_reported();
+    Scenario::new(Load::Idle, 0).assert_is_reported(change_owner);
 }
 
 #[test]
 fn difference_is_reported_at_full_load() {
-    Scenario::new(Load::Full, 0).assert_difference_is_reported();
+    Scenario::new(Load::Full, 0).assert_is_reported(change_owner);
 }
 
 #[test]
 fn difference_is_reported_at_round_trip_of_250_ms() {
     for load in [Load::Idle, Load::Full] {
-        Scenario::new(load, 250).assert_difference_is_reported();
+        Scenario::new(load, 250).assert_is_reported(change_owner);
     }
 }
 
 #[test]
-#[ignore = "slow: simulates a long time under load"]
-fn diverged_member_grants_nothing_as_leader_at_full_load() {
-    let mut scenario = Scenario::new(Load::Full, 0);
-    scenario.assert_difference_is_reported();
-    let (diverged, term) = (scenario.follower, scenario.fixture.term(scenario.leader));
+fn member_that_lost_a_lock_grants_nothing_as_leader_even_without_checkpoints() {
+    let mut scenario = Scenario::new(Load::Full, 250);
+    // Without a state store, the member has no hash of its rows, as if its flusher were starved.
+    scenario.fixture.cluster.hardware(scenario.follower).views.set_full(true, HEALING);
+    scenario.assert_is_reported(lose_lock);
+    let diverged = scenario.follower;
 
+    // A transfer fails if its target is still catching up.
+    scenario.runs_until(2_000, |_| false);
     scenario.step(&Step::Transfer { to: diverged });
+    let is_elected = |it: &Scenario| it.status(diverged).leader_id == Some(diverged);
+    assert!(scenario.runs_until(REPORT_MS_MAX, is_elected), "the transfer has failed");
+
     let has_handed_back = |it: &Scenario| {
         let Some(leader) = it.fixture.cluster.serving() else { return false };
         let process = it.fixture.cluster.process(leader);
         let _inside = process.handle.enter();
         let may_grant = !process.replicator.alarms().contains(&Alarm::StatesDiffer);
         assert!(leader != diverged || !may_grant, "the diverged member may grant locks");
-        leader != diverged && it.fixture.term(leader) >= term + 2
+        leader != diverged
     };
     assert!(scenario.runs_until(REPORT_MS_MAX, has_handed_back), "it remains the leader");
 }

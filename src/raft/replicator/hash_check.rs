@@ -9,6 +9,9 @@
 //! it. Otherwise it raises the `states-differ` alarm, and transfers leadership if a quorum agrees
 //! with another member.
 //!
+//! Members also send *summaries*, which cover only the counters of the state, but are never late.
+//! They can reveal a difference, but equal summaries do not count as a comparison.
+//!
 //! A member that cannot be compared raises no alarm. The leader reports when it last compared each
 //! voter, so that a missing comparison is not mistaken for agreement.
 
@@ -21,7 +24,7 @@ use oarlock_service::replicator::Comparison;
 use oarlock_service::rpc::alarm::Alarm;
 use oarlock_service::rpc::messages::{NodeId, ResponseBody, RpcRequest, RpcResponse};
 use oarlock_storage::mutex::lock;
-use oarlock_storage::state_machine::StateHash;
+use oarlock_storage::state_machine::{SUMMARY_FLAG, StateHash};
 use tokio::time::Instant;
 
 use super::RaftReplicator;
@@ -44,8 +47,8 @@ pub(super) struct HashCheckResult {
     pub(super) different: BTreeSet<NodeId>,
     /// Whether some member differs and no quorum agrees with the leader.
     pub(super) lacks_quorum: bool,
-    /// A differing member with which a quorum agrees, and which should therefore be the leader.
-    successor: Option<NodeId>,
+    /// The differing members with which a quorum agrees. One of them should be the leader.
+    successors: Vec<NodeId>,
 }
 
 /// The leader's latest comparison with one voter.
@@ -101,19 +104,35 @@ fn evaluate(leader: NodeId, hashes: &MemberHashes, voters: &BTreeSet<NodeId>) ->
 
     // Missing hashes alone raise no alarm, because the members may run an older release.
     if different.is_empty() || quorum_agrees_with(leader, hashes, voters) {
-        return HashCheckResult { different, lacks_quorum: false, successor: None };
+        return HashCheckResult { different, lacks_quorum: false, successors: Vec::new() };
     }
 
-    let successor = different
+    let successors = different
         .iter()
         .copied()
-        .find(|&id| voters.contains(&id) && quorum_agrees_with(id, hashes, voters));
-    HashCheckResult { different, lacks_quorum: true, successor }
+        .filter(|&id| voters.contains(&id) && quorum_agrees_with(id, hashes, voters))
+        .collect();
+    HashCheckResult { different, lacks_quorum: true, successors }
 }
 
 /// Returns whether any member differs from the leader, in which case all voters have to be queried.
 fn any_differs(leader: NodeId, hashes: &MemberHashes) -> bool {
     hashes.keys().any(|&id| agree(hashes, leader, id) == Some(false))
+}
+
+/// Selects either the summaries or the hashes of the rows.
+fn select(responses: &MemberHashes, summaries: bool) -> MemberHashes {
+    let mut selected = responses.clone();
+    for hashes in selected.values_mut() {
+        hashes.retain(|(key, _)| (key & SUMMARY_FLAG != 0) == summaries);
+    }
+    selected
+}
+
+/// Returns the hashes that decide a check: those of the rows, unless only the summaries differ.
+fn deciding_hashes(leader: NodeId, responses: &MemberHashes) -> MemberHashes {
+    let (rows, summaries) = (select(responses, false), select(responses, true));
+    if any_differs(leader, &summaries) && !any_differs(leader, &rows) { summaries } else { rows }
 }
 
 /// Like [`evaluate`], but a voter that differed in the previous check still counts as different
@@ -206,10 +225,12 @@ impl RaftReplicator {
     /// help. A member that is down or runs an older release does not cause a retry.
     async fn check_hashes(&self, scope: CheckScope) -> bool {
         let voters = self.voter_ids();
-        let hashes = self.collect_hashes(&voters, scope).await;
-        let is_comparable = hashes.keys().all(|&id| agree(&hashes, self.node_id, id).is_some());
-        self.record_comparisons(&hashes);
+        let responses = self.collect_hashes(&voters, scope).await;
+        let rows = select(&responses, false);
+        let is_comparable = rows.keys().all(|&id| agree(&rows, self.node_id, id).is_some());
+        self.record_comparisons(&rows);
 
+        let hashes = deciding_hashes(self.node_id, &responses);
         let previous = lock(&self.hash_check).clone();
         self.apply_hash_check(reevaluate(previous, self.node_id, &hashes, &voters)).await;
         is_comparable
@@ -242,7 +263,9 @@ impl RaftReplicator {
         let mut requests: FuturesUnordered<_> =
             other_voters.map(|id| self.fetch_hashes(id, scope)).collect();
 
-        while hashes.len() < responses_min || any_differs(self.node_id, &hashes) {
+        while hashes.len() < responses_min
+            || any_differs(self.node_id, &deciding_hashes(self.node_id, &hashes))
+        {
             let Some((id, response)) = requests.next().await else { break };
             if let Some(member_hashes) = response {
                 hashes.insert(id, member_hashes);
@@ -277,7 +300,11 @@ impl RaftReplicator {
             return;
         }
 
-        let HashCheckResult { different, lacks_quorum, successor } = result;
+        let HashCheckResult { different, lacks_quorum, successors } = result;
+        // A transfer to a lagging member fails, and this node would be elected again and again.
+        let least_behind = self.successors().into_iter().find(|id| successors.contains(id));
+        let successor = least_behind.or(successors.first().copied());
+
         if different.is_empty() {
             tracing::info!("the state hashes of all members match again");
         } else if !lacks_quorum {
@@ -329,20 +356,43 @@ mod tests {
         let outvoted = HashCheckResult {
             different: BTreeSet::from([2, 3]),
             lacks_quorum: true,
-            successor: Some(2),
+            successors: vec![2, 3],
         };
         assert_eq!(result([same, other, other]), outvoted);
-        assert_eq!(result([same, other, third]), HashCheckResult { successor: None, ..outvoted });
-        let alone =
-            HashCheckResult { different: BTreeSet::from([2]), lacks_quorum: true, successor: None };
+        assert_eq!(
+            result([same, other, third]),
+            HashCheckResult { successors: Vec::new(), ..outvoted }
+        );
+        let alone = HashCheckResult {
+            different: BTreeSet::from([2]),
+            lacks_quorum: true,
+            successors: Vec::new(),
+        };
         assert_eq!(result([same, other, &[]]), alone, "node 3 may be down");
+    }
+
+    #[test]
+    fn summaries_decide_only_if_they_alone_differ() {
+        let own = vec![(9, 5), (SUMMARY_FLAG + 20, 1)];
+        let verdict = |other: &[StateHash]| {
+            let responses = MemberHashes::from([(1, own.clone()), (2, other.to_vec())]);
+            agree(&deciding_hashes(1, &responses), 1, 2)
+        };
+        assert_eq!(verdict(&own), Some(true));
+        assert_eq!(verdict(&[(9, 5)]), Some(true), "an older release sends no summaries");
+        assert_eq!(verdict(&[(9, 5), (SUMMARY_FLAG + 20, 2)]), Some(false));
+        assert_eq!(verdict(&[(9, 6), (SUMMARY_FLAG + 20, 1)]), Some(false));
+        assert_eq!(verdict(&[(SUMMARY_FLAG + 20, 1)]), None, "the rows were not compared");
     }
 
     #[test]
     fn alarm_about_unresponsive_member_ends_only_when_a_quorum_agrees() {
         let voters = BTreeSet::from([1, 2, 3]);
-        let before =
-            HashCheckResult { different: BTreeSet::from([2]), lacks_quorum: true, successor: None };
+        let before = HashCheckResult {
+            different: BTreeSet::from([2]),
+            lacks_quorum: true,
+            successors: Vec::new(),
+        };
         let own = (1, vec![(1_024, 5)]);
         let after = |other| reevaluate(before.clone(), 1, &[own.clone(), other].into(), &voters);
         assert_eq!(after((3, vec![])), before);

@@ -31,6 +31,9 @@
 //!
 //! At each checkpoint the flusher records the checksum of all rows as a [`StateHash`]. The leader
 //! compares these hashes between members to detect a replica whose state has diverged.
+//!
+//! On a saturated host, the flusher can be a minute behind. Apply therefore also records a
+//! *summary* every second: a hash of the state's counters, which reveals a lost lock at any load.
 
 pub(crate) mod flush_queue;
 pub(crate) mod flusher;
@@ -49,13 +52,14 @@ use futures_util::{Stream, StreamExt};
 use oarlock_core::event::Event;
 use oarlock_core::machine::{ApplyResult, Machine};
 use oarlock_core::outcome::Outcome;
+use oarlock_core::query::Totals;
 use oarlock_core::snapshot::ROW_VERSION;
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::{oneshot, watch};
 
 use crate::log::Fatal;
-use crate::snapshot::{SnapshotFile, Snapshots};
+use crate::snapshot::{SnapshotFile, Snapshots, checksum};
 use crate::state_machine::flush_queue::{FlushTask, MachineState};
 use crate::state_store::flusher_thread::FlusherThread;
 use crate::types::{
@@ -94,6 +98,7 @@ pub(crate) struct SharedMachine {
     is_store_hung: AtomicBool,
     pub(crate) flusher: Mutex<Option<FlusherThread>>,
     hashes: Mutex<VecDeque<StateHash>>,
+    summaries: Mutex<VecDeque<StateHash>>,
     /// Number of rows that the flusher must still write to produce a snapshot of the state store.
     rows_remaining: AtomicU64,
 }
@@ -111,6 +116,16 @@ fn hash_key(row_version: u8, index: u64) -> u64 {
     // Version 1 uses the plain index, for compatibility with releases that have no other version.
     u64::from(row_version.saturating_sub(1)) << 56 | index
 }
+
+/// Set in the key of a [`StateHash`] that is a summary. It is sent to peers. No log index is this
+/// high, so releases before 0.5.0 find no hash to compare with a summary.
+pub const SUMMARY_FLAG: u64 = 1 << 55;
+
+/// Lease time between two summaries. Members must agree on it, and on the hashed counters.
+const SUMMARY_PERIOD_US: u64 = 1_000_000;
+
+/// Number of recent summaries to retain, which covers a minute.
+const SUMMARIES_KEPT: usize = 64;
 
 /// Number of recent state hashes to retain. A node makes up to five checkpoints per second, and one
 /// per 1,024 entries. This covers several hash points, so a slower member can still be compared.
@@ -138,6 +153,7 @@ impl SharedMachine {
             is_store_hung: AtomicBool::new(false),
             flusher: Mutex::new(None),
             hashes: Mutex::default(),
+            summaries: Mutex::default(),
             rows_remaining: AtomicU64::new(0),
         })
     }
@@ -177,8 +193,14 @@ impl SharedMachine {
 
     fn apply(&self, entry: &LogEntry) -> io::Result<ApplyResult> {
         let mut state = self.lock();
+        let period_before = state.machine.now().0 / SUMMARY_PERIOD_US;
         match apply_to(&mut state, entry) {
             Ok(applied) => {
+                // A leadership starts with a blank entry, and compares the states before it serves.
+                let is_new_period = state.machine.now().0 / SUMMARY_PERIOD_US != period_before;
+                if is_new_period || matches!(entry.payload, EntryPayload::Blank) {
+                    self.record_summary(&state.machine, entry.log_id.index);
+                }
                 if state.on_applied() {
                     self.state.notify();
                 }
@@ -200,6 +222,18 @@ impl SharedMachine {
             hashes.pop_front();
         }
         hashes.push_back((hash_key(ROW_VERSION, index_of(position.last_log_id)), row_sum));
+    }
+
+    fn record_summary(&self, machine: &Machine, index: u64) {
+        let Totals { locks, leases_held, leases_waiting, sessions, .. } = machine.totals();
+        let counters = [machine.revision().0, locks, leases_held, leases_waiting, sessions];
+        let summary = checksum::hash(&[counters.map(u64::to_le_bytes).as_flattened()]);
+
+        let mut summaries = lock(&self.summaries);
+        if summaries.len() == SUMMARIES_KEPT {
+            summaries.pop_front();
+        }
+        summaries.push_back((SUMMARY_FLAG | hash_key(ROW_VERSION, index), summary));
     }
 
     pub(crate) fn mark_store_hung(&self) {
@@ -359,9 +393,11 @@ impl MachineHandle {
         let _ = self.shared.entry_sink.set(sink);
     }
 
-    /// Returns the state hashes of the recent checkpoints, oldest first.
+    /// Returns the state hashes of the recent checkpoints and the recent summaries, in key order.
     pub fn sums(&self) -> Vec<StateHash> {
-        lock(&self.shared.hashes).iter().copied().collect()
+        let mut sums: Vec<_> = lock(&self.shared.hashes).iter().copied().collect();
+        sums.extend(lock(&self.shared.summaries).iter());
+        sums
     }
 
     /// Returns the key that a [`StateHash`] of the current state has.

@@ -3,10 +3,10 @@
 
 mod copied_disks;
 mod copy_faults;
+mod hardware;
 mod members;
 mod progress;
 mod recovery;
-mod snapshot_files;
 mod stable_periods;
 mod steps;
 
