@@ -239,6 +239,7 @@ fn run_partial_fault(cluster: &mut Cluster, users: &mut Users, random: &mut Rand
     users.start_patient_jobs();
     let fault = cluster.common.coverage.plan(partial::KIND);
     let steps = partial::plan(random, &members, leader);
+    let leaders_max = cluster.leaders + partial::leader_changes_max(&steps);
     for elapsed_ms in 0..PARTIAL_FAULT_LEAD_MS + partial::DURATION_MS {
         if !is_passing(cluster) {
             break;
@@ -248,6 +249,10 @@ fn run_partial_fault(cluster: &mut Cluster, users: &mut Users, random: &mut Rand
         }
         cluster.tick();
         users.tick(1);
+    }
+    if cluster.leaders > leaders_max {
+        let why = format!("stability: the leader keeps changing after {steps:?}");
+        lock(&cluster.common.oracle).report_violation(why);
     }
     cluster.heal();
     users.stop();

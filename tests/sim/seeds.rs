@@ -163,7 +163,9 @@ fn check(seeds: &Seeds, sum: &Sum) -> String {
         missed.extend(sum.tally.never(faults::kinds(), are_long));
     }
     if sum.runs >= PAIR_COVERAGE_MIN_SEEDS && are_long {
-        missed.extend(sum.tally.never_met(faults::kinds()));
+        // Only the real client runs during a partial fault, and its renewals are not observed.
+        let kinds = faults::kinds().filter(|kind| *kind != faults::partial::KIND);
+        missed.extend(sum.tally.never_met(kinds));
     }
     if !missed.is_empty() {
         let _infallible = writeln!(text, "must be reached and was not: {missed:#?}");

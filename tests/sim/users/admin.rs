@@ -1,9 +1,9 @@
-//! The administrator, who prepares the cluster, and looks for leftovers at the end.
+//! The administrator, who prepares the cluster, and inspects it at the end.
 
 use serde_json::json;
 
 use super::connection::Connection;
-use super::jobs::HELD_LOCK;
+use super::jobs::{HELD_LOCK, SCHEDULED_LOCK};
 use super::wire::{Request, Response};
 use super::{UserEnv, jwt, sleep_ms};
 use crate::node::admin_token;
@@ -53,8 +53,16 @@ impl Admin {
         self.connection.post("/v1/tokens", json!({"name": "users"})).await.text("/access_token")
     }
 
+    pub(super) async fn run_final_checks(mut self) {
+        self.wait_until_nothing_is_left().await;
+
+        let history = Request::http(format!("GET /v1/history/{SCHEDULED_LOCK}"), "");
+        let history = self.connection.send_until(&history, Response::is_success).await;
+        self.env.oracle().check_runs(&history.json("/grants"));
+    }
+
     /// Lists the locks until nothing is held or queued for a client that has gone.
-    pub(super) async fn wait_until_nothing_is_left(mut self) {
+    async fn wait_until_nothing_is_left(&mut self) {
         let list = Request::http("GET /v1/locks?limit=100", "");
         loop {
             let listing = self.connection.send_until(&list, Response::is_success).await;

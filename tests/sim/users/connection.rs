@@ -21,6 +21,9 @@ const TIMEOUTS_MS: [u64; 5] = [500, 1_000, 2_000, 5_000, 30_000];
 /// The delay before the retry of a failed request.
 const BACKOFF_MS: u64 = 150;
 
+/// A node that cannot catch up within 1.5 s lists credentials from its own state.
+const CURRENT_LIST_MS_MAX: u64 = 1_400;
+
 pub(super) struct Connection {
     pub(super) env: UserEnv,
     balancer: Balancer,
@@ -40,6 +43,13 @@ struct OpenConnection {
     socket: BufReader<Socket>,
     port: u16,
     marked_down: CancellationToken,
+}
+
+impl OpenConnection {
+    /// Like redis-py and Go, the client notices that an idle connection was closed.
+    fn is_usable(&mut self) -> bool {
+        !self.marked_down.is_cancelled() && self.socket.fill_buf().now_or_never().is_none()
+    }
 }
 
 /// The reason why a request has no response.
@@ -72,6 +82,22 @@ impl Connection {
 
     pub(super) fn close(&mut self) {
         self.open = None;
+    }
+
+    /// Makes the client reuse its connection whenever it can.
+    pub(super) fn keep_open(&mut self) {
+        self.close_per_mille = 0;
+    }
+
+    /// Sends a request that depends on the state of the previous request's connection.
+    pub(super) async fn send_without_reconnect(
+        &mut self,
+        request: &Request,
+    ) -> Result<Response, SendError> {
+        if !self.open.as_mut().is_some_and(OpenConnection::is_usable) {
+            return Err(SendError::NotSent);
+        }
+        self.send(request).await
     }
 
     pub(super) async fn send(&mut self, request: &Request) -> Result<Response, SendError> {
@@ -120,6 +146,20 @@ impl Connection {
         }
     }
 
+    /// Reads a list of credentials until it is certainly current.
+    pub(super) async fn read_current_list(&mut self, request: &Request) -> Response {
+        loop {
+            let sent_at = self.env.now.ms();
+            if let Ok(response) = self.send(request).await
+                && response.is_success()
+                && self.env.now.ms() < sent_at + CURRENT_LIST_MS_MAX
+            {
+                return response;
+            }
+            Self::back_off().await;
+        }
+    }
+
     /// Posts a body until that succeeds.
     pub(super) async fn post(&mut self, path: &str, body: serde_json::Value) -> Response {
         self.send_until(&Request::http(format!("POST {path}"), body), Response::is_success).await
@@ -130,11 +170,9 @@ impl Connection {
     }
 
     async fn reuse_or_connect(&mut self, port: u16) -> Option<OpenConnection> {
-        // Like redis-py and Go, the client notices that an idle connection was closed.
         if let Some(mut open) = self.open.take()
             && open.port == port
-            && !open.marked_down.is_cancelled()
-            && open.socket.fill_buf().now_or_never().is_none()
+            && open.is_usable()
         {
             return Some(open);
         }

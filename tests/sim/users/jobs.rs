@@ -3,10 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use oarlock_client::{Client, Connector, Identity, LockBuilder, LockGuard, Loss, Options};
+use oarlock_client::wire::{AcquireManyRequest, ClaimRequest, TtlMs, WithTerms};
+use oarlock_client::{
+    Client, Connector, Identity, LockBuilder, LockGuard, Loss, Options, tick_of_now,
+};
 use tokio::time::{sleep, timeout};
 
-use super::oracle::Work;
+use super::oracle::{Mode, Work};
 use super::process::UserProcess;
 use super::{UserEnv, jwt, sleep_ms};
 use crate::net::{API_PORT, CLUSTER_NAME};
@@ -14,6 +17,10 @@ use crate::random::Random;
 
 /// A lock that the administrator holds throughout the run, like a long deployment.
 pub(super) const HELD_LOCK: &str = "held";
+
+/// The lock of a job that all hosts start, of which one may run in each period.
+pub(super) const SCHEDULED_LOCK: &str = "work-cron";
+const PERIOD: Duration = Duration::from_secs(2);
 
 const LOCKS: [&str; 4] = ["work-a", "work-b", "work-c", HELD_LOCK];
 const PATIENT_LOCKS: [&str; 3] = ["work-x", "work-y", "work-z"];
@@ -122,7 +129,8 @@ impl Settings {
 /// One job: it acquires a lock, works, and releases the lock.
 struct Job {
     owner: String,
-    lock: &'static str,
+    locks: Vec<&'static str>,
+    mode: Mode,
     client: Client,
     /// A time at which its JWT has certainly expired.
     jwt_expired_at: Option<u64>,
@@ -147,6 +155,8 @@ impl JobRunner {
             let job = self.draw_job(&token, number, is_patient);
             if is_patient {
                 self.run_patient(&job).await;
+            } else if job.locks == [SCHEDULED_LOCK] {
+                self.run_scheduled(&job).await;
             } else {
                 self.run_impatient(&job).await;
             }
@@ -166,12 +176,51 @@ impl JobRunner {
         } else {
             (settings.shared_client.get_or_init(|| settings.new_client(token)).clone(), None)
         };
-        let (lock, work_ms) = if is_patient {
-            (*self.random.pick(&PATIENT_LOCKS), *self.random.pick(&[500, 3_000, 6_000, 30_000]))
+        let ((locks, mode), work_ms) = if is_patient {
+            let locks = vec![*self.random.pick(&PATIENT_LOCKS)];
+            ((locks, Mode::Exclusive), *self.random.pick(&[500, 3_000, 6_000, 30_000]))
         } else {
-            (*self.random.pick(&LOCKS), *self.random.pick(&[10, 200, 1_000, 5_000]))
+            (self.draw_locks(), *self.random.pick(&[10, 200, 1_000, 5_000]))
         };
-        Job { owner, lock, client, jwt_expired_at, work: Duration::from_millis(work_ms) }
+        Job { owner, locks, mode, client, jwt_expired_at, work: Duration::from_millis(work_ms) }
+    }
+
+    fn draw_locks(&mut self) -> (Vec<&'static str>, Mode) {
+        match self.random.within(0, 8) {
+            0 => (vec![SCHEDULED_LOCK], Mode::Exclusive),
+            1 => (self.random.some_of(&LOCKS), Mode::Exclusive),
+            2 => (vec![*self.random.pick(&LOCKS[..2])], Mode::Shared),
+            _ => (vec![*self.random.pick(&LOCKS)], Mode::Exclusive),
+        }
+    }
+
+    /// Starts a scheduled job, which may be canceled. These are the steps of `Client::once`, whose
+    /// owner has the id of the real process.
+    async fn run_scheduled(&mut self, job: &Job) {
+        let mut claim = ClaimRequest::default();
+        SCHEDULED_LOCK.clone_into(&mut claim.name);
+        let mut start = WithTerms::<AcquireManyRequest>::default();
+        start.request.locks = vec![claim];
+        start.request.owner = job.owner.clone().into();
+        start.request.ttl_ms = TtlMs::Ms(*self.random.pick(&[1_000, 3_000]));
+        start.terms.once = Some(tick_of_now(PERIOD));
+        let acquire = async {
+            let (granted, trust) = job.client.acquire_locks(start, |_| {}).await.ok()?;
+            job.client.keep_for_job(granted.leases, trust, None).await.ok()
+        };
+
+        let sent_at = self.env.now.ms();
+        if let Ok(Some(guard)) = timeout(self.draw_patience(), acquire).await {
+            self.env.oracle().record_run(guard.token());
+            self.work(job, guard, sent_at).await;
+        }
+    }
+
+    /// Returns the time after which a job is canceled if it has no lock yet. Some are canceled while
+    /// their first request is in flight.
+    fn draw_patience(&mut self) -> Duration {
+        let ms_max = *self.random.pick(&[30, 12_000, 12_000, 12_000]);
+        Duration::from_millis(self.random.within(1, ms_max))
     }
 
     /// Runs a job with a short TTL, which may give up or cancel its wait.
@@ -184,8 +233,7 @@ impl JobRunner {
         }
 
         let sent_at = self.env.now.ms();
-        let patience = Duration::from_millis(self.random.within(100, 12_000));
-        if let Ok(Ok(guard)) = timeout(patience, request.acquire()).await
+        if let Ok(Ok(guard)) = timeout(self.draw_patience(), request.acquire()).await
             && self.work(job, guard, sent_at).await.is_some()
         {
             self.env.coverage.reach("a job that lost its lock");
@@ -195,7 +243,7 @@ impl JobRunner {
     /// Runs a job with the default TTL, which waits until it gets its lock.
     async fn run_patient(&mut self, job: &Job) {
         let sent_at = self.env.now.ms();
-        self.env.oracle().record_waiter(job.lock, &job.owner);
+        self.env.oracle().record_waiter(job.locks[0], &job.owner);
         let (env, owner) = (self.env.clone(), job.owner.clone());
         let request =
             job.request().wait(LONG_WAIT).on_queued(move |_| env.oracle().record_queued(&owner));
@@ -217,8 +265,18 @@ impl JobRunner {
 
     /// Works under the lock, and releases it. Returns the loss that has ended the work, if any.
     async fn work(&self, job: &Job, guard: LockGuard, sent_at: u64) -> Option<Loss> {
-        let work = Work::start(&self.env.oracle, job.lock, &job.owner, sent_at);
-        self.env.oracle().check_token(job.lock, guard.token());
+        let mut work = Vec::new();
+        for lease in guard.leases() {
+            work.push(Work::start(&self.env.oracle, &lease.lock, &job.owner, job.mode, sent_at));
+            // Shared holders start to work in any order.
+            if job.mode == Mode::Exclusive {
+                self.env.oracle().check_token(&lease.lock, lease.token);
+            }
+        }
+        if work.len() > 1 {
+            self.env.coverage.reach("a job with several locks");
+        }
+
         let loss = tokio::select! {
             biased;
             loss = guard.lost() => Some(loss),
@@ -242,7 +300,9 @@ impl JobRunner {
 impl Job {
     fn request(&self) -> LockBuilder {
         // The default has the id of the real process, which differs between runs.
-        self.client.lock(self.lock).owner(&self.owner).metadata("host", "simulated")
+        let request = self.client.locks(self.locks.iter().copied());
+        let request = request.owner(&self.owner).metadata("host", "simulated");
+        if self.mode == Mode::Shared { request.shared() } else { request }
     }
 }
 

@@ -5,17 +5,19 @@
 //!  jobs ───────── the real Rust client ──── DNS ──┐
 //!  pollers ─┬─ connection ── load balancer ───────┴─> net ─> listeners of the nodes
 //!  writers ─┤
+//!  counters ┤
 //!  visitors ┤
 //!  admin ───┘        what they saw ─> oracle
 //! ```
 //!
 //! `jobs` use the native API, and `pollers` take locks as the libraries of other protocols do.
-//! `writers` overwrite data without a lock, and `visitors` lose their credentials. Each seed turns
-//! on a random subset of them.
+//! `writers` and `counters` change data without a lock, and `visitors` lose their credentials. Each
+//! seed turns on a random subset of them.
 
 mod admin;
 mod balancer;
 mod connection;
+mod counters;
 mod jobs;
 mod jwt;
 mod oracle;
@@ -142,6 +144,10 @@ impl Users {
             let writer = Writer::new(register, self.connection(), self.random.fork());
             self.scripts.spawn(writer.run());
         }
+        for _ in 0..*self.random.pick(&[0, 0, 3]) {
+            let counter = counters::draw_numbers(self.connection(), self.random.fork());
+            self.scripts.spawn(counter);
+        }
     }
 
     fn connection(&mut self) -> Connection {
@@ -181,7 +187,7 @@ impl Workload for Users {
 
     fn start_final_checks(&mut self, _: &Cluster) {
         let admin = self.admin();
-        self.scripts.spawn(admin.wait_until_nothing_is_left());
+        self.scripts.spawn(admin.run_final_checks());
     }
 
     fn has_caught_up(&self, _: &Cluster) -> bool {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::connection::{Connection, SendError};
-use super::oracle::Work;
+use super::oracle::{Mode, Work};
 use super::recipes::Recipe;
 use super::wire::{Request, Response};
 use super::writers::{Register, read_version, write_version};
@@ -81,7 +81,8 @@ impl Poller {
         if self.time_left(sent_at).is_zero() {
             return;
         }
-        let _work = Work::start(&self.env.oracle, &self.recipe.lock(), id, sent_at);
+        let _work =
+            Work::start(&self.env.oracle, &self.recipe.lock(), id, Mode::Exclusive, sent_at);
         if self.recipe == Recipe::Terraform {
             return self.apply(id).await;
         }
@@ -96,6 +97,7 @@ impl Poller {
             let continues = is_long || self.random.per_mille(RENEWAL_PER_MILLE);
             let Some(renewal) = self.recipe.renew(handle).filter(|_| continues) else { return };
             let renewal_sent_at = self.env.now.ms();
+            let _in_flight = self.env.coverage.renewing();
             match timeout(self.time_left(renewed_at), self.connection.send(&renewal)).await {
                 Ok(Ok(response)) if self.recipe.is_renewed(&response) => {
                     renewed_at = renewal_sent_at;

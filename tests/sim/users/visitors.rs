@@ -13,6 +13,9 @@ use crate::random::Random;
 const ISSUER: &str = "guests";
 const JWT_VALID_S: u64 = 2;
 
+/// The TTL of a visitor's lock, which outlasts its access.
+const VISIT_TTL_MS: u64 = 15_000;
+
 /// The ways in which a visitor loses its access.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum AccessEnd {
@@ -57,14 +60,9 @@ impl Visitors {
 
     async fn visit(&mut self, name: &str, end: AccessEnd) {
         let token_id = self.give_access(name, end).await;
-        // A Redis connection keeps its permissions when its JWT expires.
-        let write = if end != AccessEnd::JwtExpired && self.random.per_mille(500) {
-            Request::redis(&["SET", "visit", "1", "PX", "100"])
-        } else {
-            Request::http("POST /v1/locks/visit", json!({"owner": name, "ttl_ms": 100}))
-        };
+        let (first_write, write) = self.draw_writes(name, end);
         let had_access =
-            self.visitor.send(&write).await.is_ok_and(|response| response.is_success());
+            self.visitor.send(&first_write).await.is_ok_and(|response| response.is_success());
         sleep_ms(self.random.within(100, 2_000)).await;
 
         self.end_access(name, end, &token_id).await;
@@ -83,6 +81,26 @@ impl Visitors {
             }
             sleep_ms(self.random.within(0, 1_000)).await;
         }
+    }
+
+    /// Returns a write that the visitor sends while it has access, and one that must fail later.
+    fn draw_writes(&mut self, name: &str, end: AccessEnd) -> (Request, Request) {
+        // A Redis connection keeps its permissions when its JWT expires.
+        if end != AccessEnd::JwtExpired && self.random.per_mille(500) {
+            let write = Request::redis(&["SET", "visit", "1", "PX", "100"]);
+            return (write.clone(), write);
+        }
+
+        // An expired JWT may continue the work under its lock, but may get nothing more.
+        let acquire = |lock: &str, body| Request::http(format!("POST /v1/locks/{lock}"), body);
+        let own_lock = json!({"as": name, "ttl_ms": VISIT_TTL_MS});
+        let later_writes = [
+            acquire("visit", json!({"owner": name, "ttl_ms": 100})),
+            acquire(name, json!({"as": name, "ttl_ms": null})),
+            acquire(name, json!({"as": name, "ttl_ms": 100, "override": "urgent"})),
+            acquire(name, json!({"as": name, "ttl_ms": 100, "take_over": "urgent", "now": true})),
+        ];
+        (acquire(name, own_lock), self.random.pick(&later_writes).clone())
     }
 
     /// Returns the id of the visitor's access token, which is empty for a JWT.
@@ -139,9 +157,7 @@ impl Visitors {
         let mut nodes = Vec::new();
         for _ in 0..self.env.nodes.len() {
             self.admin.close();
-            self.admin
-                .send_until(&Request::http("GET /v1/issuers", ""), Response::is_success)
-                .await;
+            self.admin.read_current_list(&Request::http("GET /v1/issuers", "")).await;
             nodes.push(self.admin.last_node);
         }
         nodes

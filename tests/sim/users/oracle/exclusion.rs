@@ -1,5 +1,5 @@
-//! P1 and P2, as users see them: no two clients work under one lock, and each has a higher fencing
-//! token than the previous one.
+//! P1 and P2, as users see them: no client works under a lock beside an exclusive holder, and each
+//! exclusive holder has a higher fencing token than the previous one.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -7,10 +7,17 @@ use std::sync::{Arc, Mutex};
 use super::UserOracle;
 use crate::trace::lock;
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mode {
+    Exclusive,
+    Shared,
+}
+
 #[derive(Default)]
 pub(super) struct Holders {
-    /// The time at which each working client has sent its acquire, by lock and client.
-    working: BTreeMap<(String, String), u64>,
+    /// The mode of each working client, and the time at which it has sent its acquire, by lock and
+    /// client.
+    working: BTreeMap<(String, String), (Mode, u64)>,
     /// The time at which the last work under each lock has ended.
     ended_at: BTreeMap<String, u64>,
     last_tokens: BTreeMap<String, u64>,
@@ -36,13 +43,18 @@ impl Work {
         shared: &Arc<Mutex<UserOracle>>,
         name: &str,
         client: &str,
+        mode: Mode,
         sent_at: u64,
     ) -> Self {
         let mut oracle = lock(shared);
         oracle.trace.note_text("work", &format!("{name} {client}"));
-        for ((other_lock, other), other_sent_at) in &oracle.holders.working {
-            if other_lock == name && !oracle.may_be_harmed(name, None, sent_at.min(*other_sent_at))
-            {
+        for ((other_lock, other), (other_mode, other_sent_at)) in &oracle.holders.working {
+            if other_lock != name {
+                continue;
+            }
+            if (mode, *other_mode) == (Mode::Shared, Mode::Shared) {
+                oracle.coverage.reach("two jobs that shared a lock");
+            } else if !oracle.may_be_harmed(name, None, sent_at.min(*other_sent_at)) {
                 oracle.report(format!(
                     "overlap: {client} works under {name} beside {other}, which sent its acquire at \
                      {other_sent_at} ms"
@@ -51,7 +63,7 @@ impl Work {
         }
 
         let key = (name.to_owned(), client.to_owned());
-        oracle.holders.working.insert(key.clone(), sent_at);
+        oracle.holders.working.insert(key.clone(), (mode, sent_at));
         Self { oracle: Arc::clone(shared), key }
     }
 }

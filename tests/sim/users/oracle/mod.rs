@@ -5,6 +5,7 @@
 //! | `exclusion` | Protected work never overlaps, and fencing tokens increase. |
 //! | `versions` | No earlier request undoes an acknowledged write. |
 //! | `availability` | A job that can reach a working quorum keeps its lock and its queue position. |
+//! | `runs` | The history shows no success for a job that did not run. |
 //! | `leftovers` | In the end, nothing is held or queued for a client that has gone. |
 //!
 //! The first two have the limits in `late_requests`, for which the network tells when a node could
@@ -14,11 +15,13 @@ mod availability;
 mod exclusion;
 mod late_requests;
 mod leftovers;
+mod runs;
 mod versions;
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
-pub(super) use exclusion::Work;
+pub(super) use exclusion::{Mode, Work};
 
 use super::wire::{Request, Response};
 use crate::cluster::Cluster;
@@ -35,6 +38,10 @@ pub(super) struct UserOracle {
     holders: exclusion::Holders,
     copies: Vec<late_requests::RequestCopy>,
     writes: Vec<versions::AcknowledgedWrite>,
+    /// The numbers that clients have drawn, by key.
+    numbers: BTreeSet<(&'static str, u64)>,
+    /// The fencing tokens with which a scheduled job has started to work.
+    started_runs: BTreeSet<u64>,
     queues: availability::Queues,
     leftovers: leftovers::Leftovers,
     /// It shows what a client retries if the run does not end.
@@ -51,6 +58,8 @@ impl UserOracle {
             holders: exclusion::Holders::default(),
             copies: Vec::new(),
             writes: Vec::new(),
+            numbers: BTreeSet::new(),
+            started_runs: BTreeSet::new(),
             queues: availability::Queues::default(),
             leftovers: leftovers::Leftovers::default(),
             last_exchange: None,

@@ -16,6 +16,14 @@ impl UserOracle {
         self.writes.push(AcknowledgedWrite { register, version, sent_at, acknowledged_at });
     }
 
+    /// Checks that no other client has written this number under the condition that the key was
+    /// unchanged.
+    pub(crate) fn check_unique(&mut self, key: &'static str, number: u64) {
+        if !self.numbers.insert((key, number)) {
+            self.report(format!("lost write: two clients have drawn {number} from {key}"));
+        }
+    }
+
     /// Checks the version in the response to a read that was sent at `sent_at`.
     pub(crate) fn check_read(&self, register: &str, version: u64, sent_at: u64) {
         let is_earlier = |write: &&AcknowledgedWrite| {
