@@ -39,7 +39,6 @@ pub(crate) const REACHED: &[&str] = &[
     "a lock handed over",
     "a value written",
     "a value read",
-    "a key counted up",
     "a session closed",
     "a lease that joined the grant of its holder",
     "a holder that expired after a renewal",

@@ -3,7 +3,6 @@
 //! definite response the outcome is unknown.
 
 mod connection;
-mod counting;
 mod failures;
 mod holding;
 mod named;

@@ -60,11 +60,10 @@ impl Client {
         while !self.stop.load(Ordering::Relaxed) {
             sleep(Duration::from_millis(self.random.within(1, 150))).await;
             match self.random.within(0, 100) {
-                0..70 => self.take(false).await,
-                70..82 => self.take(true).await,
-                82..89 => self.look().await,
-                89..92 => self.operate().await,
-                92..97 => self.count().await,
+                0..73 => self.take(false).await,
+                73..86 => self.take(true).await,
+                86..93 => self.look().await,
+                93..97 => self.operate().await,
                 _ => self.change_session().await,
             }
         }

@@ -1,17 +1,12 @@
-//! Every grant carries the metadata of its request, in events, responses and reads. Counter keys
-//! have no metadata.
+//! Every grant carries the metadata of its request, in events, responses and reads.
 
 use oarlock_core::outcome::Grant;
 
-use super::counts::is_key;
 use super::{ClientResponse, Entry, Invariant, LABEL_KEY, Observation, noted};
 
 pub(super) struct Metadata;
 
 fn check(grant: &Grant, label: &str) -> Result<(), String> {
-    if is_key(&grant.name) {
-        return Ok(());
-    }
     match noted(grant, LABEL_KEY) {
         Some(noted) if noted == label && grant.owner.as_str() == label => Ok(()),
         noted => Err(format!("{label} has {noted:?} and the owner {}", grant.owner)),

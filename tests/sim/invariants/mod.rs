@@ -5,7 +5,6 @@
 //! [`Invariant::name`], which the `Says:` patterns in `tests/bugs` match.
 
 pub(crate) mod builds;
-mod counts;
 mod dedup;
 mod delay;
 mod durable;
@@ -34,7 +33,6 @@ mod watch;
 
 use std::collections::BTreeMap;
 
-pub(crate) use counts::KEYS;
 pub(crate) use named::{ByName, HOLDER_TTL_MS, NAMED, is_of_holders};
 use oarlock_core::command::{Command, Mode, Operation};
 use oarlock_core::event::{Event, EventKind};
@@ -186,12 +184,6 @@ pub(crate) enum Observation {
         name: LockName,
         value: Box<ValueInfo>,
     },
-    /// The counter has this value as of the put with this token.
-    Count {
-        name: LockName,
-        token: Token,
-        count: u64,
-    },
     /// A request of a named holder succeeded.
     ByName {
         holder: String,
@@ -334,7 +326,6 @@ pub(crate) fn all(coverage: &FaultCoverage) -> Vec<Box<dyn Invariant>> {
         Box::new(handover::HandOver::new(coverage.clone())),
         Box::new(sessions::Sessions::new(coverage.clone())),
         Box::new(values::Values::new(coverage.clone())),
-        Box::new(counts::Counts::new(coverage.clone())),
         Box::new(named::Named::new(coverage.clone())),
         Box::new(joins::Joins::new(coverage.clone())),
         Box::new(ticks::Ticks::new(coverage.clone())),
