@@ -53,4 +53,4 @@ pub use process::run;
 pub use restore::{RestoreOptions, inspect, restore, verify_backup};
 pub use run::{OnStart, run_on_host};
 pub use server::{Node, NodeParts, StartParams};
-pub use startup::{FirstStart, node_id};
+pub use startup::{FirstStart, is_first_start, node_id};

@@ -112,6 +112,12 @@ pub fn node_id(config: &Config, first_start: &FirstStart) -> Result<NodeId, Node
     Ok(first_start.resolve_id(config, identity.as_ref(), is_restored)?.0)
 }
 
+/// Returns whether the data directory has neither the identity of a member nor a restored state.
+pub fn is_first_start(config: &Config) -> Result<bool, NodeError> {
+    let identity = store::identity(config, &ReadOnly(config.data_dir.clone()))?;
+    Ok(identity.is_none() && !restore::is_prepared(&config.data_dir).unwrap_or(false))
+}
+
 /// Returns the addresses at which others reach this node, if the configuration has usable ones.
 /// `members` may list them under the node id or under the configured `node_id`.
 pub(super) fn own_addresses(config: &Config, node_id: NodeId) -> Option<Member> {

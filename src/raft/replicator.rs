@@ -709,7 +709,7 @@ impl Replicator for RaftReplicator {
         let others = self.members().into_iter().filter(|member| member.id != self.node_id);
         RaftDiagnostics {
             links: others.map(|member| self.peers.link_to(member.id)).collect(),
-            recent_elections: self.elections.count(),
+            recent_elections: self.elections.count(clock::timer_now()),
             election_timeout_min: self.election_timeout_min,
             election_timeout_max: self.leader_lease,
         }

@@ -36,36 +36,28 @@ pub struct Link {
 pub struct RecentEvents(Mutex<VecDeque<Instant>>);
 
 impl RecentEvents {
-    pub fn record(&self) {
+    pub fn record(&self, now: Instant) {
         let mut times = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        times.retain(is_recent);
-        times.push_back(Instant::now());
+        times.retain(|time| now - *time < WINDOW);
+        times.push_back(now);
     }
 
-    pub fn count(&self) -> u64 {
+    pub fn count(&self, now: Instant) -> u64 {
         let times = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        times.iter().filter(|time| is_recent(time)).count() as u64
+        times.iter().filter(|time| now - **time < WINDOW).count() as u64
     }
-}
-
-fn is_recent(time: &Instant) -> bool {
-    Instant::now() - *time < WINDOW
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::advance;
-
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn event_counts_for_one_minute() {
-        let events = RecentEvents::default();
-        events.record();
-        advance(WINDOW / 2).await;
-        events.record();
-        assert_eq!(events.count(), 2);
-        advance(WINDOW / 2).await;
-        assert_eq!(events.count(), 1);
+    #[test]
+    fn event_counts_for_one_minute() {
+        let (events, start) = (RecentEvents::default(), Instant::now());
+        events.record(start);
+        events.record(start + WINDOW / 2);
+        assert_eq!(events.count(start + WINDOW / 2), 2);
+        assert_eq!(events.count(start + WINDOW), 1);
     }
 }

@@ -167,7 +167,7 @@ impl RaftReplicator {
             {
                 tracing::info!(leader, term, "leader elected: node {leader} ({cause})");
                 if matches!(cause, Cause::Reelection | Cause::LostContact(_)) {
-                    self.elections.record();
+                    self.elections.record(clock::timer_now());
                 }
             }
 

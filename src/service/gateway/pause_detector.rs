@@ -43,7 +43,7 @@ pub struct ProcessPauseDetector {
     /// milliseconds since `started_at`.
     short_ends_at_ms: AtomicU64,
     long_ends_at_ms: AtomicU64,
-    pub(super) recent_pauses: RecentEvents,
+    recent_pauses: RecentEvents,
 }
 
 impl ProcessPauseDetector {
@@ -66,7 +66,7 @@ impl ProcessPauseDetector {
             }
         }
         if self.is_tick_overdue(&SHORT, now_ms) {
-            self.recent_pauses.record();
+            self.recent_pauses.record(now);
         }
         self.last_tick_ms.store(now_ms, Relaxed);
     }
@@ -78,6 +78,11 @@ impl ProcessPauseDetector {
     /// Returns the time since the first tick, which is when the node has started to serve.
     pub(super) fn uptime(&self) -> Duration {
         self.started_at.get().map_or(Duration::ZERO, |started_at| Instant::now() - *started_at)
+    }
+
+    /// Returns the number of short and long pauses in the last minute.
+    pub(super) fn recent_pauses(&self) -> u64 {
+        self.recent_pauses.count(Instant::now())
     }
 
     /// Whether a request that is read now may have waited during a short or a long pause.

@@ -65,7 +65,7 @@ impl Service {
 
     /// Returns how often this process was paused in the last minute.
     pub fn recent_pauses(&self) -> u64 {
-        self.pauses.recent_pauses.count()
+        self.pauses.recent_pauses()
     }
 
     /// Collects the data for the status endpoint and the metrics.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::support::cluster::{Cluster, eventually};
+use crate::support::cluster::{Cluster, eventually, free_address};
 
 fn doctor(arguments: &[&str]) -> (Output, Value) {
     let output = Command::new(env!("CARGO_BIN_EXE_oarlock"))
@@ -184,6 +184,31 @@ fn frequent_elections_cause_a_warning() {
         cluster.resume(leader);
         let (verdict, found) = verdict(&doctor(&["--endpoint", &endpoints]).1, "elections");
         (verdict == "warn" && found.starts_with("elections in the last minute")).then_some(())
+    });
+}
+
+#[test]
+fn host_check_reports_a_stale_member_list_and_a_lost_disk() {
+    let mut cluster = Cluster::start();
+    let path = cluster.config(3);
+    let members = || verdict(&doctor(&["--config", path.to_str().expect("a path")]).1, "members");
+    eventually("the list is current", || (members().0 == "pass").then_some(()));
+
+    let settings = fs::read_to_string(&path).expect("the configuration of node 3");
+    let status = cluster.retry_request("GET", "/v1/cluster", "").body;
+    let first_peer = status["members"][0]["peer_address"].as_str().expect("an address");
+    let former = free_address();
+    fs::write(&path, settings.replace(first_peer, &former)).expect("the file is writable");
+    let (warned, found) = eventually("the lists are compared", || {
+        Some(members()).filter(|(_, found)| !found.starts_with("not checked"))
+    });
+    assert!(warned == "warn" && found.contains(&former) && found.contains(first_peer), "{found}");
+
+    cluster.kill(3);
+    fs::remove_dir_all(cluster.data(3)).expect("the data directory is removable");
+    eventually("the lost disk is reported", || {
+        let (output, findings) = doctor(&["--config", path.to_str().expect("a path")]);
+        (findings.to_string().contains("has no data") && !output.status.success()).then_some(())
     });
 }
 

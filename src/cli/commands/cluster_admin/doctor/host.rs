@@ -18,7 +18,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use super::disk::{self, DISK_DEADLINE, STATE_DIRECTORY};
-use super::{Check, Finding, certificates, clock_skew, fail, pass, warn};
+use super::{Check, Finding, certificates, clock_skew, fail, member_list, pass, warn};
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::cluster::probe;
 use crate::cli::commands::node::serve::{RESERVED_DESCRIPTORS, connections_that_fit};
 
@@ -32,7 +33,7 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 /// Time limit of a DNS lookup, which takes 5 s for each name server that is down.
 const LOOKUP_DEADLINE: Duration = Duration::from_secs(15);
 
-pub(super) async fn examine(path: &Path, ca: Option<Vec<u8>>) -> Vec<Check> {
+pub(super) async fn examine(path: &Path, globals: &GlobalArgs) -> Vec<Check> {
     let mut config = match Config::load(Some(path)) {
         Ok(config) => config,
         Err(errors) => {
@@ -80,7 +81,7 @@ pub(super) async fn examine(path: &Path, ca: Option<Vec<u8>>) -> Vec<Check> {
     // Without `auth_required`, a cluster is open only until its first token is created. The
     // configuration does not show whether that has happened, so the node has to be asked.
     let anonymous_access = if config.is_open_to_anybody() {
-        probe_anonymous_access(&config, ca).await
+        probe_anonymous_access(&config, globals.ca_pem()).await
     } else {
         AnonymousAccess::NotProbed
     };
@@ -88,6 +89,13 @@ pub(super) async fn examine(path: &Path, ca: Option<Vec<u8>>) -> Vec<Check> {
     checks.extend(certificates::examine(&config, node_id));
 
     checks.push(peers(&config).await.named("peers"));
+    let identity = if globals.is_anonymous() {
+        anonymous_identity(&config, globals.ca_pem())
+    } else {
+        Some(globals.client_options().identity)
+    };
+    let member_list = member_list::examine(&config, identity).await;
+    checks.extend(member_list.map(|finding| finding.named("members")));
     checks.extend(audit(&config).map(|finding| finding.named("audit")));
     if !config.redis_address.is_empty() {
         checks.push(redis(&config.redis_address).await.named("redis"));

@@ -9,6 +9,7 @@ mod clock_skew;
 mod cluster;
 mod disk;
 mod host;
+mod member_list;
 mod metric_alerts;
 mod metrics;
 mod network;
@@ -34,7 +35,8 @@ members, the links between them, elections, versions, limits, rejected identitie
 that strangers can use, and the expiry of access tokens and certificates.
 
 With --config, checks this host for a node with that configuration: settings, disk, clocks,
-limits, certificates, authentication, peers and audit log. The node need not be running.
+limits, certificates, authentication, peers, the member list and audit log. The node need not be
+running.
 
 Each finding is `pass`, `warn` (needs attention, or could not be checked) or `FAIL` (does not
 work, or puts a guarantee at risk). The exit code is 1 if a check fails, and otherwise 0.
@@ -119,7 +121,7 @@ struct DoctorReport {
 
 pub(crate) async fn run(globals: &GlobalArgs, args: DoctorArgs) -> Result<(), CliError> {
     let checks = match &args.config {
-        Some(path) => host::examine(path, globals.ca_pem()).await,
+        Some(path) => host::examine(path, globals).await,
         None => cluster::examine(globals).await,
     };
 

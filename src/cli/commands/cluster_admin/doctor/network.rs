@@ -64,7 +64,8 @@ fn links(nodes: &[&Diagnostics]) -> Finding {
     if !broken.is_empty() {
         return warn(
             [broken, abbreviate(slow)].concat().join("; "),
-            "unless such a node is down, check the firewalls in that direction, and its peer address",
+            "unless such a node is down, check the firewalls in that direction; the log of the first \
+             node has the error",
         );
     }
     if !slow.is_empty() {

@@ -1,0 +1,104 @@
+//! Compares the `members` setting and the data directory of this host with the running cluster.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::join_all;
+use hyper::StatusCode;
+use oarlock_client::wire::Member;
+use oarlock_client::{Client, Identity, Options};
+use oarlock_node::config::Config;
+use tokio::time::timeout;
+
+use super::disk::DISK_DEADLINE;
+use super::reports::{DETAILS_DEADLINE, comma_separated};
+use super::{Finding, fail, pass, warn};
+use crate::cli::cluster::probe;
+
+const UPDATE_ADVICE: &str = "update `members` on all nodes; see \"Update the member lists\" in \
+                             docs/operations/membership.md";
+
+/// Returns `None` if there is nothing to compare, as before the first start of a cluster.
+/// `identity` is `None` if the nodes use TLS and cannot be verified.
+pub(super) async fn examine(config: &Config, identity: Option<Identity>) -> Option<Finding> {
+    if config.members.is_empty() {
+        return None;
+    }
+
+    // A call to a hung disk cannot be cancelled. Other checks report every problem of the disk.
+    let node_config = config.clone();
+    let task = tokio::task::spawn_blocking(move || oarlock_node::is_first_start(&node_config));
+    if let Ok(Ok(Ok(true))) = timeout(DISK_DEADLINE, task).await {
+        return lost_disk(config).await;
+    }
+
+    Some(match fetch_members(config, identity).await {
+        Ok(members) => compare(config, &members),
+        Err(reason) => warn(
+            format!("not checked: cannot read the members of the cluster: {reason}"),
+            "run the doctor again while the cluster is running, with --ca and --token-file if it \
+             needs them",
+        ),
+    })
+}
+
+/// Fails if a node without data would be rejected by the running cluster.
+async fn lost_disk(config: &Config) -> Option<Finding> {
+    if std::env::var_os("OARLOCK_JOIN_TOKEN").is_some() {
+        return None;
+    }
+
+    // Readiness needs no credentials. A cluster forms only after all initial members have stored
+    // their identity, so a ready node belongs to a cluster that this node has to join.
+    let uses_tls = !config.tls_cert.is_empty();
+    let others = config.members.iter().filter(|member| member.id != config.node_id);
+    let probes = others.map(async |member| {
+        let request = probe::get(&member.api_address, "/readyz", uses_tls);
+        let response = timeout(DETAILS_DEADLINE, request).await.ok()?.ok()?;
+        (response.status() == StatusCode::OK).then_some(&member.api_address)
+    });
+    let ready_address = join_all(probes).await.into_iter().flatten().next()?;
+
+    Some(fail(
+        format!(
+            "{} has no data, but the cluster is already running at {ready_address}",
+            config.data_dir.display()
+        ),
+        "the node starts only with OARLOCK_JOIN_TOKEN. Unless data_dir is wrong or its disk is not \
+         mounted, see \"Replace a lost node\" in docs/operations/membership.md",
+    ))
+}
+
+async fn fetch_members(config: &Config, identity: Option<Identity>) -> Result<Vec<Member>, String> {
+    let identity = identity.ok_or("there is no CA to verify the nodes")?;
+    let endpoints = config.members.iter().map(|member| member.api_address.clone()).collect();
+    let client = Client::new(Options { endpoints, deadline: DETAILS_DEADLINE, identity });
+    let status = client.cluster().await.map_err(|error| error.to_string())?;
+
+    // A node that was removed or is cut off may know an old membership.
+    if !status.ready {
+        return Err(format!("node {} is not ready", status.node_id));
+    }
+    Ok(status.members)
+}
+
+/// Compares the peer addresses. The ids do not matter, because a restore finds the nodes by address.
+fn compare(config: &Config, members: &[Member]) -> Finding {
+    let listed: BTreeSet<_> = config.members.iter().map(|member| &member.peer_address).collect();
+    let actual: BTreeSet<_> = members.iter().map(|member| &member.peer_address).collect();
+
+    let mut problems = Vec::new();
+    let former = &listed - &actual;
+    if !former.is_empty() {
+        let addresses = comma_separated(&former);
+        problems.push(format!("no member is at {addresses}, but a restore would wait for one"));
+    }
+    let unlisted = &actual - &listed;
+    if !unlisted.is_empty() {
+        problems.push(format!("the members at {} are missing", comma_separated(&unlisted)));
+    }
+
+    if problems.is_empty() {
+        return pass(format!("`members` has the addresses of all {} members", members.len()));
+    }
+    warn(format!("`members` is out of date: {}", problems.join("; ")), UPDATE_ADVICE)
+}
