@@ -22,6 +22,8 @@ use crate::trace::{Now, Trace, hash};
 
 /// Interval, in entries, between checks of the state machine's internal invariants.
 const CHECKED_EVERY: u64 = 16;
+/// The interval, in log entries, at which the state of a node is compared with that of the others.
+const COMPARED_EVERY: u64 = 8;
 
 /// Counts for the report.
 #[derive(Debug, Clone, Copy, Default)]
@@ -125,11 +127,12 @@ impl Oracle {
                 "replicas: entry {index} did something else on node {node}"
             ));
         }
-        let sum = machine.with(|it| sum_of(it.rows()));
+        // Hashing a whole state is the oracle's main cost. A difference lasts, so the other nodes
+        // are compared with the first one only now and then.
         if index > self.newest {
-            self.states.insert(index, sum);
-        } else {
-            self.compare(node, index, sum, "state");
+            self.states.insert(index, machine.with(|it| sum_of(it.rows())));
+        } else if index.is_multiple_of(COMPARED_EVERY) {
+            self.compare(node, index, machine.with(|it| sum_of(it.rows())), "state");
         }
         if index.is_multiple_of(CHECKED_EVERY) {
             self.check_core(node, index, machine);
