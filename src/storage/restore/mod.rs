@@ -221,8 +221,9 @@ pub fn require_lowest_id(
     match lowest.map(|(id, _)| id) {
         Some(&lowest) if lowest != node_id => Err(input_error(format!(
             "the initial member with the lowest ID bootstraps the cluster: restore on node \
-             {lowest}, and start node {node_id} with an empty data directory. If the host of node \
-             {lowest} is lost, remove it from `members`"
+             {lowest}, and start node {node_id} with an empty data directory. If node {lowest} was \
+             replaced, give it its new ID in `members` of this node. If its host is lost, remove it \
+             from `members`"
         ))),
         Some(_) | None => Ok(()),
     }

@@ -283,8 +283,8 @@ fn states(reports: &[NodeReport]) -> Finding {
                 comma_separated(&uncompared),
                 COMPARISON_WARN_MS / 1_000
             ),
-            "this is normal for a few seconds after an election; otherwise, see the checks `links` \
-             and `members`, or finish the upgrade",
+            "this is normal for a few seconds after an election or a promotion; otherwise, see the \
+             checks `links` and `members`, or finish the upgrade",
         );
     }
     if member_ids(reports).len() == 1 {

@@ -63,8 +63,8 @@ async fn lost_disk(config: &Config) -> Option<Finding> {
             "{} has no data, but the cluster is already running at {ready_address}",
             config.data_dir.display()
         ),
-        "the node starts only with OARLOCK_JOIN_TOKEN. Unless data_dir is wrong or its disk is not \
-         mounted, see \"Replace a lost node\" in docs/operations/membership.md",
+        "the node starts only with OARLOCK_JOIN_TOKEN; if its service has one, set it for the doctor \
+         too. Otherwise, unless data_dir is wrong or its disk is not mounted, see \"Replace a lost node\" in docs/operations/membership.md",
     ))
 }
 
@@ -81,7 +81,8 @@ async fn fetch_members(config: &Config, identity: Option<Identity>) -> Result<Ve
     Ok(status.members)
 }
 
-/// Compares the peer addresses. The ids do not matter, because a restore finds the nodes by address.
+/// Compares the peer addresses, by which a restore finds the nodes. Only the lowest id matters,
+/// because `oarlock restore` expects to run on that node.
 fn compare(config: &Config, members: &[Member]) -> Finding {
     let listed: BTreeSet<_> = config.members.iter().map(|member| &member.peer_address).collect();
     let actual: BTreeSet<_> = members.iter().map(|member| &member.peer_address).collect();
@@ -95,6 +96,11 @@ fn compare(config: &Config, members: &[Member]) -> Finding {
     let unlisted = &actual - &listed;
     if !unlisted.is_empty() {
         problems.push(format!("the members at {} are missing", comma_separated(&unlisted)));
+    }
+    if let Some(lowest_id) = config.members.iter().map(|member| member.id).min()
+        && members.iter().all(|member| member.id != lowest_id)
+    {
+        problems.push(format!("node {lowest_id} is no member, but a restore would need it"));
     }
 
     if problems.is_empty() {

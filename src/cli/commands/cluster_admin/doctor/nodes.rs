@@ -112,7 +112,7 @@ fn snapshots(reports: &[NodeReport]) -> Finding {
             );
         }
     }
-    pass("all nodes have a recent snapshot")
+    pass("no node has a long log since its last snapshot")
 }
 
 /// Checks that all nodes run the same release.
