@@ -212,7 +212,7 @@ async fn respond(
 ) -> Option<Ending> {
     let mut requests = requests.into_iter();
 
-    // Each round executes commands until their replies are large. Most batches need one round.
+    // Each round executes commands until their replies must be sent. Most batches need one round.
     let must_close = loop {
         // Input is still read while the commands run, so that a disconnect is noticed.
         let reading = read_ahead(stream, input);
@@ -287,7 +287,7 @@ struct InputBuffer {
 /// connection must be closed.
 async fn execute_batch(
     session: &mut Session,
-    requests: &mut (impl Iterator<Item = RawCommand> + Send),
+    requests: &mut smallvec::IntoIter<[RawCommand; 1]>,
     out: &mut Vec<u8>,
     reading: impl Future<Output = Infallible>,
     end: Pin<&mut (impl Future<Output = CloseReason> + Send)>,

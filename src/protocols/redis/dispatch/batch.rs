@@ -145,14 +145,21 @@ fn is_work(request: &[Bytes]) -> bool {
     table::check(request).is_some() || eval::check(request).is_some()
 }
 
+/// Whether the first of these commands may wait for an item of a list.
+fn may_block(requests: &[RawCommand]) -> bool {
+    let Some(name) = requests.first().and_then(|request| request.first()) else { return false };
+    ["BLPOP", "BRPOP", "BLMOVE", "BRPOPLPUSH"].iter().any(|blocking| is(name, blocking))
+}
+
 impl Session {
     /// Executes the commands and appends their replies to `out`. Stops early after QUIT, and when
     /// the shutdown has rejected a command.
     ///
-    /// It also stops when the replies have become large, and leaves the other commands in `requests`.
+    /// It also stops when the replies must be sent, and leaves the other commands in `requests`. That is
+    /// the case when the replies have become large, and before a command that may block.
     pub(crate) async fn execute(
         &mut self,
-        requests: &mut (impl Iterator<Item = RawCommand> + Send),
+        requests: &mut smallvec::IntoIter<[RawCommand; 1]>,
         out: &mut Vec<u8>,
     ) {
         self.started = self.shared.clock.time();
@@ -160,7 +167,9 @@ impl Session {
         self.request.begin_series();
 
         let mut batch = Batch::default();
+        let request_count = requests.len();
         while out.len() <= SEND_AFTER_BYTES
+            && (requests.len() == request_count || !may_block(requests.as_slice()))
             && let Some(request) = requests.next()
         {
             // The client resends every command after a withheld reply, so none of them may run.

@@ -243,3 +243,10 @@ async fn lock_of_another_protocol_reads_as_empty_with_finite_ttl() {
     assert!(client.call(&["eval", script, "0"]).await.starts_with("-WRONGTYPE"));
     assert_eq!(client.call(&["llen", "source"]).await, ":1");
 }
+
+#[tokio::test(start_paused = true)]
+async fn replies_are_sent_before_a_pipelined_command_blocks() {
+    let node = node();
+    let mut client = node.connect();
+    client.assert_replies("set k v nx px 500\r\nblpop list 0\r\n", "+OK\r\n").await;
+}

@@ -63,6 +63,8 @@ pub struct WorkPool {
     thread_time: fn() -> Duration,
     threads: Arc<PoolThreads>,
     tenants: Mutex<TenantTable>,
+    /// The inline budget of all anonymous callers, because one client can open many connections.
+    anonymous_repaid_at: Mutex<Option<Instant>>,
     /// The earliest start of the next chunk of any search.
     next_chunk_at: FifoMutex<Option<Instant>>,
 }
@@ -101,7 +103,7 @@ struct Tenant {
     id: TenantId,
     /// The identity's account, or a private one that only measures an anonymous connection.
     account: Arc<Account>,
-    /// The time at which the tenant's inline work will have been repaid.
+    /// The time at which an identity's inline work will have been repaid.
     inline_repaid_at: Mutex<Option<Instant>>,
     /// Held by the one search of the tenant that is making progress.
     search_mutex: FifoMutex<()>,
@@ -161,6 +163,7 @@ impl WorkPool {
             thread_time: cpu.thread_time,
             threads: Arc::new(PoolThreads::new(cpu)),
             tenants: Mutex::default(),
+            anonymous_repaid_at: Mutex::default(),
             next_chunk_at: FifoMutex::default(),
         }
     }
@@ -231,7 +234,11 @@ impl Work<'_> {
 
         // A tenant that has used up its share of the runtime's threads must not delay Raft further.
         let tenant = &self.payer.tenant;
-        let is_budget_exhausted = lock(&tenant.inline_repaid_at)
+        let inline_repaid_at = match tenant.id {
+            TenantId::Identity(_) => &tenant.inline_repaid_at,
+            TenantId::Connection(_) => &self.pool.anonymous_repaid_at,
+        };
+        let is_budget_exhausted = lock(inline_repaid_at)
             .is_some_and(|repaid_at| repaid_at > Instant::now() + INLINE_DEBT_MAX);
         if is_budget_exhausted {
             return self.submit(JobLength::Short, single_step(job)).await;
@@ -241,7 +248,7 @@ impl Work<'_> {
         if let Some(excess) = cpu_time.checked_sub(INLINE_FREE) {
             // The new debt is repaid after any earlier debt. Idle time earns no credit.
             let now = Instant::now();
-            let mut repaid_at = lock(&tenant.inline_repaid_at);
+            let mut repaid_at = lock(inline_repaid_at);
             let repayment_start = repaid_at.unwrap_or(now).max(now);
             *repaid_at = Some(repayment_start + excess * INLINE_SHARE);
         }

@@ -89,6 +89,15 @@ async fn short_job_leaves_runtime_thread_until_budget_is_repaid() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn new_anonymous_connection_gets_no_new_inline_budget() {
+    let pool = pool();
+    let [first, second] = [1, 2].map(|id| pool.admit_over_quota(&Caller::default(), Some(id)));
+    let here = thread::current().id();
+    first.run_short(|| burn(Duration::from_millis(6))).await.expect("a result");
+    assert_eq!(second.run_short(move || thread::current().id() == here).await, Ok(false));
+}
+
+#[tokio::test(start_paused = true)]
 async fn endless_or_panicking_job_does_not_block_other_jobs() {
     let pool = pool();
     let work = pool.admit_over_quota(&Caller::default(), None);
