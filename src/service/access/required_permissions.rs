@@ -8,7 +8,7 @@ use oarlock_core::ids::{LockName, Owner};
 use oarlock_core::outcome::{CycleStep, Freeze, Outcome, Rejection};
 
 use crate::auth::credential::Credential;
-use crate::auth::permission::{Action, Scope};
+use crate::auth::permission::{Action, SHARED_PREFIXES, Scope};
 use crate::auth::route_actions;
 use crate::rpc::command_info::CommandInfo;
 use crate::rpc::error::ServiceError;
@@ -28,7 +28,9 @@ pub(crate) fn check(credential: &Credential, info: &RequestInfo<'_>) -> Result<(
         }
         RequiredPermission::AnyLock(actions) => require(credential, actions, Scope::Any),
         RequiredPermission::Freeze(covers) => {
-            require(credential, route_actions::HOLD, scope_of(&covers.of_freeze()))
+            let name = covers.of_freeze();
+            require(credential, route_actions::HOLD, scope_of(&name))?;
+            check_shared_freeze(credential, &name)
         }
         RequiredPermission::Query(query) => check_query(credential, query),
         RequiredPermission::Commands => {
@@ -58,6 +60,19 @@ fn check_command(credential: &Credential, command: &Command) -> Result<(), Servi
         if needs_force {
             require(credential, &[Action::Force], scope_of(name))?;
         }
+        if matches!(command.operation, Operation::Acquire(_)) {
+            check_shared_freeze(credential, name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Requires `force` for a freeze of the names that the Redis clients of all teams may acquire.
+fn check_shared_freeze(credential: &Credential, name: &LockName) -> Result<(), ServiceError> {
+    let is_shared =
+        |covered: &str| SHARED_PREFIXES.iter().any(|prefix| covered.starts_with(prefix));
+    if name.frozen().is_some_and(is_shared) {
+        return require(credential, &[Action::Force], scope_of(name));
     }
     Ok(())
 }

@@ -5,6 +5,9 @@ use std::str::FromStr;
 
 use oarlock_core::limits;
 
+/// All users of the Redis protocol are given these prefixes, whatever their team.
+pub const SHARED_PREFIXES: [&str; 2] = ["redis/scripts/", "redis/parts/"];
+
 /// The class of operations that a credential's permission allows, such as `acquire` in
 /// `acquire:ci/`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -116,9 +119,7 @@ impl Permission {
     /// Whether some lock name is within the prefixes of both permissions, which suggests that they
     /// belong to the same team.
     pub(crate) fn overlaps(&self, other: &Self) -> bool {
-        // All users of the Redis protocol are given these prefixes, whatever their team.
-        let is_redis_prefix = matches!(self.prefix.as_str(), "redis/scripts/" | "redis/parts/");
-        if is_redis_prefix && self.prefix == other.prefix {
+        if SHARED_PREFIXES.contains(&self.prefix.as_str()) && self.prefix == other.prefix {
             return false;
         }
 

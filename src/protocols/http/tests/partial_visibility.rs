@@ -177,3 +177,19 @@ async fn scheduled_freeze_removal_requires_creator_or_force_permission() {
     );
     assert_eq!(node.send_json("POST", "/v1/locks/prod/x", lock, &other).await.0, 200);
 }
+
+#[tokio::test(start_paused = true)]
+async fn freeze_of_the_prefixes_of_all_redis_teams_needs_force() {
+    let node = Node::new();
+    let admin = node.enable_auth().await;
+    let (team, _) = node.token(&admin, &["acquire:redis/"], json!({})).await;
+    for (name, status) in [("redis/parts/", 403), ("redis/scripts/ab", 403), ("redis/3/", 200)] {
+        let now = json!({"name": name, "owner": "me", "for_ms": 60_000});
+        let weekly =
+            json!({"name": name, "owner": "me", "every": "fri 17:00 to mon 08:00", "zone": "UTC"});
+        for freeze in [now, weekly] {
+            let response = node.send_json("POST", "/v1/freezes", freeze, &team).await;
+            assert_eq!(response.0, status, "{name}: {}", response.1);
+        }
+    }
+}

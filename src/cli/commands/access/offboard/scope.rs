@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use oarlock_client::wire::WhoAmI;
 use oarlock_client::{Client, ClientError};
-use oarlock_service::auth::permission::{self, Action, Permission, allow};
+use oarlock_service::auth::permission::{self, Action, Permission, SHARED_PREFIXES, allow};
 use oarlock_text::name_validation;
 
 use crate::cli::CliError;
@@ -14,8 +14,6 @@ pub(super) const TERRAFORM_STATES: &str = "terraform-state/";
 /// The prefixes that other protocols put before the names that their clients choose.
 const NAMESPACES: [&str; 6] =
     ["", "terraform/", TERRAFORM_STATES, "tracker/", "lockgate/", "werf/"];
-/// All users of the Redis protocol have permissions on these prefixes.
-const COMMON_PREFIXES: [&str; 2] = ["redis/scripts/", "redis/parts/"];
 
 /// Identities that are not revoked, each with its permissions that reach into the prefixes.
 pub(super) type KeptIdentities = BTreeMap<String, BTreeSet<String>>;
@@ -42,7 +40,7 @@ pub(super) fn parse_prefix(text: &str) -> Result<String, String> {
     // Offboarding one team must not delete the data of others. The common prefixes, such as
     // `redis/scripts/`, serve all Redis users, and a namespace such as `terraform/` contains the
     // locks of all teams.
-    let overlaps_common_prefix = COMMON_PREFIXES
+    let overlaps_common_prefix = SHARED_PREFIXES
         .iter()
         .any(|common| common.starts_with(&prefix) || prefix.starts_with(common));
     if NAMESPACES.contains(&prefix.as_str()) || overlaps_common_prefix {
@@ -174,7 +172,7 @@ impl Scope {
         for permission in &permissions {
             if self.contains(permission) {
                 has_permission_inside = true;
-            } else if !COMMON_PREFIXES.contains(&permission.prefix.as_str()) {
+            } else if !SHARED_PREFIXES.contains(&permission.prefix.as_str()) {
                 return false;
             }
         }
