@@ -31,8 +31,12 @@ const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(8);
 /// Backoff after a response that will not change until an operator intervenes.
 const BACKOFF_AFTER_REJECTION: Duration = Duration::from_mins(5);
-/// Maximum `Retry-After` that is honoured.
-const RETRY_AFTER_MAX: Duration = Duration::from_hours(1);
+/// Maximum `Retry-After` that is honoured. No other instance posts meanwhile, and a retry that comes
+/// too early only gets another 429.
+const RETRY_AFTER_MAX: Duration = Duration::from_mins(1);
+/// The same for Discord. Its default API version states the header in milliseconds, and its limits
+/// last a few seconds.
+const DISCORD_RETRY_AFTER_MAX: Duration = Duration::from_secs(5);
 
 /// The HTTP client with which `oarlock notify` posts messages to a webhook, such as a Slack
 /// channel. The URL is a secret and must not appear in any output.
@@ -148,7 +152,9 @@ impl Webhook {
         // Redirects are not followed, because they could leak the secret URL or a notification to
         // another host.
         let reason = match timeout(ATTEMPT_TIMEOUT, self.client.send(request)).await {
-            Ok(Ok(response)) => return classify_response(response.status(), response.headers()),
+            Ok(Ok(response)) => {
+                return classify_response(response.status(), response.headers(), self.format);
+            }
             Ok(Err(error)) => http_client::describe_without_address(&error).to_owned(),
             Err(_) => format!("did not respond within {}", span(ATTEMPT_TIMEOUT)),
         };
@@ -185,7 +191,11 @@ fn request_url(url: &Uri, format: PayloadFormat) -> String {
 }
 
 /// Maps an HTTP response to success, or to an error with advice and a backoff.
-fn classify_response(status: StatusCode, headers: &HeaderMap) -> Result<(), WebhookError> {
+fn classify_response(
+    status: StatusCode,
+    headers: &HeaderMap,
+    format: PayloadFormat,
+) -> Result<(), WebhookError> {
     if status.is_success() {
         return Ok(());
     }
@@ -205,7 +215,9 @@ fn classify_response(status: StatusCode, headers: &HeaderMap) -> Result<(), Webh
     // Timeouts, rate limits and server errors pass by themselves. Anything else needs an operator.
     let is_transient = matches!(code, 408 | 425 | 429 | 500..);
     let backoff = if is_transient {
-        retry_after(headers).map(|backoff| backoff.clamp(BACKOFF_MIN, RETRY_AFTER_MAX))
+        let is_discord = format == PayloadFormat::Discord;
+        let backoff_max = if is_discord { DISCORD_RETRY_AFTER_MAX } else { RETRY_AFTER_MAX };
+        retry_after(headers).map(|backoff| backoff.clamp(BACKOFF_MIN, backoff_max))
     } else {
         Some(BACKOFF_AFTER_REJECTION)
     };
@@ -300,13 +312,15 @@ mod tests {
 
     #[test]
     fn response_status_determines_backoff() {
-        let classify_response = |status: u16, after: Option<&'static str>| {
+        let classify = |format, status: u16, after: Option<&'static str>| {
             let after = after.map(|after| (RETRY_AFTER, HeaderValue::from_static(after)));
-            classify_response(
-                StatusCode::from_u16(status).expect("a status"),
-                &after.into_iter().collect(),
-            )
+            let status = StatusCode::from_u16(status).expect("a status");
+            classify_response(status, &after.into_iter().collect(), format)
         };
+        let discord = classify(PayloadFormat::Discord, 429, Some("1901")).expect_err("a refusal");
+        assert_eq!(discord.backoff, Some(DISCORD_RETRY_AFTER_MAX));
+
+        let classify_response = |status, after| classify(PayloadFormat::Slack, status, after);
         let backoff =
             |status, after| classify_response(status, after).expect_err("a refusal").backoff;
         assert_eq!(classify_response(202, None), Ok(()));
