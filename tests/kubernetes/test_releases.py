@@ -342,6 +342,22 @@ class Helm4(GateTest):
         self.shell(self.helm("uninstall web"))
         self.assertEqual(self.statuses(), [])
 
+    def test_holder_removes_a_workload_although_a_freeze_has_started(self) -> None:
+        self.write_chart()
+        worker = self.directory / "chart/templates/worker.yaml"
+        web = worker.with_name("web.yaml").read_text()
+        worker.write_text(web.replace("  name: web\n", "  name: worker\n"))
+        # The command runs without `oarlock run`, so that the test chooses the tokens.
+        command = block(FENCING, "Helm").split(" -- ", 1)[1]
+        path = f"PATH={Path(self.program()).parent}:$PATH"
+        self.shell(f"{path} OARLOCK_TOKEN=6 {command}")
+
+        worker.unlink()
+        self.mark_frozen(holder="7")
+        self.shell(f"{path} OARLOCK_TOKEN=7 {command}")
+        deployments = api("GET", "/apis/apps/v1/namespaces/shop/deployments")["items"]
+        self.assertEqual([it["metadata"]["name"] for it in deployments], ["web"])
+
     def test_frozen_upgrade_with_the_configmap_driver_changes_nothing(self) -> None:
         self.shell(f"HELM_DRIVER=configmap {self.upgrade(OLD)}")
         before = running(OLD)
