@@ -4,6 +4,7 @@
 //! format of audit lines are released.
 //!
 //! - [`metrics`] implements the service's `Observer` and renders `/metrics`.
+//! - [`lock_metrics`] renders the metrics of individual locks.
 //! - [`audit`] writes a hash-chained record of lock operations and administrative changes.
 //! - [`stopwatch`] and [`date`] provide time for metrics and HTTP headers. Protocol adapters use
 //!   them instead of reading a clock themselves.
@@ -15,6 +16,7 @@ pub mod audit;
 pub mod date;
 mod identities;
 mod limits;
+pub mod lock_metrics;
 pub mod metrics;
 mod process;
 #[cfg(test)]

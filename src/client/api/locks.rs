@@ -80,6 +80,22 @@ impl Client {
         self.get(&format!("/v1/overview?prefix={prefix}&skip={skip}&limit={limit}")).await
     }
 
+    /// Like [`Client::overview`], with the last run of each lock, and with the free locks that only
+    /// the history knows. A node before release 0.5.0 reports neither.
+    pub async fn overview_with_runs(
+        &self,
+        prefix: &str,
+        limit: u32,
+    ) -> Result<Overview, ClientError> {
+        let encoded = utf8_percent_encode(prefix, QUERY);
+        match self.get(&format!("/v1/overview?prefix={encoded}&limit={limit}&runs=true")).await {
+            Err(ClientError::Refused(problem)) if problem.kind == "bad-request" => {
+                self.overview(prefix, 0, limit).await
+            }
+            result => result,
+        }
+    }
+
     /// Force-releases the grant with this token, or all grants for `None`. The lock then stays
     /// unavailable for the lock-delay, or for the remaining time of the lease.
     pub async fn force_release(

@@ -67,7 +67,7 @@ pub use issuers::{
 pub use members::{Invitation, InvitationRequest, Members, MembersChanged, ReplaceRequest};
 pub use mode::Mode;
 pub use multi_lock::{AcquireManyRequest, ClaimRequest, Leases};
-pub use overview::{LongestWait, Overview, OverviewLock};
+pub use overview::{LastRun, LongestWait, Overview, OverviewLock};
 pub use problem::{CycleStep, Fate, Problem, ProblemExtensions};
 pub use scheduled_freezes::{Plan, PlanRemoved, PlanState, PlannedWindow};
 pub use sessions::{Session, SessionClosed, SessionRequest};

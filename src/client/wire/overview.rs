@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Lock, Staleness, Waiter};
+use super::{Lock, PastGrant, Staleness, Waiter};
 
 /// Response of `GET /v1/overview`. The numbers count all locks with the prefix, regardless of
 /// `find`, `skip` and `limit`.
@@ -20,8 +20,9 @@ pub struct Overview {
     pub longest: Option<LongestWait>,
     /// Number of locks on all pages: those that match `find`, or all.
     pub found: u64,
-    /// Locks with a queue, longest wait first; then unavailable, held and free locks, each sorted
-    /// by name.
+    /// By default, locks with a queue, longest wait first; then unavailable, held and free locks,
+    /// each sorted by name. With `runs`, the free locks are sorted by their last runs: failed ones
+    /// first, and then the latest.
     pub locks: Vec<OverviewLock>,
     /// The visible name prefixes; empty if the caller may see all requested locks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -67,11 +68,37 @@ pub struct OverviewLock {
     /// Always false below feature level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub in_shortest_hold: bool,
+    /// The last run, if the request asked for runs and the history has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_run: Option<LastRun>,
 }
 
 impl OverviewLock {
     /// Creates an entry from a lock and the time until it is available again.
     pub fn new(lock: Lock, reopens_in_ms: Option<u64>) -> Self {
-        Self { lock, reopens_in_ms, in_shortest_hold: false }
+        Self { lock, reopens_in_ms, in_shortest_hold: false, last_run: None }
+    }
+}
+
+/// The last grant of a lock whose work is over. It has ended, or keeps the lock after a failure.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct LastRun {
+    /// `released`, `failed`, `stopped`, `expired`, `forced` or `handed-over`. A release says only
+    /// that the client has reported no failure.
+    pub result: String,
+    /// Whether the result means that the work has failed or was cut off.
+    pub is_failure: bool,
+    /// Wall-clock time at which the run ended, or started if it keeps the lock; RFC 3339.
+    pub time: String,
+    /// The grant.
+    pub grant: PastGrant,
+}
+
+impl LastRun {
+    /// Creates a run from all of its fields.
+    pub fn new(result: &str, is_failure: bool, time: String, grant: PastGrant) -> Self {
+        Self { result: result.to_owned(), is_failure, time, grant }
     }
 }

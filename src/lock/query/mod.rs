@@ -14,6 +14,8 @@
 //! - [`listing`] pages through locks in name order.
 //! - [`overview`] counts locks and selects those that need attention.
 //! - [`history_search`] finds the grants of one lock, or the grant with a given token.
+//! - [`last_runs`] finds how the last grant of each lock has ended.
+//! - [`lock_summaries`] provides the data for the metrics of individual locks.
 //! - [`recent_grants`] provides the data for timelines.
 //!
 //! [`utilization`] reports the usage of the cluster-wide limits.
@@ -21,8 +23,11 @@
 pub mod account_usage;
 pub mod exceeded_resource;
 pub mod history_search;
+pub mod last_runs;
 pub mod listing;
+pub mod lock_summaries;
 pub mod overview;
+pub mod overview_order;
 pub mod recent_grants;
 pub mod utilization;
 

@@ -4,19 +4,20 @@
 //! The scan visits every lock under the requested prefixes. It is incremental, because no log entry
 //! can be applied during a query, so each lock is counted as it was when it was visited.
 
-use alloc::collections::{BTreeSet, BinaryHeap};
+use alloc::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::mem::take;
 use core::ops::{Bound, ControlFlow};
 
 use crate::machine::Machine;
+use crate::query::last_runs::{Run, RunsByLock};
+use crate::query::overview_order::{SortKey, SortOrder, SortedLock};
 use crate::query::{LockView, WaiterView};
 use crate::rules::freezes::FIRST_NAME;
-use crate::state::lease::Lease;
 use crate::state::lock_table::Lock;
 use crate::types::command::named::HOLDER_KEY;
-use crate::types::ids::{LeaseId, LockName};
+use crate::types::ids::{LeaseId, LockName, Metadata, Owner};
 use crate::types::limits::{PAGE_BYTES_MAX, count};
 use crate::types::outcome::HOLDERS_SHOWN_MAX;
 use crate::types::time::LeaseTime;
@@ -27,7 +28,7 @@ const SEARCHED_KEYS: [&str; 6] = [HOLDER_KEY, "reason", "job", "url", "pipeline"
 /// The cost of searching or copying the strings of one client, relative to visiting a lock.
 const COST_PER_TEXT: usize = 8;
 
-/// The result of an [`OverviewSearch`]: counts, and one page of the most urgent locks.
+/// The result of an [`OverviewSearch`]: counts, and one page of locks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Overview {
     /// Locks that are held.
@@ -40,12 +41,13 @@ pub struct Overview {
     pub longest_waiter: Option<(LeaseTime, LockName, WaiterView)>,
     /// Locks that match the search words and the state filter. The counts above are not filtered.
     pub match_count: u64,
-    /// One page of the found locks: those with a queue, the longest wait first, then closed, held
-    /// and free ones by name.
+    /// One page of the found locks, in the requested order.
     pub locks: Vec<LockView>,
     /// The locks of the page that only a minimum hold time keeps unavailable. Empty at feature
     /// levels that do not store the cause.
     pub in_min_hold: BTreeSet<LockName>,
+    /// The last runs of the locks of the page, if the search includes runs.
+    pub last_runs: BTreeMap<LockName, Run>,
 }
 
 /// Restricts an overview to the locks in one state. A lock can be in several states at once.
@@ -59,31 +61,43 @@ pub enum StateFilter {
     Frozen,
     /// The lock is in a lock-delay or a minimum hold time.
     Delayed,
+    /// The last run of the lock has failed. Only a search that includes runs finds such locks.
+    Failed,
 }
 
-/// The sort key of a lock in an overview. Smaller values come first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Urgency {
-    WaitedForSince(LeaseTime),
-    Closed,
-    Held,
-    Free,
+/// Selects the locks of an overview's page.
+#[derive(Debug, Clone, Default)]
+pub struct OverviewParams {
+    /// Each word must occur, ignoring case, in the lock's name or in the owner, holder name, reason,
+    /// job or build of one of its holders or waiters. For a free lock, the last run is searched.
+    pub find: String,
+    /// Lists only the locks in this state.
+    pub state: Option<StateFilter>,
+    /// The order of the locks.
+    pub order: SortOrder,
+    /// The number of locks before the page.
+    pub skip: usize,
+    /// The maximum number of locks on the page.
+    pub limit: usize,
+    /// Reports the last run of each lock, and also lists the free locks that only the history knows.
+    pub includes_runs: bool,
 }
 
 /// The cursor of an incremental scan that builds an [`Overview`].
 #[derive(Debug, Default)]
 pub struct OverviewSearch {
+    params: OverviewParams,
+    /// The words of `params.find`, in lower case.
+    words: Vec<String>,
     /// The prefixes still to scan, with the current one last.
     prefixes: Vec<String>,
     /// The last lock visited under the current prefix.
     after: Option<LockName>,
-    /// In lower case.
-    words: Vec<String>,
-    state: Option<StateFilter>,
-    skip: usize,
-    limit: usize,
-    /// The `skip + limit` most urgent locks so far.
-    urgent: BinaryHeap<(Urgency, LockName)>,
+    runs: RunsByLock,
+    /// The locks of `runs` that have not been visited.
+    unvisited: BTreeSet<LockName>,
+    /// The first `skip + limit` locks so far.
+    first_locks: BinaryHeap<SortKey>,
     /// The names of the page that are not copied yet, the next one last.
     page: Vec<LockName>,
     page_bytes: usize,
@@ -91,35 +105,27 @@ pub struct OverviewSearch {
 }
 
 impl OverviewSearch {
-    /// Starts an overview of the locks under `prefixes`, which must not overlap. The page has at
-    /// most `limit` locks after the first `skip`. Each word of `find` must occur, ignoring case, in
-    /// the lock's name or in the owner, holder name, reason, job or build of one of its holders or
-    /// waiters. With `state`, only locks in that state are listed.
-    pub fn new(
-        prefixes: Vec<String>,
-        find: &str,
-        state: Option<StateFilter>,
-        skip: usize,
-        limit: usize,
-    ) -> Self {
-        let words = find.split_whitespace().map(str::to_lowercase).collect();
-        Self { prefixes, words, state, skip, limit, ..Self::default() }
+    /// Starts an overview of the locks under `prefixes`, which must not overlap. `runs` has the runs
+    /// of these locks if `params` includes runs, and is empty otherwise.
+    pub fn new(prefixes: Vec<String>, params: OverviewParams, runs: RunsByLock) -> Self {
+        let words = params.find.split_whitespace().map(str::to_lowercase).collect();
+        let unvisited = runs.keys().cloned().collect();
+        Self { params, words, prefixes, runs, unvisited, ..Self::default() }
     }
 
-    /// Counts a matching lock, and keeps it if it is among the most urgent ones so far.
-    fn offer(&mut self, urgency: Urgency, name: &LockName) {
+    /// Counts a matching lock, and keeps it if it is among the first ones so far.
+    fn offer(&mut self, key: SortKey) {
         self.overview.match_count = self.overview.match_count.saturating_add(1);
 
-        // The top of a full heap is the least urgent lock, which a more urgent one displaces.
-        if self.urgent.len() >= self.skip.saturating_add(self.limit) {
+        // The top of a full heap is its last lock, which an earlier one displaces.
+        if self.first_locks.len() >= self.params.skip.saturating_add(self.params.limit) {
             // A full heap is empty only if the client has requested no locks.
-            let Some((top_urgency, top_name)) = self.urgent.peek() else { return };
-            if (top_urgency, top_name) < (&urgency, name) {
+            if self.first_locks.peek().is_none_or(|last| *last < key) {
                 return;
             }
-            self.urgent.pop();
+            self.first_locks.pop();
         }
-        self.urgent.push((urgency, name.clone()));
+        self.first_locks.push(key);
     }
 }
 
@@ -151,16 +157,26 @@ impl Machine {
             search.prefixes.pop();
         }
 
-        // All prefixes are scanned. The heap yields the page from its end, and retains the `skip`
-        // locks that precede the page.
-        while search.urgent.len() > search.skip {
-            search.page.extend(search.urgent.pop().map(|(_, name)| name));
+        // The lock table does not have the free locks that store nothing.
+        while let Some(name) = search.unvisited.pop_first() {
+            let lock = self.locks().get(&name).unwrap_or(Lock::free());
+            effort = effort.saturating_add(self.survey(search, &name, lock));
+            if effort >= at_most {
+                return ControlFlow::Continue(());
+            }
+        }
+
+        // All locks are visited. The heap yields the page from its end, and retains the `skip` locks
+        // that precede the page.
+        while search.first_locks.len() > search.params.skip {
+            search.page.extend(search.first_locks.pop().map(SortKey::into_name));
         }
         self.copy_page(search, at_most)
     }
 
     /// Counts a lock, and keeps its name if it may be on the page. Returns the effort.
     fn survey(&self, search: &mut OverviewSearch, name: &LockName, lock: &Lock) -> usize {
+        search.unvisited.remove(name);
         let is_held = !lock.holders.is_empty();
         let overview = &mut search.overview;
         overview.held_count = overview.held_count.saturating_add(u64::from(is_held));
@@ -179,22 +195,26 @@ impl Machine {
             overview.longest_waiter = Some((since, name.clone(), waiter));
         }
 
-        // The page shows the longest waits first, then closed, held and free locks.
-        let urgency = match oldest {
-            Some((since, _)) => Urgency::WaitedForSince(since),
-            None if lock.extras().closed_until.is_some() => Urgency::Closed,
-            None if is_held => Urgency::Held,
-            None => Urgency::Free,
-        };
-        let is_in_state = match search.state {
+        let last_run = self.last_run(search, name, lock);
+        let is_in_state = match search.params.state {
             None => true,
             Some(StateFilter::Held) => is_held,
             Some(StateFilter::Waiting) => !lock.queue.is_empty(),
             Some(StateFilter::Frozen) => self.table().is_frozen(name, None),
             Some(StateFilter::Delayed) => lock.extras().closed_until.is_some(),
+            Some(StateFilter::Failed) => {
+                last_run.as_ref().is_some_and(|run| run.result().is_failure())
+            }
         };
-        if is_in_state && (search.words.is_empty() || self.has_words(name, lock, &search.words)) {
-            search.offer(urgency, name);
+        let sorted = SortedLock {
+            name,
+            lock,
+            waited_for_since: oldest.map(|(since, _)| since),
+            held_since: self.held_since(lock),
+            last_run: last_run.as_ref(),
+        };
+        if is_in_state && (search.words.is_empty() || self.has_words(&sorted, &search.words)) {
+            search.offer(search.params.order.key_of(&sorted));
         }
 
         // Searching the strings of a client costs more than counting it.
@@ -206,12 +226,32 @@ impl Machine {
         Some((self.leases().get(&lease_id)?.acquired_at, lease_id))
     }
 
+    fn held_since(&self, lock: &Lock) -> Option<LeaseTime> {
+        let (_, oldest_holder) = self.table().holders(lock).next()?;
+        Some(self.leases().get(&oldest_holder)?.held()?.granted_at)
+    }
+
+    fn last_run(&self, search: &OverviewSearch, name: &LockName, lock: &Lock) -> Option<Run> {
+        if !search.params.includes_runs {
+            return None;
+        }
+        self.kept_run(name, lock).or_else(|| Some(search.runs.get(name)?.last.clone()))
+    }
+
     /// Whether each word occurs in the lock's name or in a searched string of one of its clients.
-    fn has_words(&self, name: &LockName, lock: &Lock, words: &[String]) -> bool {
+    fn has_words(&self, sorted: &SortedLock<'_>, words: &[String]) -> bool {
+        let SortedLock { name, lock, last_run, .. } = sorted;
         let holders = self.table().holders(lock).map(|(_, lease_id)| lease_id);
         let clients = holders.chain(lock.queue.iter().map(|(_, lease_id)| lease_id));
         let leases = clients.filter_map(|lease_id| self.leases().get(&lease_id));
-        let texts = leases.flat_map(|lease| searched_texts(self.visible_lease(lease)));
+        let leases = leases.map(|lease| self.visible_lease(lease));
+
+        // A list shows the previous holder of a lock that has none.
+        let previous = last_run.filter(|_| lock.holders.is_empty());
+        let texts = leases
+            .map(|lease| (&lease.owner, &lease.metadata))
+            .chain(previous.map(|Run(grant)| (&grant.owner, &grant.metadata)))
+            .flat_map(|(owner, metadata)| searched_texts(owner, metadata));
 
         let mut missing: Vec<&str> = words.iter().map(String::as_str).collect();
         for text in core::iter::once(name.as_str()).chain(texts) {
@@ -238,6 +278,9 @@ impl Machine {
             effort = effort.saturating_add(clients.saturating_mul(COST_PER_TEXT));
             search.page_bytes = search.page_bytes.saturating_add(view.text_bytes());
             search.overview.locks.push(view);
+            if let Some(run) = self.last_run(search, &name, lock.unwrap_or(Lock::free())) {
+                search.overview.last_runs.insert(name.clone(), run);
+            }
             // Older feature levels do not store whether a lock-delay also keeps the lock closed.
             if self.rules().stores_lock_delays() && self.is_in_min_hold(&name, self.now()) {
                 search.overview.in_min_hold.insert(name);
@@ -250,7 +293,7 @@ impl Machine {
     }
 }
 
-fn searched_texts(lease: &Lease) -> impl Iterator<Item = &str> {
-    let metadata = lease.metadata.entries().filter(|(key, _)| SEARCHED_KEYS.contains(key));
-    core::iter::once(lease.owner.as_str()).chain(metadata.map(|(_, text)| text))
+fn searched_texts<'a>(owner: &'a Owner, metadata: &'a Metadata) -> impl Iterator<Item = &'a str> {
+    let entries = metadata.entries().filter(|(key, _)| SEARCHED_KEYS.contains(key));
+    core::iter::once(owner.as_str()).chain(entries.map(|(_, text)| text))
 }

@@ -24,7 +24,7 @@ use super::auth;
 use super::handlers::fast_dispatch::{FastPathOp, dispatch_routed};
 use super::handlers::{
     acquire_ids, backup, edits, failures, freezes, hold, holders, identities, issuers, leases,
-    locks, members, multi_lock, node, overview, scheduled_freezes, sessions, tokens,
+    lock_metrics, locks, members, multi_lock, node, overview, scheduled_freezes, sessions, tokens,
     values_history, watch,
 };
 use super::methods::{Methods, delete, get, post};
@@ -86,6 +86,11 @@ fn lock_routes() -> Vec<(Route, Methods, Summaries)> {
             Route::new("/v1/overview", route_actions::LIST),
             get(overview::get),
             &[("GET", "Count locks and waiters, and list the locks that need attention")],
+        ),
+        (
+            Route::new("/v1/metrics", route_actions::LIST),
+            get(lock_metrics::get),
+            &[("GET", "Get Prometheus metrics for each lock under a prefix")],
         ),
         (
             Route::new("/v1/leases/{id}/hand-over", route_actions::HOLD),

@@ -22,6 +22,7 @@ mod holder_permissions;
 mod holders;
 mod identities;
 mod input_encoding;
+mod last_runs;
 mod metrics;
 mod mounts;
 mod multi_lock;

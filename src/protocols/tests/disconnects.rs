@@ -145,7 +145,7 @@ const CONTINUES: &[&str] = &[
 #[rustfmt::skip]
 const HTTP_READS: &[&str] = &[
     "GET /", "GET /livez", "GET /readyz", "GET /openapi.json", "GET /page/a", "GET /metrics",
-    "GET /v1/whoami", "GET /v1/usage", "GET /v1/overview", "GET /v1/watch", "GET /v1/locks",
+    "GET /v1/whoami", "GET /v1/usage", "GET /v1/overview", "GET /v1/metrics", "GET /v1/watch", "GET /v1/locks",
     "GET /v1/locks/a", "GET /v1/history", "GET /v1/history/a", "GET /v1/leases/a", "GET /v1/sessions/a",
     "GET /v1/holders", "GET /v1/values/a", "GET /v1/freezes", "POST /v1/fence", "GET /v1/cluster",
     "GET /v1/cluster/level", "GET /v1/cluster/stoppages", "GET /v1/members", "GET /v1/backup",

@@ -12,7 +12,7 @@ use super::{Case, cases, check, check_generated};
 const UNIFORM: &[(Needs, &[&str])] = &[
     (Nothing, &["GET /", "GET /livez", "GET /readyz", "GET /openapi.json", "GET /page/{file}", "POST /v1/tokens/init"]),
     (ValidJwt, &[
-        "GET /metrics", "GET /v1/whoami", "GET /v1/usage", "GET /v1/overview", "GET /v1/watch",
+        "GET /metrics", "GET /v1/whoami", "GET /v1/usage", "GET /v1/overview", "GET /v1/metrics", "GET /v1/watch",
         "GET /v1/locks", "GET /v1/locks/{name}", "DELETE /v1/locks/{name}", "GET /v1/history", "GET /v1/history/{name}",
         "POST /v1/freezes/lift", "POST /v1/freezes/edit", "DELETE /v1/freezes/{id}", "DELETE /v1/kept/{name}",
         "GET /v1/cluster", "GET /v1/cluster/level", "GET /v1/cluster/stoppages", "POST /v1/cluster/leader",

@@ -12,7 +12,9 @@ use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{AccountId, LeaseId, LockName, SessionId, Token};
 use oarlock_core::machine::Machine;
 use oarlock_core::outcome::{Freeze, HOLDERS_SHOWN_MAX, Rejection};
-use oarlock_core::query::overview::{Overview, OverviewSearch, StateFilter};
+use oarlock_core::query::last_runs::{RunSearch, RunsByLock};
+use oarlock_core::query::lock_summaries::{LockSummaries, SummarySearch};
+use oarlock_core::query::overview::{Overview, OverviewParams, OverviewSearch};
 use oarlock_core::query::recent_grants::{HistoryScope, RecentGrants, RecentSearch};
 use oarlock_core::query::{LeaseView, SessionView, WaiterView};
 
@@ -20,7 +22,8 @@ use crate::Service;
 use crate::access::caller::Caller;
 use crate::auth::permission::{Action, Scope};
 use crate::auth::route_actions;
-use crate::read::chunked::{GRANTS_PER_CHUNK, LOCKS_PER_CHUNK};
+use crate::gateway::work_pool::Work;
+use crate::read::chunked::{CLIENTS_PER_CHUNK, GRANTS_PER_CHUNK, LOCKS_PER_CHUNK};
 use crate::read::queries::{query_local, wait_until_applied};
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
@@ -32,6 +35,8 @@ const RECENT_MAX: usize = 10_000;
 /// Maximum total size of the strings in that response. A typical grant has about 100 bytes, so only
 /// long metadata reaches this limit first.
 const RECENT_BYTES_MAX: usize = 8 << 20;
+/// Maximum number of locks in one scrape of their metrics. Each has up to eight series.
+pub const SUMMARIZED_LOCKS_MAX: usize = 5_000;
 
 /// Merges the results for two prefixes. A freeze can cover locks under both, so duplicates are
 /// removed.
@@ -245,43 +250,63 @@ impl Service {
     }
 
     /// Returns an overview of the locks under a prefix that the caller may see, and the maximum age
-    /// of the local state, if known. See [`OverviewSearch::new`] for filtering and paging.
+    /// of the local state, if known.
     pub async fn overview(
         &self,
         caller: &Caller,
         prefix: &str,
-        find: &str,
-        state: Option<StateFilter>,
-        skip: u64,
-        limit: u32,
+        params: OverviewParams,
     ) -> Result<(RpcResponse<Overview>, Option<Duration>), ServiceError> {
         let prefixes =
             self.visible_prefixes(caller, prefix)?.unwrap_or_else(|| vec![prefix.to_owned()]);
-        let skip = usize::try_from(skip).unwrap_or(usize::MAX);
-        let limit = usize::try_from(limit).unwrap_or(usize::MAX);
 
         // Taken before the read, so that it is an upper bound.
         let age = self.replicator.staleness();
-        let search = OverviewSearch::new(prefixes, find, state, skip, limit);
-        let body = self.search(caller, search, LOCKS_PER_CHUNK, Machine::search_overview).await?;
+        let work = self.work.admit(caller, None)?;
+        let mut runs = RunsByLock::new();
+        if params.includes_runs {
+            runs = self.last_runs(&work, prefixes.clone()).await;
+        }
+        let search = OverviewSearch::new(prefixes, params, runs);
+        let body = self.search(&work, search, LOCKS_PER_CHUNK, Machine::search_overview).await;
         Ok((RpcResponse { now: self.replicator.lease_now(), body }, age))
+    }
+
+    /// Summarizes the locks under a prefix, for their metrics. An alert must not be silent because
+    /// of an outdated or partial view. The node therefore catches up first, and the caller needs the
+    /// permission for the whole prefix.
+    pub async fn lock_summaries(
+        &self,
+        context: &RequestContext,
+        prefix: &str,
+    ) -> Result<LockSummaries, ServiceError> {
+        self.permit(&context.caller, Action::Inspect, Scope::Prefix(prefix))?;
+        self.catch_up_within(context).await?;
+
+        let work = self.work.admit(&context.caller, None)?;
+        let runs = self.last_runs(&work, vec![prefix.to_owned()]).await;
+        let search = SummarySearch::new(prefix.to_owned(), runs, SUMMARIZED_LOCKS_MAX);
+        Ok(self.search(&work, search, CLIENTS_PER_CHUNK, Machine::search_summaries).await)
+    }
+
+    async fn last_runs(&self, work: &Work<'_>, prefixes: Vec<String>) -> RunsByLock {
+        self.search(work, RunSearch::new(prefixes), GRANTS_PER_CHUNK, Machine::search_runs).await
     }
 
     /// Scans the local state in chunks. The work pool schedules each chunk, and charges it to the
     /// caller.
     async fn search<S: Send, T>(
         &self,
-        caller: &Caller,
+        work: &Work<'_>,
         mut search: S,
         chunk_size: usize,
         step: fn(&Machine, &mut S, usize) -> ControlFlow<T>,
-    ) -> Result<T, ServiceError> {
-        let work = self.work.admit(caller, None)?;
+    ) -> T {
         loop {
             let read_chunk =
                 || self.replicator.with_machine(|machine| step(machine, &mut search, chunk_size));
             if let ControlFlow::Break(result) = work.search_chunk(read_chunk).await {
-                return Ok(result);
+                return result;
             }
         }
     }
@@ -313,11 +338,11 @@ impl Service {
 
         // Taken before the read, so that it is an upper bound.
         let age = self.replicator.staleness();
+        let work = self.work.admit(caller, None)?;
         let mut merged: Option<RecentGrants> = None;
         for scope in visible_scopes {
             let search = RecentSearch::new(scope, after, grants_max, bytes_max);
-            let grants =
-                self.search(caller, search, GRANTS_PER_CHUNK, Machine::search_recent).await?;
+            let grants = self.search(&work, search, GRANTS_PER_CHUNK, Machine::search_recent).await;
             merged = Some(match merged {
                 Some(merged) => merge(merged, grants),
                 None => grants,

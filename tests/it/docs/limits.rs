@@ -7,7 +7,7 @@ use std::path::Path;
 use oarlock_core::limits;
 use oarlock_node::config::Config;
 use oarlock_service::auth::{credential, jwt_conditions};
-use oarlock_service::gateway::tokens;
+use oarlock_service::gateway::{reads, tokens};
 use oarlock_service::workload::{issuer, jwt, keys};
 use oarlock_service::{Options, members};
 
@@ -112,6 +112,7 @@ fn node_capacity() -> Vec<Limit> {
         ),
         ("Streams", count(Options::default().streams_max)),
         ("Requests that wait for a lock", count(Options::default().waiting_calls_max)),
+        ("Locks in one response of `/v1/metrics`", count(reads::SUMMARIZED_LOCKS_MAX)),
     ]
 }
 

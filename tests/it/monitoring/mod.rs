@@ -3,6 +3,7 @@
 pub(crate) mod alerts;
 mod backups;
 mod dashboards;
+mod lock_alerts;
 #[cfg(feature = "otel")]
 mod traces;
 mod web_ui;

@@ -50,6 +50,11 @@ impl Metadata {
         entries.try_into()
     }
 
+    /// Returns the value of an entry.
+    pub(crate) fn get(&self, key: &str) -> Option<&str> {
+        self.entries().find(|(other, _)| *other == key).map(|(_, value)| value)
+    }
+
     /// Returns a copy without the entry for `key`.
     pub(crate) fn without(&self, key: &str) -> Self {
         let mut entries = BTreeMap::from(self.clone());

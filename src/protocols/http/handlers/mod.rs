@@ -23,6 +23,7 @@ pub(super) mod holders;
 pub(super) mod identities;
 pub(super) mod issuers;
 pub(super) mod leases;
+pub(super) mod lock_metrics;
 pub(super) mod locks;
 pub(super) mod members;
 pub(super) mod multi_lock;

@@ -16,7 +16,7 @@ use crate::http::wire::error::ApiError;
 use crate::http::wire::{problems, translate};
 use crate::net::http::{JSON, TEXT, json_response, typed_response};
 
-const METRICS_TEXT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+pub(super) const METRICS_TEXT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// The generated `OpenAPI` document. A test checks it against the code, and regenerates it if
 /// `OARLOCK_WRITE_OPENAPI` is set.

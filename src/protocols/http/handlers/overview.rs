@@ -4,14 +4,16 @@
 use axum::response::Response;
 use oarlock_client::wire;
 use oarlock_core::limits::NAME_BYTES_MAX;
-use oarlock_core::query::overview::{Overview, StateFilter};
+use oarlock_core::query::last_runs::Run;
+use oarlock_core::query::overview::{Overview, OverviewParams, StateFilter};
+use oarlock_core::query::overview_order::{SortColumn, SortOrder};
 use oarlock_core::time::LeaseTime;
 use oarlock_service::rpc::messages::RpcResponse;
 
 use crate::http::request::ApiRequest;
 use crate::http::wire::error::ApiError;
 use crate::http::wire::translate;
-use crate::net::http::json_response;
+use crate::net::http::{json_response, rfc3339};
 
 /// Maximum `skip`. The node keeps the names of all skipped locks in memory during the scan.
 pub(crate) const SKIP_MAX: u64 = 100_000;
@@ -20,7 +22,8 @@ const WORDS_MAX: usize = 8;
 
 /// `GET /v1/overview` counts locks and waiters, and lists a page of the locks that match.
 pub(crate) async fn get(request: ApiRequest) -> Result<Response, ApiError> {
-    let parameters = request.query(&["prefix", "find", "state", "skip", "limit"])?;
+    let parameters =
+        request.query(&["prefix", "find", "state", "sort", "runs", "skip", "limit"])?;
     let search = parameters.text("find").unwrap_or_default();
     if search.len() > NAME_BYTES_MAX || search.split_whitespace().count() > WORDS_MAX {
         let detail =
@@ -28,14 +31,23 @@ pub(crate) async fn get(request: ApiRequest) -> Result<Response, ApiError> {
         return Err(ApiError::bad_request(detail));
     }
     let state = parameters.text("state").map(parse_state).transpose()?;
+    let order = parameters.text("sort").map(parse_order).transpose()?.unwrap_or_default();
+    let needs_runs = state == Some(StateFilter::Failed) || order.column == SortColumn::LastRun;
     let skip = parameters.number("skip", SKIP_MAX)?.unwrap_or(0);
-    let limit = parameters.limit()?;
+    let params = OverviewParams {
+        find: search.to_owned(),
+        state,
+        order,
+        skip: usize::try_from(skip).unwrap_or(usize::MAX),
+        limit: usize::try_from(parameters.limit()?).unwrap_or(usize::MAX),
+        includes_runs: parameters.is_set("runs")? || needs_runs,
+    };
     let prefix = parameters.prefix()?;
 
     let service = &request.app.service;
     let caller = request.app.caller();
     let (RpcResponse { now, body: overview }, age) =
-        service.overview(caller, prefix, search, state, skip, limit).await?;
+        service.overview(caller, prefix, params).await?;
     // A caller that may inspect only part of the prefix is told which part it gets.
     let visible_prefixes = service.visible_prefixes(caller, prefix)?.unwrap_or_default();
 
@@ -65,9 +77,16 @@ fn translate_overview(overview: Overview, now: LeaseTime) -> wire::Overview {
         let reopens_in_ms = translate::remaining(view.closed_until, now);
         let mut lock = wire::OverviewLock::new(translate::lock(view, now), reopens_in_ms);
         lock.in_shortest_hold = overview.in_min_hold.contains(&view.name);
+        lock.last_run = overview.last_runs.get(&view.name).map(translate_run);
         body.locks.push(lock);
     }
     body
+}
+
+fn translate_run(run: &Run) -> wire::LastRun {
+    let result = run.result();
+    let time = rfc3339(run.wall_ms());
+    wire::LastRun::new(result.as_str(), result.is_failure(), time, translate::past_grant(&run.0))
 }
 
 fn parse_state(text: &str) -> Result<StateFilter, ApiError> {
@@ -76,6 +95,24 @@ fn parse_state(text: &str) -> Result<StateFilter, ApiError> {
         "waiting" => Ok(StateFilter::Waiting),
         "frozen" => Ok(StateFilter::Frozen),
         "delayed" => Ok(StateFilter::Delayed),
-        _ => Err(ApiError::bad_request("`state` must be `held`, `waiting`, `frozen` or `delayed`")),
+        "failed" => Ok(StateFilter::Failed),
+        _ => Err(ApiError::bad_request(
+            "`state` must be `held`, `waiting`, `frozen`, `delayed` or `failed`",
+        )),
     }
+}
+
+fn parse_order(text: &str) -> Result<SortOrder, ApiError> {
+    let column = match text.strip_prefix('-').unwrap_or(text) {
+        "name" => SortColumn::Name,
+        "age" => SortColumn::Age,
+        "queue" => SortColumn::QueueLength,
+        "last-run" => SortColumn::LastRun,
+        _ => {
+            return Err(ApiError::bad_request(
+                "`sort` must be `name`, `age`, `queue` or `last-run`, after a `-` to reverse it",
+            ));
+        }
+    };
+    Ok(SortOrder { column, is_descending: text.starts_with('-') })
 }

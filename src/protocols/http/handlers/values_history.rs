@@ -15,8 +15,8 @@ use crate::http::wire::query::Parameters;
 use crate::http::wire::{name, problems, translate};
 use crate::net::http::{json_response, rfc3339};
 
-const NOTE: &str = "the cluster retains the latest 65,536 ended grants across all locks, plus the \
-                    last 16 older grants of up to 1,024 locks";
+const NOTE: &str = "the cluster retains up to 65,536 ended grants or 32 MiB across all locks, \
+                    plus up to 16 older grants of each of 1,024 locks";
 
 pub(crate) async fn value(request: ApiRequest) -> Result<Response, ApiError> {
     let lock = request.lock()?;

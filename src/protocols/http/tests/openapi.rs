@@ -139,7 +139,9 @@ fn query(op: &str, name: &str) -> Value {
             json!({ "type": "integer", "minimum": 0, "maximum": limits::LOCK_DELAY_MS_MAX })
         }
         "lock" => schemas::name(),
-        "state" => json!({ "enum": ["held", "waiting", "frozen", "delayed"] }),
+        "state" => json!({ "enum": ["held", "waiting", "frozen", "delayed", "failed"] }),
+        "sort" => json!({ "type": "string", "pattern": "^-?(name|age|queue|last-run)$" }),
+        "runs" => json!({ "type": "boolean" }),
         "skip" => json!({ "type": "integer", "minimum": 0, "maximum": SKIP_MAX }),
         "prefix" | "find" => json!({ "type": "string", "maxLength": limits::NAME_BYTES_MAX }),
         "owner" | "as" => json!({ "type": "string", "maxLength": limits::OWNER_BYTES_MAX }),

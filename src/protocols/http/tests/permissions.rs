@@ -49,6 +49,7 @@ fn example(route: Route, method: &Method) -> (String, &'static str) {
     let path = match (route.pattern, method.as_str()) {
         ("/v1/locks", "GET") => "/v1/locks?prefix=team/jobs/".to_owned(),
         ("/v1/overview", _) => "/v1/overview?prefix=team/jobs/".to_owned(),
+        ("/v1/metrics", _) => "/v1/metrics?prefix=team/jobs/".to_owned(),
         ("/v1/watch", _) => "/v1/watch?prefix=team/jobs/".to_owned(),
         ("/v1/locks/{name}", "DELETE") => format!("/v1/locks/{NAME}?all=true"),
         ("/v1/history", _) => "/v1/history?token=1".to_owned(),
@@ -75,6 +76,7 @@ fn is_about_names(route: Route) -> bool {
             | "/v1/values/{name}"
             | "/v1/history/{name}"
             | "/v1/overview"
+            | "/v1/metrics"
             | "/v1/watch"
             | "/v1/hold/{name}"
     )

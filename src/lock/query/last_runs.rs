@@ -1,0 +1,178 @@
+//! Finds the last run of each lock under some prefixes, and its last successful one.
+//!
+//! A *run* is a grant whose work is over: the grant has ended, or its lock is kept after a failure.
+//! The state machine never sees the work itself. It knows only how the grant ended, and whether the
+//! client reported a failure.
+//!
+//! The search is incremental. It reads at most the whole history, which is bounded.
+
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::mem::take;
+use core::ops::ControlFlow;
+
+use crate::machine::Machine;
+use crate::state::history::PastGrant;
+use crate::state::lock_table::Lock;
+use crate::types::command::{Failure, RESULT_KEY, RETAINED_KEY};
+use crate::types::ids::{LockName, Token};
+use crate::types::outcome::EndReason;
+
+/// How a run has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RunResult {
+    /// The client released the lock, and reported no failure. Only this counts as a success.
+    Released,
+    /// The client reported that its work has failed.
+    Failed,
+    /// The client reported that its work was interrupted.
+    Stopped,
+    /// The client stopped renewing, or reached its maximum hold time.
+    Expired,
+    /// An operator force-released the lock.
+    Forced,
+    /// Another lease continued under the lock, so the work is not known to be complete.
+    HandedOver,
+}
+
+impl RunResult {
+    /// Returns the name that the API and the metrics use.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Released => "released",
+            Self::Failed => "failed",
+            Self::Stopped => "stopped",
+            Self::Expired => "expired",
+            Self::Forced => "forced",
+            Self::HandedOver => "handed-over",
+        }
+    }
+
+    /// Whether the work has failed or was cut off.
+    pub fn is_failure(self) -> bool {
+        !matches!(self, Self::Released | Self::HandedOver)
+    }
+}
+
+/// A grant whose work is over.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Run(pub PastGrant);
+
+impl Run {
+    /// Returns how the run has ended.
+    pub fn result(&self) -> RunResult {
+        result_of(&self.0)
+    }
+
+    /// Returns the wall-clock time of its end, in milliseconds since 1970. The state does not store
+    /// when the work of a kept lock has failed, so that run has the time of its start.
+    pub fn wall_ms(&self) -> u64 {
+        self.0.end.as_ref().map_or(self.0.granted_wall_ms, |end| end.wall_ms)
+    }
+}
+
+fn result_of(grant: &PastGrant) -> RunResult {
+    match grant.metadata.get(RESULT_KEY) {
+        Some(result) if result == Failure::Stopped.as_str() => return RunResult::Stopped,
+        Some(_) => return RunResult::Failed,
+        None => {}
+    }
+
+    // A client of release 0.3.0 keeps a lock with this key alone.
+    let is_kept = grant.metadata.get(RETAINED_KEY).is_some();
+    let Some(end) = grant.end.as_ref().filter(|_| !is_kept) else { return RunResult::Failed };
+    match end.end_reason {
+        // A release has a reason if the result of a failure report did not fit into the metadata,
+        // or if it has ended a command that was still running.
+        EndReason::Released if end.reason.is_some() => RunResult::Failed,
+        EndReason::Released | EndReason::SessionClosed => RunResult::Released,
+        EndReason::Forced => RunResult::Forced,
+        EndReason::HandedOver | EndReason::Overwritten => RunResult::HandedOver,
+        EndReason::Expired
+        | EndReason::SessionExpired
+        | EndReason::Abandoned
+        | EndReason::WaitTimeout
+        | EndReason::Superseded => RunResult::Expired,
+    }
+}
+
+/// What the history has about the runs of one lock.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LastRuns {
+    /// The grant that ended last.
+    pub(super) last: Run,
+    /// The wall-clock time at which the last successful run ended, in milliseconds since 1970.
+    pub(super) success_wall_ms: Option<u64>,
+}
+
+/// The result of a [`RunSearch`]. It has every lock that has an ended grant in the history.
+pub type RunsByLock = BTreeMap<LockName, LastRuns>;
+
+/// The cursor of an incremental search for the last runs of many locks.
+#[derive(Debug)]
+pub struct RunSearch {
+    prefixes: Vec<String>,
+    /// The chunk before which the search continues; `None` before the first call.
+    end: Option<u64>,
+    runs: RunsByLock,
+}
+
+impl RunSearch {
+    /// Starts a search among the locks under `prefixes`.
+    pub fn new(prefixes: Vec<String>) -> Self {
+        Self { prefixes, end: None, runs: RunsByLock::new() }
+    }
+
+    /// Whether the search is about this lock. A freeze is stored like a lock, but has no runs.
+    fn includes(&self, name: &LockName) -> bool {
+        let is_under = |prefix: &String| name.as_str().starts_with(prefix);
+        name.frozen().is_none() && self.prefixes.iter().any(is_under)
+    }
+
+    /// Adds an ended grant. The grants of a lock must be added with the latest end first.
+    fn add(&mut self, grant: &PastGrant) {
+        let first_seen = || LastRuns { last: Run(grant.clone()), success_wall_ms: None };
+        let runs = self.runs.entry(grant.name.clone()).or_insert_with(first_seen);
+        if runs.success_wall_ms.is_none() && result_of(grant) == RunResult::Released {
+            runs.success_wall_ms = grant.end.as_ref().map(|end| end.wall_ms);
+        }
+    }
+}
+
+impl Machine {
+    /// Scans the next `at_most` ended grants. Returns the runs once the whole history is scanned.
+    pub fn search_runs(&self, search: &mut RunSearch, at_most: usize) -> ControlFlow<RunsByLock> {
+        let part = self.history().part(search.end, at_most, |filter| {
+            search.prefixes.iter().any(|prefix| filter.may_have_prefix(prefix))
+        });
+        for grant in part.grants() {
+            if search.includes(&grant.name) {
+                search.add(grant);
+            }
+        }
+        if part.next.is_some() {
+            search.end = part.next;
+            return ControlFlow::Continue(());
+        }
+
+        // The archive comes last, because it is older, and grants move into it during the search.
+        for (name, grants) in self.history().archive.all() {
+            if search.includes(name) {
+                grants.iter().rev().for_each(|grant| search.add(grant));
+            }
+        }
+        ControlFlow::Break(take(&mut search.runs))
+    }
+
+    /// Returns the run that has failed and keeps this lock, if there is one.
+    pub(super) fn kept_run(&self, name: &LockName, lock: &Lock) -> Option<Run> {
+        // A client of release 0.3.0 keeps a lock with an ordinary lease.
+        let (_, first_holder) = self.table().holders(lock).next()?;
+        let mut retained = self.table().retained_leases(name, Token(0)..=Token(u64::MAX));
+        let lease_id = retained.next().unwrap_or(first_holder);
+
+        self.leases().get(&lease_id)?.metadata.get(RETAINED_KEY)?;
+        self.present_grant(lease_id).map(Run)
+    }
+}

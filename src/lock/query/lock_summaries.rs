@@ -1,0 +1,114 @@
+//! Summarizes each lock under a prefix in a few numbers, for the metrics of a team.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::mem::take;
+use core::ops::{Bound, ControlFlow};
+
+use crate::machine::Machine;
+use crate::query::last_runs::{LastRuns, Run, RunsByLock};
+use crate::rules::freezes::FIRST_NAME;
+use crate::state::lock_table::Lock;
+use crate::types::feature_level::LEVEL_OF_FAILURE_REPORTS;
+use crate::types::ids::LockName;
+use crate::types::limits::count;
+
+/// The state of one lock, and its last runs. Times are wall-clock milliseconds since 1970.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LockSummary {
+    /// The lock.
+    pub name: LockName,
+    /// The time of the oldest grant that is held; `None` if the lock has no holder.
+    pub held_since_wall_ms: Option<u64>,
+    /// The length of its queue.
+    pub waiter_count: u64,
+    /// A freeze blocks new grants.
+    pub is_frozen: bool,
+    /// The lock is kept after a failure.
+    pub is_kept: bool,
+    /// `None` if the history has no run.
+    pub last_run: Option<Run>,
+    /// The end of the last successful run; `None` if the history has none.
+    pub success_wall_ms: Option<u64>,
+}
+
+/// The result of a [`SummarySearch`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LockSummaries {
+    /// In name order.
+    pub locks: Vec<LockSummary>,
+    /// Whether further locks were omitted.
+    pub is_truncated: bool,
+}
+
+/// The cursor of an incremental scan of the locks that are in the lock table or in the history.
+#[derive(Debug)]
+pub struct SummarySearch {
+    prefix: String,
+    locks_max: usize,
+    /// The runs of the locks that are not summarized yet.
+    runs: RunsByLock,
+    summaries: LockSummaries,
+}
+
+impl SummarySearch {
+    /// Starts a scan of the first `locks_max` locks under `prefix`, whose runs are `runs`.
+    pub fn new(prefix: String, runs: RunsByLock, locks_max: usize) -> Self {
+        Self { prefix, locks_max, runs, summaries: LockSummaries::default() }
+    }
+}
+
+impl Machine {
+    /// Summarizes `at_most` more locks. Returns the summaries once they are complete.
+    pub fn search_summaries(
+        &self,
+        search: &mut SummarySearch,
+        at_most: usize,
+    ) -> ControlFlow<LockSummaries> {
+        for _ in 0..at_most.max(1) {
+            let next_name = self.next_summarized(search);
+            let is_full = search.summaries.locks.len() >= search.locks_max;
+            search.summaries.is_truncated = is_full && next_name.is_some();
+            let Some(name) = next_name.filter(|_| !is_full) else {
+                return ControlFlow::Break(take(&mut search.summaries));
+            };
+
+            let runs = search.runs.remove(&name);
+            search.summaries.locks.push(self.summarize(name, runs));
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Returns the lowest name that is not summarized yet, from the lock table or from the history.
+    fn next_summarized(&self, search: &SummarySearch) -> Option<LockName> {
+        let start = match search.summaries.locks.last() {
+            Some(previous) => Bound::Excluded(previous.name.as_str()),
+            // Freezes are stored as locks with reserved names below `FIRST_NAME`. Skip them.
+            None => Bound::Included(search.prefix.as_str().max(FIRST_NAME)),
+        };
+        let in_table = self.locks().range((start, Bound::Unbounded)).next().map(|(name, _)| name);
+        let in_table = in_table.filter(|name| name.as_str().starts_with(&search.prefix));
+        in_table.into_iter().chain(search.runs.keys().next()).min().cloned()
+    }
+
+    fn summarize(&self, name: LockName, runs: Option<LastRuns>) -> LockSummary {
+        let lock = self.locks().get(&name).unwrap_or(Lock::free());
+        let oldest_holder = self.table().holders(lock).next();
+        let oldest_grant = oldest_holder.and_then(|(_, lease_id)| self.present_grant(lease_id));
+        let kept_run = self.kept_run(&name, lock);
+
+        // At an older feature level, a failed run ends with a plain release too.
+        let knows_failures = self.level() >= LEVEL_OF_FAILURE_REPORTS;
+        let success_wall_ms = runs.as_ref().and_then(|runs| runs.success_wall_ms);
+
+        LockSummary {
+            held_since_wall_ms: oldest_grant.map(|grant| grant.granted_wall_ms),
+            waiter_count: count(lock.queue.len()),
+            is_frozen: self.table().is_frozen(&name, None),
+            is_kept: kept_run.is_some(),
+            last_run: kept_run.or(runs.map(|runs| runs.last)),
+            success_wall_ms: success_wall_ms.filter(|_| knows_failures),
+            name,
+        }
+    }
+}
