@@ -63,7 +63,7 @@ class Looks(Page):
             ("list", "Active freezes"),
             ("button", "Lift the freeze on prod/"),
             ("list", "Summary"),
-            ("table", "Locks, longest wait first"),
+            ("table", "Locks"),
             ("columnheader", "State"),
             ("columnheader", "Timeline"),
             ("rowheader", "prod/web"),

@@ -324,6 +324,32 @@ class Locks(Page):
         self.browser.write(" nothing")
         self.shows("#empty", "No locks under work/ matching “worker 117 nothing”")
 
+    def test_failed_runs_are_marked_filtered_and_sorted(self) -> None:
+        failure = {"lease_ids": [take("night/b", "cron")["lease_id"]], "result": "failed", "reason": HOSTILE}
+        call("POST", "/v1/failures", failure)
+        for lock in ("night/a", "night/c"):
+            call("DELETE", f"/v1/leases/{take(lock, 'cron')['lease_id']}")
+
+        def lists(names: str) -> None:
+            shown = "[...document.querySelectorAll('#rows .lock b')].map((it) => it.textContent).join('')"
+            self.browser.until(f"{shown} === '{names}'")
+
+        self.open("#prefix=night/")
+        lists("bca")
+        self.browser.until(f"{row('night/b')}.run.startsWith('failed') && {row('night/a')}.run.startsWith('released')")
+        self.assertEqual(self.browser.evaluate(f"{row('night/b')}.reason"), HOSTILE)
+        self.browser.until("document.querySelectorAll('#rows .bar.lost').length === 1")
+
+        self.shows("#cluster summary", ".")
+        for names in ("abc", "cba", "bca"):
+            self.browser.click("#times thead .lock a")
+            lists(names)
+        self.browser.click("#times thead .run a")
+        lists("cab")
+        self.browser.until("document.querySelector('#times .run[aria-sort=descending]')")
+        self.browser.click("#states [href*=failed]")
+        lists("b")
+
     def test_all_actions_work_by_keyboard(self) -> None:
         take("keys/one", "ann")
         self.open()

@@ -41,17 +41,15 @@ class Timeline(Page):
 
         # CPU time depends little on the host's load, and the limit scales with the host's speed. The
         # cost of the browser's first load goes to the large timeline, so that it cannot raise the limit.
-        all_locks = self.cpu_seconds_to_draw("busy/", tracks=10)
+        all_locks = self.cpu_seconds_to_draw("busy/", tracks=50)
         one_lock = self.cpu_seconds_to_draw("busy/00", tracks=1)
         self.assertGreater(one_lock, 0, "the browser measures CPU time")
         self.assertLess(all_locks, max(1.0, 15 * one_lock))
 
         self.open("#prefix=busy/")
-        self.browser.until("document.querySelectorAll('#times .track').length === 10")
+        self.browser.until("document.querySelectorAll('#times .track').length === 50")
         bars = self.browser.evaluate("document.querySelectorAll('#times .bar').length")
         self.assertLess(bars, 5_000, "bars that nobody could tell apart are one")
-        self.browser.click("#more-past")
-        self.browser.until("document.querySelectorAll('#times .track').length === 30")
 
     def test_bars_show_details_by_mouse_and_keyboard(self) -> None:
         lease = take(f"team/{HOSTILE}", HOSTILE, metadata={HOSTILE: HOSTILE})

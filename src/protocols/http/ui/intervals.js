@@ -109,13 +109,10 @@ export function gathered(holds, present, now) {
   return [...locks.values()];
 }
 
-/**
- * Clips a lock's intervals to a range, and adds its median hold time, longest wait and latest hold.
- */
+/** Clips a lock's intervals to a range, and adds its median hold time and longest wait. */
 export function summarize(lock, range) {
   const [holds, waits] = [lock.holds, lock.waits].map((spans) => within(spans, range.from, range.until));
   const longest = waits.reduce((worst, wait) => (wait.ms > (worst?.ms ?? 0) ? wait : worst), null);
   const usualMs = median(holds.filter((hold) => !hold.isNow).map((hold) => hold.grant.held_ms));
-  const last = holds.reduce((newest, hold) => (hold.until >= (newest?.until ?? 0) ? hold : newest), null);
-  return { ...lock, holds, waits, longest, usualMs, last };
+  return { ...lock, holds, waits, longest, usualMs };
 }

@@ -1,10 +1,9 @@
-// The lock list: one row per lock, with its state, holder, reason, expiry, queue and timeline.
+// The lock list: one row per lock, with its state, holder, reason, expiry, queue, last run and timeline.
 //
-// The node counts, filters and sorts the locks. Free locks that it no longer stores are
-// reconstructed from the history.
+// The node counts, filters and sorts the locks, including the free ones that only its history knows.
 
 import { call, clusterNow, inMs, withAbsoluteTimes } from './api.js';
-import { clientLabel, flagsOf, jobOf, linked, reasonOf, sharing } from './clients.js';
+import { clientLabel, endReasonOf, flagsOf, jobOf, linked, reasonOf, sharing } from './clients.js';
 import { between, byId, fill, fillOrHide, link, make } from './dom.js';
 import { escapeLine } from './escape.js';
 import { counted, dateTime, deadline, duration, number } from './format.js';
@@ -18,8 +17,6 @@ import { timelineOf } from './timeline.js';
 const PAGE = 50;
 // The largest `skip` that the node accepts.
 const SKIP_MAX = 100_000;
-// Initial number of rows for free locks from the history.
-const FREE_ROWS = 10;
 // A lease with a TTL of at least this is a reservation, and is never highlighted as late.
 // Applications renew far more often, so such a holder intends to keep the lock until it expires.
 const RESERVED_MS = 30 * 60_000;
@@ -28,15 +25,16 @@ const USUAL_HOLDS = 3;
 // A lease that expires sooner than this is not counted down between fetches. It is probably being
 // renewed, and would otherwise seem to expire.
 const SHORT_TTL_MS = 60_000;
-const COLUMNS = ['state', 'holder', 'reason', 'age', 'expiry', 'queue', 'line'];
+const COLUMNS = ['state', 'holder', 'reason', 'age', 'expiry', 'queue', 'run', 'line'];
+/** The sortable columns by their class, with the value of `sort` that the first click selects. */
+const SORTS = { lock: 'name', age: '-age', queue: '-queue', run: '-last-run' };
 
 let skip = 0;
-let freeRowCount = FREE_ROWS;
 /** The table rows by lock name. */
 let rows = new Map();
 
 export function toFirstPage() {
-  [skip, freeRowCount] = [0, FREE_ROWS];
+  skip = 0;
 }
 
 /**
@@ -47,14 +45,19 @@ export function changePage(step, page) {
   skip = Math.min(Math.max(page.skip + (step > 0 ? page.locks.length : -PAGE), 0), SKIP_MAX);
 }
 
-export function showMoreFreeLocks() {
-  freeRowCount += 2 * FREE_ROWS;
+const reversed = (sort) => (sort.startsWith('-') ? sort.slice(1) : `-${sort}`);
+
+/** Returns the selected order, or the empty string for the default. The usage view has other orders. */
+function selectedSort() {
+  const { sort } = shown();
+  return Object.values(SORTS).some((first) => [first, reversed(first)].includes(sort)) ? sort : '';
 }
 
 export async function readOverview(signal) {
   const { prefix, find } = shown();
   const state = FILTERS.has(shown().state) ? shown().state : '';
-  const query = new URLSearchParams({ prefix, find, skip, limit: PAGE, ...(state && { state }) });
+  const sort = selectedSort();
+  const query = new URLSearchParams({ prefix, find, skip, limit: PAGE, runs: true, ...(state && { state }), ...(sort && { sort }) });
   const page = await call('GET', `/v1/overview?${query}`, signal);
   if (!page.locks.length && skip > 0) {
     // The list has shrunk and this page is empty. Go back to one that has locks.
@@ -73,32 +76,10 @@ export function focusRow(name) {
 
 const isLast = (page) => page.skip + page.locks.length >= page.found;
 
-/**
- * Returns the locks that are in the history but no longer listed by the node, most recently used
- * first. They are appended to the last page.
- */
-function freeLocksOf(page, past, lanes, freezes) {
-  const isWhole = page.skip === 0 && !page.find;
-  const isInState = ({ name }) => !page.state || (page.state === 'frozen' && freezes.some((freeze) => blocks(freeze, name)));
-  if (!past || !isLast(page) || !(isWhole || past.hasAllHeld)) return [];
-  const listed = new Set(page.locks.map((lock) => lock.lock));
-  const words = page.find.toLowerCase().split(/\s+/);
-  const hasWords = ({ name, last: { grant } }) => {
-    const texts = [name, grant.owner, ...Object.values(grant.metadata)].join('\n').toLowerCase();
-    return words.every((word) => texts.includes(word));
-  };
-  const isFree = (lane) => isWhole || !lane.holds.some((hold) => hold.isNow);
-  const unlisted = [...lanes.values()].filter(({ name, last }) => last && name.startsWith(page.prefix) && !listed.has(name));
-  const found = unlisted.filter((lane) => isFree(lane) && isInState(lane) && hasWords(lane));
-  found.sort((a, b) => b.last.until - a.last.until || (a.name < b.name ? -1 : 1));
-  return found.map(({ name }) => ({ lock: name, holders: [], holder_count: 0, waiters: [], queue_length: 0, delayEnd: null }));
-}
-
 /** Renders a page of locks, or clears the list for `null`. Returns the number of rows. */
 export function showList(page, past, freezes) {
-  const timeline = timelineOf(past, page?.locks ?? [], freezes);
-  const freeLocks = page ? freeLocksOf(page, past, timeline.lanes, freezes) : [];
-  const locks = [...(page?.locks ?? []), ...freeLocks.slice(0, freeRowCount)];
+  const locks = page?.locks ?? [];
+  const timeline = timelineOf(past, locks, freezes);
   byId('list').hidden = !locks.length;
   const range = scaled(timeline.range, byId('axis').clientWidth);
   byId('axis').replaceChildren(...(locks.length ? axis(range) : []));
@@ -111,8 +92,21 @@ export function showList(page, past, freezes) {
   }));
   writeRows();
   arrange([...rows.values()]);
-  showFoot(page, freeLocks.length, range);
+  showSortLinks();
+  showFoot(page, range);
   return locks.length;
+}
+
+/** Updates the column headers. Clicks select the first order, its reverse, and then the default. */
+function showSortLinks() {
+  const sort = selectedSort();
+  for (const [column, first] of Object.entries(SORTS)) {
+    const header = document.querySelector(`#times thead .${column}`);
+    const next = { [first]: reversed(first), [reversed(first)]: '' }[sort] ?? first;
+    header.firstElementChild.href = address({ sort: next });
+    if (next === first) header.removeAttribute('aria-sort');
+    else header.setAttribute('aria-sort', sort.startsWith('-') ? 'descending' : 'ascending');
+  }
 }
 
 function newRow() {
@@ -129,15 +123,13 @@ function arrange(wanted) {
   if (body.contains(focused)) focused.focus({ preventScroll: true });
 }
 
-function showFoot(page, freeLockCount, range) {
-  const unshown = freeLockCount - freeRowCount;
+function showFoot(page, range) {
   const isPaged = Boolean(page) && (page.skip > 0 || !isLast(page));
-  const all = page && `${counted(page.found + (isPaged ? 0 : freeLockCount), 'lock')}${page.find || page.state ? ' found' : ''}`;
+  const all = page && `${counted(page.found, 'lock')}${page.find || page.state ? ' found' : ''}`;
   fill(byId('count'), isPaged && `${number(page.skip + 1)} to ${number(page.skip + page.locks.length)} of `, all);
   byId('pages').hidden = !isPaged;
   byId('back').disabled = !isPaged || page.skip === 0;
   byId('more').disabled = !isPaged || isLast(page) || page.skip >= SKIP_MAX;
-  fillOrHide(byId('more-past'), unshown > 0 && `Show more free locks (${number(unshown)} hidden)`);
   fillOrHide(byId('past-note'), range.completeFrom > range.from && `History starts at ${dateTime(range.completeFrom, range.until)}.`);
 }
 
@@ -147,15 +139,16 @@ export function writeRows() {
   const { lock: chosen } = shown();
   for (const [name, row] of rows) {
     const { lock, lane, freezes } = row.shows;
-    const delay = delayOf(lock, lane.last?.grant);
+    const delay = delayOf(lock, lock.last_run?.grant);
     row.classList.toggle('chosen', name === chosen);
     row.classList.toggle('idle', !lock.holder_count);
     const texts = [
-      holderCell(lock, lane, now),
-      reasonCell(lock, lane, delay, freezes),
+      holderCell(lock),
+      reasonCell(lock, delay, freezes),
       ageCell(lock, lane, now),
       expiryCell(lock, freezes, now),
       queueCell(lock, now),
+      runCell(lock, now),
     ];
     [nameLink(name), badges(lock, delay, freezes.length > 0), ...texts.map(lines)].forEach((parts, at) => fill(row.cells[at], parts));
   }
@@ -175,21 +168,22 @@ function nameLink(name) {
 /** Builds the primary and the muted secondary line of a cell. A tooltip shows truncated text. */
 const lines = ([first, second]) => [make('div', 'first', first), make('div', 'second', second)].map((line) => Object.assign(line, { title: line.textContent }));
 
-function holderCell(lock, { last }, now) {
+function holderCell(lock) {
   const [holder] = lock.holders;
-  if (!holder) return last ? [['last: ', clientLabel(last.grant)], `until ${dateTime(last.until, now)}`] : [];
+  if (!holder) return lock.last_run ? [['last: ', clientLabel(lock.last_run.grant)]] : [];
   const others = lock.holder_count > 1 && `+${number(lock.holder_count - 1)} more`;
   return [clientLabel(holder), between(' · ', [others, sharing(lock), jobOf(holder)])];
 }
 
 /** Shows why the lock is held or, if it has no holder, why it cannot be acquired. */
-function reasonCell(lock, { last }, delay, [freeze]) {
+function reasonCell(lock, delay, [freeze]) {
   const [holder] = lock.holders;
   if (holder) return [reasonOf(holder), between(' · ', flagsOf(holder))];
   if (delay) return [delay.cause];
   if (freeze) return [freeze.reason && linked(freeze.reason), ['frozen by ', clientLabel(freeze)]];
   if (lock.queue_length) return ['Reserved for the next waiter', 'which also needs another lock'];
-  return [last && reasonOf(last.grant)];
+  const grant = lock.last_run?.grant;
+  return grant ? [reasonOf(grant), endReasonOf(grant) && linked(grant.reason)].filter(Boolean) : [];
 }
 
 function ageCell({ holders: [holder] }, { usualMs, holds }, now) {
@@ -212,4 +206,10 @@ function expiryCell({ holders: [holder], delayEnd }, freezes, now) {
 function queueCell({ waiters: [next], queue_length: length }, now) {
   if (!next) return [];
   return [clientLabel(next), [make('b', '', `waiting ${duration(now - next.from)}`), length > 1 && ` · +${number(length - 1)} more`]];
+}
+
+function runCell({ last_run: run }, now) {
+  if (!run) return [];
+  const result = run.result.replace('-', ' ');
+  return [run.is_failure ? make('span', 'badge failed', result) : result, dateTime(Date.parse(run.time), now)];
 }

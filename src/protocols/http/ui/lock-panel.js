@@ -185,7 +185,7 @@ function command(verb, { lock: name }, options) {
 
 /** Renders one entry of the lock's history. */
 function grantItem(grant, now) {
-  const kind = grant.how === null ? 'held' : isLost(grant) ? 'lost' : 'released';
+  const kind = grant.how === null ? 'held' : isLost(grant) || grant.result ? 'lost' : 'released';
   const stillHeld = grant.result ? `${grant.result}, still held` : 'still held';
   const ended = grant.how === null ? stillHeld : [`${endCauseOf(grant)} after ${duration(grant.held_ms)}`, because(endReasonOf(grant))];
   const waited = grant.waited_ms >= WAIT_MS && `waited ${duration(grant.waited_ms)}`;

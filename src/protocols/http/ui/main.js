@@ -17,7 +17,7 @@ import { searchOf, timeZone } from './format.js';
 import { openFreezeDialog } from './freeze-dialogs.js';
 import { readFreezes, showFreezes } from './freezes.js';
 import { touches } from './intervals.js';
-import { changePage, focusRow, readOverview, showList, showMoreFreeLocks, toFirstPage, writeRows } from './lock-list.js';
+import { changePage, focusRow, readOverview, showList, toFirstPage, writeRows } from './lock-list.js';
 import { drawLock, readLock, wantOlder, writeLock } from './lock-panel.js';
 import { address, shown, viewLink } from './navigation.js';
 import { permissionLimits, prefixesOf } from './permissions.js';
@@ -179,7 +179,7 @@ function route() {
   const [before, now] = [routed, shown()];
   routed = now;
   if (document.activeElement !== byId('find')) byId('find').value = `${now.prefix} ${now.find}`.trim();
-  if (now.prefix !== before.prefix || now.find !== before.find || now.state !== before.state) {
+  if (['prefix', 'find', 'state', 'sort'].some((name) => now[name] !== before[name])) {
     toFirstPage();
     overview.restart();
   }
@@ -215,7 +215,7 @@ byId('filter').addEventListener('submit', (event) => event.preventDefault());
 byId('filter').addEventListener('input', () => {
   clearTimeout(typing);
   typing = setTimeout(() => {
-    history.replaceState(null, '', address({ ...searchOf(byId('find').value), view: '', sort: '' }));
+    history.replaceState(null, '', address({ ...searchOf(byId('find').value), view: '', ...(routed.view && { sort: '' }) }));
     route();
   }, BURST_MS);
 });
@@ -236,10 +236,6 @@ onClick('more', turnPage(1));
 onClick('older', () => {
   wantOlder();
   lock.restart();
-});
-onClick('more-past', () => {
-  showMoreFreeLocks();
-  draw();
 });
 byId('range').addEventListener('change', draw);
 changes.addEventListener('change', readAll);

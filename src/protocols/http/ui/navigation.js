@@ -6,7 +6,7 @@ const parameters = () => new URLSearchParams(location.hash.slice(1));
 
 /**
  * Returns the view, the prefix, the search words, the state filter, the selected lock, and the
- * resource by which the usage view is sorted. Missing values are empty strings.
+ * column by which the view is sorted. Missing values are empty strings.
  */
 export function shown() {
   const given = parameters();

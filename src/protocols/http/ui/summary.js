@@ -15,6 +15,7 @@ export const FILTERS = new Map([
   ['waiting', { label: 'Waiting', condition: ' have waiters' }],
   ['frozen', { label: 'Frozen', condition: ' are frozen' }],
   ['delayed', { label: 'Delayed', condition: ' are in a lock-delay, minimum hold time or cooldown' }],
+  ['failed', { label: 'Failed', condition: ' have a last run that failed, was stopped or lost its lock' }],
 ]);
 
 const figure = (className, value, ...label) => make('li', className, make('b', '', value), ' ', label);

@@ -61,7 +61,7 @@ const VERBS = { hold: 'held by', wait: 'requested by', frozen: 'frozen by' };
 
 function bar(kind, group, range) {
   const [first, ...others] = group.all;
-  const isBad = kind === 'hold' && group.all.some((it) => isLost(it.grant));
+  const isBad = kind === 'hold' && group.all.some((it) => isLost(it.grant) || it.grant.result);
   const element = positioned(make('span', `bar ${kind}${isBad ? ' lost' : ''}`), group, range);
   element.setAttribute('role', 'img');
   // The full label is built on focus, because building it for thousands of bars is slow.

@@ -9,8 +9,6 @@ import { gathered, rangeFor, spanOf, blocks, summarize, within } from './interva
 
 // Above this many finished grants, the cache is discarded and fetched again.
 const GRANTS_MAX = 20_000;
-// The maximum number of active grants in one response. The node selects them in lock name order.
-const HELD_MAX = 1_000;
 
 /**
  * Extends an earlier result with the grants that have finished since. `query` selects the locks; if
@@ -22,10 +20,8 @@ export async function readHistory(query, signal, earlier) {
   const found = await call('GET', `/v1/history?${query}&after=${past.next}`, signal);
   for (const grant of found.grants) if (grant.how) past.ended.set(grant.token, spanOf(grant));
   for (const freeze of found.freezes) past.thawed.set(freeze.token, spanOf({ ...freeze, except: found.except?.[freeze.token] }));
-  const held = found.grants.filter((grant) => !grant.how);
   // A grant may have finished during the node's scan, and then appears in both lists.
-  past.held = held.filter((grant) => !past.ended.has(grant.token));
-  past.hasAllHeld = held.length < HELD_MAX;
+  past.held = found.grants.filter((grant) => !grant.how && !past.ended.has(grant.token));
   // If more grants have finished than one response can hold, there is a gap, and the history is
   // complete only from this response on.
   if (found.complete_from && (past.completeFrom === null || found.more)) past.completeFrom = Date.parse(found.complete_from);

@@ -36,6 +36,8 @@ const FREEZES_TIMEOUT: Duration = Duration::from_secs(5);
 const ALERTS_MAX: usize = 5;
 /// Maximum number of locks that are inspected to tell a lock-delay from a minimum hold time.
 const INSPECTED_MAX: usize = 20;
+/// Maximum number of free locks that are listed without `--all`.
+const FREE_ROWS_MAX: usize = 10;
 /// On a narrower screen, each lock is shown as a paragraph instead of a table row.
 const TABLE_WIDTH_MIN: usize = 60;
 
@@ -43,13 +45,14 @@ const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-const COLUMNS: [(&str, Fit); 6] = [
+const COLUMNS: [(&str, Fit); 7] = [
     ("STATE", Fit::Whole),
     ("LOCK", Fit::Name),
     ("REASON", Fit::Lines(2)),
     ("OWNER", Fit::Name),
     ("AGE", Fit::Optional),
     ("WAITING", Fit::Whole),
+    ("LAST RUN", Fit::Whole),
 ];
 
 /// The data for the overview that `oarlock list` draws on a terminal: freezes, lock-delays, the
@@ -60,7 +63,7 @@ pub(super) struct Board {
     freezes: Option<Freezes>,
     /// The kind of delay of each lock that has one, as far as it could be determined.
     delays: BTreeMap<String, DelayCause>,
-    /// True with `--all`, which includes free locks.
+    /// True with `--all`, which includes all free locks.
     shows_free: bool,
 }
 
@@ -72,7 +75,7 @@ impl Board {
         client: &Client,
         args: &ListArgs,
     ) -> Result<Option<Self>, CliError> {
-        let mut overview = match client.overview(&args.prefix, 0, args.limit).await {
+        let mut overview = match client.overview_with_runs(&args.prefix, args.limit).await {
             Ok(overview) => overview,
             Err(ClientError::Refused(problem)) if problem.kind == "not-found" => return Ok(None),
             Err(error) => return Err(error.into()),
@@ -109,14 +112,8 @@ impl Board {
         let header = draw_paragraphs(&[self.alerts(clock), self.summary()].concat(), screen);
 
         // Each row takes at least one line, so more than `height` rows can never fit.
-        let mut rows: Vec<[Cell; 6]> = self
-            .overview
-            .locks
-            .iter()
-            .filter(|entry| self.shows_free || !is_free(entry))
-            .take(height)
-            .map(|entry| self.row(entry, clock))
-            .collect();
+        let entries = self.overview.locks.iter().take(self.shown_count().min(height));
+        let mut rows: Vec<[Cell; 7]> = entries.map(|entry| self.row(entry, clock)).collect();
 
         // Column widths, wrapping and the footer all depend on the rows, so the height is known
         // only after rendering.
@@ -137,12 +134,25 @@ impl Board {
         }
     }
 
+    /// Returns the number of locks that get a row. Free locks are sorted last: first those whose
+    /// last run has failed, then the most recently used, and then those without a run.
+    fn shown_count(&self) -> usize {
+        let locks = &self.overview.locks;
+        if self.shows_free {
+            return locks.len();
+        }
+        let (active, free) = locks.split_at(locks.partition_point(|entry| !is_free(entry)));
+        let with_run = free.iter().take_while(|entry| entry.last_run.is_some());
+        active.len() + with_run.take(FREE_ROWS_MAX).count()
+    }
+
     /// Returns a value that changes with the state of the locks, but not with the passage of time.
     pub(super) fn fingerprint(&self) -> Vec<String> {
         let mut parts = Vec::new();
         for entry in &self.overview.locks {
             let is_delayed = entry.reopens_in_ms.is_some();
-            parts.push(format!("{} {is_delayed}", lock_fingerprint(&entry.lock)));
+            let last_token = entry.last_run.as_ref().map(|run| run.grant.token);
+            parts.push(format!("{} {is_delayed} {last_token:?}", lock_fingerprint(&entry.lock)));
         }
         for freeze in self.active_freezes() {
             parts.push(format!("{} {:?}", freeze.token, freeze.reason));
@@ -234,7 +244,7 @@ impl Board {
     }
 
     /// Returns the cells of a lock, in the order of [`COLUMNS`].
-    fn row(&self, entry: &OverviewLock, clock: &Clock) -> [Cell; 6] {
+    fn row(&self, entry: &OverviewLock, clock: &Clock) -> [Cell; 7] {
         let lock = &entry.lock;
         let freeze = self
             .active_freezes()
@@ -242,7 +252,8 @@ impl Board {
             .find(|freeze| blocks(&freeze.name, &freeze.except, &lock.lock));
         let (state_style, state) = lock_state(entry, freeze.is_some());
 
-        // The reason and the owner are those of the holders, or else of what blocks the lock.
+        // The reason and the owner are those of the holders, of what blocks the lock, or else of the
+        // last run.
         let (reason, owner, age) = if let Some(holder) = lock.holders.first() {
             // This key marks a lock that stays held after its job has failed.
             let reason = if holder.metadata.contains_key(RETAINED_KEY) {
@@ -254,7 +265,10 @@ impl Board {
         } else if let Some(freeze) = freeze {
             (freeze.reason.clone(), short_name(&freeze.owner, &freeze.metadata), String::new())
         } else {
-            (self.describe_delay(entry, clock), String::new(), String::new())
+            let grant = entry.last_run.as_ref().map(|run| &run.grant);
+            let reason = self.describe_delay(entry, clock).or_else(|| grant?.reason.clone());
+            let owner = grant.map(|grant| short_name(&grant.owner, &grant.metadata));
+            (reason, owner.unwrap_or_default(), String::new())
         };
 
         // Priorities reorder the queue, so the first waiter need not have waited longest.
@@ -270,6 +284,7 @@ impl Board {
             (Style::Plain, owner),
             (Style::Plain, age),
             (Style::Warning, queue),
+            describe_last_run(entry, clock),
         ]
     }
 
@@ -282,7 +297,7 @@ impl Board {
         if omitted_count > 0 {
             let explanation = match locks.get(row_count) {
                 // Free locks are sorted last, so all locks after a free one are free too.
-                Some(next) if !self.shows_free && is_free(next) => "free; see --all",
+                Some(_) if row_count == self.shown_count() => "free; see --all",
                 // The screen is too short, which a higher limit would not change.
                 Some(_) => "more; specify a prefix",
                 None => "more; specify a prefix, or raise --limit",
@@ -307,7 +322,7 @@ async fn find_fresh_overview(globals: &GlobalArgs, args: &ListArgs) -> Option<Ov
     let addresses = globals.addresses();
     let requests = addresses.iter().map(async |address| {
         let client = globals.client_at(address, STALE_READ_TIMEOUT);
-        client.overview(&args.prefix, 0, args.limit).await
+        client.overview_with_runs(&args.prefix, args.limit).await
     });
     join_all(requests).await.into_iter().flatten().find(is_fresh)
 }
@@ -358,16 +373,26 @@ fn lock_state(entry: &OverviewLock, is_frozen: bool) -> (Style, &'static str) {
     }
 }
 
+/// Returns the cell of the column `LAST RUN`, such as `failed 02:14 UTC`.
+fn describe_last_run(entry: &OverviewLock, clock: &Clock) -> Cell {
+    let Some(run) = &entry.last_run else { return (Style::Plain, String::new()) };
+    let style = if run.is_failure { Style::Alarm } else { Style::Plain };
+    (style, format!("{} {}", run.result, clock.moment_of(&run.time)))
+}
+
 /// Renders the lines of the header or the footer. Each may wrap to three lines of the screen.
 fn draw_paragraphs(lines: &[Cell], screen: &Screen) -> String {
     lines.iter().map(|(style, text)| screen.paragraph(*style, text, 3)).collect()
 }
 
 /// Renders a table row as a sentence, such as `prod/web held by anna for 3 min: hotfix`.
-fn draw_row_as_paragraph(row: &[Cell; 6], screen: &Screen) -> String {
-    let [(style, state), (_, lock), (_, reason), (_, owner), (_, age), (_, queue)] = row;
+fn draw_row_as_paragraph(row: &[Cell; 7], screen: &Screen) -> String {
+    let [(style, state), (_, lock), (_, reason), (_, owner), (_, age), (_, queue), (_, run)] = row;
     let mut text = format!("{lock} {state}");
-    let details = [(" by ", owner), (" for ", age), (": ", reason), ("; waiting: ", queue)];
+    // The owner of a free lock is that of its last run.
+    let by = if state == "free" { ", last held by " } else { " by " };
+    let details =
+        [(by, owner), (" for ", age), (": ", reason), ("; waiting: ", queue), ("; last run ", run)];
     for (separator, detail) in details {
         if !detail.is_empty() {
             text.push_str(separator);
@@ -523,6 +548,31 @@ mod tests {
             delays: BTreeMap::from([("stage/db".to_owned(), DelayCause::LockDelay)]),
             shows_free: false,
         }
+    }
+
+    #[test]
+    fn board_shows_last_runs_of_ten_free_locks() {
+        let free_lock = |number: usize| {
+            let grant = json!({
+                "lock": "", "token": 1, "owner": "cron", "mode": "exclusive", "since": "", "until": "",
+                "waited_ms": 0, "held_ms": 0, "how": "released", "reason": "exit code 3",
+            });
+            let mut entry = lock(&format!("nightly/{number}"), &[], &[]);
+            let time = berlin().now().to_string();
+            entry["last_run"] =
+                json!({"result": "failed", "is_failure": true, "time": time, "grant": grant});
+            entry
+        };
+        let locks: Vec<Value> = (0..12).map(free_lock).collect();
+        let overview = json!({"held": 0, "queues": 0, "waiting": 0, "found": 12, "locks": locks});
+        let overview = serde_json::from_value(overview).expect("an overview");
+
+        let text = Board { overview, ..busy_day() }.draw(&plain(100), &berlin(), usize::MAX);
+        assert!(
+            text.contains("free   nightly/9  exit code 3  cron   failed 12:44 CET\n"),
+            "{text}"
+        );
+        assert!(text.contains("Not shown: 2 free; see --all"), "{text}");
     }
 
     #[test]

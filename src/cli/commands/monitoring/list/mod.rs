@@ -27,9 +27,10 @@ const OVERVIEW_LOCKS_MAX: u32 = 1_000;
 
 /// List locks with their holders, waiters and freezes
 ///
-/// On a terminal, prints a table with contended locks first. On a pipe, prints one line per lock,
-/// sorted by name, with its first holder and its queue length. A lock-delay or minimum hold time
-/// follows at the end of the line. For scripts, use `--output json`.
+/// On a terminal, prints a table with contended locks first, and with the result of each lock's last
+/// run. It ends with ten free locks: those whose last run has failed, and then the latest. On a pipe,
+/// prints one line per lock, sorted by name, with its first holder and its queue length. A lock-delay
+/// or minimum hold time follows at the end of the line. For scripts, use `--output json`.
 ///
 /// Example: oarlock list deploy/
 ///
@@ -42,7 +43,8 @@ pub(crate) struct ListArgs {
     /// Refresh the list until Ctrl-C. On a pipe, print it again after each change
     #[arg(short, long)]
     watch: bool,
-    /// Include free locks that store a build number or a value. Piped output always includes them
+    /// Include all free locks that have a history, a build number or a value. Piped output always
+    /// has those with a build number or a value
     #[arg(short, long)]
     all: bool,
     /// Show at most N locks
