@@ -340,7 +340,9 @@ impl<F: Fn(&str) -> Option<String>> CiJob<F> {
     /// Returns the trigger in `variable`. Fails with the reason if it is not in `allowlist`.
     fn ordered_trigger(&self, variable: &str, allowlist: &[&str]) -> Result<String, String> {
         let trigger = self.get(variable).unwrap_or_default();
-        if allowlist.contains(&trigger.as_str()) {
+
+        // Jenkins merges the triggers that arrive while a build is queued, and lists each of them.
+        if trigger.split(',').all(|cause| allowlist.contains(&cause)) {
             return Ok(trigger);
         }
         Err(match first_line(&trigger, TITLE_CHARS_MAX) {
@@ -588,6 +590,8 @@ mod tests {
         ] {
             assert_eq!(jenkins((name, "12")), format!("9|deploy {name}=12|"));
         }
+        assert_eq!(jenkins(("BUILD_CAUSE", "SCMTRIGGER,SCMTRIGGER")), "9|deploy|");
+        assert!(jenkins(("BUILD_CAUSE", "SCMTRIGGER,MANUALTRIGGER")).starts_with("9|unordered"));
         assert!(jenkins(("TAG_NAME", "v1")).starts_with("9|unordered"));
     }
 

@@ -42,6 +42,8 @@ pub(crate) struct LockRequest {
     pub(crate) session_id: Option<String>,
 
     pub(crate) wait_ms: Option<u64>,
+    /// Shows no queue position during the wait.
+    pub(crate) is_quiet: bool,
     pub(crate) grace: Option<Duration>,
     /// Returns immediately, and stays queued without a connection.
     pub(crate) is_background: bool,

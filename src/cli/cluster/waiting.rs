@@ -175,14 +175,16 @@ pub(crate) async fn acquire_persistent(
         never = report_lost_quorum(holder.client(), request) => match never {},
     };
 
-    clear_progress(&positions);
+    clear_progress(&positions, request);
     let (granted, _trust) = response?;
     Ok(granted)
 }
 
 /// Shows the queue position until the future is dropped.
 async fn show_progress(positions: &QueuePositions, request: &LockRequest) -> Infallible {
-    if is_terminal() {
+    if request.is_quiet {
+        pending().await
+    } else if is_terminal() {
         show_on_terminal(positions.subscribe(), request).await
     } else if request.wait_ms > Some(0) {
         show_in_log(positions.subscribe(), request).await
@@ -254,7 +256,7 @@ pub(crate) async fn acquire(
         signal = interrupted => signal,
         never = notify_of_positions(&positions, request, on_queued) => match never {},
         wait_end = sending => {
-            clear_progress(&positions);
+            clear_progress(&positions, request);
             return wait_end;
         }
         never = show_progress(&positions, request) => match never {},
@@ -262,7 +264,7 @@ pub(crate) async fn acquire(
     };
 
     // The wait was interrupted.
-    clear_progress(&positions);
+    clear_progress(&positions, request);
     let message = match timeout(CANCEL_TIMEOUT, cancel(client, final_retry, &positions)).await {
         Ok(true) => "interrupted; the request was canceled".to_owned(),
         Ok(false) if request.tick.is_some() => {
@@ -347,22 +349,25 @@ async fn cancel(client: &Client, request: &LockRequest, positions: &QueuePositio
         return false;
     }
 
-    let mut known_positions = positions.subscribe();
-    let lock_count = request.names.len();
+    // A retry with the same request id has the result of the original request.
+    let release_result = async || match request.send(client, positions).await {
+        Ok((leases, _)) => {
+            release_all(client, leases.into_iter().map(|lease| lease.lease_id)).await
+        }
+        // A rejected request neither holds nor waits for anything.
+        Err(failure) => matches!(failure.error, ClientError::Refused(_)),
+    };
 
     // Releasing a waiter's lease id removes it from the queue, and each position contains that id.
-    // If some are not known yet, a retry with the same request id returns those of the original
-    // request.
-    if known_positions.borrow().len() < lock_count {
+    // The retry also reports the positions that are not known yet. A request that may only join the
+    // grants of its holder waits for just those locks of its pool.
+    let is_narrowed = request.must_be_held && request.pool().is_some();
+    let expected_count = if is_narrowed { 1 } else { request.names.len() };
+    let mut known_positions = positions.subscribe();
+    if known_positions.borrow().len() < expected_count {
         tokio::select! {
-            response = request.send(client, positions) => return match response {
-                Ok((leases, _)) => {
-                    release_all(client, leases.into_iter().map(|lease| lease.lease_id)).await
-                }
-                // A rejected request neither holds nor waits for anything.
-                Err(failure) => matches!(failure.error, ClientError::Refused(_)),
-            },
-            _ = known_positions.wait_for(|positions| positions.len() >= lock_count) => {}
+            has_ended = release_result() => return has_ended,
+            _ = known_positions.wait_for(|positions| positions.len() >= expected_count) => {}
         }
     }
 
@@ -371,11 +376,11 @@ async fn cancel(client: &Client, request: &LockRequest, positions: &QueuePositio
         .values()
         .map(|position| position.queued.lease_id.clone())
         .collect();
-    match lease_ids {
-        Some(lease_ids) => release_all(client, lease_ids).await,
-        // Nodes of the first release do not send lease ids.
-        None => false,
-    }
+    // Nodes of the first release do not send lease ids.
+    let Some(lease_ids) = lease_ids else { return false };
+
+    // A narrowed request may have been granted under a lease id that no position has shown.
+    release_all(client, lease_ids).await && (!is_narrowed || release_result().await)
 }
 
 /// Releases each lease, even after a failure. Returns true if all are known to have ended.
@@ -399,8 +404,8 @@ fn write_to_terminal(text: &str) {
 }
 
 /// Clears the status line. A request that was never queued has not shown one.
-fn clear_progress(positions: &QueuePositions) {
-    if !positions.borrow().is_empty() {
+fn clear_progress(positions: &QueuePositions, request: &LockRequest) {
+    if !request.is_quiet && !positions.borrow().is_empty() {
         clear_line();
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use oarlock_core::limits::{MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN};
 pub(crate) use oarlock_core::time::ms;
 use oarlock_text::duration::compact;
 use oarlock_text::text;
@@ -50,6 +51,15 @@ pub(crate) fn between(
             _ => Err(format!("must be between {} and {max}, not {actual}", compact(min_ms))),
         }
     }
+}
+
+/// Parses the period of a schedule. Seconds are not suggested for a bare number, because `24` usually
+/// means hours, and a period that is too short lets a job run twice.
+pub(crate) fn period(input: &str) -> Result<Duration, String> {
+    if text::value(input).parse::<f64>().is_ok_and(|number| number > 0.0) {
+        return Err("the period has no unit, such as `h` in 24h or `m` in 15m".to_owned());
+    }
+    between(MAX_HOLD_MS_MIN, MAX_HOLD_MS_MAX)(input)
 }
 
 /// Converts all units to lower case, except an `M` that can mean months.

@@ -6,13 +6,13 @@
 
 use std::time::Duration;
 
-use oarlock_client::wire::TtlMs;
+use oarlock_client::wire::{TtlMs, WorkResult};
 use oarlock_client::{
     AcquireError, Client, ClientError, LockGuard, is_tick_taken, request_id, shortest_hold,
     since_boot, tick_of_now,
 };
 use oarlock_core::limits::{LONG_WAIT_MS_MAX, WAIT_MS_MAX};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::CliError;
@@ -27,7 +27,7 @@ use crate::cli::flags::duration::ms;
 use crate::cli::flags::holder::{NESTING_ADVICE, needed_by};
 use crate::cli::output::rejection::{RETRY_LATER, is_kept};
 use crate::cli::output::time_format::span;
-use crate::cli::run::finish::release;
+use crate::cli::run::finish::{release, release_deadline};
 use crate::cli::run::probe_server::Probe;
 use crate::cli::run::setup::{interrupted_error, interruption};
 use crate::cli::run::terminal::Terminal;
@@ -137,15 +137,20 @@ impl RunArgs {
         Ok((lock, caller, sent_options.build))
     }
 
-    /// Gives up the locks of a command that did not start. Those of a scheduled run are left to
-    /// expire, because a release would tell the other machines that the job is done.
+    /// Gives up the locks of a command that did not start. A release would record a successful run.
+    /// The locks of a scheduled run are left to expire, because even a failure report would tell the
+    /// other machines that the job has run.
     pub(super) async fn give_up(&self, lock: LockGuard) {
         if self.once_per.is_some() {
             lock.stop_renewing();
             log_line(TICK_NOT_STARTED);
-        } else {
-            release(lock).await;
+            return;
         }
+
+        // The release does nothing after a report. It is for a cluster below feature level 8.
+        let report = lock.report_failure(WorkResult::Failed, "the command did not start", false);
+        let _ = timeout_at(release_deadline(&lock), report).await;
+        release(lock).await;
     }
 
     /// Whether the holder name, if there is one, only comes from `OARLOCK_AS`. With `--held`, the
@@ -201,7 +206,7 @@ impl RunArgs {
                 return Err(error);
             }
 
-            if !is_wait_reported {
+            if !is_wait_reported && !self.quiet {
                 is_wait_reported = true;
                 log_line(&format!(
                     "waiting up to {} for the previous scheduled run to finish",
@@ -256,7 +261,7 @@ impl RunArgs {
             Some(tick) => skip::describe_tick(problem, tick),
             None => skip::describe_holder(client, problem).await,
         };
-        skip::skipped(&reason)
+        self.skipped(&reason)
     }
 
     /// Acquires the locks from a cluster below feature level 7. Removes an inherited name from
@@ -334,6 +339,7 @@ impl RunArgs {
             options: self.options.clone(),
             lease_kind,
             must_be_held: self.held,
+            is_quiet: self.quiet,
             metadata: self.metadata.iter().cloned().collect(),
             ttl_ms: TtlMs::Ms(ms(self.ttl)),
             ..LockRequest::default()
@@ -353,6 +359,7 @@ impl RunArgs {
         let AcquireContext { client, wait_until, stop_before, terminal, probe, withdrawn, .. } =
             *context;
         let mut had_late_grant = false;
+        let mut superseded_by = None;
         loop {
             // The previous id would return the result of the wait that has just ended.
             request.request_id = Some(request_id());
@@ -389,6 +396,14 @@ impl RunArgs {
                 WaitEnd::Failed(failure) => {
                     let wait_left_ms = ms(wait_until.saturating_sub(since_boot()));
                     if should_requeue(&failure.error, sent_wait_ms, wait_left_ms) {
+                        continue;
+                    }
+
+                    // A newer build that merely queues ends the wait of a job for its own holder's
+                    // grant. It rejects no new request of that job, so ask once more.
+                    let newer_build = failure.extensions.newer_build;
+                    if request.holder.is_some() && newer_build > superseded_by {
+                        superseded_by = newer_build;
                         continue;
                     }
                     return Err(self.acquire_error(&request, failure, had_late_grant));

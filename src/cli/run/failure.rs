@@ -64,7 +64,7 @@ pub(super) struct Failure {
 impl Failure {
     /// Returns the failure of a command, or `None` if it has succeeded.
     pub(super) fn of_command(exit: CommandExit, on_failure: &OnFailureArgs) -> Option<Self> {
-        // A canceled command has not failed, unless `--at-most` had already stopped it. Its exit
+        // A canceled command has not failed, unless it has also exceeded `--at-most`. Its exit
         // code does not matter, because it may be that of a signal handler.
         if exit.gave_way {
             return Some(Self::stopped("the command gave way to a waiter"));
@@ -124,7 +124,13 @@ impl Failure {
             timeout_at(deadline, send()).await.unwrap_or_else(|_| timed_out())
         };
         let error = match result {
-            Ok(response) => return self.log_results(lock.leases(), response, lock_delay),
+            Ok(response) => {
+                let may_inherit_delay = is_stopped && holder_name.is_some() && !self.keeps_lock;
+                if may_inherit_delay && lock_delay.is_none() {
+                    let _ = timeout_at(deadline, self.log_inherited_delays(client, &lock)).await;
+                }
+                return self.log_results(lock.leases(), response, lock_delay);
+            }
             Err(error) => error,
         };
 
@@ -154,6 +160,22 @@ impl Failure {
         None
     }
 
+    /// Tells the user about a lock-delay that the command has from `oarlock acquire --lock-delay`. The
+    /// response to the report does not mention it.
+    async fn log_inherited_delays(&self, client: &Client, lock: &LockGuard) {
+        for lease in lock.leases() {
+            if let Ok(inspected) = client.inspect_all(&lease.lock, false).await
+                && let Some(delay_ms) = inspected.lock_delay_ms.filter(|delay_ms| *delay_ms > 0)
+            {
+                self.log_delay(&lease.lock, Duration::from_secs(delay_ms.div_ceil(1_000)));
+            }
+        }
+    }
+
+    fn log_delay(&self, name: &str, delay: Duration) {
+        log_line(&format!("{name} is in lock-delay for {}, because {}", span(delay), self.reason));
+    }
+
     /// Tells the user about each lock that stays unavailable, or that should have. Returns the
     /// first loss.
     fn log_results(
@@ -178,7 +200,7 @@ impl Failure {
             } else if self.keeps_lock {
                 log_line(&format!("cannot keep {name} locked: it had already been released"));
             } else if let Some(delay) = lock_delay {
-                log_line(&format!("{name} is in lock-delay for {}, because {reason}", span(delay)));
+                self.log_delay(name, delay);
             }
         }
         first_loss

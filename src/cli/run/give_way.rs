@@ -56,6 +56,16 @@ impl GiveWayArgs {
             Some(GiveWay::Newer) => own_build.is_some() && wanted.waiting_build > own_build,
         };
 
+        // The cluster describes only the first waiter, which need not be the newer build.
+        if let (Some(GiveWay::Newer), Some(build)) = (self.give_way, wanted.waiting_build)
+            && gives_way
+            && wanted.waiting > 1
+        {
+            let request = escape_line(&format!("{names} is requested by the newer build {build}"));
+            log_line(&format!("{request}; stopping the command (--give-way)"));
+            return true;
+        }
+
         let waiter = &wanted.wanted_by;
         let waiter_name = who(&waiter.owner, &waiter.metadata);
         let reason = reason_suffix(waiter.metadata.get("reason"));

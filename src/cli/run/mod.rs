@@ -63,7 +63,7 @@ use clap::builder::ArgPredicate;
 use clap::{ArgGroup, Args, ValueEnum};
 use oarlock_client::wire::Lease;
 use oarlock_client::{Client, LockGuard, since_boot};
-use oarlock_core::limits::{LOCK_DELAY_MS_MAX, MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN, TTL_MS_MAX};
+use oarlock_core::limits::{LOCK_DELAY_MS_MAX, TTL_MS_MAX};
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::cluster::caller::Caller;
@@ -191,8 +191,12 @@ pub(super) struct RunArgs {
     /// Run a scheduled job on only one host per period, such as 24h. The first lock names the job.
     /// Other starts in that period print who ran it and exit with 0, even if it failed. To rerun it,
     /// omit this option
-    #[arg(long, value_name = "TIME", value_parser = duration::between(MAX_HOLD_MS_MIN, MAX_HOLD_MS_MAX), conflicts_with_all = ["as", "ci", "held", "wait", "if_held", "min_hold", "shared", "permits", "any", "probe", "drain"], help_heading = LOCK)]
+    #[arg(long, value_name = "TIME", value_parser = duration::period, conflicts_with_all = ["as", "ci", "held", "wait", "if_held", "min_hold", "shared", "permits", "any", "probe", "drain"], help_heading = LOCK)]
     once_per: Option<Duration>,
+    /// Print nothing about a wait, or about a start that is skipped with exit code 0. Failures and the
+    /// output of the command are still printed. Use this for cron, which mails any output
+    #[arg(short, long, help_heading = LOCK)]
+    quiet: bool,
     /// TTL of the lease, which is how long the lock stays held if this host dies
     #[arg(long, default_value = "30s", value_name = "TIME", value_parser = duration::between(1_000, TTL_MS_MAX), help_heading = LOCK)]
     ttl: Duration,
@@ -214,7 +218,8 @@ pub(super) struct RunArgs {
     /// --at-most, a lost lock or host, or a kill, also as exit code 128 + N
     #[arg(long, value_name = "TIME", value_parser = duration::between(0, LOCK_DELAY_MS_MAX), help_heading = LOCK)]
     lock_delay: Option<Duration>,
-    /// Stop the command if it runs longer than this, and exit with 124
+    /// Stop the command if it runs longer than this, even if it has survived an earlier signal, and
+    /// exit with 124
     #[arg(long, value_name = "TIME", value_parser = duration::parse, help_heading = COMMAND)]
     at_most: Option<Duration>,
     /// Stay alive and hold the lock until this long after the grant, even if the command exits

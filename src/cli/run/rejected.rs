@@ -24,7 +24,7 @@ impl RunArgs {
             && let Some(problem) = error.problem.as_deref()
             && is_job_done_elsewhere(client, problem, &error.extensions).await
         {
-            return skip::skipped(&skip::describe_holder(client, problem).await);
+            return self.skipped(&skip::describe_holder(client, problem).await);
         }
 
         // Below feature level 8, the CLI may have found the newer build itself, or have decided
@@ -86,9 +86,9 @@ impl RunArgs {
         if let Some(lock) = self.names.first()
             && let Some(newer_build) = error.extensions.newer_build
         {
-            return skip::skipped(&skip::describe_newer_build(client, lock, newer_build).await);
+            return self.skipped(&skip::describe_newer_build(client, lock, newer_build).await);
         }
-        skip::skipped(&error.message)
+        self.skipped(&error.message)
     }
 }
 

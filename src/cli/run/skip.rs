@@ -1,8 +1,8 @@
 //! Reports that `oarlock run` exits with 0 without running its command.
 //!
-//! Such an exit looks like a success to cron and to CI systems, so it always prints one line that
-//! says why, which client does the work instead, and since when. Every skip goes through
-//! [`skipped`].
+//! Such an exit looks like a success to cron and to CI systems, so it prints one line that says why,
+//! which client does the work instead, and since when. Only `--quiet` omits that line. Every skip goes
+//! through [`RunArgs::skipped`].
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use crate::cli::output::owners::BUILD_KEY;
 use crate::cli::output::rejection::reason_suffix;
 use crate::cli::output::stderr;
 use crate::cli::output::time_format::{Clock, span_ms};
+use crate::cli::run::RunArgs;
 use crate::cli::{CliError, note};
 
 /// How long the search for the other client may delay the exit.
@@ -25,8 +26,17 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of past grants that are searched for a build.
 const HISTORY_MAX: u32 = 100;
 
-/// Prints why the command did not run, and returns exit code 0.
-pub(super) fn skipped(reason: &str) -> CliError {
+impl RunArgs {
+    /// Prints why the command did not run, and returns exit code 0.
+    pub(super) fn skipped(&self, reason: &str) -> CliError {
+        if !self.quiet {
+            print_reason(reason);
+        }
+        CliError::status(0)
+    }
+}
+
+fn print_reason(reason: &str) {
     let line = escape_line(&format!("oarlock: the command did not run: {reason}"));
     if std::env::var_os("GITHUB_ACTIONS").is_some_and(|value| value == "true") {
         // GitHub shows a notice in the summary of the run, where the step itself is only green.
@@ -36,7 +46,6 @@ pub(super) fn skipped(reason: &str) -> CliError {
     } else {
         note(&line);
     }
-    CliError::status(0)
 }
 
 /// Describes the run of this tick, or that of the previous tick if it still holds the lock.

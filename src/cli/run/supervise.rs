@@ -166,8 +166,8 @@ impl<'a> Supervisor<'a> {
         let too_long_at = self.args.at_most.map(|at_most| since_boot().saturating_add(at_most));
 
         while !self.is_finished() {
-            // `--at-most` does not apply to a command that is already being stopped.
-            let is_stopping = self.cause != ExitCause::ByItself || self.stop_signal.is_some();
+            // Each of the other causes has scheduled a SIGKILL already.
+            let has_time_limit = self.cause == ExitCause::ByItself;
 
             // Only one loss is handled, and waiters no longer matter after it. Once the watchdog
             // has died, nothing reports the exit of the remaining processes, so they are polled.
@@ -195,7 +195,7 @@ impl<'a> Supervisor<'a> {
                 }
 
                 // Timers.
-                () = sleep_until_optional(too_long_at), if !is_stopping => self.on_too_long().await,
+                () = sleep_until_optional(too_long_at), if has_time_limit => self.on_too_long().await,
                 () = sleep_until_optional(self.kill_at) => self.kill_tree().await,
                 () = sleep_until_optional(self.warn_at) => self.warn_of_leftovers(),
                 () = sleep_until_optional(self.terminal_check_at) => self.check_terminal().await,
@@ -320,7 +320,14 @@ impl<'a> Supervisor<'a> {
     async fn on_too_long(&mut self) {
         self.cause = ExitCause::TooLong;
         log_line("the command exceeded --at-most; stopping it");
-        self.stop_within(self.stop_before).await;
+
+        // A command that is already stopping gets no second signal, on which Terraform would exit
+        // without saving its state.
+        if self.stop_signal.is_some() {
+            self.schedule_kill(since_boot() + self.stop_before);
+        } else {
+            self.stop_within(self.stop_before).await;
+        }
     }
 
     /// Forwards a signal. Services use SIGHUP, SIGUSR1 and SIGUSR2 to reload or rotate logs, so

@@ -130,8 +130,8 @@ WORKER = Row(
 )
 
 ROWS = [
-    # dash does not replace itself with the command.
-    dataclasses.replace(NIGHTLY, sigterm_to_group=True),
+    # dash does not replace itself with the command. With `--quiet`, a skipped start prints nothing.
+    dataclasses.replace(NIGHTLY, sigterm_to_group=True, skip_message=r"\A\Z"),
     dataclasses.replace(
         NIGHTLY,
         name="systemd-nightly",

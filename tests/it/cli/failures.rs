@@ -66,7 +66,9 @@ fn canceled_command_that_exits_with_0_applies_lock_delay() {
 fn stopped_command_applies_lock_delay_of_its_holder() {
     let shell = Shell::new();
     shell.run_expecting(0, "oarlock acquire inherited/db --as inheritor --lock-delay 10m");
-    shell.run_expecting(137, "oarlock run inherited/db --as inheritor -- sh -c 'exit 137'");
+    let printed =
+        shell.run_expecting(137, "oarlock run inherited/db --as inheritor -- sh -c 'exit 137'");
+    assert_contains(&printed, "inherited/db is in lock-delay for ");
     shell.run_expecting(0, "oarlock release --as inheritor");
     assert!(is_in_lock_delay(&shell, "inherited/db"));
 }
@@ -295,4 +297,80 @@ fn drain_needs_no_request_for_each_lock() {
     let drain = format!("{shop} exec oarlock run migration --freeze env/ --drain -- true");
     let mut job = shell.command(&drain).spawn().expect("it runs");
     assert!(eventually("the drain ends", || job.try_wait().expect("its status")).success());
+}
+
+#[test]
+fn at_most_kills_command_that_has_survived_a_signal() {
+    let shell = Shell::new();
+    let script = "trap \"echo signal\" TERM; echo $$ > began; while :; do sleep 0.05; done";
+    let job = shell.start(&format!(
+        "oarlock run survivor/db --at-most 3s --stop-before 1s -- sh -c '{script}'"
+    ));
+    shell.wait_for_file("began");
+    signal(&job, "TERM");
+    assert_contains(&wait_expecting(124, job), "the command exceeded --at-most");
+    assert_eq!(shell.json("history survivor/db")["grants"][0]["result"], "stopped");
+}
+
+#[test]
+fn command_that_did_not_start_is_no_success() {
+    let shell = Shell::new();
+    shell.run_expecting(0, "oarlock acquire undrained/prod/web --as undrained");
+    shell.run_expecting(75, "oarlock run undrained/job --freeze undrained/prod/ --drain -- true");
+    assert_eq!(shell.json("history undrained/job")["grants"][0]["result"], "failed");
+}
+
+#[test]
+fn quiet_run_prints_failures_but_no_skip() {
+    let shell = Shell::new();
+    let nightly = "oarlock run quiet/report --once-per 24h --quiet -- echo ran";
+    assert_eq!(shell.run_expecting(0, nightly), "ran\n");
+    assert_eq!(shell.run_expecting(0, nightly), "");
+
+    shell.run_expecting(
+        0,
+        "oarlock acquire quiet/held --as quiet; oarlock freeze quiet/frozen --for 1h",
+    );
+    let skip = "--if-held skip --quiet -- echo ran";
+    assert_eq!(shell.run_expecting(0, &format!("oarlock run quiet/held {skip}")), "");
+    assert_contains(
+        &shell.run_expecting(75, &format!("oarlock run quiet/frozen {skip}")),
+        "frozen",
+    );
+}
+
+#[test]
+fn waiting_build_does_not_supersede_job_of_the_holder() {
+    let shell = Shell::new();
+    let own = "oarlock run rejoin/web --as rejoin-10 --held --build 10";
+    shell.run_expecting(0, "oarlock acquire rejoin/web --as rejoin-10 --build 10 --lock-delay 10m");
+    shell.run_expecting(137, &format!("{own} -- sh -c 'exit 137'"));
+    let mut rollback = shell.start(&format!("{own} --wait 1h -- true"));
+    shell.wait_for_queue("rejoin/web", 1);
+
+    let mut newer = shell.start("oarlock acquire rejoin/web --as rejoin-11 --build 11 --wait 1h");
+    shell.wait_for_queue("rejoin/web", 2);
+    for job in [&mut rollback, &mut newer] {
+        job.kill().expect("the job is still waiting");
+        job.wait().expect("the job ends");
+    }
+}
+
+#[test]
+fn request_that_joins_one_lock_of_a_pool_is_canceled() {
+    let shell = Shell::new();
+    shell.run_expecting(0, "oarlock acquire narrowed/b --as narrowed --lock-delay 10m");
+    shell.run_expecting(137, "oarlock run narrowed/b --as narrowed --held -- sh -c 'exit 137'");
+    for pool in ["narrowed/a narrowed/b", "narrowed/b narrowed/a"] {
+        let job = shell
+            .start(&format!("oarlock run {pool} --any --as narrowed --held --wait 1h -- true"));
+        shell.wait_for_queue("narrowed/b", 1);
+        signal(&job, "TERM");
+        let output = job.wait_with_output().expect("the job ends");
+        assert!(
+            !String::from_utf8_lossy(&output.stderr).contains("no node confirmed"),
+            "{output:?}"
+        );
+        assert_eq!(shell.json("inspect narrowed/b")["queue_length"], 0, "{pool}");
+    }
 }

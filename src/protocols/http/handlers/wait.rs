@@ -47,6 +47,8 @@ pub(crate) struct Wait<T> {
     result: Pin<Box<dyn Future<Output = AcquireResult<T>> + Send>>,
     /// One entry per requested lock.
     trackers: Vec<PositionTracker>,
+    /// The lease ids of the command.
+    requested_ids: Vec<LeaseId>,
     has_started: bool,
 }
 
@@ -125,7 +127,8 @@ impl<T> Wait<T> {
         result: impl Future<Output = AcquireResult<T>> + Send + 'static,
     ) -> Self {
         let result = Box::pin(traces::carried(result));
-        Self { app: app.clone(), dedup_key, result, trackers, has_started: false }
+        let requested_ids = trackers.iter().map(|tracker| tracker.lease_id).collect();
+        Self { app: app.clone(), dedup_key, result, trackers, requested_ids, has_started: false }
     }
 
     /// Waits until the acquire completes, its position changes or a keep-alive is due.
@@ -160,8 +163,15 @@ impl<T> Wait<T> {
 
     /// Passes a queue snapshot to the tracker at `index`, and returns the event to send, if any.
     fn on_snapshot(&mut self, index: usize, snapshot: &QueueSnapshot) -> Option<QueuedEvent> {
-        if snapshot.position(self.trackers[index].lease_id).is_none() {
+        let is_queued = |lease_id: &LeaseId| snapshot.position(*lease_id).is_some();
+        if !is_queued(&self.trackers[index].lease_id) {
             self.adopt_original_lease_ids();
+
+            // A pool request that may only join is narrowed to the locks of its holder, which then
+            // get its first lease ids.
+            if let Some(lease_id) = self.requested_ids.iter().copied().find(is_queued) {
+                self.trackers[index].lease_id = lease_id;
+            }
         }
         self.trackers[index].event(&self.app, snapshot)
     }
