@@ -135,6 +135,7 @@ class Row:
     #: A copy that prints a match of this pattern may exit with 0 without having worked.
     skip_message: str | None = None
     on_resume: OnResume = OnResume.STOPS
+    after_pause: Freed = Freed.BY_EXPIRY
     after_sigterm: Freed = Freed.BY_RELEASE
     after_sigkill: Freed = Freed.BY_EXPIRY
     after_failure: Freed = Freed.BY_RELEASE

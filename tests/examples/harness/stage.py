@@ -142,6 +142,7 @@ class Stage:
             return (await in_thread(self.lab.cluster.get, f"/v1/history?token={token}"))["how"]
 
         if documented is Freed.BY_OPERATOR:
+            await self._wait_until_work_has_ended()
             if how := await how_it_ended():
                 raise Violation(Check.NOT_FREED, f"the lock should have stayed held, but ended as {how}")
             await self.lab.oarlock("force-release", self.row.lock, "--all", "--reason=trial", "--lock-delay=0s")
@@ -150,6 +151,16 @@ class Stage:
         how = await how_it_ended()
         if documented is Freed.BY_RELEASE and how == "expired":
             raise Violation(Check.NOT_FREED, "the lock expired instead of being released")
+
+    async def _wait_until_work_has_ended(self) -> None:
+        """Waits as an operator does before a force release: until no work has been done for two seconds."""
+        first_seen: dict[int, float] = {}
+
+        def is_quiet() -> bool:
+            now = time.monotonic()
+            return now - first_seen.setdefault(len(self.journal.entries()), now) > 2
+
+        await self.wait("the work has ended", is_quiet, Check.OVERLAP, self.row.ttl_s)
 
     async def take_over(self, standby: Host | None) -> Host:
         """Returns the next holder, once it works. Call this after the former grant has ended."""

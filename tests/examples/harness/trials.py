@@ -67,7 +67,7 @@ async def pause(stage: Stage) -> None:
         await stage.finish(holder)
         return
 
-    await stage.wait_until_freed(token, Freed.BY_EXPIRY)
+    await stage.wait_until_freed(token, stage.row.after_pause)
     successor = await stage.take_over(standby)
     if stage.row.pause_warning is not None:
         stage.excused = holder

@@ -74,7 +74,7 @@ async def migration(host: Host) -> list[str]:
             \\endif
         """,
     )
-    return ["bash", "-c", replace(shorten_ttl(block(MIGRATION)), "--lock-delay 10m", "--lock-delay 20s")]
+    return ["bash", "-c", shorten_ttl(block(MIGRATION, "migrate.sql"))]
 
 
 async def freeze_for_rollback(lab: Lab) -> None:
@@ -149,9 +149,14 @@ ROWS = [
         sources=(MIGRATION,),
         command=migration,
         set_up=postgres.start,
-        needs=postgres.NEEDS,
+        needs=(*postgres.NEEDS, "openssl"),
         lock="db/schema",
-        ttl_s=50,
+        ttl_s=30,
+        after_pause=Freed.BY_OPERATOR,
+        after_sigterm=Freed.BY_OPERATOR,
+        after_sigkill=Freed.BY_OPERATOR,
+        after_failure=Freed.BY_OPERATOR,
+        sigterm_to_group=True,
         pause_warning=Quote("docs/reference/run.md", "Until then, only fencing protects the resource"),
     ),
     Row(

@@ -5,6 +5,7 @@ mod examples;
 mod holder_recipes;
 mod install;
 mod limits;
+mod migration_recipe;
 mod normalize;
 mod recipes;
 mod tour;

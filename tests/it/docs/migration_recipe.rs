@@ -1,0 +1,47 @@
+//! Runs the reference's recipe for database migrations, and its repair. `tests/examples` runs the
+//! recipe against PostgreSQL; here, a script with a chosen result takes the place of `psql`.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use crate::cli::named_holders::{Shell, assert_contains};
+use crate::cli::run::is_held;
+
+const PAGE: &str = include_str!("../../../docs/reference/run.md");
+
+#[test]
+fn lock_of_interrupted_migration_stays_held_until_it_is_repaired() {
+    let section = PAGE.split("\n## ").find(|section| section.starts_with("Database migrations"));
+    let blocks = section.expect("the page has the section").split("```sh\n").skip(1);
+    let blocks: Vec<&str> = blocks.filter_map(|block| block.split("```").next()).collect();
+    let [migrate, repair] = blocks[..] else { panic!("expected two examples: {blocks:?}") };
+
+    let shell = Shell::new();
+    let set_psql = |script: &str| {
+        let path = shell.cluster.dir.path().join("psql");
+        fs::write(&path, format!("#!/bin/sh\n{script}\n")).expect("the script is written");
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("it is executable");
+    };
+    let in_pipeline = |script: &str| format!("export OARLOCK_AS=migrating-pipeline\n{script}");
+
+    set_psql("exit 0");
+    shell.run_expecting(0, &in_pipeline(migrate));
+    assert!(!is_held(&shell.cluster, "db/schema"), "a success releases the lock");
+
+    for (psql, exit_code) in [("exit 3", 3), ("exit 137", 137)] {
+        set_psql(psql);
+        shell.run_expecting(exit_code, &in_pipeline(migrate));
+
+        // Neither the pipeline's cleanup nor a rerun gets past the lock.
+        set_psql("echo migrated");
+        shell.run_expecting(0, &in_pipeline("oarlock release"));
+        let rerun = shell.run_expecting(1, &in_pipeline(&migrate.replace("15m", "0s")));
+        assert!(!rerun.contains("migrated"), "{rerun}");
+
+        let lock = shell.json("inspect db/schema");
+        let holder = lock["holders"][0]["metadata"]["oarlock.as"].as_str().expect("it is held");
+        assert_contains(&shell.run_expecting(0, "oarlock inspect db/schema"), holder);
+        assert_contains(&shell.run_expecting(0, &repair.replace("HOLDER", holder)), "migrated");
+        assert!(!is_held(&shell.cluster, "db/schema"), "the repair releases the lock");
+    }
+}
