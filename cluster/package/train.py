@@ -148,7 +148,7 @@ def register_jwt(program: str, admin_token: str) -> str:
         Path(directory, "keys.json").write_text(json.dumps({"keys": [key]}))
         run(program, f"issuers add ci --url {url} --keys keys.json", admin_token, directory)
         conditions = "--issuer ci --audience training --claim sub=repo:acme/*"
-        run(program, f"tokens create job {conditions} --right acquire --right inspect", admin_token)
+        run(program, f"tokens create job {conditions} --permission acquire --permission inspect", admin_token)
         return f"{message}.{encode(openssl('dgst -sha256 -sign key', message))}"
 
 

@@ -1,5 +1,5 @@
-//! Reports invisible characters in a configuration file. They typically come from text that was
-//! copied from a web page or a chat.
+//! Reports invisible characters and typographic quotes in a configuration file. They typically come
+//! from text that was copied from a web page or a chat.
 
 /// Maximum number of reported lines.
 const LINES_MAX: usize = 5;
@@ -8,6 +8,16 @@ const LINES_MAX: usize = 5;
 /// characters are reported.
 pub fn warnings(text: &str) -> impl Iterator<Item = String> {
     (1..).zip(text.lines()).filter_map(|(number, line)| line_warning(number, line)).take(LINES_MAX)
+}
+
+/// Returns advice to append to a syntax error at this offset, if it is caused by a typographic quote.
+pub fn quote_advice(text: &str, offset: usize) -> &'static str {
+    let rest_of_line = text.get(offset..).and_then(|rest| rest.lines().next()).unwrap_or_default();
+    if rest_of_line.contains(['“', '”', '„', '‘', '’']) {
+        "; replace the typographic quotes with straight ones (\")"
+    } else {
+        ""
+    }
 }
 
 /// Returns a warning about the first invisible character of a line.

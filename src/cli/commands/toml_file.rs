@@ -26,7 +26,9 @@ pub(super) fn read<T>(
 }
 
 pub(super) fn describe_syntax_error(text: &str, error: &toml::de::Error) -> String {
-    at_line(text, &error.span().unwrap_or_default(), error.message().trim_end())
+    let span = error.span().unwrap_or_default();
+    let advice = invisible::quote_advice(text, span.start);
+    at_line(text, &span, &format!("{}{advice}", error.message().trim_end()))
 }
 
 /// Prefixes a message with the number of the line in which `span` starts.

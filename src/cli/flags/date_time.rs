@@ -3,11 +3,11 @@
 //! The API accepts only RFC 3339 times and one form of schedule. This module converts the other
 //! common spellings, so they also work with nodes of earlier releases.
 
-use jiff::civil::{Date, DateTime, Time};
+use jiff::civil::{Date, DateTime, Time, Weekday};
 use jiff::fmt::temporal::DateTimeParser;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan};
-use oarlock_service::schedule::calendar::Recurrence;
+use oarlock_service::schedule::calendar::{Recurrence, parse_day};
 use oarlock_service::schedule::zone::zone as named_zone;
 
 use crate::cli::flags::warning::warn;
@@ -28,10 +28,11 @@ pub(crate) enum LocalTime {
     DateTime(DateTime),
     Date(Date),
     TimeOfDay(Time),
+    TimeOfWeek(Weekday, Time),
 }
 
 impl WrittenTime {
-    /// Parses a date, a time of day or both, followed by an optional `UTC`, `+01:00`,
+    /// Parses a date, a time of day, both, or a weekday with a time of day, followed by an optional `UTC`, `+01:00`,
     /// `Europe/Berlin` or `[Europe/Berlin]`.
     pub(crate) fn parse(input: &str) -> Result<Self, String> {
         let input = collapse_whitespace(input);
@@ -58,7 +59,7 @@ impl WrittenTime {
         Ok(Self { local, zone: Some(offset) })
     }
 
-    /// Returns the instant. A date alone means its start, and a time of day alone means its next
+    /// Returns the instant. A date alone means its start, and a time without a date means its next
     /// occurrence after `after`.
     pub(crate) fn resolve(
         &self,
@@ -69,7 +70,8 @@ impl WrittenTime {
         let instant = match self.local {
             LocalTime::DateTime(local) => zone.to_timestamp(local).ok(),
             LocalTime::Date(date) => zone.to_timestamp(date.into()).ok(),
-            LocalTime::TimeOfDay(time) => next_occurrence(time, zone, after),
+            LocalTime::TimeOfDay(time) => next_occurrence(None, time, zone, after),
+            LocalTime::TimeOfWeek(day, time) => next_occurrence(Some(day), time, zone, after),
         };
         instant.ok_or_else(|| EXPECTED.to_owned())
     }
@@ -88,10 +90,17 @@ fn contradicts(local: LocalTime, offset: &TimeZone, zone_name: &str) -> bool {
     }
 }
 
-/// Returns the first instant after `after` at which the clocks in `zone` show `time`.
-fn next_occurrence(time: Time, zone: &TimeZone, after: Timestamp) -> Option<Timestamp> {
-    let today_and_tomorrow = zone.to_datetime(after).date().series(1.day()).take(2);
-    today_and_tomorrow
+/// Returns the first instant after `after` at which the clocks in `zone` show `time`, on `weekday` or
+/// on any day.
+fn next_occurrence(
+    weekday: Option<Weekday>,
+    time: Time,
+    zone: &TimeZone,
+    after: Timestamp,
+) -> Option<Timestamp> {
+    let today_and_a_week = zone.to_datetime(after).date().series(1.day()).take(8);
+    today_and_a_week
+        .filter(|day| weekday.is_none_or(|weekday| day.weekday() == weekday))
         .filter_map(|day| zone.to_timestamp(day.to_datetime(time)).ok())
         .find(|instant| *instant > after)
 }
@@ -115,6 +124,14 @@ fn split_annotation(text: &str) -> (&str, Option<&str>) {
 /// Parses the date and time of day at the start of the text, and returns the remainder. Returns
 /// `None` if they are invalid or ambiguous.
 fn split_local(text: &str) -> Option<(LocalTime, &str)> {
+    if let Some((word, after_word)) = text.split_once(' ')
+        && let Some(day) = parse_day(&word.to_ascii_lowercase())
+    {
+        let (LocalTime::TimeOfDay(time), suffix) = split_local(after_word)? else { return None };
+        let day = if after_word.starts_with("24:") { day.next() } else { day };
+        return Some((LocalTime::TimeOfWeek(day, time), suffix));
+    }
+
     // Leading digits that are not a date may be the hour.
     let (date_text, after_date) = split_numeric(text, &['-', '/']);
     let date = date_text.replace('/', "-").parse::<Date>().ok();

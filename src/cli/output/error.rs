@@ -203,10 +203,10 @@ pub(crate) fn insecure_cause(reason: &str) -> &str {
     reason.split_once(". ").map_or(reason, |(cause, _advice)| cause)
 }
 
-/// Returns true if a connection error shows a TLS listener that does not offer HTTP. The client
-/// reports the TLS alert only as text.
+/// Returns true if a connection error shows a listener that does not offer HTTP. The client reports
+/// the TLS alert and the parser's error only as text.
 pub(crate) fn is_peer_port(error: &str) -> bool {
-    error.contains("NoApplicationProtocol")
+    error.contains("NoApplicationProtocol") || error.contains("invalid HTTP version")
 }
 
 impl From<ClientError> for CliError {
@@ -237,7 +237,7 @@ impl From<AcquireError> for CliError {
             ClientError::Unreachable(_) if error.is_overloaded() => Self::unreachable(format!(
                 "{error}; the request was not applied: try again later, or run `oarlock doctor`"
             )),
-            // The address speaks TLS but not HTTP, like the port on which the nodes talk to each
+            // The address does not speak HTTP, like the port on which the nodes talk to each
             // other.
             ClientError::Unreachable(ref reason) if is_peer_port(reason) => {
                 Self::unreachable(format!("{error}; {PEER_PORT_ADVICE}"))

@@ -142,7 +142,8 @@ pub(super) fn describe_syntax_error(text: &str, error: &toml::de::Error) -> Stri
         Some((name, _)) if looks_like_setting(name.trim()) => format!(" (`{}`)", name.trim()),
         Some(_) | None => String::new(),
     };
-    format!("line {line_number}{setting} is not valid TOML: {}.", error.message())
+    let advice = oarlock_text::invisible::quote_advice(text, before_error.len());
+    format!("line {line_number}{setting} is not valid TOML: {}{advice}.", error.message())
 }
 
 fn looks_like_setting(name: &str) -> bool {

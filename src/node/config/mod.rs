@@ -24,7 +24,7 @@ pub use coerce::ENVIRONMENT_PREFIX;
 
 /// An initial member of the cluster, as listed in `members`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "a table with `id`, `peer_address` and `api_address`")]
 pub struct MemberConfig {
     pub id: u64,
     /// `host:port` of its peer listener.

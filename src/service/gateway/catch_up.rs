@@ -67,7 +67,10 @@ impl Service {
     }
 
     /// Catches up with the leader, and waits for an election as long as any other request would.
-    pub(super) async fn catch_up_within(&self, context: &RequestContext) -> Result<(), ServiceError> {
+    pub(super) async fn catch_up_within(
+        &self,
+        context: &RequestContext,
+    ) -> Result<(), ServiceError> {
         let attempts = async {
             while !self.catch_up().await {
                 if self.is_draining() {

@@ -222,7 +222,7 @@ fn parse_days(text: &str) -> Option<Vec<Weekday>> {
 }
 
 /// Parses a weekday such as `fri` or `friday`.
-fn parse_day(text: &str) -> Option<Weekday> {
+pub fn parse_day(text: &str) -> Option<Weekday> {
     match text {
         "mon" | "monday" => Some(Weekday::Monday),
         "tue" | "tuesday" => Some(Weekday::Tuesday),

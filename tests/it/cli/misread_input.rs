@@ -79,3 +79,20 @@ fn freeze_apply_checks_permissions_and_limits_before_first_change() {
     });
     output_expecting(0, run(&team, "freeze --apply f --dry-run"));
 }
+
+#[test]
+fn common_slips_get_advice_that_is_safe_to_follow() {
+    use crate::cli::named_holders::{Shell, assert_contains};
+
+    let shell = Shell::new();
+    let period = shell.run_expecting(2, "oarlock run slips/job --once-per 24 -- true");
+    assert!(period.contains("24h") && !period.contains("24s"), "{period}");
+
+    let frozen = shell.run_expecting(0, "oarlock freeze slips/prod/ --until 'Mon 08:00'");
+    assert_contains(&frozen, "08:00");
+    let thawed = shell.run_expecting(0, "oarlock thaw slips/prod --reason done");
+    assert_contains(&thawed, "`slips/prod/` is still frozen");
+
+    let quoted = "echo 'as = “shop”' > freezes.toml; oarlock freeze --apply freezes.toml";
+    assert_contains(&shell.run_expecting(2, quoted), "typographic quotes");
+}

@@ -130,7 +130,10 @@ fn freeze_apply_makes_cluster_match_file() {
         };
         (of("plans", "plan"), of("freezes", "token"))
     };
-    assert_contains(&apply(0, &file, "--dry-run"), "planned  applied/  (shop: weekend)");
+    let planned = apply(0, &file, "--dry-run");
+    let weekend =
+        planned.lines().find(|line| line.starts_with("planned  applied/  (shop: weekend)"));
+    assert_contains(weekend.expect("the weekend is planned"), "08:00");
     assert_contains(
         &apply(2, &format!("{file}\n[freeze.z]\nname = 'applied/z'\nfor = '1h'"), ""),
         "[freeze.z]",

@@ -18,6 +18,7 @@ use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::freezes::file::{self, FileEntry, FreezeFile};
 use crate::cli::commands::freezes::pacing::paced;
 use crate::cli::commands::freezes::preflight;
+use crate::cli::commands::freezes::schedule::describe_first_window;
 use crate::cli::commands::freezes::scope::warn_of_missing_slash;
 use crate::cli::output::escape::escape_line;
 
@@ -40,6 +41,9 @@ struct FreezeChange {
     /// The id of the scheduled freeze to remove.
     #[serde(skip)]
     plan_id: Option<String>,
+    /// The current or next window of a scheduled freeze, as text.
+    #[serde(skip)]
+    window: Option<String>,
 }
 
 /// The holder, the frozen name, and whether the freeze is scheduled. Applying an entry updates the
@@ -61,12 +65,13 @@ impl FreezeChange {
             name: entry.request.name.clone(),
             holder: entry.holder.clone(),
             plan_id: None,
+            window: describe_first_window(&entry.request).filter(|_| !entry.is_expired),
         }
     }
 
     /// Returns the change that lifts a freeze or, with `plan_id`, removes a scheduled freeze.
     fn removal(name: String, holder: String, plan_id: Option<String>) -> Self {
-        Self { action: "lifted", name, holder, plan_id }
+        Self { action: "lifted", name, holder, plan_id, window: None }
     }
 
     fn key(&self) -> FreezeKey<'_> {
@@ -216,7 +221,12 @@ fn format_report(report: &ApplyReport) -> String {
 
     let mut text = String::new();
     for change in &report.changes {
-        let _ = writeln!(text, "{:<8} {}  ({})", change.action, change.name, change.holder);
+        let _ = write!(text, "{:<8} {}  ({})", change.action, change.name, change.holder);
+        // The reviewer of a file must see a window whose start and end are swapped.
+        if let Some(window) = change.window.as_ref().filter(|_| report.dry_run) {
+            let _ = write!(text, "  {window}");
+        }
+        text.push('\n');
     }
     if report.dry_run {
         text.push_str("dry run: nothing was changed\n");

@@ -31,7 +31,9 @@ use tokio::time::timeout;
 use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::freezes::schedule::ScheduleArgs;
-use crate::cli::commands::freezes::scope::{overlaps, warn_of_missing_slash};
+use crate::cli::commands::freezes::scope::{
+    overlaps, warn_of_frozen_prefix, warn_of_missing_slash,
+};
 use crate::cli::commands::locks::renew_release;
 use crate::cli::flags::duration::{self, ms};
 use crate::cli::flags::holder::{holder_name, quoted};
@@ -353,6 +355,9 @@ pub(crate) async fn thaw(globals: &GlobalArgs, args: ThawArgs) -> Result<(), Cli
         1 => format!("{} is no longer frozen\n", response.name),
         count => format!("{} is no longer frozen; lifted {count} freezes\n", response.name),
     });
+    if response.lifted == 0 {
+        warn_of_frozen_prefix(&client, &name).await;
+    }
     Ok(())
 }
 

@@ -9,13 +9,14 @@ use jiff::{SignedDuration, Timestamp};
 use oarlock_client::Client;
 use oarlock_client::wire::{FreezeRequest, Freezes, Plan, PlanState, PlannedWindow, TtlMs, who};
 use oarlock_core::limits::{MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN};
+use oarlock_service::schedule::calendar::Recurrence;
 use oarlock_service::schedule::zone::zone as time_zone;
 
 use crate::cli::commands::freezes::table::{effective_window, parse_window};
 use crate::cli::flags::date_time::{LocalTime, WrittenTime, weekly};
 use crate::cli::flags::warning::warn;
 use crate::cli::output::escape::escape_line;
-use crate::cli::output::time_format::{Clock, span_ms};
+use crate::cli::output::time_format::{Clock, now_ms, span_ms};
 use crate::cli::{CliError, note};
 
 /// Lead time within which `oarlock run` warns about a scheduled freeze.
@@ -28,7 +29,7 @@ pub(crate) struct ScheduleArgs {
     /// Start time, such as "2026-12-24 18:00". Requires --until or --for [default: now]
     #[arg(long, value_name = "TIME", conflicts_with_all = ["every", "until_lifted"])]
     from: Option<String>,
-    /// End time, such as "2026-12-27 08:00"
+    /// End time, such as "2026-12-27 08:00" or "mon 08:00"
     #[arg(long, value_name = "TIME", group = "end")]
     until: Option<String>,
     /// Weekly schedule, such as "fri 17:00 to mon 08:00" or "mon-fri 18:00 to 07:00"
@@ -189,6 +190,21 @@ pub(super) fn describe_new_plan(plan: &Plan, clock: &Clock) -> String {
     format!("scheduled a freeze of {name} {schedule}\n  remove it: oarlock thaw --plan {plan_id}\n")
 }
 
+/// Describes the current or next window of a freeze that has not been sent yet. Returns `None` unless
+/// the freeze is scheduled.
+pub(super) fn describe_first_window(request: &FreezeRequest) -> Option<String> {
+    let Some((every, zone)) = request.every.as_ref().zip(request.zone.as_ref()) else {
+        let from = request.from.as_ref()?.parse().ok()?;
+        let until = request.until.as_ref()?.parse().ok()?;
+        return Some(format_times(from, until, &Clock::local()));
+    };
+
+    let window = *Recurrence::parse(every, zone).ok()?.after(now_ms()).first()?;
+    let timestamp = |ms| Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok();
+    let clock = Clock::of(time_zone(zone)?);
+    Some(format_times(timestamp(window.from_ms)?, timestamp(window.until_ms)?, &clock))
+}
+
 /// Formats a scheduled freeze as one line of a list.
 pub(super) fn format_plan(plan: &Plan) -> String {
     let mut line = plan.name.clone();
@@ -242,12 +258,17 @@ fn format_schedule(plan: &Plan, clock: &Clock) -> String {
 
 /// Formats a window as `from … to …`, or as `now, until …` if it has started.
 fn format_window(window: &PlannedWindow, clock: &Clock) -> String {
-    if let Some((from, until)) = parse_window(window)
-        && from > clock.now()
-    {
+    match parse_window(window) {
+        Some((from, until)) => format_times(from, until, clock),
+        None => format!("now, until {}", window.until),
+    }
+}
+
+fn format_times(from: Timestamp, until: Timestamp, clock: &Clock) -> String {
+    if from > clock.now() {
         return format!("from {}", clock.window(from, until));
     }
-    format!("now, until {}", clock.moment_of(&window.until))
+    format!("now, until {}", clock.moment(until))
 }
 
 #[cfg(test)]

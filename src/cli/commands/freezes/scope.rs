@@ -46,6 +46,18 @@ pub(crate) async fn warn_of_missing_slash(client: &Client, names: &[String]) {
     let _ = timeout(LOOKUP_TIMEOUT, lookups).await;
 }
 
+/// Warns if `oarlock thaw` has lifted nothing, because the freeze has a final slash that `name` lacks.
+pub(super) async fn warn_of_frozen_prefix(client: &Client, name: &str) {
+    let prefix = format!("{name}/");
+    if let Ok(Ok(listing)) = timeout(LOOKUP_TIMEOUT, client.freezes(&prefix)).await
+        && listing.freezes.iter().any(|freeze| freeze.name == prefix)
+    {
+        warn(&format!(
+            "`{name}` is one lock, and `{prefix}` is still frozen; to lift that freeze, write `{prefix}`"
+        ));
+    }
+}
+
 /// Returns a lock under the prefix, or `None` if there is none or a request fails.
 async fn lock_under(client: &Client, prefix: &str) -> Option<String> {
     let mut listing = client.list_visible(prefix, 1, None).await.ok()?;

@@ -231,7 +231,7 @@ fn client(dir: &Path, client_name: &str, days: u32) -> Result<(), CliError> {
 
     print(&format!(
         "oarlock --ca {} --cert {} --key {} … authenticates as `{client_name}`. Grant it \
-         permissions with:\n\n  oarlock tokens create {client_name} --certificate --right …\n\n\
+         permissions with:\n\n  oarlock tokens create {client_name} --certificate --permission …\n\n\
          {}\n",
         dir.join("ca.crt").display(),
         certificate_path.display(),

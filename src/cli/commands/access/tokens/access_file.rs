@@ -297,7 +297,7 @@ impl Parser<'_> {
                 continue;
             };
 
-            // Like `--right`, one string may list several permissions.
+            // Like `--permission`, one string may list several permissions.
             for text in Permission::split_list(list) {
                 match parse_permission(text.trim()) {
                     Ok(permission) => permissions.push(permission),

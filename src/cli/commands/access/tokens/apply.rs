@@ -47,7 +47,7 @@ sessions, payload_bytes and freezes. `oarlock tokens edit --help` describes them
 /// first change, and applying the same file again changes nothing.
 ///
 /// The file contains no secrets. To get a token for one of its identities, run `oarlock tokens
-/// create NAME` without --right.
+/// create NAME` without --permission.
 ///
 /// Example: oarlock tokens apply access.toml --dry-run
 ///

@@ -52,13 +52,13 @@ pub(crate) enum TokensCommand {
     /// edit` has set for its name. Only those commands set the quotas of CPU time, connections,
     /// payload bytes and freezes.
     ///
-    /// Example: oarlock tokens create ci --right acquire:deploy/ --ttl 90d
+    /// Example: oarlock tokens create ci --permission acquire:deploy/ --ttl 90d
     ///
     /// Example: (umask 077; oarlock tokens create shop > shop.token)
     ///
     /// With --issuer, there is no secret. CI jobs or pods authenticate with a JWT from that issuer.
     ///
-    /// Example: oarlock tokens create shop --right acquire:deploy/ --issuer github --audience
+    /// Example: oarlock tokens create shop --permission acquire:deploy/ --issuer github --audience
     /// oarlock:locks/shop --claim repository_id=456789 --claim ref=refs/heads/main
     #[expect(clippy::doc_markdown, reason = "this is the text of --help")]
     Create(Box<CreateTokenArgs>),
@@ -92,7 +92,7 @@ pub(crate) struct CreateTokenArgs {
     /// Permission to grant: `acquire`, `inspect` or `force`, on all locks or on those with the name
     /// prefix PREFIX; or `backup` or `admin`. Can be repeated [default: the stored permissions of
     /// the identity]
-    #[arg(long = "right", value_name = "VERB[:PREFIX]")]
+    #[arg(long = "permission", alias = "right", value_name = "VERB[:PREFIX]")]
     rights: Vec<String>,
     /// Lifetime of the access token [default: unlimited]
     #[arg(long, value_parser = duration::between(TTL_MS_MIN, TTL_MS_MAX))]
