@@ -12,7 +12,6 @@
 use std::error::Error;
 use std::io;
 use std::iter::successors;
-use std::sync::Once;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -67,9 +66,6 @@ impl HttpClient {
         let Some(proxy) = Matcher::from_env().intercept(url) else {
             return Ok(Self::new(tls.wrap_connector(tcp_connector()), 0));
         };
-        if proxy.uri().scheme_str() != Some("http") {
-            warn_of_plaintext_proxy();
-        }
         let mut tunnel = Tunnel::new(proxy.uri().clone(), tcp_connector());
         if let Some(credentials) = proxy.basic_auth() {
             tunnel = tunnel.with_auth(credentials.clone());
@@ -110,16 +106,15 @@ impl HttpClient {
     }
 }
 
-/// Warns once that the scheme of the proxy's URL is ignored. A plaintext proxy that is written with
-/// `https://` has always worked, so the URL is not rejected.
-fn warn_of_plaintext_proxy() {
-    static WARNING: Once = Once::new();
-    WARNING.call_once(|| {
-        tracing::warn!(
-            "the proxy in HTTPS_PROXY or ALL_PROXY gets plaintext HTTP whatever the scheme of its \
-             URL, so its login is not encrypted; write the URL with http://"
-        );
-    });
+/// Returns a warning if [`HttpClient::for_url`] uses a proxy for this URL, and ignores the proxy's
+/// scheme. A plaintext proxy that is written with `https://` has always worked, so it is not rejected.
+pub fn proxy_warning(url: &Uri) -> Option<&'static str> {
+    let proxy = Matcher::from_env().intercept(url)?;
+    let is_ignored = url.scheme_str() != Some("http") && proxy.uri().scheme_str() != Some("http");
+    is_ignored.then_some(
+        "the proxy in HTTPS_PROXY or ALL_PROXY gets plaintext HTTP whatever the scheme of its URL, \
+         so its login is not encrypted; write the URL with http://",
+    )
 }
 
 fn tcp_connector() -> HttpConnector {

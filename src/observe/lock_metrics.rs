@@ -48,7 +48,7 @@ const GAUGES: [LockGauge; 7] = [
     },
     LockGauge {
         name: "oarlock_lock_last_run_timestamp_seconds",
-        help: "Time at which the last run ended, or started if it keeps the lock",
+        help: "End of the last run, or its start if it has failed and still holds the lock",
         value: |lock| lock.last_run.as_ref().map(|run| seconds(run.wall_ms())),
     },
     LockGauge {

@@ -10,7 +10,7 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use oarlock_client::stream::{Cause, Place};
-use oarlock_client::wire::{Freeze, Lease, Leases};
+use oarlock_client::wire::{FailureRequest, Freeze, Lease, Leases, WorkResult};
 use oarlock_client::{AcquireError, Client, ClientError, HolderClient, Queued, Trust};
 use rustix::process::Signal;
 use tokio::sync::watch;
@@ -26,6 +26,8 @@ use crate::cli::{CliError, note};
 
 /// Maximum time spent on cancelling a request after a signal.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The part of that time that a failure report may take.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Refresh interval of the status line on a terminal.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Time that a wait must last before it is logged. The help of `--wait` states it.
@@ -240,7 +242,7 @@ pub(crate) async fn acquire(
 
     let positions = QueuePositions::default();
     let client = &client.tracking_copies();
-    let sending = async {
+    let mut sending = Box::pin(async {
         match request.send(client, &positions).await {
             // The client also sends a slow request to a second node (hedging). After a rejection as
             // held or frozen, that copy may still be granted, so the rejection has to be confirmed.
@@ -250,12 +252,12 @@ pub(crate) async fn acquire(
             Err(failure) => WaitEnd::Failed(failure),
             Ok((leases, trust)) => WaitEnd::Granted(leases, trust),
         }
-    };
+    });
     let signal = tokio::select! {
         biased;
         signal = interrupted => signal,
         never = notify_of_positions(&positions, request, on_queued) => match never {},
-        wait_end = sending => {
+        wait_end = &mut sending => {
             clear_progress(&positions, request);
             return wait_end;
         }
@@ -263,7 +265,11 @@ pub(crate) async fn acquire(
         never = report_lost_quorum(client, request) => match never {},
     };
 
-    // The wait was interrupted.
+    // The wait was interrupted. A queued request stays connected until it is cancelled, because a
+    // grant to a disconnected waiter accepts no failure report. Any other must not be sent again.
+    if positions.borrow().is_empty() {
+        drop(sending);
+    }
     clear_progress(&positions, request);
     let message = match timeout(CANCEL_TIMEOUT, cancel(client, final_retry, &positions)).await {
         Ok(true) => "interrupted; the request was canceled".to_owned(),
@@ -352,7 +358,7 @@ async fn cancel(client: &Client, request: &LockRequest, positions: &QueuePositio
     // A retry with the same request id has the result of the original request.
     let release_result = async || match request.send(client, positions).await {
         Ok((leases, _)) => {
-            release_all(client, leases.into_iter().map(|lease| lease.lease_id)).await
+            release_all(client, leases.into_iter().map(|lease| lease.lease_id).collect()).await
         }
         // A rejected request neither holds nor waits for anything.
         Err(failure) => matches!(failure.error, ClientError::Refused(_)),
@@ -383,8 +389,22 @@ async fn cancel(client: &Client, request: &LockRequest, positions: &QueuePositio
     release_all(client, lease_ids).await && (!is_narrowed || release_result().await)
 }
 
+/// Ends the granted leases among these with a failure report, because their work will not start. A
+/// release would record a successful run. The caller must still release them: the report rejects
+/// a lease that is waiting, and a cluster below feature level 8 rejects all. A grant between the
+/// report and that release does count as a success.
+pub(crate) async fn report_unused(client: &Client, lease_ids: Vec<String>) {
+    if !lease_ids.is_empty() {
+        let request =
+            FailureRequest::new(lease_ids, WorkResult::Failed, "the command did not start");
+        let _ = timeout(REPORT_TIMEOUT, client.report_failure(&request)).await;
+    }
+}
+
 /// Releases each lease, even after a failure. Returns true if all are known to have ended.
-async fn release_all(client: &Client, lease_ids: impl IntoIterator<Item = String>) -> bool {
+async fn release_all(client: &Client, lease_ids: Vec<String>) -> bool {
+    report_unused(client, lease_ids.clone()).await;
+
     let mut have_all_ended = true;
     for lease_id in lease_ids {
         let result = client.release(&lease_id).await;

@@ -6,13 +6,13 @@
 
 use std::time::Duration;
 
-use oarlock_client::wire::{TtlMs, WorkResult};
+use oarlock_client::wire::{Lease, TtlMs};
 use oarlock_client::{
     AcquireError, Client, ClientError, LockGuard, is_tick_taken, request_id, shortest_hold,
     since_boot, tick_of_now,
 };
 use oarlock_core::limits::{LONG_WAIT_MS_MAX, WAIT_MS_MAX};
-use tokio::time::{sleep, timeout_at};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::CliError;
@@ -27,7 +27,7 @@ use crate::cli::flags::duration::ms;
 use crate::cli::flags::holder::{NESTING_ADVICE, needed_by};
 use crate::cli::output::rejection::{RETRY_LATER, is_kept};
 use crate::cli::output::time_format::span;
-use crate::cli::run::finish::{release, release_deadline};
+use crate::cli::run::finish::release;
 use crate::cli::run::probe_server::Probe;
 use crate::cli::run::setup::{interrupted_error, interruption};
 use crate::cli::run::terminal::Terminal;
@@ -140,16 +140,14 @@ impl RunArgs {
     /// Gives up the locks of a command that did not start. A release would record a successful run.
     /// The locks of a scheduled run are left to expire, because even a failure report would tell the
     /// other machines that the job has run.
-    pub(super) async fn give_up(&self, lock: LockGuard) {
+    pub(super) async fn give_up(&self, client: &Client, lock: LockGuard) {
         if self.once_per.is_some() {
             lock.stop_renewing();
             log_line(TICK_NOT_STARTED);
             return;
         }
 
-        // The release does nothing after a report. It is for a cluster below feature level 8.
-        let report = lock.report_failure(WorkResult::Failed, "the command did not start", false);
-        let _ = timeout_at(release_deadline(&lock), report).await;
+        waiting::report_unused(client, lease_ids_of(lock.leases())).await;
         release(lock).await;
     }
 
@@ -414,6 +412,7 @@ impl RunArgs {
             if self.once_per.is_some() {
                 return Err(unstarted_tick(error));
             }
+            waiting::report_unused(client, lease_ids_of(&unused_leases)).await;
             client.discard_grant(&unused_leases, error, wait_until).await?;
             had_late_grant = true;
         }
@@ -439,6 +438,10 @@ impl RunArgs {
         }
         request.to_error(failure)
     }
+}
+
+fn lease_ids_of(leases: &[Lease]) -> Vec<String> {
+    leases.iter().map(|lease| lease.lease_id.clone()).collect()
 }
 
 /// Returns the error of a scheduled run whose grant cannot be used, and is left to expire.

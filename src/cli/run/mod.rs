@@ -372,7 +372,7 @@ pub(super) async fn run(globals: &GlobalArgs, mut args: RunArgs) -> Result<(), C
     let freeze = match setup.children.reap_during(begin_freeze).await {
         Ok(freeze) => freeze,
         Err(error) => {
-            args.give_up(lock).await;
+            args.give_up(&client, lock).await;
             return Err(args.exit_without_lock(&client, error).await);
         }
     };
@@ -383,7 +383,7 @@ pub(super) async fn run(globals: &GlobalArgs, mut args: RunArgs) -> Result<(), C
     {
         Ok(supervisor) => supervisor,
         Err(error) => {
-            args.give_up(lock).await;
+            args.give_up(&client, lock).await;
             lift_freeze(freeze).await;
             return Err(error);
         }

@@ -80,7 +80,7 @@ impl OverviewLock {
     }
 }
 
-/// The last grant of a lock whose work is over. It has ended, or keeps the lock after a failure.
+/// The last grant of a lock whose work is over. It has ended, or is still held after a failure.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -90,7 +90,7 @@ pub struct LastRun {
     pub result: String,
     /// Whether the result means that the work has failed or was cut off.
     pub is_failure: bool,
-    /// Wall-clock time at which the run ended, or started if it keeps the lock; RFC 3339.
+    /// Wall-clock time of its end, or of its start if it is still held; RFC 3339.
     pub time: String,
     /// The grant.
     pub grant: PastGrant,

@@ -1,6 +1,6 @@
 //! Finds the last run of each lock under some prefixes, and its last successful one.
 //!
-//! A *run* is a grant whose work is over: the grant has ended, or its lock is kept after a failure.
+//! A *run* is a grant whose work is over: the grant has ended, or is still held after a failure.
 //! The state machine never sees the work itself. It knows only how the grant ended, and whether the
 //! client reported a failure.
 //!
@@ -66,9 +66,14 @@ impl Run {
     }
 
     /// Returns the wall-clock time of its end, in milliseconds since 1970. The state does not store
-    /// when the work of a kept lock has failed, so that run has the time of its start.
+    /// when the work under a held lock has failed, so that run has the time of its start.
     pub fn wall_ms(&self) -> u64 {
         self.0.end.as_ref().map_or(self.0.granted_wall_ms, |end| end.wall_ms)
+    }
+
+    /// Whether only a manual release frees the lock of this run.
+    pub(super) fn keeps_lock(&self) -> bool {
+        self.0.end.is_none() && self.0.metadata.get(RETAINED_KEY).is_some()
     }
 }
 
@@ -165,14 +170,15 @@ impl Machine {
         ControlFlow::Break(take(&mut search.runs))
     }
 
-    /// Returns the run that has failed and keeps this lock, if there is one.
-    pub(super) fn kept_run(&self, name: &LockName, lock: &Lock) -> Option<Run> {
-        // A client of release 0.3.0 keeps a lock with an ordinary lease.
+    /// Returns the run that has failed and still holds this lock, if there is one. Its lease is
+    /// retained, or is the persistent lease of a named holder whose command has failed.
+    pub(super) fn failed_holder(&self, name: &LockName, lock: &Lock) -> Option<Run> {
         let (_, first_holder) = self.table().holders(lock).next()?;
         let mut retained = self.table().retained_leases(name, Token(0)..=Token(u64::MAX));
         let lease_id = retained.next().unwrap_or(first_holder);
 
-        self.leases().get(&lease_id)?.metadata.get(RETAINED_KEY)?;
+        let metadata = &self.leases().get(&lease_id)?.metadata;
+        metadata.get(RESULT_KEY).or(metadata.get(RETAINED_KEY))?;
         self.present_grant(lease_id).map(Run)
     }
 }

@@ -95,7 +95,7 @@ impl Machine {
         let lock = self.locks().get(&name).unwrap_or(Lock::free());
         let oldest_holder = self.table().holders(lock).next();
         let oldest_grant = oldest_holder.and_then(|(_, lease_id)| self.present_grant(lease_id));
-        let kept_run = self.kept_run(&name, lock);
+        let failed_holder = self.failed_holder(&name, lock);
 
         // At an older feature level, a failed run ends with a plain release too.
         let knows_failures = self.level() >= LEVEL_OF_FAILURE_REPORTS;
@@ -105,8 +105,8 @@ impl Machine {
             held_since_wall_ms: oldest_grant.map(|grant| grant.granted_wall_ms),
             waiter_count: count(lock.queue.len()),
             is_frozen: self.table().is_frozen(&name, None),
-            is_kept: kept_run.is_some(),
-            last_run: kept_run.or(runs.map(|runs| runs.last)),
+            is_kept: failed_holder.as_ref().is_some_and(Run::keeps_lock),
+            last_run: failed_holder.or(runs.map(|runs| runs.last)),
             success_wall_ms: success_wall_ms.filter(|_| knows_failures),
             name,
         }

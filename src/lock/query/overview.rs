@@ -235,7 +235,7 @@ impl Machine {
         if !search.params.includes_runs {
             return None;
         }
-        self.kept_run(name, lock).or_else(|| Some(search.runs.get(name)?.last.clone()))
+        self.failed_holder(name, lock).or_else(|| Some(search.runs.get(name)?.last.clone()))
     }
 
     /// Whether each word occurs in the lock's name or in a searched string of one of its clients.

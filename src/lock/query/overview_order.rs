@@ -2,7 +2,7 @@
 
 use core::cmp::Reverse;
 
-use crate::query::last_runs::Run;
+use crate::query::last_runs::{Run, RunResult};
 use crate::state::lock_table::Lock;
 use crate::types::ids::LockName;
 use crate::types::time::LeaseTime;
@@ -43,22 +43,25 @@ pub(super) struct SortedLock<'a> {
 }
 
 /// The value of a lock in a column. Smaller values come first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rank {
     WaitedForSince(LeaseTime),
     Closed,
     Held,
     FailedAt(Reverse<u64>),
+    /// Many Redis keys end like this, and must not bury a failed job.
+    ExpiredAt(Reverse<u64>),
     FreeSince(Reverse<Option<u64>>),
     HeldSince(Reverse<LeaseTime>),
     Number(u64),
+    Name(LockName),
 }
 
 /// The position of a lock in an overview. Smaller keys come first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SortKey {
     Ascending(Rank, LockName),
-    Descending(Reverse<(Rank, LockName)>),
+    Descending(Reverse<Rank>, LockName),
     /// The lock has no value in the column, and comes last in both directions.
     Unranked(LockName),
 }
@@ -67,7 +70,7 @@ impl SortOrder {
     pub(super) fn key_of(self, sorted: &SortedLock<'_>) -> SortKey {
         let rank = match self.column {
             SortColumn::Urgency => Some(urgency_of(sorted)),
-            SortColumn::Name => Some(Rank::Number(0)),
+            SortColumn::Name => Some(Rank::Name(sorted.name.clone())),
             SortColumn::Age => sorted.held_since.map(|since| Rank::HeldSince(Reverse(since))),
             SortColumn::QueueLength => {
                 u64::try_from(sorted.lock.queue.len()).ok().map(Rank::Number)
@@ -77,7 +80,7 @@ impl SortOrder {
 
         let name = sorted.name.clone();
         match rank {
-            Some(rank) if self.is_descending => SortKey::Descending(Reverse((rank, name))),
+            Some(rank) if self.is_descending => SortKey::Descending(Reverse(rank), name),
             Some(rank) => SortKey::Ascending(rank, name),
             None => SortKey::Unranked(name),
         }
@@ -87,9 +90,7 @@ impl SortOrder {
 impl SortKey {
     pub(super) fn into_name(self) -> LockName {
         match self {
-            Self::Ascending(_, name)
-            | Self::Descending(Reverse((_, name)))
-            | Self::Unranked(name) => name,
+            Self::Ascending(_, name) | Self::Descending(_, name) | Self::Unranked(name) => name,
         }
     }
 }
@@ -105,6 +106,7 @@ fn urgency_of(sorted: &SortedLock<'_>) -> Rank {
         return Rank::Held;
     }
     match sorted.last_run {
+        Some(run) if run.result() == RunResult::Expired => Rank::ExpiredAt(Reverse(run.wall_ms())),
         Some(run) if run.result().is_failure() => Rank::FailedAt(Reverse(run.wall_ms())),
         run => Rank::FreeSince(Reverse(run.map(Run::wall_ms))),
     }

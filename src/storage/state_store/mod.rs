@@ -8,6 +8,9 @@
 //!
 //! # Layout
 //!
+//! One sled item per row would cost 5 to 17 µs per row, depending on the size of the tree. A block of
+//! fifty rows costs 30 µs. Large writes also delay the log's syncs, from 0.4 ms to 6 ms.
+//!
 //! ```text
 //!  b<number>        a compressed block of changed rows; an empty value marks a deleted row
 //!  meta/checkpoint  the log position, number of blocks, row count and checksum

@@ -374,3 +374,19 @@ fn request_that_joins_one_lock_of_a_pool_is_canceled() {
         assert_eq!(shell.json("inspect narrowed/b")["queue_length"], 0, "{pool}");
     }
 }
+
+#[test]
+fn grant_that_a_canceled_waiter_never_used_is_no_success() {
+    let shell = Shell::new();
+    shell.run_expecting(0, "oarlock acquire unused/job --as unused");
+    let waiter = shell.start("oarlock run unused/job --wait 1h -- sleep 600");
+    shell.wait_for_queue("unused/job", 1);
+
+    signal(&waiter, "STOP");
+    shell.run_expecting(0, "oarlock release --as unused");
+    signal(&waiter, "TERM");
+    signal(&waiter, "CONT");
+    waiter.wait_with_output().expect("the waiter ends");
+    let grant = &shell.json("history unused/job")["grants"][0];
+    assert!(grant["result"].is_string(), "{grant}");
+}

@@ -411,3 +411,22 @@ fn failed_and_stopped_jobs_are_reported_once() {
     assert!(stopped.ends_with("killed by signal 9"), "{stopped}");
     assert_eq!(webhook.accepted_lines().len(), 2);
 }
+
+#[test]
+fn proxy_url_with_https_gets_a_warning() {
+    let shell = crate::cli::named_holders::Shell::new();
+    let closed = crate::support::cluster::free_address();
+    let mut notify = shell.command("exec oarlock notify proxied/");
+    notify.env("OARLOCK_WEBHOOK", format!("https://{closed}/hook"));
+    notify
+        .env("HTTPS_PROXY", format!("https://{closed}"))
+        .env_remove("NO_PROXY")
+        .env_remove("no_proxy");
+
+    let mut notify = notify.spawn().expect("oarlock starts");
+    let stderr = BufReader::new(notify.stderr.take().expect("its errors are piped"));
+    let first_line = stderr.lines().next().and_then(Result::ok).unwrap_or_default();
+    notify.kill().expect("it still runs");
+    notify.wait().expect("it ends");
+    assert!(first_line.contains("gets plaintext HTTP"), "{first_line}");
+}

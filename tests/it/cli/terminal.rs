@@ -79,8 +79,8 @@ fn terminal_gets_live_table_and_pipe_gets_plain_lines() {
     );
 
     window.open("live", "oarlock list board/ -w");
-    let screen = window.showing("live", "1 free");
-    assert!(screen.contains(r"本番\u{1b}[2J fix") && !screen.contains("board/old"), "{screen}");
+    let screen = window.showing("live", "released");
+    assert!(screen.contains(r"本番\u{1b}[2J") && screen.contains("board/old"), "{screen}");
     assert!(screen.contains("\u{1b}[32m"), "{screen}");
     window.piped(&["freeze", "board/", "--for", "2h", "--reason", "migration"]);
     window.piped(&["acquire", "board/web", "--as", "bob", "--background"]);

@@ -22,7 +22,9 @@ fn lock_of_interrupted_migration_stays_held_until_it_is_repaired() {
         fs::write(&path, format!("#!/bin/sh\n{script}\n")).expect("the script is written");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("it is executable");
     };
-    let in_pipeline = |script: &str| format!("export OARLOCK_AS=migrating-pipeline\n{script}");
+    // Like a CI step, the shell runs with `-e`, and the recipe is not its last command.
+    let in_pipeline =
+        |script: &str| format!("export OARLOCK_AS=migrating-pipeline\n{script}\ntrue");
 
     set_psql("exit 0");
     shell.run_expecting(0, &in_pipeline(migrate));
@@ -31,6 +33,9 @@ fn lock_of_interrupted_migration_stays_held_until_it_is_repaired() {
     for (psql, exit_code) in [("exit 3", 3), ("exit 137", 137)] {
         set_psql(psql);
         shell.run_expecting(exit_code, &in_pipeline(migrate));
+        let failed =
+            shell.cluster.retry_request("GET", "/v1/overview?state=failed&prefix=db/schema", "");
+        assert_eq!(failed.number("found"), 1, "the held lock shows its failure: {failed:?}");
 
         // Neither the pipeline's cleanup nor a rerun gets past the lock.
         set_psql("echo migrated");

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::message::{self, Notification};
 use super::payload::PayloadFormat;
+use crate::cli::flags::warning::warn;
 use crate::cli::output::time_format::{now_ms, span};
 use crate::cli::retry_after::retry_after;
 use crate::cli::{CliError, note};
@@ -63,6 +64,9 @@ impl Webhook {
     /// Reads the URL from `file` or, without one, from the environment.
     pub(super) fn open(file: Option<&Path>, format: PayloadFormat) -> Result<Self, CliError> {
         let url = load_url(file)?;
+        if let Some(warning) = http_client::proxy_warning(&url) {
+            warn(warning);
+        }
         let client = HttpClient::for_url(&url, Vec::new()).map_err(|error| {
             CliError::usage(format!("cannot read the system's CA certificates: {error}"))
         })?;
