@@ -30,7 +30,7 @@ pub(crate) struct GrantFacts {
     /// When the client first received the grant.
     pub(crate) returned_at: Duration,
     /// When the client stopped relying on the lease: at its local deadline, or when it sent the
-    /// release.
+    /// release. Zero if it never relied on the lease.
     pub(crate) local_deadline: Duration,
     /// The earliest time at which the cluster may expire the lease (P3).
     pub(crate) expires_from: Duration,
@@ -75,6 +75,14 @@ impl GrantFacts {
     fn record_gone(&mut self, operation: &Operation) {
         let ended_by = self.ended_by.unwrap_or(Duration::MAX);
         self.ended_by = Some(ended_by.min(operation.returned_at));
+    }
+
+    /// Records the local deadline that a response has given. One that arrived after its deadline gave
+    /// the client no time, and does not extend the time from an earlier response.
+    fn extend_local_deadline(&mut self, local_deadline: Duration, returned_at: Duration) {
+        if local_deadline > returned_at {
+            self.local_deadline = self.local_deadline.max(local_deadline);
+        }
     }
 
     /// Records that the lease may have been released as soon as `release` was sent.
@@ -157,7 +165,7 @@ fn collect_grants<'a>(operations: &[&'a Operation]) -> GrantMap<'a> {
                 token: *token,
                 called_at: first_called_at,
                 returned_at,
-                local_deadline: returned_at,
+                local_deadline: Duration::ZERO,
                 expires_from,
                 initial_expiry: expires_from,
                 released_at: None,
@@ -169,7 +177,7 @@ fn collect_grants<'a>(operations: &[&'a Operation]) -> GrantMap<'a> {
             // The client relies on the lease from the first response to any duplicate until the
             // latest of their deadlines.
             grant.returned_at = grant.returned_at.min(returned_at);
-            grant.local_deadline = grant.local_deadline.max(*local_deadline);
+            grant.extend_local_deadline(*local_deadline, returned_at);
             grant.record_held(operation);
         }
     }
@@ -192,7 +200,7 @@ fn apply_lease_op<'a>(grants: &mut GrantMap<'a>, operation: &'a Operation) {
         (Call::Renew { ttl_ms, .. }, Outcome::Ok(response)) => {
             grant.record_renewal(operation, *ttl_ms);
             if let Response::Renewed { local_deadline } = response {
-                grant.local_deadline = grant.local_deadline.max(*local_deadline);
+                grant.extend_local_deadline(*local_deadline, operation.returned_at);
             }
         }
         (Call::Release { .. }, _) => apply_release(grant, operation),

@@ -42,7 +42,10 @@ pub(super) fn section(grants: &GrantMap<'_>, records: &Records) -> String {
     for grant in grants.values() {
         // A grant is relevant from its response until its client stopped relying on it, or until it
         // was last seen held if that is later.
-        if chart.shows(grant.returned_at, grant.local_deadline.max(grant.held_at)) {
+        if chart.shows(
+            grant.returned_at,
+            grant.local_deadline.max(grant.returned_at).max(grant.held_at),
+        ) {
             by_lock.entry(&grant.lock).or_default().push(grant);
         }
     }

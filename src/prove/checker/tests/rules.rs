@@ -169,6 +169,19 @@ fn overlapping_local_deadlines_are_detected() {
 }
 
 #[test]
+fn duplicate_response_after_the_local_deadline_is_no_overlap() {
+    let mut history = HistoryBuilder::default()
+        .acquire(1, 1, (1, 2_000))
+        .acquire(1, 1, (0, 5))
+        .acquire(2, 2, (500, 1_100));
+    let delayed = &mut history.0.operations[0].outcome;
+    if let Outcome::Ok(Response::Granted { local_deadline, .. }) = delayed {
+        *local_deadline = at(2_000);
+    }
+    history.assert_valid();
+}
+
+#[test]
 fn session_determines_lifetime_of_its_leases() {
     let open = Call::OpenSession { session: 7, ttl_ms: 1_000 };
     let renewal = Call::RenewSession { session: 7, ttl_ms: 1_000 };
