@@ -1,4 +1,4 @@
-//! Tests of network faults that leave a quorum: wrong firewall rules, and distant regions.
+//! Tests of network faults that leave a quorum. The seeds cover these faults in general; see `faults/partial.rs`.
 
 use futures_util::FutureExt as _;
 use oarlock_core::command::{Acquire, Operation};
@@ -12,7 +12,6 @@ use crate::disk::Survival;
 use crate::fault_coverage::HEALING;
 use crate::faults::Step;
 use crate::fixture::{Fixture, TIMEOUT_MS, waiting_acquire};
-use crate::net::{HEALTHY_LINKS, LinkQuality};
 use crate::node::call_as_admin;
 
 /// The node that receives the requests of the fixture.
@@ -21,9 +20,6 @@ const LEADER: u64 = 2;
 
 /// Longer than both ends of a blocked connection need to give it up.
 const FAULT_MS: u64 = 12_000;
-
-/// A round trip of about 250 ms.
-const DISTANT_REGIONS: LinkQuality = LinkQuality { delay_ms: (120, 130), ..HEALTHY_LINKS };
 
 /// Runs the cluster without proposing entries.
 fn idle(fixture: &mut Fixture, ms: u64) {
@@ -49,9 +45,10 @@ fn cluster_with_leader(leader: u64) -> Fixture {
     fixture
 }
 
-/// Queues a waiter at the gateway, blocks these dials, and releases the lock during the fault.
-fn assert_waiter_gets_lock(leader: u64, blocked_dials: &[(u64, u64)]) {
-    let mut fixture = cluster_with_leader(leader);
+/// Few seeds have this fault, and it would end every lock.
+#[test]
+fn leader_that_accepts_no_connection_serves_through_its_followers() {
+    let mut fixture = cluster_with_leader(LEADER);
     assert!(matches!(fixture.run(&waiting_acquire(1).into()), Outcome::Granted(_)));
     // These are the terms of the client libraries.
     let grace = Grace::new(20_000).expect("a grace period");
@@ -59,7 +56,7 @@ fn assert_waiter_gets_lock(leader: u64, blocked_dials: &[(u64, u64)]) {
     let waiter = fixture.start(&acquire.into());
     assert!(fixture.runs_until(TIMEOUT_MS, |it| it.queue(GATEWAY) == [LeaseId(2)]));
 
-    fixture.cluster.step(HEALING, &Step::BlockDials(blocked_dials.to_vec()));
+    fixture.cluster.step(HEALING, &Step::BlockDials(vec![(1, LEADER), (3, LEADER)]));
     idle(&mut fixture, FAULT_MS);
     assert_eq!(fixture.queue(GATEWAY), [LeaseId(2)], "the waiter lost its position");
     assert_eq!(readiness(&fixture, GATEWAY), Ok(()));
@@ -68,16 +65,6 @@ fn assert_waiter_gets_lock(leader: u64, blocked_dials: &[(u64, u64)]) {
     assert!(matches!(fixture.run(&release.into()), Outcome::Released(_)));
     assert!(matches!(fixture.outcome(&waiter), Outcome::Granted(_)));
     assert_eq!(fixture.violation(), None);
-}
-
-#[test]
-fn leader_that_accepts_no_connection_serves_through_its_followers() {
-    assert_waiter_gets_lock(LEADER, &[(1, LEADER), (3, LEADER)]);
-}
-
-#[test]
-fn leader_that_cannot_connect_keeps_its_waiters_as_a_follower() {
-    assert_waiter_gets_lock(GATEWAY, &[(GATEWAY, 2), (GATEWAY, 3)]);
 }
 
 #[test]
@@ -107,21 +94,4 @@ fn followers_stay_ready_while_they_wait_for_the_lease_of_a_crashed_leader() {
     fixture.cluster.step(HEALING, &Step::Crash { node: LEADER, survival, away_ms: TIMEOUT_MS });
     idle(&mut fixture, 500);
     assert_eq!([readiness(&fixture, 1), readiness(&fixture, 3)], [Ok(()), Ok(())]);
-}
-
-#[test]
-fn distant_regions_keep_their_leader_and_replace_it_after_a_crash() {
-    let mut fixture = cluster_with_leader(LEADER);
-    let term = fixture.term(LEADER);
-    fixture.cluster.step(HEALING, &Step::LinkQuality(DISTANT_REGIONS));
-
-    // The cluster is idle, because acknowledged entries would extend the leader lease too.
-    idle(&mut fixture, 10_000);
-    assert_eq!((fixture.cluster.serving(), fixture.term(LEADER)), (Some(LEADER), term));
-
-    let survival = Survival::Everything;
-    fixture.cluster.step(HEALING, &Step::Crash { node: LEADER, survival, away_ms: TIMEOUT_MS });
-    assert!(fixture.runs_until(5_000, |it| it.cluster.serving().is_some()), "no failover");
-    assert!(matches!(fixture.run(&waiting_acquire(1).into()), Outcome::Granted(_)));
-    assert_eq!(fixture.violation(), None);
 }
