@@ -20,6 +20,7 @@ use crate::cli::flags::mode::ModeArgs;
 
 /// A request for one or more locks, independent of the API operation that carries it.
 #[derive(Debug, Clone, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "each comes from a flag of its own")]
 pub(crate) struct LockRequest {
     pub(crate) names: Vec<String>,
     /// `None` leaves the mode to the server, whose default is exclusive.

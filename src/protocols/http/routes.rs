@@ -88,11 +88,6 @@ fn lock_routes() -> Vec<(Route, Methods, Summaries)> {
             &[("GET", "Count locks and waiters, and list the locks that need attention")],
         ),
         (
-            Route::new("/v1/metrics", route_actions::LIST),
-            get(lock_metrics::get),
-            &[("GET", "Get Prometheus metrics for each lock under a prefix")],
-        ),
-        (
             Route::new("/v1/leases/{id}/hand-over", route_actions::HOLD),
             post(multi_lock::hand_over),
             &[("POST", "Transfer a lock to another client atomically")],
@@ -195,6 +190,11 @@ fn data_routes() -> Vec<(Route, Methods, Summaries)> {
             Route::new("/v1/values/{name}", route_actions::ASK).except(&[("PUT", route_actions::HOLD), ("DELETE", route_actions::HOLD)]),
             get(values_history::value).put(values_history::set_value).delete(values_history::delete_value),
             &[("GET", "Read the value of a lock"), ("PUT", "Write or delete the value of a lock as its holder"), ("DELETE", "Delete the value of a lock that is not held")],
+        ),
+        (
+            Route::new("/v1/metrics", route_actions::LIST),
+            get(lock_metrics::get),
+            &[("GET", "Get Prometheus metrics for each lock under a prefix")],
         ),
         (
             Route::new("/v1/history", route_actions::LIST),
