@@ -18,6 +18,9 @@ impl Client {
     }
 
     /// Writes the value of a lock, under the lease that holds it.
+    ///
+    /// The request is retried if its response is lost. After `lease-gone`, an earlier attempt may
+    /// therefore have written the value while the lease was still held.
     pub async fn set_value(
         &self,
         name: &str,

@@ -347,6 +347,14 @@ impl<'a> LockHistory<'a> {
             (Call::SetValue { value, .. }, Outcome::Unknown(_)) => {
                 self.push(operation, Step::Set { grant, value: *value, needed: false });
             }
+            // The client retries a write whose response is lost, so an earlier attempt may have been
+            // applied while the lease was still held. A step that never returns is optional.
+            (Call::SetValue { value, .. }, Outcome::Failed(rejection)) if rejection.is_gone() => {
+                let step = Step::Set { grant, value: *value, needed: false };
+                let called_at = operation.called_at;
+                self.steps.push(TimedStep { step, called_at, returned_at: None });
+                self.push(operation, Step::Gone { grant });
+            }
             // The rejection shows that the lease had ended. All remaining outcomes prove nothing.
             (_, Outcome::Failed(rejection)) if rejection.is_gone() => {
                 self.push(operation, Step::Gone { grant });

@@ -318,6 +318,19 @@ fn write_with_unknown_outcome_may_or_may_not_apply() {
 }
 
 #[test]
+fn rejected_write_may_have_applied_only_while_its_lease_was_held() {
+    let set = || Call::SetValue { request: 1, lock: "a".to_owned(), value: 70 };
+    let released = HistoryBuilder::default().acquire(1, 1, (0, 5)).release(1, (20, 21));
+
+    let retried = released.clone().gone(set(), (6, 30));
+    retried.clone().get(Some((70, 1)), (40, 41)).assert_valid();
+    retried.get(None, (40, 41)).assert_valid();
+
+    let late = released.gone(set(), (25, 30));
+    late.get(Some((70, 1)), (40, 41)).assert_violates(&[SEARCH]);
+}
+
+#[test]
 fn grant_out_of_queue_order_is_detected() {
     let queue = |first, second| {
         HistoryBuilder::default()
