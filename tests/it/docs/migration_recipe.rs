@@ -1,5 +1,5 @@
 //! Runs the reference's recipe for database migrations, and its repair. `tests/examples` runs the
-//! recipe against PostgreSQL; here, a script with a chosen result takes the place of `psql`.
+//! recipe against a real database; here, a script with a chosen result takes the place of `psql`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -46,8 +46,8 @@ pub(crate) fn plan(random: &mut Random, nodes: &[u64], leader: u64) -> Vec<Timed
 /// Returns how often the leader may change. A fault that stays the same has to end in a stable
 /// leader, but the first successor may be unsuitable too.
 pub(crate) fn leader_changes_max(steps: &[TimedStep]) -> u64 {
-    let stops = steps.iter().filter(|(_, step)| matches!(step, Step::Stop { .. }));
-    stops.count() as u64 + 2
+    let node_stops = steps.iter().filter(|(_, step)| matches!(step, Step::Stop { .. }));
+    node_stops.count() as u64 + 2
 }
 
 /// Returns the links between a node and some or all of the hosts, in one or both directions.
