@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { clock, validFor } from "../src/clock.js";
+import { QuorumHint } from "../src/quorum.js";
 import { HeldLeases } from "../src/renewal.js";
 import { Client, LockHeld, LockLost, Refused } from "../src/index.mjs";
 import { eventually, healthy, lease, problem, start, withEscalation } from "./mock-node.js";
@@ -93,7 +94,8 @@ test("maxHold reserves time to stop", async (t) => {
   const held = { name: "a", id: "1e", token: 7, until: now + 20_000, wanted: null };
   // A fake cluster in which the lease ends after 35 s.
   const send = () => Promise.resolve({ data: { remaining_ms: 25_000 }, sentAt: now });
-  const holding = new HeldLeases({ send }, [held], { ttl: 30_000, maxHold: 35_000, identity: {} });
+  const nodes = { send, quorumHint: new QuorumHint() };
+  const holding = new HeldLeases(nodes, [held], { ttl: 30_000, maxHold: 35_000, identity: {} });
   now += 10_000;
   await holding.confirm();
   assert.equal(Math.round(held.until - now), Math.round(validFor(25_000) - 10_000));
