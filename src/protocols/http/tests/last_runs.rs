@@ -91,7 +91,8 @@ async fn metrics_of_too_many_locks_are_marked_as_truncated() {
     let node = Node::new();
     for first in (0..SUMMARIZED_LOCKS_MAX).step_by(50) {
         let names = (first..first + 50).map(|number| json!({"name": format!("many/{number}")}));
-        let request = json!({"owner": "me", "ttl_ms": 600_000, "locks": Vec::from_iter(names)});
+        let locks: Vec<_> = names.collect();
+        let request = json!({"owner": "me", "ttl_ms": 600_000, "locks": locks});
         node.post("/v1/locks", &request.to_string()).await.ok();
     }
     for is_truncated in [" 0.0", " 1.0"] {
