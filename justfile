@@ -49,7 +49,7 @@ jepsen command *arguments:
 # Do a rolling upgrade from an earlier release under load, including the rollback of one node.
 upgrade from="dfcfce9" clients="32":
     cargo build --release --locked --bin oarlock --bin oarlock-jepsen
-    released=$(tests/released/build {{from}}) && target/release/oarlock-jepsen rolling --restarts 3 --clients {{clients}} --lenient --from "$released"
+    released=$(tests/compat/released/build {{from}}) && target/release/oarlock-jepsen rolling --restarts 3 --clients {{clients}} --lenient --from "$released"
 
 # Check that the tests catch the injected bugs: all of them, the first N, or the named ones.
 bugs *arguments:
@@ -66,7 +66,7 @@ bench *arguments:
 # Needs valgrind. `--save` writes a new baseline.
 # Count the instructions, allocations and system calls of an acquire and release, at the client and each node.
 bench-counts *arguments:
-    tests/counts/run "$@"
+    tests/perf/counts/run "$@"
 
 # `--counts` counts instructions per operation with valgrind, and fails above 1.05 times the baseline.
 # `--steps` measures the slowest command with ten million leases, which need 8 GiB of memory, and fails
@@ -81,9 +81,9 @@ bench-core *arguments:
 package:
     rm -rf target/download
     cluster/package/release target/download
-    tests/package/run target/download
+    tests/deploy/package/run target/download
 
 # Needs root.
 # Install the committed HEAD with `cargo install --git`, and run the tour with it.
 cargo-install:
-    tests/package/cargo-install
+    tests/deploy/package/cargo-install

@@ -47,7 +47,7 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install
-      - run: tests/macos/run
+      - run: tests/deploy/macos/run
   # Not part of .ci/run, because it downloads the RustSec database.
   advisories:
     runs-on: ubuntu-24.04

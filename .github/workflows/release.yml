@@ -29,7 +29,7 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring debootstrap lintian
       - run: rustup toolchain install && rustup component add llvm-tools
       - run: cluster/package/release target/download
-      - run: sudo tests/package/run target/download
+      - run: sudo tests/deploy/package/run target/download
       - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
           name: download-${{ runner.arch }}

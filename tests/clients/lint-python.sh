@@ -5,10 +5,10 @@
 # mypy needs the types of pytest for the client's pytest plugin.
 use_venv tools ruff==0.17.7 mypy==2.4.1 pytest==9.2.0
 
-formatted=(clients/python cluster/package docs/site jepsen tests/clients/{conformance,hosts,late_requests,restarts}
-    tests/{counts,differential,examples,figures,kubernetes,noisy_neighbour,package,released,support,systemd,workloads})
-typed=(clients/python cluster/package docs/site tests/clients/conformance
-    tests/{counts,differential,examples,figures,noisy_neighbour,package,released,support})
+formatted=(clients/python cluster/package docs/site jepsen tests/clients/{conformance,examples,hosts,late_requests,restarts}
+    tests/{compat,deploy,perf,support})
+typed=(clients/python cluster/package docs/site tests/clients/{conformance,examples}
+    tests/compat/{differential,released} tests/deploy/package tests/perf/{counts,figures,noisy_neighbour} tests/support)
 
 export RUFF_NO_CACHE=true
 "$venv/bin/ruff" check --quiet "${formatted[@]}" tests/clients tests/it/api/clients

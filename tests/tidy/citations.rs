@@ -11,7 +11,7 @@ use crate::pages::{all_paths, prose};
 
 /// The list of citations. Its paths are relative to `docs`, because other checks reject the full
 /// path of a page that no longer exists.
-const CITATIONS: &str = "tests/released/citations.txt";
+const CITATIONS: &str = "tests/compat/released/citations.txt";
 
 /// The document with the table of moved pages.
 const COMPATIBILITY: &str = "docs/compatibility.md";

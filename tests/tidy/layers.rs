@@ -70,7 +70,7 @@ const FILES: &[&str] = &[
 const PRINTERS: &[&str] = &["src/main.rs", "src/cli/", "src/bench/"];
 
 /// Text that depends on the operating system. The compiler finds the remaining Linux-only calls, in
-/// `tests/macos/check`.
+/// `tests/deploy/macos/check`.
 const LINUX_ONLY: &[&str] = &["target_os", "target_vendor", "os::linux", "\"/proc", "\"/sys"];
 
 const SRC: &[&str] = &["src/"];

@@ -177,7 +177,7 @@ fn stale_bugs(files: &[File]) -> Vec<String> {
         let runs_tests = command.contains("cargo test");
         let has_test = !runs_tests || command.split(' ').any(|word| tests.contains(word));
         // The harness of the examples checks the row that a patch names.
-        let names_trial = path.starts_with("tests/examples/faults/");
+        let names_trial = path.starts_with("tests/clients/examples/faults/");
         if !names_trial && (command.is_empty() || !has_test) {
             violations.push(format!("{path}: no test `{command}` exists"));
         }

@@ -27,8 +27,8 @@ class Readme(WithCluster):
         text = (ROOT / "README.md").read_text(encoding="utf-8")
         examples = re.findall(r"^```python\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
         self.assertEqual(len(examples), text.count("```") // 2)
-        # tests/clients/hosts runs the example that needs pytest, and tests/examples the one that
-        # needs PostgreSQL.
+        # tests/clients/hosts runs the example that needs pytest, and tests/clients/examples the one
+        # that needs PostgreSQL.
         examples = [code for code in examples if not re.search("import pytest|psycopg", code)]
         self.assertGreaterEqual(len(examples), 6)
         with ThreadPoolExecutor() as threads:

@@ -50,7 +50,7 @@ async function runUntilOutput(example) {
 
 for (const example of examples) {
   const title = example.trim().split("\n").at(-1);
-  // These need a database or a fixed port. The trials in tests/examples run them.
+  // These need a database or a fixed port. The trials in tests/clients/examples run them.
   if (/from "pg"|\.listen\(/.test(example)) {
     test(`an example has valid syntax: … ${title}`, () => start(example, "--check"));
     continue;

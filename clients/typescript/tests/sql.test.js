@@ -53,7 +53,7 @@ test("errors of drivers, ORMs and released scripts are recognized", async () => 
 
 /**
  * Returns a pool with one connection, which records the first word of each statement and its release.
- * The trials in tests/examples use the real `pg` and PostgreSQL.
+ * The trials in tests/clients/examples use the real `pg` and PostgreSQL.
  */
 function recordingPool(respond = {}) {
   const calls = [];

@@ -1,5 +1,5 @@
 # The templates render the same objects as the kustomize manifests in cluster/kubernetes, whose
-# comments explain each setting. tests/kubernetes/test_chart.py compares the two.
+# comments explain each setting. tests/deploy/kubernetes/test_chart.py compares the two.
 apiVersion: v2
 name: oarlock
 description: A replicated lock service, and a gate that enforces its freezes in Kubernetes

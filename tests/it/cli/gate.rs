@@ -1,5 +1,5 @@
 //! Tests the webhook of `oarlock gate`, which reads only oarlock. The tests that need a Kubernetes
-//! API server are in `tests/kubernetes/test_gate.py`.
+//! API server are in `tests/deploy/kubernetes/test_gate.py`.
 
 use std::net::TcpListener;
 use std::process::Child;

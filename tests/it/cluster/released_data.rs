@@ -1,5 +1,5 @@
-//! The current build opens the data that released builds stored. `tests/released` has a recording
-//! of each release: three data directories, a backup, and the responses of its API.
+//! The current build opens the data that released builds stored. `tests/compat/released` has a
+//! recording of each release: three data directories, a backup, and the responses of its API.
 //!
 //! The recorded nodes know each other by their old addresses, which may be in use on this machine.
 //! The tests therefore open their stores without starting the nodes, and compare the state machine
@@ -88,10 +88,10 @@ const TIMERS: [&str; 6] =
 const NOT_RESTORED: [&str; 4] = ["token_ceiling", "revision", "why", "note"];
 
 fn recordings_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compat/released")
 }
 
-/// The directory of one release in `tests/released`.
+/// The directory of one release in `tests/compat/released`.
 struct Recording {
     commit: &'static str,
     level: u16,

@@ -111,8 +111,8 @@ fn shipped_configurations_are_valid() {
     }
 }
 
-/// All documents that `kubectl apply --filename cluster/kubernetes` reads. `tests/kubernetes/run` checks
-/// the components.
+/// All documents that `kubectl apply --filename cluster/kubernetes` reads.
+/// `tests/deploy/kubernetes/run` checks the components.
 fn manifests() -> Vec<Value> {
     let folder = Path::new(ROOT).join("cluster/kubernetes");
     let names = fs::read_dir(folder).expect("the directory exists");

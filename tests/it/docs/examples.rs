@@ -1,5 +1,5 @@
 //! Checks what the Rust client's example `election` shows to observers. The trials in
-//! `tests/examples` check that it protects its work.
+//! `tests/clients/examples` check that it protects its work.
 
 use oarlock_client::{Client, Options};
 use tokio::sync::watch;

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The scripts in `tests/it/docs/install/instead` replace apt-get, scp, ssh and systemctl, and
-//! print each command that they replace. `tests/systemd/run` runs the same steps on hosts with the real
+//! print each command that they replace. `tests/deploy/systemd/run` runs the same steps on hosts with the real
 //! tools. The module `backups` continues with the procedures of docs/operations/backup.md.
 
 mod backups;

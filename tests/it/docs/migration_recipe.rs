@@ -1,4 +1,4 @@
-//! Runs the reference's recipe for database migrations, and its repair. `tests/examples` runs the
+//! Runs the reference's recipe for database migrations, and its repair. `tests/clients/examples` runs the
 //! recipe against a real database; here, a script with a chosen result takes the place of `psql`.
 
 use std::fs;

@@ -1,4 +1,4 @@
-//! Checks the form of the recipes. The trials in `tests/examples` run their commands.
+//! Checks the form of the recipes. The trials in `tests/clients/examples` run their commands.
 
 use std::fs;
 use std::path::Path;

@@ -95,7 +95,7 @@ fn dashboard_and_alerts_reference_only_exported_metrics() {
     // `certificate_expiry_metric_is_labelled_by_listener` tests it.
     series.insert("oarlock_certificate_left_seconds".to_owned(), BTreeSet::from(["of".to_owned()]));
     // These series exist only once their subject does. The soak test, the TLS tests and
-    // tests/workloads produce them on real nodes.
+    // tests/deploy/jwt produce them on real nodes.
     for (name, label) in [
         ("oarlock_certificate_life_seconds", "of"),
         ("oarlock_client_certificate_left_seconds", "name"),

@@ -1,4 +1,5 @@
-//! A workload whose cost is counted instead of timed. `tests/counts/run` runs it under callgrind.
+//! A workload whose cost is counted instead of timed. `tests/perf/counts/run` runs it under
+//! callgrind.
 //!
 //! Three nodes and one Rust client run the production code, with real sockets, log files and sled.
 //! Each of the four has its own thread and its own paused clock. They take turns: one thread runs

@@ -1,5 +1,5 @@
 //! Tests `fenced-write` against a fake of Google Cloud Storage, which has no server that runs
-//! locally. `tests/examples/test_fenced_write.py` tests S3 against a real server.
+//! locally. `tests/clients/examples/test_fenced_write.py` tests S3 against a real server.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::{Arc, Mutex};

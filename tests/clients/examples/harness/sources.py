@@ -1,0 +1,58 @@
+"""Reads examples from the files and pages of the repository."""
+
+from __future__ import annotations
+
+import re
+import textwrap
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[4]
+
+
+class SourceError(Exception):
+    """An example no longer looks as its row expects."""
+
+
+def read(path: str) -> str:
+    """Returns the text of a file of the repository."""
+    return (ROOT / path).read_text()
+
+
+def blocks_by_section(page: str) -> dict[str, list[str]]:
+    """Returns the fenced code blocks of a page, by the heading above them."""
+    sections: dict[str, list[str]] = {}
+    heading = ""
+    open_block: list[str] | None = None
+    for line in read(page).splitlines(keepends=True):
+        is_fence = line.lstrip().startswith("```")
+        if open_block is not None and is_fence:
+            sections.setdefault(heading, []).append(textwrap.dedent("".join(open_block)))
+            open_block = None
+        elif open_block is not None:
+            open_block.append(line)
+        elif is_fence:
+            open_block = []
+        elif re.match("#+ ", line):
+            heading = line.lstrip("#").strip()
+    return sections
+
+
+def block(section: str, containing: str = "") -> str:
+    """Returns the only code block of `page#Heading` that contains a text."""
+    page, heading = section.split("#", 1)
+    matches = [code for code in blocks_by_section(page).get(heading, []) if containing in code]
+    if len(matches) != 1:
+        raise SourceError(f"{section} has {len(matches)} code blocks with {containing!r}, expected 1")
+    return matches[0]
+
+
+def replace(code: str, placeholder: str, replacement: str) -> str:
+    """Replaces a text that must occur in an example."""
+    if placeholder not in code:
+        raise SourceError(f"the example does not contain {placeholder!r}:\n{code}")
+    return code.replace(placeholder, replacement)
+
+
+def shorten_ttl(code: str) -> str:
+    """Replaces the TTL that every deployment recipe must set with one that a trial can wait for."""
+    return replace(code, "--ttl 5m", "--ttl 30s")
