@@ -2,8 +2,8 @@
 """Checks that the public API of `oarlock-client` still includes everything that was released.
 
 The script turns rustdoc's JSON into a list of statements that a dependent crate can rely on, such
-as a path, a signature, a trait implementation, or the complete variants of an exhaustive enum. Each
-release has its list in `COMMIT/rust-api.txt`. A new statement is a compatible addition. A missing
+as a path, a signature, a trait implementation, or the complete variants of an exhaustive enum. The
+statements of all releases are in `rust-api.txt`. A new statement is a compatible addition. A missing
 statement is a breaking change, and fails the check.
 
 This does the job of cargo-semver-checks, which CI would have to compile from source in every run.
@@ -263,23 +263,27 @@ def read_statements(output: Path, released: set[str]) -> set[str]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="Check oarlock-client in the current directory for breaking changes.")
-    parser.add_argument("--print", action="store_true", help="print the statements, to record them for a release")
-    should_print = parser.parse_args().print
+    parser.add_argument("--record", action="store_true", help="if the check passes, record the API as released")
+    should_record = parser.parse_args().record
     script = Path(__file__).resolve()
-    released = {line for file in script.parent.glob("*/rust-api.txt") for line in file.read_text().splitlines()}
+    recording = script.with_name("rust-api.txt")
+    released = set(recording.read_text().splitlines())
     with tempfile.TemporaryDirectory() as output:
         # The unique flag stops cargo from skipping rustdoc because its HTML is up to date.
         variables = {"RUSTDOC": str(script), "RUSTDOCFLAGS": f"-L{output}", OUTPUT_VARIABLE: output}
         subprocess.run([*CARGO_DOC.split(), "--quiet"], env=os.environ | variables, check=True)
         current = read_statements(Path(output), released)
-    if should_print:
-        print(*sorted(current), sep="\n")
-        return 0
+
     missing = sorted(line for line in released - current if line.removesuffix(" (feature)") not in current)
     for line in missing:
         print(f"removed or changed: {line}")
     print(f"oarlock-client keeps {len(released) - len(missing)} of {len(released)} statements of its released API")
-    return 1 if missing or not released else 0
+    if missing or not released:
+        return 1
+
+    if should_record:
+        recording.write_text("".join(f"{line}\n" for line in sorted(current)))
+    return 0
 
 
 if __name__ == "__main__":
