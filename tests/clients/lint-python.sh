@@ -5,18 +5,25 @@
 # mypy needs the types of pytest for the client's pytest plugin.
 use_venv tools ruff==0.17.7 mypy==2.4.1 pytest==9.2.0
 
-formatted=(clients/python cluster/package docs/site jepsen tests/clients/{conformance,examples,hosts,late_requests,restarts}
-    tests/{compat,deploy,perf,support})
-typed=(clients/python cluster/package docs/site tests/clients/{conformance,examples}
-    tests/compat/{differential,released} tests/deploy/package tests/perf/{counts,figures,noisy_neighbour} tests/support)
-
+projects=(clients/python cluster/package docs/site jepsen tests)
 export RUFF_NO_CACHE=true
-"$venv/bin/ruff" check --quiet "${formatted[@]}" tests/clients tests/it/api/clients
-"$venv/bin/ruff" format --quiet --check "${formatted[@]}"
+"$venv/bin/ruff" check --quiet "${projects[@]}"
+"$venv/bin/ruff" format --quiet --check "${projects[@]}"
 
 # mypy would treat a directory on the PYTHONPATH as an installed package, and want a marker file there.
-export MYPYPATH=$PYTHONPATH
+export MYPYPATH=$PYTHONPATH:$PWD/cluster/package
 unset PYTHONPATH
-for project in "${typed[@]}"; do
-    (cd "$project" && "$venv/bin/mypy" --cache-dir="$venv/mypy-cache")
+
+# Usage: check_types FOLDER PATH…. Each folder is checked separately, because their modules share names.
+check_types() {
+    (cd "$1" && "$venv/bin/mypy" --strict --cache-dir="$venv/mypy-cache" "${@:2}")
+}
+check_types clients/python src
+check_types docs/site build.py
+check_types tests/clients/conformance suite
+check_types tests/clients/examples harness
+check_types tests/deploy/package tour.py
+check_types tests/support . with-cluster
+for folder in cluster/package tests/compat/{differential,released} tests/perf/{counts,figures,noisy_neighbour}; do
+    check_types "$folder" .
 done

@@ -30,9 +30,7 @@ class Counters:
     """A connection to the counter server, which responds to each line with one line."""
 
     def __init__(self, command: list[str]) -> None:
-        self._process = subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1
-        )
+        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1)
         self._mutex = threading.Lock()
 
     def count(self, name: str, token: int) -> None:

@@ -96,9 +96,7 @@ def connect_django() -> Connection:
 
 
 def create_engine(**options: str) -> sqlalchemy.Engine:
-    return sqlalchemy.create_engine(
-        "postgresql+psycopg2://", poolclass=sqlalchemy.NullPool, **options
-    )
+    return sqlalchemy.create_engine("postgresql+psycopg2://", poolclass=sqlalchemy.NullPool, **options)
 
 
 DRIVERS: dict[str, Callable[[], Connection]] = {
@@ -143,9 +141,7 @@ def test_caught_error_of_a_statement_is_not_reported_as_a_commit(connection: Con
             execute(connection, "SELECT 1 / 0")
 
 
-def test_nested_transaction_does_not_commit_the_outer_one(
-    connection: Connection, observer: Connection
-) -> None:
+def test_nested_transaction_does_not_commit_the_outer_one(connection: Connection, observer: Connection) -> None:
     is_django = connection is django.db.connection
     rejection = pytest.raises(RuntimeError, match="already in a transaction")
     with POSTGRESQL.transaction(connection, "ledger", 7):

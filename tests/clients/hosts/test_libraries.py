@@ -40,9 +40,7 @@ def test_client_works_under_monkey_patching(library: str, when: str) -> None:
 
 
 @pytest.mark.parametrize("freeze", FREEZERS.values(), ids=FREEZERS)
-def test_frozen_time_stops_neither_renewals_nor_timeouts(
-    freeze: Freeze, oarlock_fake: FakeCluster
-) -> None:
+def test_frozen_time_stops_neither_renewals_nor_timeouts(freeze: Freeze, oarlock_fake: FakeCluster) -> None:
     async def wait() -> None:
         async with AsyncClient().lock("busy", wait=0.05):
             pass

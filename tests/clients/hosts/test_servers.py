@@ -92,9 +92,7 @@ def assert_renews(cluster: DevCluster, hold: Callable[[int], str]) -> None:
 
 
 @pytest.mark.parametrize("name", DJANGO_SERVERS)
-def test_django_queries_and_locks_work(
-    name: str, oarlock_cluster: DevCluster, stack: contextlib.ExitStack
-) -> None:
+def test_django_queries_and_locks_work(name: str, oarlock_cluster: DevCluster, stack: contextlib.ExitStack) -> None:
     server = Server(DJANGO_SERVERS[name], stack)
     for path in ("/query", "/write", "/query"):
         assert server.request(path) == (200, "queried")

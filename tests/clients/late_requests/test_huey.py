@@ -2,13 +2,13 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
-import redis
 from huey import RedisHuey
 from huey.api import TaskLock
 from huey.exceptions import TaskLockedException
 from redis.backoff import ExponentialBackoff
 from redis.retry import Retry
 
+import redis
 from paused_node import LateRequestTest
 from testbed import HOST, TIMEOUT_S, Node
 

@@ -116,9 +116,7 @@ class Browser:
         return message
 
     def evaluate(self, expression: str) -> Any:
-        response = self.command(
-            "Runtime.evaluate", expression=expression, awaitPromise=True, returnByValue=True
-        )
+        response = self.command("Runtime.evaluate", expression=expression, awaitPromise=True, returnByValue=True)
         if "exceptionDetails" in response:
             raise RuntimeError(f"{expression}: {response['exceptionDetails']}")
         return response["result"].get("value")

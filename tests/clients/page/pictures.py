@@ -206,7 +206,9 @@ def background_locks(screenshots: Screenshots) -> None:
     for region in ("eu-west-1", "us-east-1", "ap-south-1"):
         for number, table in enumerate(("products", "customers", "orders", "invoices", "reviews", "suppliers")):
             lock = f"prod/{region}/search-indexer/reindex-{table}"
-            screenshots.acquire(lock, f"indexer-{number}.{region}", f"rebuild the {table} index after the schema change")
+            screenshots.acquire(
+                lock, f"indexer-{number}.{region}", f"rebuild the {table} index after the schema change"
+            )
     screenshots.acquire("prod/eu-west-1/search-indexer/reindex-products", "dana", "new synonyms")
     screenshots.acquire("prod/eu-west-1/search-indexer/reindex-customers", "dana", "new synonyms")
     for number in range(22):

@@ -164,7 +164,9 @@ class Looks(Page):
 
     def top(self, selector: str) -> float:
         """Returns the distance of an element from the top of the document, in pixels."""
-        return float(self.browser.evaluate(f"document.querySelector('{selector}').getBoundingClientRect().top + scrollY"))
+        return float(
+            self.browser.evaluate(f"document.querySelector('{selector}').getBoundingClientRect().top + scrollY")
+        )
 
 
 if __name__ == "__main__":

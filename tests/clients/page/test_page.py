@@ -235,7 +235,9 @@ class Locks(Page):
             self.browser.evaluate("document.querySelectorAll('body script, main img, dialog img').length"), 0
         )
         command = self.browser.evaluate("document.querySelector('#advice code').textContent")
-        self.assertEqual(shlex.split(command), ["oarlock", "lock", HOSTILE, "--for", "1h", "--wait", "--endpoint", ADDRESS])
+        self.assertEqual(
+            shlex.split(command), ["oarlock", "lock", HOSTILE, "--for", "1h", "--wait", "--endpoint", ADDRESS]
+        )
         self.enter({"lift-reason": "done"})
 
     def test_text_is_escaped_as_in_the_cli(self) -> None:
@@ -283,7 +285,9 @@ class Locks(Page):
         take("busy", "ann")
         self.open("#lock=busy")
         self.browser.until(row("busy"))
-        responses = "performance.getEntriesByType('resource').filter((it) => it.name.includes('/v1/locks/busy?')).length"
+        responses = (
+            "performance.getEntriesByType('resource').filter((it) => it.name.includes('/v1/locks/busy?')).length"
+        )
         with self.browser.pressed("#holders button"):
             before = self.browser.evaluate(responses)
             wait("busy", "bob")
@@ -381,7 +385,9 @@ class Locks(Page):
         take("delay/lost", "runner 7")
         call("DELETE", "/v1/locks/delay/lost?all=true")
         self.open("#prefix=delay/&state=delayed&lock=delay/done")
-        self.browser.until(f"{row('delay/done')}?.state === 'minimum hold' && {row('delay/lost')}.state === 'lock-delay'")
+        self.browser.until(
+            f"{row('delay/done')}?.state === 'minimum hold' && {row('delay/lost')}.state === 'lock-delay'"
+        )
         self.shows("#lock-delay", "^In minimum hold time until")
 
     def test_waiter_is_removed_from_the_queue(self) -> None:
@@ -607,7 +613,9 @@ class Outage(Page):
         self.shows("#outage", "No quorum")
         self.shows("#freezes", "prod/ is frozen")
         self.shows("#holders", "ann")
-        enabled = "[...document.querySelectorAll('body > :not(dialog) button:enabled')].filter((it) => it.checkVisibility())"
+        enabled = (
+            "[...document.querySelectorAll('body > :not(dialog) button:enabled')].filter((it) => it.checkVisibility())"
+        )
         self.assertEqual(self.browser.evaluate(f"{enabled}.map((it) => it.textContent)"), ["Close", "Copy"])
         self.browser.until(f"{row('prod/web')}?.state === 'held frozen'")
         self.assertIn(("alert", ""), self.browser.tree())

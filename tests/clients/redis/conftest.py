@@ -9,8 +9,7 @@ import pytest
 
 #: All nodes of the cluster, or a single server.
 ADDRESSES = [
-    (host, int(port))
-    for host, port in (each.rsplit(":", 1) for each in os.environ["OARLOCK_REDIS"].split(","))
+    (host, int(port)) for host, port in (each.rsplit(":", 1) for each in os.environ["OARLOCK_REDIS"].split(","))
 ]
 HOST, PORT = ADDRESSES[0]
 

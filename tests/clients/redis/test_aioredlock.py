@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 from aioredlock import Aioredlock, LockError
+
 from conftest import HOST, PORT
 
 Body = Callable[[Aioredlock, Aioredlock], Awaitable[None]]

@@ -6,10 +6,11 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 
-import redis
-from conftest import ADDRESSES
 from dramatiq.rate_limits import Barrier, ConcurrentRateLimiter
 from dramatiq.rate_limits.backends import RedisBackend
+
+import redis
+from conftest import ADDRESSES
 
 
 def backend(node: int) -> RedisBackend:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from conftest import HOST, PORT
 from huey import RedisHuey
 from huey.exceptions import TaskLockedException
+
+from conftest import HOST, PORT
 
 
 def test_task_lock_is_exclusive(name: str) -> None:

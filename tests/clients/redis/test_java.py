@@ -10,6 +10,7 @@ import hashlib
 from collections.abc import Iterator
 
 import pytest
+
 import redis
 from conftest import ADDRESSES, TEST_TIMEOUT
 from testbed import eventually
@@ -25,8 +26,7 @@ SHEDLOCK_EXTEND = NOT_MINE % 0 + "return redis.call('pexpire', KEYS[1], ARGV[2])
 SPRING_RENEW = NOT_MINE % "false" + "redis.call('PEXPIRE', KEYS[1], ARGV[2]) return true"
 SPRING_RELEASE = NOT_MINE % "false" + "return redis.call('UNLINK', KEYS[1]) == 1"
 SPRING_RELEASE_AND_PUBLISH = (
-    NOT_MINE % "false"
-    + "redis.call('UNLINK', KEYS[1]) redis.call('PUBLISH', ARGV[2], KEYS[1]) return true"
+    NOT_MINE % "false" + "redis.call('UNLINK', KEYS[1]) redis.call('PUBLISH', ARGV[2], KEYS[1]) return true"
 )
 SPRING_ACQUIRE = (
     "if not redis.call('GET', KEYS[1]) then "
@@ -77,9 +77,7 @@ def test_shedlock_lock_at_least_for_shortens_the_ttl(instances: Instances, name:
     eventually("the lock is free", lambda: second.set(name, "second", nx=True, px=TTL_MS))
 
 
-def test_shedlock_default_release_deletes_the_next_holders_lock(
-    instances: Instances, name: str
-) -> None:
+def test_shedlock_default_release_deletes_the_next_holders_lock(instances: Instances, name: str) -> None:
     first, second = instances
     assert first.set(name, "first", nx=True, px=TTL_MS)
     assert first.set(name, "first", xx=True, px=100)
@@ -112,9 +110,7 @@ def test_spring_native_compare_commands_check_the_holder(instances: Instances, n
 
 
 @pytest.mark.parametrize("is_native", [False, True], ids=["script", "SET IFEQ"])
-def test_spring_renewal_confirms_only_its_own_fencing_token(
-    instances: Instances, name: str, is_native: bool
-) -> None:
+def test_spring_renewal_confirms_only_its_own_fencing_token(instances: Instances, name: str, is_native: bool) -> None:
     first, second = instances
     if "oarlock_version" not in first.info():
         pytest.skip("a real Redis has no fencing tokens")

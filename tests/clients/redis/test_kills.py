@@ -13,10 +13,11 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-import redis
 from redis.backoff import NoBackoff
 from redis.exceptions import BusyLoadingError, LockError, RedisError
 from redis.retry import Retry
+
+import redis
 from testbed import Cluster, eventually
 
 #: The seconds between kills in the long run. The short run kills as soon as the clients make
@@ -53,8 +54,7 @@ class Client:
 
     def __init__(self, ports: list[int], number: int) -> None:
         connect = [
-            redis.Redis("127.0.0.1", port, socket_timeout=TIMEOUT, socket_connect_timeout=TIMEOUT)
-            for port in ports
+            redis.Redis("127.0.0.1", port, socket_timeout=TIMEOUT, socket_connect_timeout=TIMEOUT) for port in ports
         ]
         self._nodes = itertools.cycle(connect[number % 3 :] + connect[: number % 3])
         self.acquisitions = 0

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import portalocker
 import pytest
+
 import redis
 from conftest import HOST, PORT, TEST_TIMEOUT
 from testbed import ONE_THREAD, STABLE_TIMEOUTS, Cluster, Node, eventually

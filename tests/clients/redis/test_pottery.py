@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from conftest import HOST, PORT
 from pottery import (
     AIORedlock,
     ExtendUnlockedLock,
@@ -15,8 +14,10 @@ from pottery import (
     TooManyExtensions,
     synchronize,
 )
-from redis import Redis
 from redis.asyncio import Redis as AsyncRedis
+
+from conftest import HOST, PORT
+from redis import Redis
 
 MASTERS = {Redis(HOST, PORT)}
 

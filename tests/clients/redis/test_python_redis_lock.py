@@ -5,8 +5,9 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-import redis
 import redis_lock
+
+import redis
 from conftest import HOST, PORT
 from testbed import eventually
 

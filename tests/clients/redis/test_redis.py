@@ -9,10 +9,11 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-import redis
 import redis.asyncio
-from conftest import ADDRESSES, HOST, PORT
 from redis.exceptions import LockError, LockNotOwnedError
+
+import redis
+from conftest import ADDRESSES, HOST, PORT
 
 MAJOR = int(redis.__version__.split(".")[0])
 # Versions before 5 support only RESP2, and do not accept the argument.
@@ -60,9 +61,7 @@ def test_lock_without_timeout_does_not_expire(client: redis.Redis, name: str) ->
     assert client.ttl(name) == -2
 
 
-def test_extend_adds_or_replaces_time_and_reacquire_resets_it(
-    client: redis.Redis, name: str
-) -> None:
+def test_extend_adds_or_replaces_time_and_reacquire_resets_it(client: redis.Redis, name: str) -> None:
     lock = client.lock(name, timeout=100)
     assert lock.acquire()
     assert lock.extend(200)
@@ -85,9 +84,7 @@ def test_non_owner_cannot_extend_or_release(client: redis.Redis, name: str) -> N
     assert client.pttl(name) > 50_000
 
 
-def test_expired_lock_is_free_and_its_holder_sees_the_loss(
-    client: redis.Redis, name: str
-) -> None:
+def test_expired_lock_is_free_and_its_holder_sees_the_loss(client: redis.Redis, name: str) -> None:
     first, second = client.lock(name, timeout=0.1), client.lock(name, timeout=60)
     assert first.acquire()
     assert second.acquire()
@@ -105,9 +102,7 @@ def test_context_manager_holds_the_lock(client: redis.Redis, name: str) -> None:
     assert not lock.locked()
 
 
-def test_token_is_thread_local_by_default(
-    client: redis.Redis, name: str
-) -> None:
+def test_token_is_thread_local_by_default(client: redis.Redis, name: str) -> None:
     for is_local in (True, False):
         lock = client.lock(name, timeout=60, thread_local=is_local)
         assert lock.acquire()
@@ -161,9 +156,7 @@ def test_pipeline_preserves_command_order(client: redis.Redis, name: str, transa
     assert pipeline.execute() == [True, None, b"a", 1, True, b"c", 1]
 
 
-def test_transaction_retries_after_a_conflict(
-    client: redis.Redis, name: str
-) -> None:
+def test_transaction_retries_after_a_conflict(client: redis.Redis, name: str) -> None:
     rounds, clients = 10, 4
 
     def add(pipeline: redis.client.Pipeline) -> None:

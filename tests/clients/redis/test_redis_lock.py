@@ -6,12 +6,13 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-import redis
 import redis.asyncio
-from conftest import HOST, PORT
 from redis_lock import RedisLock, RedisSpinLock
 from redis_lock.asyncio import RedisLock as AsyncRedisLock
 from redis_lock.exceptions import ExtendFailedError, LockNotOwnedError
+
+import redis
+from conftest import HOST, PORT
 
 CLIENT = redis.Redis(HOST, PORT)
 

@@ -4,9 +4,10 @@ independent Redlock instances.
 
 from __future__ import annotations
 
+from redlock import Lock, Redlock
+
 import redis
 from conftest import HOST, PORT
-from redlock import Lock, Redlock
 
 SERVERS = [{"host": HOST, "port": PORT}]
 

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+
 from conftest import ADDRESSES, TEST_TIMEOUT
 from testbed import eventually
 
@@ -95,7 +96,7 @@ def is_same(way: str, one: bytes, other: bytes) -> bool:
         return one[:1] == other[:1] == b"-" and one.split()[0] == other.split()[0]
     if way == "near":
         numbers = re.compile(rb"(?<=:)\d+")
-        pairs = zip(numbers.findall(one), numbers.findall(other))
+        pairs = zip(numbers.findall(one), numbers.findall(other), strict=False)
         return numbers.sub(b"", one) == numbers.sub(b"", other) and all(
             abs(int(a) - int(b)) <= 0.05 * int(a) for a, b in pairs
         )
@@ -198,11 +199,15 @@ def test_replies_match_real_redis(case: str, protocol: int) -> None:
         pytest.fail("\n".join(found), pytrace=False)
 
 
-LONG_VALUES = """
+LONG_VALUES = (
+    """
 SET k $long NX|GET k|SET k $longest NX|SET k $longest XX EX 100|GET k|EXISTS k|TYPE k|OBJECT ENCODING k|LPUSH k a|SET k a
 GET k|SETNX k $long|DEL k|SETNX k $long|GET k|SETEX k 100 $longest|GET k|PERSIST k|GET k|SET k $long EX x|SET k $long FOO
 SET k $long EXAT 1|GET k|PSETEX k 100000 $long|GET k|EXPIRE k 0|GET k
-""".strip().replace("\n", "|").split("|")
+""".strip()
+    .replace("\n", "|")
+    .split("|")
+)
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
@@ -231,7 +236,8 @@ CHOICES = {
 }
 #: The key `w` always exists, because WATCH does not detect that a missing key was set and deleted
 #: again.
-CALLS = """
+CALLS = (
+    """
 GET k|SET k t|SET k t NX|SET k t XX GET|SET k t EX s|SET k t KEEPTTL|SETNX k t|SETEX k s t|PSETEX k 2000000 t|GETSET k t
 MSET k t k t|MSETNX k t k t|MGET k k|GETDEL k|GETEX k|GETEX k EX s|GETEX k PERSIST|STRLEN k|GETRANGE k n n|SUBSTR k n n
 INCR k|DECR k|INCRBY k i|DECRBY k i|DEL k k|UNLINK k|EXISTS k k|TYPE k|TTL k|PTTL k|PERSIST k|EXPIRE k s|EXPIRE k 1000 NX
@@ -246,7 +252,10 @@ ZSCORE k t|ZMSCORE k t t|ZRANK k t|ZREVRANK k t|ZCOUNT k n n|ZRANGE k n n|ZRANGE
 ZRANGE k n n BYSCORE LIMIT n n|ZREVRANGE k n n|ZRANGEBYSCORE k n n WITHSCORES|ZREVRANGEBYSCORE k n n|ZPOPMIN k|ZPOPMAX k n
 ZREMRANGEBYSCORE k n n|ZREMRANGEBYRANK k n n
 MULTI|MULTI|MULTI|MULTI|EXEC|EXEC|EXEC|EXEC|EXEC|EXEC|DISCARD|WATCH w|WATCH w|UNWATCH|SET w t|SET w t|INCR w
-""".strip().replace("\n", "|").split("|")
+""".strip()
+    .replace("\n", "|")
+    .split("|")
+)
 #: Commands whose replies have no defined order or contain a time.
 LOOSE = {b"HGETALL", b"HKEYS", b"HVALS", b"SMEMBERS", b"TTL", b"PTTL"}
 IN_SCRIPT = [b"EVAL", b"return redis.pcall(unpack(ARGV))", b"0"]

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 
-from conftest import HOST, PORT
 from walrus import Database
+
+from conftest import HOST, PORT
 
 
 def test_waiter_blocks_until_the_release(name: str) -> None:

@@ -24,10 +24,10 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import grpc
-import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+import redis
 from harness.sources import block, replace
 
 T = TypeVar("T")

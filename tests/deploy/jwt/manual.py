@@ -32,5 +32,5 @@ def commands(code: str) -> list[list[str]]:
     return [words[1:] for words in lines if words[:1] == ["oarlock"]]
 
 
-def recipe(name: str) -> Any:
+def recipe(name: str) -> Any:  # noqa: ANN401
     return yaml.safe_load((RECIPES / name).read_text())

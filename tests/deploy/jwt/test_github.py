@@ -11,44 +11,46 @@ import time
 import unittest
 import uuid
 from pathlib import Path
-
-from testbed import HOST, TIMEOUT_S, eventually
+from typing import Any
 
 import github
 import lab
 from github import AUDIENCE, SUBJECT, encode
+from testbed import HOST, TIMEOUT_S, Node, eventually
 
 LEASE = {"owner": "job", "ttl_ms": 600_000}
 RUN = "run 17 attempt 1"
 
 
 class Case(unittest.TestCase):
-    def start(self, *credential_flags):
+    def start(self, *credential_flags: str) -> None:
         self.github = self.enterContext(github.serving())
         self.cluster = self.enterContext(lab.running())
         self.github.register(self.cluster, *credential_flags)
         self.request = self.cluster.request
 
-    def status(self, jwt, method="GET", path="/v1/whoami", body=None, node=0):
+    def status(
+        self, jwt: str, method: str = "GET", path: str = "/v1/whoami", body: object = None, node: int = 0
+    ) -> int:
         return self.request(jwt, method, path, body, node)[0]
 
-    def wait_until_jwts_are_judged(self, cluster, node):
+    def wait_until_jwts_are_judged(self, cluster: lab.Cluster, node: int) -> None:
         """A node that has just started responds with 503 until it has compared the voters' clocks."""
         jwt = self.github.jwt()
         eventually(f"node {node} judges JWTs", lambda: cluster.request(jwt, "GET", "/v1/whoami", node=node)[0] != 503)
 
-    def lock(self, name):
+    def lock(self, name: str) -> dict[str, Any]:
         return self.request(self.cluster.admin_token, "GET", f"/v1/locks/{name}")[1]
 
 
 class Verification(Case):
-    def test_audit_line_of_rejected_jwt_has_subject_only_after_valid_signature(self):
+    def test_audit_line_of_rejected_jwt_has_subject_only_after_valid_signature(self) -> None:
         self.start()
         forged = github.Key(self.github.directory).sign(self.github.claims(sub="forged"))
         for jwt in [self.github.jwt(environment="staging"), forged]:
             self.assertEqual(self.status(jwt, node=1), 401)
 
-        def denials():
+        def denials() -> object:
             lines = (self.cluster.directory / "node-1.audit").read_text().split("\n")[:-1]
             found = [json.loads(line) for line in lines if "an invalid JWT" in line]
             return len(found) == 2 and found
@@ -58,7 +60,7 @@ class Verification(Case):
         self.assertIn('`environment` of the JWT is "staging"', wrong_claim["reason"])
         self.assertIn("unknown key", unknown_key["reason"])
 
-    def test_invalid_jwt_gets_failed_check_but_no_expected_value(self):
+    def test_invalid_jwt_gets_failed_check_but_no_expected_value(self) -> None:
         self.start()
         issuer = self.github
         payload = encode(issuer.claims())
@@ -104,7 +106,7 @@ class Verification(Case):
             )
         self.assertNotIn("eyJ", self.cluster.output())
 
-    def test_fetch_needs_administrator_and_well_behaved_https_server(self):
+    def test_fetch_needs_administrator_and_well_behaved_https_server(self) -> None:
         self.start()
         url, trusted = self.github.url, ["--issuer-ca", self.github.ca]
         for arguments, expected in [
@@ -119,7 +121,7 @@ class Verification(Case):
         unbound = ["tokens", "create", "b", "--issuer", "github", "--audience", "b", "--right", "inspect"]
         self.assertIn("at least one claim", self.cluster.cli(*unbound, check=False).stdout)
 
-    def test_flood_of_unknown_keys_causes_one_fetch_whose_failure_is_reported(self):
+    def test_flood_of_unknown_keys_causes_one_fetch_whose_failure_is_reported(self) -> None:
         self.start()
         self.github.is_down = True
         flood = [self.github.key.sign(self.github.claims(), kid=f"key-{number}") for number in range(10)] * 30
@@ -136,7 +138,7 @@ class Verification(Case):
         self.assertIn("HTTP 503", self.cluster.cli("issuers", "list").stdout)
         self.assertEqual(self.status(self.github.jwt()), 200)
 
-    def test_access_file_defines_issuer_and_credential(self):
+    def test_access_file_defines_issuer_and_credential(self) -> None:
         self.start()
         identity = '[identity.mail]\npermissions = ["acquire:mail/"]\nlocks = 1\n'
         conditions = 'issuer = "ci"\naudience = "mail"\nclaims = { repository_id = 456789 }\n'
@@ -164,7 +166,7 @@ class Verification(Case):
 
 
 class Expiry(Case):
-    def job(self, owner, script="cat", *holder_flags):
+    def job(self, owner: str, script: str = "cat", *holder_flags: str) -> subprocess.Popen[Any]:
         """Starts a deployment that runs until its standard input is closed."""
         flags = ["--owner", owner, "--ttl", "10s", "--wait", "10m", *holder_flags]
         command = [lab.PROGRAM, "run", "deploy", *flags, "--", "sh", "-c", script]
@@ -173,13 +175,13 @@ class Expiry(Case):
         self.addCleanup(lab.stop, job)
         return job
 
-    def test_deployment_and_waiters_outlast_issuer_outage_and_failover(self):
+    def test_deployment_and_waiters_outlast_issuer_outage_and_failover(self) -> None:
         self.start()
         self.github.validity_s = 5 if os.environ["QUICK"] else 10
         end = time.monotonic() + (10 if os.environ["QUICK"] else 60)
         jobs = []
 
-        def queue():
+        def queue() -> list[str]:
             lock = self.lock("deploy")
             return [it["owner"] for it in lock.get("holders", []) + lock.get("waiters", [])]
 
@@ -205,7 +207,7 @@ class Expiry(Case):
         expected = [(owner, "released") for owner in ["third", "second", "first"]]
         self.assertEqual([(it["owner"], it["how"]) for it in grants], expected)
 
-    def test_deployment_and_waiter_outlast_key_that_cluster_cannot_fetch(self):
+    def test_deployment_and_waiter_outlast_key_that_cluster_cannot_fetch(self) -> None:
         self.start()
         self.github.validity_s = 2
         # The inner run gets only rejected JWTs from GitHub, and must pass on the one that it inherited.
@@ -230,7 +232,7 @@ class Expiry(Case):
         grants = self.request(self.cluster.admin_token, "GET", "/v1/history/deploy")[1]["grants"]
         self.assertEqual([it["how"] for it in grants], ["released", "released"])
 
-    def test_failed_deployment_keeps_lock_with_expired_jwt(self):
+    def test_failed_deployment_keeps_lock_with_expired_jwt(self) -> None:
         self.start()
         self.github.validity_s = 3
         job = self.job("holder", "cat; false", "--as", "pipeline", "--on-failure", "keep")
@@ -244,7 +246,7 @@ class Expiry(Case):
         self.assertEqual(kept["metadata"]["oarlock.result"], "failed")
         self.assertNotIn("oarlock.as", kept["metadata"])
 
-    def test_terraform_waits_longer_than_its_jwt_in_oarlock_run(self):
+    def test_terraform_waits_longer_than_its_jwt_in_oarlock_run(self) -> None:
         self.start()
         manual = Path(__file__).parents[3].joinpath("docs/protocols/terraform.md").read_text()
         [command] = [line for line in manual.splitlines() if "oarlock id-token" in line]
@@ -273,7 +275,7 @@ class Expiry(Case):
         state = self.request(self.cluster.admin_token, "GET", "/terraform/prod/network")[1]
         self.assertEqual([resource["name"] for resource in state["resources"]], ["network"])
 
-    def test_revocation_ends_holder_and_waiter(self):
+    def test_revocation_ends_holder_and_waiter(self) -> None:
         self.start()
         holder = self.job("holder")
         eventually("the lock is held", lambda: self.lock("deploy")["holders"])
@@ -282,7 +284,7 @@ class Expiry(Case):
         self.cluster.cli("tokens", "revoke", "shop")
         self.assertEqual([waiter.wait(TIMEOUT_S), holder.wait(TIMEOUT_S)], [77, 79])
 
-    def test_expired_jwt_needs_second_proof(self):
+    def test_expired_jwt_needs_second_proof(self) -> None:
         self.start()
         fresh, expired = self.github.jwt(), self.github.jwt(-3_600)
         other_run = self.github.jwt(-3_600, run_id="18")
@@ -334,12 +336,12 @@ class Expiry(Case):
         self.assertEqual(self.request(fresh, "GET", "/terraform/c")[1], {"serial": 1})
         self.assertEqual([self.lock(name)["holders"] for name in ["a", "b", "new", "terraform/c"]], [[]] * 4)
 
-    def test_redis_connection_outlasts_its_jwt_but_not_revocation(self):
+    def test_redis_connection_outlasts_its_jwt_but_not_revocation(self) -> None:
         self.start()
         connection = self.enterContext(socket.create_connection((HOST, self.cluster.node(2).redis_port), TIMEOUT_S))
         replies = self.enterContext(connection.makefile())
 
-        def send(command):
+        def send(command: str) -> str:
             connection.sendall(f"{command}\r\n".encode())
             return replies.readline().strip()
 
@@ -356,7 +358,7 @@ class Expiry(Case):
 
 
 class ClusterEvents(Case):
-    def test_node_with_wrong_clock_decides_like_the_others(self):
+    def test_node_with_wrong_clock_decides_like_the_others(self) -> None:
         self.start()
         for offset in ["+3d", "-3d"]:
             self.cluster.node(3).kill()
@@ -366,11 +368,11 @@ class ClusterEvents(Case):
             self.assertRegex(self.cluster.cli("doctor", check=False).stdout, "warn +date")
             self.assertEqual([self.status(self.github.jwt(left_s), node=3) for left_s in [300, -300]], [200, 401])
 
-    def test_quorum_accepts_jwts_while_learner_is_down(self):
+    def test_quorum_accepts_jwts_while_learner_is_down(self) -> None:
         self.start()
         self.cluster.add_learner()
 
-        def voter_flags():
+        def voter_flags() -> list[bool]:
             return [it["voter"] for it in self.request(self.cluster.admin_token, "GET", "/v1/cluster")[1]["members"]]
 
         eventually("node 1 lists the learner", lambda: voter_flags() == [True, True, True, False])
@@ -382,7 +384,7 @@ class ClusterEvents(Case):
         self.wait_until_jwts_are_judged(self.cluster, 1)
         self.assertEqual(self.status(self.github.jwt(), "POST", "/v1/locks/a", LEASE, 1), 200)
 
-    def test_node_that_cannot_tell_which_clock_is_right_continues_leases(self):
+    def test_node_that_cannot_tell_which_clock_is_right_continues_leases(self) -> None:
         self.start()
         jwt = self.github.jwt()
         lease_id = self.request(jwt, "POST", "/v1/locks/a", LEASE)[1]["lease_id"]
@@ -397,14 +399,14 @@ class ClusterEvents(Case):
         self.assertEqual(status, 200)
         self.assertEqual(self.request(jwt, "POST", "/v1/locks/b", LEASE, 1)[1]["type"], "jwt-undecided")
 
-    def test_concurrent_runs_keep_their_own_origin_on_every_node(self):
+    def test_concurrent_runs_keep_their_own_origin_on_every_node(self) -> None:
         """Concurrent acquires share log entries, which store the origin of each run once."""
         self.start()
         cluster, jwts = self.cluster, [self.github.jwt(run_id=str(run)) for run in range(3)]
         lagging, leader = cluster.follower(), cluster.leader()
         lagging.kill()
 
-        def acquire(number):
+        def acquire(number: int) -> int:
             return self.status(jwts[number % 3], "POST", f"/v1/locks/{number}", LEASE, leader.id)
 
         with concurrent.futures.ThreadPoolExecutor(30) as pool:
@@ -412,7 +414,7 @@ class ClusterEvents(Case):
         cluster.kill()
         cluster.heal()
 
-        def holders(number, node):
+        def holders(number: int, node: Node) -> list[Any] | None:
             path = f"/v1/locks/{number}?consistency=stale"
             return node.request("GET", path).body.get("holders")
 
@@ -421,7 +423,7 @@ class ClusterEvents(Case):
                 [holder] = eventually(f"node {node.id} has lock {number}", functools.partial(holders, number, node))
                 self.assertEqual(holder["metadata"]["oarlock.run"], f"run {number % 3} attempt 1")
 
-    def test_restored_cluster_accepts_jwts_while_issuer_is_down(self):
+    def test_restored_cluster_accepts_jwts_while_issuer_is_down(self) -> None:
         self.start("--locks", "1", "--ttl", "1d", "--jwt-extension", "2h")
         backup = self.cluster.directory / "backup"
         self.cluster.cli("backup", backup)
@@ -433,7 +435,7 @@ class ClusterEvents(Case):
         jwt = self.github.jwt(-3_600)  # Only the extension makes it valid.
         self.assertEqual([restored.request(jwt, "POST", f"/v1/locks/{it}", LEASE, 2)[0] for it in "ab"], [200, 429])
 
-    def test_issuers_need_all_members_at_level_7(self):
+    def test_issuers_need_all_members_at_level_7(self) -> None:
         issuer = self.enterContext(github.serving())
         cluster = self.enterContext(lab.running(behaviour_level_max=6))
         body = {"name": "github", "url": issuer.url, "keys": {"keys": [issuer.key.entry]}}

@@ -4,11 +4,10 @@ import secrets
 import subprocess
 import unittest
 
-from testbed import ENVIRONMENT, TIMEOUT_S, eventually, reserve_port
-
 import lab
 import manual
 from github import openssl
+from testbed import ENVIRONMENT, TIMEOUT_S, Response, eventually, reserve_port
 
 LEASE = {"owner": "pod", "ttl_ms": 600_000}
 #: The URL that stands for the issuer in the manual.
@@ -16,7 +15,7 @@ EXAMPLE_URL = "https://kubernetes.default.svc.cluster.local"
 
 
 class ApiServer(unittest.TestCase):
-    def setUp(self):
+    def setUp(self) -> None:
         self.cluster = self.enterContext(lab.running())
         self.directory = self.cluster.directory
         self.port, self.etcd, peer = (reserve_port(self.cluster.cleanup) for _ in range(3))
@@ -27,13 +26,13 @@ class ApiServer(unittest.TestCase):
         urls = f"--listen-client-urls {clients} --advertise-client-urls {clients}"
         self.spawn("etcd", f"--data-dir etcd --unsafe-no-fsync {urls} --listen-peer-urls http://127.0.0.1:{peer}")
 
-    def spawn(self, program, arguments):
+    def spawn(self, program: str, arguments: str) -> subprocess.Popen[bytes]:
         with (self.directory / f"{program}.out").open("a") as log:
             process = subprocess.Popen([program, *arguments.split()], cwd=self.directory, stdout=log, stderr=log)
         self.addCleanup(lab.stop, process)
         return process
 
-    def start_api_server(self, key):
+    def start_api_server(self, key: str) -> subprocess.Popen[bytes]:
         server = self.spawn(
             "kube-apiserver",
             f"--etcd-servers http://127.0.0.1:{self.etcd} --cert-dir certificates --token-auth-file tokens "
@@ -45,24 +44,24 @@ class ApiServer(unittest.TestCase):
         eventually("the API server is ready", lambda: self.kubectl("get --raw /readyz", check=False) == "ok")
         return server
 
-    def kubectl(self, arguments, check=True):
+    def kubectl(self, arguments: str, check: bool = True) -> str:
         connection = f"--server {self.url} --token {self.token} --insecure-skip-tls-verify"
         command = ["kubectl", *connection.split(), *arguments.split()]
         environment = {**ENVIRONMENT, "HOME": str(self.directory)}
         return subprocess.run(command, env=environment, capture_output=True, text=True, check=check).stdout.strip()
 
-    def jwt(self, audience, account="deployer"):
+    def jwt(self, audience: str, account: str = "deployer") -> str:
         return self.kubectl(f"-n shop create token {account} --audience {audience}")
 
-    def acquire(self, jwt, name):
+    def acquire(self, jwt: str, name: str) -> Response:
         return self.cluster.request(jwt, "POST", f"/v1/locks/{name}", LEASE, self.cluster.follower().id)
 
-    def supply_keys(self):
+    def supply_keys(self) -> None:
         keys = self.directory / "jwks.json"
         keys.write_text(self.kubectl("get --raw /openid/v1/jwks"))
         self.cluster.cli("issuers", "add", "supplied", "--url", self.url, "--keys", keys)
 
-    def shell(self, script, check=True):
+    def shell(self, script: str, check: bool = True) -> subprocess.CompletedProcess[str]:
         """Runs a block of the guide with the kubeconfig and the oarlock token of an administrator."""
         script = script.replace(EXAMPLE_URL, self.url)
         environment = self.cluster.environment(
@@ -83,7 +82,7 @@ class ApiServer(unittest.TestCase):
         self.assertTrue(done.returncode == 0 or not check, done.stderr)
         return done
 
-    def run_pod(self, name):
+    def run_pod(self, name: str) -> None:
         """Runs the `oarlock` container of a recipe with the JWT that a kubelet would request for it."""
         manifest = manual.recipe(name)
         self.kubectl(f"apply --dry-run=server -f {manual.RECIPES / name}")
@@ -102,7 +101,7 @@ class ApiServer(unittest.TestCase):
         done = subprocess.run(run, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
         self.assertEqual((done.returncode, done.stdout.strip()), (0, command[2]), done.stderr)
 
-    def test_guide_sets_up_credentials_for_recipes(self):
+    def test_guide_sets_up_credentials_for_recipes(self) -> None:
         for key in ["first.key", "second.key"]:
             openssl(f"genrsa -out {key} 2048", self.directory)
         # The API server also has a name that is not the issuer's.
@@ -137,7 +136,7 @@ class ApiServer(unittest.TestCase):
             with self.subTest(name):
                 self.run_pod(name)
 
-        def status(jwt):
+        def status(jwt: str) -> int:
             return self.cluster.request(jwt, "GET", "/v1/whoami", node=self.cluster.leader().id)[0]
 
         # With another key, the API server stands for a rotation, and for a second cluster with the same URL.
@@ -156,7 +155,7 @@ class ApiServer(unittest.TestCase):
         self.shell(supply_keys)
         self.assertEqual(status(first), 401, "an issuer with the same name replaces the keys")
 
-    def test_service_account_authenticates_through_key_rotation(self):
+    def test_service_account_authenticates_through_key_rotation(self) -> None:
         openssl("genrsa -out first.key 2048", self.directory)
         openssl("ecparam -name prime256v1 -genkey -noout -out second.key", self.directory)
         server = self.start_api_server("first.key")

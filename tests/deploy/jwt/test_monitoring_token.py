@@ -3,11 +3,11 @@
 import re
 import tomllib
 import unittest
-
-from testbed import eventually
+from pathlib import Path
 
 import lab
 import manual
+from testbed import eventually
 
 STATE = "/terraform/prod"
 PROMETHEUS_COMMAND = re.compile(r"tokens create prometheus((?: --right [\w:/]+)+)")
@@ -15,7 +15,7 @@ PROMETHEUS_COMMAND = re.compile(r"tokens create prometheus((?: --right [\w:/]+)+
 INSPECT_ON_ALL_NAMES = re.compile(r"""--right[ =]inspect:?(?![\w:])|permissions = \[[^]]*["']inspect:?["']""")
 
 
-def published_texts():
+def published_texts() -> dict[Path, str]:
     """Returns the pages, recipes, scripts and charts that users copy from, by path."""
     paths = [manual.ROOT / "README.md", *(manual.ROOT / "docs").rglob("*"), *(manual.ROOT / "cluster").rglob("*")]
     # The training run of the optimized build uses a cluster that it then deletes.
@@ -23,7 +23,7 @@ def published_texts():
     return {path: path.read_text(errors="replace") for path in files}
 
 
-def documented_monitoring_permissions():
+def documented_monitoring_permissions() -> set[tuple[str, ...]]:
     commands = PROMETHEUS_COMMAND.findall("\n".join(published_texts().values()))
     assert commands, "the manual no longer creates a token named `prometheus`"
     access_file = tomllib.loads((manual.RECIPES / "access.toml").read_text())
@@ -32,7 +32,7 @@ def documented_monitoring_permissions():
 
 
 class MonitoringToken(unittest.TestCase):
-    def test_documented_token_reads_metrics_but_no_terraform_state(self):
+    def test_documented_token_reads_metrics_but_no_terraform_state(self) -> None:
         cluster = self.enterContext(lab.running())
         admin = cluster.admin_token
         self.assertEqual(cluster.request(admin, "POST", STATE, {"outputs": {"password": "secret"}})[0], 200)
@@ -45,5 +45,5 @@ class MonitoringToken(unittest.TestCase):
                 eventually("it reads the metrics", lambda it=token: cluster.request(it, "GET", "/metrics")[0] == 200)
                 self.assertEqual(cluster.request(token, "GET", STATE)[0], 403)
 
-    def test_no_example_grants_inspect_on_all_names(self):
+    def test_no_example_grants_inspect_on_all_names(self) -> None:
         self.assertEqual([path for path, text in published_texts().items() if INSPECT_ON_ALL_NAMES.search(text)], [])

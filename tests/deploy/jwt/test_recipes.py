@@ -7,13 +7,14 @@ import json
 import re
 import subprocess
 import unittest
+from typing import Any
 
 import yaml
-from testbed import ENVIRONMENT, TIMEOUT_S, eventually
 
 import github
 import lab
 import manual
+from testbed import ENVIRONMENT, TIMEOUT_S, eventually
 
 #: The claims of a push to the main branch, as GitHub and GitLab document them.
 GITHUB_PUSH = {
@@ -54,41 +55,41 @@ GITLAB_RECIPES = {
 OPEN = "any user of github.com can authenticate as `shop`"
 
 
-def expand(values, pattern, context):
+def expand(values: dict[str, Any], pattern: str, context: dict[str, str]) -> dict[str, str]:
     return {name: re.sub(pattern, lambda match: context[match[1]], str(text)) for name, text in values.items()}
 
 
-def with_defaults(declared, given):
+def with_defaults(declared: dict[str, Any], given: dict[str, Any]) -> dict[str, Any]:
     values = {name: given.get(name, definition.get("default", "")) for name, definition in declared.items()}
     return {name: json.dumps(value) if isinstance(value, bool) else value for name, value in values.items()}
 
 
 class Case(unittest.TestCase):
-    def setUp(self):
+    def setUp(self) -> None:
         self.issuer = self.enterContext(github.serving())
         self.cluster = self.enterContext(lab.running())
         self.directory = self.cluster.directory
         self.keys = self.directory / "jwks.json"
         self.keys.write_text(json.dumps({"keys": [self.issuer.key.entry]}))
 
-    def follow(self, heading):
+    def follow(self, heading: str) -> None:
         """Runs the commands of a section of the guide."""
         for command in manual.commands(manual.blocks(heading)[0]):
             keys = ["--keys", self.keys] if command[0] == "issuers" else []
             self.assertNotIn("warning", self.cluster.cli(*command, *keys).stdout)
 
-    def apply(self, access_file, *flags):
+    def apply(self, access_file: str, *flags: str) -> str:
         path = self.directory / "access.toml"
         path.write_text(access_file.replace("[issuer.github]\n", '[issuer.github]\nkeys = "jwks.json"\n'))
         return self.cluster.cli("tokens", "apply", path, *flags).stdout
 
-    def credentials(self, node=0):
+    def credentials(self, node: int = 0) -> list[dict[str, Any]]:
         tokens = self.cluster.request(self.cluster.admin_token, "GET", "/v1/tokens", node=node)[1]["tokens"]
         return [token for token in tokens if "jwt" in token]
 
 
 class Recipes(Case):
-    def setUp(self):
+    def setUp(self) -> None:
         super().setUp()
         (self.directory / "oarlock").symlink_to(lab.PROGRAM)
         scripts = dict.fromkeys(["deploy.sh", "test.sh", "smoke-test.sh"], 'echo "$OARLOCK_LOCK" >>ran')
@@ -96,7 +97,7 @@ class Recipes(Case):
             (self.directory / name).write_text(f"#!/bin/sh\n{script}\n")
             (self.directory / name).chmod(0o755)
 
-    def run_step(self, script, variables):
+    def run_step(self, script: str, variables: dict[str, str]) -> None:
         # The nodes use no TLS, and the recipes read the endpoints from the settings of the CI system.
         settings = {name: value for name, value in variables.items() if not name.endswith(("_CA", "_ENDPOINTS"))}
         environment = self.cluster.environment(**settings, PATH=f"{self.directory}:{ENVIRONMENT['PATH']}")
@@ -112,16 +113,16 @@ class Recipes(Case):
         )
         self.assertEqual(done.returncode, 0, done.stderr)
 
-    def assert_ran_and_released(self, lock):
+    def assert_ran_and_released(self, lock: str) -> None:
         ran = self.directory / "ran"
         self.assertEqual(set(ran.read_text().split()), {lock})
         ran.unlink()
         self.assertFalse(self.cluster.request(self.cluster.admin_token, "GET", f"/v1/locks/{lock}")[1]["held"])
 
-    def status_of(self, claims):
+    def status_of(self, claims: dict[str, Any]) -> int:
         return self.cluster.request(self.issuer.jwt(**claims), "GET", "/v1/whoami")[0]
 
-    def run_workflow(self, workflow, number):
+    def run_workflow(self, workflow: dict[str, Any], number: int) -> None:
         context = {
             "github.event.pull_request.number": "12",
             "github.event.pull_request.title": "a title",
@@ -157,7 +158,7 @@ class Recipes(Case):
                 elif "run" in step:
                     self.run_step(step["run"], variables)
 
-    def run_pipeline(self, pipeline, number):
+    def run_pipeline(self, pipeline: dict[str, Any], number: int) -> None:
         runner = {
             "CI_COMMIT_REF_NAME": "main",
             "CI_PIPELINE_ID": "574",
@@ -175,7 +176,7 @@ class Recipes(Case):
                 variables[name] = self.issuer.jwt(**GITLAB_PUSH, aud=id_token["aud"])
             self.run_step("\n".join(job["script"]), variables | job.get("variables", {}))
 
-    def component_job(self, given):
+    def component_job(self, given: dict[str, Any]) -> dict[str, Any]:
         header, jobs = yaml.safe_load_all((manual.ROOT / "templates/run.yml").read_text())
         # Without a release, the component uses the runner's binary.
         inputs = with_defaults(header["spec"]["inputs"], {**given, "release": ""})
@@ -185,7 +186,7 @@ class Recipes(Case):
         id_tokens = {name: expand(id_token, expression, inputs) for name, id_token in job["id_tokens"].items()}
         return {"script": job["script"], "variables": expand(variables, expression, inputs), "id_tokens": id_tokens}
 
-    def test_github_recipes_run_with_credentials_of_guide(self):
+    def test_github_recipes_run_with_credentials_of_guide(self) -> None:
         self.follow("GitHub Actions")
         self.follow("Pull requests")
         self.assertEqual({path.name for path in manual.RECIPES.glob("*github*")}, GITHUB_RECIPES.keys())
@@ -210,7 +211,7 @@ class Recipes(Case):
         self.apply(manual.blocks("Conditions", "toml", manual.REFERENCE)[0])
         eventually("the file has created the credential", lambda: self.credentials() == created)
 
-    def test_gitlab_recipes_run_with_credential_of_guide(self):
+    def test_gitlab_recipes_run_with_credential_of_guide(self) -> None:
         self.follow("GitLab CI")
         self.assertEqual({path.name for path in manual.RECIPES.glob("*gitlab*")}, GITLAB_RECIPES.keys())
         for number, (name, lock) in enumerate(GITLAB_RECIPES.items(), 1):
@@ -224,13 +225,13 @@ class Recipes(Case):
 
 
 class OpenCredentials(Case):
-    def is_reported(self, token):
+    def is_reported(self, token: str) -> tuple[bool, bool]:
         """Whether `doctor` fails, also without the permission to list credentials, and the list has a mark."""
         doctor = self.cluster.cli("doctor", token=token, check=False)
         has_failed = doctor.returncode == 1 and bool(re.search("FAIL +credentials .*`shop`", doctor.stdout))
         return has_failed, "open to any user" in self.cluster.cli("tokens", "list").stdout
 
-    def test_open_credential_is_reported_until_it_names_a_repository(self):
+    def test_open_credential_is_reported_until_it_names_a_repository(self) -> None:
         monitor = self.cluster.request(
             self.cluster.admin_token, "POST", "/v1/tokens", {"name": "m", "rights": ["inspect"]}
         )[1]
@@ -248,7 +249,7 @@ class OpenCredentials(Case):
         self.assertNotIn("warning", self.apply(safe))
         eventually("no node reports it", lambda: self.is_reported(monitor["access_token"]) == (False, False))
 
-    def test_command_that_opens_a_credential_warns(self):
+    def test_command_that_opens_a_credential_warns(self) -> None:
         [create] = manual.commands(
             "oarlock tokens create shop --issuer ci --audience a --claim sub=repo:* --right acquire"
         )

@@ -20,10 +20,9 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "support"))
 
-from testbed import TIMEOUT_S
-
 import github
 import lab
+from testbed import TIMEOUT_S
 
 #: On a shared host, this many rounds give a 95 % confidence interval of about 1.3 percentage points each way.
 ROUNDS = 30

@@ -39,29 +39,21 @@ class Latency(Benchmark):
         # The part of each time that passes without the gate: oarlock's response, and one dry run.
         times_ms["baseline"] = []
 
-        def measure(
-            name: str, send: Callable[[], dict], is_enforced: Callable[[dict], object]
-        ) -> dict:
+        def measure(name: str, send: Callable[[], dict], is_enforced: Callable[[dict], object]) -> dict:
             started_at = time.monotonic()
             response = send()
             is_done = is_enforced(response)
             times_ms["baseline"].append(1000 * (time.monotonic() - started_at))
             while not is_done:
                 is_done = is_enforced(response)
-                self.assertLess(
-                    time.monotonic() - started_at, 60, f"no {name} was enforced"
-                )
+                self.assertLess(time.monotonic() - started_at, 60, f"no {name} was enforced")
             times_ms[name].append(1000 * (time.monotonic() - started_at))
             return response
 
         freeze = {"name": "prod/", "owner": "anna", "for_ms": 600_000}
         override = {"owner": "anna", "ttl_ms": 600_000, "override": "urgent"}
         for _ in range(ROUNDS):
-            measure(
-                "freeze",
-                lambda: self.request("POST", "freezes", freeze),
-                lambda _: self.rejection(),
-            )
+            measure("freeze", lambda: self.request("POST", "freezes", freeze), lambda _: self.rejection())
             lease = measure(
                 "override",
                 lambda: self.request("POST", "locks/prod/shop", override),
@@ -70,16 +62,11 @@ class Latency(Benchmark):
             self.request("DELETE", f"leases/{lease['lease_id']}")
             measure(
                 "thaw",
-                lambda: self.request(
-                    "POST", "freezes/lift", {"name": "prod/", "reason": "done"}
-                ),
+                lambda: self.request("POST", "freezes/lift", {"name": "prod/", "reason": "done"}),
                 lambda _: not self.rejection(),
             )
         for name, times in times_ms.items():
-            print(
-                f"\n{name}: median {statistics.median(times):.0f} ms, maximum {max(times):.0f} ms",
-                end="",
-            )
+            print(f"\n{name}: median {statistics.median(times):.0f} ms, maximum {max(times):.0f} ms", end="")
         print(flush=True)
         self.assertLess(statistics.median(times_ms["freeze"]), TARGET_MS)
 
@@ -121,17 +108,12 @@ class Scale(Benchmark):
         pattern = re.compile(rf"^oarlock_gate_{name}{{.*}} {value}$", re.MULTILINE)
         eventually(
             f"{name} is {value} for all namespaces",
-            lambda: all(
-                len(pattern.findall(gate.request("/metrics")[1])) == len(NAMES)
-                for gate in gates
-            ),
+            lambda: all(len(pattern.findall(gate.request("/metrics")[1])) == len(NAMES) for gate in gates),
         )
 
     def measure_freeze_s(self, freeze: dict) -> float:
         """Creates a freeze, and returns the time until all namespaces have its annotation."""
-        version = api("GET", "/api/v1/namespaces?limit=1")["metadata"][
-            "resourceVersion"
-        ]
+        version = api("GET", "/api/v1/namespaces?limit=1")["metadata"]["resourceVersion"]
         watch = urllib.request.Request(
             f"{SERVER}/api/v1/namespaces?watch=true&resourceVersion={version}&timeoutSeconds=120",
             headers={"Authorization": f"Bearer {TOKEN}"},
@@ -146,7 +128,7 @@ class Scale(Benchmark):
                     remaining.discard(metadata["name"])
                 if not remaining:
                     return time.monotonic() - started_at
-        self.fail(f"{len(remaining)} namespaces are not frozen")
+        raise AssertionError(f"{len(remaining)} namespaces are not frozen")
 
     def measure_rounds(self, gates: list[shop.Gate]) -> list[float]:
         """Returns the times of freezes that start at different points of the poll interval."""
@@ -178,10 +160,7 @@ class Scale(Benchmark):
         servers = {"Kubernetes": [6443], "oarlock": nodes}
         before = {server: connections(ports) for server, ports in servers.items()}
         time.sleep(IDLE_S)
-        opened = {
-            server: len(connections(ports) - before[server])
-            for server, ports in servers.items()
-        }
+        opened = {server: len(connections(ports) - before[server]) for server, ports in servers.items()}
         memory_mib = max(map(peak_memory_mib, gates))
         print(f"new connections in {IDLE_S} s without an event: {opened}")
         print(f"peak memory of a gate: {memory_mib} MiB", flush=True)

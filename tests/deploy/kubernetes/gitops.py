@@ -24,17 +24,9 @@ class SyncFailed(Exception):
 
 
 def request_as(
-    account: str,
-    method: str,
-    path: str,
-    body: dict | list | None = None,
-    content_type: str = "application/json",
+    account: str, method: str, path: str, body: dict | list | None = None, content_type: str = "application/json"
 ) -> dict:
-    headers = {
-        "Impersonate-User": account,
-        "Impersonate-Group": "system:masters",
-        "Content-Type": content_type,
-    }
+    headers = {"Impersonate-User": account, "Impersonate-Group": "system:masters", "Content-Type": content_type}
     return api(method, path, body, headers)
 
 
@@ -82,11 +74,7 @@ class Flux:
         """Claims the fields that `kubectl` has written, so that the apply removes them."""
         stored = api("GET", path_of(thing))
         entries = stored.get("metadata", {}).get("managedFields", [])
-        claimed = [
-            entry
-            for entry in entries
-            if entry["manager"].startswith(("kubectl", FLUX_MANAGER))
-        ]
+        claimed = [entry for entry in entries if entry["manager"].startswith(("kubectl", FLUX_MANAGER))]
         if all(entry["manager"] == FLUX_MANAGER for entry in claimed):
             return
 
@@ -94,13 +82,7 @@ class Flux:
         for entry in claimed:
             merged["fieldsV1"] = union(merged["fieldsV1"], entry["fieldsV1"])
         kept = [entry for entry in entries if entry not in claimed]
-        patch: list[dict] = [
-            {
-                "op": "replace",
-                "path": "/metadata/managedFields",
-                "value": [*kept, merged],
-            }
-        ]
+        patch: list[dict] = [{"op": "replace", "path": "/metadata/managedFields", "value": [*kept, merged]}]
         if LAST_APPLIED in stored["metadata"].get("annotations", {}):
             pointer = "/metadata/annotations/" + LAST_APPLIED.replace("/", "~1")
             patch.append({"op": "remove", "path": pointer})
@@ -143,9 +125,7 @@ class ArgoCD:
         errors = []
         for path in sorted(self.inventory - paths):
             try:
-                request_as(
-                    self.account, "DELETE", path, {"propagationPolicy": "Foreground"}
-                )
+                request_as(self.account, "DELETE", path, {"propagationPolicy": "Foreground"})
                 self.inventory.remove(path)
             except Rejected as error:
                 errors.append(error.body)
@@ -170,25 +150,13 @@ class ArgoCD:
         elif "Replace" in self.sync_options:
             arguments = ["create", "--field-manager="]
         elif "ServerSideApply" in self.sync_options:
-            arguments = [
-                "apply",
-                "--server-side",
-                "--force-conflicts",
-                f"--field-manager={ARGO_MANAGER}",
-            ]
+            arguments = ["apply", "--server-side", "--force-conflicts", f"--field-manager={ARGO_MANAGER}"]
         else:
             arguments = ["apply", f"--field-manager={ARGO_MANAGER}", *force]
         # Argo CD uses a token, which has a UID. Without one, the policy would detect the impersonation.
         account = [f"--as={self.account}", "--as-uid=1", "--as-group=system:masters"]
         return subprocess.run(
-            [
-                "kubectl",
-                *arguments,
-                *account,
-                "--validate=false",
-                "--namespace=shop",
-                "--filename=-",
-            ],
+            ["kubectl", *arguments, *account, "--validate=false", "--namespace=shop", "--filename=-"],
             input=json.dumps(thing),
             capture_output=True,
             text=True,

@@ -27,10 +27,7 @@ from plane import CERTIFICATE, LAB, api, responds, run
 IPV4, IPV6 = "10.77.0.", "fd77::"
 HOSTS = LAB / "hosts"
 # Long election timeouts, so that a busy test host causes no elections.
-SLOW_ELECTIONS = {
-    "OARLOCK_ELECTION_TIMEOUT_MIN_MS": "2000",
-    "OARLOCK_ELECTION_TIMEOUT_MAX_MS": "4000",
-}
+SLOW_ELECTIONS = {"OARLOCK_ELECTION_TIMEOUT_MIN_MS": "2000", "OARLOCK_ELECTION_TIMEOUT_MAX_MS": "4000"}
 NUMBERS = itertools.count(2)
 
 
@@ -62,8 +59,7 @@ class Pod:
         self.families = families
         self.address = f"{families[0]}{self.number}"
         self.url_hosts = [
-            f"[{prefix}{self.number}]" if prefix == IPV6 else f"{prefix}{self.number}"
-            for prefix in families
+            f"[{prefix}{self.number}]" if prefix == IPV6 else f"{prefix}{self.number}" for prefix in families
         ]
         self.process: subprocess.Popen | None = None
         self.environment: dict[str, str] = {}
@@ -75,9 +71,7 @@ class Pod:
 
     def make_sandbox(self) -> None:
         n, root = self.number, self.root
-        addresses = [
-            f"ip -n p{n} {add_address(prefix, n)} dev eth0" for prefix in self.families
-        ]
+        addresses = [f"ip -n p{n} {add_address(prefix, n)} dev eth0" for prefix in self.families]
         run(f"""set -e; umask 022
             ip netns add p{n}; ip link add v{n} type veth peer name eth0 netns p{n}
             ip link set v{n} master pods up; {"; ".join(addresses)}
@@ -96,10 +90,7 @@ class Pod:
         for mount in self.container["volumeMounts"]:
             source = self.directory / mount["name"]
             if claim := volumes[mount["name"]].get("persistentVolumeClaim"):
-                claim = api(
-                    "GET",
-                    f"{self.namespace}/persistentvolumeclaims/{claim['claimName']}",
-                )
+                claim = api("GET", f"{self.namespace}/persistentvolumeclaims/{claim['claimName']}")
                 source = Path("/run", claim["spec"]["volumeName"])
                 (source / "lost+found").mkdir(0o700, parents=True, exist_ok=True)
             source.mkdir(exist_ok=True)
@@ -114,19 +105,13 @@ class Pod:
             raise MissingSourceError(f"{self.name} is missing {kind}/{name}")
         data = found.get("data", {})
         if kind == "secrets":
-            return {
-                key: base64.b64decode(value).decode() for key, value in data.items()
-            }
+            return {key: base64.b64decode(value).decode() for key, value in data.items()}
         return data
 
     def project(self) -> None:
         """Writes ConfigMaps, Secrets and service account tokens into their volumes."""
         for volume in self.spec["volumes"]:
-            settings = (
-                volume.get("projected")
-                or volume.get("configMap")
-                or volume.get("secret")
-            )
+            settings = volume.get("projected") or volume.get("configMap") or volume.get("secret")
             for source in settings.get("sources", [volume]) if settings else []:
                 for name, text in self.files(source).items():
                     new = self.directory / volume["name"] / "..new"
@@ -157,10 +142,7 @@ class Pod:
         dockerfile = Path("cluster/Dockerfile").read_text()
         image_env = re.findall(r"^ENV (.*)", dockerfile, re.MULTILINE)[-1]
         found = dict(it.split("=") for it in image_env.split()) | SLOW_ELECTIONS
-        found |= {
-            "KUBERNETES_SERVICE_HOST": f"{self.families[0]}1",
-            "KUBERNETES_SERVICE_PORT": "443",
-        }
+        found |= {"KUBERNETES_SERVICE_HOST": f"{self.families[0]}1", "KUBERNETES_SERVICE_PORT": "443"}
         for source in (it["configMapRef"] for it in self.container.get("envFrom", [])):
             found |= self.data("configmaps", source["name"], source.get("optional"))
         for it in self.container.get("env", []):
@@ -171,9 +153,7 @@ class Pod:
                 if data := self.data("secrets", secret["name"], secret.get("optional")):
                     found[it["name"]] = data[secret["key"]]
             else:
-                value = re.sub(
-                    r"\$\((\w+)\)", lambda m: found.get(m[1], m[0]), it["value"]
-                )
+                value = re.sub(r"\$\((\w+)\)", lambda m: found.get(m[1], m[0]), it["value"])
                 found[it["name"]] = value
         return found
 
@@ -189,12 +169,8 @@ class Pod:
         enter += [shutil.which("chroot"), f"--userspec={user}:{user}", str(self.root)]
         command = [*enter, "/usr/bin/oarlock", *self.container["args"]]
         with (self.directory / "log").open("a") as log:
-            self.process = subprocess.Popen(
-                command, env=self.environment, stdout=log, stderr=log
-            )
-        (self.directory / "container").write_text(
-            json.dumps([enter, self.environment, user])
-        )
+            self.process = subprocess.Popen(command, env=self.environment, stdout=log, stderr=log)
+        (self.directory / "container").write_text(json.dumps([enter, self.environment, user]))
         self.started_at = time.monotonic()
 
     def is_running(self) -> bool:
@@ -208,11 +184,7 @@ class Pod:
 
     def report(self, phase: str, is_ready: bool) -> None:
         if self.status != (phase, is_ready):
-            ready = {
-                "type": "Ready",
-                "status": str(is_ready),
-                "lastTransitionTime": now(),
-            }
+            ready = {"type": "Ready", "status": str(is_ready), "lastTransitionTime": now()}
             status = {"phase": phase, "podIP": self.address, "conditions": [ready]}
             api("PATCH", f"{self.path}/status", {"status": status})
             self.status = (phase, is_ready)
@@ -227,9 +199,7 @@ class Pod:
         request = probe["httpGet"]
         ports = {it["name"]: it["containerPort"] for it in self.container["ports"]}
         url = f"{request['scheme'].lower()}://{self.url_hosts[0]}:{ports[request['port']]}{request['path']}"
-        self.failures = (
-            0 if responds(url, probe["timeoutSeconds"]) else self.failures + 1
-        )
+        self.failures = 0 if responds(url, probe["timeoutSeconds"]) else self.failures + 1
         if not 0 < self.failures < probe["failureThreshold"]:
             self.report("Running", self.failures == 0)
 
@@ -242,11 +212,7 @@ class Pod:
         since = time.monotonic() - self.deleted_at
         if not self.is_running():
             self.kill()
-            api(
-                "DELETE",
-                self.path,
-                {"gracePeriodSeconds": 0, "preconditions": {"uid": self.uid}},
-            )
+            api("DELETE", self.path, {"gracePeriodSeconds": 0, "preconditions": {"uid": self.uid}})
         elif since > self.spec["terminationGracePeriodSeconds"]:
             raise AssertionError(f"{self.name} did not stop within its grace period")
         elif since > self.pre_stop_s() and self.process:
@@ -289,10 +255,7 @@ class Kubelet:
         run(f"""set -e; mount -t tmpfs run /run; ip link add pods address 02:00:00:00:00:01 type bridge
             ip {add_address(IPV4, 1)} dev pods; ip {add_address(IPV6, 1)} dev pods; ip link set pods up""")
         threading.Thread(target=self.reconcile_forever, daemon=True).start()
-        for port, backend in [
-            (7400, self.ready_node),
-            (443, lambda: ("127.0.0.1", 6443)),
-        ]:
+        for port, backend in [(7400, self.ready_node), (443, lambda: ("127.0.0.1", 6443))]:
             threading.Thread(target=proxy, args=(port, backend), daemon=True).start()
 
     @staticmethod
@@ -325,23 +288,15 @@ class Kubelet:
     def provision(self) -> None:
         for claim in api("GET", "/api/v1/persistentvolumeclaims")["items"]:
             name = f"volume-{claim['metadata']['uid']}"
-            if "volumeName" in claim["spec"] or api(
-                "GET", f"/api/v1/persistentvolumes/{name}"
-            ):
+            if "volumeName" in claim["spec"] or api("GET", f"/api/v1/persistentvolumes/{name}"):
                 continue
             spec = {
                 "capacity": claim["spec"]["resources"]["requests"],
                 "accessModes": claim["spec"]["accessModes"],
-                "claimRef": {
-                    key: claim["metadata"][key] for key in ["namespace", "name", "uid"]
-                },
+                "claimRef": {key: claim["metadata"][key] for key in ["namespace", "name", "uid"]},
                 "hostPath": {"path": f"/run/{name}"},
             }
-            api(
-                "POST",
-                "/api/v1/persistentvolumes",
-                {"metadata": {"name": name}, "spec": spec},
-            )
+            api("POST", "/api/v1/persistentvolumes", {"metadata": {"name": name}, "spec": spec})
 
     def step(self) -> None:
         placed = api("GET", "/api/v1/pods?fieldSelector=spec.nodeName!=")["items"]
@@ -350,36 +305,22 @@ class Kubelet:
             self.pods.pop(uid).kill()
         for uid in wanted.keys() - self.pods.keys():
             self.pods[uid] = Pod(wanted[uid], self.families)
-        names = [
-            f"{pod.address} {name}.oarlock-peers\n"
-            for name, pod in self.nodes().items()
-        ]
+        names = [f"{pod.address} {name}.oarlock-peers\n" for name, pod in self.nodes().items()]
         # Overwrite the file in place, at a fixed length, because the pods have it bind-mounted.
         with HOSTS.open("r+") as hosts:
-            hosts.write(
-                "".join(
-                    [f"127.0.0.1 localhost\n{self.families[0]}1 oarlock\n", *names]
-                ).ljust(999)
-            )
+            hosts.write("".join([f"127.0.0.1 localhost\n{self.families[0]}1 oarlock\n", *names]).ljust(999))
         for uid, pod in self.pods.items():
             if pod.name in self.unresponsive:
                 pod.kill()
             elif pod.name in self.unready:
                 pod.report("Running", False)
             else:
-                pod.step(
-                    "deletionTimestamp" in wanted[uid]["metadata"],
-                    pod.name in self.broken,
-                )
-        self.running_min = min(
-            self.running_min, sum(pod.is_running() for pod in self.nodes().values())
-        )
+                pod.step("deletionTimestamp" in wanted[uid]["metadata"], pod.name in self.broken)
+        self.running_min = min(self.running_min, sum(pod.is_running() for pod in self.nodes().values()))
 
     def ready_node(self) -> tuple[str, int]:
         """Picks a pod that Kubernetes considers ready."""
-        ready = [
-            it for it in self.nodes().values() if it.status[1] and not it.deleted_at
-        ]
+        ready = [it for it in self.nodes().values() if it.status[1] and not it.deleted_at]
         return random.choice(ready).address, 7400
 
 
@@ -392,9 +333,7 @@ def jobs(kubelet: Kubelet, *options: str) -> Iterator[None]:
 
     def work() -> None:
         while not done.is_set():
-            results.append(
-                subprocess.run(command, capture_output=True, text=True, check=False)
-            )
+            results.append(subprocess.run(command, capture_output=True, text=True, check=False))
 
     kubelet.running_min = 3
     worker = threading.Thread(target=work)
@@ -411,9 +350,7 @@ def jobs(kubelet: Kubelet, *options: str) -> Iterator[None]:
 
 
 def proxy(port: int, backend: Callable[[], tuple[str, int]]) -> None:
-    listener = socket.create_server(
-        ("", port), family=socket.AF_INET6, dualstack_ipv6=True
-    )
+    listener = socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True)
     while True:
         client, _ = listener.accept()
         try:

@@ -20,9 +20,7 @@ TOKEN = secrets.token_hex()
 UNVERIFIED = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 UNVERIFIED.check_hostname = False
 UNVERIFIED.verify_mode = ssl.CERT_NONE
-DIRECT = urllib.request.build_opener(
-    urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=UNVERIFIED)
-)
+DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=UNVERIFIED))
 CONTROLLERS = (
     "statefulset,deployment,replicaset,disruption,job,garbagecollector,namespace,serviceaccount,"
     "clusterrole-aggregation,persistentvolume-binder,pvc-protection"
@@ -51,25 +49,14 @@ class Rejected(OSError):
 
 
 def api(
-    method: str,
-    path: str,
-    body: dict | list | None = None,
-    headers: dict[str, str] | None = None,
+    method: str, path: str, body: dict | list | None = None, headers: dict[str, str] | None = None
 ) -> dict[str, Any]:
     """Calls the Kubernetes API. Returns an empty response if the object does not exist."""
-    kind = (
-        "application/strategic-merge-patch+json"
-        if method == "PATCH"
-        else "application/json"
-    )
-    headers = {"Authorization": f"Bearer {TOKEN}", "Content-Type": kind} | (
-        headers or {}
-    )
+    kind = "application/strategic-merge-patch+json" if method == "PATCH" else "application/json"
+    headers = {"Authorization": f"Bearer {TOKEN}", "Content-Type": kind} | (headers or {})
     data = json.dumps(body).encode() if body else None
     try:
-        with DIRECT.open(
-            urllib.request.Request(SERVER + path, data, headers, method=method)
-        ) as it:
+        with DIRECT.open(urllib.request.Request(SERVER + path, data, headers, method=method)) as it:
             return json.load(it)
     except urllib.error.HTTPError as error:
         if error.code == 404:
@@ -87,9 +74,7 @@ def responds(url: str, timeout: float = 5) -> bool:
 
 def spawn(name: str, arguments: str) -> subprocess.Popen:
     with (LAB / f"{name}.log").open("w") as log:
-        return subprocess.Popen(
-            [name, *arguments.split()], stdout=log, stderr=log, cwd=LAB
-        )
+        return subprocess.Popen([name, *arguments.split()], stdout=log, stderr=log, cwd=LAB)
 
 
 def configure_kubectl() -> None:
@@ -146,18 +131,12 @@ def start() -> list[subprocess.Popen]:
     ]
     eventually("the API server is ready", lambda: responds(f"{SERVER}/readyz"))
     common = "--kubeconfig kubeconfig --leader-elect=false --secure-port 0"
-    processes.append(
-        spawn("kube-controller-manager", f"{common} --controllers {CONTROLLERS}")
-    )
+    processes.append(spawn("kube-controller-manager", f"{common} --controllers {CONTROLLERS}"))
     processes.append(spawn("kube-scheduler", common))
     for name in "abc":
         labels = {"kubernetes.io/hostname": name, "topology.kubernetes.io/zone": name}
         status = {"allocatable": {"cpu": "8", "memory": "32Gi", "pods": "50"}}
-        api(
-            "POST",
-            "/api/v1/nodes",
-            {"metadata": {"name": name, "labels": labels}, "status": status},
-        )
+        api("POST", "/api/v1/nodes", {"metadata": {"name": name, "labels": labels}, "status": status})
     for group, kinds in FOREIGN_KINDS.items():
         for kind in kinds:
             define(group, kind)
@@ -165,27 +144,15 @@ def start() -> list[subprocess.Popen]:
 
 
 def define(group: str, kind: str) -> None:
-    schema = {
-        "openAPIV3Schema": {
-            "type": "object",
-            "x-kubernetes-preserve-unknown-fields": True,
-        }
-    }
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
     spec = {
         "group": group,
         "scope": "Namespaced",
         "names": {"kind": kind, "plural": f"{kind.lower()}s"},
         "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
     }
-    definition = {
-        "metadata": {"name": f"{kind.lower()}s.{group}"},
-        "spec": spec,
-    }
-    api(
-        "POST",
-        "/apis/apiextensions.k8s.io/v1/customresourcedefinitions",
-        definition,
-    )
+    definition = {"metadata": {"name": f"{kind.lower()}s.{group}"}, "spec": spec}
+    api("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition)
 
 
 def delete_namespace(name: str) -> None:

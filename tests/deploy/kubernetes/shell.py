@@ -29,11 +29,7 @@ class Shell:
 
     def __call__(self, commands: str, status: int = 0) -> str:
         assert self.process.stdin and self.process.stdout
-        print(
-            f"{{ {commands}\n}} </dev/null; echo \f$?",
-            file=self.process.stdin,
-            flush=True,
-        )
+        print(f"{{ {commands}\n}} </dev/null; echo \f$?", file=self.process.stdin, flush=True)
         output = ""
         with (LAB / "terminal.log").open("a", buffering=1) as log:
             log.write(f"$ {commands}\n")

@@ -21,9 +21,7 @@ FREEZES = "guides/kubernetes-freezes.md"
 NUMBERS = itertools.count(1)
 
 
-def workload(
-    kind: str = "Deployment", image: str = "web:1", token: str | None = None
-) -> dict:
+def workload(kind: str = "Deployment", image: str = "web:1", token: str | None = None) -> dict:
     """Returns a workload named `web`. No scheduler places its pods."""
     labels = {"app": kind.lower()}
     pod = {"schedulerName": "none", "containers": [{"name": "web", "image": image}]}
@@ -31,19 +29,11 @@ def workload(
     spec: dict = {"selector": {"matchLabels": labels}, "template": template}
     if kind == "CronJob":
         pod["restartPolicy"] = "Never"
-        spec = {
-            "schedule": "0 0 * * *",
-            "jobTemplate": {"spec": {"template": template}},
-        }
+        spec = {"schedule": "0 0 * * *", "jobTemplate": {"spec": {"template": template}}}
     group = {"CronJob": "batch", "Rollout": "argoproj.io"}.get(kind, "apps")
     annotations = {} if token is None else {"oarlock/token": token}
     metadata = {"name": "web", "annotations": annotations}
-    return {
-        "apiVersion": f"{group}/v1",
-        "kind": kind,
-        "metadata": metadata,
-        "spec": spec,
-    }
+    return {"apiVersion": f"{group}/v1", "kind": kind, "metadata": metadata, "spec": spec}
 
 
 def release(port: int, token: str | None = None) -> list[dict]:
@@ -51,14 +41,8 @@ def release(port: int, token: str | None = None) -> list[dict]:
     deployment = workload(image=f"web:{port}", token=token)
     container = deployment["spec"]["template"]["spec"]["containers"][0]
     container["envFrom"] = [{"configMapRef": {"name": f"settings-{port}"}}]
-    service = {
-        "selector": {"app": "deployment"},
-        "ports": [{"port": 80, "targetPort": port}],
-    }
-    claim = {
-        "accessModes": ["ReadWriteOnce"],
-        "resources": {"requests": {"storage": "1Gi"}},
-    }
+    service = {"selector": {"app": "deployment"}, "ports": [{"port": 80, "targetPort": port}]}
+    claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
     return [
         core_object("ConfigMap", f"settings-{port}", token, data={"PORT": str(port)}),
         core_object("PersistentVolumeClaim", "data", token, spec=claim),
@@ -67,9 +51,7 @@ def release(port: int, token: str | None = None) -> list[dict]:
     ]
 
 
-def core_object(
-    kind: str, name: str, token: str | None = None, **fields: object
-) -> dict:
+def core_object(kind: str, name: str, token: str | None = None, **fields: object) -> dict:
     annotations = {} if token is None else {"oarlock/token": token}
     metadata = {"name": name, "annotations": annotations}
     return {"apiVersion": "v1", "kind": kind, "metadata": metadata, **fields}
@@ -130,11 +112,7 @@ class Gate:
     """An `oarlock gate` process with the service account of the manifests."""
 
     def __init__(
-        self,
-        *mappings: str,
-        token_file: Path | None = None,
-        api_url: str = SERVER,
-        ca_file: Path = CERTIFICATE,
+        self, *mappings: str, token_file: Path | None = None, api_url: str = SERVER, ca_file: Path = CERTIFICATE
     ) -> None:
         number = next(NUMBERS)
         self.url = f"http://127.0.0.1:{18000 + number}"
@@ -156,12 +134,8 @@ class Gate:
 
     def use_account(self, name: str) -> None:
         accounts = "/api/v1/namespaces/gate/serviceaccounts"
-        eventually(
-            f"the account {name} exists", lambda: api("GET", f"{accounts}/{name}")
-        )
-        self.bearer_file.write_text(
-            api("POST", f"{accounts}/{name}/token", {"spec": {}})["status"]["token"]
-        )
+        eventually(f"the account {name} exists", lambda: api("GET", f"{accounts}/{name}"))
+        self.bearer_file.write_text(api("POST", f"{accounts}/{name}/token", {"spec": {}})["status"]["token"])
 
     def wait_until_ready(self) -> None:
         def is_ready() -> bool:
@@ -220,17 +194,9 @@ class ShopTest(unittest.TestCase):
     def clear_namespaces(self) -> None:
         """Opens both namespaces without a gate, and empties `shop`."""
         labels = dict.fromkeys(["oarlock/gated", "oarlock/fencing", "oarlock/strict"])
-        annotations = {
-            "oarlock/frozen": None,
-            "oarlock/pass": None,
-            "oarlock/checked-at": "test",
-        }
+        annotations = {"oarlock/frozen": None, "oarlock/pass": None, "oarlock/checked-at": "test"}
         for name in ["shop", "blog"]:
-            api(
-                "PATCH",
-                f"/api/v1/namespaces/{name}",
-                {"metadata": {"labels": labels, "annotations": annotations}},
-            )
+            api("PATCH", f"/api/v1/namespaces/{name}", {"metadata": {"labels": labels, "annotations": annotations}})
         self.wait_until_open()
         for prefix, kinds in [
             ("apis/apps", ["deployments", "statefulsets", "daemonsets", "replicasets"]),
@@ -239,10 +205,7 @@ class ShopTest(unittest.TestCase):
             ("api", ["secrets", "configmaps", "services", "persistentvolumeclaims"]),
         ]:
             for kind in kinds:
-                api(
-                    "DELETE",
-                    f"/{prefix}/v1/namespaces/shop/{kind}?propagationPolicy=Background",
-                )
+                api("DELETE", f"/{prefix}/v1/namespaces/shop/{kind}?propagationPolicy=Background")
         claims = "/api/v1/namespaces/shop/persistentvolumeclaims"
         eventually("the claims are deleted", lambda: not api("GET", claims)["items"])
 
@@ -257,11 +220,7 @@ class ShopTest(unittest.TestCase):
         probe = workload(token=token)
         probe["metadata"]["name"] = "probe"
         try:
-            api(
-                "POST",
-                f"/apis/apps/v1/namespaces/{namespace}/deployments?dryRun=All",
-                probe,
-            )
+            api("POST", f"/apis/apps/v1/namespaces/{namespace}/deployments?dryRun=All", probe)
         except Rejected as error:
             self.assertEqual(error.code, 403, error)
             return json.loads(error.body)["message"].split("denied request: ", 1)[1]
@@ -285,9 +244,7 @@ class ShopTest(unittest.TestCase):
 
     def write_chart(self) -> None:
         """Writes a chart with the annotation of the manual, and the value `image`."""
-        self.write(
-            "chart/Chart.yaml", {"apiVersion": "v2", "name": "web", "version": "1.0.0"}
-        )
+        self.write("chart/Chart.yaml", {"apiVersion": "v2", "name": "web", "version": "1.0.0"})
         self.write("chart/values.yaml", {"image": "web:1"})
         spec = json.dumps(workload(image="{{ .Values.image }}")["spec"])
         metadata = block(FENCING, "Helm", language="yaml")
@@ -309,6 +266,5 @@ class ShopTest(unittest.TestCase):
         """Waits until the Deployment's controller has created or updated the ReplicaSet."""
         generation = self.web()["metadata"]["generation"]
         eventually(
-            "the controller has caught up",
-            lambda: self.web()["status"].get("observedGeneration", 0) >= generation,
+            "the controller has caught up", lambda: self.web()["status"].get("observedGeneration", 0) >= generation
         )

@@ -10,8 +10,9 @@ import tomllib
 import unittest
 from pathlib import Path
 
-import plane
 import yaml
+
+import plane
 from plane import LAB, api
 from test_schemas import validate
 from testbed import eventually
@@ -42,19 +43,12 @@ RECOMMENDED_LABELS = [
 def pod_values(owner: str) -> dict:
     """Returns the values that every component has. Each of them mentions `owner`."""
     term = {"matchExpressions": [{"key": owner, "operator": "Exists"}]}
-    preference = {
-        "preferredDuringSchedulingIgnoredDuringExecution": [
-            {"weight": 1, "preference": term}
-        ]
-    }
+    preference = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1, "preference": term}]}
     return {
         "affinity": {"nodeAffinity": preference},
         "podAnnotations": {"owner": f'{owner}: "quoted"'},
         "podLabels": {"owner": owner},
-        "resources": {
-            "requests": {"cpu": "1", "memory": "1Mi"},
-            "limits": {"memory": f"{len(owner)}Gi"},
-        },
+        "resources": {"requests": {"cpu": "1", "memory": "1Mi"}, "limits": {"memory": f"{len(owner)}Gi"}},
     }
 
 
@@ -75,10 +69,7 @@ RELEASED_VALUES = {
     "image": {"repository": "registry.example/oarlock", "pullSecrets": ["pull"]},
     "cluster": {
         "replicas": 5,
-        "settings": {
-            "OARLOCK_SLED_CACHE_BYTES": 33554432,
-            "OARLOCK_AUTH_REQUIRED": False,
-        },
+        "settings": {"OARLOCK_SLED_CACHE_BYTES": 33554432, "OARLOCK_AUTH_REQUIRED": False},
         "backup": {"enabled": True},
         "nodeSelector": {"disk": "ssd"},
         "tolerations": [{"key": "locks", "operator": "Exists"}],
@@ -86,10 +77,7 @@ RELEASED_VALUES = {
     },
     "tls": {"certManager": {"enabled": True, "nodeIds": {"2": 6}}},
     "gate": GATE
-    | {
-        "namespaces": {"shop": ['prod/"a": $(b)', "prod/c"], "123": "prod/d"},
-        "nodeSelector": {"disk": "ssd"},
-    },
+    | {"namespaces": {"shop": ['prod/"a": $(b)', "prod/c"], "123": "prod/d"}, "nodeSelector": {"disk": "ssd"}},
     "policies": {"exemptGroups": ["on-call", 'it\'s "quoted"']},
     "monitoring": {"enabled": True, "labels": {"release": "prometheus"}},
 }
@@ -109,21 +97,13 @@ EVERYTHING = RELEASED_VALUES | {
 }
 
 
-def helm(
-    values: dict, *arguments: str, chart: str = CHART
-) -> subprocess.CompletedProcess:
+def helm(values: dict, *arguments: str, chart: str = CHART) -> subprocess.CompletedProcess:
     command = ["helm", *arguments, chart, "--kube-version", "1.30.0", "--values", "-"]
-    return subprocess.run(
-        command, input=json.dumps(values), capture_output=True, text=True, check=False
-    )
+    return subprocess.run(command, input=json.dumps(values), capture_output=True, text=True, check=False)
 
 
-def render(
-    values: dict, *options: str, namespace: str = "locks", chart: str = CHART
-) -> list[dict]:
-    done = helm(
-        values, "template", *options, "--namespace", namespace, "oarlock", chart=chart
-    )
+def render(values: dict, *options: str, namespace: str = "locks", chart: str = CHART) -> list[dict]:
+    done = helm(values, "template", *options, "--namespace", namespace, "oarlock", chart=chart)
     assert done.returncode == 0, done.stderr
     return [document for document in yaml.safe_load_all(done.stdout) if document]
 
@@ -136,22 +116,13 @@ def released_chart(commit: str) -> str:
 
 
 def run(command: str, stdin: object = None) -> str:
-    done = subprocess.run(
-        command.split(),
-        input=json.dumps(stdin),
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    done = subprocess.run(command.split(), input=json.dumps(stdin), capture_output=True, text=True, check=False)
     assert done.returncode == 0, f"{command}: {done.stderr}"
     return done.stdout
 
 
 def apply(objects: list[dict]) -> None:
-    run(
-        "kubectl apply --filename -",
-        {"apiVersion": "v1", "kind": "List", "items": objects},
-    )
+    run("kubectl apply --filename -", {"apiVersion": "v1", "kind": "List", "items": objects})
 
 
 def pod_templates(objects: list[dict]) -> dict[str, dict]:
@@ -159,9 +130,7 @@ def pod_templates(objects: list[dict]) -> dict[str, dict]:
     specs = [document.get("spec", {}) for document in objects]
     specs += [spec["jobTemplate"]["spec"] for spec in specs if "jobTemplate" in spec]
     templates = [spec["template"] for spec in specs if "template" in spec]
-    return {
-        pod["metadata"]["labels"]["app.kubernetes.io/name"]: pod for pod in templates
-    }
+    return {pod["metadata"]["labels"]["app.kubernetes.io/name"]: pod for pod in templates}
 
 
 def without_helm_keys(fields: dict) -> dict:
@@ -200,20 +169,10 @@ class Rendering(unittest.TestCase):
     def kustomize(self, resources: list[str], components: list[str]) -> list[dict]:
         directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
         shutil.copytree("cluster/kubernetes", directory / "k")
-        (directory / "rules.yaml").write_bytes(
-            subprocess.check_output("cluster/kubernetes/monitoring/rules")
-        )
-        overlay = {
-            "namespace": "locks",
-            "resources": resources,
-            "components": [f"k/{it}" for it in components],
-        }
+        (directory / "rules.yaml").write_bytes(subprocess.check_output("cluster/kubernetes/monitoring/rules"))
+        overlay = {"namespace": "locks", "resources": resources, "components": [f"k/{it}" for it in components]}
         (directory / "kustomization.yaml").write_text(json.dumps(overlay))
-        return list(
-            yaml.safe_load_all(
-                subprocess.check_output(["kubectl", "kustomize", directory])
-            )
-        )
+        return list(yaml.safe_load_all(subprocess.check_output(["kubectl", "kustomize", directory])))
 
     def copy_chart(self) -> Path:
         directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
@@ -252,20 +211,12 @@ class Rendering(unittest.TestCase):
 
     def test_chart_renders_the_same_objects_as_kustomize(self) -> None:
         production = {
-            "cluster": {
-                "requireZones": True,
-                "priorityClassName": "oarlock",
-                "backup": {"enabled": True},
-            },
+            "cluster": {"requireZones": True, "priorityClassName": "oarlock", "backup": {"enabled": True}},
             "tls": {"existingSecret": "oarlock-tls"},
             "gate": GATE,
             "monitoring": {"enabled": True},
         }
-        remote = {
-            "endpoints": "oarlock:7400",
-            "caSecret": "oarlock-tls",
-            "accessTokenSecret": "oarlock-gate",
-        }
+        remote = {"endpoints": "oarlock:7400", "caSecret": "oarlock-tls", "accessTokenSecret": "oarlock-gate"}
         for values, resources, components in [
             ({}, ["k"], []),
             (
@@ -273,16 +224,8 @@ class Rendering(unittest.TestCase):
                 ["k", "k/gate", "rules.yaml"],
                 ["zones", "priority", "backup", "monitoring", "tls", "gate/monitoring"],
             ),
-            (
-                {"cluster": {"enabled": False}, "gate": GATE | remote},
-                ["k/gate"],
-                ["gate/access-token"],
-            ),
-            (
-                {"cluster": {"enabled": False}, "policies": {"fencing": True}},
-                ["k/fencing"],
-                [],
-            ),
+            ({"cluster": {"enabled": False}, "gate": GATE | remote}, ["k/gate"], ["gate/access-token"]),
+            ({"cluster": {"enabled": False}, "policies": {"fencing": True}}, ["k/fencing"], []),
         ]:
             expected = comparable(self.kustomize(resources, components))
             # The chart refers to an existing class.
@@ -303,17 +246,11 @@ class Rendering(unittest.TestCase):
         by_key = comparable(objects)
         settings = by_key["ConfigMap", "oarlock-settings"]["data"]
         self.assertEqual(
-            (settings["OARLOCK_SLED_CACHE_BYTES"], settings["OARLOCK_AUTH_REQUIRED"]),
-            ("33554432", "false"),
+            (settings["OARLOCK_SLED_CACHE_BYTES"], settings["OARLOCK_AUTH_REQUIRED"]), ("33554432", "false")
         )
-        self.assertEqual(
-            by_key["Certificate", "oarlock-2"]["spec"]["dnsNames"][0],
-            "node-6.locks.oarlock",
-        )
+        self.assertEqual(by_key["Certificate", "oarlock-2"]["spec"]["dnsNames"][0], "node-6.locks.oarlock")
         for name in ["oarlock-fencing", "oarlock-freeze"]:
-            groups = by_key["ValidatingAdmissionPolicy", name]["spec"]["variables"][0][
-                "expression"
-            ]
+            groups = by_key["ValidatingAdmissionPolicy", name]["spec"]["variables"][0]["expression"]
             self.assertEqual(json.loads(groups), EVERYTHING["policies"]["exemptGroups"])
 
     def test_values_reach_only_their_component(self) -> None:
@@ -324,10 +261,7 @@ class Rendering(unittest.TestCase):
             expected = pod_values(name)
             (container,) = pod["spec"]["containers"]
             self.assertEqual(pod["metadata"]["labels"]["owner"], name)
-            self.assertEqual(
-                pod["metadata"]["annotations"]["owner"],
-                expected["podAnnotations"]["owner"],
-            )
+            self.assertEqual(pod["metadata"]["annotations"]["owner"], expected["podAnnotations"]["owner"])
             self.assertEqual(pod["spec"]["affinity"], expected["affinity"])
             self.assertEqual(pod["spec"]["nodeSelector"], {"disk": "ssd"})
             self.assertEqual(container["resources"], expected["resources"])
@@ -337,13 +271,8 @@ class Rendering(unittest.TestCase):
             spec = pods[name]["spec"]
             self.assertEqual(spec["priorityClassName"], "high")
             self.assertEqual(spec["volumes"][-1:], SERVER_VALUES["extraVolumes"])
-            self.assertEqual(
-                spec["containers"][0]["env"][-1:], SERVER_VALUES["extraEnv"]
-            )
-            self.assertEqual(
-                spec["containers"][0]["volumeMounts"][-1:],
-                SERVER_VALUES["extraVolumeMounts"],
-            )
+            self.assertEqual(spec["containers"][0]["env"][-1:], SERVER_VALUES["extraEnv"])
+            self.assertEqual(spec["containers"][0]["volumeMounts"][-1:], SERVER_VALUES["extraVolumeMounts"])
             service = by_key["Service", name]
             fields = service["metadata"] | service["spec"]
             self.assertEqual(fields, fields | SERVER_VALUES["service"])
@@ -355,18 +284,13 @@ class Rendering(unittest.TestCase):
         off = {"enabled": False}
         objects = render({"cluster": {"updateHook": off, "networkPolicy": off}})
         kinds = {document["kind"] for document in objects}
-        self.assertEqual(
-            kinds, {"ConfigMap", "PodDisruptionBudget", "Service", "StatefulSet"}
-        )
+        self.assertEqual(kinds, {"ConfigMap", "PodDisruptionBudget", "Service", "StatefulSet"})
 
     def test_null_removes_fields_of_security_contexts(self) -> None:
         ids = dict.fromkeys(["runAsUser", "runAsGroup", "fsGroup"])
-        for pod in pod_templates(
-            render(EVERYTHING | {"podSecurityContext": ids})
-        ).values():
+        for pod in pod_templates(render(EVERYTHING | {"podSecurityContext": ids})).values():
             self.assertCountEqual(
-                pod["spec"]["securityContext"],
-                ["runAsNonRoot", "fsGroupChangePolicy", "seccompProfile"],
+                pod["spec"]["securityContext"], ["runAsNonRoot", "fsGroupChangePolicy", "seccompProfile"]
             )
         contexts = dict.fromkeys(["podSecurityContext", "securityContext"])
         for pod in pod_templates(render(EVERYTHING | contexts)).values():
@@ -383,25 +307,13 @@ class Rendering(unittest.TestCase):
         chart = self.copy_chart()
         metadata = yaml.safe_load((chart / "Chart.yaml").read_text())
         version = metadata["version"]
-        (chart / "Chart.yaml").write_text(
-            yaml.safe_dump(metadata | {"version": f"{version}+0123456789ab.1"})
-        )
+        (chart / "Chart.yaml").write_text(yaml.safe_dump(metadata | {"version": f"{version}+0123456789ab.1"}))
         values = EVERYTHING | {"image": {"tag": f"1.10@sha256:{'0' * 64}"}}
         objects = render(values, chart=str(chart))
-        expected = [
-            "oarlock",
-            "1.10",
-            "Helm",
-            f"oarlock-{version}_0123456789ab.1",
-            "platform",
-        ]
+        expected = ["oarlock", "1.10", "Helm", f"oarlock-{version}_0123456789ab.1", "platform"]
         for document in objects:
             labels = document["metadata"]["labels"]
-            self.assertEqual(
-                [labels.get(key) for key in [*RECOMMENDED_LABELS, "team"]],
-                expected,
-                document["metadata"],
-            )
+            self.assertEqual([labels.get(key) for key in [*RECOMMENDED_LABELS, "team"]], expected, document["metadata"])
         # A new version of the chart alone restarts no pod.
         self.assertEqual(pod_templates(objects), pod_templates(render(values)))
 
@@ -427,19 +339,13 @@ class Rendering(unittest.TestCase):
         self.create_namespace(namespace)
         # No host matches the node selector, so no pod runs, and a hook would never finish.
         options = f"--namespace {namespace} --no-hooks"
-        run(
-            f"helm install oarlock {released_chart(commit)} {options} --values -",
-            RELEASED_VALUES,
-        )
+        run(f"helm install oarlock {released_chart(commit)} {options} --values -", RELEASED_VALUES)
         self.addCleanup(run, f"helm uninstall oarlock {options}")
         expected = render(RELEASED_VALUES, *CLUSTER_KINDS, namespace=namespace)
         # `--reuse-values` hides the defaults of all values that are new.
         for values in ["--reuse-values", "--values -"]:
             run(f"helm upgrade oarlock {CHART} {options} {values}", RELEASED_VALUES)
-            stored = [
-                run(f"helm get {part} oarlock --namespace {namespace}")
-                for part in ["manifest", "hooks"]
-            ]
+            stored = [run(f"helm get {part} oarlock --namespace {namespace}") for part in ["manifest", "hooks"]]
             documents = yaml.safe_load_all("\n".join(stored))
             self.assertCountEqual(filter(None, documents), expected)
         run(f"helm rollback oarlock 1 {options}")
@@ -447,15 +353,10 @@ class Rendering(unittest.TestCase):
     def test_kubectl_applies_template_with_second_image(self) -> None:
         self.create_namespace("applied")
         for tag in ["1", "2", "2"]:
-            values = {
-                "image": {"tag": tag},
-                "cluster": {"nodeSelector": {"no": "host"}},
-            }
+            values = {"image": {"tag": tag}, "cluster": {"nodeSelector": {"no": "host"}}}
             apply(render(values, namespace="applied"))
         jobs = api("GET", "/apis/batch/v1/namespaces/applied/jobs")["items"]
-        self.assertEqual(
-            [job["spec"]["ttlSecondsAfterFinished"] for job in jobs], [60, 60]
-        )
+        self.assertEqual([job["spec"]["ttlSecondsAfterFinished"] for job in jobs], [60, 60])
 
     def test_invalid_values_are_rejected_by_name(self) -> None:
         for values, expected in [
@@ -465,22 +366,13 @@ class Rendering(unittest.TestCase):
             ({"cluster": {"service": {"type": "Ingress"}}}, "/cluster/service/type"),
             ({"commonLabels": {"app.kubernetes.io/name": "a"}}, "/commonLabels"),
             ({"gate": {"enabled": True}}, "gate.namespaces is empty"),
-            (
-                {"gate": GATE | {"namespaces": {"shop": "prod/"}}},
-                "/gate/namespaces/shop",
-            ),
+            ({"gate": GATE | {"namespaces": {"shop": "prod/"}}}, "/gate/namespaces/shop"),
             ({"gate": GATE | {"namespaces": {"Shop": "prod/shop"}}}, "Shop"),
             ({"gate": GATE, "cluster": {"enabled": False}}, "gate.endpoints"),
             ({"gate": GATE | {"caSecret": "ca"}}, "gate.caSecret"),
             ({"gate": GATE | {"accessTokenSecret": "a"}}, "needs a cluster with TLS"),
-            (
-                {"tls": {"certManager": {"issuerRef": {"name": "ca"}}}},
-                "set tls.certManager.enabled",
-            ),
-            (
-                {"tls": {"existingSecret": "a", "certManager": {"enabled": True}}},
-                "not both",
-            ),
+            ({"tls": {"certManager": {"issuerRef": {"name": "ca"}}}}, "set tls.certManager.enabled"),
+            ({"tls": {"existingSecret": "a", "certManager": {"enabled": True}}}, "not both"),
         ]:
             done = helm(values, "template")
             self.assertNotEqual(done.returncode, 0, values)
@@ -488,36 +380,16 @@ class Rendering(unittest.TestCase):
 
     def test_api_server_accepts_chart_under_restricted_pod_security(self) -> None:
         plane.start()
-        labels = {
-            f"pod-security.kubernetes.io/{it}": "restricted"
-            for it in ["enforce", "warn"]
-        }
-        api(
-            "POST",
-            "/api/v1/namespaces",
-            {"metadata": {"name": "restricted", "labels": labels}},
-        )
+        labels = {f"pod-security.kubernetes.io/{it}": "restricted" for it in ["enforce", "warn"]}
+        api("POST", "/api/v1/namespaces", {"metadata": {"name": "restricted", "labels": labels}})
         eventually(
-            "the default account exists",
-            lambda: api("GET", "/api/v1/namespaces/restricted/serviceaccounts/default"),
+            "the default account exists", lambda: api("GET", "/api/v1/namespaces/restricted/serviceaccounts/default")
         )
-        command = [
-            "kubectl",
-            "apply",
-            "--server-side",
-            "--dry-run=server",
-            "--warnings-as-errors",
-            "--filename",
-            "-",
-        ]
+        command = ["kubectl", "apply", "--server-side", "--dry-run=server", "--warnings-as-errors", "--filename", "-"]
         for values in [{"gate": GATE}, EVERYTHING]:
             objects = render(values, namespace="restricted")
             # Pod Security only warns about workloads, and `--warnings-as-errors` makes that a failure.
             done = subprocess.run(
-                command,
-                input=yaml.safe_dump_all(objects),
-                capture_output=True,
-                text=True,
-                check=False,
+                command, input=yaml.safe_dump_all(objects), capture_output=True, text=True, check=False
             )
             self.assertEqual((done.returncode, done.stderr), (0, ""))

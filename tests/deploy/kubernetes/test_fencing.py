@@ -18,37 +18,16 @@ class Fencing(ShopTest):
         # A restore raises tokens above 2^40. As text, the stale token would sort after this one.
         self.shell(self.apply(workload(token=str(2**40))))
         for options in ["", "--server-side --force-conflicts"]:
-            output = self.shell.fails(
-                self.apply(workload(image="web:0", token="9"), options=options)
-            )
-            self.assertIn(
-                f"{STALE}: oarlock/token is 9, but the object was written with {2**40}",
-                output,
-            )
-        self.assertIn(
-            "removes oarlock/token",
-            self.shell.fails(self.apply(workload(image="web:0"))),
-        )
+            output = self.shell.fails(self.apply(workload(image="web:0", token="9"), options=options))
+            self.assertIn(f"{STALE}: oarlock/token is 9, but the object was written with {2**40}", output)
+        self.assertIn("removes oarlock/token", self.shell.fails(self.apply(workload(image="web:0"))))
         self.assertEqual(self.image(), "web:1")
         self.shell(self.apply(workload(image="web:2", token=str(2**40))))
         self.shell("kubectl --namespace shop scale deployment/web --replicas 2")
 
     def test_malformed_token_is_rejected_by_name(self) -> None:
-        for token in [
-            "",
-            "abc",
-            "-1",
-            "0",
-            "07",
-            "4.2e+06",
-            " 7",
-            "7\n",
-            "9" * 30,
-            "x" * 9000,
-        ]:
-            self.assertIn(
-                "the annotation oarlock/token is ", self.rejection(token), repr(token)
-            )
+        for token in ["", "abc", "-1", "0", "07", "4.2e+06", " 7", "7\n", "9" * 30, "x" * 9000]:
+            self.assertIn("the annotation oarlock/token is ", self.rejection(token), repr(token))
         self.assertIn('is "$OARLOCK_TOKEN", which', self.rejection("$OARLOCK_TOKEN"))
         self.assertEqual(self.rejection(str(2**53 - 1)), "")
         self.assertEqual(self.rejection("abc", namespace="blog"), "")
@@ -63,11 +42,7 @@ class Fencing(ShopTest):
         self.shell(self.apply(workload(token="1")))
 
     def test_kubectl_and_kustomize_recipes_roll_back_under_the_lock(self) -> None:
-        settings = {
-            "apiVersion": "v1",
-            "kind": "Secret",
-            "metadata": {"name": "settings"},
-        }
+        settings = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "settings"}}
         self.write("web.yaml", workload(), settings)
         self.shell(block(FENCING, "kubectl"))
         first = self.token()
@@ -79,10 +54,7 @@ class Fencing(ShopTest):
         self.assertNotIn("annotations", self.web()["spec"]["template"]["metadata"])
         annotate = f"kubectl --namespace shop annotate --overwrite secret/settings oarlock/token={first}"
         self.assertIn(STALE, self.shell.fails(annotate))
-        self.assertIn(
-            STALE,
-            self.shell.fails("kubectl --namespace shop rollout undo deployment/web"),
-        )
+        self.assertIn(STALE, self.shell.fails("kubectl --namespace shop rollout undo deployment/web"))
         self.assertEqual(self.image(), "web:2")
 
         self.shell(block(FENCING, "kubectl"))
@@ -91,9 +63,7 @@ class Fencing(ShopTest):
         latest = self.token()
         eventually(
             "the role `edit` has its rules",
-            lambda: api(
-                "GET", "/apis/rbac.authorization.k8s.io/v1/clusterroles/edit"
-            ).get("rules"),
+            lambda: api("GET", "/apis/rbac.authorization.k8s.io/v1/clusterroles/edit").get("rules"),
         )
         self.shell(block(FENCING, "In an emergency"))
         self.assertEqual(self.image(), "web:2")
@@ -102,7 +72,8 @@ class Fencing(ShopTest):
         # The controller copies a lowered token to the ReplicaSet, which must not stall it.
         self.wait_for_rollout()
         self.shell(
-            f"kubectl --as anna --as-group oarlock:override -n shop annotate --overwrite deployment/web oarlock/token={first}"
+            f"kubectl --as anna --as-group oarlock:override -n shop "
+            f"annotate --overwrite deployment/web oarlock/token={first}"
         )
         self.wait_for_rollout()
 

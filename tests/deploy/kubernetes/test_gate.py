@@ -12,8 +12,9 @@ import urllib.request
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-import plane
 import yaml
+
+import plane
 from plane import DIRECT, LAB, SERVER, TOKEN, api
 from shell import block
 from shop import FREEZES, Gate, ShopTest, workload
@@ -52,24 +53,17 @@ class ProxyHandler(BaseHTTPRequestHandler):
         if is_delayed:
             self.server.is_delaying.set()
             self.server.is_open.wait()
-        headers = {
-            "Authorization": f"Bearer {TOKEN}",
-            "Content-Type": self.headers["Content-Type"],
-        }
+        headers = {"Authorization": f"Bearer {TOKEN}", "Content-Type": self.headers["Content-Type"]}
         try:
             response = DIRECT.open(
-                urllib.request.Request(
-                    SERVER + self.path, body or None, headers, method=self.command
-                )
+                urllib.request.Request(SERVER + self.path, body or None, headers, method=self.command)
             )
         except urllib.error.HTTPError as error:
             response = error
         if is_delayed:
             self.server.delayed_statuses.put(response.status)
         with response, contextlib.suppress(OSError):
-            self.wfile.write(
-                b"HTTP/1.0 %d -\r\n\r\n%s" % (response.status, response.read())
-            )
+            self.wfile.write(b"HTTP/1.0 %d -\r\n\r\n%s" % (response.status, response.read()))
 
     do_GET = do_PATCH = forward
 
@@ -79,35 +73,14 @@ class GateTest(ShopTest):
         super().setUp()
         self.addCleanup(self.thaw_all)
 
-    def freeze(
-        self, name: str = "prod/", *options: str, reason: str = "migration"
-    ) -> None:
-        self.oarlock(
-            "freeze",
-            name,
-            "--owner",
-            "anna",
-            "--reason",
-            reason,
-            "--for",
-            "1h",
-            *options,
-        )
+    def freeze(self, name: str = "prod/", *options: str, reason: str = "migration") -> None:
+        self.oarlock("freeze", name, "--owner", "anna", "--reason", reason, "--for", "1h", *options)
 
-    def mark_frozen(
-        self, message: str | None = MESSAGE, holder: str | None = None
-    ) -> None:
+    def mark_frozen(self, message: str | None = MESSAGE, holder: str | None = None) -> None:
         """Writes the annotations of a gate, for tests of the policy alone. `None` thaws."""
         annotations = {"oarlock/frozen": message, "oarlock/pass": holder}
-        api(
-            "PATCH",
-            "/api/v1/namespaces/shop",
-            {"metadata": {"annotations": annotations}},
-        )
-        eventually(
-            "the policy has the new state",
-            lambda: bool(self.rejection()) == bool(message),
-        )
+        api("PATCH", "/api/v1/namespaces/shop", {"metadata": {"annotations": annotations}})
+        eventually("the policy has the new state", lambda: bool(self.rejection()) == bool(message))
 
     def thaw_all(self) -> None:
         self.oarlock.heal()
@@ -116,9 +89,7 @@ class GateTest(ShopTest):
             self.oarlock("thaw", name, "--reason", "test")
 
     def acquire(self, lock: str, *options: str) -> dict:
-        return json.loads(
-            self.oarlock("acquire", lock, "--ttl", "1h", "--output", "json", *options)
-        )
+        return json.loads(self.oarlock("acquire", lock, "--ttl", "1h", "--output", "json", *options))
 
 
 class Freezes(GateTest):
@@ -138,29 +109,20 @@ class Freezes(GateTest):
         changed = [workload(kind, "web:2") for kind in KINDS]
         for command, count in [
             (self.apply(*changed), len(KINDS)),
-            (
-                self.apply(*changed, options="--server-side --force-conflicts"),
-                len(KINDS),
-            ),
+            (self.apply(*changed, options="--server-side --force-conflicts"), len(KINDS)),
             ("kubectl delete --namespace shop --filename applied.yaml", len(KINDS)),
             ("kubectl --namespace shop set image deployment/web web=web:4", 1),
             (
-                "helm upgrade --install web ./chart -n shop --take-ownership --server-side=false --set oarlockToken=1,image=web:5",
+                "helm upgrade --install web ./chart -n shop --take-ownership --server-side=false "
+                "--set oarlockToken=1,image=web:5",
                 1,
             ),
         ]:
-            self.assertGreaterEqual(
-                self.shell.fails(command).count(MESSAGE), count, command
-            )
+            self.assertGreaterEqual(self.shell.fails(command).count(MESSAGE), count, command)
         self.assertIn(MESSAGE, self.rejection(token=""))
         self.assertEqual(self.rejection(namespace="blog"), "")
         eventually("the metric is set", lambda: gate.metric("frozen") == 1)
-        subprocess.run(
-            ["promtool", "check", "metrics"],
-            input=gate.request("/metrics")[1],
-            text=True,
-            check=True,
-        )
+        subprocess.run(["promtool", "check", "metrics"], input=gate.request("/metrics")[1], text=True, check=True)
         self.assertEqual(gate.request("/gate/blog", CANARY)[0], 404)
 
         self.thaw_all()
@@ -222,15 +184,11 @@ class Freezes(GateTest):
         self.shell(block(FREEZES, "Deploy during a freeze"))
         self.assertEqual(self.image(), "web:2")
         emergency = "--as anna --as-group oarlock:override --as-group system:masters"
-        self.shell(
-            f"kubectl {emergency} --namespace shop set image deployment/web web=web:3"
-        )
+        self.shell(f"kubectl {emergency} --namespace shop set image deployment/web web=web:3")
 
     def test_every_holder_of_a_shared_lock_continues(self) -> None:
         self.start_gate("shop=prod/shared")
-        tokens = [
-            str(self.acquire("prod/shared", "--shared")["token"]) for _ in range(12)
-        ]
+        tokens = [str(self.acquire("prod/shared", "--shared")["token"]) for _ in range(12)]
         self.freeze()
         self.wait_until_frozen()
         self.assertEqual([it for it in tokens if self.rejection(it)], [])
@@ -254,29 +212,16 @@ class Freezes(GateTest):
     def test_exception_and_other_locks_of_a_namespace_apply(self) -> None:
         self.start_gate("shop=prod/shop/web", "shop=prod/shop/api", "blog=prod/blog")
         self.freeze("/", "--except", "prod/shop/")
-        eventually(
-            "blog is frozen", lambda: "/ is frozen" in self.rejection(namespace="blog")
-        )
+        eventually("blog is frozen", lambda: "/ is frozen" in self.rejection(namespace="blog"))
         self.assertEqual(self.rejection(), "")
         self.freeze("prod/shop/api")
         self.wait_until_frozen("prod/shop/api is frozen")
         token = str(self.acquire("prod/shop/web")["token"])
-        eventually(
-            "the holder of the other lock passes", lambda: not self.rejection(token)
-        )
+        eventually("the holder of the other lock passes", lambda: not self.rejection(token))
 
     def test_scheduled_freeze_starts_and_ends(self) -> None:
         self.start_gate()
-        self.oarlock(
-            "freeze",
-            "prod/",
-            "--from",
-            moment(3),
-            "--until",
-            moment(3600),
-            "--reason",
-            "planned",
-        )
+        self.oarlock("freeze", "prod/", "--from", moment(3), "--until", moment(3600), "--reason", "planned")
         self.wait_until_frozen("planned")
         self.thaw_all()
         self.wait_until_open()
@@ -288,9 +233,7 @@ class Freezes(GateTest):
     def test_any_reason_is_one_line_in_the_rejection(self) -> None:
         self.start_gate()
         self.freeze(reason='say "no"\r\nit\'s {{ .x }} \\ $(id) %s')
-        self.wait_until_frozen(
-            'prod/ is frozen by anna: say "no" it\'s {{ .x }} \\ $(id) %s ('
-        )
+        self.wait_until_frozen('prod/ is frozen by anna: say "no" it\'s {{ .x }} \\ $(id) %s (')
         self.oarlock("freeze", "prod/", "--edit", "--reason", "x" * 1000)
         self.wait_until_frozen("x" * 1000)
         for _ in range(4):
@@ -298,21 +241,12 @@ class Freezes(GateTest):
         self.wait_until_frozen("; and 3 more")
 
     def test_argo_rollouts_request_lists_the_freezes(self) -> None:
-        template = yaml.safe_load(
-            Path("docs/recipes/kubernetes/argo-rollouts.yaml").read_text()
-        )
+        template = yaml.safe_load(Path("docs/recipes/kubernetes/argo-rollouts.yaml").read_text())
         web = template["spec"]["metrics"][0]["provider"]["web"]
-        url = web["url"].replace(
-            "https://oarlock.locks.svc:7400", f"http://{self.oarlock.node(1).endpoint}"
-        )
+        url = web["url"].replace("https://oarlock.locks.svc:7400", f"http://{self.oarlock.node(1).endpoint}")
         token = self.oarlock.gate_file.read_text().strip()
-        headers = {
-            it["key"]: it["value"].replace("{{args.access-token}}", token)
-            for it in web["headers"]
-        }
-        request = urllib.request.Request(
-            url.replace("{{args.lock}}", "prod/shop"), headers=headers
-        )
+        headers = {it["key"]: it["value"].replace("{{args.access-token}}", token) for it in web["headers"]}
+        request = urllib.request.Request(url.replace("{{args.lock}}", "prod/shop"), headers=headers)
 
         def result() -> list:
             with DIRECT.open(request) as response:
@@ -330,13 +264,7 @@ class Faults(GateTest):
         self.assertEqual(gate.process.wait(), 2)
         lines = gate.log.read_text().splitlines()[1:]
         for line, expected in zip(
-            lines,
-            [
-                "inspect:stage/web",
-                "get the namespace default",
-                "patch the namespace default",
-            ],
-            strict=True,
+            lines, ["inspect:stage/web", "get the namespace default", "patch the namespace default"], strict=True
         ):
             self.assertIn(expected, line)
 
@@ -349,19 +277,14 @@ class Faults(GateTest):
         self.assertIn(MESSAGE, self.rejection())
         self.shell(block(FREEZES, "If the gate or oarlock is down"))
         self.wait_until_open()
-        self.assertIn(
-            "shop is not frozen", self.shell("OARLOCK_TOKEN=1 wait-for-gate shop")
-        )
+        self.assertIn("shop is not frozen", self.shell("OARLOCK_TOKEN=1 wait-for-gate shop"))
         self.freeze()
         self.start_gate()
         self.wait_until_frozen()
         self.shell(block(FREEZES, "If the gate or oarlock is down"))
         eventually(
             "the gate restores the annotation",
-            lambda: (
-                "oarlock/frozen"
-                in api("GET", "/api/v1/namespaces/shop")["metadata"]["annotations"]
-            ),
+            lambda: "oarlock/frozen" in api("GET", "/api/v1/namespaces/shop")["metadata"]["annotations"],
         )
 
     def test_slower_of_two_gates_cannot_undo_a_freeze(self) -> None:
@@ -417,23 +340,17 @@ class Faults(GateTest):
         gate = self.start_gate("shop=prod/shop", "blog=prod/blog")
         api("POST", "/apis/apps/v1/namespaces/blog/deployments", workload())
         self.freeze()
-        eventually(
-            "blog is frozen", lambda: MESSAGE in self.rejection(namespace="blog")
-        )
+        eventually("blog is frozen", lambda: MESSAGE in self.rejection(namespace="blog"))
         plane.delete_namespace("blog")
         gate.kill()
         self.start_gate("shop=prod/shop", "blog=prod/blog").wait_for_log("404")
         api("POST", "/api/v1/namespaces", {"metadata": {"name": "blog"}})
-        eventually(
-            "blog is frozen again", lambda: MESSAGE in self.rejection(namespace="blog")
-        )
+        eventually("blog is frozen again", lambda: MESSAGE in self.rejection(namespace="blog"))
 
 
 class Alerts(unittest.TestCase):
     def test_alerts_fire_only_if_no_replica_works(self) -> None:
-        rules = yaml.safe_load(
-            Path("cluster/kubernetes/gate/monitoring/rules.yaml").read_text()
-        )
+        rules = yaml.safe_load(Path("cluster/kubernetes/gate/monitoring/rules.yaml").read_text())
         (LAB / "gate-rules.json").write_text(json.dumps(rules["spec"]))
 
         def replica(cluster: str, number: int, state: str) -> list[dict]:
@@ -467,30 +384,13 @@ class Alerts(unittest.TestCase):
             (["down", "down"], "OarlockGateDown"),
             (["deleted", "deleted"], "OarlockGateDown"),
         ]:
-            series = (
-                replica("us", 0, "works")
-                + replica("eu", 0, states[0])
-                + replica("eu", 1, states[1])
-            )
-            firing = (
-                [{"labels": f'{{alertname="{alert}",cluster="eu"}}', "value": 1}]
-                if alert
-                else []
-            )
+            series = replica("us", 0, "works") + replica("eu", 0, states[0]) + replica("eu", 1, states[1])
+            firing = [{"labels": f'{{alertname="{alert}",cluster="eu"}}', "value": 1}] if alert else []
             query = 'count by (alertname, cluster) (ALERTS{alertstate="firing"})'
             check = {"expr": query, "eval_time": "10m", "exp_samples": firing}
-            tests.append(
-                {"interval": "1m", "input_series": series, "promql_expr_test": [check]}
-            )
-        (LAB / "gate-tests.json").write_text(
-            json.dumps({"rule_files": ["gate-rules.json"], "tests": tests})
-        )
-        subprocess.run(
-            ["promtool", "test", "rules", "gate-tests.json"],
-            cwd=LAB,
-            check=True,
-            stdout=subprocess.DEVNULL,
-        )
+            tests.append({"interval": "1m", "input_series": series, "promql_expr_test": [check]})
+        (LAB / "gate-tests.json").write_text(json.dumps({"rule_files": ["gate-rules.json"], "tests": tests}))
+        subprocess.run(["promtool", "test", "rules", "gate-tests.json"], cwd=LAB, check=True, stdout=subprocess.DEVNULL)
         runbooks = Path("docs/operations/runbooks.md").read_text()
         for rule in rules["spec"]["groups"][0]["rules"]:
             self.assertIn(f"\n## {rule['alert']}\n", runbooks)

@@ -64,10 +64,7 @@ class Proxy(ThreadingHTTPServer):
 
     def finish_request(self, request: object, client_address: tuple[str, int]) -> None:
         assert isinstance(request, socket.socket)
-        with (
-            contextlib.suppress(OSError),
-            self.context.wrap_socket(request, server_side=True) as connection,
-        ):
+        with contextlib.suppress(OSError), self.context.wrap_socket(request, server_side=True) as connection:
             self.connections.append(connection)
             ProxyHandler(connection, client_address, self)
 
@@ -97,21 +94,14 @@ class ProxyHandler(BaseHTTPRequestHandler):
         with proxy.lock:
             proxy.requests.append((time.monotonic(), f"{self.command} {self.path}"))
             if proxy.retry_after_s and "/namespaces/" in self.path:
-                self.respond(
-                    429, b"slow down", f"Retry-After: {proxy.retry_after_s}\r\n"
-                )
+                self.respond(429, b"slow down", f"Retry-After: {proxy.retry_after_s}\r\n")
                 proxy.retry_after_s = None
                 proxy.throttled_at = proxy.requests[-1][0]
                 return
             proxy.active += 1
             proxy.active_max = max(proxy.active_max, proxy.active)
-        headers = {
-            "Authorization": f"Bearer {TOKEN}",
-            "Content-Type": self.headers["Content-Type"],
-        }
-        request = urllib.request.Request(
-            SERVER + self.path, body or None, headers, method=self.command
-        )
+        headers = {"Authorization": f"Bearer {TOKEN}", "Content-Type": self.headers["Content-Type"]}
+        request = urllib.request.Request(SERVER + self.path, body or None, headers, method=self.command)
         try:
             response = DIRECT.open(request)
         except urllib.error.HTTPError as error:
@@ -136,12 +126,7 @@ class ProxyTest(test_gate.GateTest):
         self.addCleanup(self.proxy.shutdown)
 
     def start_gate(self, *mappings: str) -> Gate:
-        gate = Gate(
-            "shop=prod/shop",
-            *mappings,
-            api_url=self.proxy.url,
-            ca_file=self.proxy.ca_file,
-        )
+        gate = Gate("shop=prod/shop", *mappings, api_url=self.proxy.url, ca_file=self.proxy.ca_file)
         self.addCleanup(gate.kill)
         gate.wait_until_ready()
         return gate
@@ -169,19 +154,13 @@ class Requests(ProxyTest):
         self.wait_until_frozen()
         assert self.proxy.throttled_at
         resume_at = self.proxy.throttled_at + 4
-        early = [
-            line for at, line in self.proxy.requests if received_at < at < resume_at
-        ]
+        early = [line for at, line in self.proxy.requests if received_at < at < resume_at]
         # The other namespace and the check of the policies may each have had a request under way.
         self.assertLessEqual(len(early), 2, early)
         self.assertGreater(time.monotonic(), resume_at)
 
     def test_proxy_variable_is_ignored(self) -> None:
-        variables = {
-            "HTTPS_PROXY": "http://127.0.0.1:9",
-            "NO_PROXY": "",
-            "no_proxy": "",
-        }
+        variables = {"HTTPS_PROXY": "http://127.0.0.1:9", "NO_PROXY": "", "no_proxy": ""}
         with mock.patch.dict(os.environ, variables):
             gate = Gate("shop=prod/shop")
         self.addCleanup(gate.kill)
@@ -218,14 +197,10 @@ class Recovery(ProxyTest):
 
 class Protection(test_gate.GateTest):
     @contextlib.contextmanager
-    def changed(
-        self, path: str, edit: Callable[[dict], object] | None
-    ) -> Iterator[None]:
+    def changed(self, path: str, edit: Callable[[dict], object] | None) -> Iterator[None]:
         """Edits an object, or without `edit` deletes it, and restores it afterwards."""
         original = api("GET", path)
-        original["metadata"] = {
-            key: original["metadata"][key] for key in ["name", "labels", "annotations"]
-        }
+        original["metadata"] = {key: original["metadata"][key] for key in ["name", "labels", "annotations"]}
         if edit:
             edited = api("GET", path)
             edit(edited)
@@ -256,20 +231,15 @@ class Protection(test_gate.GateTest):
         api("PATCH", "/api/v1/namespaces/shop", fencing)
         gate = self.start_gate("shop=prod/shop", "blog=prod/blog")
         self.wait_for_metric(gate, shop=1, blog=1)
-        with (
-            self.changed(f"{POLICIES}/oarlock-fencing", None),
-            self.changed(f"{BINDINGS}/oarlock-fencing", None),
-        ):
+        with self.changed(f"{POLICIES}/oarlock-fencing", None), self.changed(f"{BINDINGS}/oarlock-fencing", None):
             for kind in ["Policy", "PolicyBinding"]:
                 gate.wait_for_log(
-                    "namespace shop is not protected: "
-                    f"the ValidatingAdmission{kind} oarlock-fencing does not exist"
+                    f"namespace shop is not protected: the ValidatingAdmission{kind} oarlock-fencing does not exist"
                 )
             self.wait_for_metric(gate, shop=0, blog=1)
         with self.changed(f"{POLICIES}/oarlock-freeze", None):
             gate.wait_for_log(
-                "namespaces blog, shop are not protected: "
-                "the ValidatingAdmissionPolicy oarlock-freeze does not exist"
+                "namespaces blog, shop are not protected: the ValidatingAdmissionPolicy oarlock-freeze does not exist"
             )
             self.wait_for_metric(gate, shop=0, blog=0)
             self.assertEqual(gate.request("/readyz")[0], 200)
@@ -312,7 +282,4 @@ class Protection(test_gate.GateTest):
 
     def wait_for_poll(self, gate: Gate) -> None:
         synced_at = gate.metric("last_sync_timestamp_seconds")
-        eventually(
-            "the gate has polled",
-            lambda: gate.metric("last_sync_timestamp_seconds") > synced_at,
-        )
+        eventually("the gate has polled", lambda: gate.metric("last_sync_timestamp_seconds") > synced_at)

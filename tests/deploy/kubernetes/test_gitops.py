@@ -30,9 +30,7 @@ class GitOps(GateTest):
         self.shell(block(FENCING, "Install"))
         eventually("fencing is in force", lambda: self.rejection("x"))
 
-    def assert_rejected(
-        self, tool: Flux | ArgoCD, objects: list[dict], text: str
-    ) -> None:
+    def assert_rejected(self, tool: Flux | ArgoCD, objects: list[dict], text: str) -> None:
         with self.assertRaises(SyncFailed) as failure:
             tool.sync(objects)
         self.assertIn(text, str(failure.exception))
@@ -51,11 +49,7 @@ class GitOps(GateTest):
                 self.clear_namespaces()
                 # Replacing a claim would also replace its finalizer.
                 old, new = (
-                    [
-                        thing
-                        for thing in release(port)
-                        if thing["kind"] != "PersistentVolumeClaim"
-                    ]
+                    [thing for thing in release(port) if thing["kind"] != "PersistentVolumeClaim"]
                     for port in (8080, 9090)
                 )
                 tool.sync(old)
@@ -84,12 +78,7 @@ class GitOps(GateTest):
 
     def test_freeze_rejects_hook_job_and_pruning_of_the_namespace(self) -> None:
         pod = workload("CronJob")["spec"]["jobTemplate"]["spec"]
-        hook = {
-            "apiVersion": "batch/v1",
-            "kind": "Job",
-            "metadata": {"name": "migrate"},
-            "spec": pod,
-        }
+        hook = {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "migrate"}, "spec": pod}
         flux = Flux()
         flux.sync([NAMESPACE])
         self.mark_frozen()
@@ -99,9 +88,7 @@ class GitOps(GateTest):
         # A replacement must not delete a Job that it cannot create again.
         self.shell(self.apply(hook))
         self.assert_rejected(ArgoCD("Replace", "Force"), [hook], MESSAGE)
-        self.shell(
-            "kubectl --namespace shop label job/migrate kustomize.toolkit.fluxcd.io/name=shop"
-        )
+        self.shell("kubectl --namespace shop label job/migrate kustomize.toolkit.fluxcd.io/name=shop")
         tenant = Flux(force=True, account="system:serviceaccount:shop:deployer")
         changed = json.loads(json.dumps(hook).replace("web:1", "web:2"))
         self.assert_rejected(tenant, [changed], MESSAGE)
@@ -117,24 +104,15 @@ class GitOps(GateTest):
         self.assert_rejected(argo, [release(8080)[0], *release(9090)[1:]], MESSAGE)
         self.assertEqual(running(release(8080)), before)
 
-    def test_forced_sync_cannot_delete_a_workload_with_the_token_of_a_holder(
-        self,
-    ) -> None:
+    def test_forced_sync_cannot_delete_a_workload_with_the_token_of_a_holder(self) -> None:
         Flux().sync([workload()])
         self.mark_frozen(holder="7")
-        self.shell(
-            "kubectl --namespace shop annotate --field-manager=oarlock deployment/web oarlock/token=7"
-        )
+        self.shell("kubectl --namespace shop annotate --field-manager=oarlock deployment/web oarlock/token=7")
         before = running([workload()])
         # The selector is immutable, so both tools would delete the Deployment and create it again.
         changed = workload() | {"spec": workload("StatefulSet")["spec"]}
         tenant = Flux(force=True, account="system:serviceaccount:shop:deployer")
-        for tool in [
-            Flux(force=True),
-            tenant,
-            ArgoCD("Force"),
-            ArgoCD("Replace", "Force"),
-        ]:
+        for tool in [Flux(force=True), tenant, ArgoCD("Force"), ArgoCD("Replace", "Force")]:
             self.assert_rejected(tool, [changed], MESSAGE)
             self.assertEqual(running([workload()]), before)
 
@@ -166,15 +144,11 @@ class GitOps(GateTest):
             kubectl --namespace shop {account} delete deployment/web""")
         self.assertEqual(self.web(), {})
 
-    def test_flux_does_not_take_the_reason_of_a_freeze_for_an_immutable_field(
-        self,
-    ) -> None:
+    def test_flux_does_not_take_the_reason_of_a_freeze_for_an_immutable_field(self) -> None:
         flux = Flux(force=True)
         flux.sync([workload()])
         self.mark_frozen("the schema is immutable")
-        self.assert_rejected(
-            flux, [workload(image="web:2")], "only a holder of the lock can deploy"
-        )
+        self.assert_rejected(flux, [workload(image="web:2")], "only a holder of the lock can deploy")
 
     def test_sync_continues_after_a_hotfix_in_a_fenced_namespace(self) -> None:
         # The hotfix needs a field manager of its own. Flux removes the fields that kubectl wrote under
@@ -217,12 +191,8 @@ class GitOps(GateTest):
         self.shell(block(FREEZES, STRICT))
         self.start_gate()
         Flux().sync([NAMESPACE])
-        self.assertLessEqual(
-            {"oarlock/fencing", "oarlock/strict", "oarlock/gated"}, labels()
-        )
-        self.assert_rejected(
-            ArgoCD("Replace"), [NAMESPACE], "removes the label oarlock/fencing"
-        )
+        self.assertLessEqual({"oarlock/fencing", "oarlock/strict", "oarlock/gated"}, labels())
+        self.assert_rejected(ArgoCD("Replace"), [NAMESPACE], "removes the label oarlock/fencing")
 
         # Without the guide's field manager, Flux takes the label for a change that it must undo.
         self.shell("""kubectl label namespace shop oarlock/fencing-

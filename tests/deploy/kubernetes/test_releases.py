@@ -6,8 +6,9 @@ import shutil
 import unittest
 from pathlib import Path
 
-import plane
 import yaml
+
+import plane
 from plane import Rejected, api
 from shell import block
 from shop import FENCING, FREEZES, core_object, path_of, release, running, workload
@@ -64,12 +65,7 @@ class Kubectl(GateTest):
                 protected = OLD[1:] if install == "create" else OLD
                 before = running(protected)
                 self.mark_frozen()
-                for options in [
-                    "",
-                    "--force",
-                    prune,
-                    "--server-side --force-conflicts",
-                ]:
+                for options in ["", "--force", prune, "--server-side --force-conflicts"]:
                     output = self.shell.fails(self.apply(*NEW, options=options))
                     self.assertIn(MESSAGE, output)
                 self.assertIn(MESSAGE, self.shell.fails(self.replace(*protected)))
@@ -115,9 +111,7 @@ class Kubectl(GateTest):
         self.shell(self.apply(OLD[0]))
         self.mark_frozen()
         patch = json.dumps({"data": {"PORT": "1"}})
-        self.shell(
-            f"kubectl --namespace shop patch configmap/settings-8080 --patch '{patch}'"
-        )
+        self.shell(f"kubectl --namespace shop patch configmap/settings-8080 --patch '{patch}'")
         self.assertIn(MESSAGE, self.shell.fails(self.apply(OLD[0])))
 
     def test_freeze_allows_a_controller_that_applies_only_the_status(self) -> None:
@@ -140,15 +134,9 @@ class Kubectl(GateTest):
             },
         )
         headers = {"Content-Type": "application/apply-patch+yaml"}
-        api(
-            "PATCH", f"{path_of(service)}/status?fieldManager=operator", status, headers
-        )
+        api("PATCH", f"{path_of(service)}/status?fieldManager=operator", status, headers)
         self.mark_frozen()
-        api(
-            "PATCH",
-            f"{path_of(service)}?fieldManager=operator",
-            {"spec": {"selector": {"app": "next"}}},
-        )
+        api("PATCH", f"{path_of(service)}?fieldManager=operator", {"spec": {"selector": {"app": "next"}}})
         api("DELETE", path_of(service))
         self.assertEqual(api("GET", path_of(service)), {})
 
@@ -157,22 +145,14 @@ class Kubectl(GateTest):
         self.mark_frozen(holder="7")
         self.shell("kubectl --namespace shop annotate deployment/web oarlock/token=7")
         changed_selector = workload() | {"spec": workload("StatefulSet")["spec"]}
-        self.assertIn(
-            MESSAGE, self.shell.fails(self.apply(changed_selector, options="--force"))
-        )
+        self.assertIn(MESSAGE, self.shell.fails(self.apply(changed_selector, options="--force")))
         self.assertEqual(self.image(), "web:1")
         self.shell(self.replace(workload(image="web:2")))
         self.assertEqual(self.image(), "web:2")
 
     def test_freeze_allows_certificate_renewal_and_garbage_collection(self) -> None:
-        large = core_object(
-            "ConfigMap", "large", data={f"key-{n}": "x" * 200 for n in range(4000)}
-        )
-        self.shell(
-            self.apply(
-                *OLD, core_object("Secret", "tls"), large, options="--server-side"
-            )
-        )
+        large = core_object("ConfigMap", "large", data={f"key-{n}": "x" * 200 for n in range(4000)})
+        self.shell(self.apply(*OLD, core_object("Secret", "tls"), large, options="--server-side"))
         self.shell("kubectl --namespace shop create secret generic owner")
         owner = api("GET", "/api/v1/namespaces/shop/secrets/owner")["metadata"]
         owned = core_object("ConfigMap", "owned")
@@ -187,14 +167,8 @@ class Kubectl(GateTest):
         self.shell("""kubectl --namespace shop autoscale deployment/web --max 3
             kubectl --namespace shop patch configmap/settings-8080 --patch '{"data": {"DEBUG": "1"}}'
             kubectl --namespace shop delete secret/owner""")
-        self.addCleanup(
-            api,
-            "DELETE",
-            "/apis/autoscaling/v2/namespaces/shop/horizontalpodautoscalers/web",
-        )
-        eventually(
-            "the owned object is collected", lambda: not api("GET", path_of(owned))
-        )
+        self.addCleanup(api, "DELETE", "/apis/autoscaling/v2/namespaces/shop/horizontalpodautoscalers/web")
+        eventually("the owned object is collected", lambda: not api("GET", path_of(owned)))
 
     def test_freeze_rejects_leaving_the_strategy_on_delete(self) -> None:
         def workloads(strategy: str) -> list[dict]:
@@ -217,21 +191,10 @@ class Kubectl(GateTest):
             self.addCleanup(api, "DELETE", path_of(thing))
             self.addCleanup(self.mark_frozen, None)
             self.mark_frozen()
-            for fields in [
-                {},
-                {"spec": {}},
-                {"spec": {"template": [1]}, "data": "text"},
-            ]:
+            for fields in [{}, {"spec": {}}, {"spec": {"template": [1]}, "data": "text"}]:
                 try:
-                    path = (
-                        f"{path_of(thing)}?fieldManager=kubectl&force=true&dryRun=All"
-                    )
-                    api(
-                        "PATCH",
-                        path,
-                        thing | fields,
-                        {"Content-Type": "application/apply-patch+yaml"},
-                    )
+                    path = f"{path_of(thing)}?fieldManager=kubectl&force=true&dryRun=All"
+                    api("PATCH", path, thing | fields, {"Content-Type": "application/apply-patch+yaml"})
                 except Rejected as error:
                     self.assertEqual(error.code, 403, error)
 
@@ -246,11 +209,7 @@ class Kubectl(GateTest):
         self.start_gate()
         self.write("web.yaml", workload())
         example = block(FREEZES, "Deploy during a freeze")
-        self.shell(
-            example.replace(
-                '--override "fix for INC-42"', "--freeze prod/ --reason migration"
-            )
-        )
+        self.shell(example.replace('--override "fix for INC-42"', "--freeze prod/ --reason migration"))
         self.assertEqual(self.image(), "web:1")
 
 
@@ -262,16 +221,11 @@ class Helm4(GateTest):
 
     def helm(self, command: str, objects: list[dict] | None = None) -> str:
         """Returns a command for the release `web`."""
-        self.write(
-            "objects/Chart.yaml",
-            {"apiVersion": "v2", "name": "web", "version": "1.0.0"},
-        )
+        self.write("objects/Chart.yaml", {"apiVersion": "v2", "name": "web", "version": "1.0.0"})
         self.write("objects/values.yaml", {"objects": objects})
         templates = self.directory / "objects/templates"
         templates.mkdir(exist_ok=True)
-        (templates / "all.yaml").write_text(
-            "{{ range .Values.objects }}\n---\n{{ toYaml . }}\n{{ end }}"
-        )
+        (templates / "all.yaml").write_text("{{ range .Values.objects }}\n---\n{{ toYaml . }}\n{{ end }}")
         return f"{self.program()} {command} --namespace shop"
 
     def upgrade(self, objects: list[dict], options: str = "") -> str:
@@ -286,11 +240,7 @@ class Helm4(GateTest):
         self.shell(self.upgrade(OLD))
         before = running(OLD)
         self.mark_frozen()
-        for objects, options in [
-            (NEW, ""),
-            (NEW, "--atomic --cleanup-on-fail"),
-            (OLD[:1], ""),
-        ]:
+        for objects, options in [(NEW, ""), (NEW, "--atomic --cleanup-on-fail"), (OLD[:1], "")]:
             self.assertIn(MESSAGE, self.shell.fails(self.upgrade(objects, options)))
         self.assertIn(MESSAGE, self.shell.fails(self.helm("rollback web 1")))
         self.shell.fails(self.helm("uninstall web"))
@@ -305,12 +255,7 @@ class Helm4(GateTest):
     def test_freeze_that_starts_during_a_hook_leaves_the_running_release(self) -> None:
         pod = workload("CronJob")["spec"]["jobTemplate"]["spec"]
         metadata = {"name": "migrate", "annotations": {"helm.sh/hook": "pre-upgrade"}}
-        hook = {
-            "apiVersion": "batch/v1",
-            "kind": "Job",
-            "metadata": metadata,
-            "spec": pod,
-        }
+        hook = {"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": pod}
         self.shell(self.upgrade(OLD))
         before = running(OLD)
         self.shell(f"{self.upgrade([*NEW, hook])} & upgrade=$!")
@@ -399,20 +344,14 @@ class Helm4(GateTest):
     def test_stale_release_and_rollback_change_nothing(self) -> None:
         self.shell(block(FENCING, "Install"))
         eventually("fencing is in force", lambda: self.rejection("x"))
-        self.shell(
-            self.upgrade(
-                [*NEW[:-1], release(9090, "41")[-1]], "--labels oarlock/token=41"
-            )
-        )
+        self.shell(self.upgrade([*NEW[:-1], release(9090, "41")[-1]], "--labels oarlock/token=41"))
         self.shell(self.upgrade(release(8080, "42"), "--labels oarlock/token=42"))
         before = running(OLD)
 
         self.assertIn(STALE, self.shell.fails(self.helm("rollback web 1")))
         self.assertEqual(self.statuses(), ["superseded", "deployed"])
         for options in ["", "--atomic --cleanup-on-fail", self.replacing_options()]:
-            stale = self.upgrade(
-                release(9090, "41"), f"--labels oarlock/token=41 {options}"
-            )
+            stale = self.upgrade(release(9090, "41"), f"--labels oarlock/token=41 {options}")
             self.assertIn(STALE, self.shell.fails(stale))
             self.assertEqual(running(OLD), before)
 

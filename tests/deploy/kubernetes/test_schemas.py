@@ -25,9 +25,7 @@ def validate(document: dict) -> None:
         return
     for version in VERSIONS:
         with contextlib.redirect_stdout(io.StringIO()):
-            assert (
-                kubernetes_validate.validate(document, version, strict=True) == version
-            )
+            assert kubernetes_validate.validate(document, version, strict=True) == version
 
 
 class Schemas(unittest.TestCase):
@@ -36,16 +34,11 @@ class Schemas(unittest.TestCase):
         components.sort(key=lambda name: name == "tls")
         directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
         shutil.copytree(BASE, directory / "base")
-        (directory / "rules.yaml").write_bytes(
-            subprocess.check_output(BASE / "monitoring/rules")
-        )
+        (directory / "rules.yaml").write_bytes(subprocess.check_output(BASE / "monitoring/rules"))
         documents = {}
         for count in range(len(components) + 1):
             for chosen in itertools.combinations(components, count):
-                overlay = {
-                    "resources": ["base", "rules.yaml"],
-                    "components": [f"base/{name}" for name in chosen],
-                }
+                overlay = {"resources": ["base", "rules.yaml"], "components": [f"base/{name}" for name in chosen]}
                 (directory / "kustomization.yaml").write_text(json.dumps(overlay))
                 built = subprocess.check_output(["kubectl", "kustomize", directory])
                 documents |= {json.dumps(it): it for it in yaml.safe_load_all(built)}
@@ -55,8 +48,6 @@ class Schemas(unittest.TestCase):
             validate(document)
         for document in by_kind.values():
             with self.assertRaises((ValueError, kubernetes_validate.ValidationError)):
-                validate(
-                    document | {"spec": document.get("spec", {}) | {"misspelt": 1}}
-                )
+                validate(document | {"spec": document.get("spec", {}) | {"misspelt": 1}})
         alerts = yaml.safe_load(Path("cluster/alerts.yml").read_text())
         self.assertEqual(by_kind["PrometheusRule"]["spec"], alerts)

@@ -40,17 +40,13 @@ class Host:
     def download(self, packages: str) -> None:
         """Fills apt's cache before the host boots, because a booted host cannot reach a mirror."""
         apt = f"chroot {self.root} apt-get -qq"
-        run(
-            f"{apt} update; {apt} install --download-only --no-install-recommends {packages}"
-        )
+        run(f"{apt} update; {apt} install --download-only --no-install-recommends {packages}")
 
     def set_up_operator(self) -> None:
         shutil.copy(os.environ["OARLOCK_BIN"], self.root / "usr/bin/oarlock")
         shutil.copytree("cluster", self.root / "root/cluster")
         shutil.copy(LAB / "key", self.root / "root/.ssh/id_ed25519")
-        (self.root / "root/.ssh/config").write_text(
-            "StrictHostKeyChecking accept-new\n"
-        )
+        (self.root / "root/.ssh/config").write_text("StrictHostKeyChecking accept-new\n")
 
     def boot(self) -> None:
         self.boots += 1
@@ -65,15 +61,10 @@ class Host:
         def has_systemd() -> bool:
             assert self.process.poll() is None, f"{self.name} does not boot"
             self.pid = children.read_text().strip()
-            return (
-                bool(self.pid)
-                and Path(f"/proc/{self.pid}/comm").read_text() == "systemd\n"
-            )
+            return bool(self.pid) and Path(f"/proc/{self.pid}/comm").read_text() == "systemd\n"
 
         eventually(f"{self.name} runs systemd", has_systemd)
-        eventually(
-            f"{self.name} has booted", lambda: self.succeeds("systemctl is-active ssh")
-        )
+        eventually(f"{self.name} has booted", lambda: self.succeeds("systemctl is-active ssh"))
 
     def power_off(self) -> None:
         self.process.kill()

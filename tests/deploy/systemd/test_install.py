@@ -40,9 +40,7 @@ class Install(unittest.TestCase):
     def as_operator(self, commands: str) -> str:
         return self.hosts[OPERATOR](self.settings + commands)
 
-    def test_installed_cluster_is_monitored_and_survives_restarts(
-        self,
-    ) -> None:
+    def test_installed_cluster_is_monitored_and_survives_restarts(self) -> None:
         self.install()
         self.hosts[MONITOR]("run-parts --test /etc/cron.daily | grep oarlock-backup")
         self.hosts[MONITOR]("oarlock restore --inspect /var/backups/oarlock/*.backup")
@@ -60,39 +58,26 @@ class Install(unittest.TestCase):
         for addresses, commands in blocks("install.md", "Set up the cluster"):
             if addresses == OPERATOR:
                 output += self.as_operator(commands)
-                self.settings += "".join(
-                    re.findall(r"^(?:export|umask) .*\n", commands, re.MULTILINE)
-                )
+                self.settings += "".join(re.findall(r"^(?:export|umask) .*\n", commands, re.MULTILINE))
             else:
                 output += "".join(self.hosts[it](commands) for it in addresses.split())
         print(output)
         self.assertIn("This runs under a lock.", output)
-        unit = self.hosts[NODES[0]](
-            "systemctl show --value --property FragmentPath oarlock"
-        )
+        unit = self.hosts[NODES[0]]("systemctl show --value --property FragmentPath oarlock")
         self.assertTrue(unit.endswith("/lib/systemd/system/oarlock.service\n"), unit)
 
     def prometheus(self, path: str) -> dict:
-        found = self.hosts[MONITOR].attempt(
-            f"curl --silent --fail localhost:9090/api/v1/{path}"
-        )
+        found = self.hosts[MONITOR].attempt(f"curl --silent --fail localhost:9090/api/v1/{path}")
         return json.loads(found.stdout)["data"] if found.returncode == 0 else {}
 
     def check_monitoring(self) -> None:
         def health() -> set[str]:
-            return {
-                it["health"]
-                for it in self.prometheus("targets").get("activeTargets", [])
-            }
+            return {it["health"] for it in self.prometheus("targets").get("activeTargets", [])}
 
         eventually("Prometheus scrapes all targets", lambda: health() == {"up"})
-        self.assertEqual(
-            len(self.prometheus("query?query=oarlock_ready==1")["result"]), 3
-        )
+        self.assertEqual(len(self.prometheus("query?query=oarlock_ready==1")["result"]), 3)
         self.assertTrue(self.prometheus("rules")["groups"][0]["rules"])
-        firing = [
-            it for it in self.prometheus("alerts")["alerts"] if it["state"] == "firing"
-        ]
+        firing = [it for it in self.prometheus("alerts")["alerts"] if it["state"] == "firing"]
         self.assertEqual(firing, [])
 
     def reload(self) -> None:
@@ -104,35 +89,21 @@ class Install(unittest.TestCase):
         list_tokens = f"{self.settings}oarlock tokens list --token-file glass.txt --endpoint {NODES[0]}:7400"
         line = self.as_operator("grep ^break_glass_hash break-glass.txt").strip()
         node(f"echo '{line}' >> {config}; systemctl reload oarlock")
-        eventually(
-            "the token is accepted", lambda: self.hosts[OPERATOR].succeeds(list_tokens)
-        )
+        eventually("the token is accepted", lambda: self.hosts[OPERATOR].succeeds(list_tokens))
         node(f"sed -i /^break_glass_hash/d {config}; systemctl reload oarlock")
         eventually(
-            "the token is rejected",
-            lambda: (
-                "token is unknown" in self.hosts[OPERATOR].attempt(list_tokens).stdout
-            ),
+            "the token is rejected", lambda: "token is unknown" in self.hosts[OPERATOR].attempt(list_tokens).stdout
         )
         self.assertEqual(node(process), before)
 
     def restart_under_jobs(self) -> None:
-        loop = (
-            Path("docs/operations/upgrade.md")
-            .read_text()
-            .split("```sh\n")[1]
-            .split("```")[0]
-        )
+        loop = Path("docs/operations/upgrade.md").read_text().split("```sh\n")[1].split("```")[0]
         self.assertIn("systemctl restart oarlock", loop)
         process = "systemctl show --value --property MainPID oarlock"
         before = self.hosts[NODES[0]](process)
         self.hosts[NODES[2]]("systemctl stop oarlock")
         self.as_operator(loop)
-        self.assertEqual(
-            self.hosts[NODES[0]](process),
-            before,
-            "the loop must not stop a second node",
-        )
+        self.assertEqual(self.hosts[NODES[0]](process), before, "the loop must not stop a second node")
         self.hosts[NODES[2]]("systemctl start oarlock")
         job = f"{self.settings}oarlock --token-file ci.txt run deploy/job --wait 1m -- sleep 0.2"
         done, results = threading.Event(), []
@@ -174,9 +145,7 @@ class Install(unittest.TestCase):
             node.boot()
             node("systemctl is-enabled oarlock; systemctl start multi-user.target")
             node("systemctl is-active oarlock")
-        eventually(
-            "all nodes are ready", lambda: all(node.succeeds(READY) for node in nodes)
-        )
+        eventually("all nodes are ready", lambda: all(node.succeeds(READY) for node in nodes))
         held = json.loads(self.as_operator("oarlock inspect deploy/kept --output json"))
         self.assertEqual(held["holders"][0]["token"], token)
 
@@ -185,8 +154,5 @@ class Install(unittest.TestCase):
         self.as_operator("oarlock acquire deploy/later --owner test --ttl 1h")
         steps = blocks("backup.md", "Restore a backup")
         self.as_operator("".join(commands for _, commands in steps))
-        eventually(
-            "all nodes are ready",
-            lambda: all(self.hosts[address].succeeds(READY) for address in NODES),
-        )
+        eventually("all nodes are ready", lambda: all(self.hosts[address].succeeds(READY) for address in NODES))
         self.as_operator("oarlock --token-file ci.txt run deploy/later -- true")
