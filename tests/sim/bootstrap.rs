@@ -205,9 +205,10 @@ impl World {
         let status = process.replicator.status();
         let id = self.hosts.keys().last()? + 1;
         let own = Member { instance_id: self.random.next_u128(), ..member_at(id) };
-        let known = status.members.iter().map(|it| {
-            let (peer_address, api_address) = (it.peer_address.clone(), it.api_address.clone());
-            (it.id, Member { peer_address, api_address, instance_id: it.instance_id })
+        let known = status.members.iter().map(|member| {
+            let (peer_address, api_address) =
+                (member.peer_address.clone(), member.api_address.clone());
+            (member.id, Member { peer_address, api_address, instance_id: member.instance_id })
         });
         let members = known.chain([(id, own.clone())]).collect();
         let invited = true;
@@ -255,7 +256,7 @@ impl World {
     fn restart(&mut self, ids: &[u64], empties: bool, within_ms: u64) {
         let now = self.now.ms();
         for id in ids {
-            let host = self.hosts.get_mut(id).expect("a machine");
+            let host = self.hosts.get_mut(id).expect("the host exists");
             host.stop(&self.common);
             if empties {
                 host.lose_disks(&self.common);
@@ -279,7 +280,7 @@ impl World {
                     host.listed.insert(*id, place);
                 }
             }
-            self.hosts.get_mut(id).expect("a machine").place = place;
+            self.hosts.get_mut(id).expect("the host exists").place = place;
         }
         if all_know {
             // The other hosts read the new configuration only when they restart.
@@ -322,9 +323,12 @@ impl World {
         eprintln!("{:?}, emptied {:?}", self.first, self.emptied);
         for (id, host) in &self.hosts {
             let status = host.process().map(|process| process.replicator.status());
-            let members = status.map(|it| {
-                let members = it.members.into_iter().map(|it| (it.id, it.peer_address, it.voter));
-                (it.leader_id, it.term, members.collect::<Vec<_>>())
+            let members = status.map(|status| {
+                let members = status
+                    .members
+                    .into_iter()
+                    .map(|member| (member.id, member.peer_address, member.voter));
+                (status.leader_id, status.term, members.collect::<Vec<_>>())
             });
             let (place, listed, ended) = (host.place, &host.listed, &host.ended);
             eprintln!("{id} at {place}: lists {listed:?}, ended {ended:?}, knows {members:?}");
@@ -379,13 +383,13 @@ fn moved_member_rejoins_after_all_peers_were_replaced() {
     panics::watch();
     let mut world = World::new(SHORT[0]);
     assert!(world.runs_until(|world| world.members().into_values().eq([true; 3])), "three voters");
-    world.hosts.get_mut(&3).expect("a machine").stop(&world.common);
+    world.hosts.get_mut(&3).expect("the host exists").stop(&world.common);
     for old in [1, 2] {
         assert_eq!(world.replace(), Some(old));
-        world.hosts.get_mut(&old).expect("a machine").stop(&world.common);
+        world.hosts.get_mut(&old).expect("the host exists").stop(&world.common);
     }
-    let before = world.leader().expect("a leader").1.applied_index();
-    let host = world.hosts.get_mut(&3).expect("a machine");
+    let before = world.leader().expect("a leader is elected").1.applied_index();
+    let host = world.hosts.get_mut(&3).expect("the host exists");
     (host.place, host.listed) = (103, PeerList::from([(3, 103), (4, 4), (5, 5)]));
     world.starts.insert(3, 0);
     let is_back = |world: &World| {
@@ -405,7 +409,7 @@ fn initial_member_recovers_from_kill_during_bootstrap() {
         let mut world = World::new(SHORT[0]);
         assert!(
             world.runs_until(|world| world.hosts[&1].hardware.identity().is_some()),
-            "it is born"
+            "node 1 bootstraps"
         );
         world.run(after_ms);
         world.restart(&[1], false, 1);

@@ -19,7 +19,8 @@ const STARTUP_MS: u64 = 1_500;
 
 /// The seeds from 1 to `OARLOCK_IMAGES`, or to `short` by default.
 fn seeds(short: u64) -> std::ops::RangeInclusive<u64> {
-    let count = std::env::var("OARLOCK_IMAGES").map(|text| text.parse().expect("a number"));
+    let count =
+        std::env::var("OARLOCK_IMAGES").map(|text| text.parse().expect("the text is a number"));
     1..=count.unwrap_or(short)
 }
 
@@ -77,7 +78,7 @@ fn clone_exits_and_original_continues_with_lagging_peer() {
 fn disk_rollback_stops_leader_or_follower() {
     for seed in seeds(2) {
         let mut fixture = started(seed);
-        let leader = fixture.cluster.serving().expect("it serves");
+        let leader = fixture.cluster.serving().expect("the node serves");
         let node = if seed % 2 == 0 { leader } else { leader % 3 + 1 };
         let late = if node % 3 + 1 == leader { (node + 1) % 3 + 1 } else { node % 3 + 1 };
         stop(&mut fixture, late);
@@ -125,7 +126,7 @@ fn image_of_earlier_incarnation_exits_after_all_peers_restart() {
 fn rejected_node_stays_down_after_restarts_when_the_peer_that_knew_is_gone() {
     for seed in seeds(2) {
         let mut fixture = started(seed);
-        let leader = fixture.cluster.serving().expect("it serves");
+        let leader = fixture.cluster.serving().expect("the node serves");
         let (reverted, lagging) = (leader % 3 + 1, (leader + 1) % 3 + 1);
         let image = fixture.cluster.image(reverted);
         stop(&mut fixture, lagging);
@@ -187,7 +188,7 @@ fn majority_of_clones_neither_stops_production_nor_changes_its_history() {
 fn meet_majority_of_clones(seed: u64, production: Production) {
     let case = format!("seed {seed}, {production:?}");
     let mut fixture = started(seed);
-    let leader = fixture.cluster.serving().expect("it serves");
+    let leader = fixture.cluster.serving().expect("the node serves");
     let (follower, uncloned) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     idle(&mut fixture, 1_000, &[]);
     let clones = [(leader, COPY), (follower, COPY + 1)]
@@ -216,7 +217,10 @@ fn meet_majority_of_clones(seed: u64, production: Production) {
     }
     fixture.cluster.start_drill(&clones);
     idle(&mut fixture, STARTUP_MS + 5_000, &places);
-    assert!(places.iter().any(|it| fixture.cluster.process(*it).serves()), "{case}: no drill");
+    assert!(
+        places.iter().any(|place| fixture.cluster.process(*place).serves()),
+        "{case}: no drill"
+    );
 
     fixture.cluster.step(HEALING, &Step::Heal(firewall));
     (1..=3).for_each(|node| fixture.cluster.step(HEALING, &Step::Resume { node }));

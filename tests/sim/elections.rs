@@ -19,7 +19,7 @@ fn serving(seed: u64) -> (Fixture, u64) {
     let mut fixture = Fixture::seeded(seed, &[]);
     assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "no node serves");
     fixture.runs_until(100 + seed * 17, |_| false);
-    let leader = fixture.cluster.serving().expect("it serves");
+    let leader = fixture.cluster.serving().expect("the node serves");
     (fixture, leader)
 }
 
@@ -70,10 +70,11 @@ fn request_that_spans_a_failover_completes_as_soon_as_the_new_leader_serves() {
         let survival = Survival::Everything;
         fixture.cluster.step(HEALING, &Step::Crash { node: leader, survival, away_ms: TIMEOUT_MS });
         let requests = [leader % 3 + 1, (leader + 1) % 3 + 1].map(|follower| {
-            let (handle, service) = fixture.cluster.listeners.service(follower).expect("it runs");
+            let (handle, service) =
+                fixture.cluster.listeners.service(follower).expect("the follower runs");
             let deadline = Duration::from_millis(TIMEOUT_MS);
             handle.spawn(async move {
-                service.call(RpcRequest::Position, deadline).await.expect("a reply")
+                service.call(RpcRequest::Position, deadline).await.expect("the request is answered")
             })
         });
         assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.serving().is_some()));

@@ -39,7 +39,10 @@ fn feature_level_rises_after_last_upgrade_and_halts_unsupported_node() {
     let settled = fixture.runs_until(3_000, |fixture| fixture.violation().is_some());
     assert!(!settled, "with one member of the older build: {:?}", fixture.violation());
     upgrade(&mut fixture, 3, LEVEL + 1);
-    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.violation().is_some()), "it stays");
+    assert!(
+        fixture.runs_until(TIMEOUT_MS, |fixture| fixture.violation().is_some()),
+        "the old node did not stop"
+    );
     let why = fixture.violation().unwrap_or_default();
     assert!(
         why.contains(&format!("has feature level {}, but this binary supports", LEVEL + 1)),
@@ -59,11 +62,14 @@ fn unreachable_member_blocks_feature_level_increase() {
     assert!(!risen, "{:?}", fixture.violation());
     assert!(fixture.cluster.newest_index() > 100, "two of three write all the time");
     fixture.cluster.step(HEALING, &Step::Heal(vec![(1, 3), (3, 1), (2, 3), (3, 2)]));
-    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.violation().is_some()), "it stays");
+    assert!(
+        fixture.runs_until(TIMEOUT_MS, |fixture| fixture.violation().is_some()),
+        "the old node did not stop"
+    );
 }
 
 fn lock_name() -> LockName {
-    LockName::new("db").expect("a name")
+    LockName::new("db").expect("the name is valid")
 }
 
 fn acquire(lease_id: u128) -> Command {
@@ -76,18 +82,18 @@ fn acquire(lease_id: u128) -> Command {
             mode: Mode::Exclusive,
             lock_delay: LockDelay::NONE,
         }),
-        owner: Owner::new(&owner).expect("an owner"),
-        lifetime: LeaseLifetime::Ttl(Ttl::new(86_400_000).expect("a TTL")),
+        owner: Owner::new(&owner).expect("the owner is valid"),
+        lifetime: LeaseLifetime::Ttl(Ttl::new(86_400_000).expect("the TTL is valid")),
         wait: Wait::NONE,
-        grace: Grace::new(500).expect("a grace"),
+        grace: Grace::new(500).expect("the grace is valid"),
         request_id: None,
-        metadata: Metadata::try_from(label).expect("metadata"),
+        metadata: Metadata::try_from(label).expect("the metadata is valid"),
         extras: None,
     })
 }
 
 fn force_all(lock_delay: Option<LockDelay>) -> Command {
-    let reason = Reason::new("runner died").expect("a reason");
+    let reason = Reason::new("runner died").expect("the reason is valid");
     Command::from(Operation::ForceRelease {
         name: lock_name(),
         target: ForceTarget::All,
@@ -108,7 +114,9 @@ fn lock_delay_can_be_cleared_after_upgrade_from_level_1() {
     let mut fixture = Fixture::new(&[(3, 1)]);
     assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "no node serves");
     assert!(matches!(fixture.run(&acquire(1)), Outcome::Granted(_)));
-    let Outcome::ForceReleased(taken) = fixture.run(&force_all(None)) else { panic!("refused") };
+    let Outcome::ForceReleased(taken) = fixture.run(&force_all(None)) else {
+        panic!("the force release is rejected")
+    };
     assert_eq!(taken.len(), 1);
 
     let open = force_all(Some(LockDelay::NONE));
@@ -127,7 +135,7 @@ fn lock_delay_can_be_cleared_after_upgrade_from_level_1() {
     assert!(is_closed(&fixture.run(&acquire(3))), "the rise of the level opens nothing");
     assert_eq!(fixture.run(&open), Outcome::ForceReleased(vec![]));
     assert!(matches!(fixture.run(&acquire(4)), Outcome::Granted(_)), "the operator opened it");
-    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "they differ");
+    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "the nodes differ");
     assert_eq!(fixture.violation(), None);
 }
 
@@ -137,15 +145,15 @@ fn waiter_from_level_6_can_be_removed_after_upgrade() {
     assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "no node serves");
     assert!(matches!(fixture.run(&acquire(1)), Outcome::Granted(_)));
     let Operation::Acquire(second) = acquire(2).operation else { panic!("not an acquire") };
-    let wait = Wait::new(3_600_000).expect("a wait");
-    let grace = Grace::new(60_000).expect("a grace period");
+    let wait = Wait::new(3_600_000).expect("the wait is valid");
+    let grace = Grace::new(60_000).expect("the grace is valid");
     let request_id = Some(RequestId(2));
     let waiting = Command::from(Acquire { wait, grace, request_id, ..second });
     let response = fixture.start(&waiting);
     let all_queues_have = |length: usize| {
         move |fixture: &Fixture| {
             let mut machines = fixture.cluster.machines();
-            machines.all(|machine| machine.with(|it| it.queue(&lock_name()).len()) == length)
+            machines.all(|machine| machine.with(|state| state.queue(&lock_name()).len()) == length)
         }
     };
     assert!(fixture.runs_until(TIMEOUT_MS, all_queues_have(1)), "the request is not queued");
@@ -156,17 +164,19 @@ fn waiter_from_level_6_can_be_removed_after_upgrade() {
     let removal = Command::from(Operation::ForceRelease {
         name: lock_name(),
         target: ForceTarget::Waiter(WaiterId::of(LeaseId(2))),
-        reason: Reason::new("stuck").expect("a reason"),
+        reason: Reason::new("stuck").expect("the reason is valid"),
         lock_delay: None,
     });
-    let Outcome::ForceReleased(removed) = fixture.run(&removal) else { panic!("rejected") };
+    let Outcome::ForceReleased(removed) = fixture.run(&removal) else {
+        panic!("the force release is rejected")
+    };
     let [removed] = removed.as_slice() else { panic!("{removed:?}") };
     assert!(removed.is_removed_waiter());
     let gone = Outcome::Rejected(Rejection::LeaseGone(removed.clone()));
     assert_eq!(fixture.outcome(&response), gone);
     assert_eq!(fixture.run(&waiting), gone, "a retry does not queue again");
     assert!(fixture.runs_until(TIMEOUT_MS, all_queues_have(0)), "a replica keeps the waiter");
-    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "they differ");
+    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "the nodes differ");
     assert_eq!(fixture.violation(), None);
 }
 
@@ -188,7 +198,7 @@ fn quota_applies_after_upgrade_from_level_3() {
     assert!(matches!(fixture.run(&charged(2)), Outcome::Granted(_)));
     let refused = Outcome::Rejected(Rejection::OverQuota { limit: 1 });
     assert_eq!(fixture.run(&charged(3)), refused);
-    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "they differ");
+    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "the nodes differ");
     assert_eq!(fixture.violation(), None);
 }
 
@@ -209,17 +219,19 @@ fn lease_from_level_7_can_be_retained_after_upgrade() {
     let report = Command::from(ReportFailure {
         lease_ids: vec![LeaseId(1)],
         failure: Failure::Failed,
-        reason: Reason::new("exit code 1").expect("a reason"),
+        reason: Reason::new("exit code 1").expect("the reason is valid"),
         retains: true,
     });
-    let Outcome::FailureReported(results) = fixture.run(&report) else { panic!("rejected") };
+    let Outcome::FailureReported(results) = fixture.run(&report) else {
+        panic!("the report is rejected")
+    };
     assert!(matches!(results[..], [FailedLease::Retained(_)]), "{results:?}");
     assert!(matches!(fixture.run(&acquire(2)), Outcome::Rejected(Rejection::LockHeld(_))));
 
     let release = ReleaseRetained { name: lock_name(), identity: None, request_id: RequestId(100) };
     assert!(matches!(fixture.run(&release.into()), Outcome::HolderReleased { .. }));
     assert!(matches!(fixture.run(&acquire(3)), Outcome::Granted(_)));
-    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "they differ");
+    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "the nodes differ");
     assert_eq!(fixture.violation(), None);
 }
 
@@ -231,8 +243,8 @@ fn waiter_from_level_7_that_closes_after_upgrade_delays_next_one_for_three_secon
     assert!(matches!(fixture.run(&acquire(1)), Outcome::Granted(_)));
     let waiter = |id| {
         let Operation::Acquire(plain) = acquire(id).operation else { panic!("not an acquire") };
-        let wait = Wait::new(3_600_000).expect("a wait");
-        let grace = Grace::new(60_000).expect("a grace period");
+        let wait = Wait::new(3_600_000).expect("the wait is valid");
+        let grace = Grace::new(60_000).expect("the grace is valid");
         Acquire { wait, grace, request_id: Some(RequestId(id)), ..plain }
     };
     let close = fixture.start_closable(waiter(2));
@@ -240,7 +252,7 @@ fn waiter_from_level_7_that_closes_after_upgrade_delays_next_one_for_three_secon
         fixture
             .cluster
             .machines()
-            .all(|machine| machine.with(|it| it.queue(&lock_name()).len()) == 1)
+            .all(|machine| machine.with(|state| state.queue(&lock_name()).len()) == 1)
     };
     assert!(fixture.runs_until(TIMEOUT_MS, is_queued), "the request is not queued");
     upgrade_to_level_8(&mut fixture);

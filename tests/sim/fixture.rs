@@ -82,7 +82,7 @@ impl Fixture {
         let (request, answered) = (RpcRequest::Propose(command.clone()), Arc::clone(&answer));
         handle.spawn(async move {
             let reply = service.call(request, Duration::from_millis(TIMEOUT_MS)).await;
-            *lock(&answered) = Some(reply.expect("an answer"));
+            *lock(&answered) = Some(reply.expect("the request is answered"));
         });
         answer
     }
@@ -136,7 +136,7 @@ impl Fixture {
 }
 
 fn lock_name() -> LockName {
-    LockName::new("deploy").expect("a name")
+    LockName::new("deploy").expect("the name is valid")
 }
 
 /// An acquire with this lease id. All of them wait for the same lock.
@@ -147,13 +147,13 @@ pub(crate) fn waiting_acquire(id: u128) -> Acquire {
         mode: Mode::Exclusive,
         lock_delay: LockDelay::NONE,
     };
-    let owner = Owner::new(&format!("runner-{id}")).expect("an owner");
+    let owner = Owner::new(&format!("runner-{id}")).expect("the owner is valid");
     let label = BTreeMap::from([(LABEL_KEY.to_owned(), owner.as_str().to_owned())]);
-    let lifetime = LeaseLifetime::Ttl(Ttl::new(600_000).expect("a TTL"));
+    let lifetime = LeaseLifetime::Ttl(Ttl::new(600_000).expect("the TTL is valid"));
     Acquire {
-        wait: Wait::new(600_000).expect("a wait"),
-        grace: Grace::new(1_000).expect("a grace period"),
-        metadata: Metadata::try_from(label).expect("metadata"),
+        wait: Wait::new(600_000).expect("the wait is valid"),
+        grace: Grace::new(1_000).expect("the grace is valid"),
+        metadata: Metadata::try_from(label).expect("the metadata is valid"),
         ..Acquire::new(Claims::One(claim), owner, lifetime)
     }
 }

@@ -84,7 +84,7 @@ const SHORT_SECONDS: u64 = 5;
 const LONG_SECONDS: u64 = 20;
 
 fn number(text: &str) -> u64 {
-    text.trim().parse().expect("a number")
+    text.trim().parse().expect("the text is a number")
 }
 
 fn variable(name: &str) -> Option<String> {
@@ -120,7 +120,7 @@ fn same_seed_produces_same_trace() {
     // Run both concurrently, to expose any state that threads share.
     let (first, again) = std::thread::scope(|scope| {
         let again = scope.spawn(|| run(42, short));
-        (run(42, short), again.join().expect("a run"))
+        (run(42, short), again.join().expect("the thread succeeds"))
     });
     if let Some(at) = (0..first.lines.len()).find(|at| first.lines.get(*at) != again.lines.get(*at))
     {

@@ -129,7 +129,7 @@ pub(crate) fn runtime(random: &mut Random) -> Runtime {
     let seed = RngSeed::from_bytes(&random.next().to_le_bytes());
     let mut builder = Builder::new_current_thread();
     builder.enable_time().start_paused(true).rng_seed(seed);
-    builder.build().expect("a runtime")
+    builder.build().expect("the runtime starts")
 }
 
 /// A process, from its start until the simulation removes it.
@@ -273,8 +273,8 @@ impl RunningNode {
 
     /// Proposes a command that does not fit into one packet.
     pub(crate) fn propose_large(&self) {
-        let key = RecordKey::new("large").expect("a key");
-        let value = Some(RecordValue::new(&[b'x'; 2_000]).expect("a value"));
+        let key = RecordKey::new("large").expect("the key is valid");
+        let value = Some(RecordValue::new(&[b'x'; 2_000]).expect("the value is valid"));
         let command = Command::from(Operation::PutRecord {
             key,
             value,

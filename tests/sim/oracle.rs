@@ -130,9 +130,9 @@ impl Oracle {
         // Hashing a whole state is the oracle's main cost. A difference lasts, so the other nodes
         // are compared with the first one only now and then.
         if index > self.newest {
-            self.states.insert(index, machine.with(|it| sum_of(it.rows())));
+            self.states.insert(index, machine.with(|state| sum_of(state.rows())));
         } else if index.is_multiple_of(COMPARED_EVERY) {
-            self.compare(node, index, machine.with(|it| sum_of(it.rows())), "state");
+            self.compare(node, index, machine.with(|state| sum_of(state.rows())), "state");
         }
         if index.is_multiple_of(CHECKED_EVERY) {
             self.check_core(node, index, machine);
@@ -153,17 +153,21 @@ impl Oracle {
             self.counts.grants += entry.grants().count() as u64;
             self.counts.expiries += entry.expiries().count() as u64;
             let others: Vec<Event> =
-                events.iter().filter(|it| !invariants::is_of_holders(it)).cloned().collect();
+                events.iter().filter(|event| !invariants::is_of_holders(event)).cloned().collect();
             let without_holders = Entry { events: &others, ..entry };
-            self.check_all(|it| {
-                it.applied(if it.checks_named_holders() { &entry } else { &without_holders })
+            self.check_all(|invariant| {
+                invariant.applied(if invariant.checks_named_holders() {
+                    &entry
+                } else {
+                    &without_holders
+                })
             });
         }
     }
 
     fn record_activity(&mut self, machine: &MachineHandle) {
-        self.waiters = machine.with(|it| it.totals().leases_waiting);
-        let due_in_ms = machine.with(|it| it.next_due().map(|due| due.ms_since(it.now())));
+        self.waiters = machine.with(|state| state.totals().leases_waiting);
+        let due_in_ms = machine.with(|state| state.next_due().map(|due| due.ms_since(state.now())));
         self.due_at_ms = due_in_ms.map(|ms| self.now.ms() + ms);
     }
 
@@ -186,7 +190,7 @@ impl Oracle {
 
     /// Compares the whole state of a node, and checks the core's own invariants.
     pub(crate) fn check_full_state(&mut self, node: u64, index: u64, machine: &MachineHandle) {
-        let sum = machine.with(|it| sum_of(it.rows()));
+        let sum = machine.with(|state| sum_of(state.rows()));
         self.compare(node, index, sum, "state");
         self.check_core(node, index, machine);
     }

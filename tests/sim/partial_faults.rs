@@ -37,11 +37,11 @@ fn readiness(fixture: &Fixture, node: u64) -> Result<(), &'static str> {
 
 fn cluster_with_leader(leader: u64) -> Fixture {
     let mut fixture = Fixture::new(&[]);
-    assert!(fixture.runs_until(TIMEOUT_MS, |it| it.cluster.agrees()), "no node serves");
+    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "no node serves");
     // A new node opens its reverse connections within a second.
     idle(&mut fixture, 1_000);
     fixture.cluster.step(HEALING, &Step::Transfer { to: leader });
-    assert!(fixture.runs_until(TIMEOUT_MS, |it| it.cluster.serving() == Some(leader)));
+    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.serving() == Some(leader)));
     fixture
 }
 
@@ -51,10 +51,10 @@ fn leader_that_accepts_no_connection_serves_through_its_followers() {
     let mut fixture = cluster_with_leader(LEADER);
     assert!(matches!(fixture.run(&waiting_acquire(1).into()), Outcome::Granted(_)));
     // These are the terms of the client libraries.
-    let grace = Grace::new(20_000).expect("a grace period");
+    let grace = Grace::new(20_000).expect("the grace is valid");
     let acquire = Acquire { request_id: Some(RequestId(2)), grace, ..waiting_acquire(2) };
     let waiter = fixture.start(&acquire.into());
-    assert!(fixture.runs_until(TIMEOUT_MS, |it| it.queue(GATEWAY) == [LeaseId(2)]));
+    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.queue(GATEWAY) == [LeaseId(2)]));
 
     fixture.cluster.step(HEALING, &Step::BlockDials(vec![(1, LEADER), (3, LEADER)]));
     idle(&mut fixture, FAULT_MS);

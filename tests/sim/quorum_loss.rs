@@ -22,7 +22,7 @@ fn pass_outage(fixture: &mut Fixture, ms: u64) {
 fn waiters_that_disconnect_during_quorum_loss_leave_queue() {
     let mut fixture = Fixture::new(&[]);
     assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "no node serves");
-    let leader = fixture.cluster.serving().expect("it serves");
+    let leader = fixture.cluster.serving().expect("the node serves");
     assert_eq!(leader, 1, "the clients use node 1, so choose a seed in which it leads");
     let first_term = fixture.term(leader);
     assert!(matches!(fixture.run(&waiting_acquire(1).into()), Outcome::Granted(_)));
@@ -32,7 +32,7 @@ fn waiters_that_disconnect_during_quorum_loss_leave_queue() {
     let all_queued = |fixture: &Fixture| fixture.queue(leader).len() == closers.len();
     assert!(fixture.runs_until(TIMEOUT_MS, all_queued), "the requests are not queued");
     let connected = fixture.start(&waiting_acquire(2).into());
-    assert!(fixture.runs_until(TIMEOUT_MS, |it| it.queue(leader).contains(&LeaseId(2))));
+    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.queue(leader).contains(&LeaseId(2))));
 
     for node in [2, 3] {
         fixture.cluster.step(HEALING, &Step::Pause { node });
@@ -47,7 +47,10 @@ fn waiters_that_disconnect_during_quorum_loss_leave_queue() {
     let has_only_connected = |fixture: &Fixture| fixture.queue(leader) == [LeaseId(2)];
     assert!(fixture.runs_until(5_000, has_only_connected), "departed waiters are still queued");
     assert_eq!(fixture.term(leader), first_term, "a new leader detaches all waiters anyway");
-    assert!(!fixture.runs_until(3_000, |it| !has_only_connected(it)), "it has not attached again");
+    assert!(
+        !fixture.runs_until(3_000, |fixture| !has_only_connected(fixture)),
+        "the waiter has not attached again"
+    );
 
     let release = Operation::Release { lease_id: LeaseId(1) };
     assert!(matches!(fixture.run(&release.into()), Outcome::Released(_)));

@@ -28,9 +28,10 @@ fn leader_serves_read_only_after_quorum_has_confirmed_it() {
 
     let (runtime, service) = fixture.cluster.listeners.service(leader).expect("the leader runs");
     let read = runtime.spawn(async move {
-        let query = Query::Lock { name: LockName::new("a").expect("a name"), waiters_max: 0 };
+        let query =
+            Query::Lock { name: LockName::new("a").expect("the name is valid"), waiters_max: 0 };
         let deadline = Duration::from_millis(TIMEOUT_MS);
-        service.call(RpcRequest::Read(query), deadline).await.expect("a response")
+        service.call(RpcRequest::Read(query), deadline).await.expect("the request is answered")
     });
     let is_served = |_: &Fixture| read.is_finished();
     assert!(!fixture.runs_until(PAUSE_MS, is_served), "the leader served a read without a quorum");

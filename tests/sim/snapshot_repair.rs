@@ -11,7 +11,7 @@ use crate::fixture::{Fixture, TIMEOUT_MS};
 fn follower_catches_up_although_leaders_snapshot_is_corrupt() {
     let mut fixture = Fixture::new(&[]);
     assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "no node serves");
-    let leader = fixture.cluster.serving().expect("it serves");
+    let leader = fixture.cluster.serving().expect("the node serves");
     let (follower, term) = (leader % 3 + 1, fixture.term(leader));
 
     // The leader purges the entries that the follower lacks.
@@ -25,8 +25,11 @@ fn follower_catches_up_although_leaders_snapshot_is_corrupt() {
     for _ in 0..2_000 {
         fixture.cluster.tick();
     }
-    for name in files.list().expect("a directory") {
-        files.open(&name).and_then(|file| file.write_at(b"corrupt", 100)).expect("written");
+    for name in files.list().expect("the directory is listed") {
+        files
+            .open(&name)
+            .and_then(|file| file.write_at(b"corrupt", 100))
+            .expect("the file is written");
     }
 
     fixture.cluster.step(HEALING, &Step::Start { node: follower });
@@ -36,7 +39,7 @@ fn follower_catches_up_although_leaders_snapshot_is_corrupt() {
     });
     assert!(has_caught_up, "the follower did not get a snapshot");
     assert_eq!((fixture.cluster.serving(), fixture.term(leader)), (Some(leader), term));
-    let names = files.list().expect("a directory");
+    let names = files.list().expect("the directory is listed");
     assert!(names.iter().any(|name| name.contains(".bad")), "nothing is quarantined: {names:?}");
     assert_eq!(fixture.violation(), None);
 }

@@ -11,7 +11,7 @@ use crate::fixture::{Fixture, TIMEOUT_MS};
 fn serving(seed: u64) -> (Fixture, u64, [u64; 2]) {
     let mut fixture = Fixture::seeded(seed, &[]);
     assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "no node serves");
-    let leader = fixture.cluster.serving().expect("it serves");
+    let leader = fixture.cluster.serving().expect("the node serves");
     (fixture, leader, [leader % 3 + 1, (leader + 1) % 3 + 1])
 }
 
@@ -33,7 +33,9 @@ fn pass_outage(fixture: &mut Fixture, ms: u64) {
 /// Ends all faults. The cluster reports a violation unless it recovers within 10 s.
 fn assert_recovers(fixture: &mut Fixture, case: &str) {
     fixture.cluster.heal();
-    fixture.runs_until(TIMEOUT_MS, |it| it.cluster.has_recovered() || it.violation().is_some());
+    fixture.runs_until(TIMEOUT_MS, |fixture| {
+        fixture.cluster.has_recovered() || fixture.violation().is_some()
+    });
     assert_eq!(fixture.violation(), None, "{case}");
 }
 
@@ -116,7 +118,9 @@ fn leader_keeps_its_lease_while_the_quorum_installs_a_snapshot() {
     crash(&mut fixture, lagging, 10 * TIMEOUT_MS);
     purge_logs(&mut fixture);
     step(&mut fixture, &Step::Start { node: lagging });
-    assert!(fixture.runs_until(TIMEOUT_MS, |it| it.cluster.common.net.carries_snapshot()));
+    assert!(
+        fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.common.net.carries_snapshot())
+    );
     step(&mut fixture, &Step::DiskPace { node: lagging, sync_ms: (4_000, 4_000) });
     crash(&mut fixture, lost, 10 * TIMEOUT_MS);
 

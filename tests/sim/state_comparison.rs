@@ -43,7 +43,7 @@ struct Scenario {
 }
 
 fn lock_of(lease: u64) -> LockName {
-    LockName::new(&format!("lock/{lease}")).expect("a name")
+    LockName::new(&format!("lock/{lease}")).expect("the name is valid")
 }
 
 fn acquire(lease: u64) -> Command {
@@ -64,9 +64,10 @@ fn change_owner(rows: &mut Rows) {
     let lease = RowKey::Lease(LeaseId(DAMAGED_LEASE.into()));
     let (_, row) = rows.iter_mut().find(|(key, _)| *key == lease).expect("the lease is held");
     let mut bytes = codec::encode(&*row);
-    let owner_at = bytes.windows(6).position(|word| word == b"runner").expect("an owner");
+    let owner_at =
+        bytes.windows(6).position(|word| word == b"runner").expect("the row has an owner");
     bytes[owner_at] ^= 1;
-    *row = codec::decode(&bytes).expect("a row");
+    *row = codec::decode(&bytes).expect("the bytes decode");
 }
 
 impl Scenario {
@@ -76,13 +77,16 @@ impl Scenario {
         let mut fixture = Fixture::new(&[]);
         // Snapshots make checkpoints too, which the members could have in common by chance.
         fixture.cluster.common.snapshot_log_entries = 1_000_000;
-        assert!(fixture.runs_until(TIMEOUT_MS, |it| it.cluster.agrees()), "no node serves");
-        let leader = fixture.cluster.serving().expect("it serves");
+        assert!(
+            fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()),
+            "no node serves"
+        );
+        let leader = fixture.cluster.serving().expect("the node serves");
         let mut scenario = Self { fixture, load: Load::Idle, leader, follower: leader % 3 + 1 };
 
         scenario.propose((1..=DAMAGED_LEASE).map(acquire).collect());
-        let are_held = |it: &Self| {
-            let mut machines = it.fixture.cluster.machines();
+        let are_held = |scenario: &Self| {
+            let mut machines = scenario.fixture.cluster.machines();
             machines
                 .all(|machine| machine.with(|state| state.totals().leases_held) == DAMAGED_LEASE)
         };
@@ -130,8 +134,8 @@ impl Scenario {
         // A restart prefers the state store, unless the snapshot is newer.
         let node = self.follower;
         self.propose(vec![Operation::Advance.into()]);
-        let is_store_behind = |it: &Self| {
-            let machine = &it.fixture.cluster.process(node).machine;
+        let is_store_behind = |scenario: &Self| {
+            let machine = &scenario.fixture.cluster.process(node).machine;
             machine.sums().iter().all(|(key, _)| *key != machine.applied_hash_key())
         };
         assert!(self.runs_until(TIMEOUT_MS, is_store_behind));
@@ -141,8 +145,11 @@ impl Scenario {
             machine.with_position(|state, position| (state.rows().collect(), position.clone()));
         damage(&mut rows);
         let snapshots = machine.snapshots();
-        let writer = snapshots.begin(position, rows.len() as u64).expect("a file");
-        snapshots.put(&writer.write_all(rows.into_iter()).expect("written")).expect("renamed");
+        let writer =
+            snapshots.begin(position, rows.len() as u64).expect("the snapshot file is created");
+        snapshots
+            .put(&writer.write_all(rows.into_iter()).expect("the write succeeds"))
+            .expect("the snapshot is stored");
 
         self.step(&Step::Crash { node, survival: Survival::Everything, away_ms: 1 });
     }
@@ -150,7 +157,8 @@ impl Scenario {
     /// Asserts that the leader reports a follower with this damage, and no other member.
     fn assert_is_reported(&mut self, damage: fn(&mut Rows)) {
         self.diverge(damage);
-        let is_reported = |it: &Self| !it.status(it.leader).different().is_empty();
+        let is_reported =
+            |scenario: &Self| !scenario.status(scenario.leader).different().is_empty();
         assert!(self.runs_until(REPORT_MS_MAX, is_reported), "the difference is not reported");
         assert_eq!(self.status(self.leader).different(), [self.follower]);
     }
@@ -184,18 +192,21 @@ fn member_that_lost_a_lock_grants_nothing_as_leader_even_without_checkpoints() {
     // A transfer fails if its target is still catching up.
     scenario.runs_until(2_000, |_| false);
     scenario.step(&Step::Transfer { to: diverged });
-    let is_elected = |it: &Scenario| it.status(diverged).leader_id == Some(diverged);
+    let is_elected = |scenario: &Scenario| scenario.status(diverged).leader_id == Some(diverged);
     assert!(scenario.runs_until(REPORT_MS_MAX, is_elected), "the transfer has failed");
 
-    let has_handed_back = |it: &Scenario| {
-        let Some(leader) = it.fixture.cluster.serving() else { return false };
-        let process = it.fixture.cluster.process(leader);
+    let has_handed_back = |scenario: &Scenario| {
+        let Some(leader) = scenario.fixture.cluster.serving() else { return false };
+        let process = scenario.fixture.cluster.process(leader);
         let _inside = process.handle.enter();
         let may_grant = !process.replicator.alarms().contains(&Alarm::StatesDiffer);
         assert!(leader != diverged || !may_grant, "the diverged member may grant locks");
         leader != diverged
     };
-    assert!(scenario.runs_until(REPORT_MS_MAX, has_handed_back), "it remains the leader");
+    assert!(
+        scenario.runs_until(REPORT_MS_MAX, has_handed_back),
+        "the diverged node remains the leader"
+    );
 }
 
 #[test]
@@ -203,8 +214,8 @@ fn member_that_lost_a_lock_grants_nothing_as_leader_even_without_checkpoints() {
 fn comparison_of_healthy_members_stays_recent() {
     for (load, round_trip_ms) in [(Load::Idle, 0), (Load::Full, 250)] {
         let mut scenario = Scenario::new(load, round_trip_ms);
-        let is_alarming = |it: &Scenario| {
-            let status = it.status(it.leader);
+        let is_alarming = |scenario: &Scenario| {
+            let status = scenario.status(scenario.leader);
             let is_old = status.comparison_age().is_none_or(|age| age > Duration::from_secs(15));
             is_old || !status.different().is_empty()
         };
@@ -222,9 +233,9 @@ fn leader_that_cannot_compare_a_member_reports_that_and_keeps_serving() {
     scenario.step(&Step::DiskStall { node: follower, is_stalled: true });
 
     let age_limit = Duration::from_secs(15);
-    let is_old = |it: &Scenario| it.status(leader).comparison_age() > Some(age_limit);
+    let is_old = |scenario: &Scenario| scenario.status(leader).comparison_age() > Some(age_limit);
     assert!(scenario.runs_until(REPORT_MS_MAX, is_old), "old hashes count as a new comparison");
-    for voter in scenario.status(leader).comparisons.expect("it still leads") {
+    for voter in scenario.status(leader).comparisons.expect("the leader is unchanged") {
         assert_eq!(voter.age > Some(age_limit), voter.node_id == follower, "{voter:?}");
     }
     let process = scenario.fixture.cluster.process(leader);

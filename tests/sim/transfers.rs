@@ -21,7 +21,7 @@ fn transfer_to_crashed_node_elects_another_leader() {
             fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()),
             "nobody serves"
         );
-        let leader = fixture.cluster.serving().expect("it serves");
+        let leader = fixture.cluster.serving().expect("the node serves");
         let lost = leader % 3 + 1;
         let survival = Survival::Everything;
         fixture.cluster.step(HEALING, &Step::Crash { node: lost, survival, away_ms });
@@ -49,7 +49,7 @@ const SERVED_AFTER_OFFERS_MS: u64 = 2 * ELECTION_MAX_MS + 200;
 fn failed_transfer_is_retried_with_returning_follower() {
     let mut fixture = Fixture::new(&[]);
     assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "nobody serves");
-    let leader = fixture.cluster.serving().expect("it serves");
+    let leader = fixture.cluster.serving().expect("the node serves");
     let (lost, behind) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let (survival, away_ms) = (Survival::Everything, TIMEOUT_MS);
     fixture.cluster.step(HEALING, &Step::Crash { node: behind, survival, away_ms });

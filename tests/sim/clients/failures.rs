@@ -59,7 +59,7 @@ impl Client {
         } else {
             (Failure::Failed, "exit code 1")
         };
-        let reason = Reason::new(reason).expect("a reason");
+        let reason = Reason::new(reason).expect("the reason is valid");
         ReportFailure { lease_ids, failure, reason, retains }.into()
     }
 
@@ -144,10 +144,11 @@ impl Client {
         let mut acquire = request(name, kind, &[MIGRATION_LOCK], Mode::Exclusive, wait_ms, random);
 
         let Claims::List(claims) = &mut acquire.claims else { unreachable!("a list of claims") };
-        claims[0].lock_delay = LockDelay::new(MIGRATION_DELAY_MS).expect("a delay");
+        claims[0].lock_delay = LockDelay::new(MIGRATION_DELAY_MS).expect("the delay is valid");
         note(&mut acquire, DELAY_KEY, MIGRATION_DELAY_MS);
         if random.per_mille(400) {
-            acquire.extras_mut().options.max_hold = Some(MaxHold::new(1_000).expect("a maximum"));
+            acquire.extras_mut().options.max_hold =
+                Some(MaxHold::new(1_000).expect("the hold is valid"));
         }
         self.send_by_name(name, acquire.into()).await
     }
@@ -169,7 +170,7 @@ fn force_release() -> Command {
     Command::from(Operation::ForceRelease {
         name: lock_name(MIGRATION_LOCK),
         target: ForceTarget::All,
-        reason: Reason::new(FORCED_GENTLY).expect("a reason"),
+        reason: Reason::new(FORCED_GENTLY).expect("the reason is valid"),
         lock_delay: None,
     })
 }

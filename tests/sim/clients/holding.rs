@@ -93,7 +93,7 @@ impl Client {
         self.claims += 1;
         let (name, lease_id) = (grant.name.clone(), grant.lease_id);
         let text = format!("v{}-{}", self.id, self.claims);
-        let value = Some(Value::new(&text).expect("a value"));
+        let value = Some(Value::new(&text).expect("the value is valid"));
         let writes = Observation::Writes { name: name.clone(), text };
         self.env.report(self.id, self.env.now.ms(), writes);
         let command = Command::from(Operation::SetValue { name: name.clone(), lease_id, value });
@@ -116,7 +116,9 @@ impl Client {
             label: format!("h{}-{}", self.id, self.claims),
             names: vec![grant.name.clone()],
             modes: vec![grant.mode],
-            term: LeaseLifetime::Ttl(Ttl::new(self.random.within(600, 4_000)).expect("a TTL")),
+            term: LeaseLifetime::Ttl(
+                Ttl::new(self.random.within(600, 4_000)).expect("the TTL is valid"),
+            ),
             wait_ms: 0,
             grace_ms: 0,
             delay_ms,
@@ -128,7 +130,7 @@ impl Client {
         let command = Command::from(HandOver {
             lease_id,
             new_lease_id: LeaseId(self.random.next_u128()),
-            owner: Owner::new(&request.label).expect("an owner"),
+            owner: Owner::new(&request.label).expect("the owner is valid"),
             lifetime: request.term,
             request_id: request.request_id,
             metadata: metadata(&request.label, delay_ms),
@@ -148,7 +150,7 @@ impl Client {
     pub(super) async fn operate(&mut self) {
         if self.random.per_mille(200) {
             let one = name_of(self.random.within(0, self.locks));
-            let all = LockName::new("lock/").expect("a prefix");
+            let all = LockName::new("lock/").expect("the name is valid");
             let covered = if self.random.per_mille(500) { all } else { one };
             return self.freeze(covered).await;
         }
@@ -174,8 +176,8 @@ impl Client {
         let command = Command::from(Operation::ForceRelease {
             name,
             target,
-            reason: Reason::new(&reason).expect("a reason"),
-            lock_delay: delay_ms.map(|ms| LockDelay::new(ms).expect("a delay")),
+            reason: Reason::new(&reason).expect("the reason is valid"),
+            lock_delay: delay_ms.map(|ms| LockDelay::new(ms).expect("the delay is valid")),
         });
         self.send_request(RpcRequest::Propose(command), REQUEST_TIMEOUT, conclude_force).await;
     }
@@ -198,7 +200,7 @@ impl Client {
         let command = Command::from(Operation::ForceRelease {
             name,
             target: ForceTarget::Waiter(waiter),
-            reason: Reason::new(FORCED_GENTLY).expect("a reason"),
+            reason: Reason::new(FORCED_GENTLY).expect("the reason is valid"),
             lock_delay: None,
         });
         self.send_request(RpcRequest::Propose(command), REQUEST_TIMEOUT, conclude_force).await;
@@ -215,7 +217,7 @@ impl Client {
                 mode: Mode::Shared,
                 lock_delay: LockDelay::NONE,
             }]),
-            owner: Owner::new(&label).expect("an owner"),
+            owner: Owner::new(&label).expect("the owner is valid"),
             lifetime: LeaseLifetime::Forever,
             wait: Wait::NONE,
             grace: Grace::NONE,
@@ -223,7 +225,7 @@ impl Client {
             metadata: metadata(&label, 0),
             extras: None,
         };
-        let max_hold = MaxHold::new(self.random.within(1_000, 2_500)).expect("a maximum");
+        let max_hold = MaxHold::new(self.random.within(1_000, 2_500)).expect("the hold is valid");
         let options = AcquireOptions { max_hold: Some(max_hold), ..AcquireOptions::default() };
         let command = Command::from(request.with_options(options));
         let conclude = |reply: &RpcResponse| match outcome(reply) {

@@ -74,7 +74,8 @@ impl Client {
                 acquire
             }
             17 => {
-                let ttl = NewHolderTtl::AtLeast(HolderTtl::new(BRIEF_TTL_MS).expect("a TTL"));
+                let ttl =
+                    NewHolderTtl::AtLeast(HolderTtl::new(BRIEF_TTL_MS).expect("the TTL is valid"));
                 let kind = LeaseKind::Kept { ttl, is_background: false };
                 request(name, kind, &[BRIEF_LOCK], Mode::Shared, 0, random)
             }
@@ -154,15 +155,15 @@ pub(crate) async fn probe_by_name(env: ClientEnv, mut random: Random) {
 }
 
 pub(super) fn holder_id(name: &str) -> HolderId {
-    HolderId { identity: None, name: HolderName::new(name).expect("a name") }
+    HolderId { identity: None, name: HolderName::new(name).expect("the name is valid") }
 }
 
 pub(super) fn lock_name(lock: &str) -> LockName {
-    LockName::new(&format!("{NAMED}{lock}")).expect("a name")
+    LockName::new(&format!("{NAMED}{lock}")).expect("the name is valid")
 }
 
 pub(super) fn kept(is_background: bool) -> LeaseKind {
-    let ttl = NewHolderTtl::Ms(HolderTtl::new(HOLDER_TTL_MS).expect("a TTL"));
+    let ttl = NewHolderTtl::Ms(HolderTtl::new(HOLDER_TTL_MS).expect("the TTL is valid"));
     LeaseKind::Kept { ttl, is_background }
 }
 
@@ -176,7 +177,7 @@ fn deployment(name: &str, kind: LeaseKind, now_ms: u64, random: &mut Random) -> 
         let delay_ms = random.within(200, 1_200);
         let Claims::List(claims) = &mut acquire.claims else { unreachable!("a list of claims") };
         for claim in claims {
-            claim.lock_delay = LockDelay::new(delay_ms).expect("a delay");
+            claim.lock_delay = LockDelay::new(delay_ms).expect("the delay is valid");
         }
         note(&mut acquire, DELAY_KEY, delay_ms);
     }
@@ -184,7 +185,7 @@ fn deployment(name: &str, kind: LeaseKind, now_ms: u64, random: &mut Random) -> 
         add_build(&mut acquire, name, now_ms, random);
     }
     if locks.len() == 1 && random.per_mille(80) {
-        let reason = Reason::new("outage").expect("a reason");
+        let reason = Reason::new("outage").expect("the reason is valid");
         acquire.extras_mut().take_over =
             Some(TakeOver { reason, reopens_immediately: random.per_mille(500) });
     }
@@ -196,7 +197,7 @@ fn add_build(acquire: &mut Acquire, name: &str, now_ms: u64, random: &mut Random
     // Requests for one kept lease are merged. If their pipelines differed, the invariants could not
     // tell from its metadata which one applies.
     let index = if acquire.lifetime == LeaseLifetime::Forever {
-        HOLDERS.iter().position(|holder| *holder == name).expect("a holder")
+        HOLDERS.iter().position(|holder| *holder == name).expect("the holder is known")
     } else {
         random.within(0, PIPELINES.len() as u64) as usize
     };
@@ -205,7 +206,8 @@ fn add_build(acquire: &mut Acquire, name: &str, now_ms: u64, random: &mut Random
     acquire.extras_mut().options.build = Some(build);
     note(acquire, BUILD_KEY, build);
     if let Some(pipeline) = PIPELINES[index] {
-        acquire.extras_mut().options.pipeline = Some(Pipeline::new(pipeline).expect("a pipeline"));
+        acquire.extras_mut().options.pipeline =
+            Some(Pipeline::new(pipeline).expect("the pipeline is valid"));
         note(acquire, PIPELINE_KEY, pipeline);
     }
 }
@@ -213,7 +215,7 @@ fn add_build(acquire: &mut Acquire, name: &str, now_ms: u64, random: &mut Random
 /// Stores a property of the request in its metadata, for the invariants to read.
 pub(super) fn note(acquire: &mut Acquire, key: &str, fact: impl std::fmt::Display) {
     let metadata = &mut acquire.metadata;
-    *metadata = metadata.with(key, &fact.to_string()).expect("metadata");
+    *metadata = metadata.with(key, &fact.to_string()).expect("the metadata is valid");
 }
 
 pub(super) fn request(
@@ -230,7 +232,7 @@ pub(super) fn request(
         mode,
         lock_delay: LockDelay::NONE,
     });
-    let ttl = LeaseLifetime::Ttl(Ttl::new(1_500).expect("a TTL"));
+    let ttl = LeaseLifetime::Ttl(Ttl::new(1_500).expect("the TTL is valid"));
     let (lifetime, kind_name) = match kind {
         LeaseKind::Kept { .. } => (LeaseLifetime::Forever, "kept"),
         LeaseKind::Inside => (ttl, "inside"),
@@ -238,12 +240,12 @@ pub(super) fn request(
     };
     let mut acquire = Acquire {
         claims: Claims::List(claims.collect()),
-        owner: Owner::new(name).expect("an owner"),
+        owner: Owner::new(name).expect("the owner is valid"),
         lifetime,
-        wait: Wait::new(wait_ms).expect("a wait"),
-        grace: Grace::new(2_000).expect("a grace"),
+        wait: Wait::new(wait_ms).expect("the wait is valid"),
+        grace: Grace::new(2_000).expect("the grace is valid"),
         request_id: Some(RequestId(random.next_u128())),
-        metadata: Metadata::default().with(HOLDER_KEY, name).expect("metadata"),
+        metadata: Metadata::default().with(HOLDER_KEY, name).expect("the metadata is valid"),
         extras: None,
     };
 
@@ -255,8 +257,8 @@ pub(super) fn request(
 fn bind(holder: HolderId, random: &mut Random) -> Command {
     let put = Put {
         lease_id: LeaseId(random.next_u128()),
-        owner: Owner::new("terraform").expect("an owner"),
-        payload: Payload::new(b"a lock document").expect("a payload"),
+        owner: Owner::new("terraform").expect("the owner is valid"),
+        payload: Payload::new(b"a lock document").expect("the payload is valid"),
         ttl: NewTtl::Never,
     };
     let step = TxnOp {

@@ -49,8 +49,8 @@ impl Client {
         let label = format!("s{}-{}", self.id, self.claims);
         let command = Command::from(OpenSession {
             session_id,
-            owner: Owner::new(&label).expect("an owner"),
-            ttl: Ttl::new(ttl_ms).expect("a TTL"),
+            owner: Owner::new(&label).expect("the owner is valid"),
+            ttl: Ttl::new(ttl_ms).expect("the TTL is valid"),
             request_id: Some(RequestId(self.random.next_u128())),
             metadata: Metadata::default(),
         });

@@ -52,7 +52,7 @@ pub(super) struct Request {
 }
 
 pub(crate) fn name_of(number: u64) -> LockName {
-    LockName::new(&format!("lock/{number}")).expect("a name")
+    LockName::new(&format!("lock/{number}")).expect("the name is valid")
 }
 
 impl Client {
@@ -105,7 +105,9 @@ impl Client {
             6..8 => Mode::Shared,
             _ => {
                 let count = self.random.within(1, PERMITS_LIMIT + 1);
-                Mode::Permits(Permits::new(count, PERMITS_LIMIT).expect("within the limit"))
+                Mode::Permits(
+                    Permits::new(count, PERMITS_LIMIT).expect("the count is within the limit"),
+                )
             }
         }
     }
@@ -122,9 +124,9 @@ impl Client {
         let modes = names.iter().map(|_| self.mode()).collect();
         let term = match self.session {
             Some((id, _)) if self.random.per_mille(500) => LeaseLifetime::Session(id),
-            Some(_) | None => {
-                LeaseLifetime::Ttl(Ttl::new(self.random.within(600, 4_000)).expect("a TTL"))
-            }
+            Some(_) | None => LeaseLifetime::Ttl(
+                Ttl::new(self.random.within(600, 4_000)).expect("the TTL is valid"),
+            ),
         };
         let waits = self.random.per_mille(650);
         let wait_ms = if waits { self.random.within(100, 6_000) } else { 0 };
@@ -152,11 +154,11 @@ impl Client {
     }
 
     pub(super) fn command(&mut self, request: &Request) -> Command {
-        let owner = Owner::new(&request.label).expect("an owner");
-        let wait = Wait::new(request.wait_ms).expect("a wait");
-        let grace = Grace::new(request.grace_ms).expect("a grace");
+        let owner = Owner::new(&request.label).expect("the owner is valid");
+        let wait = Wait::new(request.wait_ms).expect("the wait is valid");
+        let grace = Grace::new(request.grace_ms).expect("the grace is valid");
         let (lifetime, request_id) = (request.term, request.request_id);
-        let lock_delay = LockDelay::new(request.delay_ms).expect("a delay");
+        let lock_delay = LockDelay::new(request.delay_ms).expect("the delay is valid");
         let metadata = metadata(&request.label, request.delay_ms);
         if let ([name], [mode]) = (request.names.as_slice(), request.modes.as_slice()) {
             return Command::from(Acquire {
@@ -268,5 +270,5 @@ impl Request {
 pub(super) fn metadata(label: &str, delay_ms: u64) -> Metadata {
     let entries = [(LABEL_KEY, label.to_owned()), (DELAY_KEY, delay_ms.to_string())];
     let entries = entries.into_iter().map(|(key, text)| (key.to_owned(), text));
-    Metadata::try_from(entries.collect::<BTreeMap<_, _>>()).expect("metadata")
+    Metadata::try_from(entries.collect::<BTreeMap<_, _>>()).expect("the metadata is valid")
 }

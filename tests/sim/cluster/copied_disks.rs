@@ -33,7 +33,7 @@ impl Cluster {
     /// Starts clones that list each other as members. Each item has the member, the clone's address
     /// and its disks. Members without a clone keep their production addresses.
     pub(crate) fn start_drill(&mut self, clones: &[(u64, u64, Machine)]) {
-        let place = |id: u64| clones.iter().find(|it| it.0 == id).map_or(id, |it| it.1);
+        let place = |id: u64| clones.iter().find(|clone| clone.0 == id).map_or(id, |clone| clone.1);
         let members = self.common.members.iter();
         let listed = members.map(|id| (*id, place(*id))).collect();
         // Clones commit their own entries, which the oracle of production must not see.

@@ -130,7 +130,8 @@ impl Cluster {
         self.roster.began = true;
         let spare = self.roster.spares.remove(0);
         let mut identities = self.nodes.values().filter_map(|node| node.hardware.identity());
-        let Identity { cluster_id, mut members, .. } = identities.next().expect("a cluster");
+        let Identity { cluster_id, mut members, .. } =
+            identities.next().expect("the cluster has an identity");
         members.push((spare, spare_member(spare)));
         let identity =
             Identity { cluster_id, node_id: spare, members, joined: false, invited: true };
@@ -211,7 +212,8 @@ impl Cluster {
                 self.common.coverage.reach("a member removed");
                 self.common.trace.note("removed", &[*node], 0);
                 let taken: Vec<u64> = self.roster.gone.values().copied().flatten().collect();
-                let free = self.roster.joined.iter().find(|it| !taken.contains(it)).copied();
+                let free =
+                    self.roster.joined.iter().find(|joined| !taken.contains(joined)).copied();
                 self.roster.gone.insert(*node, free);
             }
         }

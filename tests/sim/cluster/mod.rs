@@ -387,7 +387,7 @@ impl Cluster {
 
     /// Makes the serving leader append an entry that is larger than a packet.
     pub(crate) fn propose_large(&self) {
-        self.process(self.serving().expect("a leader")).propose_large();
+        self.process(self.serving().expect("a leader is elected")).propose_large();
     }
 
     /// Returns the `/readyz` result of a running node.
@@ -416,7 +416,7 @@ impl Cluster {
     /// The latest revision on any running node.
     pub(crate) fn newest_revision(&self) -> u64 {
         let running = self.nodes.values().filter_map(Node::running);
-        let revisions = running.map(|process| process.machine.with(|it| it.revision().0));
+        let revisions = running.map(|process| process.machine.with(|state| state.revision().0));
         revisions.max().unwrap_or(0)
     }
 

@@ -154,7 +154,7 @@ impl Failures {
     /// Forgets the retained leases of the ended grants. `how` is the event for the coverage.
     fn end_retention(&mut self, ended: &[LeaseEnd], how: &'static str) {
         let count_before = self.retained.len();
-        self.retained.retain(|_, grant| ended.iter().all(|it| it.token != Some(grant.token)));
+        self.retained.retain(|_, grant| ended.iter().all(|end| end.token != Some(grant.token)));
         if self.retained.len() < count_before {
             self.coverage.reach(how);
         }
@@ -170,7 +170,9 @@ impl Failures {
     }
 
     fn check_new_grant(&self, grant: &Grant) -> Result<(), String> {
-        if let Some(retained) = self.retained_on(&grant.name).find(|it| it.token < grant.token) {
+        if let Some(retained) =
+            self.retained_on(&grant.name).find(|earlier| earlier.token < grant.token)
+        {
             return Err(format!("{retained:?} is retained, and followed by {grant:?}"));
         }
 

@@ -64,7 +64,9 @@ impl Invariant for Fifo {
                     }
                     if ended.token.is_none() {
                         let queue = self.queues.entry(ended.name.clone()).or_default();
-                        if let Some(place) = queue.iter().position(|it| it == owner.as_str()) {
+                        if let Some(place) =
+                            queue.iter().position(|queued| queued == owner.as_str())
+                        {
                             queue.remove(place);
                         }
                     }

@@ -27,6 +27,8 @@ impl Freezes {
 
     pub(super) fn cover(&self, name: &LockName) -> bool {
         let name = name.as_str();
-        self.0.values().any(|it| name == it || (it.ends_with('/') && name.starts_with(it)))
+        self.0
+            .values()
+            .any(|frozen| name == frozen || (frozen.ends_with('/') && name.starts_with(frozen)))
     }
 }

@@ -169,8 +169,10 @@ impl Invariant for Grace {
 
         if let Some(now) = advanced_to
             && entry.events.len() < BUSY_EVENT_COUNT
-            && let Some(waiter) =
-                self.waiters.values().find(|it| it.grace_until.is_some_and(|until| until < now))
+            && let Some(waiter) = self
+                .waiters
+                .values()
+                .find(|waiter| waiter.grace_until.is_some_and(|until| until < now))
         {
             return Err(format!("{waiter:?} is still there at {now:?}"));
         }

@@ -132,19 +132,21 @@ impl Effect {
         let claim = |owner: &Owner| Self::Claim(owner.as_str().to_owned());
         match &command.operation {
             // The label of a named holder or of a job does not identify one request.
-            Operation::Acquire(it) if it.holder().is_some() || it.job_start().is_some() => {
+            Operation::Acquire(acquire)
+                if acquire.holder().is_some() || acquire.job_start().is_some() =>
+            {
                 Vec::new()
             }
-            Operation::Transact(it) if it.holder.is_some() => Vec::new(),
-            Operation::Acquire(it) => vec![claim(&it.owner)],
-            Operation::HandOver(it) => vec![claim(&it.owner)],
+            Operation::Transact(txn) if txn.holder.is_some() => Vec::new(),
+            Operation::Acquire(acquire) => vec![claim(&acquire.owner)],
+            Operation::HandOver(hand_over) => vec![claim(&hand_over.owner)],
             Operation::Release { lease_id } => vec![Self::Release(*lease_id)],
-            Operation::ReportFailure(it) if !it.retains => {
-                it.lease_ids.iter().copied().map(Self::Release).collect()
+            Operation::ReportFailure(report) if !report.retains => {
+                report.lease_ids.iter().copied().map(Self::Release).collect()
             }
-            Operation::OpenSession(it) => vec![Self::Open(it.session_id)],
-            Operation::Transact(it) => {
-                let put = it.ops.iter().find_map(|step| step.put());
+            Operation::OpenSession(open) => vec![Self::Open(open.session_id)],
+            Operation::Transact(txn) => {
+                let put = txn.ops.iter().find_map(|step| step.put());
                 put.map(|put| claim(&put.owner)).into_iter().collect()
             }
             _ => Vec::new(),

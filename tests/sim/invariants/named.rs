@@ -73,9 +73,9 @@ impl Named {
     fn granted(&mut self, grant: &Grant, at_ms: u64) -> Result<(), String> {
         let holder = noted(grant, HOLDER_KEY).ok_or(format!("{grant:?} has no holder"))?;
         let mut others = self.held.iter();
-        if let Some((other, _)) =
-            others.find(|(_, it)| it.holder == holder && it.lock == grant.name && !it.is_inherited)
-            && !is_inherited(grant)
+        if let Some((other, _)) = others.find(|(_, held)| {
+            held.holder == holder && held.lock == grant.name && !held.is_inherited
+        }) && !is_inherited(grant)
         {
             return Err(format!(
                 "{holder} has {} under {other:?} and {:?}",
@@ -147,7 +147,8 @@ impl Invariant for Named {
             }
             ByName::Has { all, kept } => {
                 all.iter().try_for_each(|token| self.is_of(holder, *token))?;
-                for (token, held) in self.held.iter_mut().filter(|(_, it)| it.holder == *holder) {
+                for (token, held) in self.held.iter_mut().filter(|(_, held)| held.holder == *holder)
+                {
                     if held.since_ms < response.sent_at && !all.contains(token) {
                         return Err(format!("{holder} has {token:?}, and its name finds {all:?}"));
                     }

@@ -86,7 +86,8 @@ impl Invariant for Reads {
                     known.in_session = grant.session_id.is_some();
                     known.told_at = response.responded_at;
                     known.until = until;
-                    let highest = self.observed.last_key_value().map_or(Token(0), |(_, it)| *it);
+                    let highest =
+                        self.observed.last_key_value().map_or(Token(0), |(_, token)| *token);
                     self.observed.insert(response.responded_at, highest.max(grant.token));
                 }
             }
@@ -105,11 +106,15 @@ impl Invariant for Reads {
                     return Err(format!("{} showed less than {known:?}", view.name));
                 }
                 let mut tokens = view.holders.iter().map(|holder| holder.token);
-                if let Some(token) = tokens.find(|it| self.had_ended(&view.name, *it, response)) {
+                if let Some(token) =
+                    tokens.find(|token| self.had_ended(&view.name, *token, response))
+                {
                     return Err(format!("{} showed {} after its end", view.name, token.0));
                 }
                 let shown = |token| view.holders.iter().any(|holder| holder.token == token);
-                if let Some(missed) = self.live(&view.name, response).find(|it| !shown(it.token)) {
+                if let Some(missed) =
+                    self.live(&view.name, response).find(|grant| !shown(grant.token))
+                {
                     return Err(format!("{} did not show {}", view.name, missed.token.0));
                 }
             }

@@ -81,7 +81,7 @@ mod tests {
         let report = ReportFailure {
             lease_ids: lease_ids.to_vec(),
             failure: Failure::Failed,
-            reason: Reason::new("exit code 1").expect("a reason"),
+            reason: Reason::new("exit code 1").expect("the reason is valid"),
             retains: false,
         };
         let effects = Effect::of(&RpcRequest::Propose(report.into()));

@@ -55,7 +55,7 @@ impl Values {
 
     fn report(&mut self, name: &LockName, revision: Revision, at_ms: u64) {
         let observed = self.observed.entry(name.clone()).or_default();
-        let newest = observed.last_key_value().map_or(revision, |(_, it)| revision.max(*it));
+        let newest = observed.last_key_value().map_or(revision, |(_, seen)| revision.max(*seen));
         observed.insert(at_ms, newest);
     }
 }
@@ -116,7 +116,11 @@ impl Invariant for Values {
                         Some(value.revision)
                     }
                     None => self.writes.get(&view.name).and_then(|writes| {
-                        writes.iter().rev().find(|(_, token)| token.is_none()).map(|(it, _)| *it)
+                        writes
+                            .iter()
+                            .rev()
+                            .find(|(_, token)| token.is_none())
+                            .map(|(revision, _)| *revision)
                     }),
                 };
                 if known.is_some_and(|known| shown.is_none_or(|shown| shown < known)) {

@@ -229,7 +229,8 @@ impl State {
         {
             let (from, to, other) = (pipe.from, pipe.to, pipe.other);
             let size = pipe.flying.front().map_or(0, |(_, bytes)| bytes.len());
-            let too_large = self.mtus.get(&from).filter(|(mtu, _)| size > *mtu).map(|(_, it)| it);
+            let too_large =
+                self.mtus.get(&from).filter(|(mtu, _)| size > *mtu).map(|(_, link)| link);
             let too_large = too_large.copied();
             // Of the two pipes of a stream, the one from the dialer has the lower id.
             let dial = if id < other { (from, to) } else { (to, from) };

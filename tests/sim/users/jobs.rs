@@ -120,7 +120,7 @@ struct Settings {
 
 impl Settings {
     fn new_client(&self, token: &str) -> Client {
-        let identity = Identity::default().with_token(token).expect("a token");
+        let identity = Identity::default().with_token(token).expect("the token is valid");
         let identity = identity.with_connector(Arc::clone(&self.connector));
         Client::new(Options { endpoints: self.endpoints.clone(), identity, ..Options::default() })
     }

@@ -51,7 +51,8 @@ impl Issuer<'_> {
         });
         let parts = [json!({"alg": "ES256"}), payload];
         let message = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
-        let signature = key().sign(&SystemRandom::new(), message.as_bytes()).expect("a signature");
+        let signature =
+            key().sign(&SystemRandom::new(), message.as_bytes()).expect("the JWT is signed");
         format!("{message}.{}", URL_SAFE_NO_PAD.encode(signature))
     }
 
@@ -67,7 +68,7 @@ fn key() -> EcdsaKeyPair {
     private[31] = 1;
     let mut public = vec![UNCOMPRESSED_POINT];
     for coordinate in BASE_POINT {
-        public.extend(URL_SAFE_NO_PAD.decode(coordinate).expect("base64"));
+        public.extend(URL_SAFE_NO_PAD.decode(coordinate).expect("the text is base64"));
     }
     EcdsaKeyPair::from_private_key_and_public_key(
         &ECDSA_P256_SHA256_FIXED_SIGNING,

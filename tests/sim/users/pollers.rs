@@ -138,7 +138,7 @@ impl Poller {
             (Some(by_handle), _) => {
                 self.connection.send_until(&by_handle, Response::is_decided).await;
             }
-            (None, by_name) => self.release_by_name(&by_name.expect("a release")).await,
+            (None, by_name) => self.release_by_name(&by_name.expect("the release succeeds")).await,
         }
     }
 
@@ -150,7 +150,7 @@ impl Poller {
                 copy = Some(self.env.oracle().record_copy(&self.recipe.lock(), None, delivery));
             };
             if let Ok(response) = self.connection.send_observed(request, record).await {
-                self.env.oracle().record_answer(copy.expect("it was sent"));
+                self.env.oracle().record_answer(copy.expect("the request was sent"));
                 if response.is_decided() {
                     return;
                 }

@@ -111,13 +111,13 @@ impl Request {
 }
 
 async fn read_http(socket: &mut BufReader<Socket>) -> io::Result<(Response, bool)> {
-    let status = read_line(socket).await?[9..12].parse().expect("a status");
+    let status = read_line(socket).await?[9..12].parse().expect("the status parses");
     let mut length = 0;
     let mut stays_open = true;
     loop {
         let line = read_line(socket).await?.to_ascii_lowercase();
         match line.split_once(": ") {
-            Some(("content-length", value)) => length = value.parse().expect("a length"),
+            Some(("content-length", value)) => length = value.parse().expect("the length parses"),
             Some(("connection", "close")) => stays_open = false,
             Some((name, _)) => assert_ne!(name, "transfer-encoding", "no response is a stream"),
             None => break,

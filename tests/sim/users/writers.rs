@@ -137,7 +137,7 @@ pub(super) async fn write_version(
         let record =
             |delivery| copy = Some(env.oracle().record_copy(&name, Some(version), delivery));
         if let Ok(response) = connection.send_observed(&request, record).await {
-            let copy = copy.expect("it was sent");
+            let copy = copy.expect("the request was sent");
             if response.is_unknown() {
                 env.oracle().record_unknown_outcome(copy);
             } else {

@@ -33,14 +33,14 @@ impl UserOracle {
 
     /// Returns whether a listing of all locks has no leftover.
     pub(crate) fn is_clean(&mut self, locks: &Value) -> bool {
-        let locks = locks.as_array().expect("a listing").iter();
+        let locks = locks.as_array().expect("the listing is an array").iter();
         self.leftovers.listed =
             locks.filter(|lock| self.is_leftover(lock)).map(Value::to_string).collect();
         self.leftovers.listed.is_empty()
     }
 
     fn is_leftover(&self, lock: &Value) -> bool {
-        let path = lock["lock"].as_str().expect("a name");
+        let path = lock["lock"].as_str().expect("`lock` is a string");
         let name = path.rsplit('/').next().unwrap_or(path);
         // Stored data is listed as a held lock too.
         let is_for_work = name.starts_with("work-") && !path.starts_with("terraform-state/");
