@@ -14,6 +14,7 @@ use std::time::Duration;
 use oarlock_service::replicator::{MemberChange, Replicator};
 use oarlock_service::rpc::messages::{KnownMember, MembershipRequest, RpcRequest};
 use oarlock_storage::identity::Identity;
+use oarlock_storage::testing::selected_seeds;
 use oarlock_storage::types::Member;
 
 use self::host::{Host, PeerList};
@@ -364,14 +365,11 @@ fn run(seed: u64) {
     }
 }
 
-/// Runs the seeds in `OARLOCK_BIRTHS=1..100`, or the default seeds.
+/// Runs the seeds in `OARLOCK_SEEDS`, or the default seeds.
 #[test]
 #[ignore = "slow: simulates several bootstraps"]
 fn random_bootstrap_runs() {
-    let seeds = std::env::var("OARLOCK_BIRTHS").map_or(SHORT.to_vec(), |text| {
-        let (from, upto) = text.split_once("..").expect("OARLOCK_BIRTHS is FROM..UPTO");
-        (crate::number(from)..crate::number(upto)).collect()
-    });
+    let seeds = selected_seeds().map_or(SHORT.to_vec(), Iterator::collect);
     for seed in seeds {
         run(seed);
     }

@@ -2,6 +2,10 @@
 //! committed entries. The oracle detects divergent histories, because it compares the state of all
 //! nodes after each entry.
 
+use std::ops::Range;
+
+use oarlock_storage::testing::selected_seeds;
+
 use crate::disk::Survival;
 use crate::fault_coverage::HEALING;
 use crate::faults::Step;
@@ -17,11 +21,9 @@ const SETTLED_MS: u64 = 4_000;
 /// Time for a node to start while it cannot reach some of its peers.
 const STARTUP_MS: u64 = 1_500;
 
-/// The seeds from 1 to `OARLOCK_IMAGES`, or to `short` by default.
-fn seeds(short: u64) -> std::ops::RangeInclusive<u64> {
-    let count =
-        std::env::var("OARLOCK_IMAGES").map(|text| text.parse().expect("the text is a number"));
-    1..=count.unwrap_or(short)
+/// Returns the seeds in `OARLOCK_SEEDS`, or the first `default_count` seeds.
+fn seeds(default_count: u64) -> Range<u64> {
+    selected_seeds().unwrap_or(1..default_count + 1)
 }
 
 fn started(seed: u64) -> Fixture {

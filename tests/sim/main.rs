@@ -72,6 +72,7 @@ mod workload;
 
 use std::ops::Range;
 
+use oarlock_storage::testing::selected_seeds;
 use run::{Length, run};
 use seeds::{Seeds, run_all};
 
@@ -131,18 +132,14 @@ fn same_seed_produces_same_trace() {
     assert_ne!(first.trace_hash, run(43, short).trace_hash, "another seed is another run");
 }
 
-/// Runs one seed with `OARLOCK_SEED=7`, a range with `OARLOCK_SEEDS=1000..2000`, or the default
+/// Runs one seed with `OARLOCK_SEEDS=7`, a range with `OARLOCK_SEEDS=1000..2000`, or the default
 /// seeds. `OARLOCK_SIM_SECONDS` sets the duration of the fault phase. `OARLOCK_TRACE` prints the
 /// whole trace if a single seed fails.
 #[test]
 fn seeds() {
-    let (list, seconds) = match (variable("OARLOCK_SEED"), variable("OARLOCK_SEEDS")) {
-        (Some(seed), _) => (vec![number(&seed)], LONG_SECONDS),
-        (None, Some(seeds)) => {
-            let (from, upto) = seeds.split_once("..").expect("OARLOCK_SEEDS is FROM..UPTO");
-            ((number(from)..number(upto)).collect(), LONG_SECONDS)
-        }
-        (None, None) => (FIRST_TIER_SEEDS.collect(), SHORT_SECONDS),
+    let (list, seconds) = match selected_seeds() {
+        Some(seeds) => (seeds.collect(), LONG_SECONDS),
+        None => (FIRST_TIER_SEEDS.collect(), SHORT_SECONDS),
     };
     let asked = variable("OARLOCK_SIM_SECONDS");
     let length = asked.map_or_else(|| length(seconds), |text| length_from(&text));

@@ -7,6 +7,8 @@
 
 pub mod manual_flusher;
 mod memory_files;
+mod seeds;
 
 pub use self::memory_files::{Hooks, MemoryFiles, Survival};
+pub use self::seeds::selected_seeds;
 pub use crate::util::random::Random;
