@@ -157,9 +157,9 @@ fn without_held_time(mut past: History) -> History {
 fn difference(seen: &[NodeState]) -> String {
     let indexes: Vec<u64> = seen.iter().map(|state| state.applied_index).collect();
     let first = &seen[0];
-    let lock = first.locks.iter().find(|lock| !seen.iter().all(|it| it.locks.contains(lock)));
+    let lock = first.locks.iter().find(|lock| !seen.iter().all(|view| view.locks.contains(lock)));
     let past =
-        first.histories.iter().find(|past| !seen.iter().all(|it| it.histories.contains(past)));
+        first.histories.iter().find(|past| !seen.iter().all(|view| view.histories.contains(past)));
     format!("applied {indexes:?}, first lock: {lock:?}, first past: {past:?}")
 }
 

@@ -84,7 +84,9 @@ impl GrowthArgs {
         };
         let shown: Vec<String> = done
             .iter()
-            .map(|it| format!("{}: {:.0?}", it.what, longest_gap(grants, it.from, it.to)))
+            .map(|change| {
+                format!("{}: {:.0?}", change.what, longest_gap(grants, change.from, change.to))
+            })
             .collect();
         let longest = longest_gap(grants, first.from, last.to);
         let summary = format!(

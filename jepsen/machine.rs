@@ -181,13 +181,13 @@ mod tests {
     fn start_script(machine: &mut Machine, script: &str) {
         let mut shell = Command::new("sh");
         shell.args(["-c", script]);
-        machine.start(shell, StartOptions::default()).expect("it starts");
+        machine.start(shell, StartOptions::default()).expect("the process starts");
     }
 
     /// Runs a script until it exits. Then kills and restarts the machine, as a fault would, and
     /// returns the crash that the machine reports.
     fn crash_after_restart(script: &str) -> Option<String> {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         let mut machine = Machine::new(dir.path(), "node");
         start_script(&mut machine, script);
         while machine.runs() {
@@ -196,7 +196,7 @@ mod tests {
         machine.kill().expect("nothing is left to kill");
 
         start_script(&mut machine, "read line");
-        machine.kill().expect("it is killed");
+        machine.kill().expect("the process is killed");
         machine.crash()
     }
 
@@ -219,9 +219,9 @@ mod tests {
 
     #[test]
     fn process_id_is_cleared_after_exit() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         let mut machine = Machine::new(dir.path(), "node");
-        machine.start(Command::new("true"), StartOptions::default()).expect("it starts");
+        machine.start(Command::new("true"), StartOptions::default()).expect("the process starts");
         assert!(machine.process().is_some());
         while machine.exit().is_none() {
             std::thread::yield_now();

@@ -118,7 +118,8 @@ pub(crate) async fn wait_for_member_lists(cluster: &Cluster) -> Result<(), Strin
         let (api, expected) = (cluster.endpoints()[node].clone(), &expected);
         retry_on_each_node(&what, &[api], |client| async move {
             let members = client.members().await?.members;
-            let mut known: Vec<_> = members.iter().map(|it| (it.id, it.voter)).collect();
+            let mut known: Vec<_> =
+                members.iter().map(|member| (member.id, member.voter)).collect();
             known.sort_unstable();
             Ok((known == *expected).then_some(()))
         })

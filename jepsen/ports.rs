@@ -37,8 +37,8 @@ mod tests {
 
     #[test]
     fn ports_are_consecutive_and_not_handed_out_twice() {
-        let first = free_ports(3).expect("free ports");
-        let second = free_ports(3).expect("free ports");
+        let first = free_ports(3).expect("the ports are free");
+        let second = free_ports(3).expect("the ports are free");
         assert_eq!(first, [first[0], first[0] + 1, first[0] + 2]);
         assert!(second.iter().all(|port| !first.contains(port)), "{first:?} {second:?}");
     }

@@ -168,7 +168,7 @@ impl HoldArgs {
         let commands = check_commands(dir.path()).await?;
         let clients = check_clients(dir.path()).await?;
         let languages: Vec<&str> =
-            std::iter::once("Rust").chain(foreign.iter().map(|it| it.language)).collect();
+            std::iter::once("Rust").chain(foreign.iter().map(|holder| holder.language)).collect();
         Ok(format!(
             "{} rounds ({}): {commands}; clients in {}: {clients}",
             self.rounds,

@@ -164,11 +164,12 @@ mod tests {
     fn chart_lines_rise_monotonically_within_bounds() {
         let svg = draw(&report(&plan()));
         for line in svg.lines().filter_map(|line| line.strip_prefix("<polyline points=\"")) {
-            let points = line.split('"').next().expect("points");
+            let points = line.split('"').next().expect("the line has points");
             let mut last = (LEFT, BOTTOM);
             for point in points.split(' ') {
-                let (x, y) = point.split_once(',').expect("a pair");
-                let (x, y): (f64, f64) = (x.parse().expect("x"), y.parse().expect("y"));
+                let (x, y) = point.split_once(',').expect("the point has a comma");
+                let (x, y): (f64, f64) =
+                    (x.parse().expect("x is a number"), y.parse().expect("y is a number"));
                 assert!(x >= last.0 && y <= last.1, "{point} after {last:?}");
                 assert!(x <= RIGHT && y >= TOP, "{point} is outside");
                 last = (x, y);

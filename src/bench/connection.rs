@@ -323,7 +323,7 @@ mod tests {
         for (status, is_unknown) in
             [(400, false), (409, false), (410, false), (503, true), (504, true)]
         {
-            let failure = check_status(status, String::new()).expect_err("no success");
+            let failure = check_status(status, String::new()).expect_err("the status is an error");
             assert_eq!(matches!(failure, RequestError::Unknown(_)), is_unknown, "{status}");
         }
     }

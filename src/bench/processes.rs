@@ -63,8 +63,8 @@ mod tests {
 
     #[tokio::test]
     async fn listener_with_other_process_name_is_not_a_node() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = listener.local_addr().expect("an address").to_string();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+        let address = listener.local_addr().expect("the socket is bound").to_string();
         assert_eq!(of_nodes(&[address]).await, None, "the test does not pass for a node");
         assert!(sample(&[std::process::id()]).is_some_and(|usage| usage.memory_bytes > 0));
         assert!(sample(&[]).is_none());

@@ -323,7 +323,7 @@ pub(crate) mod tests {
     fn json_report_has_percentiles_per_request_kind() {
         let json = serde_json::to_value(report(&plan())).expect("the report serializes");
         assert_eq!(json["latency"]["acquire"]["count"], 1_000);
-        let p99 = json["latency"]["acquire"]["p99_us"].as_u64().expect("a number");
+        let p99 = json["latency"]["acquire"]["p99_us"].as_u64().expect("`p99_us` is a number");
         assert!((990_000..=999_900).contains(&p99), "{p99}");
         assert!(json["latency"].get("read").is_none(), "the run had no reads");
         assert_eq!((&json["workload"], &json["clients_at"]), (&"pairs".into(), &"all".into()));

@@ -154,7 +154,9 @@ mod tests {
             for number in [0, 1, 2, 1_000, 123_457] {
                 let scheduled_at = schedule.scheduled_at(number);
                 assert_eq!(schedule.due_by(scheduled_at), number + 1, "at {per_s} a second");
-                let before = scheduled_at.checked_sub(Duration::from_nanos(1)).expect("earlier");
+                let before = scheduled_at
+                    .checked_sub(Duration::from_nanos(1))
+                    .expect("the clock has an earlier time");
                 assert_eq!(schedule.due_by(before), number, "just before, at {per_s} a second");
             }
         }
@@ -218,7 +220,7 @@ mod tests {
             .collect();
         let pacing = Arc::clone(&pacer);
         let running = tokio::task::spawn_blocking(move || pacing.run(&AtomicBool::default()));
-        running.await.expect("the pacer does not panic").expect("a timer");
+        running.await.expect("the pacer does not panic").expect("the timer is created");
         let mut count = 0;
         for client in clients {
             count += client.await.expect("the client does not panic");

@@ -78,7 +78,7 @@ mod tests {
                 "ttl_ms":60000,"remaining_ms":{},"waited_ms":{waited_ms}}}"#,
             remaining_ms.map_or_else(|| "null".to_owned(), |ms| ms.to_string())
         );
-        serde_json::from_str(&text).expect("a lease")
+        serde_json::from_str(&text).expect("the JSON parses")
     }
 
     const SENT: Duration = Duration::from_secs(1_000);

@@ -98,27 +98,28 @@ pub(crate) mod tests {
             admin_address: "127.0.0.1:0".to_owned(),
             ..Config::default()
         };
-        NodeSockets::bind(&config).await.expect("free ports")
+        NodeSockets::bind(&config).await.expect("the ports are free")
     }
 
     #[tokio::test]
     async fn client_sockets_refuse_connections_until_they_listen() {
         let NodeSockets { admin, clients, .. } = bind_to_free_ports().await;
-        let admin = admin.expect("a listener");
-        std::net::TcpStream::connect(admin.local_addr().expect("an address")).expect("no wait");
-        let address = clients.api.socket.local_addr().expect("an address");
+        let admin = admin.expect("the admin listener exists");
+        std::net::TcpStream::connect(admin.local_addr().expect("the socket is bound"))
+            .expect("the connection opens");
+        let address = clients.api.socket.local_addr().expect("the socket is bound");
         let error = std::net::TcpStream::connect(address).expect_err("nobody listens");
         assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
 
-        let _listeners = clients.listen(None).expect("listeners");
-        std::net::TcpStream::connect(address).expect("a connection");
+        let _listeners = clients.listen(None).expect("the sockets listen");
+        std::net::TcpStream::connect(address).expect("the connection opens");
     }
 
     #[tokio::test]
     async fn client_sockets_fail_to_listen_if_address_was_taken_meanwhile() {
         let clients = bind_to_free_ports().await.clients;
-        let address = clients.api.socket.local_addr().expect("an address");
-        let _other = socket::listen(&address.to_string()).await.expect("a listener");
+        let address = clients.api.socket.local_addr().expect("the socket is bound");
+        let _other = socket::listen(&address.to_string()).await.expect("the sockets listen");
         assert!(clients.listen(None).is_err());
     }
 }

@@ -68,19 +68,19 @@ mod tests {
 
     #[tokio::test]
     async fn peer_process_of_another_user_is_rejected() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let at = listener.local_addr().expect("an address");
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+        let at = listener.local_addr().expect("the socket is bound");
         let mut listener = SameUserListener::new(listener);
-        let own = TcpStream::connect(at).await.expect("connected");
-        let (_, from) = listener.accept().await.expect("it is this process");
-        assert_eq!(from, own.local_addr().expect("an address").to_string());
+        let own = TcpStream::connect(at).await.expect("the connection opens");
+        let (_, from) = listener.accept().await.expect("a client connects");
+        assert_eq!(from, own.local_addr().expect("the socket is bound").to_string());
 
         listener.is_own = |_, _| false;
-        let mut strange = TcpStream::connect(at).await.expect("connected");
+        let mut strange = TcpStream::connect(at).await.expect("the connection opens");
         let mut byte = [0];
         tokio::select! {
-            _ = listener.accept() => panic!("admitted"),
-            end = strange.read(&mut byte) => assert_eq!(end.expect("closed"), 0),
+            _ = listener.accept() => panic!("the connection was admitted"),
+            end = strange.read(&mut byte) => assert_eq!(end.expect("the connection closes"), 0),
         }
     }
 }

@@ -70,7 +70,7 @@ mod tests {
                 quotas: Quotas { requests_per_second: Some(QUOTA), ..Quotas::default() },
             };
             let created = service.create_credential(&RequestContext::default(), wanted, true).await;
-            let (_, key) = created.expect("a response").expect("a credential");
+            let (_, key) = created.expect("the request is answered").expect("the token is created");
             let protocols: [Box<dyn HttpProtocol>; 3] = [
                 Box::new(Lockgate::new(Arc::clone(&service))),
                 Box::new(Terraform::new(Arc::clone(&service))),
@@ -78,14 +78,14 @@ mod tests {
             ];
             let app = App::new(service, Arc::new(|_| String::new()));
             let api = Api::new(app).mount(Arc::new(protocols));
-            Self { api, token: key.expect("a token").to_text() }
+            Self { api, token: key.expect("the token has a key").to_text() }
         }
 
         /// Sends a request, such as `GET /livez`, and returns the status and the body.
         async fn send(&self, request: &str, body: &str) -> (u16, String) {
             let (mut client, server) = duplex(1 << 16);
             let peer = Peer {
-                address: "127.0.0.1:5".parse().expect("an address"),
+                address: "127.0.0.1:5".parse().expect("the address parses"),
                 local_address: None,
                 certificate: None,
                 slot: ConnectionSlot::default(),
@@ -99,11 +99,11 @@ mod tests {
                 self.token,
                 body.len()
             );
-            client.write_all(text.as_bytes()).await.expect("a write");
+            client.write_all(text.as_bytes()).await.expect("the write succeeds");
             let mut response = String::new();
-            client.read_to_string(&mut response).await.expect("a response");
-            let (head, body) = response.split_once("\r\n\r\n").expect("a head");
-            (head[9..12].parse().expect("a status"), body.to_owned())
+            client.read_to_string(&mut response).await.expect("the read succeeds");
+            let (head, body) = response.split_once("\r\n\r\n").expect("the response has a head");
+            (head[9..12].parse().expect("the status parses"), body.to_owned())
         }
 
         /// Uses up the rate quota, and the separate budget for unknown leases.
@@ -125,7 +125,11 @@ mod tests {
         let (_, handle) = client.send("POST /lockgate/ci/acquire", r#"{"lockName":"a"}"#).await;
         let fields = r#"{"service":"a","environment":"b","resource":"c"}"#;
         let (_, created) = client.send("POST /api/v1alpha1/lock", fields).await;
-        let id = created.split('"').skip_while(|word| *word != "id").nth(2).expect("an id");
+        let id = created
+            .split('"')
+            .skip_while(|word| *word != "id")
+            .nth(2)
+            .expect("the response has an ID");
         let unlock = format!("GET /api/v1alpha1/unlock/{id}");
         for request in ["POST /lockgate/ci/renew-lease", "POST /lockgate/ci/release"] {
             client.exhaust_quota().await;

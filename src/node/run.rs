@@ -155,14 +155,14 @@ mod tests {
         let mut listening = pin!(listen_when(|| Ok(()), ready.clone(), CancellationToken::new()));
         assert!(listening.as_mut().now_or_never().is_none());
         ready.cancel();
-        listening.now_or_never().expect("no further wait").expect("listeners");
+        listening.now_or_never().expect("the future is ready").expect("the sockets listen");
     }
 
     #[tokio::test(start_paused = true)]
     async fn unready_node_listens_after_bounded_wait() {
         let started = Instant::now();
         let never = CancellationToken::new();
-        listen_when(|| Ok(()), never.clone(), never).await.expect("listeners");
+        listen_when(|| Ok(()), never.clone(), never).await.expect("the sockets listen");
         assert_eq!(started.elapsed().as_secs(), 4);
     }
 

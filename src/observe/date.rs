@@ -25,7 +25,9 @@ mod tests {
     #[expect(clippy::disallowed_methods, reason = "a date for display")]
     fn date_header_is_valid_and_current() {
         let parsed = httpdate::parse_http_date(&now().to_string());
-        let age = SystemTime::now().duration_since(parsed.expect("a date")).expect("it passed");
+        let age = SystemTime::now()
+            .duration_since(parsed.expect("the date parses"))
+            .expect("the date is in the past");
         assert!(age < Duration::from_hours(1));
     }
 }

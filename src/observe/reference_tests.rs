@@ -107,7 +107,7 @@ fn process_metrics() -> Vec<MetricDescription> {
     for (help_line, type_line) in text.lines().zip(text.lines().skip(1)) {
         let Some(name_and_help) = help_line.strip_prefix("# HELP ") else { continue };
         let (name, help) = name_and_help.split_once(' ').expect("a name and a help text");
-        let (_, kind) = type_line.rsplit_once(' ').expect("a type");
+        let (_, kind) = type_line.rsplit_once(' ').expect("the line has a type");
         metrics.push(MetricDescription {
             name: name.to_owned(),
             kind: kind.to_owned(),

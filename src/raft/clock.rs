@@ -147,7 +147,7 @@ mod tests {
         let mut clock = LeaseClock::new(STEP);
         clock.start(LeaseTime(0), t0, at(900));
         assert_eq!(ms(&mut clock, at(450), at(900)), 450, "nobody answers any more");
-        assert_eq!(ms(&mut clock, at(850), at(900)), 850, "and then the process is paused");
+        assert_eq!(ms(&mut clock, at(850), at(900)), 850, "the pause does not count");
         assert_eq!(ms(&mut clock, at(5_000), at(1_800)), 900, "answers that were on their way");
         assert_eq!(ms(&mut clock, at(5_100), at(6_000)), 900, "the majority is back");
         assert_eq!(ms(&mut clock, at(5_150), at(6_000)), 950);
@@ -160,6 +160,6 @@ mod tests {
         clock.start(LeaseTime(0), t0, t0 + 2 * STEP);
         let late = t0 + Duration::from_mins(1);
         assert_eq!(ms(&mut clock, late, late + STEP), 500);
-        assert_eq!(ms(&mut clock, t0, late), 500, "and it never runs backwards");
+        assert_eq!(ms(&mut clock, t0, late), 500, "the clock never runs backwards");
     }
 }

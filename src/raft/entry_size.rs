@@ -77,7 +77,7 @@ mod tests {
             }
             map.insert(text, String::new());
         }
-        Metadata::try_from(map).expect("metadata")
+        Metadata::try_from(map).expect("the metadata is valid")
     }
 
     fn session_lifetime() -> LeaseLifetime {
@@ -87,7 +87,7 @@ mod tests {
     /// A transaction with the greatest number of steps and bytes.
     fn largest_transact(name: &LockName, owner: &Owner) -> Txn {
         let bytes = TRANSACT_BYTES_MAX / STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 / 2;
-        let payload = |bytes| Payload::new(&vec![7; bytes]).expect("a payload");
+        let payload = |bytes| Payload::new(&vec![7; bytes]).expect("the payload is valid");
         let step = TxnOp {
             name: name.clone(),
             precondition: Precondition::Is(payload(bytes)),
@@ -95,7 +95,7 @@ mod tests {
                 lease_id: LeaseId(u128::MAX),
                 owner: owner.clone(),
                 payload: payload(bytes),
-                ttl: NewTtl::Ms(PayloadTtl::new(PAYLOAD_TTL_MS_MAX).expect("a ttl")),
+                ttl: NewTtl::Ms(PayloadTtl::new(PAYLOAD_TTL_MS_MAX).expect("the TTL is valid")),
             }),
         };
         let message = Message { channel: payload(0), body: payload(0) };
@@ -108,18 +108,18 @@ mod tests {
 
     /// Returns the largest command of each kind that has variable-length fields.
     fn largest() -> Vec<Command> {
-        let name = LockName::new(&"n".repeat(NAME_BYTES_MAX)).expect("a name");
-        let owner = Owner::new(&"o".repeat(OWNER_BYTES_MAX)).expect("an owner");
+        let name = LockName::new(&"n".repeat(NAME_BYTES_MAX)).expect("the name is valid");
+        let owner = Owner::new(&"o".repeat(OWNER_BYTES_MAX)).expect("the owner is valid");
         let lease_id = LeaseId(u128::MAX);
         let request_id = Some(RequestId(u128::MAX));
         let limit = u64::from(PERMITS_MAX);
-        let mode = Mode::Permits(Permits::new(limit, limit).expect("permits"));
-        let lock_delay = LockDelay::new(LOCK_DELAY_MS_MAX).expect("a lock-delay");
+        let mode = Mode::Permits(Permits::new(limit, limit).expect("the count is valid"));
+        let lock_delay = LockDelay::new(LOCK_DELAY_MS_MAX).expect("the delay is valid");
         let (wait, grace) = (Wait::new(WAIT_MS_MAX), Grace::new(GRACE_MS_MAX));
-        let (wait, grace) = (wait.expect("a wait"), grace.expect("a grace"));
+        let (wait, grace) = (wait.expect("the wait is valid"), grace.expect("the grace is valid"));
         let metadata = most_metadata();
         let claim = Claim { lease_id, name: name.clone(), mode, lock_delay };
-        let value = Value::new(&"v".repeat(VALUE_BYTES_MAX)).expect("a value");
+        let value = Value::new(&"v".repeat(VALUE_BYTES_MAX)).expect("the value is valid");
         vec![
             Command::from(largest_transact(&name, &owner)),
             Command::from(Acquire {
@@ -145,7 +145,7 @@ mod tests {
             Command::from(OpenSession {
                 session_id: SessionId(u128::MAX),
                 owner: owner.clone(),
-                ttl: Ttl::new(TTL_MS_MAX).expect("a ttl"),
+                ttl: Ttl::new(TTL_MS_MAX).expect("the TTL is valid"),
                 request_id,
                 metadata: metadata.clone(),
             }),
@@ -161,13 +161,13 @@ mod tests {
             Command::from(Operation::ForceRelease {
                 name: name.clone(),
                 target: ForceTarget::Token(Token(u64::MAX)),
-                reason: Reason::new(&"r".repeat(REASON_BYTES_MAX)).expect("a reason"),
+                reason: Reason::new(&"r".repeat(REASON_BYTES_MAX)).expect("the reason is valid"),
                 lock_delay: Some(lock_delay),
             }),
             Command::from(Operation::SetValue { name: name.clone(), lease_id, value: Some(value) }),
             Command::from(Operation::DeleteValue { name }),
             Command::from(Operation::PutRecord {
-                key: RecordKey::new(&"k".repeat(RECORD_KEY_BYTES_MAX)).expect("a key"),
+                key: RecordKey::new(&"k".repeat(RECORD_KEY_BYTES_MAX)).expect("the key is valid"),
                 value: RecordValue::new(&[7; RECORD_BYTES_MAX]).ok(),
                 precondition: RecordPrecondition::At(Revision(u64::MAX)),
             }),
@@ -181,11 +181,11 @@ mod tests {
         let report = ReportFailure {
             lease_ids: vec![LeaseId(u128::MAX); LOCKS_PER_ACQUIRE_MAX],
             failure: Failure::Stopped,
-            reason: Reason::new(&"r".repeat(REASON_BYTES_MAX)).expect("a reason"),
+            reason: Reason::new(&"r".repeat(REASON_BYTES_MAX)).expect("the reason is valid"),
             retains: true,
         };
         let release = ReleaseRetained {
-            name: LockName::new(&"n".repeat(NAME_BYTES_MAX)).expect("a name"),
+            name: LockName::new(&"n".repeat(NAME_BYTES_MAX)).expect("the name is valid"),
             identity: Some(AccountId(u128::MAX)),
             request_id: RequestId(u128::MAX),
         };

@@ -217,7 +217,7 @@ async fn stream_of_earlier_leadership_yields_no_request() {
     leader.replicate(2).await;
     leader.append(4);
     leader.node.run_until_idle().await;
-    let mut old_stream = lock(&leader.network.streams).remove(&2).expect("a stream");
+    let mut old_stream = lock(&leader.network.streams).remove(&2).expect("the stream is open");
 
     // The node follows another leader, and then wins the next election and commits.
     let raft = leader.node.raft.clone();

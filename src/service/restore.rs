@@ -119,7 +119,7 @@ mod tests {
             let key = AccessToken::new((number << 64) | number, 2);
             let kept =
                 Credential { expires_at, ..credential(&key, &number.to_string(), &["admin"]) };
-            let key = RecordKey::new(&kept.record()).expect("a key");
+            let key = RecordKey::new(&kept.record()).expect("the key is valid");
             let value = RecordValue::new(kept.encode().as_bytes()).ok();
             (
                 LeaseTime(100_000_000),
@@ -133,7 +133,7 @@ mod tests {
         let commands =
             [Some(50), Some(110), Some(200), None].into_iter().zip(1..).map(put).collect();
         let mut machine = Machine::new();
-        machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("a known level");
+        machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("the level is known");
         machine.restored(Token(0)).expect("there are tokens");
         machine
     }

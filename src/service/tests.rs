@@ -250,7 +250,7 @@ fn follower_of(failures: &[ForwardFailure]) -> FollowerAndLeader {
 }
 
 fn name() -> LockName {
-    LockName::new("deploy").expect("a name")
+    LockName::new("deploy").expect("the name is valid")
 }
 
 fn acquire(id: u128, wait_ms: u64, request: Option<u128>) -> RpcRequest {
@@ -263,12 +263,12 @@ fn acquire_for(ttl_ms: u64, id: u128, wait_ms: u64, request: Option<u128>) -> Rp
             lease_id: LeaseId(id),
             name: name(),
             mode: Mode::Exclusive,
-            lock_delay: LockDelay::new(0).expect("a lock-delay"),
+            lock_delay: LockDelay::new(0).expect("the delay is valid"),
         }),
-        owner: Owner::new("me").expect("an owner"),
-        lifetime: LeaseLifetime::Ttl(Ttl::new(ttl_ms).expect("a TTL")),
-        wait: Wait::new(wait_ms).expect("a wait"),
-        grace: Grace::new(2_000).expect("a grace"),
+        owner: Owner::new("me").expect("the owner is valid"),
+        lifetime: LeaseLifetime::Ttl(Ttl::new(ttl_ms).expect("the TTL is valid")),
+        wait: Wait::new(wait_ms).expect("the wait is valid"),
+        grace: Grace::new(2_000).expect("the grace is valid"),
         request_id: request.map(RequestId),
         metadata: Metadata::default(),
         extras: None,
@@ -322,8 +322,8 @@ async fn waiter_is_granted_when_holder_releases() {
     let waiter = start(&service, acquire(102, 60_000, None));
     settle().await;
     assert!(!waiter.is_finished());
-    node.apply(release(101)).expect("a release");
-    assert_eq!(token(&waiter.await.expect("no panic")), 2);
+    node.apply(release(101)).expect("the release succeeds");
+    assert_eq!(token(&waiter.await.expect("the task succeeds")), 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -390,8 +390,8 @@ async fn retry_keeps_queue_position_when_first_connection_closes() {
     first.abort();
     sleep(Duration::from_secs(10)).await;
     assert_eq!(queue_length(&node), 1);
-    node.apply(release(101)).expect("a release");
-    let grant = second.await.expect("no panic");
+    node.apply(release(101)).expect("the release succeeds");
+    let grant = second.await.expect("the task succeeds");
     assert_eq!(token(&grant), 2);
 }
 
@@ -403,9 +403,9 @@ async fn original_and_retry_receive_same_grant() {
     settle().await;
     let second = start(&service, acquire(103, 60_000, Some(7)));
     settle().await;
-    node.apply(release(101)).expect("a release");
-    assert_eq!(token(&first.await.expect("no panic")), 2);
-    assert_eq!(token(&second.await.expect("no panic")), 2);
+    node.apply(release(101)).expect("the release succeeds");
+    assert_eq!(token(&first.await.expect("the task succeeds")), 2);
+    assert_eq!(token(&second.await.expect("the task succeeds")), 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -414,12 +414,12 @@ async fn detached_but_connected_waiter_gets_full_ttl() {
     granted(&service, acquire(101, 0, None)).await;
     let waiter = start(&service, acquire(102, 60_000, None));
     settle().await;
-    node.apply(Operation::DetachAll.into()).expect("a detach");
-    node.apply(release(101)).expect("a release");
-    match waiter.await.expect("no panic") {
+    node.apply(Operation::DetachAll.into()).expect("the waiters are detached");
+    node.apply(release(101)).expect("the release succeeds");
+    match waiter.await.expect("the task succeeds") {
         Ok(Outcome::Granted(grant)) => {
-            let left = grant.deadline.expect("a deadline").ms_since(node.lease_now());
-            assert!(left > 29_000, "it holds for its TTL, not for its grace: {left}");
+            let left = grant.deadline.expect("the grant has a deadline").ms_since(node.lease_now());
+            assert!(left > 29_000, "the lease lasts for its TTL, not for its grace: {left}");
         }
         other => panic!("{other:?}"),
     }
@@ -445,8 +445,8 @@ async fn drain_fails_waiters_but_keeps_queue_position() {
     let waiter = start(&service, acquire(102, 60_000, Some(7)));
     settle().await;
     service.drain();
-    assert_eq!(waiter.await.expect("no panic"), Err(ServiceError::Leaving));
-    assert_eq!(queue_length(&node), 1, "its place is kept for its grace");
+    assert_eq!(waiter.await.expect("the task succeeds"), Err(ServiceError::Leaving));
+    assert_eq!(queue_length(&node), 1, "the waiter stays queued for its grace");
     let rejected = submit(&service, acquire(103, 0, None)).await;
     assert_eq!(rejected, Err(ServiceError::ShuttingDown));
 }
@@ -458,7 +458,7 @@ async fn lame_duck_serves_only_requests_that_do_not_wait() {
     let waiter = start(&service, acquire(102, 60_000, Some(7)));
     settle().await;
     service.enter_lame_duck();
-    assert_eq!(waiter.await.expect("no panic"), Err(ServiceError::Leaving));
+    assert_eq!(waiter.await.expect("the task succeeds"), Err(ServiceError::Leaving));
     assert_eq!(service.readiness(), Err("this node is shutting down"));
     let rejected = submit(&service, acquire(103, 60_000, Some(8))).await;
     assert_eq!(rejected, Err(ServiceError::ShuttingDown));
@@ -517,7 +517,7 @@ async fn resumed_acquire_without_lease_at_new_leader_is_resent() {
     let call = start(&pair.local, acquire(101, 0, None));
     settle().await;
     pair.follower.local.set_leadership(leads(3, 2));
-    assert_eq!(token(&call.await.expect("no panic")), 1);
+    assert_eq!(token(&call.await.expect("the task succeeds")), 1);
     let sent: Vec<_> = pair.follower.sent().into_iter().map(|(to, _)| to).collect();
     assert_eq!(sent, [2, 3, 3], "the acquire, the question for its lease, the acquire");
 }
@@ -531,7 +531,7 @@ async fn resumed_acquire_without_lease_at_reelected_leader_is_unknown() {
     pair.follower.local.set_leadership(leads(3, 2));
     settle().await;
     pair.follower.local.set_leadership(leads(2, 3));
-    assert!(matches!(call.await.expect("no panic"), Err(ServiceError::Unknown(_))));
+    assert!(matches!(call.await.expect("the task succeeds"), Err(ServiceError::Unknown(_))));
 }
 
 #[tokio::test(start_paused = true)]
@@ -543,10 +543,14 @@ async fn rejection_after_ambiguous_attempt_is_unknown() {
     let result = submit(&pair.local, acquire(102, 0, Some(8))).await;
     assert!(matches!(result, Ok(Outcome::Rejected(Rejection::LockHeld(_)))), "{result:?}");
     // In a batch, each command is judged separately.
-    pair.follower.failures.lock().expect("no panic").push_back(ForwardFailure::BrokenBefore);
-    let RpcRequest::Propose(held) = acquire(103, 0, Some(9)) else { panic!("a command") };
+    pair.follower
+        .failures
+        .lock()
+        .expect("no thread panicked")
+        .push_back(ForwardFailure::BrokenBefore);
+    let RpcRequest::Propose(held) = acquire(103, 0, Some(9)) else { panic!("expected a command") };
     let request = RpcRequest::ProposeAll(vec![held, release(100)]);
-    let response = pair.local.call(request, REQUEST_DEADLINE).await.expect("outcomes");
+    let response = pair.local.call(request, REQUEST_DEADLINE).await.expect("the call succeeds");
     let ResponseBody::Outcomes(all) = response.body else { panic!("{response:?}") };
     assert!(
         matches!(&all[..], [Err(ServiceError::Unknown(_)), Ok(Outcome::Released(_))]),
@@ -564,7 +568,7 @@ async fn partitioned_follower_fails_waiting_requests() {
     assert!(!call.is_finished(), "a long wait is no reason to end it");
     let started = Instant::now();
     pair.follower.is_cut_off.store(true, Ordering::Relaxed);
-    assert!(matches!(call.await.expect("no panic"), Err(ServiceError::Unknown(_))));
+    assert!(matches!(call.await.expect("the task succeeds"), Err(ServiceError::Unknown(_))));
     assert!(started.elapsed() < Duration::from_secs(15), "{:?}", started.elapsed());
 }
 
@@ -588,7 +592,7 @@ async fn force_release_of_all_holders_is_not_retried() {
         target: ForceTarget::All,
         // The tests of `conditions` cover the form without a lock-delay.
         lock_delay: Some(LockDelay::NONE),
-        reason: Reason::new("stuck").expect("a reason"),
+        reason: Reason::new("stuck").expect("the reason is valid"),
     });
     let result = submit(&pair.local, RpcRequest::Propose(command)).await;
     assert!(matches!(result, Err(ServiceError::Unknown(_))), "{result:?}");
@@ -599,11 +603,19 @@ async fn force_release_of_all_holders_is_not_retried() {
 async fn follower_retries_renew_and_release_after_lost_response() {
     let pair = follower_of(&[]);
     granted(&pair.local, acquire(101, 0, None)).await;
-    pair.follower.failures.lock().expect("no panic").push_back(ForwardFailure::BrokenAfter);
+    pair.follower
+        .failures
+        .lock()
+        .expect("no thread panicked")
+        .push_back(ForwardFailure::BrokenAfter);
     let renew = Command::from(Operation::Renew { lease_id: LeaseId(101) });
     let renewed = submit(&pair.local, RpcRequest::Propose(renew)).await;
     assert!(matches!(renewed, Ok(Outcome::Renewed(_))), "{renewed:?}");
-    pair.follower.failures.lock().expect("no panic").push_back(ForwardFailure::BrokenAfter);
+    pair.follower
+        .failures
+        .lock()
+        .expect("no thread panicked")
+        .push_back(ForwardFailure::BrokenAfter);
     let released = submit(&pair.local, RpcRequest::Propose(release(101))).await;
     assert!(matches!(released, Ok(Outcome::Released(_))), "{released:?}");
 }
@@ -624,7 +636,7 @@ async fn unsent_request_is_not_applied_after_leader_loss() {
     let call = start(&pair.local, acquire(101, 0, None));
     settle().await;
     pair.follower.local.set_leadership(Leadership::default());
-    assert_eq!(call.await.expect("no panic"), Err(ServiceError::NoLeader));
+    assert_eq!(call.await.expect("the task succeeds"), Err(ServiceError::NoLeader));
 }
 
 #[tokio::test(start_paused = true)]
@@ -636,7 +648,7 @@ async fn shutdown_does_not_wait_for_leader() {
     pair.local.drain();
     settle().await;
     assert!(call.is_finished());
-    assert_eq!(call.await.expect("no panic"), Err(ServiceError::ShuttingDown));
+    assert_eq!(call.await.expect("the task succeeds"), Err(ServiceError::ShuttingDown));
 }
 
 #[tokio::test(start_paused = true)]
@@ -657,7 +669,7 @@ async fn follower_abandons_hung_leader_for_new_leader() {
     let call = start(&pair.local, acquire(101, 0, Some(7)));
     settle().await;
     pair.follower.local.set_leadership(leads(3, 2));
-    assert_eq!(token(&call.await.expect("no panic")), 1);
+    assert_eq!(token(&call.await.expect("the task succeeds")), 1);
     assert_eq!(pair.follower.sent()[1].0, 3);
 }
 
@@ -672,10 +684,10 @@ async fn waiter_keeps_queue_position_across_leader_change() {
     sleep(Duration::from_millis(500)).await;
     assert!(!waiter.is_finished());
     pair.leader_node.set_leadership(serves(3));
-    pair.leader_node.apply(Operation::DetachAll.into()).expect("a detach");
+    pair.leader_node.apply(Operation::DetachAll.into()).expect("the waiters are detached");
     sleep(Duration::from_millis(500)).await;
-    pair.leader_node.apply(release(101)).expect("a release");
-    assert_eq!(token(&waiter.await.expect("no panic")), 2);
+    pair.leader_node.apply(release(101)).expect("the release succeeds");
+    assert_eq!(token(&waiter.await.expect("the task succeeds")), 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -696,7 +708,8 @@ async fn stale_read_on_partitioned_follower_has_unknown_age() {
     let pair = follower_of(&[]);
     pair.follower.is_cut_off.store(true, Ordering::Relaxed);
     let read = crate::rpc::typed::lock(name(), 0);
-    let (response, age) = pair.local.read_stale(&Caller::default(), read).await.expect("an answer");
+    let (response, age) =
+        pair.local.read_stale(&Caller::default(), read).await.expect("the request is answered");
     assert_eq!((response.body.name, age), (name(), None));
 }
 
@@ -713,10 +726,10 @@ async fn fence_check_follows_log_not_leader_clock() {
         other => panic!("not a fence: {other:?}"),
     };
     // The clock of the next leader starts at the last log entry, so the lease may continue.
-    let due = service.call(fence(), REQUEST_DEADLINE).await.expect("an answer");
+    let due = service.call(fence(), REQUEST_DEADLINE).await.expect("the request is answered");
     assert!(answered(due), "due, and not ended");
     node.apply(Operation::Advance.into()).expect("the end");
-    let ended = service.call(fence(), REQUEST_DEADLINE).await.expect("an answer");
+    let ended = service.call(fence(), REQUEST_DEADLINE).await.expect("the request is answered");
     assert!(!answered(ended));
 }
 

@@ -160,7 +160,7 @@ mod tests {
         let mut out = Vec::new();
         frame(7, 0, &mut out, |payload| payload.extend_from_slice(b"oar"));
         assert_eq!(out[..9], [1, 7, 3, 0, 0, 0, b'o', b'a', b'r']);
-        let frame = parse(&out, 0).expect("it parses");
+        let frame = parse(&out, 0).expect("the frame parses");
         assert_eq!((frame.kind, frame.payload, frame.bytes), (7, &b"oar"[..], 13));
     }
 
@@ -211,14 +211,14 @@ mod tests {
         let acquire = Acquire {
             claims: Claims::One(Claim {
                 lease_id: LeaseId(0x0102),
-                name: LockName::new("a/b").expect("a name"),
+                name: LockName::new("a/b").expect("the name is valid"),
                 mode: Mode::Shared,
-                lock_delay: LockDelay::new(0).expect("a lock-delay"),
+                lock_delay: LockDelay::new(0).expect("the delay is valid"),
             }),
-            owner: Owner::new("me").expect("an owner"),
-            lifetime: LeaseLifetime::Ttl(Ttl::new(1000).expect("a TTL")),
-            wait: Wait::new(0).expect("a wait"),
-            grace: Grace::new(5000).expect("a grace"),
+            owner: Owner::new("me").expect("the owner is valid"),
+            lifetime: LeaseLifetime::Ttl(Ttl::new(1000).expect("the TTL is valid")),
+            wait: Wait::new(0).expect("the wait is valid"),
+            grace: Grace::new(5000).expect("the grace is valid"),
             request_id: Some(RequestId(7)),
             metadata: Metadata::default(),
             extras: None,

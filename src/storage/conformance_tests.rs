@@ -18,17 +18,20 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Bui
     async fn build(
         &self,
     ) -> Result<(tempfile::TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
-        let dir = tempfile::tempdir().expect("directory");
-        let files = Arc::new(Disk::open(&dir.path().join("log")).expect("directory"));
+        let dir = tempfile::tempdir().expect("a temp directory is created");
+        let files = Arc::new(Disk::open(&dir.path().join("log")).expect("the directory opens"));
         let options = LogOptions { segment_bytes: 1 << 16, ..LogOptions::default() };
         let fatal = Arc::new(|why: &str| panic!("{why}"));
-        let log = LogStore::open(files, options, Box::new(|_, _| {}), fatal).expect("log");
+        let log =
+            LogStore::open(files, options, Box::new(|_, _| {}), fatal).expect("the log opens");
         let options = Options::new(dir.path().to_owned(), 1);
         let last_purged = log.bounds().1;
-        let snapshots = recovery::open_snapshots(&options, last_purged).expect("snapshots");
+        let snapshots =
+            recovery::open_snapshots(&options, last_purged).expect("the snapshot store opens");
         let facts = LogFacts { has: &|id| log.has(id), last_purged };
         let fatal = Arc::new(|why: &str| panic!("{why}"));
-        let (machine, _handle) = recovery::open(&options, snapshots, &facts, fatal).expect("state");
+        let (machine, _handle) =
+            recovery::open(&options, snapshots, &facts, fatal).expect("the stores open");
         Ok((dir, log, machine))
     }
 }
@@ -39,6 +42,6 @@ fn storage_passes_openraft_suite() {
         .worker_threads(2)
         .enable_all()
         .build()
-        .expect("runtime");
-    runtime.block_on(Suite::test_all(Builder)).expect("conforming");
+        .expect("the runtime starts");
+    runtime.block_on(Suite::test_all(Builder)).expect("the storage conforms");
 }

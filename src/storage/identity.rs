@@ -107,24 +107,24 @@ mod tests {
 
     #[test]
     fn corrupt_configured_id_is_treated_as_missing() {
-        let dir = tempfile::tempdir().expect("directory");
-        let files = Disk::open(dir.path()).expect("directory");
-        assert_eq!(load_configured_id(&files).expect("load"), None);
-        save_configured_id(2, &files).expect("save");
-        assert_eq!(load_configured_id(&files).expect("load"), Some(2));
+        let dir = tempfile::tempdir().expect("a temp directory is created");
+        let files = Disk::open(dir.path()).expect("the directory opens");
+        assert_eq!(load_configured_id(&files).expect("the node ID loads"), None);
+        save_configured_id(2, &files).expect("the save succeeds");
+        assert_eq!(load_configured_id(&files).expect("the node ID loads"), Some(2));
         let path = dir.path().join(CONFIGURED_ID_FILE);
-        let mut bytes = std::fs::read(&path).expect("read");
+        let mut bytes = std::fs::read(&path).expect("the file is readable");
         assert_eq!(bytes[..7], [1, KIND_CONFIGURED_ID, 1, 0, 0, 0, 2], "other builds read them");
         bytes[6] = 3;
-        std::fs::write(&path, bytes).expect("write");
-        assert_eq!(load_configured_id(&files).expect("load"), None);
+        std::fs::write(&path, bytes).expect("the file is written");
+        assert_eq!(load_configured_id(&files).expect("the node ID loads"), None);
     }
 
     #[test]
     fn corrupt_or_truncated_identity_is_rejected() {
-        let dir = tempfile::tempdir().expect("directory");
-        let files = Disk::open(dir.path()).expect("directory");
-        assert!(Identity::load(&files).expect("load").is_none());
+        let dir = tempfile::tempdir().expect("a temp directory is created");
+        let files = Disk::open(dir.path()).expect("the directory opens");
+        assert!(Identity::load(&files).expect("the identity loads").is_none());
         let member = Member { instance_id: 9 << 90, ..Member::default() };
         let identity = Identity {
             cluster_id: 7,
@@ -132,23 +132,23 @@ mod tests {
             members: vec![(3, member)],
             ..Identity::default()
         };
-        identity.save(&files).expect("save");
-        assert_eq!(Identity::load(&files).expect("load"), Some(identity.clone()));
+        identity.save(&files).expect("the save succeeds");
+        assert_eq!(Identity::load(&files).expect("the identity loads"), Some(identity.clone()));
         let invited = Identity { invited: true, ..identity };
         assert!(invited.is_pending());
-        invited.save(&files).expect("save");
-        assert_eq!(Identity::load(&files).expect("load"), Some(invited));
+        invited.save(&files).expect("the save succeeds");
+        assert_eq!(Identity::load(&files).expect("the identity loads"), Some(invited));
         let path = dir.path().join(FILE_NAME);
-        let good = std::fs::read(&path).expect("read");
+        let good = std::fs::read(&path).expect("the file is readable");
         for bit in 0..good.len() * 8 {
             let mut bad = good.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
-            std::fs::write(&path, &bad).expect("write");
-            let error = Identity::load(&files).expect_err("refused");
+            std::fs::write(&path, &bad).expect("the file is written");
+            let error = Identity::load(&files).expect_err("the identity is rejected");
             assert!(error.to_string().contains("under a new ID"), "bit {bit}: {error}");
         }
         for length in 0..good.len() {
-            std::fs::write(&path, &good[..length]).expect("write");
+            std::fs::write(&path, &good[..length]).expect("the file is written");
             assert!(Identity::load(&files).is_err(), "{length} bytes");
         }
     }

@@ -149,24 +149,27 @@ mod tests {
     #[test]
     fn log_contains_own_incarnations_but_not_those_of_copy() {
         let (original, copy) = (MemoryFiles::new(), MemoryFiles::new());
-        let first = IncarnationLog::begin(&original, 11).expect("written").current();
+        let first =
+            IncarnationLog::begin(&original, 11).expect("the incarnation is saved").current();
         // This incarnation precedes the copy, so both directories have it.
-        IncarnationLog::begin(&copy, 11).expect("written");
-        let original = IncarnationLog::begin(&original, 12).expect("written");
-        let copied = IncarnationLog::begin(&copy, 13).expect("written");
+        IncarnationLog::begin(&copy, 11).expect("the incarnation is saved");
+        let original = IncarnationLog::begin(&original, 12).expect("the incarnation is saved");
+        let copied = IncarnationLog::begin(&copy, 13).expect("the incarnation is saved");
         assert_eq!(original.current(), Incarnation { number: 2, process: 12 });
         assert!(original.contains(first) && copied.contains(first));
         assert!(original.contains(original.current()) && !original.contains(copied.current()));
-        let later = IncarnationLog::begin(&copy, 14).expect("written").current();
+        let later = IncarnationLog::begin(&copy, 14).expect("the incarnation is saved").current();
         assert!(!original.contains(later), "the copy went on");
     }
 
     #[test]
     fn incarnation_older_than_retained_log_is_accepted() {
         let files = MemoryFiles::new();
-        let recorded = IncarnationLog::begin(&files, u64::MAX).expect("written").current();
+        let recorded =
+            IncarnationLog::begin(&files, u64::MAX).expect("the incarnation is saved").current();
         for process in 2..INCARNATIONS_MAX as u64 + 10 {
-            let incarnations = IncarnationLog::begin(&files, u64::MAX - process).expect("written");
+            let incarnations = IncarnationLog::begin(&files, u64::MAX - process)
+                .expect("the incarnation is saved");
             assert!(incarnations.contains(recorded) && incarnations.slot().len() <= SLOT_BYTES);
         }
     }
@@ -174,16 +177,17 @@ mod tests {
     #[test]
     fn torn_slot_falls_back_to_previous_incarnation() {
         let files = MemoryFiles::new();
-        let first = IncarnationLog::begin(&files, 1).expect("written");
-        IncarnationLog::begin(&files, 2).expect("written");
-        let file = files.open(FILE_NAME).expect("a file");
-        file.write_at(b"torn", SLOT_BYTES as u64 + 8).expect("written");
-        let next = IncarnationLog::begin(&files, 3).expect("written");
+        let first = IncarnationLog::begin(&files, 1).expect("the incarnation is saved");
+        IncarnationLog::begin(&files, 2).expect("the incarnation is saved");
+        let file = files.open(FILE_NAME).expect("the file opens");
+        file.write_at(b"torn", SLOT_BYTES as u64 + 8).expect("the write succeeds");
+        let next = IncarnationLog::begin(&files, 3).expect("the incarnation is saved");
         assert_eq!(next.current(), Incarnation { number: 2, process: 3 });
         assert!(next.contains(first.current()));
-        file.write_at(b"torn", 8).expect("written");
-        file.write_at(b"torn", SLOT_BYTES as u64 + 8).expect("written");
-        let refused = IncarnationLog::begin(&files, 4).expect_err("damaged").to_string();
+        file.write_at(b"torn", 8).expect("the write succeeds");
+        file.write_at(b"torn", SLOT_BYTES as u64 + 8).expect("the write succeeds");
+        let refused =
+            IncarnationLog::begin(&files, 4).expect_err("the damage is detected").to_string();
         assert!(refused.contains("under a new ID"), "{refused}");
     }
 }

@@ -194,19 +194,22 @@ mod tests {
             let metadata = match character {
                 '.' => return Command::from(Operation::Advance),
                 '-' => Metadata::default(),
-                _ => Metadata::default().with("k", &character.to_string()).expect("small"),
+                _ => Metadata::default()
+                    .with("k", &character.to_string())
+                    .expect("the metadata is valid"),
             };
             let open = OpenSession {
                 session_id: SessionId(1),
                 request_id: None,
-                owner: Owner::new("o").expect("an owner"),
-                ttl: Ttl::new(1_000).expect("a TTL"),
+                owner: Owner::new("o").expect("the owner is valid"),
+                ttl: Ttl::new(1_000).expect("the TTL is valid"),
                 metadata,
             };
             let account = Account { id: AccountId(2), leases_max: None, sessions_max: None };
             Command::from(open).charged_to(account)
         };
-        let commands = pattern.chars().map(|it| (LeaseTime(5), command(it))).collect();
+        let commands =
+            pattern.chars().map(|character| (LeaseTime(5), command(character))).collect();
         Entry { level, wall_ms: 9, commands }
     }
 
@@ -220,7 +223,7 @@ mod tests {
             assert_eq!(proposal.entry(), &expected, "{pattern}");
             // Other fields follow the proposal in a message.
             let decoded: (Proposal, u8) =
-                codec::decode(&codec::encode(&(&proposal, 7_u8))).expect("a proposal");
+                codec::decode(&codec::encode(&(&proposal, 7_u8))).expect("the bytes decode");
             assert_eq!(decoded, (proposal, 7), "{pattern}");
         }
     }
@@ -235,7 +238,7 @@ mod tests {
     #[test]
     fn plain_entry_of_level_7_keeps_its_bytes() {
         let plain = codec::encode(&entry(7, "ab--.."));
-        let proposal: Proposal = codec::decode(&plain).expect("a proposal");
+        let proposal: Proposal = codec::decode(&plain).expect("the bytes decode");
         assert_eq!(proposal.entry(), &entry(7, "ab--.."));
         assert_eq!(codec::encode(&proposal), plain);
     }
@@ -243,7 +246,7 @@ mod tests {
     #[test]
     fn compact_form_is_stable_and_has_each_metadata_once() {
         let stripped = codec::encode(&entry(7, "ab.--"));
-        let length = u8::try_from(stripped.len() + 5).expect("a short entry");
+        let length = u8::try_from(stripped.len() + 5).expect("the number fits");
         let expected = [&[251, 255, 255, length, 2, 1, 3, 0, 4][..], &stripped].concat();
         assert_eq!(codec::encode(&Proposal::new(entry(7, "ab.ba"))), expected);
     }
@@ -255,7 +258,7 @@ mod tests {
                 codec::encode(&(vec![Repetition { original, repeated }], entry(7, "a.-")));
             codec::decode::<Proposal>(&codec::encode(&(COMPACT, ByteString(&compact))))
         };
-        assert_eq!(decode(0, 2).expect("valid").entry(), &entry(7, "a.a"));
+        assert_eq!(decode(0, 2).expect("the proposal decodes").entry(), &entry(7, "a.a"));
         for (original, repeated) in [(0, 1), (1, 2), (0, 3), (usize::MAX, 2)] {
             assert!(decode(original, repeated).is_err(), "{original} to {repeated}");
         }

@@ -37,18 +37,21 @@ mod tests {
     #[test]
     fn rejection_survives_a_power_loss() {
         let files = MemoryFiles::new();
-        assert_eq!(load(&files).expect("readable"), None);
-        save(&files, "a reason").expect("saved");
+        assert_eq!(load(&files).expect("the rejection loads"), None);
+        save(&files, "a reason").expect("the save succeeds");
         let files = files.crash(Survival::Synced);
-        assert_eq!(load(&files).expect("readable").as_deref(), Some("a reason"));
+        assert_eq!(load(&files).expect("the rejection loads").as_deref(), Some("a reason"));
     }
 
     #[test]
     fn empty_or_garbled_file_still_rejects() {
         for content in [&b""[..], b"\xff\xfe"] {
             let files = MemoryFiles::new();
-            files.create(FILE_NAME).and_then(|file| file.write_at(content, 0)).expect("written");
-            assert!(load(&files).expect("readable").is_some());
+            files
+                .create(FILE_NAME)
+                .and_then(|file| file.write_at(content, 0))
+                .expect("the file is written");
+            assert!(load(&files).expect("the rejection loads").is_some());
         }
     }
 }

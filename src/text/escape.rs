@@ -140,7 +140,8 @@ mod tests {
     /// Returns the shared test vectors: each text with its escaped form.
     fn vectors() -> Vec<(String, String)> {
         let path = "/../../tests/clients/conformance/escaped-text.json";
-        let file = std::fs::read(env!("CARGO_MANIFEST_DIR").to_owned() + path).expect("vectors");
+        let file = std::fs::read(env!("CARGO_MANIFEST_DIR").to_owned() + path)
+            .expect("the file is readable");
         serde_json::from_slice(&file).expect("pairs of strings")
     }
 
@@ -170,7 +171,7 @@ mod tests {
         for (text, _) in vectors() {
             let value = json!({ text.as_str(): [text.as_str()] });
             let json = escape_json(&value.to_string());
-            assert_eq!(serde_json::from_str::<Value>(&json).expect("JSON"), value);
+            assert_eq!(serde_json::from_str::<Value>(&json).expect("the JSON parses"), value);
             assert_eq!(escape_line(&json), json);
         }
     }

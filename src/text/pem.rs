@@ -95,7 +95,7 @@ mod tests {
     const CLEAN: &str = "-----BEGIN PRIVATE KEY-----\nQUJDREVG\n-----END PRIVATE KEY-----\n";
 
     fn cleaned(text: &str) -> Result<String, DecodeError> {
-        clean(text.as_bytes()).map(|bytes| String::from_utf8(bytes).expect("UTF-8"))
+        clean(text.as_bytes()).map(|bytes| String::from_utf8(bytes).expect("the text is UTF-8"))
     }
 
     #[test]
@@ -144,7 +144,7 @@ mod tests {
     fn unusable_private_key_is_diagnosed() {
         let why = |label: &str, content: &str| {
             let text = KEY.replace("PRIVATE KEY", label).replace("QUJD", content);
-            why_no_key(&clean(text.as_bytes()).expect("a section"))
+            why_no_key(&clean(text.as_bytes()).expect("the text has a section"))
         };
         assert!(why("ENCRYPTED PRIVATE KEY", "QUJD").contains("passphrase"));
         assert!(why("RSA PRIVATE KEY", "Proc-Type: 4,ENCRYPTED\n\nQUJD").contains("passphrase"));

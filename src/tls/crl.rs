@@ -60,10 +60,10 @@ mod tests {
 
     #[test]
     fn crl_dates_and_certificate_serial_are_parsed() {
-        let key = KeyPair::generate().expect("a key");
-        let mut params = CertificateParams::new(vec!["a".to_owned()]).expect("a name");
+        let key = KeyPair::generate().expect("a key is generated");
+        let mut params = CertificateParams::new(vec!["a".to_owned()]).expect("the names are valid");
         params.serial_number = Some(SerialNumber::from_slice(&[0x81, 2, 3]));
-        let signed = params.self_signed(&key).expect("signed");
+        let signed = params.self_signed(&key).expect("the certificate is signed");
         // DER prepends a zero byte to keep the number positive.
         assert_eq!(serial(signed.der()), Some(vec![0, 0x81, 2, 3]));
         let list = CertificateRevocationListParams {
@@ -74,13 +74,16 @@ mod tests {
             revoked_certs: Vec::new(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        let list = list.signed_by(&Issuer::new(CertificateParams::default(), key)).expect("signed");
-        let dates = current(list.der()).expect("it says");
+        let list = list
+            .signed_by(&Issuer::new(CertificateParams::default(), key))
+            .expect("the certificate is signed");
+        let dates = current(list.der()).expect("the list has dates");
         assert_eq!((dates.from_s, dates.to_s), (1_704_067_200, 2_840_140_800));
         assert_eq!(current(&CertificateRevocationListDer::from(&list.der()[..40])), None);
-        let pem = list.pem().expect("a text");
-        assert_eq!(lists(Path::new("a"), pem.as_bytes()).expect("one").len(), 1);
-        let none = lists(Path::new("a"), signed.pem().as_bytes()).expect_err("no list");
+        let pem = list.pem().expect("the list encodes as PEM");
+        assert_eq!(lists(Path::new("a"), pem.as_bytes()).expect("the list parses").len(), 1);
+        let none =
+            lists(Path::new("a"), signed.pem().as_bytes()).expect_err("a certificate is no list");
         assert!(none.0.contains("X509 CRL"), "{none}");
     }
 }

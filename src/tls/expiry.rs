@@ -130,10 +130,16 @@ mod tests {
     fn self_signed_cert(name: &str, days: i64) -> CertificateDer<'static> {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
-        params.subject_alt_names.push(SanType::URI(of_client(name).try_into().expect("a name")));
+        params
+            .subject_alt_names
+            .push(SanType::URI(of_client(name).try_into().expect("the name is valid")));
         params.not_before = OffsetDateTime::UNIX_EPOCH;
         params.not_after = params.not_before + Duration::days(days);
-        params.self_signed(&KeyPair::generate().expect("a key")).expect("signed").der().clone()
+        params
+            .self_signed(&KeyPair::generate().expect("a key is generated"))
+            .expect("the certificate is signed")
+            .der()
+            .clone()
     }
 
     #[test]

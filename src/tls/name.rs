@@ -102,12 +102,13 @@ mod tests {
 
     #[test]
     fn certificate_hosts_are_parsed_in_order() {
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate().expect("a key is generated");
         let hosts = ["node-1.locks.oarlock", "10.0.0.1", "2001:db8::1", "locks-1.example.com"];
-        let params = CertificateParams::new(hosts.map(str::to_owned)).expect("names");
-        let signed = params.self_signed(&key).expect("signed");
+        let params = CertificateParams::new(hosts.map(str::to_owned)).expect("the names are valid");
+        let signed = params.self_signed(&key).expect("the certificate is signed");
         assert_eq!(hosts_in(signed.der()), hosts);
-        let nameless = CertificateParams::default().self_signed(&key).expect("signed");
+        let nameless =
+            CertificateParams::default().self_signed(&key).expect("the certificate is signed");
         assert_eq!(hosts_in(nameless.der()), [""; 0]);
         let der: &CertificateDer<'_> = signed.der();
         assert_eq!(hosts_in(&CertificateDer::from(&der[..60])), [""; 0]);

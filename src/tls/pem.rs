@@ -75,22 +75,27 @@ mod tests {
     #[test]
     fn certificate_bundle_is_parsed_despite_byte_order_marks() {
         let self_signed_cert = |name: &str| {
-            let params = CertificateParams::new(vec![name.to_owned()]).expect("a name");
-            params.self_signed(&KeyPair::generate().expect("a key")).expect("signed").pem()
+            let params =
+                CertificateParams::new(vec![name.to_owned()]).expect("the names are valid");
+            params
+                .self_signed(&KeyPair::generate().expect("a key is generated"))
+                .expect("the certificate is signed")
+                .pem()
         };
         let joined = format!(
             "\u{feff}{}\u{feff}{}",
             self_signed_cert("a"),
             self_signed_cert("b").replace('\n', "\r\n")
         );
-        let read = certificates(Path::new("ca.crt"), joined.as_bytes()).expect("two certificates");
+        let read =
+            certificates(Path::new("ca.crt"), joined.as_bytes()).expect("the certificates parse");
         assert_eq!(read.len(), 2);
     }
 
     #[test]
     fn private_key_errors_never_quote_the_key() {
-        let good = KeyPair::generate().expect("a key").serialize_pem();
-        let secret = good.lines().nth(1).expect("its content").to_owned();
+        let good = KeyPair::generate().expect("a key is generated").serialize_pem();
+        let secret = good.lines().nth(1).expect("the PEM has content").to_owned();
         let path = Path::new("node-1.key");
         for saved in [good.replace('\n', "\\n"), good.replace('\n', " "), good.replace('\n', "")] {
             private_key(path, saved.as_bytes()).unwrap_or_else(|error| panic!("{error}: {saved}"));

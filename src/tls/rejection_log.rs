@@ -139,6 +139,6 @@ mod tests {
         for n in 0..10 * ENTRIES_MAX {
             assert_eq!(rejections.note(&n.to_string(), "unknown", 0), Some(0));
         }
-        assert!(rejections.0.lock().expect("lock").len() <= ENTRIES_MAX);
+        assert!(rejections.0.lock().expect("no thread panicked").len() <= ENTRIES_MAX);
     }
 }

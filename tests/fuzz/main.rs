@@ -33,15 +33,16 @@ const RUNS: u64 = 500;
 const SEED: u64 = 1;
 
 fn env_number(variable: &str, default: u64) -> u64 {
-    std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
+    std::env::var(variable).map_or(default, |text| text.parse().expect("the text is a number"))
 }
 
 fn corpus(target: &str) -> Vec<Vec<u8>> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/corpus").join(target);
-    let entries = fs::read_dir(&directory).expect("a corpus");
-    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.expect("an input").path()).collect();
+    let entries = fs::read_dir(&directory).expect("the directory is listed");
+    let mut paths: Vec<PathBuf> =
+        entries.map(|entry| entry.expect("the entry is readable").path()).collect();
     paths.sort();
-    paths.iter().map(|path| fs::read(path).expect("an input")).collect()
+    paths.iter().map(|path| fs::read(path).expect("the file is readable")).collect()
 }
 
 fn run_one(target: &str, run: fn(&[u8]), input: &[u8]) {

@@ -107,7 +107,7 @@ fn walk(root: &Path) -> Vec<String> {
             if path.is_dir() && name != "target" && name != ".git" {
                 dirs.push(path);
             } else if path.is_file() {
-                let inside = path.strip_prefix(root).expect("inside the repository");
+                let inside = path.strip_prefix(root).expect("the path is in the repository");
                 found.push(inside.to_string_lossy().into_owned());
             }
         }

@@ -102,7 +102,7 @@ pub(crate) fn imports(code: &str, own: &[String]) -> Vec<Vec<String>> {
         for at in words(code, word) {
             let base: Vec<String> = base.iter().cloned().collect();
             found.extend(
-                paths(&code[at + word.len()..]).into_iter().map(|it| [&base[..], &it].concat()),
+                paths(&code[at + word.len()..]).into_iter().map(|path| [&base[..], &path].concat()),
             );
         }
     }
@@ -116,7 +116,7 @@ pub(crate) fn imports(code: &str, own: &[String]) -> Vec<Vec<String>> {
             base.pop();
             rest = tail;
         }
-        found.extend(paths(rest).into_iter().map(|it| [&base[..], &it].concat()));
+        found.extend(paths(rest).into_iter().map(|path| [&base[..], &path].concat()));
     }
     found
 }

@@ -167,7 +167,7 @@ fn unlinked_pages(files: &[File]) -> Vec<String> {
 fn outdated_excerpts(files: &[File]) -> Vec<String> {
     let whole = |text: &str| text.split_whitespace().collect::<String>();
     let source: String =
-        files.iter().filter(|it| it.is_production()).map(|it| whole(&it.text)).collect();
+        files.iter().filter(|file| file.is_production()).map(|file| whole(&file.text)).collect();
     let tour = text_of(files, TOUR);
     let excerpts = tour.split("```rust").skip(1).filter_map(|rest| rest.split("```").next());
     let parts = excerpts.flat_map(|excerpt| excerpt.split('…'));

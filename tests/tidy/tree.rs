@@ -166,7 +166,9 @@ fn code_map(files: &[File], planned: &[&str]) -> Vec<String> {
 /// Finds patches of injected bugs that no longer apply, or whose test no longer exists.
 fn stale_bugs(files: &[File]) -> Vec<String> {
     let tests = test_names(files);
-    let is_patch = |file: &&File| Path::new(&file.path).extension().is_some_and(|it| it == "patch");
+    let is_patch = |file: &&File| {
+        Path::new(&file.path).extension().is_some_and(|extension| extension == "patch")
+    };
     let bugs: Vec<&File> = files.iter().filter(is_patch).collect();
     let mut violations = Vec::new();
     if bugs.is_empty() {
@@ -196,7 +198,7 @@ fn check_patch(text: &str) -> Result<(), String> {
         .stderr(Stdio::piped())
         .spawn()
         .map_err(|error| format!("run git: {error}"))?;
-    let mut stdin = git.stdin.take().expect("a pipe");
+    let mut stdin = git.stdin.take().expect("stdin is piped");
     stdin.write_all(text.as_bytes()).map_err(|error| format!("write to git: {error}"))?;
     drop(stdin);
     let output = git.wait_with_output().map_err(|error| format!("wait for git: {error}"))?;

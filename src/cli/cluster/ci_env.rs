@@ -447,7 +447,8 @@ mod tests {
 
     /// Formats number, pipeline and reason as one line.
     fn build(variables: &[(&str, &str)]) -> String {
-        let Build { number, pipeline, reason } = job(variables).build().expect("a build");
+        let Build { number, pipeline, reason } =
+            job(variables).build().expect("the job has a build");
         let pipeline = match pipeline {
             Ok(names) => names.in_request,
             Err(why) => format!("unordered: {why}"),
@@ -491,7 +492,7 @@ mod tests {
 
     #[test]
     fn build_is_detected_for_each_ci_system() {
-        let event = tempfile::NamedTempFile::new().expect("a file");
+        let event = tempfile::NamedTempFile::new().expect("a temp file is created");
         std::fs::write(&event, r#"{"head_commit":{"message":"Fix the cart\n\nWhy."}}"#).unwrap();
         let github = [
             ("GITHUB_RUN_NUMBER", "41"),
@@ -501,7 +502,7 @@ mod tests {
             ("GITHUB_WORKFLOW", "deploy"),
             ("GITHUB_REF_NAME", "main"),
             ("GITHUB_SHA", "0123456789abcdef"),
-            ("GITHUB_EVENT_PATH", event.path().to_str().expect("UTF-8")),
+            ("GITHUB_EVENT_PATH", event.path().to_str().expect("the path is UTF-8")),
         ];
         assert_eq!(build(&github), "41|acme/shop deploy main|Fix the cart");
         let tag = [&github[..7], &[("GITHUB_REF", "refs/tags/v1")]].concat();
@@ -560,8 +561,8 @@ mod tests {
                 let mut variables: Vec<(&str, &str)> =
                     system.split(' ').filter_map(|pair| pair.split_once('=')).collect();
                 variables.push((variable, value));
-                let found = job(&variables).build().expect("a build");
-                found.pipeline.expect("a pipeline")
+                let found = job(&variables).build().expect("the job has a build");
+                found.pipeline.expect("the build has a pipeline")
             });
             assert_ne!(first.in_request, second.in_request, "{variable}");
             assert_eq!(first.in_metadata, second.in_metadata, "0.3.0 ignores {variable}");
@@ -690,9 +691,12 @@ mod tests {
 
     #[test]
     fn missing_or_invalid_build_number_error_names_variable() {
-        let missing = job(&[("GITHUB_RUN_NUMBER", "")]).build().expect_err("no number");
+        let missing = job(&[("GITHUB_RUN_NUMBER", "")])
+            .build()
+            .expect_err("an empty build number is invalid");
         assert!(SYSTEMS.iter().all(|system| missing.contains(system.number)), "{missing}");
-        let wrong = job(&[("BUILD_NUMBER", "1.4.2")]).build().expect_err("a version");
+        let wrong =
+            job(&[("BUILD_NUMBER", "1.4.2")]).build().expect_err("a version is no build number");
         assert!(wrong.contains("BUILD_NUMBER") && wrong.contains("--build"), "{wrong}");
     }
 

@@ -508,7 +508,8 @@ mod tests {
             let ca_pem = ca_params.self_signed(&ca_key).expect("sign the CA").pem();
 
             let key = KeyPair::generate().expect("generate the node's key");
-            let params = CertificateParams::new(["127.0.0.1".to_owned()]).expect("a valid name");
+            let params =
+                CertificateParams::new(["127.0.0.1".to_owned()]).expect("the name is valid");
             let issuer = Issuer::new(ca_params, ca_key);
             let certificate = params.signed_by(&key, &issuer).expect("sign the certificate");
             Self { ca_pem, certificate, key }
@@ -560,7 +561,7 @@ mod tests {
     /// Returns the options of `--endpoint ADDRESS --ca FILE`.
     fn globals_with_ca(address: &str, ca_file: &str) -> GlobalArgs {
         let arguments = Arguments::parse_from(["oarlock", "--endpoint", address, "--ca", ca_file]);
-        arguments.globals.with_credentials().expect("valid credentials")
+        arguments.globals.with_credentials().expect("the credentials are valid")
     }
 
     /// Returns the options of `tokens init --config FILE` for a node with this certificate.
@@ -571,7 +572,7 @@ mod tests {
             format!("api_address = '{address}'\ntls_cert = '{certificate}'\ntls_key = '{key}'\n");
         let config = write(dir, "node.toml", &settings);
         let arguments = Arguments::parse_from(["oarlock"]);
-        arguments.globals.for_local_node(Path::new(&config)).expect("a valid configuration")
+        arguments.globals.for_local_node(Path::new(&config)).expect("the configuration is valid")
     }
 
     async fn finding(globals: &GlobalArgs, address: &str) -> String {
@@ -622,7 +623,8 @@ mod tests {
         // The client of `tokens init --config FILE` ignores `--ca`.
         let config = write(&dir, "node.toml", &format!("api_address = '{address}'\n"));
         let arguments = Arguments::parse_from(["oarlock", "--ca", "ca.crt"]);
-        let globals = arguments.globals.for_local_node(Path::new(&config)).expect("a valid file");
+        let globals =
+            arguments.globals.for_local_node(Path::new(&config)).expect("the file is valid");
         assert_eq!(examine(&globals, &address).await, None);
     }
 

@@ -651,7 +651,7 @@ mod tests {
         let text = "-----BEGIN CERTIFICATE-----\nQUJD\n-----END CERTIFICATE-----\n";
         let file = tempfile::NamedTempFile::new().expect("create a file");
         std::fs::write(file.path(), text).expect("write the certificate");
-        for given in [text, file.path().to_str().expect("UTF-8")] {
+        for given in [text, file.path().to_str().expect("the path is UTF-8")] {
             let flag = format!("--ca={given}");
             let Arguments { globals } = clap::Parser::parse_from(["oarlock", &flag]);
             assert_eq!(globals.ca_pem().as_deref(), Some(text.as_bytes()), "{given}");

@@ -575,8 +575,8 @@ mod tests {
 
     /// Returns the listener of a fake node, a client of it, and a request without a wait.
     async fn fake_node() -> (TcpListener, Client, LockRequest) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let endpoints = vec![listener.local_addr().expect("an address").to_string()];
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+        let endpoints = vec![listener.local_addr().expect("the socket is bound").to_string()];
         let request = LockRequest {
             names: vec!["a".to_owned()],
             request_id: Some(request_id()),
@@ -587,10 +587,10 @@ mod tests {
 
     /// Rejects one acquire, and waits until the client has read the response.
     async fn reject(listener: &TcpListener, status: u16, kind: &str) {
-        let (mut stream, _) = listener.accept().await.expect("a client");
+        let (mut stream, _) = listener.accept().await.expect("a client connects");
         let mut received = Vec::new();
         while !received.ends_with(b"}") {
-            assert!(stream.read_buf(&mut received).await.expect("a request") > 0);
+            assert!(stream.read_buf(&mut received).await.expect("the read succeeds") > 0);
         }
 
         let problem = serde_json::json!({ "type": kind, "title": "", "status": status, "detail": "",
@@ -598,7 +598,7 @@ mod tests {
         let body = problem.to_string();
         let head = format!("HTTP/1.1 {status} x\r\nconnection: close\r\n");
         let response = format!("{head}content-length: {}\r\n\r\n{body}", body.len());
-        stream.write_all(response.as_bytes()).await.expect("a write");
+        stream.write_all(response.as_bytes()).await.expect("the write succeeds");
         let _ = stream.read_to_end(&mut received).await;
     }
 
@@ -615,7 +615,7 @@ mod tests {
         };
 
         let wait_end = Box::pin(acquire(&client, &request, true, |_| {}, interrupted)).await;
-        let WaitEnd::Interrupted(error) = wait_end else { panic!("it was not interrupted") };
+        let WaitEnd::Interrupted(error) = wait_end else { panic!("the wait was not interrupted") };
         assert_eq!(error.message, "interrupted; the request was canceled");
     }
 
@@ -640,7 +640,7 @@ mod tests {
         let place = serde_json::json!({ "lock": "a", "position": 2, "estimate_ms": estimate_ms,
             "why": { "cause": "held", "text": "in lock-delay", "holders": holders, "ahead": 1,
                 "reopens_in_ms": null, "estimate_ms": null } });
-        serde_json::from_value(place).expect("a place")
+        serde_json::from_value(place).expect("the JSON fits the type")
     }
 
     #[test]
@@ -672,7 +672,8 @@ mod tests {
         let rejected = || {
             let problem = serde_json::json!({ "type": "wait-timeout", "title": "", "status": 409, "detail": "",
                 "outcome": "not_done", "lock": "a" });
-            ClientError::Refused(serde_json::from_value(problem).expect("a problem")).into()
+            ClientError::Refused(serde_json::from_value(problem).expect("the JSON fits the type"))
+                .into()
         };
         let names = vec!["a".to_owned(), "b".to_owned()];
         let mut request = LockRequest { names, ..LockRequest::default() };

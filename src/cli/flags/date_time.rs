@@ -262,8 +262,8 @@ mod tests {
 
     /// Resolves a time in Berlin, at noon on 24 October 2026.
     fn utc(text: &str) -> Result<String, String> {
-        let berlin = named_zone("Europe/Berlin").expect("a zone");
-        let noon = "2026-10-24T10:00:00Z".parse().expect("a time");
+        let berlin = named_zone("Europe/Berlin").expect("the zone is known");
+        let noon = "2026-10-24T10:00:00Z".parse().expect("the time parses");
         Ok(WrittenTime::parse(text)?.resolve(&berlin, noon)?.to_string())
     }
 

@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn invalid_duration_is_rejected_with_hint() {
-        assert!(parse("30").expect_err("no unit").contains("30s?"));
+        assert!(parse("30").expect_err("a missing unit is rejected").contains("30s?"));
         for given in ["", "soon", "5x", "-5s", "1,5h", "5:00"] {
             assert!(parse(given).expect_err(given).contains("1h 30m"), "{given:?}");
         }

@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn lock_name_given_as_lease_id_gets_advice() {
-        let message = lease_id("deploy/prod").expect_err("a name");
+        let message = lease_id("deploy/prod").expect_err("a name is no lease ID");
         assert!(
             message.contains("`oarlock acquire`") && message.contains("force-release"),
             "{message}"

@@ -192,14 +192,18 @@ mod tests {
             "type": kind, "title": "t", "status": 409, "detail": "busy", "outcome": "not_done",
             "lock": "a", "why": why,
         });
-        ClientError::Refused(serde_json::from_value(problem).expect("a problem")).into()
+        ClientError::Refused(serde_json::from_value(problem).expect("the JSON fits the type"))
+            .into()
     }
 
     fn frozen(ends_in_ms: Option<u64>) -> CliError {
         let freeze =
             json!({ "name": "a", "owner": "o", "token": 1, "since": "", "ends_in_ms": ends_in_ms });
         let mut failure = rejection("frozen", None);
-        failure.extensions.freezes.push(serde_json::from_value(freeze).expect("a freeze"));
+        failure
+            .extensions
+            .freezes
+            .push(serde_json::from_value(freeze).expect("the JSON fits the type"));
         failure
     }
 
@@ -263,8 +267,8 @@ mod tests {
                 "remaining_ms": remaining_ms, "in_session": false,
             }]);
             let mut held = rejection("lock-held", None);
-            held.problem.as_mut().expect("a problem").holders =
-                serde_json::from_value(holders).expect("holders");
+            held.problem.as_mut().expect("the error has a problem").holders =
+                serde_json::from_value(holders).expect("the JSON fits the type");
             let expected = format!("a: busy; add --wait {wait} to wait in the queue");
             assert_eq!(message("acquire a", held), expected);
         }

@@ -443,8 +443,8 @@ mod tests {
             "outcome": "not_done",
         });
         let Value::Object(fields) = fields else { panic!("fields are an object") };
-        all.as_object_mut().expect("an object").extend(fields);
-        serde_json::from_value(all).expect("a problem")
+        all.as_object_mut().expect("the value is an object").extend(fields);
+        serde_json::from_value(all).expect("the JSON fits the type")
     }
 
     #[test]

@@ -164,11 +164,14 @@ pub(crate) mod tests {
 
     /// Tuesday, 22 December 2026, 12:44 in Berlin.
     pub(crate) fn berlin() -> Clock {
-        Clock::at(at("2026-12-22T11:44:03Z"), TimeZone::get("Europe/Berlin").expect("a zone"))
+        Clock::at(
+            at("2026-12-22T11:44:03Z"),
+            TimeZone::get("Europe/Berlin").expect("the zone is known"),
+        )
     }
 
     fn at(text: &str) -> Timestamp {
-        text.parse().expect("a time")
+        text.parse().expect("the time parses")
     }
 
     #[test]

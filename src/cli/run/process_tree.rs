@@ -378,14 +378,14 @@ mod tests {
     const ROOT: i32 = 10;
 
     fn tree() -> ProcessTree {
-        let root = Pid::from_raw(ROOT).expect("an id");
+        let root = Pid::from_raw(ROOT).expect("the PID is positive");
         ProcessTree::below(root, root)
     }
 
     /// Creates a process table from rows of id, parent and process group.
     fn table(rows: &[(i32, i32, i32)]) -> Vec<Process> {
         let process = |&(id, parent, group)| Process {
-            pid: Pid::from_raw(id).expect("an id"),
+            pid: Pid::from_raw(id).expect("the PID is positive"),
             name: "sh".to_owned(),
             is_dead: false,
             parent,
@@ -413,15 +413,16 @@ mod tests {
 
     #[test]
     fn group_is_signalled_once_after_failed_scans() {
-        let mut child = Command::new("sleep").arg("60").process_group(0).spawn().expect("it runs");
+        let mut child =
+            Command::new("sleep").arg("60").process_group(0).spawn().expect("sleep starts");
         let group = Pid::from_child(&child);
         let mut tree = ProcessTree::below(group, group);
 
         // The first signal is harmless, and a second one would kill the child.
         tree.signal_remaining_of(&[], Signal::CONT);
         tree.signal_remaining_of(&[], Signal::KILL);
-        kill_process(group, Signal::USR2).expect("it is signalled");
-        assert_eq!(child.wait().expect("it ends").signal(), Some(Signal::USR2.as_raw()));
+        kill_process(group, Signal::USR2).expect("the signal is sent");
+        assert_eq!(child.wait().expect("the process exits").signal(), Some(Signal::USR2.as_raw()));
     }
 
     #[test]

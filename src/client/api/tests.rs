@@ -26,15 +26,15 @@ const NOT_LOOPBACK: [&str; 3] = ["0.0.0.0", "[::]", "[::ffff:0.0.0.0]"];
 /// Starts a fake node that sends these responses in order. Status 0 closes the connection
 /// instead.
 async fn node(answers: Vec<(u16, String)>) -> (String, tokio::task::JoinHandle<Vec<String>>) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("an address").to_string();
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+    let address = listener.local_addr().expect("the socket is bound").to_string();
     let task = tokio::spawn(async move {
         let mut received = Vec::new();
         for (status, body) in answers {
-            let (mut stream, _) = listener.accept().await.expect("a client");
+            let (mut stream, _) = listener.accept().await.expect("a client connects");
             received.push(read_request(&mut stream).await.expect("a complete request"));
             if status > 0 {
-                respond(&mut stream, status, &body).await.expect("written");
+                respond(&mut stream, status, &body).await.expect("the response is sent");
             }
         }
         received
@@ -68,7 +68,7 @@ async fn respond(stream: &mut TcpStream, status: u16, body: &str) -> std::io::Re
 fn is_complete(request: &str) -> bool {
     let Some((head, body)) = request.split_once("\r\n\r\n") else { return false };
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
-    body.len() >= length.map_or(0, |length| length.parse().expect("a length"))
+    body.len() >= length.map_or(0, |length| length.parse().expect("the length parses"))
 }
 
 fn client(endpoints: Vec<String>) -> Client {
@@ -83,40 +83,47 @@ async fn partial_listing_is_rejected() {
     let client = client(vec![address]);
     for listed in [client.list("", 1, None).await, client.list_stale("", None).await] {
         let refused = listed.expect_err("others may hold the rest");
-        assert!(matches!(&refused, ClientError::Refused(it) if it.status == 403), "{refused}");
+        assert!(
+            matches!(&refused, ClientError::Refused(problem) if problem.status == 403),
+            "{refused}"
+        );
     }
-    assert_eq!(client.list_visible("", 1, None).await.expect("a part").only, ["dev/"]);
+    assert_eq!(
+        client.list_visible("", 1, None).await.expect("the visible locks are listed").only,
+        ["dev/"]
+    );
 }
 
 fn request() -> AcquireRequest {
-    serde_json::from_str(r#"{"owner":"me","ttl_ms":1000}"#).expect("a request")
+    serde_json::from_str(r#"{"owner":"me","ttl_ms":1000}"#).expect("the JSON parses")
 }
 
 fn request_id(text: &str) -> String {
-    let start = text.find("\"request_id\":\"").expect("it has one") + 14;
+    let start = text.find("\"request_id\":\"").expect("the request has an ID") + 14;
     text[start..start + 36].to_owned()
 }
 
 #[tokio::test]
 async fn lost_response_is_retried_with_same_request_id() {
     let (address, node) = node(vec![(0, String::new()), (200, GRANT.to_owned())]).await;
-    let (lease, _) = client(vec![address]).acquire("a", request()).await.expect("granted");
+    let (lease, _) =
+        client(vec![address]).acquire("a", request()).await.expect("the lock is granted");
     assert_eq!(lease.token, 7);
-    let received = node.await.expect("it ended");
+    let received = node.await.expect("the task succeeds");
     assert_eq!(request_id(&received[0]), request_id(&received[1]));
 }
 
 #[tokio::test]
 async fn down_or_leaderless_node_is_skipped() {
-    let gone = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let down = gone.local_addr().expect("an address").to_string();
+    let gone = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+    let down = gone.local_addr().expect("the socket is bound").to_string();
     drop(gone);
     let no_leader =
         r#"{"type":"no-leader","title":"t","status":503,"detail":"d","outcome":"not_done"}"#;
     let (lame, _) = node(vec![(503, no_leader.to_owned())]).await;
     let (good, _) = node(vec![(200, GRANT.to_owned())]).await;
     let granted = client(vec![down, lame, good]).acquire("a", request()).await;
-    assert_eq!(granted.expect("granted").0.token, 7);
+    assert_eq!(granted.expect("the lock is granted").0.token, 7);
 }
 
 #[tokio::test]
@@ -130,21 +137,21 @@ async fn rejection_is_final_and_has_problem_type() {
 
 #[tokio::test]
 async fn membership_change_that_meets_its_own_lost_attempt_is_retried() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let client = client(vec![listener.local_addr().expect("an address").to_string()]);
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+    let client = client(vec![listener.local_addr().expect("the socket is bound").to_string()]);
     let promoted = (200, r#"{"node_id":4,"is_now":"voter"}"#.to_owned());
     let responses = [None, Some(rejection_at_level("members-busy", 409, 8)), Some(promoted)];
     tokio::spawn(async move {
         for response in responses {
-            let (mut stream, _) = listener.accept().await.expect("a client");
+            let (mut stream, _) = listener.accept().await.expect("a client connects");
             read_request(&mut stream).await.expect("a liveness probe");
             stream
                 .write_all(b"HTTP/1.1 200 x\r\ncontent-length: 0\r\n\r\n")
                 .await
-                .expect("written");
+                .expect("the write succeeds");
             read_request(&mut stream).await.expect("a complete request");
             if let Some((status, body)) = response {
-                respond(&mut stream, status, &body).await.expect("written");
+                respond(&mut stream, status, &body).await.expect("the response is sent");
             }
         }
     });
@@ -167,8 +174,8 @@ async fn quota_error_after_ambiguous_attempt_is_unknown() {
 /// Leaves the first wait unanswered, and advances the clock to its resend. Rejects the stream and
 /// the plain request of the resend, like a node that still counts the first wait, and then grants.
 async fn reject_resend_once(listener: TcpListener) {
-    let (mut first_stream, _) = listener.accept().await.expect("a client");
-    let first_id = request_id(&read_request(&mut first_stream).await.expect("a request"));
+    let (mut first_stream, _) = listener.accept().await.expect("a client connects");
+    let first_id = request_id(&read_request(&mut first_stream).await.expect("a request arrives"));
     tokio::time::pause();
     tokio::time::advance(Duration::from_mins(55)).await;
     tokio::time::resume();
@@ -188,13 +195,13 @@ async fn reject_resend_once(listener: TcpListener) {
 
 #[tokio::test]
 async fn resent_wait_is_retried_at_a_quota() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("an address").to_string();
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+    let address = listener.local_addr().expect("the socket is bound").to_string();
     let _node = tokio::spawn(reject_resend_once(listener));
 
     let holder = client(vec![address]).holder("b");
     let acquiring = holder.acquire("a", Duration::from_mins(15), Duration::from_hours(3));
-    assert_eq!(Box::pin(acquiring).await.expect("granted").token, 7);
+    assert_eq!(Box::pin(acquiring).await.expect("the lock is granted").token, 7);
 }
 
 #[tokio::test]
@@ -206,7 +213,7 @@ async fn lock_is_released_after_unreadable_grant() {
     let lost = client.acquire("a", request()).await;
     assert!(matches!(lost, Err(ClientError::Protocol(_))), "{lost:?}");
     client.given_back().await;
-    let received = node.await.expect("it ended");
+    let received = node.await.expect("the task succeeds");
     assert_eq!(request_id(&received[0]), request_id(&received[1]));
     assert!(received[2].starts_with("DELETE /v1/leases/0123456789abcdef"), "{received:?}");
 }
@@ -227,7 +234,8 @@ const TICK_DONE: &str =
     r#"{"type":"tick-done","title":"t","status":409,"detail":"d","outcome":"not_done"}"#;
 
 fn body(request: &str) -> serde_json::Value {
-    serde_json::from_str(request.split_once("\r\n\r\n").expect("a body").1).expect("JSON")
+    serde_json::from_str(request.split_once("\r\n\r\n").expect("the request has a body").1)
+        .expect("the JSON parses")
 }
 
 #[tokio::test]
@@ -236,7 +244,7 @@ async fn long_wait_is_one_request_and_is_shortened_for_old_node() {
     let client = client(vec![address]);
     let lock = client.lock("a").ttl(Duration::from_secs(1)).wait(Duration::from_hours(3));
     let acquiring = tokio::spawn(lock.acquire());
-    let requests = node.await.expect("it ended");
+    let requests = node.await.expect("the task succeeds");
     acquiring.abort();
     assert!(body(&requests[0])["wait_ms"].as_u64() > Some(2 * 3_600_000), "{requests:?}");
     assert_eq!(body(&requests[1])["wait_ms"], 3_600_000);
@@ -248,7 +256,7 @@ async fn once_falls_back_to_minimum_hold_on_old_node() {
     let (address, node) = node(vec![(400, BAD_REQUEST.into()), (409, done.into())]).await;
     let result = client(vec![address]).once("a", Duration::from_secs(10)).await;
     assert!(matches!(result, Ok(None)), "{result:?}");
-    let requests = node.await.expect("it ended");
+    let requests = node.await.expect("the task succeeds");
     assert_eq!(body(&requests[0])["once"]["period_ms"], 10_000);
     assert_eq!(body(&requests[1])["min_hold_ms"], 9_000);
 }
@@ -294,7 +302,7 @@ async fn not_upgraded_causes_fallback_only_below_level_7() {
 #[tokio::test]
 async fn rejection_by_client_itself_is_not_unsupported() {
     let invalid = AcquireRequest { owner: Some(String::new()), ..request() };
-    let error = client(Vec::new()).acquire("a", invalid).await.expect_err("no owner");
+    let error = client(Vec::new()).acquire("a", invalid).await.expect_err("the request is invalid");
     assert!(matches!(error, ClientError::Refused(_)) && !error.may_be_unsupported(), "{error}");
 }
 
@@ -332,13 +340,13 @@ async fn build_is_unsupported_at_level_7_only_with_pipeline() {
         if let Some(pipeline) = pipeline {
             lock = lock.pipeline(pipeline);
         }
-        let error = lock.acquire().await.expect_err("rejected");
+        let error = lock.acquire().await.expect_err("the acquire is rejected");
         assert_eq!(error.may_be_unsupported(), expected, "{error:?}");
 
         let terms =
             Terms { build: Some(7), pipeline: pipeline.map(str::to_owned), ..Terms::default() };
         let dry_run = client.dry_run("a", WithTerms { request: request(), terms }).await;
-        assert_eq!(dry_run.expect_err("rejected").may_be_unsupported(), expected);
+        assert_eq!(dry_run.expect_err("the acquire is rejected").may_be_unsupported(), expected);
     }
 }
 
@@ -351,11 +359,16 @@ fn long_grant() -> (u16, String) {
 async fn guard_reports_failure_again_after_rejection_and_does_not_release_kept_lock() {
     let kept = r#"{"leases":[{"status":"kept","lock":"a","token":7}]}"#.to_owned();
     let (address, node) = node(vec![long_grant(), (400, BAD_REQUEST.into()), (200, kept)]).await;
-    let lock = client(vec![address]).lock("a").acquire().await.expect("granted");
+    let lock = client(vec![address]).lock("a").acquire().await.expect("the lock is granted");
 
-    lock.report_failure(WorkResult::Stopped, "SIGTERM", true).await.expect_err("rejected");
+    lock.report_failure(WorkResult::Stopped, "SIGTERM", true)
+        .await
+        .expect_err("the report is rejected");
     assert!(lock.is_held());
-    let response = lock.report_failure(WorkResult::Stopped, "SIGTERM", true).await.expect("kept");
+    let response = lock
+        .report_failure(WorkResult::Stopped, "SIGTERM", true)
+        .await
+        .expect("the lock is retained");
     assert_eq!(response.leases[0].status, FailedLeaseStatus::Kept);
     assert!(!lock.is_held());
 
@@ -372,8 +385,10 @@ async fn guard_reports_failure_again_after_rejection_and_does_not_release_kept_l
 #[tokio::test]
 async fn guard_does_not_release_on_drop_after_rejected_report() {
     let (address, _node) = node(vec![long_grant(), (400, BAD_REQUEST.into())]).await;
-    let lock = client(vec![address]).lock("a").acquire().await.expect("granted");
-    lock.report_failure(WorkResult::Failed, "exit code 3", true).await.expect_err("rejected");
+    let lock = client(vec![address]).lock("a").acquire().await.expect("the lock is granted");
+    lock.report_failure(WorkResult::Failed, "exit code 3", true)
+        .await
+        .expect_err("the report is rejected");
 
     let until_lost = lock.lost();
     drop(lock);
@@ -392,7 +407,8 @@ fn result_of_past_grant_follows_its_metadata() {
             json["metadata"]["oarlock.result"] = result.as_str().into();
             json["result"] = result.as_str().into();
         }
-        let grant: PastGrant = serde_json::from_value(json.clone()).expect("a grant");
+        let grant: PastGrant =
+            serde_json::from_value(json.clone()).expect("the JSON fits the type");
         assert_eq!(grant.result(), result);
         assert_eq!(serde_json::json!(grant), json);
     }
@@ -409,7 +425,7 @@ fn listing_has_lock_delay_of_each_lock_that_reports_one() {
     let mut json = serde_json::json!({ "locks": [lock("a"), lock("b")], "cursor": null });
     json["locks"][1]["lock_delay_ms"] = 500.into();
 
-    let listed: ListedLocks = serde_json::from_value(json.clone()).expect("a listing");
+    let listed: ListedLocks = serde_json::from_value(json.clone()).expect("the JSON fits the type");
     assert_eq!(listed.lock_delays_ms, [("b".to_owned(), 500)].into());
     assert_eq!(serde_json::json!(listed), json);
 }
@@ -428,11 +444,11 @@ fn rate_rejection() -> (u16, String) {
 async fn acquire_sends_rest_of_its_wait_after_rate_rejection() {
     let (address, node) = node(vec![rate_rejection(), (200, GRANT.into())]).await;
     let waiting = AcquireRequest { wait_ms: Some(60_000), ..request() };
-    client(vec![address]).acquire("a", waiting).await.expect("granted");
+    client(vec![address]).acquire("a", waiting).await.expect("the lock is granted");
 
     let requests = node.await.expect("the node does not panic");
     assert_eq!(request_id(&requests[0]), request_id(&requests[1]));
-    let wait_ms = body(&requests[1])["wait_ms"].as_u64().expect("a wait");
+    let wait_ms = body(&requests[1])["wait_ms"].as_u64().expect("`wait_ms` is a number");
     assert!(wait_ms <= 60_000 - RETRY_AFTER_MS, "{wait_ms}");
 }
 
@@ -441,25 +457,28 @@ async fn acquire_returns_rate_rejection_that_outlasts_its_wait() {
     let (address, _node) = node(vec![rate_rejection(), (200, GRANT.into())]).await;
     let waiting = AcquireRequest { wait_ms: Some(RETRY_AFTER_MS), ..request() };
     let result = client(vec![address]).acquire("a", waiting).await;
-    assert!(matches!(&result, Err(ClientError::Refused(it)) if it.status == 429), "{result:?}");
+    assert!(
+        matches!(&result, Err(ClientError::Refused(problem)) if problem.status == 429),
+        "{result:?}"
+    );
 }
 
 /// Drops an acquire after its first attempt, and returns whether that starts a cleanup. The attempt
 /// gets a rate rejection, or else no response.
 async fn is_cleaned_up_after_drop(wait_ms: u64, is_rejected: bool) -> bool {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let client = client(vec![listener.local_addr().expect("an address").to_string()]);
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+    let client = client(vec![listener.local_addr().expect("the socket is bound").to_string()]);
     let first_attempt = async {
-        let (mut stream, _) = listener.accept().await.expect("a client");
+        let (mut stream, _) = listener.accept().await.expect("a client connects");
         let mut received = Vec::new();
         while !is_complete(&String::from_utf8_lossy(&received)) {
-            assert!(stream.read_buf(&mut received).await.expect("a request") > 0);
+            assert!(stream.read_buf(&mut received).await.expect("the read succeeds") > 0);
         }
         if is_rejected {
             let (status, body) = rate_rejection();
             let head = format!("HTTP/1.1 {status} x\r\nconnection: close\r\n");
             let reply = format!("{head}content-length: {}\r\n\r\n{body}", body.len());
-            stream.write_all(reply.as_bytes()).await.expect("written");
+            stream.write_all(reply.as_bytes()).await.expect("the write succeeds");
 
             // The client closes the connection once it has the response.
             let _ = stream.read_to_end(&mut received).await;
@@ -487,15 +506,15 @@ async fn dropped_acquire_is_resent_only_if_a_copy_may_take_effect() {
 #[tokio::test]
 async fn dropped_scheduled_start_is_not_cleaned_up() {
     for is_legacy in [false, true] {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let client = client(vec![listener.local_addr().expect("an address").to_string()]);
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+        let client = client(vec![listener.local_addr().expect("the socket is bound").to_string()]);
         let unanswered_attempt = async {
             if is_legacy {
-                let (mut stream, _) = listener.accept().await.expect("a client");
+                let (mut stream, _) = listener.accept().await.expect("a client connects");
                 read_request(&mut stream).await.expect("a complete request");
-                respond(&mut stream, 400, BAD_REQUEST).await.expect("written");
+                respond(&mut stream, 400, BAD_REQUEST).await.expect("the response is sent");
             }
-            let (mut stream, _) = listener.accept().await.expect("a client");
+            let (mut stream, _) = listener.accept().await.expect("a client connects");
             read_request(&mut stream).await.expect("a complete request");
             stream
         };
@@ -537,7 +556,10 @@ async fn scheduled_start_keeps_its_time_after_rate_rejection() {
 async fn watch_is_retried_after_rate_rejection() {
     let (address, _node) = node(vec![rate_rejection(), (400, BAD_REQUEST.into())]).await;
     let result = client(vec![address]).watch("", None).next().await;
-    assert!(matches!(&result, Err(ClientError::Refused(it)) if it.status == 400), "{result:?}");
+    assert!(
+        matches!(&result, Err(ClientError::Refused(problem)) if problem.status == 400),
+        "{result:?}"
+    );
 }
 
 /// A label of 64 characters is too long for DNS, so a real lookup of this name fails without a query.
@@ -549,7 +571,7 @@ fn unresolvable(label: &str) -> String {
 async fn request_outlasts_slow_lookup_and_later_failures() {
     // All attempts that wait for the lookup are sent when it finishes.
     let (address, _) = node(vec![long_grant(); 100]).await;
-    let address: std::net::SocketAddr = address.parse().expect("an address");
+    let address: std::net::SocketAddr = address.parse().expect("the address parses");
     let host = unresolvable("slow");
     let (endpoints, deadline) =
         (vec![format!("{host}:{}", address.port())], Duration::from_mins(1));
@@ -587,12 +609,12 @@ async fn unfinished_lookup_is_named_in_error() {
 async fn first_request_looks_up_all_endpoints() {
     let (address, _) = node(vec![long_grant()]).await;
     let standby = format!("{}:1", unresolvable("standby"));
-    client(vec![address, standby.clone()]).renew("0").await.expect("renewed");
+    client(vec![address, standby.clone()]).renew("0").await.expect("the lease is renewed");
     assert!(lookup_problem(&standby).is_some(), "no lookup has started");
 }
 
 fn with_token(endpoints: Vec<String>, identity: fn(Identity) -> Identity) -> Client {
-    let token = Identity::default().with_token("oarkey1-secret").expect("a token");
+    let token = Identity::default().with_token("oarkey1-secret").expect("the token is valid");
     Client::new(Options { endpoints, identity: identity(token), ..Options::default() })
 }
 
@@ -601,15 +623,18 @@ async fn token_is_not_sent_in_plaintext_to_remote_host() {
     let (here, _node) = node(vec![(0, String::new())]).await;
     for host in NOT_LOOPBACK {
         let elsewhere = here.replace("127.0.0.1", host);
-        let client = with_token(vec![elsewhere.clone()], |it| it);
+        let client = with_token(vec![elsewhere.clone()], |config| config);
         let refused = client.cluster().await;
         let Err(ClientError::Insecure(reason)) = refused else { panic!("{refused:?}") };
         assert!(reason.contains(&elsewhere) && reason.contains("--ca"), "{reason}");
     }
     let released = r#"{"released":true,"lease_id":"0","lock":"a","token":7}"#;
     let (address, node) = node(vec![(200, released.to_owned())]).await;
-    with_token(vec![address], |it| it).release("0").await.expect("the loopback is no network");
-    assert!(node.await.expect("it ended")[0].contains("Bearer oarkey1-secret"));
+    with_token(vec![address], |config| config)
+        .release("0")
+        .await
+        .expect("the loopback is no network");
+    assert!(node.await.expect("the task succeeds")[0].contains("Bearer oarkey1-secret"));
     // `insecure` allows it.
     assert!(!with_token(Vec::new(), Identity::insecure).options.identity.would_leak());
 }
@@ -618,7 +643,7 @@ async fn token_is_not_sent_in_plaintext_to_remote_host() {
 async fn insecure_endpoint_after_ambiguous_attempt_is_unknown() {
     let (address, _node) = node(vec![(0, String::new())]).await;
     let elsewhere = address.replace("127.0.0.1", NOT_LOOPBACK[0]);
-    let client = with_token(vec![address, elsewhere], |it| it);
+    let client = with_token(vec![address, elsewhere], |config| config);
     let lost = client.acquire("a", request()).await;
     assert!(matches!(lost, Err(ClientError::Unknown(_))), "{lost:?}");
 }
@@ -651,7 +676,7 @@ async fn broken_connection_is_not_reused() {
     let answers = [(0, ""), (0, ""), (200, released), (200, GRANT)].map(|(s, b)| (s, b.to_owned()));
     let (address, node) = node(answers.into()).await;
     let client = client(vec![address]);
-    assert!(client.release("0").await.expect("released").released);
-    assert_eq!(client.acquire("a", request()).await.expect("granted").0.token, 7);
-    assert_eq!(node.await.expect("it ended").len(), 4);
+    assert!(client.release("0").await.expect("the lock is released").released);
+    assert_eq!(client.acquire("a", request()).await.expect("the lock is granted").0.token, 7);
+    assert_eq!(node.await.expect("the task succeeds").len(), 4);
 }

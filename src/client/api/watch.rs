@@ -290,20 +290,20 @@ mod tests {
     /// Starts a fake node that performs these steps in order, and returns the requests that it
     /// received.
     async fn node(steps: Vec<Step>) -> (String, tokio::task::JoinHandle<Vec<String>>) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = listener.local_addr().expect("an address").to_string();
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+        let address = listener.local_addr().expect("the socket is bound").to_string();
         let task = tokio::spawn(async move {
             let mut requests = Vec::new();
             for step in steps {
-                let (mut stream, _) = listener.accept().await.expect("a client");
+                let (mut stream, _) = listener.accept().await.expect("a client connects");
                 let mut bytes = vec![0; 4096];
-                let count = stream.read(&mut bytes).await.expect("a request");
+                let count = stream.read(&mut bytes).await.expect("a request arrives");
                 requests.push(String::from_utf8_lossy(&bytes[..count]).into_owned());
                 let Step::SendsEvent(revision, silence) = step else { continue };
                 let event = format!(
                     "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\nid: {revision}\nevent: released\ndata: {{}}\n\n"
                 );
-                stream.write_all(event.as_bytes()).await.expect("written");
+                stream.write_all(event.as_bytes()).await.expect("the write succeeds");
                 sleep(silence).await;
             }
             requests
@@ -318,8 +318,8 @@ mod tests {
         let options = Options { endpoints: vec![address], ..Options::default() };
         let client = Client::new(options);
         let mut watch = client.watch("a/b", Some(5));
-        assert_eq!(watch.next().await.expect("an event").revision, Some(7));
-        assert_eq!(watch.next().await.expect("an event").revision, Some(8));
+        assert_eq!(watch.next().await.expect("an event arrives").revision, Some(7));
+        assert_eq!(watch.next().await.expect("an event arrives").revision, Some(8));
         let requests = node.await.expect("the fake node has finished");
         assert!(
             requests[0].starts_with("GET /v1/watch?prefix=a%2Fb&from_revision=5 "),
@@ -341,8 +341,8 @@ mod tests {
         let client =
             Client::new(Options { endpoints: vec![address], deadline, ..Options::default() });
         let mut watch = client.watch("", None);
-        assert_eq!(watch.next().await.expect("an event").revision, Some(7));
-        assert_eq!(watch.next().await.expect("an event").revision, Some(8));
+        assert_eq!(watch.next().await.expect("an event arrives").revision, Some(7));
+        assert_eq!(watch.next().await.expect("an event arrives").revision, Some(8));
         let requests = node.await.expect("the fake node has finished");
         assert!(
             requests[1..].iter().all(|head| head.contains("last-event-id: 7\r\n")),

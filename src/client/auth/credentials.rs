@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     fn token(text: &str) -> Identity {
-        Identity::default().with_token(text).expect("a token")
+        Identity::default().with_token(text).expect("the token is valid")
     }
 
     #[tokio::test(start_paused = true)]
@@ -250,7 +250,7 @@ mod tests {
         let next = Arc::new(Mutex::new("oarkey1-a"));
         let source = Arc::clone(&next);
         let identity = token("oarkey1-a").renewed_by(move || {
-            let text = *source.lock().expect("one");
+            let text = *source.lock().expect("the source is not poisoned");
             assert!(!text.is_empty(), "the source panics");
             Some(token(text))
         });
@@ -260,10 +260,10 @@ mod tests {
             !credentials.is_reload_due() && !credentials.reload(0).await,
             "the token is unchanged"
         );
-        *next.lock().expect("one") = "";
+        *next.lock().expect("the source is not poisoned") = "";
         assert!(!credentials.reload(0).await);
         next.clear_poison();
-        *next.lock().expect("one") = "oarkey1-b";
+        *next.lock().expect("the source is not poisoned") = "oarkey1-b";
         // Two requests were rejected with generation 0, and both see the new one.
         assert!(credentials.reload(0).await && credentials.reload(0).await);
         assert_eq!(bearer().as_deref(), Some("Bearer oarkey1-b"));

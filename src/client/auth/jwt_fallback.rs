@@ -159,7 +159,10 @@ mod tests {
             ("the keys are being fetched", Some("other"), 2),
             ("in other words", Some("jwt-key-pending"), 1),
         ] {
-            let identity = Identity::default().with_token(new).expect("a JWT").with_former_jwt(old);
+            let identity = Identity::default()
+                .with_token(new)
+                .expect("the token is valid")
+                .with_former_jwt(old);
             let client = Client::new(Options { identity, ..Options::default() });
             let problem = serde_json::json!({
                 "type": "jwt-undecided", "title": "", "status": 503, "outcome": "not_done",

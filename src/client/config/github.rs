@@ -296,8 +296,8 @@ mod tests {
     impl Server {
         /// `respond` gets the number of earlier requests, and the head of this one.
         async fn start(respond: impl Fn(usize, &str) -> Response + Send + 'static) -> Self {
-            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-            let address = listener.local_addr().expect("an address").to_string();
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+            let address = listener.local_addr().expect("the socket is bound").to_string();
             let (record, requests) = watch::channel(Vec::new());
             tokio::spawn(async move {
                 let mut open = Vec::new();
@@ -319,7 +319,10 @@ mod tests {
 
         async fn wait_for(&mut self, count: usize) {
             let arrived = self.requests.wait_for(|requests| requests.len() >= count);
-            timeout(TIMEOUT, arrived).await.expect("in time").expect("the server runs");
+            timeout(TIMEOUT, arrived)
+                .await
+                .expect("the wait ends in time")
+                .expect("the server runs");
         }
 
         async fn identity(&self) -> Result<Identity, IdTokenError> {
@@ -330,7 +333,7 @@ mod tests {
                 _ => None,
             };
             let fetch = || Identity::default().with_audience_in("oarlock:a/b &c", environment);
-            spawn_blocking(fetch).await.expect("no panic")
+            spawn_blocking(fetch).await.expect("the task succeeds")
         }
 
         fn client(&self, identity: Identity, deadline: Duration) -> Client {
@@ -365,7 +368,7 @@ mod tests {
         let respond =
             |count, _: &str| Some(if count == 0 { (503, String::new()) } else { issued(1) });
         let github = Server::start(respond).await;
-        let identity = github.identity().await.expect("a token");
+        let identity = github.identity().await.expect("the identity has a token");
         assert_eq!(identity.bearer(), Some(&*format!("Bearer {}", jwt(1))));
         let request = github.requests.borrow()[1].clone();
         assert!(request.starts_with("GET /token?api-version=2.0&audience=oarlock%3Aa%2Fb%20%26c "));
@@ -376,7 +379,7 @@ mod tests {
     async fn rejected_id_token_request_is_not_retried() {
         for (status, advice) in [(403, "id-token: write"), (302, "redirects are not followed")] {
             let github = Server::start(move |_, _| Some((status, "request-secret".into()))).await;
-            let error = github.identity().await.expect_err("no token");
+            let error = github.identity().await.expect_err("the token request fails");
             assert!(!error.is_transient() && error.to_string().contains(advice), "{error}");
             assert!(!error.to_string().contains("request-secret"), "{error}");
             assert_eq!(github.requests.borrow().len(), 1);
@@ -387,9 +390,10 @@ mod tests {
     async fn hung_id_token_refresh_does_not_block_requests() {
         let mut github = Server::start(|count, _| (count < 2).then(|| issued(count))).await;
         let node = Server::start(|_, _| Some((200, "{}".into()))).await;
-        let client = node.client(github.identity().await.expect("a token"), TIMEOUT);
+        let client =
+            node.client(github.identity().await.expect("the identity has a token"), TIMEOUT);
         github.wait_for(3).await;
-        get(&client).await.expect("a response");
+        get(&client).await.expect("the request is answered");
         assert!(node.requests.borrow()[0].contains(&jwt(1)));
     }
 
@@ -410,7 +414,7 @@ mod tests {
             Some(if head.contains(&jwt(0)) { expired.clone() } else { (200, "{}".into()) })
         })
         .await;
-        let identity = github.identity().await.expect("a token");
+        let identity = github.identity().await.expect("the identity has a token");
         github.wait_for(3).await;
         let client = node.client(identity, TIMEOUT);
         let recover = async {
@@ -418,18 +422,19 @@ mod tests {
             requests.wait_for(|requests| requests.len() >= 2).await.expect("the node runs");
             outage.store(false, Relaxed);
         };
-        tokio::join!(get(&client), recover).0.expect("a response");
+        tokio::join!(get(&client), recover).0.expect("the request is answered");
     }
 
     #[tokio::test]
     async fn id_token_counts_as_accepted_only_after_successful_response() {
         let mut github = Server::start(|count, _| (count < 2).then(|| issued(count))).await;
         let node = Server::start(|_, _| Some((200, "{}".into()))).await;
-        let identity = github.identity().await.expect("a token").with_former_jwt(&jwt(9));
+        let identity =
+            github.identity().await.expect("the identity has a token").with_former_jwt(&jwt(9));
         github.wait_for(3).await;
         let client = node.client(identity, TIMEOUT);
         assert_eq!(client.last_accepted_jwt(), Some(jwt(9)));
-        let _: Value = client.get("/v1/locks/a").await.expect("a response");
+        let _: Value = client.get("/v1/locks/a").await.expect("the request is answered");
         assert_eq!(client.last_accepted_jwt(), Some(jwt(1)));
     }
 
@@ -438,19 +443,21 @@ mod tests {
         let github = Server::start(|_, _| Some(issued(0))).await;
         let node =
             Server::start(|_, _| Some(unauthenticated(&format!("{} is revoked", jwt(0))))).await;
-        let client = node.client(github.identity().await.expect("a token"), TIMEOUT);
-        let error = get(&client).await.expect_err("a rejection");
+        let client =
+            node.client(github.identity().await.expect("the identity has a token"), TIMEOUT);
+        let error = get(&client).await.expect_err("the request is rejected");
         assert_eq!(error.to_string(), "[JWT] is revoked");
     }
 
     #[tokio::test]
     async fn auth_error_overrides_phrase_in_detail() {
         let github = Server::start(|_, _| Some(issued(0))).await;
-        let client = github.client(github.identity().await.expect("a token"), TIMEOUT);
+        let client =
+            github.client(github.identity().await.expect("the identity has a token"), TIMEOUT);
         for (detail, auth_error, is_final) in
             [("the JWT has expired", "other", true), ("in other words", "jwt-expired", false)]
         {
-            let mut problem: Value = unauthenticated(detail).1.parse().expect("JSON");
+            let mut problem: Value = unauthenticated(detail).1.parse().expect("the body is JSON");
             problem["auth_error"] = json!(auth_error);
             let reply = (StatusCode::UNAUTHORIZED, problem.to_string().into());
             assert_eq!(client.classify(reply).is_ok(), is_final, "{auth_error}");

@@ -471,7 +471,7 @@ mod tests {
     fn trust(ttl_ms: Option<u64>) -> Trust {
         let lease = serde_json::json!({ "lease_id": "0", "lock": "a", "mode": "exclusive",
             "owner": "me", "token": 7, "ttl_ms": ttl_ms, "remaining_ms": ttl_ms, "waited_ms": 0 });
-        let lease: Lease = serde_json::from_value(lease).expect("a lease");
+        let lease: Lease = serde_json::from_value(lease).expect("the JSON fits the type");
         Trust::of_grant(ms(0), &lease)
     }
 

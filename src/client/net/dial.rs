@@ -76,24 +76,26 @@ mod tests {
 
     #[tokio::test]
     async fn host_name_is_dialed_repeatedly() {
-        let listener = TcpListener::bind("localhost:0").await.expect("a port");
-        let name = format!("localhost:{}", listener.local_addr().expect("an address").port());
+        let listener = TcpListener::bind("localhost:0").await.expect("a port is free");
+        let name =
+            format!("localhost:{}", listener.local_addr().expect("the socket is bound").port());
         for _ in 0..2 {
-            dial(&name).await.expect("connected");
+            dial(&name).await.expect("the connection opens");
         }
     }
 
     #[tokio::test]
     async fn refusing_address_is_skipped() {
         // The port is bound, but does not listen.
-        let socket = TcpSocket::new_v4().expect("a socket");
-        socket.bind(([127, 0, 0, 1], 0).into()).expect("a port");
-        let refusing = socket.local_addr().expect("an address");
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let listening = listener.local_addr().expect("an address");
+        let socket = TcpSocket::new_v4().expect("a socket is created");
+        socket.bind(([127, 0, 0, 1], 0).into()).expect("a port is free");
+        let refusing = socket.local_addr().expect("the socket is bound");
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+        let listening = listener.local_addr().expect("the socket is bound");
 
-        let stream =
-            connect_any(&[refusing, listening], TcpStream::connect).await.expect("connected");
-        assert_eq!(stream.peer_addr().expect("a peer"), listening);
+        let stream = connect_any(&[refusing, listening], TcpStream::connect)
+            .await
+            .expect("the connection opens");
+        assert_eq!(stream.peer_addr().expect("the socket is connected"), listening);
     }
 }

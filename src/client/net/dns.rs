@@ -145,7 +145,7 @@ mod tests {
     const LIMIT: Duration = Duration::from_mins(1);
 
     fn addresses(address: &str) -> Vec<SocketAddr> {
-        vec![address.parse().expect("an address")]
+        vec![address.parse().expect("the address parses")]
     }
 
     #[tokio::test(start_paused = true)]
@@ -175,7 +175,8 @@ mod tests {
     async fn failed_lookup_is_named_with_its_reason() {
         // A label of 64 characters is too long for DNS, so the lookup fails without a query.
         let host = format!("{}.invalid", "a".repeat(64));
-        let error = resolve(&format!("{host}:7"), LIMIT).await.expect_err("no address");
+        let error =
+            resolve(&format!("{host}:7"), LIMIT).await.expect_err("the host has no address");
         assert!(error.starts_with(&format!("the DNS lookup of {host} failed: ")), "{error}");
     }
 }

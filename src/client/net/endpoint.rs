@@ -99,7 +99,7 @@ mod tests {
             ("http://[::1]", "[::1]:80"),
             ("a:1/b/c", "a:1/b/c"),
         ] {
-            assert_eq!(Endpoint::parse(text).expect("valid").to_string(), expected);
+            assert_eq!(Endpoint::parse(text).expect("the endpoint is valid").to_string(), expected);
         }
         for invalid in ["a", "a/b", "ftp://a:1", "http://u:p@a:1", "a:1/b?c", "a:1/b c", "http://"]
         {

@@ -131,7 +131,9 @@ mod tests {
                 "no_proxy" => Some(no_proxy.to_owned()),
                 _ => None,
             };
-            Proxy::for_https("token.ci.example:443", &variable).expect("valid").is_some()
+            Proxy::for_https("token.ci.example:443", &variable)
+                .expect("the proxy URL is valid")
+                .is_some()
         };
         for exempt in ["*", "a, CI.example", ".ci.example", "*.example", "token.ci.example:443"] {
             assert!(!is_proxied(exempt), "{exempt}");
@@ -146,7 +148,7 @@ mod tests {
         for url in
             ["u:secret@a:1", "https://u:secret@a:1", "socks5://u:secret@a:1", "http://u:secret"]
         {
-            let error = Proxy::parse(url).err().expect("invalid");
+            let error = Proxy::parse(url).err().expect("the proxy URL is invalid");
             assert!(!error.0.contains("secret"), "{error}");
         }
     }

@@ -32,7 +32,7 @@ mod tests {
     #[test]
     fn request_id_is_uuid_v7_with_timestamp() {
         let time = Duration::from_millis(1_800_000_000_123);
-        let id = Uuid::parse_str(&request_id_at(time)).expect("a UUID");
+        let id = Uuid::parse_str(&request_id_at(time)).expect("the UUID is valid");
         assert_eq!((id.get_version_num(), id.get_variant()), (7, Variant::RFC4122));
         assert_eq!(
             id.get_timestamp().map(|time| time.to_unix()),

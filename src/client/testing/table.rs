@@ -632,15 +632,15 @@ mod tests {
         let request = json!({
             "locks": locks, "owner": "me", "ttl_ms": null, "wait_ms": wait_ms, "grace_ms": 20_000,
         });
-        serde_json::from_value(request).expect("a request")
+        serde_json::from_value(request).expect("the JSON fits the type")
     }
 
     #[test]
     fn disconnected_waiter_loses_position_after_three_seconds() {
         let mut table = Table::default();
         table.acquire(request(&["a"], 0), None).expect("the lock is free");
-        let [exited, _silent] =
-            [(); 2].map(|()| table.acquire(request(&["a"], 60_000), None).expect("queued"));
+        let [exited, _silent] = [(); 2]
+            .map(|()| table.acquire(request(&["a"], 60_000), None).expect("the request is queued"));
         table.disconnect(&exited);
 
         for (now, queue_length) in [(3_000, 2), (3_001, 1), (20_001, 0)] {

@@ -32,8 +32,8 @@ async fn listen<F>(handle: impl Fn(TcpStream) -> F + Send + 'static) -> String
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("an address").to_string();
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+    let address = listener.local_addr().expect("the socket is bound").to_string();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             tokio::spawn(handle(stream));
@@ -62,7 +62,7 @@ async fn recorder(response: &'static str) -> (String, Arc<Mutex<Vec<String>>>) {
         let recorded = Arc::clone(&recorded);
         async move {
             let head = read_head(&mut stream).await;
-            recorded.lock().expect("not poisoned").extend(head);
+            recorded.lock().expect("no thread panicked").extend(head);
             let _ = stream.write_all(response.as_bytes()).await;
         }
     });
@@ -75,8 +75,8 @@ const EMPTY_OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
 async fn path_prefix_precedes_every_path() {
     let (gateway, heads) = recorder(EMPTY_OK).await;
     let client = client(&format!("http://{gateway}/a/b/"), Identity::default());
-    client.metrics().await.expect("a response");
-    assert!(heads.lock().expect("not poisoned")[0].starts_with("GET /a/b/metrics "));
+    client.metrics().await.expect("the request is answered");
+    assert!(heads.lock().expect("no thread panicked")[0].starts_with("GET /a/b/metrics "));
 }
 
 #[tokio::test]
@@ -84,54 +84,69 @@ async fn plaintext_request_goes_to_proxy_in_absolute_form() {
     let (proxy, heads) = recorder(EMPTY_OK).await;
     let (node, direct) = recorder(EMPTY_OK).await;
     let identity = Identity::default().with_proxy(&format!("http://ann:p%40ss@{proxy}"));
-    client(&format!("{node}/x"), identity.expect("a URL")).metrics().await.expect("a response");
-    let head = heads.lock().expect("not poisoned")[0].clone();
+    client(&format!("{node}/x"), identity.expect("the URL is valid"))
+        .metrics()
+        .await
+        .expect("the request is answered");
+    let head = heads.lock().expect("no thread panicked")[0].clone();
     assert!(head.starts_with(&format!("GET http://{node}/x/metrics ")), "{head}");
     assert!(head.contains("proxy-authorization: Basic YW5uOnBAc3M=\r\n"), "{head}");
-    assert!(direct.lock().expect("not poisoned").is_empty());
+    assert!(direct.lock().expect("no thread panicked").is_empty());
 }
 
 #[tokio::test]
 async fn access_token_is_not_sent_in_plaintext_through_proxy_to_other_host() {
     let (proxy, heads) = recorder(EMPTY_OK).await;
-    let identity = Identity::default().with_token("oarkey1-secret").expect("a token");
-    let identity = identity.with_proxy(&format!("http://{proxy}")).expect("a URL");
+    let identity = Identity::default().with_token("oarkey1-secret").expect("the token is valid");
+    let identity = identity.with_proxy(&format!("http://{proxy}")).expect("the proxy URL is valid");
     let result = client("node.invalid:1", identity).metrics().await;
     assert!(matches!(result, Err(ClientError::Insecure(_))), "{result:?}");
-    assert!(heads.lock().expect("not poisoned").is_empty());
+    assert!(heads.lock().expect("no thread panicked").is_empty());
 }
 
 #[tokio::test]
 async fn rejected_proxy_login_is_reported_without_password() {
     let (proxy, _) = recorder("HTTP/1.1 407 No\r\ncontent-length: 0\r\n\r\n").await;
     let identity = Identity::default().with_proxy(&format!("http://ann:secret@{proxy}"));
-    let error = client(&proxy, identity.expect("a URL")).metrics().await.expect_err("rejected");
+    let error = client(&proxy, identity.expect("the URL is valid"))
+        .metrics()
+        .await
+        .expect_err("the proxy rejects the request");
     let text = format!("{error} {error:?}");
     assert!(text.contains("proxy requires authentication") && !text.contains("secret"), "{text}");
 }
 
 #[tokio::test]
 async fn tls_is_tunneled_through_proxy() {
-    let issued = rcgen::generate_simple_self_signed(["node.invalid".to_owned()]).expect("a key");
-    let key = PrivateKeyDer::try_from(issued.signing_key.serialize_der()).expect("PKCS 8");
+    let issued = rcgen::generate_simple_self_signed(["node.invalid".to_owned()])
+        .expect("the certificate is signed");
+    let key =
+        PrivateKeyDer::try_from(issued.signing_key.serialize_der()).expect("the key is valid");
     let builder = rustls::ServerConfig::builder_with_provider(oarlock_crypto::provider())
         .with_safe_default_protocol_versions()
         .expect("the provider supports TLS 1.3")
         .with_no_client_auth();
-    let config = builder.with_single_cert(vec![issued.cert.der().clone()], key).expect("valid");
+    let config = builder
+        .with_single_cert(vec![issued.cert.der().clone()], key)
+        .expect("the key fits the certificate");
     let acceptor = TlsAcceptor::from(Arc::new(config));
     // The proxy plays the node as well, so the name is never resolved.
     let proxy = listen(move |mut stream| {
         let acceptor = acceptor.clone();
         async move {
-            let head = read_head(&mut stream).await.expect("a request");
+            let head = read_head(&mut stream).await.expect("a request arrives");
             assert!(head.starts_with("CONNECT node.invalid:443 ") && head.contains("Basic "));
-            stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.expect("written");
-            FakeNode::default().serve(acceptor.accept(stream).await.expect("a handshake")).await;
+            stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.expect("the write succeeds");
+            FakeNode::default()
+                .serve(acceptor.accept(stream).await.expect("a client connects"))
+                .await;
         }
     });
-    let identity = Identity::default().with_tls(issued.cert.pem().as_bytes(), None).expect("a CA");
-    let identity = identity.with_proxy(&format!("http://a:b@{}", proxy.await)).expect("a URL");
+    let identity =
+        Identity::default().with_tls(issued.cert.pem().as_bytes(), None).expect("the CA is valid");
+    let identity = identity
+        .with_proxy(&format!("http://a:b@{}", proxy.await))
+        .expect("the proxy URL is valid");
     assert_eq!(kind(&client("https://node.invalid", identity).inspect("a", false).await), "ok");
 }
 
@@ -161,7 +176,9 @@ async fn one_stalled_request_discards_all_pooled_connections() {
     let client = client(&balancer.await, Identity::default());
     let mut reads = JoinSet::new();
     for client in vec![client.clone(); 20] {
-        reads.spawn(async move { client.inspect("a", false).await.expect("a response") });
+        reads.spawn(
+            async move { client.inspect("a", false).await.expect("the request is answered") },
+        );
     }
     reads.join_all().await;
     forget.send_replace(());
@@ -176,23 +193,28 @@ async fn one_stalled_request_discards_all_pooled_connections() {
 async fn nested_acquire_reports_that_caller_holds_lock() {
     let cluster = TestCluster::in_memory();
     let client = cluster.client();
-    let _outer = client.lock("nested").acquire().await.expect("free");
+    let _outer = client.lock("nested").acquire().await.expect("the lock is free");
     for wait in [Duration::ZERO, Duration::from_millis(1)] {
-        let error = client.lock("nested").wait(wait).acquire().await.expect_err("held");
+        let error = client.lock("nested").wait(wait).acquire().await.expect_err("the lock is held");
         assert!(error.is_held_by_caller() && error.to_string().contains("reentrant"), "{error}");
     }
     cluster.hold("foreign", "ann").await;
-    assert!(!client.lock("foreign").acquire().await.expect_err("held").is_held_by_caller());
+    assert!(
+        !client.lock("foreign").acquire().await.expect_err("the lock is held").is_held_by_caller()
+    );
 }
 
 #[tokio::test]
 async fn force_release_reason_reaches_application() {
     let cluster = TestCluster::in_memory();
-    let lock = cluster.client().lock("a").ttl(LONG).acquire().await.expect("free");
+    let lock = cluster.client().lock("a").ttl(LONG).acquire().await.expect("the lock is free");
     cluster.lose("a", "stuck: since noon").await;
     assert!(!lock.is_held());
     assert_eq!(lock.lost().await.force_reason(), Some("stuck: since noon"));
-    assert_eq!(lock.release().await.expect_err("gone").force_reason(), Some("stuck: since noon"));
+    assert_eq!(
+        lock.release().await.expect_err("the lease is gone").force_reason(),
+        Some("stuck: since noon")
+    );
 }
 
 #[tokio::test]
@@ -200,16 +222,24 @@ async fn observer_and_watch_report_only_their_lock() {
     let cluster = TestCluster::in_memory();
     let client = cluster.client();
     let mut observer = client.observe("a");
-    assert_eq!(observer.next().await.expect("a read"), None);
+    assert_eq!(observer.next().await.expect("the leader is read"), None);
     cluster.hold("ab", "bob").await;
     let lease = cluster.hold("a", "ann").await;
-    assert_eq!(observer.next().await.expect("a change").expect("a leader").owner, "ann");
-    assert_eq!(client.leader("a").await.expect("a read").expect("a leader").token, lease.token);
+    assert_eq!(
+        observer.next().await.expect("the leader changes").expect("a leader is elected").owner,
+        "ann"
+    );
+    assert_eq!(
+        client.leader("a").await.expect("the leader is read").expect("a leader is elected").token,
+        lease.token
+    );
     cluster.release(&lease).await;
-    assert_eq!(observer.next().await.expect("a change"), None);
+    assert_eq!(observer.next().await.expect("the leader changes"), None);
     let mut watch = client.watch_lock("a", Some(1));
     for expected in ["granted", "released"] {
-        let Ok(Change::Lock(event)) = watch.next_change().await else { panic!("no event") };
+        let Ok(Change::Lock(event)) = watch.next_change().await else {
+            panic!("expected a lock event")
+        };
         assert_eq!((&*event.lock, &*event.kind), ("a", expected));
     }
 }
@@ -230,15 +260,25 @@ async fn observer_reports_leader_of_recreated_cluster_with_same_term() {
         }
     });
     let client = client(&address.await, Identity::default());
-    let old = client.lock("a").owner("ann").ttl(LONG).campaign().await.expect("free");
+    let old = client.lock("a").owner("ann").ttl(LONG).campaign().await.expect("the campaign wins");
     let mut observer = client.observe("a");
-    assert_eq!(observer.next().await.expect("a read").expect("a leader").owner, "ann");
+    assert_eq!(
+        observer.next().await.expect("the leader is read").expect("a leader is elected").owner,
+        "ann"
+    );
 
     cluster.send_replace(FakeNode::default());
-    let new = client.lock("a").owner("bob").ttl(LONG).wait(LONG).acquire().await.expect("free");
+    let new = client
+        .lock("a")
+        .owner("bob")
+        .ttl(LONG)
+        .wait(LONG)
+        .acquire()
+        .await
+        .expect("the lock is free");
     assert_eq!(new.token(), old.term());
-    let leader = timeout(TIMEOUT, observer.next()).await.expect("a change");
-    assert_eq!(leader.expect("a read").expect("a leader").owner, "bob");
+    let leader = timeout(TIMEOUT, observer.next()).await.expect("the wait ends in time");
+    assert_eq!(leader.expect("the leader is read").expect("a leader is elected").owner, "bob");
 }
 
 #[tokio::test]
@@ -247,18 +287,18 @@ async fn stop_signal_completes_however_leadership_is_given_up() {
     let client = cluster.client();
     for how in ["resign", "drop", "lease-id"] {
         let ttl = if how == "lease-id" { Duration::from_secs(3) } else { LONG };
-        let leadership = client.lock(how).ttl(ttl).campaign().await.expect("free");
+        let leadership = client.lock(how).ttl(ttl).campaign().await.expect("the campaign wins");
         let stopped = tokio::spawn(leadership.lost());
         let unpolled = leadership.lost();
         match how {
-            "resign" => leadership.resign().await.expect("resigned"),
+            "resign" => leadership.resign().await.expect("the leader resigns"),
             "drop" => drop(leadership),
             _ => {
                 cluster.release(&leadership.lock().leases()[0]).await;
                 timeout(TIMEOUT, leadership.lost()).await.expect("the next renewal detects it");
             }
         }
-        timeout(TIMEOUT, stopped).await.expect(how).expect("no panic");
+        timeout(TIMEOUT, stopped).await.expect(how).expect("the task succeeds");
         timeout(TIMEOUT, unpolled).await.expect(how);
     }
 }
@@ -277,7 +317,7 @@ async fn single_lock_watch_reports_freezes_that_cover_the_lock() {
     let client = client(&node, Identity::default());
     let mut watch = client.watch_lock("prod/db", None);
     for (kind, lock) in [("frozen", "prod/"), ("thawed", "/"), ("granted", "prod/db")] {
-        let event = watch.next().await.expect("an event");
+        let event = watch.next().await.expect("an event arrives");
         assert_eq!((&*event.kind, event.data["lock"].as_str()), (kind, Some(lock)));
     }
 }
@@ -286,7 +326,10 @@ async fn single_lock_watch_reports_freezes_that_cover_the_lock() {
 async fn watch_that_breaks_before_first_revision_reports_gap() {
     let (node, _) = recorder(EMPTY_OK).await;
     let client = client(&node, Identity::default());
-    assert_eq!(client.watch("", None).next_change().await.expect("a gap"), Change::Gap);
+    assert_eq!(
+        client.watch("", None).next_change().await.expect("the watch reports a gap"),
+        Change::Gap
+    );
 }
 
 #[tokio::test]
@@ -324,16 +367,17 @@ async fn requests_that_are_not_hedged_are_retried_after_rate_rejection() {
 async fn fake_runs_tick_once() {
     let client = TestCluster::in_memory().client();
     let day = Duration::from_hours(24);
-    let first = client.once("job", day).await.expect("a response").expect("the first start");
-    first.release().await.expect("released");
-    assert!(client.once("job", day).await.expect("a response").is_none());
+    let first =
+        client.once("job", day).await.expect("the request is answered").expect("the first start");
+    first.release().await.expect("the lock is released");
+    assert!(client.once("job", day).await.expect("the request is answered").is_none());
 }
 
 #[tokio::test]
 async fn lock_stays_held_after_guard_stops_renewing() {
     let cluster = TestCluster::in_memory();
     let client = cluster.client();
-    let lock = client.lock("a").ttl(LONG).acquire().await.expect("free");
+    let lock = client.lock("a").ttl(LONG).acquire().await.expect("the lock is free");
     let lost = lock.lost();
     lock.stop_renewing();
 
@@ -345,7 +389,7 @@ async fn lock_stays_held_after_guard_stops_renewing() {
 #[test]
 fn blocking_guard_does_not_release_after_rejected_report() {
     let cluster = TestCluster::in_memory();
-    let lock = cluster.client().lock("a").ttl(LONG).acquire_blocking().expect("free");
+    let lock = cluster.client().lock("a").ttl(LONG).acquire_blocking().expect("the lock is free");
     let report = blocking::wait(lock.report_failure(WorkResult::Failed, "exit code 3", true));
     assert_eq!(kind(&report), "not-implemented");
 
@@ -365,8 +409,10 @@ fn lock_names_match_shared_vectors() {
     let path =
         concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/clients/conformance/lock-names.json");
     let vectors = std::fs::read(path).expect("the vectors");
-    for vector in serde_json::from_slice::<Vec<serde_json::Value>>(&vectors).expect("JSON") {
-        let field = |name: &str| vector[name].as_str().expect("a string");
+    for vector in
+        serde_json::from_slice::<Vec<serde_json::Value>>(&vectors).expect("the JSON parses")
+    {
+        let field = |name: &str| vector[name].as_str().expect("the value is a string");
         assert_eq!(lock_name(field("prefix"), field("text")), field("name"));
     }
 }
@@ -376,6 +422,6 @@ fn sql_files_equal_their_copies_in_clients_directory() {
     use oarlock_client::fence::sql::Database;
     for (database, name) in [(Database::Sqlite, "sqlite"), (Database::Postgresql, "postgresql")] {
         let path = format!("{}/../../clients/sql/{name}.sql", env!("CARGO_MANIFEST_DIR"));
-        assert_eq!(std::fs::read_to_string(path).expect("a copy"), database.schema());
+        assert_eq!(std::fs::read_to_string(path).expect("the file is readable"), database.schema());
     }
 }

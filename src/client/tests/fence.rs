@@ -13,7 +13,7 @@ use tower_service::Service;
 #[test]
 fn missing_malformed_or_stale_token_is_rejected() {
     let fences = Fences::in_memory();
-    let flaw = |token| fences.check("a", token).expect_err("refused");
+    let flaw = |token| fences.check("a", token).expect_err("the token is rejected");
     assert_eq!(
         flaw(None).to_string(),
         "the fencing token of `a` is missing; this service has not seen one yet"
@@ -31,23 +31,25 @@ fn missing_malformed_or_stale_token_is_rejected() {
 
 #[test]
 fn token_file_survives_restart_and_is_exclusive() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("a temp directory is created");
     let path = directory.path().join("tokens.json");
     let fences = Fences::in_file(&path).expect("a new file");
     assert_eq!(fences.check("a", Some("7")), Ok(7));
-    let second = Fences::in_file(&path).expect_err("it is in use");
+    let second = Fences::in_file(&path).expect_err("the file is in use");
     assert!(second.to_string().contains("another process"), "{second}");
     drop(fences);
-    let fences = Fences::in_file(&path).expect("it is free");
-    assert_eq!(fences.check("a", Some("6")).expect_err("refused").newest, Some(7));
+    let fences = Fences::in_file(&path).expect("the file is free");
+    assert_eq!(fences.check("a", Some("6")).expect_err("the token is rejected").newest, Some(7));
     drop(fences);
-    std::fs::write(&path, "{\"a\": ").expect("written");
-    assert!(Fences::in_file(&path).expect_err("it is damaged").to_string().contains("tokens"));
+    std::fs::write(&path, "{\"a\": ").expect("the file is written");
+    assert!(
+        Fences::in_file(&path).expect_err("the file is damaged").to_string().contains("tokens")
+    );
 }
 
 #[test]
 fn token_is_rejected_if_file_write_fails() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("a temp directory is created");
     let fences = Fences::in_file(directory.path().join("tokens.json")).expect("a new file");
     drop(directory);
     let refused = fences.check("a", Some("7")).expect_err("the directory is gone");
@@ -81,7 +83,7 @@ async fn layer_rejects_bad_tokens_and_forwards_valid_ones() {
     for (tokens, status) in expected {
         let mut request = Request::new(());
         for token in tokens {
-            request.headers_mut().append(TOKEN_HEADER, token.parse().expect("a value"));
+            request.headers_mut().append(TOKEN_HEADER, token.parse().expect("the value parses"));
         }
         let Ok(response) = service.call(request).await;
         assert_eq!(response.status(), status, "{tokens:?}");
@@ -89,7 +91,7 @@ async fn layer_rejects_bad_tokens_and_forwards_valid_ones() {
             assert_eq!(response.body(), "written");
             continue;
         }
-        let problem: Value = serde_json::from_str(response.body()).expect("JSON");
+        let problem: Value = serde_json::from_str(response.body()).expect("the JSON parses");
         assert_eq!((&problem["lock"], &problem["newest_token"]), (&"ledger".into(), &7.into()));
         assert_eq!(response.headers()["content-type"], "application/problem+json");
     }

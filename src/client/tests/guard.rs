@@ -52,8 +52,8 @@ impl Node {
     }
 
     async fn start_with(deadline: Duration) -> (Arc<Self>, Client) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let endpoints = vec![listener.local_addr().expect("an address").to_string()];
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+        let endpoints = vec![listener.local_addr().expect("the socket is bound").to_string()];
         let node = Arc::new(Self::default());
         let serving = Arc::clone(&node);
         tokio::spawn(async move {
@@ -72,7 +72,7 @@ impl Node {
             text.push_str(&String::from_utf8_lossy(&bytes[..count]));
             let Some((head, body)) = text.split_once("\r\n\r\n") else { continue };
             let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
-            if body.len() < length.map_or(0, |length| length.parse().expect("a length")) {
+            if body.len() < length.map_or(0, |length| length.parse().expect("the length parses")) {
                 continue;
             }
             let answer = self.answer(head, body);
@@ -81,7 +81,7 @@ impl Node {
             }
             text.clear();
             if let Some(answer) = answer {
-                stream.write_all(answer.as_bytes()).await.expect("written");
+                stream.write_all(answer.as_bytes()).await.expect("the write succeeds");
             }
         }
     }
@@ -90,7 +90,7 @@ impl Node {
         let json = |status: u16, body: &str| {
             Some(format!("HTTP/1.1 {status} x\r\ncontent-length: {}\r\n\r\n{body}", body.len()))
         };
-        let path = head.split(' ').nth(1).expect("a path");
+        let path = head.split(' ').nth(1).expect("the request has a path");
         let lease_id = path.split('/').nth(3).unwrap_or_default();
         if path.starts_with("/v1/locks") && self.is_busy.load(Relaxed) {
             return Some(
@@ -102,10 +102,10 @@ impl Node {
             );
         }
         if path.starts_with("/v1/locks") {
-            let request: serde_json::Value = serde_json::from_str(body).expect("JSON");
-            let ttl_ms = request["ttl_ms"].as_u64().expect("a TTL");
+            let request: serde_json::Value = serde_json::from_str(body).expect("the JSON parses");
+            let ttl_ms = request["ttl_ms"].as_u64().expect("`ttl_ms` is a number");
             let request_id = request["request_id"].to_string();
-            let mut request_ids = self.request_ids.lock().expect("no panic");
+            let mut request_ids = self.request_ids.lock().expect("no thread panicked");
             if request_ids.insert(request_id) {
                 self.is_grant_late
                     .store(request_ids.len() <= self.late_grants.load(Relaxed), Relaxed);
@@ -129,7 +129,7 @@ impl Node {
             return json(200, session);
         }
         if head.starts_with("DELETE") {
-            self.released.lock().expect("no panic").push(lease_id.to_owned());
+            self.released.lock().expect("no thread panicked").push(lease_id.to_owned());
             return json(200, r#"{"released":true,"lease_id":"0","lock":"a","token":7}"#);
         }
         if self.is_forced.load(Relaxed) {
@@ -154,7 +154,7 @@ impl Node {
     }
 
     fn released(&self) -> Vec<String> {
-        let mut released = self.released.lock().expect("no panic").clone();
+        let mut released = self.released.lock().expect("no thread panicked").clone();
         released.sort();
         released
     }
@@ -167,14 +167,15 @@ const LATE_MS: u64 = 10;
 #[tokio::test]
 async fn locks_are_renewed_until_they_are_released() {
     let (node, client) = Node::start().await;
-    let lock = client.locks(["lock0", "lock1"]).ttl(TTL).acquire().await.expect("granted");
+    let lock =
+        client.locks(["lock0", "lock1"]).ttl(TTL).acquire().await.expect("the lock is granted");
     assert_eq!((lock.token(), lock.leases().len()), (7, 2));
     let lost = lock.lost();
     let mut renewals = lock.renewals();
     assert!(renewals.next().await.is_some_and(|trust| trust.left() > Some(Duration::ZERO)));
     node.until("two locks are renewed", |node| node.renewals.load(Relaxed) >= 4).await;
     assert!(lock.is_held());
-    lock.release().await.expect("released");
+    lock.release().await.expect("the lock is released");
     assert_eq!(node.released(), ["lease0", "lease1"]);
     assert!(matches!(lost.await, Loss::Released), "work without the lock has to stop");
     while renewals.next().await.is_some() {}
@@ -184,18 +185,18 @@ async fn locks_are_renewed_until_they_are_released() {
 async fn late_grant_is_renewed_before_use() {
     let (node, client) = Node::start().await;
     node.is_slow.store(true, Relaxed);
-    let lock = client.lock("lock0").ttl(TTL).acquire().await.expect("granted");
+    let lock = client.lock("lock0").ttl(TTL).acquire().await.expect("the lock is granted");
     assert!(node.renewals.load(Relaxed) > 0);
-    lock.release().await.expect("it was not lost");
+    lock.release().await.expect("the lock is still held");
 }
 
 #[tokio::test]
 async fn lost_grant_is_released_and_acquired_again() {
     let (node, client) = Node::start_with(TIMEOUT).await;
     node.late_grants.store(2, Relaxed);
-    let lock = client.lock("lock0").ttl(60 * TTL).acquire().await.expect("granted");
+    let lock = client.lock("lock0").ttl(60 * TTL).acquire().await.expect("the lock is granted");
     assert!(lock.is_held());
-    assert_eq!(node.request_ids.lock().expect("no panic").len(), 3);
+    assert_eq!(node.request_ids.lock().expect("no thread panicked").len(), 3);
     assert!(node.released().len() >= 2, "{:?}", node.released());
 }
 
@@ -208,7 +209,7 @@ async fn lost_grants_end_in_unknown_outcome_after_timeout() {
         let result = client.lock("lock0").acquire().await;
         let Err(ClientError::Unknown(reason)) = result else { panic!("{result:?}") };
         assert!(reason.contains("no work has started; use a longer TTL"), "{reason}");
-        node.until("it is released", |node| !node.released().is_empty()).await;
+        node.until("the lock is released", |node| !node.released().is_empty()).await;
     }
 }
 
@@ -233,7 +234,8 @@ async fn grant_with_enough_time_left_survives_failed_initial_renewal() {
     let (node, client) = Node::start_with(TTL).await;
     node.is_silent.store(true, Relaxed);
     let request = AcquireRequest { ttl_ms: TtlMs::Ms(480_000), ..AcquireRequest::default() };
-    let (mut granted, deadline) = client.acquire("lock0", request).await.expect("granted");
+    let (mut granted, deadline) =
+        client.acquire("lock0", request).await.expect("the lock is granted");
 
     // The deadline covers only four fifths of the lease, so the client renews it first.
     granted.remaining_ms = Some(600_000);
@@ -249,9 +251,14 @@ async fn campaign_continues_after_lost_grants() {
     let campaign = tokio::spawn(client.lock("lock0").ttl(60 * TTL).campaign());
 
     // The client waits at least 100 ms between attempts, so these outlast its timeout.
-    node.until("it retries", |node| node.request_ids.lock().expect("no panic").len() > 21).await;
+    node.until("the client retries", |node| {
+        node.request_ids.lock().expect("no thread panicked").len() > 21
+    })
+    .await;
     node.late_grants.store(0, Relaxed);
-    assert!(campaign.await.expect("no panic").expect("elected").lock().is_held());
+    assert!(
+        campaign.await.expect("the task succeeds").expect("the campaign wins").lock().is_held()
+    );
 }
 
 #[tokio::test]
@@ -259,15 +266,16 @@ async fn lost_grant_of_named_holder_is_acquired_again_without_release() {
     let (node, client) = Node::start_with(TIMEOUT).await;
     node.late_grants.store(1, Relaxed);
     let holder = client.holder("run 17");
-    let lease = holder.acquire("lock0", 60 * TTL, Duration::ZERO).await.expect("granted");
+    let lease =
+        holder.acquire("lock0", 60 * TTL, Duration::ZERO).await.expect("the lock is granted");
     assert_eq!((lease.remaining_ms, node.released()), (Some(60_000), Vec::new()));
 }
 
 #[tokio::test]
 async fn a_guard_that_is_dropped_releases() {
     let (node, client) = Node::start().await;
-    drop(client.lock("lock0").acquire().await.expect("granted"));
-    node.until("it is released", |node| node.released() == ["lease0"]).await;
+    drop(client.lock("lock0").acquire().await.expect("the lock is granted"));
+    node.until("the lock is released", |node| node.released() == ["lease0"]).await;
 }
 
 #[tokio::test]
@@ -275,15 +283,15 @@ async fn loss_is_reported_before_local_deadline() {
     let (node, client) = Node::start().await;
     node.is_silent.store(true, Relaxed);
     let began = Instant::now();
-    let lock = client.lock("lock0").ttl(3 * TTL).acquire().await.expect("granted");
+    let lock = client.lock("lock0").ttl(3 * TTL).acquire().await.expect("the lock is granted");
     let (lost, again) = (lock.lost(), lock.lost().clone());
-    let lost = tokio::spawn(lost).await.expect("no panic");
+    let lost = tokio::spawn(lost).await.expect("the task succeeds");
     let took = began.elapsed();
     // On a busy host, the timer reports the loss before the task that knows the reason.
     let Loss::NotRenewed(reason) = lost else { panic!("{lost:?}") };
     assert!(reason.contains("lost its quorum") || reason.contains("was paused"), "{reason}");
     assert!(matches!(again.await, Loss::NotRenewed(_)));
-    assert!(took > TTL, "it tries for a while: {took:?}");
+    assert!(took > TTL, "the guard retries until the TTL ends: {took:?}");
     assert!(node.renewals.load(Relaxed) > 1, "one silent try does not hold up the next");
     // The time left for work is bounded by the TTL, which a slow machine may use up.
     assert!(took > 3 * TTL || lock.trust().left() > Some(Duration::ZERO), "{took:?}");
@@ -297,25 +305,29 @@ async fn lost_completes_while_the_runtime_that_renews_is_busy() {
     let (pass, passed) = oneshot::channel();
     let (go_on, busy) = std::sync::mpsc::sync_channel::<()>(1);
     let holder = std::thread::spawn(move || {
-        Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(async {
-            let lock = client.lock("lock0").ttl(2 * TTL).acquire().await.expect("granted");
-            pass.send((lock.lost(), lock.renewals())).expect("the test waits");
-            // Blocks the only thread of this runtime.
-            busy.recv().expect("the test goes on");
-            assert!(!lock.is_held());
-        });
+        Builder::new_current_thread().enable_all().build().expect("the runtime starts").block_on(
+            async {
+                let lock =
+                    client.lock("lock0").ttl(2 * TTL).acquire().await.expect("the lock is granted");
+                pass.send((lock.lost(), lock.renewals())).expect("the test waits");
+                // Blocks the only thread of this runtime.
+                busy.recv().expect("the test goes on");
+                assert!(!lock.is_held());
+            },
+        );
     });
-    let (lost, _renewals) = passed.await.expect("granted");
+    let (lost, _renewals) = passed.await.expect("the lock is granted");
     let (tell, told) = oneshot::channel();
     std::thread::spawn(move || {
         // An executor without timers.
-        let executor = Builder::new_current_thread().build().expect("a runtime");
+        let executor = Builder::new_current_thread().build().expect("the runtime starts");
         let _given_up = tell.send(executor.block_on(lost));
     });
-    let lost = timeout(TIMEOUT, told).await.expect("it is lost").expect("no panic");
+    let lost =
+        timeout(TIMEOUT, told).await.expect("the wait ends in time").expect("the task succeeds");
     assert!(lost.to_string().contains("busy"), "{lost}");
-    go_on.send(()).expect("it waits");
-    holder.join().expect("no panic");
+    go_on.send(()).expect("the receiver waits");
+    holder.join().expect("the thread succeeds");
 }
 
 #[tokio::test]
@@ -323,16 +335,16 @@ async fn a_session_is_renewed_while_its_lock_is_waited_for() {
     let (node, client) = Node::start().await;
     node.is_busy.store(true, Relaxed);
     let acquire = tokio::spawn(client.lock("lock0").session("s").wait(TIMEOUT).acquire());
-    node.until("it is renewed", |node| node.session_renewals.load(Relaxed) > 2).await;
+    node.until("the session is renewed", |node| node.session_renewals.load(Relaxed) > 2).await;
     acquire.abort();
 }
 
 #[tokio::test]
 async fn force_release_is_detected_at_next_renewal() {
     let (node, client) = Node::start().await;
-    let lock = client.lock("lock0").ttl(TTL).acquire().await.expect("granted");
+    let lock = client.lock("lock0").ttl(TTL).acquire().await.expect("the lock is granted");
     node.is_forced.store(true, Relaxed);
-    let lost = timeout(TIMEOUT, lock.lost()).await.expect("it is lost");
+    let lost = timeout(TIMEOUT, lock.lost()).await.expect("the wait ends in time");
     let Loss::Ended(problem) = &lost else { panic!("{lost:?}") };
     assert_eq!(problem.how.as_deref(), Some("forced"));
     assert!(lost.to_string().contains("ann"));
@@ -349,17 +361,17 @@ async fn cancelled_acquire_leaves_queue() {
     let acquire = tokio::spawn(lock.acquire());
     assert!(queued.recv().await.is_some());
     acquire.abort();
-    node.until("it leaves the queue", |node| node.released() == ["lease0"]).await;
+    node.until("the waiter leaves the queue", |node| node.released() == ["lease0"]).await;
 }
 
 #[test]
 fn given_back_waits_for_background_releases() {
-    let runtime = Runtime::new().expect("a runtime");
+    let runtime = Runtime::new().expect("the runtime starts");
     let (node, client) = runtime.block_on(Node::start());
     // The node has a runtime of its own, and outlives that of the program.
-    let program = Runtime::new().expect("a runtime");
+    let program = Runtime::new().expect("the runtime starts");
     program.block_on(async {
-        let held = client.lock("lock0").acquire().await.expect("granted");
+        let held = client.lock("lock0").acquire().await.expect("the lock is granted");
         node.is_busy.store(true, Relaxed);
         let (sender, mut queued) = tokio::sync::mpsc::channel(1);
         let lock = client.lock("lock0").wait(TIMEOUT).on_queued(move |place| {
@@ -370,7 +382,7 @@ fn given_back_waits_for_background_releases() {
             _ = queued.recv() => {}
         }
         drop(held);
-        timeout(TIMEOUT, client.given_back()).await.expect("it does not last");
+        timeout(TIMEOUT, client.given_back()).await.expect("the wait ends in time");
     });
     drop(program);
     assert_eq!(node.released().len(), 2, "{:?}", node.released());
@@ -380,10 +392,11 @@ fn given_back_waits_for_background_releases() {
 async fn acquire_cancelled_before_response_is_released() {
     let (node, client) = Node::start().await;
     node.is_slow.store(true, Relaxed);
-    let request = serde_json::from_str(r#"{"owner":"me","ttl_ms":30000}"#).expect("a request");
+    let request =
+        serde_json::from_str(r#"{"owner":"me","ttl_ms":30000}"#).expect("the JSON parses");
     let dropped = timeout(Duration::from_millis(1), client.acquire("lock0", request)).await;
     assert!(dropped.is_err(), "the node answers later");
-    timeout(TIMEOUT, client.given_back()).await.expect("in time");
+    timeout(TIMEOUT, client.given_back()).await.expect("the wait ends in time");
     assert_eq!(node.released(), ["lease0"]);
 }
 

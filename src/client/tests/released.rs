@@ -266,13 +266,14 @@ async fn nodes(client: &Client) -> Result<(), ClientError> {
 
 #[test]
 fn bodies_that_programs_build_are_written_as_before() {
-    let written = serde_json::to_value(acquire_request()).expect("JSON");
+    let written = serde_json::to_value(acquire_request()).expect("the value serializes");
     let expected =
         serde_json::json!({ "owner": "ann", "ttl_ms": 1000, "wait_ms": 0, "mode": "exclusive" });
     assert_eq!(written, expected);
     let place = Place { lock: text("a"), position: 1, estimate_ms: None, why: why() };
     let read: Place =
-        serde_json::from_value(serde_json::to_value(&place).expect("JSON")).expect("one");
+        serde_json::from_value(serde_json::to_value(&place).expect("the value serializes"))
+            .expect("the JSON fits the type");
     assert_eq!(read, place);
     let event = WatchEvent {
         kind: text("granted"),
@@ -287,7 +288,7 @@ fn bodies_that_programs_build_are_written_as_before() {
         held_ms: None,
         queued: Some(true),
     };
-    assert_eq!(serde_json::to_value(event).expect("JSON")["type"], "granted");
+    assert_eq!(serde_json::to_value(event).expect("the value serializes")["type"], "granted");
     let others = (
         Gap { oldest_revision: 1 },
         End { why: text("w") },
@@ -299,7 +300,7 @@ fn bodies_that_programs_build_are_written_as_before() {
         ValueRequest { lease_id: text("0"), value: None },
         lock(),
     );
-    assert!(serde_json::to_string(&others).expect("JSON").contains("\"unknown\""));
+    assert!(serde_json::to_string(&others).expect("the value serializes").contains("\"unknown\""));
 }
 
 #[test]
@@ -325,10 +326,10 @@ fn causes_and_states_are_those_that_programs_match() {
 
 #[tokio::test]
 async fn unreachable_cluster_returns_released_error_variants() {
-    let gone = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = gone.local_addr().expect("an address").to_string();
+    let gone = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
+    let address = gone.local_addr().expect("the socket is bound").to_string();
     drop(gone);
-    let identity = identity().expect("a token");
+    let identity = identity().expect("the identity has a token");
     assert_eq!(identity.bearer(), Some("Bearer oarkey1-secret"));
     let socket: Result<Socket, ClientError> = identity.connect(&address).await;
     match socket {

@@ -49,8 +49,8 @@ struct Node {
 
 impl Node {
     async fn start(offers_shared: bool) -> (Self, Client) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let endpoints = vec![listener.local_addr().expect("an address").to_string()];
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+        let endpoints = vec![listener.local_addr().expect("the socket is bound").to_string()];
         let node = Self {
             offers_shared,
             knows_numbers: Arc::default(),
@@ -97,9 +97,14 @@ impl Node {
             } else {
                 assert!(!head.contains("upgrade"), "{head}");
                 let mut was_asked = self.was_asked.subscribe();
-                drop(was_asked.wait_for(|it| *it).await);
-                *self.received.lock().expect("no panic").entry(connection).or_default() += 1;
-                let lock = path.rsplit('/').next().expect("a name");
+                drop(was_asked.wait_for(|asked| *asked).await);
+                *self
+                    .received
+                    .lock()
+                    .expect("no thread panicked")
+                    .entry(connection)
+                    .or_default() += 1;
+                let lock = path.rsplit('/').next().expect("the path has a name");
                 let lease = format!(
                     r#"{{"lease_id":"0","lock":"{lock}","mode":"exclusive","owner":"me","token":7,"ttl_ms":9000,"remaining_ms":9000,"waited_ms":0}}"#
                 );
@@ -118,11 +123,11 @@ impl Node {
     }
 
     fn refuse_next(&self, problem: &'static str) {
-        *self.refusal.lock().expect("no panic") = Some(problem);
+        *self.refusal.lock().expect("no thread panicked") = Some(problem);
     }
 
     fn next_refusal(&self) -> Option<&'static str> {
-        self.refusal.lock().expect("no panic").take()
+        self.refusal.lock().expect("no thread panicked").take()
     }
 
     /// Acquires locks until the client multiplexes. Returns the number of its other connections.
@@ -137,14 +142,14 @@ impl Node {
 
     /// The highest number of requests over one connection, and the number of connections.
     fn received(&self) -> (usize, usize) {
-        let received = self.received.lock().expect("no panic");
+        let received = self.received.lock().expect("no thread panicked");
         (received.values().copied().max().unwrap_or(0), received.len())
     }
 }
 
 /// The response that carries a problem.
 fn refused(problem: &str) -> String {
-    let Problem { status, .. } = serde_json::from_str(problem).expect("a problem");
+    let Problem { status, .. } = serde_json::from_str(problem).expect("the JSON parses");
     format!("HTTP/1.1 {status} x\r\ncontent-length: {}\r\n\r\n{problem}", problem.len())
 }
 
@@ -157,7 +162,7 @@ async fn read(stream: &mut BufReader<TcpStream>) -> Option<(String, String)> {
         }
     }
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
-    let mut body = vec![0; length.map_or(0, |length| length.parse().expect("a length"))];
+    let mut body = vec![0; length.map_or(0, |length| length.parse().expect("the length parses"))];
     stream.read_exact(&mut body).await.ok()?;
     let path = head.split(' ').nth(1)?.to_owned();
     Some((head, path))
@@ -170,17 +175,18 @@ async fn take(client: &Client, count: usize) {
         let client = client.clone();
         tasks.spawn(async move {
             let request: AcquireRequest =
-                serde_json::from_str(r#"{"owner":"me","ttl_ms":9000}"#).expect("a request");
-            let (lease, _) = client.acquire(&format!("n{number}"), request).await.expect("granted");
+                serde_json::from_str(r#"{"owner":"me","ttl_ms":9000}"#).expect("the JSON parses");
+            let (lease, _) =
+                client.acquire(&format!("n{number}"), request).await.expect("the lock is granted");
             assert_eq!(lease.lock, format!("n{number}"));
         });
     }
     let all = async {
         while let Some(done) = tasks.join_next().await {
-            done.expect("no panic");
+            done.expect("the task succeeds");
         }
     };
-    timeout(TIMEOUT, all).await.expect("all in time");
+    timeout(TIMEOUT, all).await.expect("the wait ends in time");
 }
 
 #[tokio::test]
@@ -198,7 +204,7 @@ async fn acquire_with_wait_uses_multiplexed_connection_for_free_lock() {
     let connections = node.shared_by(&client).await;
     let request = AcquireRequest { wait_ms: Some(60_000), ..AcquireRequest::default() };
     for _ in 0..100 {
-        client.acquire("free", request.clone()).await.expect("granted");
+        client.acquire("free", request.clone()).await.expect("the lock is granted");
     }
     let (most, now) = node.received();
     assert!(most >= 100 && now == connections + 1, "{most} over one of {now}");
@@ -219,7 +225,7 @@ async fn first_wait_uses_numbered_request_if_supported() {
             drop(timeout(TIMEOUT, received).await.expect("the node has the request"));
             take(&client, 1).await;
         });
-        assert_eq!(waited.expect("granted").0.lock, "busy");
+        assert_eq!(waited.expect("the lock is granted").0.lock, "busy");
         assert_eq!(*node.numbered.borrow(), usize::from(knows_numbers));
     }
 }
@@ -240,7 +246,7 @@ async fn stalled_multiplexed_connection_is_abandoned() {
     node.hangs.store(true, Relaxed);
     take(&client, 100).await;
     let (_, connections) = node.received();
-    assert!(connections > 8 + 1, "they took connections of their own");
+    assert!(connections > 8 + 1, "the waiters open their own connections");
 }
 
 #[tokio::test]
@@ -282,7 +288,7 @@ async fn multiplexed_acquire_is_retried_after_pause_of_rate_rejection() {
 
         let started_at = since_boot();
         let request = AcquireRequest { wait_ms, ..AcquireRequest::default() };
-        client.acquire("a", request).await.expect("granted");
+        client.acquire("a", request).await.expect("the lock is granted");
         assert!(since_boot() >= started_at + Duration::from_millis(200), "{wait_ms:?}");
     }
 }

@@ -53,8 +53,8 @@ impl Node {
         tls: Option<TlsAcceptor>,
         reply: impl Fn(&str) -> Reply + Send + Sync + 'static,
     ) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = listener.local_addr().expect("an address").to_string();
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+        let address = listener.local_addr().expect("the socket is bound").to_string();
         let (received, is_suspended) = (Arc::default(), Arc::new(AtomicBool::new(false)));
         let node = Self { address, received, is_suspended };
         let (received, is_suspended) = (Arc::clone(&node.received), Arc::clone(&node.is_suspended));
@@ -68,7 +68,7 @@ impl Node {
                         if is_suspended.load(Relaxed) {
                             return Reply::Silence;
                         }
-                        received.lock().expect("no panic").push(request.to_owned());
+                        received.lock().expect("no thread panicked").push(request.to_owned());
                         reply(request)
                     };
                     match tls {
@@ -102,7 +102,7 @@ impl Node {
     }
 
     fn received(&self) -> Vec<String> {
-        self.received.lock().expect("no panic").clone()
+        self.received.lock().expect("no thread panicked").clone()
     }
 }
 
@@ -113,7 +113,7 @@ async fn serve(mut stream: impl AsyncRead + AsyncWrite + Unpin, answer: impl Fn(
         let text = String::from_utf8_lossy(&bytes).into_owned();
         let body = text.split_once("\r\n\r\n").map(|(head, body)| {
             let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
-            (length.map_or(0, |length| length.parse().expect("a length")), body.len())
+            (length.map_or(0, |length| length.parse().expect("the length parses")), body.len())
         });
         if body.is_none_or(|(length, read)| read < length) {
             match stream.read_buf(&mut bytes).await {
@@ -126,12 +126,12 @@ async fn serve(mut stream: impl AsyncRead + AsyncWrite + Unpin, answer: impl Fn(
             Reply::Json(status, body) => {
                 let length = body.len();
                 let head = format!("HTTP/1.1 {status} x\r\ncontent-length: {length}\r\n\r\n");
-                stream.write_all((head + body).as_bytes()).await.expect("written");
-                stream.flush().await.expect("sent");
+                stream.write_all((head + body).as_bytes()).await.expect("the write succeeds");
+                stream.flush().await.expect("the response is flushed");
             }
             Reply::Events(events) => {
                 let head = "HTTP/1.1 200 x\r\ncontent-type: text/event-stream\r\n\r\n";
-                stream.write_all(head.as_bytes()).await.expect("written");
+                stream.write_all(head.as_bytes()).await.expect("the write succeeds");
                 for (pause, event) in events {
                     sleep(pause).await;
                     if stream.write_all(event.as_bytes()).await.is_err() {
@@ -157,11 +157,11 @@ fn event(kind: &str, data: &str) -> String {
 
 fn request(wait_ms: u64) -> AcquireRequest {
     let text = format!(r#"{{"owner":"me","ttl_ms":1000,"wait_ms":{wait_ms}}}"#);
-    serde_json::from_str(&text).expect("a request")
+    serde_json::from_str(&text).expect("the JSON parses")
 }
 
 fn request_id_in(text: &str) -> String {
-    let (_, rest) = text.split_once("\"request_id\":\"").expect("it has one");
+    let (_, rest) = text.split_once("\"request_id\":\"").expect("the request has an ID");
     rest[..36].to_owned()
 }
 
@@ -175,45 +175,45 @@ macro_rules! calls {
 
 fn every_call() -> Vec<(&'static str, Ask)> {
     calls! {
-        it => it.acquire("a", request(0));
-        it => it.acquire("a", request(1_000));
-        it => it.acquire_many(AcquireManyRequest::default());
-        it => it.acquire_many(AcquireManyRequest { wait_ms: Some(1_000), ..Default::default() });
-        it => it.hand_over("0", HandOverRequest::default());
-        it => it.renew("0");
-        it => it.release("0");
-        it => it.inspect("a", false);
-        it => it.list("", 1, None);
-        it => it.list_stale("", None);
-        it => it.force_release("a", None, "why", None);
-        it => it.force_release("a", Some(7), "why", None);
-        it => it.fence("a", 7);
-        it => it.value("a");
-        it => it.set_value("a", "0", "v");
-        it => it.delete_value("a", "0");
-        it => it.history("a", None, 1);
-        it => it.history_stale("a", 1);
-        it => it.grant_of_token(7);
-        it => it.open_session(SessionRequest::default());
-        it => it.renew_session("0");
-        it => it.session("0");
-        it => it.close_session("0");
-        it => it.cluster();
-        it => it.transfer_leader(None);
-        it => it.transfer_leader(Some(1));
-        it => it.members();
-        it => it.invite(&InvitationRequest::default());
-        it => it.promote(4);
-        it => it.remove_member(4, false);
-        it => it.replace_member(4, 5);
-        it => it.tokens();
-        it => it.create_token(&AccessTokenRequest::default());
-        it => it.first_token("admin");
-        it => it.revoke_token("0");
-        it => it.metrics();
-        it => it.backup();
-        it => it.confirm_backup();
-        it => async { it.watch("a", None).next().await };
+        client => client.acquire("a", request(0));
+        client => client.acquire("a", request(1_000));
+        client => client.acquire_many(AcquireManyRequest::default());
+        client => client.acquire_many(AcquireManyRequest { wait_ms: Some(1_000), ..Default::default() });
+        client => client.hand_over("0", HandOverRequest::default());
+        client => client.renew("0");
+        client => client.release("0");
+        client => client.inspect("a", false);
+        client => client.list("", 1, None);
+        client => client.list_stale("", None);
+        client => client.force_release("a", None, "why", None);
+        client => client.force_release("a", Some(7), "why", None);
+        client => client.fence("a", 7);
+        client => client.value("a");
+        client => client.set_value("a", "0", "v");
+        client => client.delete_value("a", "0");
+        client => client.history("a", None, 1);
+        client => client.history_stale("a", 1);
+        client => client.grant_of_token(7);
+        client => client.open_session(SessionRequest::default());
+        client => client.renew_session("0");
+        client => client.session("0");
+        client => client.close_session("0");
+        client => client.cluster();
+        client => client.transfer_leader(None);
+        client => client.transfer_leader(Some(1));
+        client => client.members();
+        client => client.invite(&InvitationRequest::default());
+        client => client.promote(4);
+        client => client.remove_member(4, false);
+        client => client.replace_member(4, 5);
+        client => client.tokens();
+        client => client.create_token(&AccessTokenRequest::default());
+        client => client.first_token("admin");
+        client => client.revoke_token("0");
+        client => client.metrics();
+        client => client.backup();
+        client => client.confirm_backup();
+        client => async { client.watch("a", None).next().await };
     }
 }
 
@@ -232,7 +232,9 @@ async fn non_idempotent_request_is_sent_once_to_live_node() {
     let client = client_of(&[&silent, &good]);
     let refused = client.force_release("a", None, "why", None).await;
     assert!(matches!(refused, Err(ClientError::Refused(_))), "{refused:?}");
-    let sent = |node: &Node| node.received().iter().filter(|it| it.starts_with("DELETE")).count();
+    let sent = |node: &Node| {
+        node.received().iter().filter(|request| request.starts_with("DELETE")).count()
+    };
     assert_eq!((sent(&silent), sent(&good)), (0, 1));
     // A node that receives the request and disconnects leaves the outcome unknown.
     let torn = Node::start(|request| {
@@ -250,8 +252,8 @@ async fn renewal_fails_over_when_pooled_connection_hangs() {
     let [first, second] = [(); 2].map(|()| Node::start(|_| Reply::Json(200, GRANT)));
     let (first, second) = (first.await, second.await);
     let client = client_of(&[&first, &second]);
-    client.acquire("a", request(0)).await.expect("granted");
-    client.renew("0").await.expect("renewed");
+    client.acquire("a", request(0)).await.expect("the lock is granted");
+    client.renew("0").await.expect("the lease is renewed");
     assert_eq!(
         (first.received().len(), second.received().len()),
         (2, 0),
@@ -259,7 +261,7 @@ async fn renewal_fails_over_when_pooled_connection_hangs() {
     );
     // The node hangs on the pooled connection.
     first.is_suspended.store(true, Relaxed);
-    client.renew("0").await.expect("renewed by the other node");
+    client.renew("0").await.expect("the other node renews the lease");
     assert!(!second.received().is_empty());
 }
 
@@ -284,7 +286,7 @@ async fn load_balanced_endpoint_gets_second_connection() {
         if is_first.swap(false, Relaxed) { Reply::Silence } else { Reply::Json(200, GRANT) }
     });
     let balancer = balancer.await;
-    client_of(&[&balancer]).renew("0").await.expect("renewed");
+    client_of(&[&balancer]).renew("0").await.expect("the lease is renewed");
 }
 
 #[tokio::test]
@@ -297,7 +299,7 @@ async fn renewal_behind_one_address_keeps_opening_connections() {
     // Any other request has three attempts until the first one times out, after 12 s.
     let (endpoints, deadline) = (vec![balancer.await.address], Duration::from_secs(12));
     let client = Client::new(Options { endpoints, deadline, ..Options::default() });
-    client.renew("0").await.expect("renewed");
+    client.renew("0").await.expect("the lease is renewed");
 }
 
 #[tokio::test]
@@ -313,7 +315,7 @@ async fn requests_of_one_client_run_concurrently() {
             tokio::task::yield_now().await;
         }
         for _ in 0..20 {
-            client.renew("0").await.expect("renewed");
+            client.renew("0").await.expect("the lease is renewed");
         }
     };
     tokio::select! {
@@ -336,13 +338,14 @@ async fn wait_fails_over_when_stream_stalls() {
     let good = good.await;
     let (mut places, began) = (Vec::new(), Instant::now());
     let client = client_of(&[&lost, &good]);
-    let granted = client.acquire_observed("a", request(3_600_000), |it| places.push(it)).await;
-    assert_eq!(granted.expect("granted").0.token, 7);
+    let granted =
+        client.acquire_observed("a", request(3_600_000), |place| places.push(place)).await;
+    assert_eq!(granted.expect("the lock is granted").0.token, 7);
     // Three pings, the idle timeout, and the wait at the second node.
     assert!(began.elapsed() < Duration::from_secs(30 + 15 + 16), "{:?}", began.elapsed());
-    assert!(lost.received()[0].contains(r#""grace_ms":20000"#), "its place outlasts the silence");
+    assert!(lost.received()[0].contains(r#""grace_ms":20000"#), "the grace outlasts the silence");
     assert_eq!(request_id_in(&lost.received()[0]), request_id_in(&good.received()[0]));
-    let Queued { place, lease_id, .. } = places.last().expect("a place");
+    let Queued { place, lease_id, .. } = places.last().expect("a position is reported");
     assert_eq!((place.position, lease_id.as_deref()), (1, Some("0a")));
     assert!(!format!("{places:?}").contains("0a"), "a lease id is in no log");
 }
@@ -389,7 +392,7 @@ async fn cancelled_acquire_is_finalized_with_short_wait() {
         answer = client_of(&[&node]).lock("a").acquire() => panic!("{answer:?}"),
         () = arrived(1) => {}
     }
-    timeout(DEADLINE, arrived(2)).await.expect("it is taken back");
+    timeout(DEADLINE, arrived(2)).await.expect("the wait ends in time");
     let received = node.received();
     assert!(
         received[0].contains(r#""wait_ms":0"#) && received[1].contains(r#""wait_ms":1"#),
@@ -412,7 +415,7 @@ async fn wait_succeeds_without_event_stream() {
             }
         });
         let granted = client_of(&[&node.await]).acquire("a", request(1_000)).await;
-        assert_eq!(granted.expect("granted").0.token, 7);
+        assert_eq!(granted.expect("the lock is granted").0.token, 7);
     }
 }
 
@@ -443,20 +446,26 @@ async fn rejection_event_becomes_client_error() {
 #[tokio::test]
 async fn error_lists_each_endpoint_with_reason() {
     let silent = Node::silent().await;
-    let gone = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let closed = gone.local_addr().expect("an address").to_string();
+    let gone = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+    let closed = gone.local_addr().expect("the socket is bound").to_string();
     drop(gone);
     let endpoints = vec![closed.clone(), silent.address.clone()];
     let deadline = Duration::from_secs(2);
     let client = Client::new(Options { endpoints, deadline, ..Options::default() });
-    let Err(ClientError::Unreachable(why)) = client.cluster().await else { panic!("no node") };
+    let Err(ClientError::Unreachable(why)) = client.cluster().await else {
+        panic!("expected `Unreachable`")
+    };
     assert!(why.contains(&format!("{}: no response within 2 s", silent.address)), "{why}");
     assert!(why.contains(&format!("{closed}: Connection refused")), "{why}");
     assert!(!why.contains("quorum"), "a node reports its status without a quorum: {why}");
-    let Err(ClientError::Unknown(why)) = client.renew("0").await else { panic!("it was sent") };
+    let Err(ClientError::Unknown(why)) = client.renew("0").await else {
+        panic!("the outcome of a sent request is unknown")
+    };
     assert!(why.contains(&silent.address) && why.contains("may have lost its quorum"), "{why}");
     let client = Client::new(Options { endpoints: Vec::new(), deadline, ..Options::default() });
-    let Err(ClientError::Unreachable(why)) = client.cluster().await else { panic!("no node") };
+    let Err(ClientError::Unreachable(why)) = client.cluster().await else {
+        panic!("expected `Unreachable`")
+    };
     assert_eq!(why, "no endpoint is configured");
 }
 
@@ -477,18 +486,18 @@ async fn a_cluster_without_a_leader_is_not_flooded() {
 
 /// Returns a CA certificate, and an acceptor with a server certificate from that CA.
 fn authority() -> (String, TlsAcceptor) {
-    let key = KeyPair::generate().expect("a key");
-    let mut params = CertificateParams::new(Vec::new()).expect("parameters");
+    let key = KeyPair::generate().expect("a key is generated");
+    let mut params = CertificateParams::new(Vec::new()).expect("the names are valid");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let authority = params.self_signed(&key).expect("an authority").pem();
+    let authority = params.self_signed(&key).expect("the certificate is signed").pem();
     let issuer = Issuer::new(params, key);
-    let key = KeyPair::generate().expect("a key");
-    let params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).expect("parameters");
-    let certificate = params.signed_by(&key, &issuer).expect("a certificate");
-    let key = PrivateKeyDer::try_from(key.serialize_der()).expect("a key");
+    let key = KeyPair::generate().expect("a key is generated");
+    let params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).expect("the names are valid");
+    let certificate = params.signed_by(&key, &issuer).expect("the certificate is signed");
+    let key = PrivateKeyDer::try_from(key.serialize_der()).expect("the key is valid");
     let config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
-        .expect("versions")
+        .expect("TLS versions are supported")
         .with_no_client_auth()
         .with_single_cert(vec![certificate.der().clone()], key)
         .expect("a certificate and its key");
@@ -498,13 +507,13 @@ fn authority() -> (String, TlsAcceptor) {
 #[tokio::test]
 async fn renewals_pass_a_node_that_hangs_in_the_tls_handshake() {
     let (pem, tls) = authority();
-    let hangs = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let hangs = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
     let good = Node::behind(Some(tls), |_| Reply::Json(200, GRANT)).await;
-    let silent = hangs.local_addr().expect("an address");
+    let silent = hangs.local_addr().expect("the socket is bound");
     let endpoints = vec![format!("https://{silent}/"), format!("https://{}/", good.address)];
-    let identity = Identity::default().with_tls(pem.as_bytes(), None).expect("an authority");
+    let identity = Identity::default().with_tls(pem.as_bytes(), None).expect("the CA is created");
     let client = Client::new(Options { endpoints, identity, deadline: DEADLINE });
-    client.renew("0").await.expect("renewed");
+    client.renew("0").await.expect("the lease is renewed");
 }
 
 #[tokio::test]
@@ -518,7 +527,8 @@ async fn all_certificates_of_a_file_are_used_whatever_editors_added_to_it() {
         format!("{other}\u{feff}{windows}"),
         format!("Authority of the cluster\n{}", pem.replace('\n', "  \n  ")),
     ] {
-        let identity = Identity::default().with_tls(file.as_bytes(), None).expect("an authority");
+        let identity =
+            Identity::default().with_tls(file.as_bytes(), None).expect("the CA is created");
         let endpoints = vec![good.address.clone()];
         let client = Client::new(Options { endpoints, identity, deadline: DEADLINE });
         client.renew("0").await.unwrap_or_else(|error| panic!("{error}:\n{file}"));
@@ -544,14 +554,18 @@ fn a_token_is_read_from_a_file_of_any_editor() {
 #[tokio::test]
 async fn non_idempotent_request_is_unknown_after_proxy_error() {
     let node = Node::start(|request| match request {
-        it if it.starts_with("GET /livez") => Reply::Json(200, "{}"),
+        request if request.starts_with("GET /livez") => Reply::Json(200, "{}"),
         _ => Reply::Json(503, "upstream connection termination"),
     });
     let node = node.await;
     let forced = client_of(&[&node]).force_release("a", None, "stuck", None).await;
     assert!(matches!(forced, Err(ClientError::Unknown(_))), "{forced:?}");
-    let received = node.received.lock().expect("no panic");
-    assert_eq!(received.iter().filter(|it| it.starts_with("DELETE")).count(), 1, "{received:?}");
+    let received = node.received.lock().expect("no thread panicked");
+    assert_eq!(
+        received.iter().filter(|request| request.starts_with("DELETE")).count(),
+        1,
+        "{received:?}"
+    );
 }
 
 #[tokio::test]

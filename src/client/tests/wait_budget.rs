@@ -21,7 +21,7 @@ async fn use_up_budget(
     let (queued, mut reports) = mpsc::channel(1_000);
     let mut waiters = JoinSet::new();
     for queued in vec![queued; 100] {
-        let report = move |_| queued.try_send(()).expect("capacity");
+        let report = move |_| queued.try_send(()).expect("the channel has room");
         waiters.spawn(client.lock("crowded").wait(LONG).on_queued(report).acquire());
     }
     for _ in 0..DESCRIPTORS / 4 {
@@ -41,8 +41,11 @@ async fn waits_beyond_budget_are_granted_or_time_out() {
 
     let free = client.lock("other").wait(LONG).acquire().await.expect("a free lock");
     let short = client.lock("other").wait(Duration::from_millis(50)).acquire().await;
-    let error = short.expect_err("held");
-    assert!(matches!(&error, ClientError::Refused(it) if it.kind == "wait-timeout"), "{error:?}");
+    let error = short.expect_err("the lock is held");
+    assert!(
+        matches!(&error, ClientError::Refused(problem) if problem.kind == "wait-timeout"),
+        "{error:?}"
+    );
     assert!(error.is_held_by_caller(), "{error}");
 
     // No wait connection becomes free, so these waiters must poll.
@@ -51,8 +54,8 @@ async fn waits_beyond_budget_are_granted_or_time_out() {
         starved
             .spawn(async move { client.lock("other").wait(LONG).acquire().await?.release().await });
     }
-    let crowded = client.inspect("crowded", false).await.expect("a read");
+    let crowded = client.inspect("crowded", false).await.expect("the lock is inspected");
     assert_eq!(crowded.queue_length, DESCRIPTORS / 4);
-    free.release().await.expect("released");
+    free.release().await.expect("the lock is released");
     assert!(starved.join_all().await.iter().all(Result::is_ok));
 }

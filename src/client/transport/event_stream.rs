@@ -167,14 +167,16 @@ mod tests {
     fn events_parse_at_any_chunk_boundary() {
         for size in 1..TWO.len() {
             let mut parser = EventParser::default();
-            TWO.as_bytes().chunks(size).for_each(|part| parser.feed(part).expect("events"));
+            TWO.as_bytes()
+                .chunks(size)
+                .for_each(|part| parser.feed(part).expect("the events parse"));
             let kinds: Vec<_> =
                 parser.events.iter().map(|e| (e.kind.as_str(), e.revision)).collect();
             assert_eq!(kinds, [("granted", Some(7)), ("gap", None)]);
         }
         assert!(EventParser::default().feed(b"data: nonsense\n\n").is_err());
         let mut parser = EventParser::default();
-        parser.feed(b"id: 7\n: ping\n\n").expect("a comment");
+        parser.feed(b"id: 7\n: ping\n\n").expect("the comment parses");
         assert_eq!((parser.events.len(), parser.complete_to), (0, Some(7)));
     }
 }

@@ -799,7 +799,10 @@ mod tests {
     async fn rate_rejection_is_retried_at_same_node_and_returned_before_deadline() {
         let config = hedge_config();
         let (error, attempts) = reject_for_rate(config, AttemptLog::default(), 4_000).await;
-        assert!(matches!(&error, ClientError::Refused(it) if it.status == 429), "{error:?}");
+        assert!(
+            matches!(&error, ClientError::Refused(problem) if problem.status == 429),
+            "{error:?}"
+        );
         assert!(Instant::now() < config.deadline);
 
         assert_eq!(attempts.len(), 4, "{attempts:?}");
@@ -968,7 +971,9 @@ mod tests {
                     _ => std::future::pending().await,
                 }
             };
-            hedge(&nodes, config, &mut AttemptLog::default(), attempt).await.expect_err("no node");
+            hedge(&nodes, config, &mut AttemptLog::default(), attempt)
+                .await
+                .expect_err("no node responds");
             assert!(started_at.borrow().iter().all(|last| last.elapsed() <= gap_max), "{kinds}");
         }
     }
@@ -980,7 +985,9 @@ mod tests {
             assert!(context.attempts_in_flight <= HEDGED_ATTEMPTS_MAX);
             std::future::pending::<Result<(), _>>().await
         };
-        hedge(&nodes(1), config, &mut AttemptLog::default(), attempt).await.expect_err("no node");
+        hedge(&nodes(1), config, &mut AttemptLog::default(), attempt)
+            .await
+            .expect_err("no node responds");
     }
 
     #[tokio::test(start_paused = true)]
@@ -994,7 +1001,7 @@ mod tests {
             Ok(())
         };
         let result = hedge(&nodes(3), hedge_config(), &mut AttemptLog::default(), attempt).await;
-        assert_eq!((result.expect("a response").0, attempts.get()), (0, 1));
+        assert_eq!((result.expect("the request is answered").0, attempts.get()), (0, 1));
     }
 
     #[test]
@@ -1010,16 +1017,16 @@ mod tests {
     async fn unresponsive_node_costs_one_hedge_delay_once() {
         let nodes = nodes(3);
         let (won, took) = ask(&nodes, "silent,silent,good").await;
-        assert_eq!(won.expect("an answer"), 2);
+        assert_eq!(won.expect("the request is answered"), 2);
         assert!((2 * HEDGE_DELAY..3 * HEDGE_DELAY).contains(&took), "{took:?}");
         let (won, took) = ask(&nodes, "silent,silent,good").await;
-        assert_eq!((won.expect("an answer"), took), (2, Duration::ZERO));
+        assert_eq!((won.expect("the request is answered"), took), (2, Duration::ZERO));
     }
 
     #[tokio::test(start_paused = true)]
     async fn down_node_adds_no_delay() {
         let (won, took) = ask(&nodes(3), "down,down,good").await;
-        assert_eq!((won.expect("an answer"), took), (2, Duration::ZERO));
+        assert_eq!((won.expect("the request is answered"), took), (2, Duration::ZERO));
     }
 
     #[tokio::test(start_paused = true)]

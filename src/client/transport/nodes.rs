@@ -443,13 +443,13 @@ mod tests {
 
     #[tokio::test]
     async fn multiplexed_connection_is_not_used_after_token_changes() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let endpoints = [listener.local_addr().expect("an address").to_string()];
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+        let endpoints = [listener.local_addr().expect("the socket is bound").to_string()];
         let identity = Identity::default().renewed_by(|| Identity::default().with_token("b").ok());
         let nodes = Arc::new(Nodes::new(&endpoints, identity));
         let upgrade = async {
-            let (mut stream, _) = listener.accept().await.expect("a client");
-            stream.write_all(b"HTTP/1.1 101 x\r\n\r\n").await.expect("written");
+            let (mut stream, _) = listener.accept().await.expect("a client connects");
+            stream.write_all(b"HTTP/1.1 101 x\r\n\r\n").await.expect("the write succeeds");
             stream
         };
         let (_stream_guard, ()) = tokio::join!(upgrade, Arc::clone(&nodes).open_multiplexed(0));

@@ -252,7 +252,7 @@ mod tests {
     #[tokio::test]
     async fn exhausted_descriptors_are_not_reported_as_node_failure() {
         let failed = connect_step::<()>("connecting", async { Err(Errno::MFILE.into()) }).await;
-        let error = ClientError::Unreachable(failed.expect_err("no descriptor"));
+        let error = ClientError::Unreachable(failed.expect_err("no descriptor is left"));
         assert!(error.is_out_of_descriptors() && !error.to_string().contains("node"), "{error}");
     }
 

@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn scope_matches_its_locks_and_covering_freezes() {
-        let name = |text: &str| LockName::new(text).expect("a name");
+        let name = |text: &str| LockName::new(text).expect("the name is valid");
         let lock = HistoryScope::Lock(name("prod/web"));
         let prefix = HistoryScope::Prefix("prod/w".into());
         for (entry, by_lock, by_prefix) in [

@@ -139,7 +139,7 @@ mod tests {
     const NAMES: [&str; 10] = ["/", "a", "a/", "a/b", "a/b/", "a/b/c", "a/bc", "/a", "b/", "b/c"];
 
     fn name(index: usize) -> LockName {
-        LockName::new(NAMES[index]).expect("a name")
+        LockName::new(NAMES[index]).expect("the name is valid")
     }
 
     proptest! {

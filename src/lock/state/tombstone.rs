@@ -275,7 +275,7 @@ mod tests {
 
     /// One tombstone of each kind, with the extreme values of its fields.
     fn tombstones(request_id: impl Fn(u64) -> Option<RequestId>) -> Vec<Tombstone> {
-        let name = |text: &str| LockName::new(text).expect("a name");
+        let name = |text: &str| LockName::new(text).expect("the name is valid");
         let granted = lease_end(name("größe"), Some(Token(u64::MAX)));
         let ended = vec![granted.clone()];
         let result = HolderResult {
@@ -300,11 +300,14 @@ mod tests {
     fn chunk_is_encoded_as_its_tombstones() {
         let config = bincode::config::standard();
         for all in [tombstones(|_| None), tombstones(|number| Some(RequestId(number.into())))] {
-            let bytes = bincode::serde::encode_to_vec(&all, config).expect("encoded");
+            let bytes = bincode::serde::encode_to_vec(&all, config).expect("the value encodes");
             let (chunk, _): (TombstoneChunk, _) =
-                bincode::serde::decode_from_slice(&bytes, config).expect("decoded");
+                bincode::serde::decode_from_slice(&bytes, config).expect("the bytes decode");
             assert!(chunk.iter().map(TombstoneRef::unpack).eq(all));
-            assert_eq!(bincode::serde::encode_to_vec(&chunk, config).expect("encoded"), bytes);
+            assert_eq!(
+                bincode::serde::encode_to_vec(&chunk, config).expect("the value encodes"),
+                bytes
+            );
         }
     }
 

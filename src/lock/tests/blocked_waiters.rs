@@ -11,7 +11,7 @@ use oarlock_core::outcome::Outcome;
 use oarlock_core::time::{Grace, LeaseTime, LockDelay, Wait};
 
 fn name(text: &str) -> LockName {
-    LockName::new(text).expect("a name")
+    LockName::new(text).expect("the name is valid")
 }
 
 #[derive(Default)]
@@ -24,7 +24,7 @@ impl Cluster {
     fn apply(&mut self, command: Command) -> Outcome {
         let commands = vec![(LeaseTime(1_000_000), command)];
         let applied = self.machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands });
-        applied.expect("a known level").outcomes.remove(0)
+        applied.expect("the level is known").outcomes.remove(0)
     }
 
     fn acquire(&mut self, names: &[LockName], mode: Mode, wait_ms: u64) -> (LeaseId, Outcome) {
@@ -36,9 +36,9 @@ impl Cluster {
         });
         let request = Acquire {
             claims: Claims::List(claims.collect()),
-            owner: Owner::new("me").expect("an owner"),
+            owner: Owner::new("me").expect("the owner is valid"),
             lifetime: LeaseLifetime::Forever,
-            wait: Wait::new(wait_ms).expect("a wait"),
+            wait: Wait::new(wait_ms).expect("the wait is valid"),
             grace: Grace::NONE,
             request_id: None,
             metadata: Metadata::default(),

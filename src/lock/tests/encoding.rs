@@ -22,12 +22,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    bincode::serde::encode_to_vec(value, bincode::config::standard()).expect("encodable")
+    bincode::serde::encode_to_vec(value, bincode::config::standard()).expect("the value encodes")
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> T {
     let decoded = bincode::serde::decode_from_slice(bytes, bincode::config::standard());
-    let (value, read) = decoded.expect("decodable");
+    let (value, read) = decoded.expect("the bytes decode");
     assert_eq!(read, bytes.len(), "bytes are left");
     value
 }
@@ -40,22 +40,22 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 fn name(text: &str) -> LockName {
-    LockName::new(text).expect("a name")
+    LockName::new(text).expect("the name is valid")
 }
 
 fn payload(text: &str) -> Payload {
-    Payload::new(text.as_bytes()).expect("a payload")
+    Payload::new(text.as_bytes()).expect("the payload is valid")
 }
 
 fn owner() -> Owner {
-    Owner::new("me").expect("an owner")
+    Owner::new("me").expect("the owner is valid")
 }
 
 /// Applies the commands and returns the encoded row of each lease, in hex.
 fn leases_after(level: u16, commands: Vec<Command>) -> Vec<String> {
     let mut machine = Machine::new();
     let commands = commands.into_iter().map(|command| (LeaseTime(310), command)).collect();
-    machine.apply(&Entry { level, wall_ms: 250, commands }).expect("a known level");
+    machine.apply(&Entry { level, wall_ms: 250, commands }).expect("the level is known");
     let rows: Vec<(RowKey, Row)> = machine.rows().collect();
     let leases = rows.iter().filter(|(key, _)| matches!(key, RowKey::Lease(_)));
     let bytes = leases.map(|(_, row)| {
@@ -78,8 +78,8 @@ fn many(first: u128) -> Acquire {
         claims: Claims::List(vec![claim(first, "m"), claim(first + 1, "n")]),
         owner: owner(),
         lifetime: LeaseLifetime::Forever,
-        wait: Wait::new(9_000).expect("a wait"),
-        grace: Grace::new(500).expect("a grace"),
+        wait: Wait::new(9_000).expect("the wait is valid"),
+        grace: Grace::new(500).expect("the grace is valid"),
         request_id: None,
         metadata: Metadata::default(),
         extras: None,
@@ -108,16 +108,16 @@ fn detach_changes_only_first_lease_row_of_request() {
 
 #[test]
 fn permits_and_metadata_round_trip() {
-    let permits = Permits::new(2, 300).expect("permits");
+    let permits = Permits::new(2, 300).expect("the count is valid");
     let texts = BTreeMap::from([("host".to_string(), "a".to_string())]);
-    let metadata = Metadata::try_from(texts).expect("metadata");
+    let metadata = Metadata::try_from(texts).expect("the metadata is valid");
     assert_eq!(decode::<Permits>(&encode(&permits)), permits);
     assert_eq!(decode::<Metadata>(&encode(&metadata)), metadata);
 }
 
 /// A transaction that uses every kind of precondition, mutation and TTL.
 fn transact() -> Txn {
-    let ms = |ms| NewTtl::Ms(PayloadTtl::new(ms).expect("a TTL"));
+    let ms = |ms| NewTtl::Ms(PayloadTtl::new(ms).expect("the TTL is valid"));
     let put = |lease, text, ttl| {
         Mutation::Put(Put { lease_id: LeaseId(lease), owner: owner(), payload: payload(text), ttl })
     };
@@ -177,8 +177,8 @@ fn quota_command_and_account_row_have_fixed_bytes() {
     assert_eq!(decode::<Entry>(&bytes), entry);
     assert_eq!(hex(&bytes), "04fa01fb3601110501fb2c010004010161000101026d65017802fb60ea00");
     let mut machine = Machine::new();
-    machine.apply(&entry).expect("a known level");
-    let (key, row) = machine.rows().last().expect("rows");
+    machine.apply(&entry).expect("the level is known");
+    let (key, row) = machine.rows().last().expect("the state has rows");
     assert_eq!(
         (hex(&encode(&key)), hex(&encode(&row))),
         ("0a01".to_string(), "010905".to_string())
@@ -188,7 +188,7 @@ fn quota_command_and_account_row_have_fixed_bytes() {
 #[test]
 fn commands_and_rows_of_level_5_have_fixed_bytes() {
     let account = Account { id: AccountId(5), leases_max: Some(300), sessions_max: None };
-    let value = Some(Value::new("x").expect("a value"));
+    let value = Some(Value::new("x").expect("the value is valid"));
     let command =
         Command::from(Operation::SetValue { name: name("a"), lease_id: LeaseId(1), value });
     let command = command.charged_to(account);
@@ -214,13 +214,13 @@ fn acquire_options_and_freezes_have_fixed_bytes() {
     };
     let request = Acquire { claims: claim(1, name("m"), Mode::Exclusive), ..many(1) };
     let options = AcquireOptions {
-        max_hold: Some(MaxHold::new(60_000).expect("a maximum")),
-        min_hold: Some(MinHold::new(300).expect("a minimum")),
+        max_hold: Some(MaxHold::new(60_000).expect("the hold is valid")),
+        min_hold: Some(MinHold::new(300).expect("the hold is valid")),
         build: Some(12),
         pipeline: None,
-        priority: 3.try_into().expect("a priority"),
+        priority: 3.try_into().expect("the priority is valid"),
         is_any: false,
-        bypass: Some(Box::new(FreezeBypass::All(Reason::new("why").expect("a reason")))),
+        bypass: Some(Box::new(FreezeBypass::All(Reason::new("why").expect("the reason is valid")))),
         except: Vec::new(),
     };
     let requested = Command::from(request.with_options(options));
@@ -241,7 +241,7 @@ fn acquire_options_and_freezes_have_fixed_bytes() {
     let commands =
         [requested, freeze(2), Command::from(Operation::Release { lease_id: LeaseId(2) })];
     let commands = commands.map(|command| (LeaseTime(310), command)).into();
-    machine.apply(&Entry { level: 5, wall_ms: 250, commands }).expect("a known level");
+    machine.apply(&Entry { level: 5, wall_ms: 250, commands }).expect("the level is known");
     let of_kind = |(key, _): &(RowKey, Row)| matches!(key, RowKey::Build(_) | RowKey::Thaw(_));
     let rows = machine.rows().filter(of_kind);
     bytes.extend(rows.map(|(key, row)| format!("{} {}", hex(&encode(&key)), hex(&encode(&row)))));

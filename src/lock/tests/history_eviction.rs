@@ -19,7 +19,7 @@ const RING: usize = 2_048;
 const SLICE_BUDGET: usize = 512;
 
 fn name(text: &str) -> LockName {
-    LockName::new(text).expect("a name")
+    LockName::new(text).expect("the name is valid")
 }
 
 fn limits() -> Limits {
@@ -46,25 +46,25 @@ fn churn_with(
                 mode: Mode::Exclusive,
                 lock_delay: LockDelay::NONE,
             }),
-            owner: Owner::new("me").expect("an owner"),
+            owner: Owner::new("me").expect("the owner is valid"),
             lifetime: LeaseLifetime::Forever,
-            wait: Wait::new(0).expect("a wait"),
-            grace: Grace::new(0).expect("a grace"),
+            wait: Wait::new(0).expect("the wait is valid"),
+            grace: Grace::new(0).expect("the grace is valid"),
             request_id: None,
             metadata: metadata.clone(),
             extras: None,
         });
         let commands = [acquire, Command::from(Operation::Release { lease_id })]
-            .map(|it| (LeaseTime(1), it))
+            .map(|command| (LeaseTime(1), command))
             .into();
-        machine.apply(&Entry { level, wall_ms: 0, commands }).expect("a known level");
+        machine.apply(&Entry { level, wall_ms: 0, commands }).expect("the level is known");
     }
 }
 
 /// Runs an incremental search. Returns its result and the number of slices that it took.
 fn complete<T>(mut part: impl FnMut() -> ControlFlow<T>) -> (T, usize) {
     let mut slices = (1..).map(|slices| Some((part().break_value()?, slices)));
-    slices.find_map(|found| found).expect("an answer")
+    slices.find_map(|found| found).expect("the request is answered")
 }
 
 fn history(machine: &Machine, lock: &str) -> (usize, usize) {
@@ -100,7 +100,8 @@ fn history_flood_keeps_last_grants_of_other_locks() {
         churn(&mut machine, (0..20 * 14).map(|number| format!("teams/b/{}", number % 20)));
         churn(&mut machine, (2 * RING..4 * RING).map(flood));
         let rows: Vec<_> = machine.rows().collect();
-        let mut restarted = Machine::from_rows_with_limits(rows, limits()).expect("valid rows");
+        let mut restarted =
+            Machine::from_rows_with_limits(rows, limits()).expect("the rows are valid");
         for machine in [&mut machine, &mut restarted] {
             churn(machine, (4 * RING..6 * RING).map(flood));
         }
@@ -137,7 +138,7 @@ fn history_search_skips_grants_of_other_locks() {
 /// Metadata with which a grant counts a little less than 4 KiB, so that four fit into the archive of
 /// its lock.
 fn large_metadata() -> Metadata {
-    Metadata::default().with("log", &"x".repeat(3_900)).expect("metadata")
+    Metadata::default().with("log", &"x".repeat(3_900)).expect("the metadata is valid")
 }
 
 fn grants_in_ring(machine: &Machine) -> usize {
@@ -166,7 +167,8 @@ fn large_history_of_level_7_shrinks_by_one_chunk_per_grant() {
     churn_with(&mut old, 7, &large_metadata(), (0..160).map(random));
     assert_eq!(grants_in_ring(&old), 160);
 
-    let mut machine = Machine::from_rows_with_limits(old.rows(), limits).expect("valid rows");
+    let mut machine =
+        Machine::from_rows_with_limits(old.rows(), limits).expect("the rows are valid");
     churn_with(&mut machine, 8, &large_metadata(), (160..161).map(random));
     assert_eq!(grants_in_ring(&machine), 160 - 8 + 1);
 

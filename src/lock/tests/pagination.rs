@@ -19,16 +19,16 @@ fn heavy(number: usize) -> Command {
     Command::from(Acquire {
         claims: Claims::One(Claim {
             lease_id: LeaseId(number as u128 + 1),
-            name: LockName::new(&format!("heavy/{number:04}")).expect("a name"),
+            name: LockName::new(&format!("heavy/{number:04}")).expect("the name is valid"),
             mode: Mode::Exclusive,
-            lock_delay: LockDelay::new(0).expect("a lock-delay"),
+            lock_delay: LockDelay::new(0).expect("the delay is valid"),
         }),
-        owner: Owner::new("me").expect("an owner"),
+        owner: Owner::new("me").expect("the owner is valid"),
         lifetime: LeaseLifetime::Forever,
-        wait: Wait::new(0).expect("a wait"),
-        grace: Grace::new(0).expect("a grace"),
+        wait: Wait::new(0).expect("the wait is valid"),
+        grace: Grace::new(0).expect("the grace is valid"),
         request_id: None,
-        metadata: Metadata::try_from(text).expect("metadata"),
+        metadata: Metadata::try_from(text).expect("the metadata is valid"),
         extras: None,
     })
 }
@@ -59,11 +59,14 @@ fn page_with_large_metadata_ends_early_and_resumes() {
     let mut machine = Machine::new();
     let count = 600;
     let commands = (0..count).map(|number| (LeaseTime(1), heavy(number))).collect();
-    machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("a known level");
+    machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("the level is known");
     let all: Vec<String> = (0..count).map(|number| format!("heavy/{number:04}")).collect();
     let locks = walk(|after| {
         let mut listing = PageBuilder::new("heavy/", after, 1_000);
-        let page = machine.list_locks(&mut listing, usize::MAX).break_value().expect("a page");
+        let page = machine
+            .list_locks(&mut listing, usize::MAX)
+            .break_value()
+            .expect("the page is complete");
         assert!(page.locks.len() * METADATA_BYTES_MAX <= PAGE_BYTES_MAX + METADATA_BYTES_MAX);
         (page.locks.into_iter().map(|lock| lock.name).collect(), page.next)
     });
@@ -81,16 +84,16 @@ fn page_with_large_payloads_ends_early() {
     let put = |number: usize| {
         let put = Put {
             lease_id: LeaseId(number as u128 + 1),
-            owner: Owner::new("me").expect("an owner"),
-            payload: Payload::new(&vec![7; PAYLOAD_BYTES_MAX]).expect("a payload"),
+            owner: Owner::new("me").expect("the owner is valid"),
+            payload: Payload::new(&vec![7; PAYLOAD_BYTES_MAX]).expect("the payload is valid"),
             ttl: NewTtl::Never,
         };
-        let name = LockName::new(&format!("{number:04}")).expect("a name");
+        let name = LockName::new(&format!("{number:04}")).expect("the name is valid");
         let ops =
             vec![TxnOp { name, precondition: Precondition::Free, mutation: Mutation::Put(put) }];
         (LeaseTime(1), Command::from(Txn::new(ops)))
     };
     let commands = (0..40).map(put).collect();
-    machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("a known level");
+    machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("the level is known");
     assert_eq!(keys(&machine, "", None).keys.len(), PAGE_BYTES_MAX / PAYLOAD_BYTES_MAX);
 }

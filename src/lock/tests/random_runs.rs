@@ -82,7 +82,7 @@ impl Run {
             self.oracle.record_command(command, *at);
         }
         let entry = Entry { level: LEVEL, wall_ms: 7, commands };
-        let applied = self.machine.apply(&entry).expect("a known level");
+        let applied = self.machine.apply(&entry).expect("the level is known");
         assert_eq!(self.copy.apply(&entry).as_ref(), Ok(&applied), "the copy differs");
         for event in &applied.events {
             self.oracle.check_event(event, self.machine.now());
@@ -116,8 +116,8 @@ impl Run {
             "the flushed rows differ from the state"
         );
         let of_rows = |rows: Rows| Machine::from_rows_with_limits(rows, self.limits);
-        self.copy = of_rows(self.stored.clone()).expect("valid rows");
-        let mut restored = of_rows(self.stored.clone()).expect("valid rows");
+        self.copy = of_rows(self.stored.clone()).expect("the rows are valid");
+        let mut restored = of_rows(self.stored.clone()).expect("the rows are valid");
         restored.restored(Token(5)).expect("tokens are left");
         let mut again = of_rows(restored.rows().collect()).expect("an image of the restored");
         let mut now = clients.now;
@@ -166,7 +166,7 @@ fn run(seed: u64) {
     let limits = if seed.is_multiple_of(2) { small_limits() } else { Limits::default() };
     let has_leader = !seed.is_multiple_of(3);
     let (mut run, mut clients) = (Run::new(limits), CommandGenerator::new(seed));
-    let copied_every = 1 + usize::try_from(clients.rng.below(40)).expect("small");
+    let copied_every = 1 + usize::try_from(clients.rng.below(40)).expect("the number fits");
     for index in 0..ENTRIES {
         let commands = clients.commands(LEVEL);
         run.apply(commands);
@@ -186,7 +186,7 @@ fn run(seed: u64) {
 
 fn chosen(name: &str, usual: u64) -> u64 {
     let text = std::env::var(name).ok();
-    text.map_or(usual, |text| text.parse().expect("a number"))
+    text.map_or(usual, |text| text.parse().expect("the text is a number"))
 }
 
 #[test]
@@ -215,11 +215,11 @@ fn released_feature_levels_replay_unchanged() {
                 (Machine::with_limits(limits), CommandGenerator::new(seed));
             for _ in 0..ENTRIES {
                 let entry = Entry { level, wall_ms: 7, commands: clients.commands(level) };
-                let applied = machine.apply(&entry).expect("a known level");
+                let applied = machine.apply(&entry).expect("the level is known");
                 let rows: Vec<(RowKey, Option<Row>)> = machine.take_changes();
                 let done = (applied.outcomes, applied.events, rows);
                 let bytes = bincode::serde::encode_to_vec(done, bincode::config::standard());
-                sum = crc32c::crc32c_append(sum, &bytes.expect("encodable"));
+                sum = crc32c::crc32c_append(sum, &bytes.expect("the value encodes"));
             }
         }
         sum

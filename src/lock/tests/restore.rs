@@ -18,10 +18,15 @@ use oarlock_core::time::{Grace, LeaseTime, LockDelay, PayloadTtl, Ttl, Wait};
 fn restore_raises_tokens_above_backup_and_given_floor() {
     let mut machine = Machine::new();
     assert_eq!(machine.restored(Token(9)), Some(Token(9)));
-    assert_eq!(machine.restored(Token(7)), Some(Token(9)), "never back");
+    assert_eq!(machine.restored(Token(7)), Some(Token(9)), "tokens never decrease");
     assert_eq!(machine.token_ceiling(), Token(9));
-    let from_rows = Machine::from_rows(machine.rows().collect::<Vec<_>>()).expect("valid rows");
-    assert_eq!(from_rows.token_ceiling(), machine.token_ceiling(), "it is part of the state");
+    let from_rows =
+        Machine::from_rows(machine.rows().collect::<Vec<_>>()).expect("the rows are valid");
+    assert_eq!(
+        from_rows.token_ceiling(),
+        machine.token_ceiling(),
+        "the ceiling is part of the state"
+    );
 }
 
 #[test]
@@ -39,14 +44,14 @@ fn held(lease: u128, name: &str, ttl_ms: u64) -> Command {
     Command::from(Acquire {
         claims: Claims::One(Claim {
             lease_id: LeaseId(lease),
-            name: LockName::new(name).expect("a name"),
+            name: LockName::new(name).expect("the name is valid"),
             mode: Mode::Exclusive,
-            lock_delay: LockDelay::new(0).expect("a lock-delay"),
+            lock_delay: LockDelay::new(0).expect("the delay is valid"),
         }),
-        owner: Owner::new("me").expect("an owner"),
-        lifetime: LeaseLifetime::Ttl(Ttl::new(ttl_ms).expect("a TTL")),
-        wait: Wait::new(0).expect("a wait"),
-        grace: Grace::new(0).expect("a grace"),
+        owner: Owner::new("me").expect("the owner is valid"),
+        lifetime: LeaseLifetime::Ttl(Ttl::new(ttl_ms).expect("the TTL is valid")),
+        wait: Wait::new(0).expect("the wait is valid"),
+        grace: Grace::new(0).expect("the grace is valid"),
         request_id: None,
         metadata: Metadata::default(),
         extras: None,
@@ -69,7 +74,7 @@ fn lock_held_only_on_diverged_member_is_blocked_for_its_ttl() {
     assert_eq!(machine.token_ceiling(), other.token_ceiling(), "the higher one of both");
     machine.check().expect("every invariant holds");
     let rows = machine.rows().collect::<Vec<_>>();
-    let mut machine = Machine::from_rows(rows).expect("valid rows");
+    let mut machine = Machine::from_rows(rows).expect("the rows are valid");
     let holds =
         |machine: &Machine, lease: u128| machine.lease(LeaseId(lease)) != LeaseView::Unknown;
     for (at_ms, name, is_free) in [
@@ -87,7 +92,7 @@ fn lock_held_only_on_diverged_member_is_blocked_for_its_ttl() {
 
 fn apply(machine: &mut Machine, at_ms: u64, command: Command) {
     let commands = vec![(LeaseTime(at_ms * 1_000), command)];
-    machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("a known level");
+    machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("the level is known");
     machine.check().expect("every invariant holds");
 }
 
@@ -123,8 +128,8 @@ fn restore_raises_revision_above_old_cluster() {
 fn restore_keeps_only_auth_and_keep_records() {
     let mut machine = Machine::new();
     for key in ["removed/1", "keep/plan/1", "auth/1"] {
-        let value = Some(RecordValue::new(b"text").expect("a record"));
-        let key = RecordKey::new(key).expect("a key");
+        let value = Some(RecordValue::new(b"text").expect("the value is valid"));
+        let key = RecordKey::new(key).expect("the key is valid");
         apply(
             &mut machine,
             0,
@@ -154,8 +159,8 @@ fn revisions_stay_exact_in_json_after_many_restores() {
 #[test]
 fn record_changes_are_listed_or_require_full_reload() {
     let put = |machine: &mut Machine, key: &str, text: Option<&[u8]>| {
-        let value = text.map(|text| RecordValue::new(text).expect("a record"));
-        let key = RecordKey::new(key).expect("a key");
+        let value = text.map(|text| RecordValue::new(text).expect("the value is valid"));
+        let key = RecordKey::new(key).expect("the key is valid");
         apply(
             machine,
             0,
@@ -175,13 +180,14 @@ fn record_changes_are_listed_or_require_full_reload() {
     }
     let seen = machine.record_revision();
     put(&mut machine, "a", None);
-    assert_eq!(changed(&machine, seen).expect("it can tell"), ["a", "c"]);
-    let from_rows = Machine::from_rows(machine.rows().collect::<Vec<_>>()).expect("valid rows");
+    assert_eq!(changed(&machine, seen).expect("the changes are known"), ["a", "c"]);
+    let from_rows =
+        Machine::from_rows(machine.rows().collect::<Vec<_>>()).expect("the rows are valid");
     assert_eq!(changed(&from_rows, seen), None, "no row tells of a deletion");
     for _ in 0..255 {
         put(&mut machine, "d", Some(b"1"));
     }
-    assert_eq!(changed(&machine, seen), None, "it is too far behind");
+    assert_eq!(changed(&machine, seen), None, "the reader is too far behind");
 }
 
 #[test]
@@ -197,7 +203,7 @@ fn import_rejects_duplicate_tombstone_or_tombstone_of_live_lease() {
         |rows: Vec<_>, number| [rows, vec![(RowKey::Recent(number), ends.1.clone())]].concat();
     assert!(Machine::from_rows(after.clone()).is_ok());
     assert!(Machine::from_rows(with(before, 0)).is_err(), "the lease is still held");
-    assert!(Machine::from_rows(with(after.clone(), 1)).is_err(), "it ended twice");
+    assert!(Machine::from_rows(with(after.clone(), 1)).is_err(), "a grant cannot end twice");
 }
 
 #[test]
@@ -225,26 +231,26 @@ fn import_rejects_two_holders_of_exclusive_lock() {
 
 /// Builds a transaction that applies `change` to a lock that is free or held with a payload.
 fn change(name: &str, mutation: Mutation) -> Command {
-    let name = LockName::new(name).expect("a name");
+    let name = LockName::new(name).expect("the name is valid");
     let ops = vec![TxnOp { name, precondition: Precondition::Anything, mutation }];
     Command::from(Txn::new(ops))
 }
 
 fn put(lease: u128, name: &str, ttl: NewTtl) -> Command {
-    let owner = Owner::new("me").expect("an owner");
-    let payload = Payload::new(b"x").expect("a payload");
+    let owner = Owner::new("me").expect("the owner is valid");
+    let payload = Payload::new(b"x").expect("the payload is valid");
     change(name, Mutation::Put(Put { lease_id: LeaseId(lease), owner, payload, ttl }))
 }
 
 /// One member is missing the write that extended the TTL.
 #[test]
 fn longer_ttl_on_diverged_member_blocks_lock() {
-    let ms = |ms| NewTtl::Ms(PayloadTtl::new(ms).expect("a TTL"));
+    let ms = |ms| NewTtl::Ms(PayloadTtl::new(ms).expect("the TTL is valid"));
     let mut machine = Machine::new();
     apply(&mut machine, 0, put(1, "job", ms(1_000)));
     let mut other = machine.clone();
     apply(&mut other, 0, change("job", Mutation::Write { payload: None, ttl: ms(60_000) }));
-    assert_eq!(other.protect(&machine), 0, "it knows more");
+    assert_eq!(other.protect(&machine), 0, "the other state has the higher ceiling");
     assert_eq!(machine.protect(&other), 1);
     apply(&mut machine, 30_000, held(2, "job", 1_000));
     assert_eq!(machine.lease(LeaseId(2)), LeaseView::Unknown);
@@ -253,7 +259,7 @@ fn longer_ttl_on_diverged_member_blocks_lock() {
 }
 
 fn remaining_ms(machine: &Machine, name: &str) -> Option<u64> {
-    let name = LockName::new(name).expect("a name");
+    let name = LockName::new(name).expect("the name is valid");
     match machine.keys([&name].into_iter(), machine.now()).remove(0) {
         KeyView::Held { remaining_ms, .. } => remaining_ms,
         other => panic!("{name} is not held with a payload: {other:?}"),
@@ -262,7 +268,7 @@ fn remaining_ms(machine: &Machine, name: &str) -> Option<u64> {
 
 #[test]
 fn restore_restarts_latest_ttl_of_key() {
-    let ms = |ms| NewTtl::Ms(PayloadTtl::new(ms).expect("a TTL"));
+    let ms = |ms| NewTtl::Ms(PayloadTtl::new(ms).expect("the TTL is valid"));
     let mut machine = Machine::new();
     apply(&mut machine, 0, put(1, "first", ms(10_000)));
     apply(&mut machine, 0, put(2, "written", ms(10_000)));
@@ -289,7 +295,7 @@ fn latest_grant_time_ignores_wrong_clock_at_earlier_grant() {
         (200, Command::from(Operation::Release { lease_id: LeaseId(2) }), 100),
     ] {
         let commands = vec![(LeaseTime(0), command)];
-        machine.apply(&Entry { level: LEVEL, wall_ms, commands }).expect("a known level");
+        machine.apply(&Entry { level: LEVEL, wall_ms, commands }).expect("the level is known");
         assert_eq!(machine.latest_grant_wall_ms(), Some(latest_ms));
     }
 }

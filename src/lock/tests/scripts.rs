@@ -61,7 +61,7 @@ fn files_under(path: &Path) -> Vec<PathBuf> {
     if !path.is_dir() {
         return vec![path.to_owned()];
     }
-    let entries = fs::read_dir(path).expect("a readable directory");
+    let entries = fs::read_dir(path).expect("the directory is listed");
     entries.flat_map(|entry| files_under(&entry.expect("a directory entry").path())).collect()
 }
 
@@ -83,9 +83,9 @@ impl Run {
     /// Applies an entry, checks the invariants and the rows, and returns the output lines.
     fn apply(&mut self, entry: &Entry) -> Vec<String> {
         let mut replica = self.rebuilt();
-        let applied = self.machine.apply(entry).expect("a known level");
+        let applied = self.machine.apply(entry).expect("the level is known");
         if let Some(replica) = &mut replica {
-            let again = replica.apply(entry).expect("a known level");
+            let again = replica.apply(entry).expect("the level is known");
             assert_eq!(applied, again, "the rebuilt replica has a different result");
             assert!(
                 replica.rows().eq(self.machine.rows()),
@@ -127,7 +127,8 @@ impl Run {
             return None;
         }
         let rows = self.stored.clone().into_iter().rev();
-        let replica = Machine::from_rows_with_limits(rows, self.limits).expect("valid rows");
+        let replica =
+            Machine::from_rows_with_limits(rows, self.limits).expect("the rows are valid");
         replica.check().unwrap_or_else(|broken| panic!("broken after a rebuild: {broken}"));
         Some(replica)
     }
@@ -171,11 +172,11 @@ fn golden_scripts_match_recorded_output() {
     let regenerate = std::env::var_os("OARLOCK_REGENERATE").is_some();
     let mut wrong = Vec::new();
     for path in scripts() {
-        let recorded = fs::read_to_string(&path).expect("a readable script");
+        let recorded = fs::read_to_string(&path).expect("the file is readable");
         let ran = std::panic::catch_unwind(|| run(&recorded, || 0));
         match ran {
             Ok(actual) if actual == recorded => {}
-            Ok(actual) if regenerate => fs::write(&path, actual).expect("a writable script"),
+            Ok(actual) if regenerate => fs::write(&path, actual).expect("the file is written"),
             Ok(actual) => {
                 wrong.push(format!("{}\n{}", path.display(), difference(&recorded, &actual)));
             }
@@ -189,7 +190,7 @@ fn golden_scripts_match_recorded_output() {
 fn wall_clock_jumps_change_no_script_output() {
     let jumps = [0, u64::MAX, 1_767_225_600_000, 1, 4_000_000_000_000];
     for path in scripts() {
-        let recorded = fs::read_to_string(&path).expect("a readable script");
+        let recorded = fs::read_to_string(&path).expect("the file is readable");
         let mut jumps = jumps.iter().cycle().copied();
         let actual = run(&recorded, || jumps.next().unwrap_or_default());
         assert!(actual == recorded, "{}\n{}", path.display(), difference(&recorded, &actual));
@@ -207,8 +208,10 @@ fn difference(recorded: &str, actual: &str) -> String {
 
 #[test]
 fn scripts_cover_every_rejection_and_end_reason() {
-    let texts: Vec<String> =
-        scripts().iter().map(|path| fs::read_to_string(path).expect("a readable script")).collect();
+    let texts: Vec<String> = scripts()
+        .iter()
+        .map(|path| fs::read_to_string(path).expect("the file is readable"))
+        .collect();
     let output_lines: Vec<&str> =
         texts.iter().flat_map(|text| text.lines()).filter(|line| line.starts_with("  ")).collect();
     for name in show::REJECTIONS {

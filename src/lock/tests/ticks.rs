@@ -28,10 +28,10 @@ fn job_start(lease_id: LeaseId, start: JobStart) -> Operation {
     let (mode, lock_delay) = (Mode::Exclusive, LockDelay::NONE);
     let mut acquire = Acquire {
         claims: Claims::List(vec![Claim { lease_id, name: name("job"), mode, lock_delay }]),
-        owner: Owner::new("host").expect("an owner"),
+        owner: Owner::new("host").expect("the owner is valid"),
         lifetime: LeaseLifetime::Forever,
         wait: Wait::NONE,
-        grace: Grace::new(0).expect("a grace"),
+        grace: Grace::new(0).expect("the grace is valid"),
         request_id: None,
         metadata: Metadata::default(),
         extras: None,
@@ -43,7 +43,7 @@ fn job_start(lease_id: LeaseId, start: JobStart) -> Operation {
 /// Returns the starts that run at a feature level. Each run ends immediately. The lease clock
 /// advances with the starts, so the record of a run expires as it would in a cluster.
 fn runs_at_level(level: u16, period_ms: u64, starts: &[u64]) -> Vec<u64> {
-    let period = Period::new(period_ms).expect("a period");
+    let period = Period::new(period_ms).expect("the period is valid");
     let mut machine = Machine::new();
     let mut ran = Vec::new();
     for (lease_id, &wall_ms) in (1..).map(LeaseId).zip(starts) {
@@ -52,7 +52,8 @@ fn runs_at_level(level: u16, period_ms: u64, starts: &[u64]) -> Vec<u64> {
         let operations = [Operation::Advance, start, Operation::Release { lease_id }];
         let commands = operations.map(|operation| (now, operation.into())).into();
 
-        let applied = machine.apply(&Entry { level, wall_ms, commands }).expect("a known level");
+        let applied =
+            machine.apply(&Entry { level, wall_ms, commands }).expect("the level is known");
         match &applied.outcomes[1] {
             Outcome::Granted(_) => ran.push(wall_ms),
             Outcome::Rejected(Rejection::TickTaken { .. }) => {}
@@ -252,7 +253,8 @@ fn starts_on_both_sides_of_period_boundary_run_once() {
 fn every_tick_runs_at_any_phase_of_schedule() {
     for phase in (0..10_000).step_by(50) {
         let jitter = [0, 400, 0, 900, 100];
-        let ticks: Vec<u64> = (0..).zip(jitter).map(|(n, it)| phase + n * 10_000 + it).collect();
+        let ticks: Vec<u64> =
+            (0..).zip(jitter).map(|(n, offset)| phase + n * 10_000 + offset).collect();
         let starts: Vec<u64> = ticks.iter().flat_map(|tick| [*tick, tick + 300]).collect();
         assert_eq!(runs(10_000, &starts), ticks, "phase {phase}");
     }

@@ -11,17 +11,17 @@ use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::time::{LeaseTime, PayloadTtl};
 
 fn payload(bytes: &[u8]) -> Payload {
-    Payload::new(bytes).expect("a payload")
+    Payload::new(bytes).expect("the payload is valid")
 }
 
 fn put(number: usize, payload: &Payload) -> TxnOp {
     let put = Put {
         lease_id: LeaseId(number as u128),
-        owner: Owner::new("me").expect("an owner"),
+        owner: Owner::new("me").expect("the owner is valid"),
         payload: payload.clone(),
         ttl: NewTtl::Never,
     };
-    let name = LockName::new(&number.to_string()).expect("a name");
+    let name = LockName::new(&number.to_string()).expect("the name is valid");
     TxnOp { name, precondition: Precondition::Anything, mutation: Mutation::Put(put) }
 }
 
@@ -29,7 +29,7 @@ fn apply(machine: &mut Machine, transact: Txn) -> ApplyResult {
     let commands = vec![(LeaseTime(0), Command::from(transact))];
     let applied = machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands });
     machine.check().expect("every invariant holds");
-    applied.expect("a known level")
+    applied.expect("the level is known")
 }
 
 /// Returns whether one transaction may put `op_count` keys with this payload.
@@ -78,7 +78,7 @@ fn payload_is_absent_from_debug_output_and_events() {
     let transact = Txn::new(vec![put(1, &secret)]);
     let requested = format!("{transact:?}");
     let applied = apply(&mut machine, transact);
-    let name = LockName::new("1").expect("a name");
+    let name = LockName::new("1").expect("the name is valid");
     let texts = [
         requested,
         format!("{applied:?}"),
@@ -92,6 +92,6 @@ fn payload_is_absent_from_debug_output_and_events() {
     }
     // Debug output hides payloads, so the events are searched in their encoded form.
     let events = bincode::serde::encode_to_vec(&applied.events, bincode::config::standard());
-    let events = events.expect("encodable");
+    let events = events.expect("the value encodes");
     assert!(!events.is_empty() && !events.windows(6).any(|part| part == b"secret"));
 }

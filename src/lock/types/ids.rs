@@ -512,7 +512,7 @@ mod tests {
             assert!(LockName::new(name).is_err(), "{name:?}");
         }
         for name in ["a b~", "größe", "锁", "éé"] {
-            assert_eq!(LockName::new(name).expect("a name").as_str(), name);
+            assert_eq!(LockName::new(name).expect("the name is valid").as_str(), name);
         }
     }
 }

@@ -194,7 +194,7 @@ mod tests {
             (bytes(b"OARLOCK_NODE_ID"), bytes(b"2")),
             (bytes(b"OARLOCK_DATA_DIR"), bytes(b"\xff")),
         ];
-        let defaults: Table = "node_id = 1\ndata_dir = \"\"".parse().expect("TOML");
+        let defaults: Table = "node_id = 1\ndata_dir = \"\"".parse().expect("the TOML parses");
         let read = |environment: &[_]| variables(environment.iter().cloned(), &defaults);
         let node_id = ("OARLOCK_NODE_ID".to_owned(), "2".to_owned());
         assert_eq!(read(&environment[..3]), Ok([node_id].into()));

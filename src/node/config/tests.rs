@@ -17,13 +17,16 @@ fn address_must_be_host_and_port() {
         assert!(Config::parse(&members, []).is_err(), "{bad}");
     }
     let good = ["[::1]:7400", "localhost:7400"];
-    assert!(good.iter().all(|it| Config::parse(&format!("api_address = \"{it}\""), []).is_ok()));
+    assert!(
+        good.iter()
+            .all(|address| Config::parse(&format!("api_address = \"{address}\""), []).is_ok())
+    );
 }
 
 #[test]
 fn all_config_errors_are_reported_together() {
     let text = "node_id = 0\nheartbeat_interval_ms = 400\napi_address = \"nonsense\"";
-    let errors = Config::parse(text, []).expect_err("it is wrong in three ways");
+    let errors = Config::parse(text, []).expect_err("the config is invalid");
     assert!(errors.0.len() >= 3, "{errors}");
 }
 
@@ -52,7 +55,8 @@ fn config_errors_do_not_quote_secrets() {
         assert!(!message.contains("secret"), "{message}");
         assert!(message.contains("break_glass_hash") || message.contains("tls_key"), "{message}");
     }
-    let key = Config::parse("MIGHsecretAgEAMBMGByqGSM49=\n", []).expect_err("no setting");
+    let key =
+        Config::parse("MIGHsecretAgEAMBMGByqGSM49=\n", []).expect_err("the config is invalid");
     assert!(!key.to_string().contains("secret"), "{key}");
 }
 
@@ -60,7 +64,8 @@ fn config_errors_do_not_quote_secrets() {
 fn variable_overrides_config_file() {
     let variable = ("OARLOCK_LOG_LEVEL".to_owned(), "debug".to_owned());
     let number = ("OARLOCK_SNAPSHOT_LOG_ENTRIES".to_owned(), "77".to_owned());
-    let config = Config::parse("log_level = \"warn\"", [variable, number]).expect("valid");
+    let config =
+        Config::parse("log_level = \"warn\"", [variable, number]).expect("the config is valid");
     assert_eq!((config.log_level.as_str(), config.snapshot_log_entries), ("debug", 77));
 }
 
@@ -74,22 +79,34 @@ fn variables_are_trimmed_and_coerced() {
         let config = parse("TLS_CERT", empty).expect("an empty variable is not set");
         assert_eq!(config.tls_cert, "a", "{empty:?}");
     }
-    assert_eq!(parse("CLUSTER_NAME", "2024").expect("a name").cluster_name, "2024");
-    assert_eq!(parse("CLUSTER_NAME", "\"prod\"").expect("quoted").cluster_name, "prod");
-    assert_eq!(parse("API_ADDRESS", " 127.0.0.1:1\r\n").expect("it").api_address, "127.0.0.1:1");
+    assert_eq!(parse("CLUSTER_NAME", "2024").expect("the name parses").cluster_name, "2024");
+    assert_eq!(
+        parse("CLUSTER_NAME", "\"prod\"").expect("the quoted name parses").cluster_name,
+        "prod"
+    );
+    assert_eq!(
+        parse("API_ADDRESS", " 127.0.0.1:1\r\n").expect("the padded address parses").api_address,
+        "127.0.0.1:1"
+    );
     for (word, expected) in [("True", true), ("1", true), ("FALSE", false), ("no", false)] {
         let config = parse("AUTH_REQUIRED", word).expect(word);
         assert_eq!(config.auth_required, expected, "{word}");
     }
-    assert_eq!(parse("LOG_FORMAT", "JSON").expect("a format").log_format, LogFormat::Json);
-    assert_eq!(parse("SNAPSHOT_LOG_ENTRIES", "1_000").expect("it").snapshot_log_entries, 1_000);
+    assert_eq!(parse("LOG_FORMAT", "JSON").expect("the format parses").log_format, LogFormat::Json);
+    assert_eq!(
+        parse("SNAPSHOT_LOG_ENTRIES", "1_000")
+            .expect("the padded address parses")
+            .snapshot_log_entries,
+        1_000
+    );
     let members = "[{ id = 1, peer_address = \"a:1\", api_address = \" a:2\" }]";
     assert_eq!(parse("MEMBERS", members).expect("a TOML array").members[0].api_address, "a:2");
     let surfaces = [Protocol::Werf, Protocol::Lockgate];
     for words in ["werf,lockgate", " Werf, lockgate ", "[\"werf\", \"lockgate\"]"] {
         assert_eq!(parse("SURFACES", words).expect(words).surfaces, surfaces, "{words}");
     }
-    let message = parse("SURFACES", "werf,consul").expect_err("it is unknown").to_string();
+    let message =
+        parse("SURFACES", "werf,consul").expect_err("the protocol is unknown").to_string();
     assert!(message.contains("consul") && message.contains("lockgate"), "{message}");
     for (name, value, kind) in [
         ("NODE_ID", "one", "an integer"),
@@ -107,17 +124,17 @@ fn variables_are_trimmed_and_coerced() {
 
 #[test]
 fn config_file_accepts_bom_and_quoted_values_but_not_utf16() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let path = dir.path().join("node.toml");
     let text =
         "\u{feff}node_id = \"2\"\r\nauth_required = \"True\"\r\ncluster_name = \" prod \"\r\n";
-    std::fs::write(&path, text).expect("written");
+    std::fs::write(&path, text).expect("the file is written");
     let config = Config::load(Some(&path)).expect("a byte order mark is no error");
     let read = (config.node_id, config.auth_required, config.cluster_name.as_str());
     assert_eq!(read, (2, true, "prod"));
     let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    std::fs::write(&path, utf16).expect("written");
-    let message = Config::load(Some(&path)).expect_err("it is UTF-16").to_string();
+    std::fs::write(&path, utf16).expect("the file is written");
+    let message = Config::load(Some(&path)).expect_err("UTF-16 is rejected").to_string();
     assert!(message.contains("node.toml") && message.contains("UTF-16"), "{message}");
 }
 
@@ -126,12 +143,15 @@ fn advertised_address_defaults_and_wildcards() {
     assert!(["0.0.0.0:7401", "[::]:7401"].into_iter().all(is_anywhere));
     assert!(!["127.0.0.1:7401", "node-1:7401", "[::1]:7401"].into_iter().any(is_anywhere));
     let text = "node_id = 4\npeer_address = \"127.0.0.1:7431\"";
-    let config = Config::parse(text, []).expect("it may join");
+    let config = Config::parse(text, []).expect("the config is valid");
     assert_eq!(config.advertised().0, "127.0.0.1:7431");
     let text = format!("{text}\nadvertise_peer_address = \"node-4:7401\"");
-    assert_eq!(Config::parse(&text, []).expect("valid").advertised().0, "node-4:7401");
+    assert_eq!(
+        Config::parse(&text, []).expect("the config is valid").advertised().0,
+        "node-4:7401"
+    );
     let first = Config::parse("advertise_peer_address = \"node-4:7401\"", []);
-    let errors = first.expect_err("it contradicts the list of members");
+    let errors = first.expect_err("the config contradicts the members");
     assert!(errors.to_string().contains("this node's address in `members`"), "{errors}");
 }
 
@@ -139,10 +159,10 @@ fn advertised_address_defaults_and_wildcards() {
 fn api_names_must_be_host_names() {
     let text = "api_names = [\"locks.example\"]\nadvertise_api_address = \"node-4.example:7400\"\n\
                 node_id = 4";
-    let config = Config::parse(text, []).expect("valid");
+    let config = Config::parse(text, []).expect("the config is valid");
     let names: Vec<_> = config.known_names().collect();
     for name in ["locks.example", "node-4.example", "127.0.0.1"] {
-        assert!(names.iter().any(|it| it == name), "{name}: {names:?}");
+        assert!(names.iter().any(|host| host == name), "{name}: {names:?}");
     }
     for bad in ["http://locks.example", "locks.example:80", "", "a b"] {
         let errors = Config::parse(&format!("api_names = [\"{bad}\"]"), []);
@@ -170,7 +190,7 @@ fn unrelated_variables_are_ignored() {
 #[test]
 fn public_address_requires_tls_or_insecure_bind() {
     let text = "api_address = \"0.0.0.0:7400\"";
-    let errors = Config::parse(text, []).expect_err("it is not loopback");
+    let errors = Config::parse(text, []).expect_err("the config is invalid");
     assert!(errors.to_string().contains("insecure_bind"), "{errors}");
     assert!(Config::parse(&format!("{text}\ninsecure_bind = true"), []).is_ok());
     let with_tls = format!("{text}\ntls_cert = \"a.crt\"\ntls_key = \"a.key\"");
@@ -194,7 +214,8 @@ fn auth_required_rejects_public_plaintext_peer_listener() {
 
 #[test]
 fn public_listener_is_open_unless_auth_required() {
-    let open = |text: &str| Config::parse(text, []).expect("valid").is_open_to_anybody();
+    let open =
+        |text: &str| Config::parse(text, []).expect("the config is valid").is_open_to_anybody();
     let wide = "api_address = \"0.0.0.0:7400\"\ntls_cert = \"a\"\ntls_key = \"b\"";
     assert!(open(wide) && !open(&format!("{wide}\nauth_required = true")) && !open(""));
 }
@@ -233,18 +254,18 @@ fn incomplete_tls_settings_are_rejected() {
 
 #[test]
 fn invisible_character_is_reported_in_valid_and_invalid_files() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let path = dir.path().join("node.toml");
     let load = |text: &str| {
-        std::fs::write(&path, text).expect("written");
+        std::fs::write(&path, text).expect("the file is written");
         Config::load(Some(&path))
     };
-    let error = load("\r\nnode_id\u{a0}= 2\r\n").expect_err("no TOML").to_string();
+    let error = load("\r\nnode_id\u{a0}= 2\r\n").expect_err("the text is not TOML").to_string();
     let named = "line 2 has an invisible character in column 8, a no-break space (U+00A0)";
     assert!(error.contains(named), "{error}");
-    let doubts = load("data_dir = \"/data\u{200b}\"").expect("valid").doubts;
+    let doubts = load("data_dir = \"/data\u{200b}\"").expect("the config is valid").doubts;
     assert!(doubts.len() == 1 && doubts[0].contains("U+200B"), "{doubts:?}");
-    let plain = load("\u{feff}node_id =\t2 # f\u{fc}r\u{a0}uns\r\n").expect("valid");
+    let plain = load("\u{feff}node_id =\t2 # f\u{fc}r\u{a0}uns\r\n").expect("the config is valid");
     assert_eq!(plain.doubts, [""; 0]);
-    assert!(load("").expect("valid").doubts[0].contains("IS EMPTY"));
+    assert!(load("").expect("the config is valid").doubts[0].contains("IS EMPTY"));
 }

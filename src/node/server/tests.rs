@@ -16,18 +16,22 @@ async fn single_node(dir: &tempfile::TempDir, stop: &CancellationToken) -> Node 
         vec![crate::config::MemberConfig { id: config.node_id, peer_address, api_address }];
     let config = Config { members, ..config };
     let sockets = bind_to_free_ports().await;
-    let tls_config = TlsConfig::read(&config).expect("no certificates");
+    let tls_config = TlsConfig::read(&config).expect("TLS needs no certificates");
     let metrics = Metrics::new();
     let host = Arc::new(SystemHost::new(&config, tls_config, sockets, Arc::clone(&metrics)));
     let params =
         StartParams { config, host, metrics, traces: Traces::default(), stop: stop.clone() };
     let first_start = FirstStart { new_cluster: true, ..FirstStart::default() };
-    Node::start(params, first_start).await.expect("it starts").expect("it is not stopped")
+    Node::start(params, first_start)
+        .await
+        .expect("the node starts")
+        .expect("the start is not cancelled")
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_node_drops_service_and_replicator() {
-    let (dir, stop) = (tempfile::tempdir().expect("a directory"), CancellationToken::new());
+    let (dir, stop) =
+        (tempfile::tempdir().expect("a temp directory is created"), CancellationToken::new());
     let node = single_node(&dir, &stop).await;
     let service = Arc::downgrade(&node.parts.service);
     let replicator = Arc::downgrade(&node.parts.replicator);
@@ -39,10 +43,14 @@ async fn stopped_node_drops_service_and_replicator() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_node_closes_log_that_still_has_a_reader() {
-    let (dir, stop) = (tempfile::tempdir().expect("a directory"), CancellationToken::new());
+    let (dir, stop) =
+        (tempfile::tempdir().expect("a temp directory is created"), CancellationToken::new());
     let node = single_node(&dir, &stop).await;
     let progress = node.parts.replicator.raft().wait(Some(Duration::from_mins(2)));
-    progress.applied_index_at_least(Some(1), "the first commit").await.expect("a leader");
+    progress
+        .applied_index_at_least(Some(1), "the first commit")
+        .await
+        .expect("a leader is elected");
 
     // One of openraft's tasks can hold such a clone until the process exits.
     let reader = node.log.clone();
@@ -57,7 +65,7 @@ async fn stopped_node_closes_log_that_still_has_a_reader() {
     let files = on_disk(&dir.path().join("log"), None).expect("the directory of the log");
     let fatal = Arc::new(|reason: &str| panic!("{reason}"));
     let reopened = LogStore::open(files, LogOptions::default(), Box::new(|_, _| {}), fatal);
-    assert_eq!(reopened.expect("a log").observer().durable().committed, Some(committed));
+    assert_eq!(reopened.expect("the log opens").observer().durable().committed, Some(committed));
 }
 
 #[tokio::test]
@@ -80,7 +88,8 @@ async fn replicator_panic_stops_node_with_error() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unexpected_raft_shutdown_stops_node_with_error() {
-    let (dir, stop) = (tempfile::tempdir().expect("a directory"), CancellationToken::new());
+    let (dir, stop) =
+        (tempfile::tempdir().expect("a temp directory is created"), CancellationToken::new());
     let node = single_node(&dir, &stop).await;
     node.parts.replicator.raft().shutdown().await.expect("Raft stops");
     let ended = node.serve(stop.cancelled()).await.expect_err("nobody asked for it");

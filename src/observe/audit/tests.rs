@@ -27,13 +27,13 @@ const CLUSTER: u128 = 7;
 
 fn forced(name: &str) -> (Entry, ApplyResult) {
     let command = Command::from(Operation::ForceRelease {
-        name: LockName::new(name).expect("a name"),
+        name: LockName::new(name).expect("the name is valid"),
         target: oarlock_core::command::ForceTarget::All,
-        reason: Reason::new("it hangs").expect("a reason"),
+        reason: Reason::new("it hangs").expect("the reason is valid"),
         lock_delay: None,
     });
     let entry = Entry { level: LEVEL, wall_ms: 7, commands: vec![(LeaseTime(1), command)] };
-    let applied = Machine::new().apply(&entry).expect("its level is known");
+    let applied = Machine::new().apply(&entry).expect("the level is known");
     (entry, applied)
 }
 
@@ -49,11 +49,12 @@ fn start(path: &Path, applied: u64) -> Arc<Audit> {
 }
 
 fn start_in(cluster_id: u128, path: &Path, applied: u64) -> Arc<Audit> {
-    Audit::start(path, Retention::Default, cluster_id, applied, Metrics::new()).expect("it starts")
+    Audit::start(path, Retention::Default, cluster_id, applied, Metrics::new())
+        .expect("the audit log starts")
 }
 
 fn verify_file(path: &Path, before: Option<&Head>) -> Result<VerifyReport, ChainBreak> {
-    let file = fs::File::open(path).expect("it is there");
+    let file = fs::File::open(path).expect("the file opens");
     verify(BufReader::new(file), before).map_err(|error| match error {
         VerifyError::Broken(broken) => broken,
         VerifyError::Unreadable(error) => panic!("read the audit file: {error}"),
@@ -61,8 +62,8 @@ fn verify_file(path: &Path, before: Option<&Head>) -> Result<VerifyReport, Chain
 }
 
 fn lines(path: &Path) -> Vec<serde_json::Value> {
-    let text = fs::read_to_string(path).expect("it is there");
-    text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+    let text = fs::read_to_string(path).expect("the file is readable");
+    text.lines().map(|line| serde_json::from_str(line).expect("the JSON parses")).collect()
 }
 
 fn actions(path: &Path) -> Vec<String> {
@@ -71,7 +72,7 @@ fn actions(path: &Path) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn audit_chain_continues_after_restart_without_duplicates() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let path = dir.path().join("audit");
     let audit = start(&path, 0);
     record_entries(&audit, 1..=3);
@@ -82,7 +83,7 @@ async fn audit_chain_continues_after_restart_without_duplicates() {
     audit.finish().await;
     let expected = ["began", "forced", "forced", "forced", "stopped", "began", "forced", "stopped"];
     assert_eq!(actions(&path), expected);
-    let verified = verify_file(&path, None).expect("it is whole");
+    let verified = verify_file(&path, None).expect("the audit chain is intact");
     assert_eq!((verified.first_line, verified.head.line, verified.head.index), (1, 8, 4));
     assert_eq!(verified.gaps, 0);
     let line = &lines(&path)[1];
@@ -92,12 +93,12 @@ async fn audit_chain_continues_after_restart_without_duplicates() {
 #[tokio::test(flavor = "multi_thread")]
 async fn kept_lock_has_line_with_reason_and_without_lease_id() {
     let lease_id = LeaseId(0xfeed_feed_feed);
-    let name = LockName::new("db").expect("a name");
+    let name = LockName::new("db").expect("the name is valid");
     let claim = Claim { lease_id, name, mode: Mode::Exclusive, lock_delay: LockDelay::NONE };
     let acquire = Acquire {
         claims: Claims::One(claim),
-        owner: Owner::new("ci").expect("an owner"),
-        lifetime: LeaseLifetime::Ttl(Ttl::new(1_000).expect("a TTL")),
+        owner: Owner::new("ci").expect("the owner is valid"),
+        lifetime: LeaseLifetime::Ttl(Ttl::new(1_000).expect("the TTL is valid")),
         wait: Wait::NONE,
         grace: Grace::NONE,
         request_id: None,
@@ -107,136 +108,147 @@ async fn kept_lock_has_line_with_reason_and_without_lease_id() {
     let report = ReportFailure {
         lease_ids: vec![lease_id],
         failure: Failure::Stopped,
-        reason: Reason::new("killed").expect("a reason"),
+        reason: Reason::new("killed").expect("the reason is valid"),
         retains: true,
     };
     let commands = vec![(LeaseTime(1), acquire.into()), (LeaseTime(2), report.into())];
     let entry = Entry { level: LEVEL, wall_ms: 7, commands };
-    let applied = Machine::new().apply(&entry).expect("its level is known");
+    let applied = Machine::new().apply(&entry).expect("the level is known");
 
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let path = dir.path().join("audit");
     let audit = start(&path, 0);
     audit.record_entry(1, &AppliedEntry::Commands(&entry, &applied));
     audit.finish().await;
 
-    let kept = lines(&path).into_iter().find(|line| line["action"] == "kept").expect("a line");
+    let kept = lines(&path)
+        .into_iter()
+        .find(|line| line["action"] == "kept")
+        .expect("the line is present");
     assert_eq!([&kept["lock"], &kept["detail"], &kept["reason"]], ["db", "stopped", "killed"]);
     assert!(!kept.to_string().contains(&lease_id.to_string()), "{kept}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn verify_reports_first_modified_missing_or_added_line() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let path = dir.path().join("audit");
     let audit = start(&path, 0);
     record_entries(&audit, 1..=4);
     audit.finish().await;
-    let text = fs::read_to_string(&path).expect("it is there");
+    let text = fs::read_to_string(&path).expect("the file is readable");
     let all: Vec<&str> = text.lines().collect();
     let broken_at = |text: String| {
         let other = dir.path().join("other");
-        fs::write(&other, text).expect("written");
-        verify_file(&other, None).expect_err("it is broken").line_in_file
+        fs::write(&other, text).expect("the file is written");
+        verify_file(&other, None).expect_err("the audit chain is broken").line_in_file
     };
     for (at, byte) in text.bytes().enumerate() {
         let other = if byte == b'1' { b'2' } else { b'1' };
         let mut bytes = text.clone().into_bytes();
         bytes[at] = other;
         let line = text[..at].matches('\n').count() as u64 + 1;
-        let found = broken_at(String::from_utf8(bytes).expect("text"));
+        let found = broken_at(String::from_utf8(bytes).expect("the text is UTF-8"));
         assert_eq!(found, line, "byte {at}");
     }
     let joined = |lines: Vec<&str>| lines.join("\n") + "\n";
     assert_eq!(broken_at(joined([&all[..2], &all[3..]].concat())), 3, "one is missing");
     assert_eq!(broken_at(joined([&all[..2], &all[1..]].concat())), 3, "one is there twice");
-    assert_eq!(broken_at(text.trim_end().to_owned()), all.len() as u64, "its end is missing");
+    assert_eq!(
+        broken_at(text.trim_end().to_owned()),
+        all.len() as u64,
+        "the last line is incomplete"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn audit_chain_continues_after_rotation_by_rename() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let (path, old) = (dir.path().join("audit"), dir.path().join("audit.1"));
     let audit = start(&path, 0);
     record_entries(&audit, 1..=2);
     // `finish` waits until the queued lines are in the file, which is rotated next.
     audit.finish().await;
     let audit = start(&path, 2);
-    fs::rename(&path, &old).expect("rotated");
+    fs::rename(&path, &old).expect("the file is renamed");
     record_entries(&audit, 3..=4);
     audit.finish().await;
-    let first = verify_file(&old, None).expect("it is whole");
-    let second = verify_file(&path, Some(&first.head)).expect("it goes on");
+    let first = verify_file(&old, None).expect("the audit chain is intact");
+    let second = verify_file(&path, Some(&first.head)).expect("the audit chain is intact");
     assert_eq!(second.first_line, first.head.line + 1);
     let wrong = Head { hash: "0".repeat(64), ..first.head };
-    assert_eq!(verify_file(&path, Some(&wrong)).expect_err("another chain").line_in_file, 1);
+    assert_eq!(
+        verify_file(&path, Some(&wrong)).expect_err("the audit chain is broken").line_in_file,
+        1
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rotation_before_crash_does_not_hide_missing_tail() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let (path, old) = (dir.path().join("audit"), dir.path().join("audit.1"));
     let audit = start(&path, 0);
     record_entries(&audit, 1..=2);
     audit.finish().await;
-    fs::rename(&path, &old).expect("rotated");
+    fs::rename(&path, &old).expect("the file is renamed");
     // The node crashed after applying entry 9, before it wrote any line to the new file.
     let audit = start(&path, 9);
     record_entries(&audit, [10]);
     audit.finish().await;
-    let first = verify_file(&old, None).expect("it is whole");
-    let second = verify_file(&path, Some(&first.head)).expect("it goes on");
+    let first = verify_file(&old, None).expect("the audit chain is intact");
+    let second = verify_file(&path, Some(&first.head)).expect("the audit chain is intact");
     assert_eq!((second.first_line, second.gaps), (first.head.line + 1, 1));
     assert_eq!(lines(&path)[0]["detail"], "entries 3 to 9 may lack lines");
 
     // If the first file loses its last line, the second no longer continues its chain.
-    let text = fs::read_to_string(&old).expect("it is there");
-    let cut = text.trim_end().rfind('\n').expect("two lines") + 1;
-    fs::write(&old, &text[..cut]).expect("written");
-    let cut = verify_file(&old, None).expect("it is whole in itself");
+    let text = fs::read_to_string(&old).expect("the file is readable");
+    let cut = text.trim_end().rfind('\n').expect("the file has two lines") + 1;
+    fs::write(&old, &text[..cut]).expect("the file is written");
+    let cut = verify_file(&old, None).expect("the audit chain is intact");
     let broken = verify_file(&path, Some(&cut.head)).expect_err("something is between them");
     assert!(broken.line_in_file == 1 && broken.reason.contains("sequence number"), "{broken:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn truncated_audit_lines_are_reported_after_restart() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let path = dir.path().join("audit");
     let audit = start(&path, 0);
     record_entries(&audit, 1..=3);
     audit.finish().await;
-    let text = fs::read_to_string(&path).expect("it is there");
+    let text = fs::read_to_string(&path).expect("the file is readable");
     let two: Vec<&str> = text.lines().take(2).collect();
-    fs::write(&path, two.join("\n") + "\n").expect("written");
+    fs::write(&path, two.join("\n") + "\n").expect("the file is written");
     // The applied index matches the truncated file, so only the sidecar reveals the loss.
     start(&path, 1).finish().await;
-    let verified = verify_file(&path, None).expect("it is whole");
+    let verified = verify_file(&path, None).expect("the audit chain is intact");
     assert_eq!(verified.gaps, 1);
     assert_eq!(lines(&path)[2]["detail"], "lines 3 to 5 were written and are gone");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn crash_leaves_gap_and_partial_line_is_truncated() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let path = dir.path().join("audit");
     let audit = start(&path, 0);
     record_entries(&audit, 1..=2);
     audit.finish().await;
-    let whole = fs::read_to_string(&path).expect("it is there");
-    fs::write(&path, format!("{whole}{{\"line\":5,\"prev")).expect("written");
+    let whole = fs::read_to_string(&path).expect("the file is readable");
+    fs::write(&path, format!("{whole}{{\"line\":5,\"prev")).expect("the file is written");
     // The node had applied entry 9 when it crashed.
     let audit = start(&path, 9);
     record_entries(&audit, [10]);
     audit.finish().await;
-    let verified = verify_file(&path, None).expect("it is whole");
+    let verified = verify_file(&path, None).expect("the audit chain is intact");
     assert_eq!(verified.gaps, 1);
-    let gap = lines(&path).into_iter().find(|line| line["action"] == "gap").expect("a gap");
+    let gap =
+        lines(&path).into_iter().find(|line| line["action"] == "gap").expect("a gap is recorded");
     assert_eq!(gap["detail"], "entries 3 to 9 may lack lines");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_install_is_recorded_as_gap() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let path = dir.path().join("audit");
     let audit = start(&path, 0);
     record_entries(&audit, [1]);
@@ -245,17 +257,17 @@ async fn snapshot_install_is_recorded_as_gap() {
     audit.finish().await;
     assert_eq!(actions(&path), ["began", "forced", "gap", "forced", "stopped"]);
     assert_eq!(lines(&path)[2]["detail"], "entries 2 to 499 may lack lines");
-    assert_eq!(audit.metrics.audit_entries_missing.get(), 0, "it is no fault");
+    assert_eq!(audit.metrics.audit_entries_missing.get(), 0, "no entry counts as missing");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_audit_write_is_recorded_as_gap() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let folder = dir.path().join("folder");
-    fs::create_dir(&folder).expect("made");
+    fs::create_dir(&folder).expect("the directory is created");
     let path = folder.join("audit");
     let mut file = super::file::AuditFile::open(&path, CLUSTER).expect("the audit file opens");
-    assert_eq!(file.begin(0).expect("written"), None);
+    assert_eq!(file.begin(0).expect("the entry is written"), None);
     let batch = |index| super::file::Batch {
         index,
         wall_ms: None,
@@ -263,14 +275,14 @@ async fn failed_audit_write_is_recorded_as_gap() {
         records: vec![super::record::AuditRecord::began()],
     };
     // Moving the directory away makes every write fail.
-    fs::rename(&folder, dir.path().join("away")).expect("moved");
-    file.write(&[batch(1)]).expect_err("nowhere to write");
-    file.write(&[batch(2), batch(3)]).expect_err("nowhere to write");
-    fs::rename(dir.path().join("away"), &folder).expect("moved back");
-    assert_eq!(file.write(&[batch(4)]).expect("written"), 2);
+    fs::rename(&folder, dir.path().join("away")).expect("the file is renamed");
+    file.write(&[batch(1)]).expect_err("the write fails");
+    file.write(&[batch(2), batch(3)]).expect_err("the write fails");
+    fs::rename(dir.path().join("away"), &folder).expect("the file is renamed");
+    assert_eq!(file.write(&[batch(4)]).expect("the entry is written"), 2);
     assert_eq!(actions(&path), ["began", "gap", "began"]);
     assert_eq!(lines(&path)[1]["detail"], "entries 1 to 3 may lack lines");
-    verify_file(&path, None).expect("it is whole");
+    verify_file(&path, None).expect("the audit chain is intact");
 }
 
 /// Creates an audit log without a writer task. The test reads the queue itself.
@@ -282,7 +294,7 @@ fn audit_with_queue(queue: tokio::sync::mpsc::Sender<super::file::Batch>) -> Aud
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_audit_queue_drops_entries_and_records_gap() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let path = dir.path().join("audit");
     let (queue, mut waiting) = tokio::sync::mpsc::channel(2);
     let audit = audit_with_queue(queue);
@@ -290,11 +302,11 @@ async fn full_audit_queue_drops_entries_and_records_gap() {
     record_entries(&audit, 1..=4);
     let mut file = super::file::AuditFile::open(&path, CLUSTER).expect("the audit file opens");
     let first = waiting.recv().await.expect("the first");
-    file.write(&[first]).expect("written");
+    file.write(&[first]).expect("the entry is written");
     record_entries(&audit, [5]);
     waiting.close();
     while let Some(batch) = waiting.recv().await {
-        file.write(&[batch]).expect("written");
+        file.write(&[batch]).expect("the entry is written");
     }
     assert_eq!(actions(&path), ["forced", "forced", "gap", "forced"]);
     assert_eq!(lines(&path)[2]["detail"], "entries 3 to 4 may lack lines");
@@ -322,7 +334,8 @@ async fn oversized_entry_is_accepted_only_by_empty_audit_queue() {
     entry(3, 1);
     entry(4, more_than_fits);
     entry(5, 1);
-    let taken = [waiting.recv().await, waiting.recv().await].map(|it| it.expect("one more"));
+    let taken = [waiting.recv().await, waiting.recv().await]
+        .map(|entry| entry.expect("another entry is queued"));
     let recorded = taken.map(|batch| (batch.index, batch.missing.map(|gap| (gap.from, gap.to))));
     assert_eq!(recorded, [(3, Some((2, 2))), (5, Some((4, 4)))]);
     assert!(waiting.try_recv().is_err());
@@ -330,7 +343,7 @@ async fn oversized_entry_is_accepted_only_by_empty_audit_queue() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn audit_file_of_other_cluster_continues_without_skipping_entries() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let path = dir.path().join("audit");
     let audit = start(&path, 0);
     record_entries(&audit, 1..=9);
@@ -343,11 +356,11 @@ async fn audit_file_of_other_cluster_continues_without_skipping_entries() {
         .iter()
         .filter(|line| line["action"] == "forced")
         .map(|line| (line["cluster"].as_str().unwrap_or("?").to_owned(), line["index"].as_u64()))
-        .map(|(cluster, index)| (cluster, index.expect("an index")))
+        .map(|(cluster, index)| (cluster, index.expect("the index is known")))
         .collect();
     let of = |cluster: u128, upto| (1..=upto).map(move |index| (format!("{cluster:032x}"), index));
     assert_eq!(recorded, of(CLUSTER, 9).chain(of(8, 2)).collect::<Vec<_>>());
-    let verified = verify_file(&path, None).expect("it is whole");
+    let verified = verify_file(&path, None).expect("the audit chain is intact");
     assert_eq!((verified.gaps, verified.changes_of_cluster), (0, 1));
     assert_eq!(verified.head.cluster, format!("{:032x}", 8));
 }
@@ -365,27 +378,27 @@ fn record_three_commands(audit: &Audit, index: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn partially_written_entry_is_rewritten_or_reported_as_gap() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let path = dir.path().join("audit");
     let audit = start(&path, 0);
     record_entries(&audit, [1]);
     record_three_commands(&audit, 2);
     audit.finish().await;
-    let text = fs::read_to_string(&path).expect("it is there");
+    let text = fs::read_to_string(&path).expect("the file is readable");
     let all: Vec<&str> = text.lines().collect();
     assert_eq!(actions(&path), ["began", "forced", "forced", "forced", "forced", "stopped"]);
     // Simulate a crash after each line of the entry, in the middle of the following line.
     for (kept, whole) in [(3, 1), (4, 1), (5, 2)] {
         let torn = format!("{}\n{}", all[..kept].join("\n"), &all[kept][..10]);
         for applied in [1, 2] {
-            fs::write(&path, &torn).expect("written");
+            fs::write(&path, &torn).expect("the file is written");
             fs::remove_file(dir.path().join("audit.last")).expect("the sidecar file is removed");
             let audit = start(&path, applied);
             if applied == 1 {
                 record_three_commands(&audit, 2);
             }
             audit.finish().await;
-            let verified = verify_file(&path, None).expect("it is whole");
+            let verified = verify_file(&path, None).expect("the audit chain is intact");
             let after = actions(&path).split_off(kept);
             let expected = match (whole, applied) {
                 (1, 1) => vec!["began", "forced", "forced", "forced", "stopped"],
@@ -400,10 +413,10 @@ async fn partially_written_entry_is_rewritten_or_reported_as_gap() {
 
 #[test]
 fn foreign_file_is_rejected_as_audit_file() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let path = dir.path().join("audit");
-    fs::write(&path, "somebody else's notes\n").expect("written");
-    let refused = super::file::AuditFile::open(&path, CLUSTER).err().expect("it is refused");
+    fs::write(&path, "somebody else's notes\n").expect("the file is written");
+    let refused = super::file::AuditFile::open(&path, CLUSTER).err().expect("the file is rejected");
     assert!(refused.to_string().contains("move the file away"), "{refused}");
 }
 
@@ -427,7 +440,7 @@ fn call(audit: &Audit, identity: &str, budget: AuditBudget, error: &ServiceError
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_are_audited_in_order_with_unauthenticated_rate_limit() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let path = dir.path().join("audit");
     let audit = start(&path, 0);
     assert!(audit.is_on() && !Audit::off(Metrics::new()).is_on());
@@ -441,13 +454,13 @@ async fn requests_are_audited_in_order_with_unauthenticated_rate_limit() {
     }
     call(&audit, "anonymous", AuditBudget::Unauthenticated, &denied, 15_000);
     audit.finish().await;
-    let verified = verify_file(&path, None).expect("it is whole");
+    let verified = verify_file(&path, None).expect("the audit chain is intact");
     assert_eq!((verified.gaps, verified.head.index), (0, 2));
     let recorded: Vec<(String, String, String, u64)> = lines(&path)
         .iter()
         .map(|line| {
             let text = |field: &str| line[field].as_str().unwrap_or("").to_owned();
-            let index = line["index"].as_u64().expect("an index");
+            let index = line["index"].as_u64().expect("`index` is a number");
             (text("action"), text("identity"), text("detail"), index)
         })
         .collect();
@@ -473,7 +486,7 @@ fn lines_and_requests(path: &Path, action: &str) -> (usize, u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_beyond_budget_are_counted_in_bounded_lines_per_identity() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let path = dir.path().join("audit");
     let audit = start(&path, 0);
     for token in 0..1_000 {
@@ -483,18 +496,20 @@ async fn requests_beyond_budget_are_counted_in_bounded_lines_per_identity() {
     audit.finish().await;
     assert_eq!(lines_and_requests(&path, "called"), (32 + 1 + 1, 1_001));
     let all = lines(&path);
-    let of = |identity| all.iter().find(|line| line["identity"] == identity).expect("a line");
+    let of = |identity| {
+        all.iter().find(|line| line["identity"] == identity).expect("the line is present")
+    };
     assert_eq!(
         (&of("ci")["detail"], &of("ci")["count"]),
         (&"various requests".into(), &968.into())
     );
     assert_eq!(of("shop/1")["detail"], "acquire: no-leader");
-    assert_eq!(verify_file(&path, None).expect("it is whole").gaps, 0);
+    assert_eq!(verify_file(&path, None).expect("the audit chain is intact").gaps, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejected_commands_are_aggregated_by_prefix_but_changes_never() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let path = dir.path().join("audit");
     let audit = start(&path, 0);
     let reject = |index, name| {
@@ -514,7 +529,7 @@ async fn rejected_commands_are_aggregated_by_prefix_but_changes_never() {
     let all = lines(&path);
     assert_eq!((&all[101]["lock"], all[101].get("count")), (&"other/once".into(), None));
     assert_eq!((&all[302]["lock"], &all[302]["count"]), (&"lock/retried".into(), &900.into()));
-    assert_eq!(verify_file(&path, None).expect("it is whole").gaps, 0);
+    assert_eq!(verify_file(&path, None).expect("the audit chain is intact").gaps, 0);
 }
 
 #[test]
@@ -524,7 +539,7 @@ fn quota_rejections_are_reported_once_with_their_count() {
         let identity = "ci".to_owned();
         let resource = Resource::Requests;
         let reading = MeterReading { identity, resource, used: 1, rejected: 0, rejected_total };
-        serde_json::to_string(&reported.update(vec![reading])).expect("JSON")
+        serde_json::to_string(&reported.update(vec![reading])).expect("the value serializes")
     };
     let line = r#"[{"action":"limited","identity":"ci","detail":"requests_per_second","count":7}]"#;
     assert_eq!([0, 7, 7, 14].map(&mut update), ["[]", line, "[]", line]);
@@ -532,7 +547,7 @@ fn quota_rejections_are_reported_once_with_their_count() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn request_flood_is_reported_without_displacing_entries() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let path = dir.path().join("audit");
     let (queue, mut waiting) = tokio::sync::mpsc::channel(3 * super::QUEUE_REQUESTS_MAX);
     let audit = audit_with_queue(queue.clone());
@@ -543,23 +558,24 @@ async fn request_flood_is_reported_without_displacing_entries() {
     record_entries(&audit, [1]);
     let mut file = super::file::AuditFile::open(&path, CLUSTER).expect("the audit file opens");
     while let Ok(batch) = waiting.try_recv() {
-        file.write(&[batch]).expect("written");
+        file.write(&[batch]).expect("the entry is written");
     }
     // Reset the counter, as the writer task would after writing the batches.
     audit.requests().queued_batches.store(0, std::sync::atomic::Ordering::Relaxed);
     call(&audit, "ci/7", AuditBudget::Within, &ServiceError::NoLeader, 5_000);
-    file.write(&[waiting.try_recv().expect("one more")]).expect("written");
+    file.write(&[waiting.try_recv().expect("another entry is queued")])
+        .expect("the entry is written");
     let all = actions(&path);
     assert_eq!(all.len(), super::QUEUE_REQUESTS_MAX + 3);
     assert_eq!(all[super::QUEUE_REQUESTS_MAX..], ["forced", "gap", "called"]);
-    verify_file(&path, None).expect("it is whole");
+    verify_file(&path, None).expect("the audit chain is intact");
 }
 
 /// Starts and stops the audit log once per index, and records that entry in between.
 async fn runs(path: &Path, retention: Retention, indices: std::ops::Range<u64>) {
     for index in indices {
         let audit = Audit::start(path, retention, CLUSTER, index - 1, Metrics::new());
-        let audit = audit.expect("it starts");
+        let audit = audit.expect("the audit log starts");
         record_entries(&audit, [index]);
         audit.finish().await;
     }
@@ -567,38 +583,40 @@ async fn runs(path: &Path, retention: Retention, indices: std::ops::Range<u64>) 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rotated_files_form_one_chain_within_size_limit() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let path = dir.path().join("audit");
-    fs::create_dir(folder_of(&path)).expect("a folder");
+    fs::create_dir(folder_of(&path)).expect("the directory is created");
     let foreign = folder_of(&path).join("00000001.gz");
-    fs::write(&foreign, "kept by an operator").expect("written");
+    fs::write(&foreign, "kept by an operator").expect("the file is written");
     runs(&path, Retention::Bytes(20_000), 1..60).await;
-    let earlier = rotated(&path).expect("a list").into_iter().map(|(_, path)| path);
+    let earlier =
+        rotated(&path).expect("the rotated files are listed").into_iter().map(|(_, path)| path);
     let files: Vec<_> = earlier.chain([path.clone()]).collect();
-    let bytes: u64 = files.iter().map(|it| fs::metadata(it).expect("a file").len()).sum();
+    let bytes: u64 =
+        files.iter().map(|path| fs::metadata(path).expect("the file exists").len()).sum();
     assert!((15_000..=21_000).contains(&bytes), "{bytes} bytes in {files:?}");
     let mut head = None;
     for file in &files {
-        let verified = verify_file(file, head.as_ref()).expect("it goes on");
+        let verified = verify_file(file, head.as_ref()).expect("the audit chain is intact");
         assert_eq!((verified.gaps, verified.first_line > 1), (0, true));
         head = Some(verified.head);
     }
-    assert_eq!((head.map(|it| it.line), foreign.exists()), (Some(59 * 3), true));
+    assert_eq!((head.map(|head| head.line), foreign.exists()), (Some(59 * 3), true));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unrotated_chain_is_not_rotated_until_limit_is_set() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let (old, new) = (dir.path().join("old"), dir.path().join("new"));
     runs(&new, Retention::Default, 1..3).await;
     assert!(folder_of(&new).is_dir() && !Retention::Default.is_undecided(&new));
     runs(&old, Retention::External, 1..20).await;
     // Rotate the file as logrotate would.
-    fs::rename(&old, dir.path().join("old.1")).expect("rotated");
+    fs::rename(&old, dir.path().join("old.1")).expect("the file is renamed");
     runs(&old, Retention::Default, 20..40).await;
     assert!(Retention::Default.is_undecided(&old) && !folder_of(&old).exists());
     runs(&old, Retention::Bytes(100_000), 40..45).await;
-    assert_eq!(rotated(&old).expect("a list").len(), 1);
+    assert_eq!(rotated(&old).expect("the rotated files are listed").len(), 1);
 }
 
 #[test]
@@ -610,7 +628,7 @@ fn audit_line_is_safe_to_print_and_parses_to_exact_text() {
     let mut line = String::new();
     Head::default().append(&mut line, position, &records[0]);
     assert!(line.contains(r"#\u0023vso[a] section_end\u003ab\u202e"), "{line}");
-    let parsed: serde_json::Value = serde_json::from_str(&line).expect("JSON");
+    let parsed: serde_json::Value = serde_json::from_str(&line).expect("the JSON parses");
     assert_eq!(parsed["lock"], name);
     assert_eq!(verify(line.as_bytes(), None).expect("an intact chain").head.line, 1);
 }

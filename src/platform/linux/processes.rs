@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn proc_stat_parses_with_any_process_name() {
-        let process = parse_process(&stat("a) S (b", "S", 1)).expect("a process");
+        let process = parse_process(&stat("a) S (b", "S", 1)).expect("the process entry parses");
         assert_eq!((process.id(), process.name.as_str(), process.parent), (9, "a) S (b", 8));
         assert_eq!((process.group, process.start.as_str(), process.is_dead), (7, "55", false));
         assert_eq!(parse_process("9 (a"), None);
@@ -120,7 +120,9 @@ mod tests {
 
     #[test]
     fn zombie_with_running_threads_is_not_dead() {
-        let is_dead = |threads| parse_process(&stat("a", "Z", threads)).expect("a process").is_dead;
+        let is_dead = |threads| {
+            parse_process(&stat("a", "Z", threads)).expect("the process entry parses").is_dead
+        };
         assert!(is_dead(1) && !is_dead(2));
     }
 
@@ -147,7 +149,7 @@ mod tests {
 
     #[test]
     fn reused_process_id_gives_no_handle() {
-        let own = read(rustix::process::getpid()).expect("this process");
+        let own = read(rustix::process::getpid()).expect("this process is listed");
         assert!(open(own.pid, Some(&own.start)).is_some());
         assert!(open(own.pid, Some("another start")).is_none());
     }

@@ -100,7 +100,7 @@ mod tests {
     #[test]
     fn socket_owner_is_found_for_established_connection() {
         let word = |text: &str| {
-            let ip: Ipv4Addr = text.parse().expect("an address");
+            let ip: Ipv4Addr = text.parse().expect("the address parses");
             format!("{:08X}", u32::from_ne_bytes(ip.octets()))
         };
         let (here, there) = (word("127.0.0.1"), word("10.0.0.2"));
@@ -121,7 +121,7 @@ mod tests {
                 row_in("05", &format!("{here}:9C43"), &format!("{here}:1CE8"), 0),
             ])
             .collect::<String>();
-        let at = |text: &str| text.parse::<SocketAddr>().expect("an address");
+        let at = |text: &str| text.parse::<SocketAddr>().expect("the address parses");
         let node = at("127.0.0.1:7400");
         assert_eq!(find_owner(&table, at("127.0.0.1:40000"), node), Some(1_000));
         assert_eq!(
@@ -130,7 +130,7 @@ mod tests {
             "over both families"
         );
         assert_eq!(find_owner(&table, at("127.0.0.1:40002"), node), None);
-        assert_eq!(find_owner(&table, at("127.0.0.1:40003"), node), None, "its user closed it");
+        assert_eq!(find_owner(&table, at("127.0.0.1:40003"), node), None, "the socket was closed");
         assert_eq!(find_owner("sl\n x\n 1: a b\n 1: 7F:1 00:2\n", node, node), None);
     }
 

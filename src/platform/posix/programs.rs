@@ -133,13 +133,13 @@ mod tests {
     #[test]
     fn ps_line_is_parsed() {
         let line = "  412   400   399 S+   Tue Dec  1 19:40:28 2026     /bin/sleep 60";
-        let process = parse_process(line).expect("a process");
+        let process = parse_process(line).expect("the process entry parses");
         assert_eq!((process.id(), process.parent, process.group), (412, 400, 399));
         assert_eq!((process.name.as_str(), process.is_dead), ("sleep", false));
         assert_eq!(process.start, "Tue Dec 1 19:40:28 2026");
 
         let zombie = parse_process("7 1 7 Z Tue Dec 29 19:40:28 2026 <defunct>");
-        assert!(zombie.expect("a process").is_dead);
+        assert!(zombie.expect("the zombie is listed").is_dead);
         assert_eq!(parse_process("7 1 7 S Tue Dec"), None);
     }
 
@@ -156,7 +156,7 @@ mod tests {
                        p11\nu502\nf3\nn127.0.0.1:40000->127.0.0.1:7400\n\
                        f4\nn[::1]:40000->[::1]:7400\n";
         let owner = |from: &str, to: &str| {
-            let address = |text: &str| text.parse().expect("an address");
+            let address = |text: &str| text.parse().expect("the address parses");
             parse_socket_owner(sockets, address(from), address(to))
         };
         assert_eq!(owner("127.0.0.1:40000", "127.0.0.1:7400"), Some(502));

@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn request_is_local_only_from_own_address_without_proxy_headers() {
         let peer = |address: &str| {
-            let address = address.parse().expect("an address");
+            let address = address.parse().expect("the address parses");
             Peer {
                 address,
                 local_address: None,
@@ -180,7 +180,7 @@ mod tests {
         let from = peer("127.0.0.1:5");
         let local = |pairs: &[(&'static str, &str)]| {
             let pairs = pairs.iter().map(|(name, value)| {
-                (HeaderName::from_static(name), value.parse().expect("a value"))
+                (HeaderName::from_static(name), value.parse().expect("the value parses"))
             });
             is_local(Some(&from), &pairs.collect())
         };
@@ -195,7 +195,7 @@ mod tests {
             assert!(!local(&[("host", "localhost"), (header, "x")]), "{header}");
         }
         let connects = |from: &str, at: &str, host: &'static str| {
-            let local_address = Some(at.parse().expect("an address"));
+            let local_address = Some(at.parse().expect("the address parses"));
             let headers = [(HOST, HeaderValue::from_static(host))].into_iter().collect();
             is_local(Some(&Peer { local_address, ..peer(from) }), &headers)
         };

@@ -124,14 +124,14 @@ impl Node {
 
     async fn send(&self, method: &str, path: &str, body: impl Into<Body>) -> TestResponse {
         let request = Request::builder().method(method).uri(path);
-        self.request(request.body(body.into()).expect("a request")).await
+        self.request(request.body(body.into()).expect("the request is valid")).await
     }
 
     async fn request(&self, request: Request<Body>) -> TestResponse {
         let response = self.api.handle(request).await;
         let (parts, body) = response.into_parts();
-        let bytes = body.collect().await.expect("a body").to_bytes();
-        let text = String::from_utf8(bytes.to_vec()).expect("UTF-8");
+        let bytes = body.collect().await.expect("the body arrives").to_bytes();
+        let text = String::from_utf8(bytes.to_vec()).expect("the text is UTF-8");
         TestResponse { status: parts.status, headers: parts.headers, text }
     }
 
@@ -150,8 +150,8 @@ impl Node {
     /// Acquires a lock for 30 s, and returns the lease id and the fencing token.
     async fn acquire(&self, path: &str) -> (String, u64) {
         let lease = self.post(path, r#"{"owner":"me","ttl_ms":30000}"#).await.ok();
-        let id = lease["lease_id"].as_str().expect("an id").to_owned();
-        (id, lease["token"].as_u64().expect("a token"))
+        let id = lease["lease_id"].as_str().expect("`lease_id` is a string").to_owned();
+        (id, lease["token"].as_u64().expect("`token` is a number"))
     }
 }
 
@@ -165,7 +165,7 @@ async fn all_operations() -> Vec<(Route, Method)> {
         rejected.expect_error(405, "method-not-allowed");
         let allow = rejected.headers["allow"].to_str().expect("names of methods").to_owned();
         let methods = allow.split(", ").filter(|method| *method != "HEAD");
-        calls.extend(methods.map(|method| (route, method.parse().expect("a method"))));
+        calls.extend(methods.map(|method| (route, method.parse().expect("the method parses"))));
     }
     calls
 }

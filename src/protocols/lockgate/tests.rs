@@ -40,17 +40,17 @@ impl Node {
         body: &str,
     ) -> (u16, String) {
         let request = HttpRequest::builder().method(method).uri(path);
-        let request = request.body(Body::from(body.to_owned())).expect("a request");
+        let request = request.body(Body::from(body.to_owned())).expect("the request is valid");
         let response = self.0.handle(auth, request).await;
         let status = response.status().as_u16();
-        let body = response.into_body().collect().await.expect("a body").to_bytes();
-        (status, String::from_utf8(body.to_vec()).expect("UTF-8"))
+        let body = response.into_body().collect().await.expect("the body arrives").to_bytes();
+        (status, String::from_utf8(body.to_vec()).expect("the text is UTF-8"))
     }
 
     async fn post(&self, path: &str, body: &Value) -> Value {
         let (status, text) = self.send("POST", path, &body.to_string()).await;
         assert_eq!(status, 200, "{text}");
-        serde_json::from_str(&text).expect("JSON")
+        serde_json::from_str(&text).expect("the JSON parses")
     }
 
     async fn acquire(&self, name: &str, is_shared: bool) -> Value {
@@ -61,7 +61,7 @@ impl Node {
     async fn with(&self, call: &str, acquired: &Value) -> String {
         let body = json!({ "lockHandle": acquired["lockHandle"] });
         let response = self.post(&format!("/lockgate/ci/{call}"), &body).await;
-        response["err"].as_str().expect("a text").to_owned()
+        response["err"].as_str().expect("`err` is a string").to_owned()
     }
 }
 
@@ -92,8 +92,8 @@ async fn acquire_waits_at_rate_quota_but_fails_at_lock_quota() {
         let auth = team.count_request().map(|()| RequestContext::new(team.clone()));
         let body = json!({ "lockName": name }).to_string();
         let (_, text) = node.send_as(auth, "POST", "/lockgate/ci/acquire", &body).await;
-        let response: Value = serde_json::from_str(&text).expect("JSON");
-        response["err"].as_str().expect("a text").to_owned()
+        let response: Value = serde_json::from_str(&text).expect("the JSON parses");
+        response["err"].as_str().expect("`err` is a string").to_owned()
     };
     assert_eq!(acquire_error("a").await, "");
     assert_eq!(acquire_error("b").await, "should wait");
@@ -158,8 +158,8 @@ async fn request_parsing_matches_go_server() {
 async fn werf_client_gets_id_and_locks_under_it() {
     let node = node(Lockgate::of_werf);
     let id = node.post("/werf/new-client-id", &json!({})).await;
-    let id = id["clientID"].as_str().expect("an id");
-    let uuid = uuid::Uuid::parse_str(id).expect("a UUID");
+    let id = id["clientID"].as_str().expect("`clientID` is a string");
+    let uuid = uuid::Uuid::parse_str(id).expect("the UUID is valid");
     assert_eq!(uuid.get_version_num(), 4);
     let acquire = format!("/werf/{id}/locker/acquire");
     let body = json!({ "lockName": "project.digest", "opts": { "shared": false } });

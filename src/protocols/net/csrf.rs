@@ -164,7 +164,8 @@ mod tests {
             request = request.header(*name, *value);
         }
         let names = TrustedHosts::new(["Locks.Example".to_owned()]);
-        rejection_reason(&request.body(()).expect("a request"), &names, || true).is_none()
+        rejection_reason(&request.body(()).expect("the request is valid"), &names, || true)
+            .is_none()
     }
 
     const LANGUAGES: (&str, &str) = ("accept-language", "");
@@ -224,9 +225,15 @@ mod tests {
             !is_accepted(host, "GET", &[LANGUAGES])
                 && !is_accepted(host, "POST", &[LANGUAGES, origin])
         );
-        assert!(is_accepted(host, "GET", &[]) && is_accepted(host, "POST", &[]), "curl");
-        assert!(is_accepted(host, "GET", &[LANGUAGES, (MODE, "cors")]), "Node.js");
-        assert!(is_accepted(host, "GET", &[LANGUAGES, ("accept-encoding", "gzip,br")]), "Deno");
+        assert!(
+            is_accepted(host, "GET", &[]) && is_accepted(host, "POST", &[]),
+            "curl is accepted"
+        );
+        assert!(is_accepted(host, "GET", &[LANGUAGES, (MODE, "cors")]), "Node.js is accepted");
+        assert!(
+            is_accepted(host, "GET", &[LANGUAGES, ("accept-encoding", "gzip,br")]),
+            "Deno is accepted"
+        );
         for host in [
             "127.0.0.1:7400",
             "[::1]:7400",
@@ -239,7 +246,7 @@ mod tests {
             assert!(is_accepted(host, "GET", &[LANGUAGES]), "{host}");
         }
         let request = Request::builder().uri("/").header(HOST, host).header(LANGUAGES.0, "");
-        let request = request.body(()).expect("a request");
+        let request = request.body(()).expect("the request is valid");
         assert_eq!(
             rejection_reason(&request, &TrustedHosts::default(), || false),
             None,
@@ -251,7 +258,10 @@ mod tests {
     fn get_has_side_effects_only_for_non_browser_or_same_origin_clients() {
         let allows = |headers: &[(&'static str, &str)]| {
             let pairs = headers.iter().map(|(name, value)| {
-                (axum::http::HeaderName::from_static(name), value.parse().expect("a value"))
+                (
+                    axum::http::HeaderName::from_static(name),
+                    value.parse().expect("the value parses"),
+                )
             });
             allows_side_effects(&pairs.collect())
         };

@@ -134,7 +134,9 @@ mod tests {
 
     #[test]
     fn key_round_trips_through_lock_name() {
-        let named = |key: &[u8]| from_key("redis/0/", key).expect("a name").as_str().to_owned();
+        let named = |key: &[u8]| {
+            from_key("redis/0/", key).expect("the key maps to a name").as_str().to_owned()
+        };
         for (key, name) in [
             (&b"gitops:lock:a b"[..], "redis/0/gitops:lock:a b"),
             ("größe/x".as_bytes(), "redis/0/größe/x"),

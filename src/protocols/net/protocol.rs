@@ -144,11 +144,11 @@ mod tests {
 
     #[tokio::test]
     async fn close_fails_if_client_left_response_unread() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = listener.local_addr().expect("an address");
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+        let address = listener.local_addr().expect("the socket is bound");
         for has_response in [false, true] {
-            let client = TcpStream::connect(address).await.expect("connected");
-            let (mut stream, _) = listener.accept().await.expect("accepted");
+            let client = TcpStream::connect(address).await.expect("the connection opens");
+            let (mut stream, _) = listener.accept().await.expect("a client connects");
             drop(client);
             assert_eq!(stream.read(&mut [0]).await.expect("the end"), 0);
             if has_response {

@@ -131,19 +131,19 @@ mod tests {
 
     #[tokio::test]
     async fn socket_timeout_follows_write_timeout_mode() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = listener.local_addr().expect("an address");
-        let mut client = TcpStream::connect(address).await.expect("connected");
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+        let address = listener.local_addr().expect("the socket is bound");
+        let mut client = TcpStream::connect(address).await.expect("the connection opens");
         let write_timeout = WriteTimeoutMode::default();
-        let (socket, _) = listener.accept().await.expect("accepted");
+        let (socket, _) = listener.accept().await.expect("a client connects");
         let mut socket = WriteTimeoutSocket::new(socket, write_timeout.clone());
         write_timeout.allow_slow_reader(true);
-        socket.write_all(b"a backup").await.expect("a write");
+        socket.write_all(b"a backup").await.expect("the write succeeds");
         assert_eq!(tcp_user_timeout(socket.socket()), Ok(SLOW_READER_MS));
         // A request that waits for a lock writes nothing, so a read must apply the change too.
         write_timeout.allow_slow_reader(false);
-        client.write_all(b"x").await.expect("a write");
-        socket.read_u8().await.expect("a byte");
+        client.write_all(b"x").await.expect("the write succeeds");
+        socket.read_u8().await.expect("a byte arrives");
         assert_eq!(tcp_user_timeout(socket.socket()), Ok(DEAD_PEER_MS));
     }
 }

@@ -252,20 +252,21 @@ mod tests {
 
     #[tokio::test]
     async fn keep_alive_closes_connection_after_three_lost_probes() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = listener.local_addr().expect("an address");
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+        let address = listener.local_addr().expect("the socket is bound");
         let (client, accepted) = tokio::join!(TcpStream::connect(address), listener.accept());
-        let (_client, (stream, _)) = (client.expect("connected"), accepted.expect("accepted"));
+        let (_client, (stream, _)) =
+            (client.expect("the connection opens"), accepted.expect("a client connects"));
         keep_alive(&stream).expect("options of a socket");
-        assert!(sockopt::socket_keepalive(&stream).expect("an option"));
-        let first = sockopt::tcp_keepidle(&stream).expect("an option");
-        let interval = sockopt::tcp_keepintvl(&stream).expect("an option");
-        let user_timeout = sockopt::tcp_user_timeout(&stream).expect("an option");
+        assert!(sockopt::socket_keepalive(&stream).expect("the option is read"));
+        let first = sockopt::tcp_keepidle(&stream).expect("the option is read");
+        let interval = sockopt::tcp_keepintvl(&stream).expect("the option is read");
+        let user_timeout = sockopt::tcp_user_timeout(&stream).expect("the option is read");
         let user_timeout = Duration::from_millis(user_timeout.into());
         // Linux ignores the probe count here. It checks the user timeout whenever a probe is due.
         assert!(first + interval * 2 < user_timeout, "two lost probes end the connection");
         assert_eq!(
-            first + interval * sockopt::tcp_keepcnt(&stream).expect("a count"),
+            first + interval * sockopt::tcp_keepcnt(&stream).expect("the option is read"),
             user_timeout
         );
         assert_eq!(user_timeout, Duration::from_secs(10), "as P3 promises");

@@ -258,7 +258,7 @@ mod tests {
             client.write_all(b"x").await.expect("somebody listens");
             tokio::task::yield_now().await;
         }
-        let (read, kind, at) = reading.await.expect("a reader");
+        let (read, kind, at) = reading.await.expect("the reader succeeds");
         assert_eq!((read, kind), (4, io::ErrorKind::TimedOut));
         let (head_start, head_timeout) = (Duration::from_secs(154), HEAD_TIMEOUT);
         let elapsed = at - started;
@@ -285,7 +285,7 @@ mod tests {
     #[tokio::test]
     async fn reads_ahead_at_most_64_kib() {
         let (mut client, server) = duplex(1 << 20);
-        client.write_all(&vec![b'x'; 1 << 20]).await.expect("a write");
+        client.write_all(&vec![b'x'; 1 << 20]).await.expect("the write succeeds");
         let mut server = TimeoutStream::new(Box::new(server), Client::default());
         let mut context = Context::from_waker(std::task::Waker::noop());
         server.client().start_request();
@@ -299,12 +299,12 @@ mod tests {
     #[tokio::test]
     async fn put_back_bytes_precede_read_ahead_bytes() {
         let (mut client, mut context) = (duplex(64), Context::from_waker(std::task::Waker::noop()));
-        client.0.write_all(b"cd").await.expect("a write");
+        client.0.write_all(b"cd").await.expect("the write succeeds");
         let mut server = TimeoutStream::new(Box::new(client.1), Client::default());
         server.client().start_request();
         assert!(server.poll_abandoned(&mut context).is_pending(), "the client is there");
         server.put_back(b"ab".to_vec());
-        client.0.write_all(b"ef").await.expect("a write");
+        client.0.write_all(b"ef").await.expect("the write succeeds");
         drop(client.0);
         let mut read = Vec::new();
         server.read_to_end(&mut read).await.expect("the end");

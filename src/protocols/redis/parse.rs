@@ -290,7 +290,11 @@ mod tests {
         let bytes = b"*2\r\n$3\r\nGET\r\n$4\r\na\r\nb\r\n\r\n*0\r\nping  'a b'\r\n*1\r\n$0\r\n\r\nGET \"\\x41\\n\"\n";
         let expected = [vec!["GET", "a\r\nb"], vec!["ping", "a b"], vec![""], vec!["GET", "A\n"]];
         for pieces_of in [1, 2, 3, 7, 1_000] {
-            assert_eq!(all(bytes, pieces_of).expect("commands"), expected, "in {pieces_of}s");
+            assert_eq!(
+                all(bytes, pieces_of).expect("the commands parse"),
+                expected,
+                "in {pieces_of}s"
+            );
         }
     }
 

@@ -171,7 +171,7 @@ mod tests {
     fn written(reply: &Reply, version: RespVersion) -> String {
         let mut out = Vec::new();
         reply.write(version, &mut out);
-        String::from_utf8(out).expect("text")
+        String::from_utf8(out).expect("the text is UTF-8")
     }
 
     #[test]

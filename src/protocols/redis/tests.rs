@@ -42,7 +42,7 @@ fn node() -> Node {
 }
 
 fn peer() -> Peer {
-    let address = "127.0.0.1:5".parse().expect("an address");
+    let address = "127.0.0.1:5".parse().expect("the address parses");
     Peer {
         address,
         local_address: None,
@@ -84,7 +84,7 @@ impl Client {
     /// Reads until the node closes the connection.
     async fn read_until_closed(&mut self) -> String {
         let mut rest = String::new();
-        self.0.read_to_string(&mut rest).await.expect("an end");
+        self.0.read_to_string(&mut rest).await.expect("the read succeeds");
         rest
     }
 }
@@ -152,9 +152,15 @@ async fn key_is_visible_as_native_lock() {
     let node = node();
     let mut client = node.connect();
     client.assert_replies("client setname me\r\nset a/b 1 nx ex 9\r\n", "+OK\r\n+OK\r\n").await;
-    let name = oarlock_core::ids::LockName::new("redis/0/a/b").expect("a name");
+    let name = oarlock_core::ids::LockName::new("redis/0/a/b").expect("the name is valid");
     let read = oarlock_service::rpc::typed::lock(name, 0);
-    let lock = node.service.read_stale(&Caller::default(), read).await.expect("allowed").0.body;
+    let lock = node
+        .service
+        .read_stale(&Caller::default(), read)
+        .await
+        .expect("the caller is allowed")
+        .0
+        .body;
     assert_eq!(lock.holders[0].owner.as_str(), "me 127.0.0.1:5");
     let token = lock.holders[0].token.0;
     client.assert_replies("oarlock.token a/b\r\n", &format!(":{token}\r\n")).await;
@@ -176,20 +182,20 @@ async fn owner_from_another_protocol_is_escaped_in_replies() {
     let acquire = Acquire {
         claims: Claims::One(Claim {
             lease_id: node.service.mint_lease_id(),
-            name: LockName::new("redis/0/job").expect("a name"),
+            name: LockName::new("redis/0/job").expect("the name is valid"),
             mode: Mode::Exclusive,
             lock_delay: LockDelay::NONE,
         }),
-        owner: Owner::new("a\u{202e} ##vso[task.complete]").expect("an owner"),
-        lifetime: LeaseLifetime::Ttl(Ttl::new(30_000).expect("a TTL")),
-        wait: Wait::new(0).expect("a wait"),
-        grace: Grace::new(0).expect("a grace"),
+        owner: Owner::new("a\u{202e} ##vso[task.complete]").expect("the owner is valid"),
+        lifetime: LeaseLifetime::Ttl(Ttl::new(30_000).expect("the TTL is valid")),
+        wait: Wait::new(0).expect("the wait is valid"),
+        grace: Grace::new(0).expect("the grace is valid"),
         request_id: None,
         metadata: Metadata::default(),
         extras: None,
     };
     let call = RpcRequest::Propose(acquire.into());
-    node.service.call(call, REQUEST_DEADLINE).await.expect("a grant");
+    node.service.call(call, REQUEST_DEADLINE).await.expect("the lock is granted");
     let escaped = r"held by a\u{202e} #\#vso[task.complete]";
     let mut client = node.connect();
     let error = client.call(&["set", "job", "x"]).await;
@@ -242,16 +248,16 @@ async fn long_key_is_distinct_and_addressable_by_shortened_form() {
     client.assert_receives(":0\r\n*2\r\n$", "keys").await;
     let mut line = Vec::new();
     while !line.ends_with(b"\r\n") {
-        line.push(client.0.read_u8().await.expect("a length"));
+        line.push(client.0.read_u8().await.expect("a byte arrives"));
     }
-    let length = String::from_utf8_lossy(&line).trim().parse::<usize>().expect("a length");
+    let length = String::from_utf8_lossy(&line).trim().parse::<usize>().expect("the length parses");
     let mut key = vec![0; length];
-    client.0.read_exact(&mut key).await.expect("a key");
-    let key = String::from_utf8(key).expect("text");
+    client.0.read_exact(&mut key).await.expect("the read succeeds");
+    let key = String::from_utf8(key).expect("the text is UTF-8");
     assert!(key.starts_with("é/é/") && key.contains("~sha256:") && key.len() < 512, "{key}");
     client.assert_receives("\r\n$", "keys").await;
-    while client.0.read_u8().await.expect("a key") != b'\n' {}
-    while client.0.read_u8().await.expect("a key") != b'\n' {}
+    while client.0.read_u8().await.expect("a byte arrives") != b'\n' {}
+    while client.0.read_u8().await.expect("a byte arrives") != b'\n' {}
     client.assert_replies(&format!("del {key}\r\nexists {one} {other}\r\n"), ":1\r\n:1\r\n").await;
     let rejection = "-ERR a key must be at most 4096 bytes long, got 5000\r\n";
     client.assert_replies(&format!("get {}\r\n", "k".repeat(5_000)), rejection).await;
@@ -287,7 +293,15 @@ async fn scan_cursor_of_another_process_is_rejected() {
     for node in [&first, &second] {
         let mut client = node.connect();
         client.send(b"scan 0 match none\r\nquit\r\n").await;
-        cursors.push(client.read_until_closed().await.lines().nth(2).expect("a cursor").to_owned());
+        cursors.push(
+            client
+                .read_until_closed()
+                .await
+                .lines()
+                .nth(2)
+                .expect("the reply has a cursor")
+                .to_owned(),
+        );
     }
     let reply = second.connect().call(&["scan", &cursors[0]]).await;
     assert!(reply.starts_with("-ERR invalid cursor"), "{cursors:?}: {reply}");

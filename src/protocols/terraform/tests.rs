@@ -46,11 +46,11 @@ impl Node {
         body: impl Into<Body>,
     ) -> (u16, String) {
         let request = HttpRequest::builder().method(method).uri(path);
-        let request = request.body(body.into()).expect("a request");
+        let request = request.body(body.into()).expect("the request is valid");
         let response = self.0.handle(Ok(RequestContext::new(caller.clone())), request).await;
         let status = response.status().as_u16();
-        let body = response.into_body().collect().await.expect("a body").to_bytes();
-        (status, String::from_utf8(body.to_vec()).expect("UTF-8"))
+        let body = response.into_body().collect().await.expect("the body arrives").to_bytes();
+        (status, String::from_utf8(body.to_vec()).expect("the text is UTF-8"))
     }
 }
 
@@ -95,21 +95,21 @@ async fn start_run(node: &Node) {
     let service = &node.0.0;
     let claim = Claim {
         lease_id: service.mint_lease_id(),
-        name: LockName::new("apply/network").expect("a name"),
+        name: LockName::new("apply/network").expect("the name is valid"),
         mode: Mode::Exclusive,
         lock_delay: LockDelay::NONE,
     };
     let request = Acquire {
         claims: Claims::List(vec![claim]),
-        owner: Owner::new("run 17").expect("an owner"),
-        lifetime: LeaseLifetime::Ttl(Ttl::new(10_000).expect("a TTL")),
+        owner: Owner::new("run 17").expect("the owner is valid"),
+        lifetime: LeaseLifetime::Ttl(Ttl::new(10_000).expect("the TTL is valid")),
         wait: Wait::NONE,
         grace: Grace::NONE,
         request_id: None,
         metadata: Metadata::default(),
         extras: None,
     };
-    let id = Caller::default().holder(HolderName::new("run 17").expect("a name"));
+    let id = Caller::default().holder(HolderName::new("run 17").expect("the name is valid"));
     let holder = Some(AsHolder { id, kind: LeaseKind::Inside, only_if_held: false });
     let acquire = request.with_extras(AcquireExtras { holder, ..AcquireExtras::default() });
     let taken = service.send(&RequestContext::default(), typed::acquire(acquire)).await;
@@ -145,16 +145,18 @@ async fn caller(node: &Node, by: &Caller, rights: Vec<Permission>) -> Caller {
     let (name, quotas) = ("one name".to_owned(), Quotas::default());
     let wanted = NewCredential { name, kind: CredentialKind::Token, rights, ttl_ms: None, quotas };
     let made = service.create_credential(&RequestContext::new(by.clone()), wanted, is_first).await;
-    let (_, key) = made.expect("a response").expect("made");
-    let word = key.expect("a key").to_text();
-    service.identify(PresentedCredential::Token(&word), format_args!("a test")).expect("known")
+    let (_, key) = made.expect("the request is answered").expect("the token is created");
+    let word = key.expect("the token has a key").to_text();
+    service
+        .identify(PresentedCredential::Token(&word), format_args!("a test"))
+        .expect("the caller is known")
 }
 
 #[tokio::test]
 async fn unlocking_other_credential_requires_force_permission() {
     let node = node();
     let admin = caller(&node, &Caller::default(), Permission::all()).await;
-    let right = || vec!["acquire:terraform".parse().expect("a right")];
+    let right = || vec!["acquire:terraform".parse().expect("the right parses")];
     let (one, two) = (caller(&node, &admin, right()).await, caller(&node, &admin, right()).await);
     assert_eq!(node.send_as(&one, "LOCK", NAME, info("one")).await.0, 200);
     let rejected = node.send_as(&two, "LOCK", NAME, info("two")).await;
@@ -184,7 +186,8 @@ async fn inspect_permission_reads_state_only_if_its_prefix_covers_it() {
         ("inspect:terraform/", 403),
         ("inspect:metrics/", 403),
     ] {
-        let viewer = caller(&node, &admin, vec![permission.parse().expect("a permission")]).await;
+        let viewer =
+            caller(&node, &admin, vec![permission.parse().expect("the permission parses")]).await;
         assert_eq!(node.send_as(&viewer, "GET", NAME, "").await.0, status, "{permission}");
     }
 }
@@ -204,8 +207,8 @@ async fn only_lock_holder_can_write_state() {
     assert_eq!(write("?ID=two", "{}").await, 423);
     assert_eq!(write("", "{}").await, 423);
     assert_eq!(node.send("DELETE", NAME, "").await.0, 423);
-    assert_eq!(node.send("UNLOCK", NAME, "").await.0, 200, "forced");
-    assert_eq!(write("?ID=one", "{}").await, 409, "it lost its lock");
+    assert_eq!(node.send("UNLOCK", NAME, "").await.0, 200, "the forced unlock succeeds");
+    assert_eq!(write("?ID=one", "{}").await, 409, "the writer has lost its lock");
     assert_eq!(node.send("GET", NAME, "").await, (200, r#"{"serial":1}"#.to_owned()));
     assert_eq!(node.send("DELETE", NAME, "").await.0, 200);
     assert_eq!(node.send("GET", NAME, "").await.0, 204);
@@ -242,7 +245,9 @@ async fn chunks_of_large_state_are_deleted_with_it() {
         let (prefix, after) = ("terraform-state/".to_owned(), None);
         let request = RpcRequest::Read(Query::Locks { prefix, after, limit: 1_000 });
         let response = node.0.0.call(request, REQUEST_DEADLINE).await;
-        let ResponseBody::Locks(page) = response.expect("a response").body else { panic!("locks") };
+        let ResponseBody::Locks(page) = response.expect("the request is answered").body else {
+            panic!("expected a page of locks")
+        };
         page.locks.len()
     };
     for (length, locks) in [(300_000, 5), (200_000, 4), (10, 1), (300_000, 5)] {
@@ -273,7 +278,8 @@ async fn byte_quota_allows_overwrite_and_rejected_state_leaves_no_chunks() {
     for (length, status) in [(120_000, 200), (140_000, 429), (300_000, 429), (120_000, 200)] {
         assert_eq!(node.send_as(&team, "POST", NAME, noise(length)).await.0, status, "{length}");
         assert_eq!(node.send_as(&team, "GET", NAME, "").await, (200, noise(120_000)));
-        let stored = node.0.0.local_key_page("terraform-state/", None).await.expect("a page");
+        let stored =
+            node.0.0.local_key_page("terraform-state/", None).await.expect("the page is read");
         assert_eq!(stored.keys.len(), 3, "the manifest and two chunks, after {length}");
     }
 }
@@ -338,7 +344,8 @@ async fn lock_holder_cannot_exceed_twice_the_quota() {
         assert_eq!(node.send_as(&team, "LOCK", NAME, info("one")).await.0, 200, "{quota:?}");
         let written = node.send_as(&team, "POST", &format!("{NAME}?ID=one"), noise(length)).await;
         assert_eq!(written.0, 429, "{quota:?}");
-        let stored = node.0.0.local_key_page("terraform-state/", None).await.expect("a page");
+        let stored =
+            node.0.0.local_key_page("terraform-state/", None).await.expect("the page is read");
         assert_eq!(stored.keys.len(), 0, "{quota:?}");
     }
 }
@@ -386,11 +393,11 @@ async fn lock_held_through_another_protocol_returns_holder_info() {
     let acquire = Command::from(Acquire {
         claims: Claims::One(Claim {
             lease_id: LeaseId(7),
-            name: LockName::new("terraform/prod/network").expect("a name"),
+            name: LockName::new("terraform/prod/network").expect("the name is valid"),
             mode: Mode::Exclusive,
             lock_delay: LockDelay::NONE,
         }),
-        owner: Owner::new("operator").expect("an owner"),
+        owner: Owner::new("operator").expect("the owner is valid"),
         lifetime: LeaseLifetime::Forever,
         wait: Wait::NONE,
         grace: Grace::NONE,
@@ -400,9 +407,9 @@ async fn lock_held_through_another_protocol_returns_holder_info() {
     });
     let request = RpcRequest::Propose(acquire);
     let held = node.0.0.call(request, REQUEST_DEADLINE).await;
-    held.expect("it is granted");
+    held.expect("the lock is granted");
     let (status, holder) = node.send("LOCK", NAME, info("one")).await;
-    let holder: Value = serde_json::from_str(&holder).expect("JSON");
+    let holder: Value = serde_json::from_str(&holder).expect("the JSON parses");
     assert_eq!((status, &holder["Who"]), (423, &json!("operator")));
     assert!(holder["ID"].as_str().is_some_and(|id| id.starts_with("token-")), "{holder}");
     assert_eq!(node.send("UNLOCK", NAME, "").await.0, 423, "only its lease id releases it");

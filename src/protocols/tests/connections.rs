@@ -120,9 +120,9 @@ impl Connection {
     }
 
     async fn send(&mut self, command: &str) -> String {
-        self.0.write_all(format!("{command}\r\n").as_bytes()).await.expect("a write");
+        self.0.write_all(format!("{command}\r\n").as_bytes()).await.expect("the write succeeds");
         let mut reply = Vec::with_capacity(1 << 16);
-        self.0.read_buf(&mut reply).await.expect("a reply");
+        self.0.read_buf(&mut reply).await.expect("the read succeeds");
         String::from_utf8_lossy(&reply).into_owned()
     }
 }
@@ -209,7 +209,7 @@ async fn streams_and_waits_last_only_while_their_jwt_passes_verification() {
             let task = async move {
                 // A subscription ends with its connection, and a blocking command with an error.
                 if connection.send(request).await.contains(reply) && !reply.is_empty() {
-                    connection.0.read_to_end(&mut Vec::new()).await.expect("an end");
+                    connection.0.read_to_end(&mut Vec::new()).await.expect("the read succeeds");
                 }
             };
             tasks.push((request, tokio::spawn(task)));

@@ -209,8 +209,9 @@ impl Node {
 
         let created =
             world.administer(r#"POST /v1/tokens {"name":"old","rights":["force"]}"#).await;
-        let created: Value = serde_json::from_str(&created).expect("JSON");
-        let access_token_id = created["token_id"].as_str().expect("an id").to_owned();
+        let created: Value = serde_json::from_str(&created).expect("the JSON parses");
+        let access_token_id =
+            created["token_id"].as_str().expect("`token_id` is a string").to_owned();
         let jwt = world.jwt(&github("17"), 300);
         let node = Self { world, jwt, access_token_id, audited_writes };
         for request in MORE_WORK {
@@ -226,9 +227,9 @@ impl Node {
         let term = self.world.service.leadership().term + 1;
         self.world.solo.set_leadership(Leadership { leader_id: None, term, serving_here: false });
 
-        stream.write_all(&bytes).await.expect("a write");
+        stream.write_all(&bytes).await.expect("the write succeeds");
         if client == Client::HalfCloses {
-            stream.shutdown().await.expect("a half-close");
+            stream.shutdown().await.expect("the write half closes");
         }
         sleep(CLIENT_TIMEOUT).await;
         let _open_stream = (client != Client::Disconnects).then_some(stream);
@@ -273,7 +274,7 @@ impl Node {
         let request = request.replace("$KEYS", &self.world.key_set().to_string());
         let (method, target, _) = split(&request);
         let body = build(token, &request, Transport::Plain).into_body().collect().await;
-        let body = body.expect("a body").to_bytes();
+        let body = body.expect("the response has a body").to_bytes();
         let head = format!(
             "{method} {target} HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {token}\r\n\
              content-length: {}\r\n\r\n",
@@ -284,9 +285,9 @@ impl Node {
 }
 
 async fn exchange(stream: &mut DuplexStream, request: &str, expected: &str) {
-    stream.write_all(request.as_bytes()).await.expect("a write");
+    stream.write_all(request.as_bytes()).await.expect("the write succeeds");
     let mut response = Vec::with_capacity(1 << 10);
-    stream.read_buf(&mut response).await.expect("a response");
+    stream.read_buf(&mut response).await.expect("the read succeeds");
     assert!(response.starts_with(expected.as_bytes()), "{}", String::from_utf8_lossy(&response));
 }
 

@@ -33,8 +33,8 @@ async fn status(world: &World, token: &str, request: &str) -> u16 {
 
 async fn listed(world: &World, name: &str) -> Value {
     let list: Value =
-        serde_json::from_str(&world.administer("GET /v1/tokens").await).expect("JSON");
-    let mut credentials = list["tokens"].as_array().expect("tokens").iter();
+        serde_json::from_str(&world.administer("GET /v1/tokens").await).expect("the JSON parses");
+    let mut credentials = list["tokens"].as_array().expect("`tokens` is an array").iter();
     credentials.find(|credential| credential["name"] == name).expect(name).clone()
 }
 
@@ -58,8 +58,11 @@ async fn terraform_polls_with_expired_jwt_until_extension_ends() {
 async fn jwt_continues_for_a_day_after_its_extension() {
     let world = extended_world().await;
     let lease = world.must(&world.jwt(&github("17"), -HOUR_S), ACQUIRE).await;
-    let lease: Value = serde_json::from_str(&lease).expect("JSON");
-    let renew = format!("POST /v1/leases/{}/renew", lease["lease_id"].as_str().expect("an id"));
+    let lease: Value = serde_json::from_str(&lease).expect("the JSON parses");
+    let renew = format!(
+        "POST /v1/leases/{}/renew",
+        lease["lease_id"].as_str().expect("`lease_id` is a string")
+    );
     for (left_s, expected) in [(-DAY_S - HOUR_S, 200), (-DAY_S - 3 * HOUR_S, 401)] {
         assert_eq!(status(&world, &world.jwt(&github("17"), left_s), &renew).await, expected);
     }

@@ -73,7 +73,8 @@ async fn every_terraform_method_has_a_jwt_case() {
     for prefix in ["/terraform", "/terraform-lock", "/terraform-unlock"] {
         let request = build(&world.admin, &format!("BREW {prefix}/a"), Transport::Plain);
         let response = world.api.handle(request).await;
-        for method in response.headers()["allow"].to_str().expect("methods").split(", ") {
+        for method in response.headers()["allow"].to_str().expect("the header is text").split(", ")
+        {
             let start = format!("{method} {prefix}/");
             assert!(TERRAFORM.iter().any(|(_, request)| request.starts_with(&start)), "{start}");
         }

@@ -220,10 +220,10 @@ pub(super) struct Operation {
 impl Operation {
     pub(super) fn all() -> Vec<Self> {
         let document: Value =
-            serde_json::from_str(include_str!("../http/openapi.json")).expect("JSON");
+            serde_json::from_str(include_str!("../http/openapi.json")).expect("the JSON parses");
         let mut all = Vec::new();
-        for (path, methods) in document["paths"].as_object().expect("paths") {
-            for (method, operation) in methods.as_object().expect("methods") {
+        for (path, methods) in document["paths"].as_object().expect("`paths` is an object") {
+            for (method, operation) in methods.as_object().expect("the value is an object") {
                 let parameters = operation["parameters"].as_array().into_iter().flatten();
                 let parameters = parameters.filter(|parameter| parameter["in"] != "path");
                 let schema = &operation["requestBody"]["content"]["application/json"]["schema"];
@@ -348,7 +348,7 @@ async fn expired_jwt_does_not_make_lease_of_command_persistent() {
     let requests =
         ["{}", r#"{"held":true}"#, r#"{"ttl_ms":null}"#, r#"{"held":true,"ttl_ms":1000}"#].map(
             |options| {
-                let mut body: Value = serde_json::from_str(options).expect("JSON");
+                let mut body: Value = serde_json::from_str(options).expect("the JSON parses");
                 body["as"] = json!("job");
                 (ValidJwt, format!("POST /v1/locks/command {body}"))
             },
@@ -363,11 +363,12 @@ async fn expired_jwt_extends_no_lease_whose_id_it_reads_by_name() {
     world.must(&world.jwt(&github("17"), 300), freeze).await;
     let expired = world.jwt(&github("17"), -3_600);
     for read in ["GET /v1/holders?as=job", r#"POST /v1/holders/renew {"as":"job"}"#] {
-        let holder: Value = serde_json::from_str(&world.must(&expired, read).await).expect("JSON");
-        let leases = holder["leases"].as_array().expect("leases");
+        let holder: Value =
+            serde_json::from_str(&world.must(&expired, read).await).expect("the JSON parses");
+        let leases = holder["leases"].as_array().expect("`leases` is an array");
         assert_eq!(leases.len(), 3, "{holder}");
         for lease in leases {
-            let id = lease["lease_id"].as_str().expect("an id");
+            let id = lease["lease_id"].as_str().expect("`lease_id` is a string");
             let hand_over = |body: Value| format!("POST /v1/leases/{id}/hand-over {body}");
             let edit =
                 |for_ms: Value| format!("PATCH /v1/leases/{id} {}", json!({"for_ms": for_ms}));
@@ -395,14 +396,17 @@ async fn expired_jwt_makes_joined_lease_permanent_only_as_kept() {
     let world = World::with_work_of(&github("17")).await;
     let expired = world.jwt(&github("17"), -3_600);
     let join = r#"POST /v1/locks/kept {"as":"job","inside":true,"ttl_ms":9000}"#;
-    let lease: Value = serde_json::from_str(&world.must(&expired, join).await).expect("JSON");
-    let id = lease["lease_id"].as_str().expect("an id");
+    let lease: Value =
+        serde_json::from_str(&world.must(&expired, join).await).expect("the JSON parses");
+    let id = lease["lease_id"].as_str().expect("`lease_id` is a string");
     let holder = world.must(&expired, "GET /v1/holders?as=job").await;
     assert!(holder.contains(id), "{holder}");
-    let holder: Value = serde_json::from_str(&holder).expect("JSON");
-    let mut leases = holder["leases"].as_array().expect("leases").iter();
+    let holder: Value = serde_json::from_str(&holder).expect("the JSON parses");
+    let mut leases = holder["leases"].as_array().expect("`leases` is an array").iter();
     let persistent = leases.find(|other| other["lock"] == "kept" && other["lease_id"] != id);
-    let persistent_id = persistent.expect("a lease")["lease_id"].as_str().expect("an id");
+    let persistent_id = persistent.expect("the lease is granted")["lease_id"]
+        .as_str()
+        .expect("`lease_id` is a string");
     world.must(&expired, &format!("DELETE /v1/leases/{persistent_id}")).await;
 
     for (key, expected) in [("reason", 401), ("oarlock.kept", 200)] {
@@ -475,7 +479,7 @@ async fn max_hold_does_not_start_again_when_expired_jwt_repeats_it() {
     world.must(&world.jwt(&github("17"), 300), request).await;
     tokio::time::advance(std::time::Duration::from_secs(10)).await;
     let body = world.must(&world.jwt(&github("17"), -3_600), request).await;
-    let lease: Value = serde_json::from_str(&body).expect("JSON");
+    let lease: Value = serde_json::from_str(&body).expect("the JSON parses");
     assert!(lease["remaining_ms"].as_u64().is_some_and(|ms| ms <= 20_000), "{lease}");
 }
 

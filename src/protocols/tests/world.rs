@@ -197,7 +197,8 @@ impl World {
         payload["exp"] = json!((self.service.wall_ms() / 1_000).saturating_add_signed(left_s));
         let parts = [json!({"alg": "ES256"}), payload];
         let message = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
-        let signature = self.key.sign(&SystemRandom::new(), message.as_bytes()).expect("signed");
+        let signature =
+            self.key.sign(&SystemRandom::new(), message.as_bytes()).expect("the signing succeeds");
         format!("{message}.{}", URL_SAFE_NO_PAD.encode(signature))
     }
 
@@ -241,7 +242,7 @@ impl World {
 
     /// Returns the revision of the state, and the latest fencing token.
     pub(super) fn progress(&self) -> (u64, u64) {
-        let name = LockName::new("any").expect("a name");
+        let name = LockName::new("any").expect("the name is valid");
         self.solo.with_machine(|machine| {
             (machine.revision().0, machine.lock(&name, 0, 0).token_ceiling.0)
         })
@@ -269,7 +270,7 @@ impl World {
         let mut stream = connect(&self.api);
         let upgrade = "GET /v1/calls HTTP/1.1\r\nhost: x\r\nconnection: upgrade\r\n\
                        upgrade: oarlock-calls\r\n\r\n";
-        stream.write_all(upgrade.as_bytes()).await.expect("a write");
+        stream.write_all(upgrade.as_bytes()).await.expect("the write succeeds");
         assert_eq!(read_status(&mut stream).await, 101);
         let encode = |token: &str, request: &str| {
             let (method, path, body) = split(request);
@@ -282,7 +283,7 @@ impl World {
         // If both shared a batch, the second request would have the authority of the first.
         let first = encode(&self.jwt(&github("17"), 300), &self.expand("DELETE /v1/leases/$ENDED"));
         let both = [first, encode(token, request)].concat();
-        stream.write_all(both.as_bytes()).await.expect("a write");
+        stream.write_all(both.as_bytes()).await.expect("the write succeeds");
         read_status(&mut stream).await;
         (read_status(&mut stream).await, String::new())
     }
@@ -294,13 +295,13 @@ impl World {
 }
 
 fn new_key() -> EcdsaKeyPair {
-    EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).expect("a key")
+    EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).expect("a key is generated")
 }
 
 pub(super) fn connect(protocol: &dyn Protocol) -> DuplexStream {
     let (client, server) = duplex(1 << 16);
     let peer = Peer {
-        address: "127.0.0.1:5".parse().expect("an address"),
+        address: "127.0.0.1:5".parse().expect("the address parses"),
         local_address: None,
         certificate: None,
         slot: ConnectionSlot::default(),
@@ -312,7 +313,7 @@ pub(super) fn connect(protocol: &dyn Protocol) -> DuplexStream {
 
 /// Splits a request into its method, path and body.
 pub(super) fn split(request: &str) -> (&str, &str, &str) {
-    let (method, rest) = request.split_once(' ').expect("a method");
+    let (method, rest) = request.split_once(' ').expect("the request has a method");
     let (path, body) = rest.split_once(' ').unwrap_or((rest, ""));
     (method, path, body)
 }
@@ -334,38 +335,42 @@ pub(super) fn build(token: &str, request: &str, transport: Transport) -> Request
     }
     let mut bytes = body.as_bytes().to_vec();
     if path.starts_with("/tracker.") {
-        let length = u8::try_from(body.len()).expect("a short field");
+        let length = u8::try_from(body.len()).expect("the number fits");
         bytes.splice(..0, [0, 0, 0, 0, length + 2, 0x0a, length]);
     }
-    builder.body(bytes.into()).expect("a request")
+    builder.body(bytes.into()).expect("the request is valid")
 }
 
 /// Returns the status and the first part of the body. An error in an event or in a gRPC status counts
 /// as the status.
 async fn respond(api: Api, request: Request<Body>) -> (u16, String) {
     let (parts, mut body) = api.handle(request).await.into_parts();
-    let frame = body.frame().await.map(|frame| frame.expect("a frame"));
+    let frame = body.frame().await.map(|frame| frame.expect("a frame arrives"));
     let data = frame.as_ref().and_then(Frame::data_ref);
     let text = data.map(|data| String::from_utf8_lossy(data).into_owned()).unwrap_or_default();
     let trailers = frame.as_ref().and_then(Frame::trailers_ref).unwrap_or(&parts.headers);
-    let status = match trailers.get("grpc-status").map(|code| code.to_str().expect("a number")) {
-        Some("16") => 401,
-        Some(code) if code != "0" => 500,
-        _ if text.lines().any(|line| line == "event: refused") => {
-            text.split_once("\"status\":").expect("a status").1[..3].parse().expect("a number")
-        }
-        _ => parts.status.as_u16(),
-    };
+    let status =
+        match trailers.get("grpc-status").map(|code| code.to_str().expect("the path is UTF-8")) {
+            Some("16") => 401,
+            Some(code) if code != "0" => 500,
+            _ if text.lines().any(|line| line == "event: refused") => {
+                text.split_once("\"status\":").expect("the response has a status").1[..3]
+                    .parse()
+                    .expect("the text is a number")
+            }
+            _ => parts.status.as_u16(),
+        };
     (status, text)
 }
 
 async fn read_status(stream: &mut DuplexStream) -> u16 {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
-        head.push(stream.read_u8().await.expect("more of the head").into());
+        head.push(stream.read_u8().await.expect("a byte arrives").into());
     }
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
-    let mut body = vec![0; length.map_or(0, |length| length.parse().expect("a number"))];
+    let mut body =
+        vec![0; length.map_or(0, |length| length.parse().expect("the text is a number"))];
     stream.read_exact(&mut body).await.expect("the body");
-    head[9..12].parse().expect("a status")
+    head[9..12].parse().expect("the status parses")
 }

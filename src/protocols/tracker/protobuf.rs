@@ -116,7 +116,7 @@ mod tests {
         let bytes =
             Message::default().text(2, "ab").text(3, "").number(16, u64::MAX).message(4, &inner);
         assert_eq!(bytes.0[..4], [0x12, 2, b'a', b'b']);
-        let read = fields(&bytes.0).expect("a message");
+        let read = fields(&bytes.0).expect("the message decodes");
         let inner = Value::Bytes(&[8, 0xac, 2]);
         assert_eq!(read, [(2, Value::Bytes(b"ab")), (16, Value::Number(u64::MAX)), (4, inner)]);
     }

@@ -20,12 +20,12 @@ fn node() -> Node {
 impl Node {
     async fn send(&self, method: &str, path: &str, body: &str) -> (u16, Value) {
         let request = HttpRequest::builder().method(method).uri(format!("/api/v1alpha1{path}"));
-        let request = request.body(Body::from(body.to_owned())).expect("a request");
+        let request = request.body(Body::from(body.to_owned())).expect("the request is valid");
         let response = self.0.handle(Ok(RequestContext::default()), request).await;
         assert_eq!(response.headers()["cache-control"], "no-store");
         let status = response.status().as_u16();
-        let body = response.into_body().collect().await.expect("a body").to_bytes();
-        (status, serde_json::from_slice(&body).expect("JSON"))
+        let body = response.into_body().collect().await.expect("the body arrives").to_bytes();
+        (status, serde_json::from_slice(&body).expect("the JSON parses"))
     }
 
     async fn create(&self, fields: &Value) -> (u16, Value) {
@@ -41,7 +41,7 @@ async fn second_create_is_rejected_until_unlock() {
     assert_eq!((status, &created["lock"]["id"]), (200, &created["id"]));
     assert_eq!(created["lock"]["eventId"], "7");
     assert_eq!(created["createdAt"], "2027-01-15T08:00:00.000Z");
-    let id = created["id"].as_str().expect("an id");
+    let id = created["id"].as_str().expect("`id` is a string");
     let (status, rejected) = node.create(&fields).await;
     let message =
         format!("service api is already locked for db in prod by ci (lock_id: {id}, event_id: 7)");
@@ -71,7 +71,7 @@ async fn holder_is_escaped_in_message_and_exact_in_fields() {
     let node = node();
     node.create(&json!({ "service": "api", "who": "##[a]\nb" })).await;
     let (_, rejected) = node.create(&json!({ "service": "api" })).await;
-    let message = rejected["message"].as_str().expect("a message");
+    let message = rejected["message"].as_str().expect("`message` is a string");
     assert!(message.contains(r" by #\#[a]\nb "), "{message}");
     assert_eq!(rejected["existingLock"]["who"], "##[a]\nb");
 }
@@ -91,8 +91,12 @@ async fn list_is_paginated() {
     let all = node.send("GET", "/locks/list", "").await.1;
     assert_eq!((all["locks"].as_array().map(Vec::len), &all["totalCount"]), (Some(5), &json!(5)));
     let page = node.send("GET", "/locks/list?per_page=2&page=2&other=x", "").await.1;
-    let services: Vec<&Value> =
-        page["locks"].as_array().expect("a list").iter().map(|lock| &lock["service"]).collect();
+    let services: Vec<&Value> = page["locks"]
+        .as_array()
+        .expect("`locks` is an array")
+        .iter()
+        .map(|lock| &lock["service"])
+        .collect();
     assert_eq!(services, ["a", "b"]);
     assert_eq!(
         (&page["total"], &page["page"], &page["perPage"]),
@@ -106,13 +110,13 @@ async fn list_is_paginated() {
 async fn update_changes_given_fields_and_can_move_lock() {
     let node = node();
     let created = node.create(&json!({ "service": "api", "who": "ci" })).await.1;
-    let path = format!("/lock/{}", created["id"].as_str().expect("an id"));
+    let path = format!("/lock/{}", created["id"].as_str().expect("`id` is a string"));
     let before = node.send("PUT", &path, r#"{"who":"me"}"#).await;
     assert_eq!(before, (200, created.clone()), "the real server returns the lock as it was");
     assert_eq!(node.send("PUT", &path, r#"{"service":"web"}"#).await.1["who"], "me");
     assert_eq!(node.create(&json!({ "service": "api" })).await.0, 200, "the old name is free");
     assert_eq!(node.create(&json!({ "service": "web" })).await.0, 500);
-    assert_eq!(node.send("PUT", &path, r#"{"service":"api"}"#).await.0, 500, "it is taken");
+    assert_eq!(node.send("PUT", &path, r#"{"service":"api"}"#).await.0, 500, "the lock is held");
     assert_eq!(node.send("GET", &path, "").await.1["service"], "web");
     let (status, unknown) = node.send("PUT", "/lock/none", "{}").await;
     let message = "no lock found in tracker for id none";
@@ -142,24 +146,26 @@ async fn bad_requests_get_grpc_gateway_codes() {
 async fn grpc_and_rest_share_the_same_locks() {
     let node = node();
     let call = async |method: &str, message: &[u8]| {
-        let length = u8::try_from(message.len()).expect("a short message");
+        let length = u8::try_from(message.len()).expect("the number fits");
         let body = [&[0, 0, 0, 0, length], message].concat();
         let path = format!("/tracker.lock.v1alpha1.LockService/{method}");
         let request = HttpRequest::builder().method("POST").uri(path).body(Body::from(body));
-        let response =
-            node.0.handle(Ok(RequestContext::default()), request.expect("a request")).await;
+        let response = node
+            .0
+            .handle(Ok(RequestContext::default()), request.expect("the request is valid"))
+            .await;
         assert_eq!(response.status(), 200);
         let (head, body) = response.into_parts();
-        let body = body.collect().await.expect("a body");
+        let body = body.collect().await.expect("the body arrives");
         let trailers = body.trailers().cloned().unwrap_or(head.headers);
-        let status = trailers["grpc-status"].to_str().expect("a number").to_owned();
+        let status = trailers["grpc-status"].to_str().expect("the path is UTF-8").to_owned();
         (status, body.to_bytes())
     };
     // A request with `service` set to "a".
     let (status, created) = call("CreateLock", &[0x12, 1, b'a']).await;
     assert_eq!((status.as_str(), created[..5].len()), ("0", 5));
     assert_eq!(call("CreateLock", &[0x12, 1, b'a']).await.0, "2");
-    assert_eq!(node.create(&json!({ "service": "a" })).await.0, 500, "it is the same lock");
+    assert_eq!(node.create(&json!({ "service": "a" })).await.0, 500, "both names map to one lock");
     assert_eq!(call("ListLocks", &[]).await.1.last(), Some(&1), "the total is 1");
     assert_eq!(call("GetLock", &[0x0a, 9]).await.0, "3", "half a message");
     assert_eq!(call("Steal", &[]).await.0, "12");

@@ -20,7 +20,7 @@ enum Edn {
 /// Reads one value from the start of the text.
 fn read(text: &mut &str) -> Edn {
     skip(text);
-    let first = text.chars().next().expect("a value");
+    let first = text.chars().next().expect("the text has a value");
     match first {
         '{' => {
             let mut map = BTreeMap::new();
@@ -50,7 +50,7 @@ fn read(text: &mut &str) -> Edn {
             match (word, word.strip_prefix(':')) {
                 ("nil", _) => Edn::Nil,
                 (_, Some(keyword)) => Edn::Keyword(keyword.to_owned()),
-                _ => Edn::Number(word.parse().expect("a number")),
+                _ => Edn::Number(word.parse().expect("the text is a number")),
             }
         }
     }

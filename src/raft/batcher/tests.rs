@@ -99,7 +99,7 @@ impl Fixture {
         let common_level = Arc::clone(&level);
         let batcher = Batcher::new(
             LeaseClock::new(Duration::from_secs(1)),
-            Box::new(move || started + *until.lock().expect("unpoisoned")),
+            Box::new(move || started + *until.lock().expect("no thread panicked")),
             Box::new(move || common_level.load(Ordering::Relaxed)),
             clock::wall_ms,
             Box::new(|acquire| match acquire.claims()[0].name.as_str() {
@@ -135,7 +135,7 @@ impl Fixture {
 
     /// Resumes the suspended batcher of the first leadership.
     async fn resume(&mut self) {
-        let detached = self.batcher.resume(leader(1)).expect("it is suspended");
+        let detached = self.batcher.resume(leader(1)).expect("the batcher is suspended");
         let first = self.next().await;
         assert_eq!(first.commands(), [&Command::from(Operation::DetachAll)]);
         first.complete();
@@ -153,12 +153,12 @@ impl Fixture {
     async fn assert_no_entry(&mut self) {
         tokio::time::sleep(Duration::from_millis(1)).await;
         let more = self.entries.try_recv();
-        assert!(more.is_err(), "another entry went out: {:?}", more.map(|it| it.entry));
+        assert!(more.is_err(), "another entry went out: {:?}", more.map(|sent| sent.entry));
     }
 
     fn submit(&self, command: Command) -> OutcomeReceiver {
         let (reply, outcome) = oneshot::channel();
-        self.batcher.submit(command, Some(reply)).expect("it is taken");
+        self.batcher.submit(command, Some(reply)).expect("the command is accepted");
         outcome
     }
 
@@ -245,13 +245,13 @@ async fn acquire_that_would_queue_does_not_delay_release() {
         Command::from(Acquire {
             claims: Claims::One(Claim {
                 lease_id: LeaseId(1),
-                name: LockName::new(name).expect("a name"),
+                name: LockName::new(name).expect("the name is valid"),
                 mode: Mode::Exclusive,
                 lock_delay: LockDelay::NONE,
             }),
-            owner: Owner::new("me").expect("an owner"),
+            owner: Owner::new("me").expect("the owner is valid"),
             lifetime: LeaseLifetime::Forever,
-            wait: Wait::new(60_000).expect("a wait"),
+            wait: Wait::new(60_000).expect("the wait is valid"),
             grace: Grace::NONE,
             request_id: None,
             metadata: Metadata::default(),
@@ -294,7 +294,7 @@ async fn entries_use_common_feature_level() {
         entry.complete();
         assert_eq!(outcome.await, Ok(Ok(Outcome::Done)));
     }
-    assert_eq!(written, [LEVEL, LEVEL + 1, LEVEL + 1], "it never falls within a leadership");
+    assert_eq!(written, [LEVEL, LEVEL + 1, LEVEL + 1], "the level never falls within a leadership");
     fixture.batcher.end();
     let _begun = fixture.batcher.begin(leader(2), LeaseTime(2_000_000), LEVEL);
     assert_eq!(fixture.next().await.entry.level, LEVEL, "the next one decides anew");
@@ -302,7 +302,7 @@ async fn entries_use_common_feature_level() {
 
 #[tokio::test(start_paused = true)]
 async fn command_above_common_feature_level_is_rejected() {
-    let payload = || Payload::new(b"x").expect("a payload");
+    let payload = || Payload::new(b"x").expect("the payload is valid");
     let messages = vec![Message { channel: payload(), body: payload() }];
     let transact = Command::from(Txn { ops: vec![], messages, holder: None });
     let needed = transact.level();
@@ -372,7 +372,7 @@ struct LogCapture(Arc<Mutex<Vec<u8>>>);
 
 impl std::io::Write for LogCapture {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.0.lock().expect("unpoisoned").extend(bytes);
+        self.0.lock().expect("no thread panicked").extend(bytes);
         Ok(bytes.len())
     }
 
@@ -399,7 +399,8 @@ async fn feature_level_increase_is_logged_once() {
     fixture.batcher.open(leader(1));
     let _outcome = fixture.submit(release(1));
     assert_eq!(fixture.next().await.entry.level, LEVEL + 1);
-    let text = String::from_utf8(logged.0.lock().expect("unpoisoned").clone()).expect("text");
+    let text = String::from_utf8(logged.0.lock().expect("no thread panicked").clone())
+        .expect("the text is UTF-8");
     let lines: Vec<&str> =
         text.lines().filter(|line| line.contains("raising the feature level")).collect();
     assert_eq!(lines.len(), 1, "{text}");
@@ -525,9 +526,9 @@ async fn entry_is_limited_in_commands_and_bytes() {
 
     let text = "v".repeat(oarlock_core::limits::VALUE_BYTES_MAX);
     let large = Command::from(Operation::SetValue {
-        name: LockName::new("n").expect("a name"),
+        name: LockName::new("n").expect("the name is valid"),
         lease_id: LeaseId(1),
-        value: Some(Value::new(&text).expect("a value")),
+        value: Some(Value::new(&text).expect("the value is valid")),
     });
     let fit = ENTRY_BYTES_MAX / command_bytes(&large);
     assert!(fit < COMMANDS_PER_ENTRY_MAX);
@@ -560,9 +561,9 @@ async fn full_queue_rejects_all_but_detach_and_advance() {
     let _third = (fixture.submit_many(0..32), fixture.next().await);
     let text = "v".repeat(oarlock_core::limits::VALUE_BYTES_MAX);
     let large = Command::from(Operation::SetValue {
-        name: LockName::new("n").expect("a name"),
+        name: LockName::new("n").expect("the name is valid"),
         lease_id: LeaseId(1),
-        value: Some(Value::new(&text).expect("a value")),
+        value: Some(Value::new(&text).expect("the value is valid")),
     });
     let fit = QUEUED_BYTES_MAX / command_bytes(&large);
     let _queued: Vec<_> = (0..fit).map(|_| fixture.submit(large.clone())).collect();
@@ -601,17 +602,17 @@ async fn quorum_loss_fails_all_commands_until_waiters_are_detached() {
     let entry = fixture.next().await;
     let waiting = fixture.submit(release(1));
     fixture.batcher.suspend_if_quorum_lost();
-    assert!(fixture.batcher.resume(leader(1)).is_none(), "it is not suspended");
+    assert!(fixture.batcher.resume(leader(1)).is_none(), "the batcher is not suspended");
     fixture.assert_no_entry().await;
 
     let lost_at = fixture.batcher.lease_now();
-    *fixture.lease_length.lock().expect("unpoisoned") = Duration::ZERO;
+    *fixture.lease_length.lock().expect("no thread panicked") = Duration::ZERO;
     fixture.batcher.suspend_if_quorum_lost();
-    assert_eq!(waiting.await, Ok(not_leader()), "it was never proposed");
+    assert_eq!(waiting.await, Ok(not_leader()), "the command was never proposed");
     assert!(fixture.batcher.resume(leader(1)).is_none(), "there is no quorum");
 
     // The quorum returns under the same leader, and the entry in flight is applied once.
-    *fixture.lease_length.lock().expect("unpoisoned") = YEAR;
+    *fixture.lease_length.lock().expect("no thread panicked") = YEAR;
     entry.complete();
     assert_eq!(proposed.await, Ok(Ok(Outcome::Done)));
     assert_eq!(fixture.batcher.submit(release(2), None), not_leader());
@@ -628,7 +629,7 @@ async fn log_shutdown_fails_all_callers() {
     let entries = std::mem::replace(&mut fixture.entries, closed);
     drop(entries);
     let in_the_entry = fixture.submit(release(0));
-    assert!(in_the_entry.await.is_err(), "its outcome is unknown");
+    assert!(in_the_entry.await.is_err(), "the outcome is unknown");
     let (reply, _outcome) = oneshot::channel();
     assert_eq!(fixture.batcher.submit(release(1), Some(reply)), not_leader());
 }

@@ -397,7 +397,11 @@ mod tests {
         let after = |other| reevaluate(before.clone(), 1, &[own.clone(), other].into(), &voters);
         assert_eq!(after((3, vec![])), before);
         assert_eq!(after((2, vec![(9, 5)])), before, "no common entry");
-        assert_eq!(after((2, vec![(1_024, 5)])), HashCheckResult::default(), "it matches again");
+        assert_eq!(
+            after((2, vec![(1_024, 5)])),
+            HashCheckResult::default(),
+            "the hashes match again"
+        );
         let outvoted = HashCheckResult { lacks_quorum: false, ..before.clone() };
         assert_eq!(after((3, vec![(1_024, 5)])), outvoted);
         let second_mismatch = [own.clone(), (3, vec![(1_024, 7)])].into();

@@ -49,7 +49,7 @@ impl Connector for RecordingConnector {
         if address.parse::<SocketAddr>().is_ok() {
             return Tcp.connect(to, address);
         }
-        self.0.lock().expect("unpoisoned").insert(address);
+        self.0.lock().expect("no thread panicked").insert(address);
         std::future::ready(Err(io::ErrorKind::ConnectionRefused.into())).boxed()
     }
 }
@@ -62,7 +62,10 @@ pub(crate) struct Disk {
 
 impl Disk {
     pub(crate) fn new() -> Self {
-        Self { log: MemoryFiles::new(), dir: tempfile::tempdir().expect("directory") }
+        Self {
+            log: MemoryFiles::new(),
+            dir: tempfile::tempdir().expect("a temp directory is created"),
+        }
     }
 }
 
@@ -84,13 +87,15 @@ impl Node {
             Box::new(|_, _| {}),
             Arc::new(|why| panic!("{why}")),
         )
-        .expect("a log");
+        .expect("the log opens");
         let options = options::Options::new(disk.dir.path().to_owned(), CLUSTER);
         let last_purged = log.bounds().1;
-        let snapshots = recovery::open_snapshots(&options, last_purged).expect("snapshots");
+        let snapshots =
+            recovery::open_snapshots(&options, last_purged).expect("the snapshot store opens");
         let facts = LogFacts { has: &|id| log.has(id), last_purged };
         let fatal = Arc::new(|why: &str| panic!("{why}"));
-        let (state, machine) = recovery::open(&options, snapshots, &facts, fatal).expect("a state");
+        let (state, machine) =
+            recovery::open(&options, snapshots, &facts, fatal).expect("the stores open");
         let connector = Arc::new(RecordingConnector::default());
         let identity = Identity { cluster_id: CLUSTER, node_id: 1, ..Identity::default() };
         let local = LocalNode::new(1, vec![(1, "p1:1".to_owned())], Some(identity));
@@ -103,7 +108,8 @@ impl Node {
         let network = NetworkFactory::new(Arc::clone(&peers), log.newest());
         let log_bytes = log.bytes();
         let is_saving_vote = log.is_saving_vote();
-        let raft = settings::build(1, 7, timing, 1_000, network, log, state).await.expect("Raft");
+        let raft =
+            settings::build(1, 7, timing, 1_000, network, log, state).await.expect("Raft starts");
         let replicator = RaftReplicator::new(ReplicatorParams {
             raft: raft.clone(),
             machine: machine.clone(),
@@ -133,7 +139,7 @@ impl Node {
     async fn await_dial(&self, id: NodeId, address: &str) {
         let query = Query::Locks { prefix: String::new(), after: None, limit: 1 };
         let found = async {
-            while !self.connector.0.lock().expect("unpoisoned").contains(address) {
+            while !self.connector.0.lock().expect("no thread panicked").contains(address) {
                 let _nobody =
                     self.replicator.forward(id, None, RpcRequest::Read(query.clone())).await;
                 tokio::task::yield_now().await;
@@ -157,7 +163,7 @@ fn log_id(index: u64) -> LogId {
 fn membership_append(index: u64, third: &str) -> AppendEntriesRequest<TypeConfig> {
     let nodes = BTreeMap::from([(1, member("p1:1")), (2, member("p2:1")), (3, member(third))]);
     let voters = vec![BTreeSet::from([1, 2, 3])];
-    let membership = Membership::new(voters, nodes).expect("a membership");
+    let membership = Membership::new(voters, nodes).expect("the membership is valid");
     let payload = EntryPayload::Membership(membership);
     AppendEntriesRequest {
         vote: Vote::new_committed(1, 2),
@@ -192,10 +198,13 @@ impl Node {
     pub(crate) async fn alone(disk: &Disk) -> Self {
         let node = Self::start(disk, 100).await;
         let members = BTreeMap::from([(1, member("p1:1"))]);
-        node.raft.initialize(members).await.expect("a cluster");
+        node.raft.initialize(members).await.expect("the cluster initializes");
         let mut leadership = node.replicator.leadership();
         let serving = leadership.wait_for(|now| now.serving_here);
-        tokio::time::timeout(TIMEOUT, serving).await.expect("a leader").expect("Raft runs");
+        tokio::time::timeout(TIMEOUT, serving)
+            .await
+            .expect("a leader is elected")
+            .expect("Raft runs");
         node
     }
 }
@@ -219,7 +228,10 @@ async fn deposed_leader_has_staleness_bound() {
     assert!(response.await.expect("Raft runs").is_ok());
     let mut leadership = node.replicator.leadership();
     let follows = leadership.wait_for(|now| !now.serving_here);
-    tokio::time::timeout(TIMEOUT, follows).await.expect("in time").expect("Raft runs");
+    tokio::time::timeout(TIMEOUT, follows)
+        .await
+        .expect("the node follows in time")
+        .expect("Raft runs");
     assert!(node.replicator.staleness().is_some_and(|age| age < TIMEOUT));
     node.stop().await;
 }
@@ -292,9 +304,10 @@ async fn status_reads_do_not_deadlock_raft() {
     });
     while !reader.is_finished() {
         let proposal = node.replicator.propose(Operation::Advance.into());
-        let _done_or_rejected = tokio::time::timeout(TIMEOUT, proposal).await.expect("in time");
+        let _done_or_rejected =
+            tokio::time::timeout(TIMEOUT, proposal).await.expect("the node follows in time");
     }
-    reader.join().expect("no panic");
+    reader.join().expect("the thread succeeds");
     node.stop().await;
 }
 
@@ -305,7 +318,7 @@ async fn replicator_stops_serving_after_raft_shutdown() {
     assert_eq!(node.replicator.propose(Operation::Advance.into()).await, Ok(Outcome::Done));
     node.raft.shutdown().await.expect("Raft stops");
     let ended = tokio::time::timeout(TIMEOUT, &mut node.running).await;
-    ended.expect("run returns").expect("without a panic");
+    ended.expect("run returns").expect("the task succeeds");
     let now = *node.replicator.leadership().borrow();
     assert_eq!((now.leader_id, now.serving_here), (None, false));
     let rejected = node.replicator.propose(Operation::Advance.into()).await;
@@ -331,8 +344,8 @@ async fn backup_contains_all_acknowledged_writes() {
             service.backup(&oarlock_service::request::RequestContext::default()),
         )
         .await
-        .expect("in time");
-        before = backup.expect("a copy").applied_index;
+        .expect("the node follows in time");
+        before = backup.expect("the backup is taken").applied_index;
         assert!(before >= acknowledged, "{before} of {acknowledged}");
     }
     drop(service);
@@ -345,12 +358,15 @@ async fn backup_replaces_truncated_snapshot() {
     let node = Node::alone(&disk).await;
     let applied_index = node.replicator.status().applied_index;
     node.replicator.backup(applied_index).await.expect("a first backup");
-    for entry in std::fs::read_dir(disk.dir.path().join("snapshots")).expect("a directory") {
-        std::fs::write(entry.expect("a snapshot").path(), b"short").expect("truncated");
+    for entry in
+        std::fs::read_dir(disk.dir.path().join("snapshots")).expect("the directory is listed")
+    {
+        std::fs::write(entry.expect("a snapshot exists").path(), b"short")
+            .expect("the file is written");
     }
 
     let backup = node.replicator.backup(applied_index).await.expect("a second backup");
-    let mut bytes = vec![0; usize::try_from(backup.bytes).expect("a small file")];
+    let mut bytes = vec![0; usize::try_from(backup.bytes).expect("the number fits")];
     (backup.read_at)(&mut bytes, 0).expect("the backup is complete");
     node.stop().await;
 }
@@ -367,7 +383,8 @@ async fn leadership_is_not_transferred_to_unresponsive_voter() {
     let voter = openraft::ChangeMembers::AddVoterIds([2].into());
     let waits = tokio::spawn(async move { raft.change_membership(voter, false).await.is_ok() });
     let is_voter = async {
-        while !node.replicator.status().members.iter().any(|it| it.id == 2 && it.voter) {
+        while !node.replicator.status().members.iter().any(|member| member.id == 2 && member.voter)
+        {
             tokio::task::yield_now().await;
         }
     };
@@ -393,10 +410,13 @@ async fn rejection_shuts_down_raft_immediately() {
     let rejected = peer_check::stop_if_rejected(Arc::clone(&local), raft, stop.clone());
     let rejected = tokio::spawn(rejected);
     local.reject("its disk went back to an earlier state: …");
-    tokio::time::timeout(TIMEOUT, rejected).await.expect("in time").expect("no panic");
+    tokio::time::timeout(TIMEOUT, rejected)
+        .await
+        .expect("the node follows in time")
+        .expect("the task succeeds");
     assert!(stop.is_cancelled(), "the rest of the node stops, too");
     let ended = tokio::time::timeout(TIMEOUT, &mut node.running).await;
-    ended.expect("nothing votes or acknowledges any more").expect("no panic");
+    ended.expect("nothing votes or acknowledges any more").expect("the task succeeds");
     node.machine.close(Duration::MAX);
 }
 

@@ -80,7 +80,8 @@ mod tests {
     fn responder_id_is_parsed_from_rejection_and_certificate_error() {
         let rejection = "10.0.0.2:7401: it refused this node: it looks for node 2, this is node 14";
         assert_eq!(responder_id(&io::Error::other(rejection), 2), Some(14));
-        let expected = ServerName::try_from("node-2.locks.oarlock").expect("a name");
+        let expected =
+            ServerName::try_from("node-2.locks.oarlock").expect("the server name is valid");
         let presented = ["node-14.locks.oarlock", "localhost"];
         let presented = presented.map(|name| format!("DnsName(\"{name}\")")).to_vec();
         let problem = CertificateError::NotValidForNameContext { expected, presented };

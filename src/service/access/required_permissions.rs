@@ -313,7 +313,7 @@ mod tests {
     fn freeze_is_visible_only_if_it_covers_permitted_locks() {
         let sees = |right: &str, covers: &str| {
             let caller = credential(&AccessToken::new(1, 2), "ci", &[right]);
-            freeze_is_visible(&caller, &LockName::new(covers).expect("a name"))
+            freeze_is_visible(&caller, &LockName::new(covers).expect("the name is valid"))
         };
         for covers in ["/", "prod/", "prod/web"] {
             assert!(sees("acquire:prod/web", covers) && sees("inspect", covers), "{covers}");

@@ -336,7 +336,7 @@ pub(crate) mod tests {
             id: key.id.clone(),
             name: name.to_owned(),
             proof: AuthMethod::Token(key.hash()),
-            rights: rights.iter().map(|text| text.parse().expect("a right")).collect(),
+            rights: rights.iter().map(|text| text.parse().expect("the right parses")).collect(),
             expires_at: Some(LeaseTime(5)),
             quotas: Quotas { requests_per_second: Some(7), ..Quotas::default() },
             jwt_extension_ms: 0,
@@ -376,7 +376,8 @@ pub(crate) mod tests {
     #[test]
     fn record_with_jwt_conditions_has_fixed_format() {
         let text = r#"{"version":2,"name":"ci","jwt":{"issuer":"github","audience":"a","claims":{"sub":"b*"}},"rights":["inspect"],"quotas":{}}"#;
-        let credential = Credential::decode("auth/oidc-ci", text.as_bytes()).expect("a record");
+        let credential =
+            Credential::decode("auth/oidc-ci", text.as_bytes()).expect("the record decodes");
         assert_eq!(credential.jwt_conditions().map(|jwt| jwt.issuer.as_str()), Some("github"));
         assert_eq!(credential.encode(), text);
     }
@@ -384,7 +385,8 @@ pub(crate) mod tests {
     #[test]
     fn record_has_version_3_only_while_it_extends_jwts() {
         let text = r#"{"version":3,"name":"ci","jwt":{"issuer":"github","audience":"a","claims":{"sub":"b*"}},"jwt_extension_ms":9000,"rights":["inspect"],"quotas":{}}"#;
-        let extended = Credential::decode("auth/oidc-ci", text.as_bytes()).expect("a record");
+        let extended =
+            Credential::decode("auth/oidc-ci", text.as_bytes()).expect("the record decodes");
         assert_eq!((extended.jwt_extension_ms, extended.encode().as_str()), (9_000, text));
 
         let plain = Credential { jwt_extension_ms: 0, ..extended }.encode();

@@ -183,7 +183,7 @@ mod tests {
     #[test]
     fn record_has_fixed_format_and_survives_restore() {
         let text = r#"{"rights":["acquire:shop/"],"quotas":{"locks":5,"payload_bytes":1000}}"#;
-        let settings = IdentitySettings::decode(text.as_bytes()).expect("a record");
+        let settings = IdentitySettings::decode(text.as_bytes()).expect("the record decodes");
         assert_eq!(settings.quotas.of(Resource::PayloadBytes), Some(1_000));
         assert_eq!(settings.encode().as_deref(), Some(text));
         assert!(key_of("shop").starts_with(KEPT_RECORDS));

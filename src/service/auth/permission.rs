@@ -204,13 +204,13 @@ mod tests {
     }
 
     fn rights(texts: &[&str]) -> Vec<Permission> {
-        texts.iter().map(|text| text.parse().expect("a right")).collect()
+        texts.iter().map(|text| text.parse().expect("the right parses")).collect()
     }
 
     #[test]
     fn permission_round_trips_through_text() {
         for text in ["acquire:team-a/", "inspect", "force:a:b", "admin", "backup"] {
-            assert_eq!(text.parse::<Permission>().expect("a right").to_string(), text);
+            assert_eq!(text.parse::<Permission>().expect("the right parses").to_string(), text);
         }
         for bad in ["", "own", "Acquire:a", "admin:a", "backup:a", "acquire:\n", " acquire"] {
             assert!(bad.parse::<Permission>().is_err(), "{bad:?}");

@@ -603,13 +603,13 @@ mod tests {
         use RenewalStatus::{Outdated, Superseded, Valid};
 
         let held = |token, version, remaining_ms| KeyView::Held {
-            payload: Payload::new(b"value").expect("a payload"),
+            payload: Payload::new(b"value").expect("the payload is valid"),
             token: Token(token),
-            owner: Owner::new("me").expect("an owner"),
+            owner: Owner::new("me").expect("the owner is valid"),
             version,
             remaining_ms,
         };
-        let ttl = NewTtl::Ms(PayloadTtl::new(30_000).expect("a TTL"));
+        let ttl = NewTtl::Ms(PayloadTtl::new(30_000).expect("the TTL is valid"));
         let change = Mutation::Write { payload: None, ttl };
         let read = held(7, 1, Some(60_000));
         for (now, elapsed_ms, status) in [

@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     fn names(names: &[&str]) -> Vec<LockName> {
-        names.iter().map(|name| LockName::new(name).expect("a name")).collect()
+        names.iter().map(|name| LockName::new(name).expect("the name is valid")).collect()
     }
 
     #[tokio::test(start_paused = true)]

@@ -254,12 +254,12 @@ mod tests {
     use super::*;
 
     fn at(text: &str) -> u64 {
-        moment_ms("from", text).expect("a moment")
+        moment_ms("from", text).expect("the time parses")
     }
 
     #[track_caller]
     fn first(every: &str, zone: &str, now: &str, from: &str, until: &str) {
-        let windows = Recurrence::parse(every, zone).expect("a recurrence").after(at(now));
+        let windows = Recurrence::parse(every, zone).expect("the recurrence parses").after(at(now));
         assert_eq!(windows[0], Window { from_ms: at(from), until_ms: at(until) }, "{every} {zone}");
     }
 
@@ -339,7 +339,7 @@ mod tests {
     #[test]
     fn window_merged_by_dst_transition_has_stable_start() {
         let nearly_always = Recurrence::parse("mon-sun 00:00 to sat 23:30", "America/Scoresbysund");
-        let nearly_always = nearly_always.expect("a recurrence");
+        let nearly_always = nearly_always.expect("the recurrence parses");
         let day_ms = 24 * 60 * 60 * 1000;
         let mut last: Option<Window> = None;
         for day in 0..60 {
@@ -376,9 +376,11 @@ mod tests {
         }
         assert!(
             Recurrence::parse("daily 1:00 to 2:00", "Berlin")
-                .expect_err("a city")
+                .expect_err("a city is no zone")
                 .contains("Europe/Berlin")
         );
-        assert!(moment_ms("until", "tomorrow").expect_err("no moment").starts_with("`until`"));
+        assert!(
+            moment_ms("until", "tomorrow").expect_err("a word is no time").starts_with("`until`")
+        );
     }
 }

@@ -398,8 +398,8 @@ mod tests {
         let when = Schedule::Weekly { every: every.to_owned(), zone: zone.to_owned() };
         ScheduledFreeze {
             id: "a".to_owned(),
-            covers: LockName::new("prod/").expect("a name"),
-            owner: Owner::new("anna").expect("an owner"),
+            covers: LockName::new("prod/").expect("the name is valid"),
+            owner: Owner::new("anna").expect("the owner is valid"),
             metadata: Metadata::default(),
             except: Vec::new(),
             when,
@@ -419,8 +419,8 @@ mod tests {
         let window = stored.windows(BEGIN_MS)[0];
         assert_eq!(stored.step(BEGIN_MS, |id| id == old), Some(SchedulerStep::Begin(window)));
         assert_eq!(stored.step(BEGIN_MS, |_| false), Some(SchedulerStep::Begin(window)));
-        let text = serde_json::to_string(&stored.begun(window)).expect("JSON");
-        let begun: ScheduledFreeze = serde_json::from_str(&text).expect("a plan");
+        let text = serde_json::to_string(&stored.begun(window)).expect("the value serializes");
+        let begun: ScheduledFreeze = serde_json::from_str(&text).expect("the JSON parses");
         assert_eq!(begun.step(BEGIN_MS, |id| id == old), Some(SchedulerStep::End(old)));
         assert!(begun.lease_ids(BEGIN_MS).contains(&old), "a removal lifts it, too");
     }
@@ -524,7 +524,7 @@ mod tests {
         let window = Window { from_ms: BEGIN_MS, until_ms: BEGIN_MS + HOUR_MS };
         let now = BEGIN_MS + 10 * HOUR_MS;
         let unreadable = plan("daily 00:00 to 01:00", "Moon/Tycho");
-        assert!(unreadable.unreadable().expect("a reason").contains("Moon/Tycho"));
+        assert!(unreadable.unreadable().expect("the freeze is unreadable").contains("Moon/Tycho"));
         assert_eq!(unreadable.step(now, |_| false), Some(SchedulerStep::Begin(UNKNOWN)));
         assert!(unreadable.freeze(UNKNOWN, now).is_some());
         assert_eq!(unreadable.status(now, |_| false), ScheduleStatus::Missing);

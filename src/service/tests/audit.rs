@@ -57,33 +57,38 @@ async fn first_of(service: &Service) -> (String, String) {
             true,
         )
         .await;
-    let (id, key) = created.expect("an answer").expect("made");
-    (id, key.expect("a key").to_text())
+    let (id, key) = created.expect("the request is answered").expect("the token is created");
+    (id, key.expect("the token has a key").to_text())
 }
 
 fn known(service: &Service, token_text: &str) -> Caller {
-    service.identify(PresentedCredential::Token(token_text), format_args!("a test")).expect("known")
+    service
+        .identify(PresentedCredential::Token(token_text), format_args!("a test"))
+        .expect("the caller is known")
 }
 
 #[tokio::test(start_paused = true)]
 async fn audit_reports_writes_with_identity_but_not_renewals() {
     let (_solo, service) = leader();
     let lines_seen = record_audit(&service);
-    service.call(take_any(1), REQUEST_DEADLINE).await.expect("open to anybody");
+    service.call(take_any(1), REQUEST_DEADLINE).await.expect("the call needs no token");
     assert_eq!(taken(&lines_seen), [] as [&str; 0], "nobody is asked who they are");
-    service.call(RpcRequest::Propose(release(1)), REQUEST_DEADLINE).await.expect("released");
+    service
+        .call(RpcRequest::Propose(release(1)), REQUEST_DEADLINE)
+        .await
+        .expect("the lock is released");
 
     let (id, key) = first_of(&service).await;
     assert_eq!(taken(&lines_seen), [format!("anonymous create-token {id} [] answered")]);
     let root = known(&service, &key);
     let call = async |call| service.call_as(&RequestContext::new(root.clone()), call).await;
-    call(take_any(2)).await.expect("granted");
+    call(take_any(2)).await.expect("the lock is granted");
     call(RpcRequest::Propose(Operation::Renew { lease_id: LeaseId(2) }.into()))
         .await
-        .expect("renewed");
-    call(RpcRequest::Read(Query::Lease(LeaseId(2)))).await.expect("read");
-    call(take_any(3)).await.expect("told");
-    call(RpcRequest::Propose(release(2))).await.expect("released");
+        .expect("the lease is renewed");
+    call(RpcRequest::Read(Query::Lease(LeaseId(2)))).await.expect("the lease is read");
+    call(take_any(3)).await.expect("the request is answered");
+    call(RpcRequest::Propose(release(2))).await.expect("the lock is released");
     let secret = service.revoke_credential(&RequestContext::new(root.clone()), &key).await;
     assert_eq!(secret, Ok(Ok(false)), "the word itself is no id");
     let by = format!("root/{id}");
@@ -103,13 +108,13 @@ async fn audit_reports_denied_and_abandoned_requests() {
     let (_solo, service) = leader();
     let (root_id, key) = first_of(&service).await;
     let root = known(&service, &key);
-    let narrow = vec!["acquire:ci/".parse().expect("a right")];
+    let narrow = vec!["acquire:ci/".parse().expect("the right parses")];
     let (id, key) = service
         .create_credential(&RequestContext::new(root.clone()), new_credential("ci", narrow), false)
         .await
-        .expect("an answer")
-        .expect("made");
-    let ci = known(&service, &key.expect("a key").to_text());
+        .expect("the request is answered")
+        .expect("the token is created");
+    let ci = known(&service, &key.expect("the token has a key").to_text());
     let lines_seen = record_audit(&service);
     let denied = |asked: &str, why: &str| {
         let lines = taken(&lines_seen);
@@ -117,31 +122,50 @@ async fn audit_reports_denied_and_abandoned_requests() {
         let fits = lines.len() == 1 && lines[0].starts_with(&begins) && lines[0].contains(why);
         assert!(fits, "{asked}: {lines:?}");
     };
-    service.call_as(&RequestContext::new(ci.clone()), take_any(1)).await.expect_err("no right");
+    service
+        .call_as(&RequestContext::new(ci.clone()), take_any(1))
+        .await
+        .expect_err("the permission is missing");
     denied("acquire", "needs `acquire` on `deploy`");
     let read = || crate::rpc::typed::lock(name(), 1);
-    service.send(&RequestContext::new(ci.clone()), read()).await.expect_err("no right");
+    service
+        .send(&RequestContext::new(ci.clone()), read())
+        .await
+        .expect_err("the permission is missing");
     denied("read", "needs `inspect`");
-    service.read_stale(&ci, read()).await.expect_err("no right");
+    service.read_stale(&ci, read()).await.expect_err("the permission is missing");
     denied("read", "needs `inspect`");
-    service.permit(&ci, Action::Force, Scope::Name("deploy")).expect_err("no right");
+    service
+        .permit(&ci, Action::Force, Scope::Name("deploy"))
+        .expect_err("the permission is missing");
     denied("force", "needs `force`");
     let verbs = [Action::Inspect, Action::Admin];
-    service.permit_one_of(&ci, &verbs, format_args!("GET /v1/x")).expect_err("no right");
+    service
+        .permit_one_of(&ci, &verbs, format_args!("GET /v1/x"))
+        .expect_err("the permission is missing");
     denied("GET /v1/x", "needs `inspect`");
     let shown =
         PresentedCredential::Token("oarkey1-0000000000000000-00000000000000000000000000000000");
-    service.identify(shown, format_args!("GET /v1/x")).expect_err("unknown");
+    service.identify(shown, format_args!("GET /v1/x")).expect_err("the token is unknown");
     assert!(taken(&lines_seen)[0].starts_with("an unknown token GET /v1/x [] "));
     let nobody = Caller::default();
-    service.call_as(&RequestContext::new(nobody.clone()), take_any(1)).await.expect_err("nobody");
+    service
+        .call_as(&RequestContext::new(nobody.clone()), take_any(1))
+        .await
+        .expect_err("an anonymous call is rejected");
     assert!(taken(&lines_seen)[0].starts_with("anonymous acquire [deploy] "));
 
-    service.call_as(&RequestContext::new(root.clone()), take_any(2)).await.expect("granted");
+    service
+        .call_as(&RequestContext::new(root.clone()), take_any(2))
+        .await
+        .expect("the lock is granted");
     let waits = acquire(4, 60_000, None);
     let request = RequestContext::new(root.clone());
     let waiting = service.call_as(&request, waits);
-    assert!(tokio::time::timeout(Duration::from_secs(1), waiting).await.is_err(), "it waits");
+    assert!(
+        tokio::time::timeout(Duration::from_secs(1), waiting).await.is_err(),
+        "the request waits"
+    );
     let reported = taken(&lines_seen);
     assert_eq!(reported.last(), Some(&format!("root/{root_id} acquire [deploy] unheard")));
 }
@@ -153,19 +177,24 @@ async fn retry_loop_exceeds_audit_budget_but_changes_keep_their_lines() {
     let root = known(&service, &key);
     let budgets = Arc::new(Mutex::new(Vec::new()));
     let reported = Arc::clone(&budgets);
-    service.on_call(Box::new(move |called| reported.lock().expect("a lock").push(called.budget)));
+    service.on_call(Box::new(move |called| {
+        reported.lock().expect("no thread panicked").push(called.budget)
+    }));
     let request = RequestContext::new(root.clone());
     for id in 1..=51 {
-        service.call_as(&request, take_any(id)).await.expect("granted once, then rejected");
+        service.call_as(&request, take_any(id)).await.expect("the first request is granted");
     }
-    service.call_as(&request, RpcRequest::Propose(release(1))).await.expect("released");
+    service.call_as(&request, RpcRequest::Propose(release(1))).await.expect("the lock is released");
     let expected = [
         [AuditBudget::Within; 11].as_slice(),
         &[AuditBudget::Exceeded; 40],
         &[AuditBudget::Within],
     ];
-    assert_eq!(*budgets.lock().expect("a lock"), expected.concat());
-    assert_eq!(root.account().expect("an account").rejections(Resource::AuditLines).1, 40);
+    assert_eq!(*budgets.lock().expect("no thread panicked"), expected.concat());
+    assert_eq!(
+        root.account().expect("the caller has an account").rejections(Resource::AuditLines).1,
+        40
+    );
 }
 
 /// Builds an acquire of the default lock that does not wait.

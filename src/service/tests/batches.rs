@@ -10,12 +10,12 @@ use crate::rpc::batch::split_response;
 #[tokio::test(start_paused = true)]
 async fn idempotent_batch_is_retried_after_lost_response() {
     let pair = follower_of(&[ForwardFailure::BrokenAfter]);
-    let RpcRequest::Propose(first) = acquire(101, 0, Some(5)) else { panic!("a command") };
+    let RpcRequest::Propose(first) = acquire(101, 0, Some(5)) else { panic!("expected a command") };
     let request = RpcRequest::ProposeAll(vec![
         first,
         Command::from(Operation::Renew { lease_id: LeaseId(101) }),
     ]);
-    let response = pair.local.call(request, REQUEST_DEADLINE).await.expect("outcomes");
+    let response = pair.local.call(request, REQUEST_DEADLINE).await.expect("the call succeeds");
     let ResponseBody::Outcomes(all) = response.body else { panic!("{response:?}") };
     assert!(matches!(&all[0], Ok(Outcome::Granted(grant)) if grant.lease_id == LeaseId(101)));
 }

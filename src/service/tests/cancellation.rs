@@ -19,12 +19,12 @@ impl Observer for UnreadGrants {
 }
 
 fn put(value: &str) -> Mutation {
-    let (owner, payload) = (Owner::new("me").expect("an owner"), payload(value));
+    let (owner, payload) = (Owner::new("me").expect("the owner is valid"), payload(value));
     Mutation::Put(Put { lease_id: LeaseId(7), owner, payload, ttl: NewTtl::Never })
 }
 
 fn payload(value: &str) -> Payload {
-    Payload::new(value.as_bytes()).expect("a payload")
+    Payload::new(value.as_bytes()).expect("the payload is valid")
 }
 
 fn step(precondition: Precondition, mutation: Mutation) -> RpcRequest {
@@ -77,18 +77,18 @@ async fn cancelled_release_is_sent_unless_it_could_hit_later_holder() {
     granted(&service, acquire(101, 0, None)).await;
     cancel_during_election(&node, &service, RpcRequest::Propose(release(101)))
         .await
-        .expect("released");
+        .expect("the lock is released");
     assert!(!is_held(&node));
-    submit(&service, step(Precondition::Free, put("a"))).await.expect("an outcome");
+    submit(&service, step(Precondition::Free, put("a"))).await.expect("the command has an outcome");
     let result = cancel_during_election(&node, &service, delete(Precondition::Anything)).await;
     assert_eq!(result, Err(ServiceError::NoLeader));
     cancel_during_election(&node, &service, delete(Precondition::Is(payload("b"))))
         .await
-        .expect("an outcome");
-    assert!(is_held(&node), "it belongs to another client now");
+        .expect("the command has an outcome");
+    assert!(is_held(&node), "another client holds the lock now");
     cancel_during_election(&node, &service, delete(Precondition::Is(payload("a"))))
         .await
-        .expect("an outcome");
+        .expect("the command has an outcome");
     assert!(!is_held(&node));
 }
 

@@ -17,9 +17,9 @@ fn taken(id: u128, lock: &LockName, mode: Mode) -> Command {
 async fn force_release_of_all_ends_every_existing_grant() {
     let (node, service) = leader();
     for id in 0..700 {
-        node.apply(taken(id, &name(), Mode::Shared)).expect("it is applied");
+        node.apply(taken(id, &name(), Mode::Shared)).expect("the entry is applied");
     }
-    let reason = Reason::new("stuck").expect("a reason");
+    let reason = Reason::new("stuck").expect("the reason is valid");
     let force = |target, lock_delay| {
         Command::from(Operation::ForceRelease {
             name: name(),
@@ -44,54 +44,56 @@ async fn force_release_of_all_ends_every_existing_grant() {
 #[tokio::test(start_paused = true)]
 async fn scan_of_all_locks_yields_between_chunks() {
     let (node, service) = leader();
-    let own = |id: u128| LockName::new(&format!("own/{id}")).expect("a name");
+    let own = |id: u128| LockName::new(&format!("own/{id}")).expect("the name is valid");
     for id in 0..40_000 {
-        node.apply(taken(id, &own(id), Mode::Exclusive)).expect("it is applied");
+        node.apply(taken(id, &own(id), Mode::Exclusive)).expect("the entry is applied");
     }
     // Moves the first grant into the history.
-    node.apply(release(0)).expect("it is applied");
+    node.apply(release(0)).expect("the entry is applied");
     let started = Instant::now();
     let submit = async |query| {
-        let response =
-            service.call(RpcRequest::Read(query), REQUEST_DEADLINE).await.expect("an answer");
+        let response = service
+            .call(RpcRequest::Read(query), REQUEST_DEADLINE)
+            .await
+            .expect("the request is answered");
         response.body
     };
     let ResponseBody::Grant(Some(grant)) = submit(Query::Token(Token(39_000))).await else {
-        panic!("it is held")
+        panic!("the held token is not found")
     };
     assert_eq!(grant.name, own(38_999));
-    assert!(started.elapsed() >= Duration::from_millis(2), "it took the state for all that time");
+    assert!(started.elapsed() >= Duration::from_millis(2), "the query pauses between chunks");
     let ResponseBody::Grant(Some(grant)) = submit(Query::Token(Token(1))).await else {
-        panic!("it is remembered")
+        panic!("the past token is not found")
     };
     assert_eq!((grant.name, grant.end.is_some()), (own(0), true));
 
     let started = Instant::now();
     let page = Query::Locks { prefix: "own/".to_owned(), after: None, limit: 1_000 };
-    let ResponseBody::Locks(page) = submit(page).await else { panic!("a page") };
+    let ResponseBody::Locks(page) = submit(page).await else { panic!("expected a page") };
     assert_eq!(
         (page.locks.len(), page.next.as_ref()),
-        (1_000, page.locks.last().map(|it| &it.name))
+        (1_000, page.locks.last().map(|lock| &lock.name))
     );
-    assert!(started.elapsed() >= Duration::from_millis(2), "it took the state for all that time");
+    assert!(started.elapsed() >= Duration::from_millis(2), "the query pauses between chunks");
 }
 
 #[tokio::test(start_paused = true)]
 async fn recent_grants_are_bounded_and_read_in_chunks() {
     let (node, service) = leader();
-    let own = |id: u128| LockName::new(&format!("own/{}", id % 3)).expect("a name");
+    let own = |id: u128| LockName::new(&format!("own/{}", id % 3)).expect("the name is valid");
     for id in 0..10_300 {
-        node.apply(taken(id, &own(id), Mode::Exclusive)).expect("it is applied");
-        node.apply(release(id)).expect("it is applied");
+        node.apply(taken(id, &own(id), Mode::Exclusive)).expect("the entry is applied");
+        node.apply(release(id)).expect("the entry is applied");
     }
     let submit = async |asked: HistoryScope, after| {
         let found = service.recent_grants(&Caller::default(), asked, after).await;
-        found.expect("an answer").0
+        found.expect("the request is answered").0
     };
     let all = || HistoryScope::Prefix("own/".to_owned());
     let started = Instant::now();
     let found = submit(all(), 0).await;
-    assert!(started.elapsed() >= Duration::from_millis(2), "it took the state for all that time");
+    assert!(started.elapsed() >= Duration::from_millis(2), "the query pauses between chunks");
     assert_eq!((found.grants.len(), found.has_more), (10_000, true));
     assert_eq!(found.grants.first().map(|grant| grant.token), Some(Token(10_300)));
     let since = submit(all(), found.next).await;

@@ -8,7 +8,7 @@ const GRACE_MS: u64 = 20_000;
 
 fn waiter(lease_id: u128) -> RpcRequest {
     let mut acquire = acquire_in(acquire(lease_id, 60_000, Some(7)));
-    acquire.grace = Grace::new(GRACE_MS).expect("a grace");
+    acquire.grace = Grace::new(GRACE_MS).expect("the grace is valid");
     RpcRequest::Propose(acquire.into())
 }
 
@@ -68,8 +68,8 @@ async fn closed_connection_is_neither_sent_nor_proposed_below_its_feature_level(
     assert_eq!(pair.follower.sent().len(), 2);
 
     let report = RpcRequest::ClientClosed(LeaseId(102));
-    pair.leader.call_of_peer(None, report).await.expect("a response");
+    pair.leader.call_of_peer(None, report).await.expect("the request is answered");
     assert!(outlasts_short_grace(&pair.leader_node, request).await);
     sleep(Duration::from_millis(GRACE_MS)).await;
-    assert_eq!(queue_length(&pair.leader_node), 0, "it was detached");
+    assert_eq!(queue_length(&pair.leader_node), 0, "the waiter was detached");
 }

@@ -11,11 +11,11 @@ use crate::request::Cancellation;
 const STALL: [ForwardFailure; 2] = [ForwardFailure::Arrives, ForwardFailure::Stalls];
 
 fn payload(value: &str) -> Payload {
-    Payload::new(value.as_bytes()).expect("a payload")
+    Payload::new(value.as_bytes()).expect("the payload is valid")
 }
 
 fn put(id: u128, value: &str) -> Mutation {
-    let owner = Owner::new("me").expect("an owner");
+    let owner = Owner::new("me").expect("the owner is valid");
     Mutation::Put(Put { lease_id: LeaseId(id), owner, payload: payload(value), ttl: NewTtl::Never })
 }
 
@@ -24,12 +24,12 @@ fn write(precondition: Precondition, mutation: Mutation) -> Command {
 }
 
 fn expire() -> Command {
-    let ttl = NewTtl::Ms(PayloadTtl::new(1).expect("a TTL"));
+    let ttl = NewTtl::Ms(PayloadTtl::new(1).expect("the TTL is valid"));
     write(Precondition::Held, Mutation::Write { payload: None, ttl })
 }
 
 fn force_all() -> Command {
-    let reason = Reason::new("stuck").expect("a reason");
+    let reason = Reason::new("stuck").expect("the reason is valid");
     Operation::ForceRelease { name: name(), target: ForceTarget::All, reason, lock_delay: None }
         .into()
 }
@@ -37,7 +37,7 @@ fn force_all() -> Command {
 fn shared_on(name: LockName, id: u128) -> Command {
     let claim =
         Claim { lease_id: LeaseId(id), name, mode: Mode::Shared, lock_delay: LockDelay::NONE };
-    let owner = Owner::new("me").expect("an owner");
+    let owner = Owner::new("me").expect("the owner is valid");
     Acquire::new(Claims::One(claim), owner, LeaseLifetime::Forever).into()
 }
 
@@ -60,7 +60,7 @@ impl FollowerAndLeader {
     /// Applies a command on both nodes, as replication would.
     fn apply_on_both(&self, command: &Command) {
         for node in [&self.leader_node, &self.follower.local] {
-            node.apply(command.clone()).expect("an outcome");
+            node.apply(command.clone()).expect("the command has an outcome");
         }
     }
 

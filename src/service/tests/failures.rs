@@ -13,7 +13,7 @@ fn keep(lease_id: u128) -> Command {
     Command::from(ReportFailure {
         lease_ids: vec![LeaseId(lease_id)],
         failure: Failure::Failed,
-        reason: Reason::new("exit code 3").expect("a reason"),
+        reason: Reason::new("exit code 3").expect("the reason is valid"),
         retains: true,
     })
 }
@@ -26,7 +26,11 @@ fn release_retained(identity: Option<AccountId>) -> RpcRequest {
 async fn follower_retries_failure_report_and_its_release_after_lost_response() {
     let pair = follower_of(&[]);
     let lose_response = || {
-        pair.follower.failures.lock().expect("no panic").push_back(ForwardFailure::BrokenAfter);
+        pair.follower
+            .failures
+            .lock()
+            .expect("no thread panicked")
+            .push_back(ForwardFailure::BrokenAfter);
     };
     granted(&pair.local, acquire(101, 0, None)).await;
 
@@ -46,8 +50,8 @@ async fn leader_rejects_release_of_retained_lease_for_another_identity() {
     let (node, service) = leader();
     let (_, id, _) = enable_auth(&service, &["acquire"]).await;
     let by = |request| service.call_of_peer(Some(id.clone()), request);
-    by(acquire(101, 0, None)).await.expect("a grant");
-    by(RpcRequest::Propose(keep(101))).await.expect("a report");
+    by(acquire(101, 0, None)).await.expect("the lock is granted");
+    by(RpcRequest::Propose(keep(101))).await.expect("the failure is reported");
 
     for other in [None, Some(AccountId(1))] {
         let rejected = by(release_retained(other)).await;
@@ -55,7 +59,7 @@ async fn leader_rejects_release_of_retained_lease_for_another_identity() {
     }
     assert!(is_held(&node));
 
-    by(release_retained(service.leader.account_of(Some(&id)))).await.expect("a release");
+    by(release_retained(service.leader.account_of(Some(&id)))).await.expect("the release succeeds");
     assert!(!is_held(&node));
 }
 
@@ -63,7 +67,7 @@ async fn leader_rejects_release_of_retained_lease_for_another_identity() {
 async fn release_of_retained_lease_is_not_sent_after_cancellation() {
     let (node, service) = leader();
     granted(&service, acquire(101, 0, None)).await;
-    node.apply(keep(101)).expect("a report");
+    node.apply(keep(101)).expect("the failure is reported");
 
     let result = cancel_during_election(&node, &service, release_retained(None)).await;
     assert_eq!(result, Err(ServiceError::NoLeader));

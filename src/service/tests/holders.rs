@@ -16,7 +16,7 @@ pub(super) const KEPT: LeaseKind =
     LeaseKind::Kept { ttl: NewHolderTtl::Never, is_background: false };
 
 fn holder() -> HolderId {
-    Caller::default().holder(HolderName::new("run 17").expect("a name"))
+    Caller::default().holder(HolderName::new("run 17").expect("the name is valid"))
 }
 
 /// Builds an acquire for the holder, without a request id.
@@ -27,10 +27,10 @@ pub(super) fn acquire_as(lease_id: u128, kind: LeaseKind) -> RpcRequest {
         mode: Mode::Exclusive,
         lock_delay: LockDelay::NONE,
     };
-    let ttl = LeaseLifetime::Ttl(Ttl::new(60_000).expect("a TTL"));
+    let ttl = LeaseLifetime::Ttl(Ttl::new(60_000).expect("the TTL is valid"));
     let request = Acquire {
         claims: Claims::List(vec![claim]),
-        owner: Owner::new("me").expect("an owner"),
+        owner: Owner::new("me").expect("the owner is valid"),
         lifetime: if kind == LeaseKind::Inside { ttl } else { LeaseLifetime::Forever },
         wait: Wait::NONE,
         grace: Grace::NONE,
@@ -53,7 +53,7 @@ fn release_all() -> RpcRequest {
 }
 
 fn lease_count(node: &SingleNode) -> usize {
-    node.with_machine(|machine| machine.named_holder(&holder())).map_or(0, |it| it.leases.len())
+    node.with_machine(|machine| machine.named_holder(&holder())).map_or(0, |view| view.leases.len())
 }
 
 #[tokio::test(start_paused = true)]
@@ -61,8 +61,10 @@ async fn persistent_acquire_is_retried_and_granted_once() {
     let pair = follower_of(&[ForwardFailure::BrokenAfter]);
     let follower = Arc::clone(&pair.follower);
     let local = Service::new(follower, Arc::new(NoopObserver), counting_ids(), Options::default());
-    let response =
-        local.call_as(&RequestContext::default(), acquire_as(101, KEPT)).await.expect("a reply");
+    let response = local
+        .call_as(&RequestContext::default(), acquire_as(101, KEPT))
+        .await
+        .expect("the request is answered");
     assert!(matches!(response.body, ResponseBody::Outcome(Outcome::Granted(_))), "{response:?}");
     assert_eq!(lease_count(&pair.leader_node), 1);
 }
@@ -95,7 +97,8 @@ async fn release_by_name_with_request_id_is_retried_after_lost_response() {
     let follower = Arc::clone(&pair.follower);
     let local = Service::new(follower, Arc::new(NoopObserver), counting_ids(), Options::default());
     let request = release_by_name(Some(RequestId(7)));
-    let response = local.call_as(&RequestContext::default(), request).await.expect("a reply");
+    let response =
+        local.call_as(&RequestContext::default(), request).await.expect("the request is answered");
     let ResponseBody::Outcome(Outcome::HolderReleased { ended, .. }) = response.body else {
         panic!("{response:?}")
     };
@@ -115,7 +118,10 @@ async fn release_by_name_without_request_id_is_not_retried() {
 #[tokio::test(start_paused = true)]
 async fn release_by_name_is_not_sent_after_cancellation() {
     let (node, service) = leader();
-    service.call_as(&RequestContext::default(), acquire_as(101, KEPT)).await.expect("a grant");
+    service
+        .call_as(&RequestContext::default(), acquire_as(101, KEPT))
+        .await
+        .expect("the lock is granted");
     assert_eq!(
         cancel_during_election(&node, &service, release_all()).await,
         Err(ServiceError::NoLeader)
@@ -142,17 +148,21 @@ async fn narrow_credential_cannot_end_other_locks_of_its_holder_in_batch() {
     let (admin, broad, _) = enable_auth(&service, &["acquire"]).await;
     let narrow = new_credential(&["acquire:other/"], None);
     let created = service.create_credential(&RequestContext::new(admin), narrow, false).await;
-    let (narrow, _) = created.expect("a response").expect("a credential");
-    service.call_of_peer(Some(broad.clone()), acquire_as(101, KEPT)).await.expect("a grant");
+    let (narrow, _) = created.expect("the request is answered").expect("the token is created");
+    service
+        .call_of_peer(Some(broad.clone()), acquire_as(101, KEPT))
+        .await
+        .expect("the lock is granted");
 
     let RpcRequest::Propose(release_holder) = release_all() else { unreachable!() };
     let batch = RpcRequest::ProposeAll(vec![release_holder, release(7)]);
-    let response = service.call_of_peer(Some(narrow), batch.clone()).await.expect("a response");
+    let response =
+        service.call_of_peer(Some(narrow), batch.clone()).await.expect("the request is answered");
     let ResponseBody::Outcomes(results) = response.body else { panic!("{response:?}") };
     assert!(matches!(results[..], [Err(ServiceError::Forbidden(_)), Ok(_)]), "{results:?}");
     assert_eq!(lease_count(&node), 1);
 
-    service.call_of_peer(Some(broad), batch).await.expect("a response");
+    service.call_of_peer(Some(broad), batch).await.expect("the request is answered");
     assert_eq!(lease_count(&node), 0);
 }
 
@@ -162,7 +172,7 @@ async fn batched_command_is_rejected_below_its_feature_level() {
     replicator.level.store(LEVEL_OF_OPTIONS, Ordering::Relaxed);
     let RpcRequest::Propose(acquire) = acquire_as(101, KEPT) else { unreachable!() };
     let batch = RpcRequest::ProposeAll(vec![acquire, release(7)]);
-    let response = service.call(batch, REQUEST_DEADLINE).await.expect("a response");
+    let response = service.call(batch, REQUEST_DEADLINE).await.expect("the request is answered");
     let ResponseBody::Outcomes(results) = response.body else { panic!("{response:?}") };
     assert!(matches!(results[..], [Err(ServiceError::NotUpgraded), Ok(_)]), "{results:?}");
 }
@@ -175,12 +185,12 @@ async fn transaction_of_holder_waits_for_parked_latches() {
     };
     let latched =
         RpcRequest::LatchedTxn { latch_id: None, command: txn(Precondition::Held).into() };
-    let response = service.call(latched, REQUEST_DEADLINE).await.expect("a response");
+    let response = service.call(latched, REQUEST_DEADLINE).await.expect("the request is answered");
     assert!(matches!(response.body, ResponseBody::Conflict { .. }), "{response:?}");
 
     let bound = Txn { holder: Some(Box::new(holder())), ..txn(Precondition::Anything) };
     let proposal = start(&service, RpcRequest::Propose(bound.into()));
     settle().await;
     assert!(!proposal.is_finished(), "the latch is parked for the first client");
-    proposal.await.expect("no panic").expect("an outcome after the latch has timed out");
+    proposal.await.expect("the task succeeds").expect("an outcome after the latch has timed out");
 }

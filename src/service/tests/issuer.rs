@@ -31,12 +31,13 @@ enum TestKeyPair {
 
 impl TestKey {
     pub(crate) fn rsa(kid: &str) -> Self {
-        let pair = RsaKeyPair::generate(KeySize::Rsa2048).expect("a key");
+        let pair = RsaKeyPair::generate(KeySize::Rsa2048).expect("a key is generated");
         Self { kid: kid.to_owned(), pair: TestKeyPair::Rsa(pair) }
     }
 
     pub(crate) fn ec(kid: &str) -> Self {
-        let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).expect("a key");
+        let pair =
+            EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).expect("a key is generated");
         Self { kid: kid.to_owned(), pair: TestKeyPair::Ec(pair) }
     }
 
@@ -73,12 +74,14 @@ impl TestKey {
             TestKeyPair::Rsa(pair) => {
                 let mut bytes = vec![0; pair.public_modulus_len()];
                 pair.sign(&RSA_PKCS1_SHA256, &random, message.as_bytes(), &mut bytes)
-                    .expect("signed");
+                    .expect("the signing succeeds");
                 bytes
             }
-            TestKeyPair::Ec(pair) => {
-                pair.sign(&random, message.as_bytes()).expect("signed").as_ref().to_vec()
-            }
+            TestKeyPair::Ec(pair) => pair
+                .sign(&random, message.as_bytes())
+                .expect("the signing succeeds")
+                .as_ref()
+                .to_vec(),
         };
         format!("{message}.{}", URL_SAFE_NO_PAD.encode(signature))
     }
@@ -93,7 +96,7 @@ pub(crate) fn key_set(keys: &[&TestKey]) -> String {
 }
 
 pub(crate) fn public_keys(keys: &[&TestKey]) -> BTreeSet<PublicKey> {
-    parse_key_set(key_set(keys).as_bytes()).expect("valid keys")
+    parse_key_set(key_set(keys).as_bytes()).expect("the key set is valid")
 }
 
 /// Returns claims like those of GitHub Actions, which expire at this Unix time.

@@ -14,18 +14,18 @@ const SLOW_RUN: Duration = Duration::from_millis(300);
 const RENEWED_TTL_MS: u64 = 60_000;
 
 fn key(name: &str) -> LockName {
-    LockName::new(name).expect("a name")
+    LockName::new(name).expect("the name is valid")
 }
 
 fn ttl(ms: u64) -> NewTtl {
-    NewTtl::Ms(PayloadTtl::new(ms).expect("a TTL"))
+    NewTtl::Ms(PayloadTtl::new(ms).expect("the TTL is valid"))
 }
 
 /// Gives a key a new value, and with it a new fencing token.
 async fn replace(service: &Service, name: &LockName, ttl_ms: u64) {
     let lease_id = service.mint_lease_id();
-    let payload = Payload::new(lease_id.to_string().as_bytes()).expect("a payload");
-    let owner = Owner::new("rival").expect("an owner");
+    let payload = Payload::new(lease_id.to_string().as_bytes()).expect("the payload is valid");
+    let owner = Owner::new("rival").expect("the owner is valid");
     let put = Mutation::Put(Put { lease_id, owner, payload, ttl: ttl(ttl_ms) });
     let write = |_| {
         let by_name = [(name.clone(), put.clone())].into();
@@ -33,7 +33,7 @@ async fn replace(service: &Service, name: &LockName, ttl_ms: u64) {
     };
     let request = RequestContext::default();
     let committed = service.compute(&request, [name.clone()].into(), write).await;
-    committed.expect("a response").expect("a commit");
+    committed.expect("the request is answered").expect("the entry commits");
 }
 
 /// Creates the key `hot`, and replaces it every few milliseconds until the test ends.
@@ -68,7 +68,7 @@ async fn renew_slowly(service: &Service) -> usize {
     let absent = (0..STEPS_PER_TRANSACT_MAX_AT_LEVEL_5).map(|at| key(&format!("absent-{at}")));
     let names = absent.chain([key("hot"), key("quiet")]).collect();
     let committed = service.compute(&request, names, run).await;
-    committed.expect("no starvation").expect("a commit").value
+    committed.expect("the entry commits").expect("the entry commits").value
 }
 
 #[tokio::test(start_paused = true)]
@@ -87,7 +87,7 @@ async fn closure_keeps_its_latches_when_conflict_reveals_further_key() {
 
     let request = RequestContext::default();
     let committed = service.compute(&request, [key("hot")].into(), run).await;
-    assert_eq!(committed.expect("no starvation").expect("a commit").value, 2);
+    assert_eq!(committed.expect("the entry commits").expect("the entry commits").value, 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -106,7 +106,10 @@ async fn slow_closure_commits_atomically_although_its_key_is_contended() {
 
         let request = RequestContext::default();
         let committed = service.compute(&request, [key("hot")].into(), run).await;
-        assert!(committed.expect("no starvation").expect("a commit").value, "{is_renewal}");
+        assert!(
+            committed.expect("the entry commits").expect("the entry commits").value,
+            "{is_renewal}"
+        );
     }
 }
 
@@ -118,7 +121,7 @@ async fn large_renewal_commits_although_one_key_is_replaced_during_every_run() {
 
     assert_eq!(renew_slowly(&service).await, 2);
     let remaining_ms = |name| match service.local_key(&key(name)) {
-        KeyView::Held { remaining_ms, .. } => remaining_ms.expect("a TTL"),
+        KeyView::Held { remaining_ms, .. } => remaining_ms.expect("the key has a TTL"),
         view => panic!("{name} is {view:?}"),
     };
     assert!(remaining_ms("quiet") > 30_000);

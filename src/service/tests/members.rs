@@ -7,19 +7,19 @@ use super::*;
 use crate::rpc::messages::{JoinRequest, MembershipRequest, MembershipResponse};
 
 async fn put(service: &Service, under: &str) {
-    let key = RecordKey::new(under).expect("a key");
-    let value = Some(RecordValue::new(b"1").expect("a value"));
+    let key = RecordKey::new(under).expect("the key is valid");
+    let value = Some(RecordValue::new(b"1").expect("the value is valid"));
     let command = Command::from(Operation::PutRecord {
         key,
         value,
         precondition: RecordPrecondition::Absent,
     });
-    let put = service.replicator.propose(command).await.expect("proposed");
+    let put = service.replicator.propose(command).await.expect("the proposal commits");
     assert!(matches!(put, Outcome::RecordPut(_)), "{put:?}");
 }
 
 fn is_there(service: &Service, under: &str) -> bool {
-    let key = RecordKey::new(under).expect("a key");
+    let key = RecordKey::new(under).expect("the key is valid");
     service.replicator.with_machine(|machine| machine.cluster_record(&key).is_some())
 }
 
@@ -34,7 +34,9 @@ async fn new_leader_finishes_interrupted_removal() {
             sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(Duration::from_mins(1), recorded).await.expect("in time");
+    tokio::time::timeout(Duration::from_mins(1), recorded)
+        .await
+        .expect("the member is recorded in time");
     assert!(is_there(&service, "removed/4") && !is_there(&service, "invite/4"));
     // Node 1 is still a member: its removal was rejected or has not happened yet.
     assert!(is_there(&service, "leaving/1") && !is_there(&service, "removed/1"));
@@ -47,8 +49,10 @@ async fn leaving_record_is_written_before_membership_change() {
         MembershipRequest::Replace { old: 1, new: 2 },
     ] {
         let (_solo, service) = leader();
-        let response =
-            service.call(RpcRequest::Members(request), REQUEST_DEADLINE).await.expect("answered");
+        let response = service
+            .call(RpcRequest::Members(request), REQUEST_DEADLINE)
+            .await
+            .expect("the request is answered");
         // The change is rejected, but the record stays, because another removal may be in progress.
         let rejected =
             matches!(response.body, ResponseBody::Members(MembershipResponse::Rejected(_)));
@@ -66,7 +70,8 @@ async fn unused_node_id_is_neither_removed_nor_replaced() {
             MembershipRequest::Replace { old: node_id, new: 1 },
         ] {
             let request = RpcRequest::Members(request);
-            let response = service.call(request, REQUEST_DEADLINE).await.expect("answered");
+            let response =
+                service.call(request, REQUEST_DEADLINE).await.expect("the request is answered");
             let ResponseBody::Members(response) = response.body else { panic!("{response:?}") };
             let unknown = MembershipError::NoSuchMember(node_id);
             assert_eq!(response, MembershipResponse::Rejected(unknown));
@@ -80,14 +85,16 @@ async fn unused_node_id_is_neither_removed_nor_replaced() {
 async fn join_with_unsafe_address_is_rejected_and_can_be_retried() {
     let (_solo, service) = leader();
     let submit = async |request| {
-        let response =
-            service.call(RpcRequest::Members(request), REQUEST_DEADLINE).await.expect("answered");
+        let response = service
+            .call(RpcRequest::Members(request), REQUEST_DEADLINE)
+            .await
+            .expect("the request is answered");
         let ResponseBody::Members(response) = response.body else { panic!("{response:?}") };
         response
     };
     let invite = MembershipRequest::Invite { node_id: None, ttl_ms: 60_000 };
     let MembershipResponse::Invited { token, .. } = submit(invite).await else {
-        panic!("not invited")
+        panic!("expected an invitation")
     };
     let join = |instance_id, peer: &str, api: &str| {
         let (peer_address, api_address) = (peer.to_owned(), api.to_owned());
@@ -118,6 +125,7 @@ async fn rejected_retry_of_membership_change_has_unknown_outcome() {
     let retried = pair.local.call(remove(), REQUEST_DEADLINE).await;
     assert!(matches!(retried, Err(ServiceError::Unknown(_))), "{retried:?}");
 
-    let first = pair.local.call(remove(), REQUEST_DEADLINE).await.expect("answered").body;
+    let first =
+        pair.local.call(remove(), REQUEST_DEADLINE).await.expect("the request is answered").body;
     assert!(matches!(first, ResponseBody::Members(MembershipResponse::Rejected(_))), "{first:?}");
 }

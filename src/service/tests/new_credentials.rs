@@ -33,7 +33,7 @@ impl FollowerAndLeader {
                 value: Some(value),
                 precondition: expected,
             });
-            self.follower.local.apply(put).expect("applied");
+            self.follower.local.apply(put).expect("the entry is applied");
         }
     }
 
@@ -75,7 +75,11 @@ async fn follower_waits_for_new_token_and_certificate() {
         let wanted =
             NewCredential { name: name.clone(), kind, ..new_credential(&["inspect"], None) };
         let created = pair.leader.create_credential(&admin, wanted, false).await;
-        let token = created.expect("a response").expect("created").1.map(|key| key.to_text());
+        let token = created
+            .expect("the request is answered")
+            .expect("the token is created")
+            .1
+            .map(|key| key.to_text());
         let by_name = PresentedCredential::Certificate(&name);
         let presented = token.as_deref().map_or(by_name, PresentedCredential::Token);
         assert_eq!(pair.authenticate_early(presented).await.name(), name);
@@ -105,7 +109,7 @@ async fn catch_up_abandons_hung_leader_for_its_successor() {
 #[tokio::test(start_paused = true)]
 async fn concurrent_unknown_tokens_share_one_catch_up() {
     let (pair, _, valid) = follower_with_auth().await;
-    pair.authenticate(&valid).await.expect("known");
+    pair.authenticate(&valid).await.expect("the token is known");
     assert_eq!(pair.follower.sent().len(), 0, "a known token needs no catch-up");
     let tokens: Vec<_> = (0..500).map(unknown_token).collect();
     for _ in 0..2 {
@@ -121,7 +125,7 @@ async fn sequential_unknown_tokens_cost_leader_100_requests_per_second() {
     let (pair, ..) = follower_with_auth().await;
     let started = Instant::now();
     for number in 0..=100 {
-        pair.authenticate(&unknown_token(number)).await.expect_err("unknown");
+        pair.authenticate(&unknown_token(number)).await.expect_err("the token is unknown");
     }
     assert!(started.elapsed() >= Duration::from_secs(1));
 }
@@ -133,7 +137,10 @@ async fn follower_without_leader_decides_all_but_unknown_token_ids_immediately()
     pair.local.set_break_glass(Some(spare.hash()));
     pair.follower.is_cut_off.store(true, Ordering::Relaxed);
     let started = Instant::now();
-    assert_eq!(pair.authenticate(&spare.to_text()).await.expect("valid").name(), "break-glass");
+    assert_eq!(
+        pair.authenticate(&spare.to_text()).await.expect("the token is valid").name(),
+        "break-glass"
+    );
     let wrong_secret = format!("{}{}", &valid[..valid.len() - 32], "f".repeat(32));
     for token in ["malformed", &wrong_secret] {
         let result = pair.authenticate(token).await;

@@ -24,7 +24,7 @@ pub(super) fn new_credential(rights: &[&str], ttl_ms: Option<u64>) -> NewCredent
     NewCredential {
         name: "one".to_owned(),
         kind: CredentialKind::Token,
-        rights: rights.iter().map(|text| text.parse().expect("a right")).collect(),
+        rights: rights.iter().map(|text| text.parse().expect("the right parses")).collect(),
         ttl_ms,
         quotas: Quotas::default(),
     }
@@ -35,16 +35,16 @@ pub(super) fn new_credential(rights: &[&str], ttl_ms: Option<u64>) -> NewCredent
 pub(super) async fn enable_auth(service: &Service, rights: &[&str]) -> (Caller, String, String) {
     let first = NewCredential { rights: Permission::all(), ..new_credential(&[], None) };
     let created = service.create_credential(&RequestContext::default(), first, true).await;
-    let (_, key) = created.expect("an answer").expect("made");
-    let token_text = key.expect("a key").to_text();
+    let (_, key) = created.expect("the request is answered").expect("the token is created");
+    let token_text = key.expect("the token has a key").to_text();
     let admin = service
         .identify(PresentedCredential::Token(&token_text), format_args!("a test"))
-        .expect("known");
+        .expect("the caller is known");
     let created = service
         .create_credential(&RequestContext::new(admin.clone()), new_credential(rights, None), false)
         .await;
-    let (id, key) = created.expect("an answer").expect("made");
-    (admin, id, key.expect("a key").to_text())
+    let (id, key) = created.expect("the request is answered").expect("the token is created");
+    (admin, id, key.expect("the token has a key").to_text())
 }
 
 #[tokio::test(start_paused = true)]
@@ -58,7 +58,7 @@ async fn leader_reauthorizes_forwarded_request() {
     let by = |by: &str, request: RpcRequest| pair.leader.call_of_peer(Some(by.to_owned()), request);
     assert!(by(&id, acquire(7, 0, None)).await.is_ok());
     let other = RpcRequest::Propose(
-        Operation::DeleteValue { name: LockName::new("x").expect("a name") }.into(),
+        Operation::DeleteValue { name: LockName::new("x").expect("the name is valid") }.into(),
     );
     let rejected = by(&id, other).await;
     assert!(matches!(rejected, Err(ServiceError::Forbidden(_))), "{rejected:?}");
@@ -68,7 +68,7 @@ async fn leader_reauthorizes_forwarded_request() {
     let caller = pair
         .leader
         .identify(PresentedCredential::Token(&token_text), format_args!("a test"))
-        .expect("known");
+        .expect("the caller is known");
     let revoked = pair.leader.revoke_credential(&RequestContext::new(admin.clone()), &id).await;
     assert_eq!(revoked, Ok(Ok(true)));
     let rejected = by(&id, RpcRequest::Propose(release(7))).await;
@@ -100,7 +100,7 @@ async fn forwarded_request_carries_credential_id() {
     // The follower applies the same log.
     for (key, record) in pair.leader_node.with_machine(|machine| {
         let all = machine.cluster_records("auth/");
-        all.map(|(key, it)| (key.clone(), it.value.clone())).collect::<Vec<_>>()
+        all.map(|(key, record)| (key.clone(), record.value.clone())).collect::<Vec<_>>()
     }) {
         let expected = RecordPrecondition::Anything;
         pair.follower.local.set_leadership(serves(1));
@@ -109,21 +109,21 @@ async fn forwarded_request_carries_credential_id() {
             value: Some(record),
             precondition: expected,
         });
-        pair.follower.local.propose(put).await.expect("applied");
+        pair.follower.local.propose(put).await.expect("the entry is applied");
     }
     pair.follower.local.set_leadership(leads(2, 1));
     pair.local.access.credentials.detect_snapshot();
     let caller = pair
         .local
         .identify(PresentedCredential::Token(&token_text), format_args!("a test"))
-        .expect("known there as well");
+        .expect("the caller is known");
     assert_eq!(caller.name(), "one");
     let request = acquire(7, 0, None);
     let response = pair
         .local
         .call_as(&RequestContext::new(caller.clone()), request)
         .await
-        .expect("let in by both");
+        .expect("both nodes accept the caller");
     assert!(matches!(response.body, ResponseBody::Outcome(Outcome::Granted(_))), "{response:?}");
     let by = pair.follower.by.lock().unwrap_or_else(PoisonError::into_inner).clone();
     assert_eq!(by, [Some(id)]);
@@ -140,8 +140,8 @@ async fn credential_expires_on_gateway_and_leader() {
             false,
         )
         .await;
-    let (id, key) = created.expect("an answer").expect("made");
-    let token_text = key.expect("a key").to_text();
+    let (id, key) = created.expect("the request is answered").expect("the token is created");
+    let token_text = key.expect("the token has a key").to_text();
     assert!(
         service.identify(PresentedCredential::Token(&token_text), format_args!("a test")).is_ok()
     );
@@ -160,16 +160,21 @@ async fn concurrent_revocations_keep_last_administrator() {
     let (_replicator, service) =
         ScriptedLeader::new(vec![None, None, slow(), slow(), slow(), slow()]);
     let (admin, other, token_text) = enable_auth(&service, &["admin"]).await;
-    let first = service.credentials().into_iter().find(|(it, _)| it.id != other).expect("there").0;
+    let first = service
+        .credentials()
+        .into_iter()
+        .find(|(credential, _)| credential.id != other)
+        .expect("another token exists")
+        .0;
     let another = service
         .identify(PresentedCredential::Token(&token_text), format_args!("a test"))
-        .expect("known");
+        .expect("the caller is known");
     let [admin, another] = [admin, another].map(RequestContext::new);
     let (one, two) = tokio::join!(
         service.revoke_credential(&admin, &other),
         service.revoke_credential(&another, &first.id),
     );
-    let done = [&one, &two].into_iter().filter(|it| **it == Ok(Ok(true))).count();
+    let done = [&one, &two].into_iter().filter(|result| **result == Ok(Ok(true))).count();
     assert_eq!(done, 1, "{one:?} {two:?}");
     assert!([one, two].contains(&Ok(Err(CredentialError::LastAdmin))));
     assert!(service.requires_credentials());
@@ -181,13 +186,13 @@ async fn request_is_reauthorized_after_waiting_for_leader() {
     node.set_leadership(Leadership::default());
     let call = start(&service, acquire(7, 0, None));
     settle().await;
-    let key = RecordKey::new(&format!("{RECORDS}0123456789abcdef")).expect("a key");
-    let value = Some(RecordValue::new(b"of a newer version").expect("a value"));
+    let key = RecordKey::new(&format!("{RECORDS}0123456789abcdef")).expect("the key is valid");
+    let value = Some(RecordValue::new(b"of a newer version").expect("the value is valid"));
     let expected = RecordPrecondition::Absent;
     node.apply(Operation::PutRecord { key, value, precondition: expected }.into())
-        .expect("applied");
+        .expect("the entry is applied");
     node.set_leadership(serves(3));
-    let rejected = call.await.expect("no panic");
+    let rejected = call.await.expect("the task succeeds");
     assert!(matches!(rejected, Err(ServiceError::Unauthenticated(_))), "{rejected:?}");
 }
 
@@ -199,18 +204,18 @@ async fn break_glass_token_grants_access_and_is_audited() {
     let shown = spare.to_text();
     let open =
         || pair.leader.identify(PresentedCredential::Token(&shown), format_args!("GET /v1/tokens"));
-    assert!(open().is_err(), "it is configured nowhere");
+    assert!(open().is_err(), "no node has the token configured");
     let lines_seen = Arc::new(Mutex::new(Vec::new()));
     let reported = Arc::clone(&lines_seen);
     pair.leader.on_break_glass(Box::new(move |asked| {
         reported.lock().unwrap_or_else(PoisonError::into_inner).push(asked.to_owned());
     }));
     assert!(pair.leader.set_break_glass(Some(spare.hash())));
-    assert!(!pair.leader.set_break_glass(Some(spare.hash())), "that is no change");
+    assert!(!pair.leader.set_break_glass(Some(spare.hash())), "the same hash is no change");
     let caller = open().expect("no other way is left");
     assert_eq!(caller.name(), "break-glass");
     for verb in Action::ALL {
-        pair.leader.permit(&caller, verb, Scope::Any).expect("all rights");
+        pair.leader.permit(&caller, verb, Scope::Any).expect("the caller has all permissions");
     }
     let created = pair
         .leader
@@ -230,7 +235,7 @@ async fn break_glass_token_grants_access_and_is_audited() {
     assert!(matches!(rejected, Err(ServiceError::Forbidden(_))), "{rejected:?}");
 
     assert!(pair.leader.set_break_glass(None));
-    assert!(open().is_err(), "and it is over with the setting");
+    assert!(open().is_err(), "the token ends with the setting");
     assert!(pair.leader.permit(&caller, Action::Admin, Scope::Any).is_err());
 }
 
@@ -245,8 +250,9 @@ async fn idle_leader_advances_clock_while_token_can_expire() {
     let created = |ttl_ms| {
         service.create_credential(&admin, new_credential(&["inspect"], Some(ttl_ms)), false)
     };
-    let (_, key) = created(3_600_000).await.expect("an answer").expect("made");
-    let token_text = key.expect("a key").to_text();
+    let (_, key) =
+        created(3_600_000).await.expect("the request is answered").expect("the token is created");
+    let token_text = key.expect("the token has a key").to_text();
     let started = applied();
     // A leader change loses the time since the last log entry.
     sleep(Duration::from_mins(30)).await;
@@ -268,11 +274,11 @@ async fn schedule_capacity_is_shared_and_partly_reserved_for_force_permission() 
     let (admin, _, token_text) = enable_auth(&service, &["acquire"]).await;
     let one = service
         .identify(PresentedCredential::Token(&token_text), format_args!("a test"))
-        .expect("known");
+        .expect("the caller is known");
     let plan = async |caller: &Caller, number: u128| {
         let every = "daily 12:00 to 13:00".to_owned();
         let when = Schedule::Weekly { every, zone: "UTC".to_owned() };
-        let owner = Owner::new("me").expect("an owner");
+        let owner = Owner::new("me").expect("the owner is valid");
         let id = Some(RequestId(number));
         let plan = service.new_plan(id, name(), owner, Metadata::default(), Vec::new(), when);
         service
@@ -286,7 +292,7 @@ async fn schedule_capacity_is_shared_and_partly_reserved_for_force_permission() 
     copy.maker = Some("other".to_owned());
     for number in 0..459 {
         copy.id = format!("copy-{number}");
-        put(&node, &key_of(&copy.id), &serde_json::to_string(&copy).expect("JSON"));
+        put(&node, &key_of(&copy.id), &serde_json::to_string(&copy).expect("the value serializes"));
     }
     for number in 1..18 {
         assert_eq!(plan(&one, number).await, Ok(Ok(())), "{number}");

@@ -226,7 +226,7 @@ async fn retry_at_waiter_limit_does_not_dequeue_original() {
     // id.
     let retry = start(&service, acquire(104, 60_000, Some(7)));
     settle().await;
-    assert!(!retry.is_finished(), "its own seat is free by then");
+    assert!(!retry.is_finished(), "the retry finds a free slot and waits");
     let late = service.leader.serve_as(None, &acquire(105, 60_000, Some(7))).await;
     assert!(matches!(late, Err(ServiceError::Overloaded(_))), "{late:?}");
     assert_eq!(queue_length(&replicator.node), 2);
@@ -246,11 +246,11 @@ async fn detach_does_not_override_concurrent_attach() {
             let retry = async move { submit(&service, acquire(103, 60_000, Some(7))).await };
             let mut retry = Box::pin(retry);
             let polled = retry.as_mut().poll(&mut Context::from_waker(Waker::noop()));
-            assert!(polled.is_pending(), "it waits");
+            assert!(polled.is_pending(), "the request waits");
             std::mem::forget(retry);
         }
     });
-    *replicator.on_detached.lock().expect("no panic") = Some(again);
+    *replicator.on_detached.lock().expect("no thread panicked") = Some(again);
     first.abort();
     settle().await;
     let lease_id = LeaseId(102);
@@ -260,7 +260,7 @@ async fn detach_does_not_override_concurrent_attach() {
     ];
     assert_eq!(replicator.detached(), said);
     sleep(Duration::from_secs(10)).await;
-    assert_eq!(queue_length(&replicator.node), 1, "it was attached last");
+    assert_eq!(queue_length(&replicator.node), 1, "the retry was attached last");
 }
 
 #[tokio::test(start_paused = true)]
@@ -297,7 +297,7 @@ async fn gateway_retry_does_not_extend_wait() {
     let waiter = start(&pair.local, acquire(102, 5_000, Some(7)));
     sleep(Duration::from_secs(3)).await;
     pair.follower.local.set_leadership(leads(3, 2));
-    match waiter.await.expect("no panic") {
+    match waiter.await.expect("the task succeeds") {
         Ok(Outcome::Rejected(Rejection::LeaseGone(ended))) => {
             assert_eq!(ended.end_reason, EndReason::WaitTimeout);
         }
@@ -312,7 +312,11 @@ async fn late_grant_is_expired_in_log_before_response() {
     let late = Failure::Late(Duration::from_mins(2));
     let (replicator, service) =
         ScriptedLeader::without_expiry(vec![Some(late)], Options::default());
-    let response = service.leader.serve_as(None, &acquire(101, 0, None)).await.expect("answered");
+    let response = service
+        .leader
+        .serve_as(None, &acquire(101, 0, None))
+        .await
+        .expect("the request is answered");
     let ResponseBody::Outcome(Outcome::Rejected(Rejection::LeaseGone(ended))) = response.body
     else {
         panic!("{response:?}");
@@ -331,12 +335,13 @@ async fn late_grants_share_sequential_advance_proposals() {
     let acquire_own = |id: usize| {
         // The response arrives after the lease's TTL, but before the request's deadline.
         let mut acquire = acquire_in(acquire_for(100, id as u128, 0, None));
-        claim_of(&mut acquire).name = LockName::new(&format!("own/{id}")).expect("a name");
+        claim_of(&mut acquire).name =
+            LockName::new(&format!("own/{id}")).expect("the name is valid");
         start(&service, RpcRequest::Propose(acquire.into()))
     };
     let calls: Vec<_> = (1..=count).map(acquire_own).collect();
     for call in calls {
-        let result = call.await.expect("no panic");
+        let result = call.await.expect("the task succeeds");
         let over = matches!(&result, Ok(Outcome::Rejected(Rejection::LeaseGone(ended)))
             if ended.end_reason == EndReason::Expired);
         assert!(over, "{result:?}");

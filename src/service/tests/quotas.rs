@@ -21,7 +21,7 @@ use crate::rpc::messages::{CredentialRequest, IdentitiesRequest};
 
 fn bounded(locks: Option<u32>, sessions: Option<u32>) -> NewCredential {
     let quotas = Quotas { locks, sessions, ..Quotas::default() };
-    let rights = vec!["acquire".parse().expect("a right")];
+    let rights = vec!["acquire".parse().expect("the right parses")];
     NewCredential {
         name: "one".to_owned(),
         kind: CredentialKind::Token,
@@ -39,22 +39,26 @@ async fn credential(service: &Service, wanted: NewCredential) -> String {
         ..bounded(None, None)
     };
     let created = service.create_credential(&RequestContext::default(), first, true).await;
-    let key = created.expect("an answer").expect("made").1.expect("a key");
+    let key = created
+        .expect("the request is answered")
+        .expect("the token is created")
+        .1
+        .expect("the token has a key");
     let admin = service
         .identify(PresentedCredential::Token(&key.to_text()), format_args!("a test"))
-        .expect("known");
+        .expect("the caller is known");
     service
         .create_credential(&RequestContext::new(admin.clone()), wanted, false)
         .await
-        .expect("an answer")
-        .expect("made")
+        .expect("the request is answered")
+        .expect("the token is created")
         .0
 }
 
 /// Changes the lock of an acquire.
 fn on(name: &str, request: RpcRequest) -> RpcRequest {
     let mut acquire = acquire_in(request);
-    claim_of(&mut acquire).name = LockName::new(name).expect("a name");
+    claim_of(&mut acquire).name = LockName::new(name).expect("the name is valid");
     RpcRequest::Propose(acquire.into())
 }
 
@@ -73,8 +77,8 @@ fn under(session: u128, request: RpcRequest) -> RpcRequest {
 fn open(id: u128) -> RpcRequest {
     RpcRequest::Propose(Command::from(OpenSession {
         session_id: SessionId(id),
-        owner: Owner::new("me").expect("an owner"),
-        ttl: Ttl::new(30_000).expect("a TTL"),
+        owner: Owner::new("me").expect("the owner is valid"),
+        ttl: Ttl::new(30_000).expect("the TTL is valid"),
         request_id: None,
         metadata: Metadata::default(),
     }))
@@ -92,11 +96,11 @@ async fn quota_limits_locks_and_sessions() {
     assert!(by(take(1, Some(91))).await.is_ok() && by(take(2, None)).await.is_ok());
     let rejected = by(take(3, None)).await;
     assert!(is_over(&rejected), "{rejected:?}");
-    let reported = rejected.expect_err("refused");
+    let reported = rejected.expect_err("the request is rejected");
     assert!(reported.is_not_done() && reported.to_string().contains("2 locks"), "{reported}");
     // A retry creates nothing, and must not be reported as not applied.
     let retry = on("lock-1", take(8, Some(91)));
-    let retry = by(retry).await.expect("answered by the first one's lease");
+    let retry = by(retry).await.expect("the retry gets the first lease");
     let ResponseBody::Outcome(Outcome::Granted(grant)) = retry.body else { panic!("{retry:?}") };
     assert_eq!(grant.lease_id, LeaseId(1));
     // The quota of one identity does not limit another one.
@@ -122,7 +126,7 @@ async fn quota_usage_survives_leader_change() {
     let by = async |request| service.call_of_peer(Some(one.clone()), request).await;
     assert!(by(take(1, None)).await.is_ok() && by(open(71)).await.is_ok());
     for id in 20..30 {
-        let held = by(on("lock-1", take(id, None))).await.expect("an answer");
+        let held = by(on("lock-1", take(id, None))).await.expect("the request is answered");
         assert!(matches!(held.body, ResponseBody::Outcome(Outcome::Rejected(_))), "{held:?}");
     }
     assert!(by(under(71, take(2, None))).await.is_ok(), "what was refused is not there");
@@ -144,12 +148,12 @@ async fn batched_commands_are_charged_individually() {
     let (_solo, service) = leader();
     let one = credential(&service, bounded(Some(2), None)).await;
     let commands = [1, 2, 3].map(|id| {
-        let RpcRequest::Propose(command) = take(id, None) else { panic!("a command") };
+        let RpcRequest::Propose(command) = take(id, None) else { panic!("expected a command") };
         command
     });
     let response = service.call_of_peer(Some(one), RpcRequest::ProposeAll(commands.to_vec())).await;
-    let ResponseBody::Outcomes(results) = response.expect("an answer").body else {
-        panic!("results")
+    let ResponseBody::Outcomes(results) = response.expect("the request is answered").body else {
+        panic!("expected outcomes")
     };
     let [Ok(_), Ok(_), Err(ServiceError::OverQuota { limit: 2, .. })] = &results[..] else {
         panic!("{results:?}")
@@ -171,8 +175,9 @@ async fn request_over_quota_creates_no_log_entry() {
     assert!(is_over(&by(take(2, None)).await));
     let command =
         |id| if let RpcRequest::Propose(command) = take(id, None) { Some(command) } else { None };
-    let response =
-        by(RpcRequest::ProposeAll((3..6).filter_map(command).collect())).await.expect("a reply");
+    let response = by(RpcRequest::ProposeAll((3..6).filter_map(command).collect()))
+        .await
+        .expect("the request is answered");
     let ResponseBody::Outcomes(results) = response.body else { panic!("{response:?}") };
     let is_over = |result: &Result<_, _>| matches!(result, Err(ServiceError::OverQuota { .. }));
     assert!(results.len() == 3 && results.iter().all(is_over), "{results:?}");
@@ -202,7 +207,7 @@ async fn retry_that_overtakes_original_is_charged_once() {
     let second = Duration::from_secs(1);
     replicator.then(Failure::Delayed(second));
     let (first, retried) = tokio::join!(by(take(1, Some(91))), by(retry()));
-    assert_eq!(first.expect("granted").body, retried.expect("the same").body);
+    assert_eq!(first.expect("the lock is granted").body, retried.expect("the same").body);
     assert!(is_over(&by(take(3, None)).await), "one lock is held");
     assert!(by(RpcRequest::Propose(release(2))).await.is_ok());
 
@@ -272,24 +277,26 @@ async fn payload_quota_counts_net_growth_and_commands_in_flight() {
     let edits =
         vec![IdentityEdit { name: "one".to_owned(), rights: None, quotas, jwt: JwtEdit::Keep }];
     let mutation = IdentitiesRequest { edits, ..IdentitiesRequest::default() };
-    let admin = service.credentials().into_iter().find(|(it, _)| it.name == "admin");
-    let admin = admin.map(|(it, _)| it.id.clone());
+    let admin =
+        service.credentials().into_iter().find(|(credential, _)| credential.name == "admin");
+    let admin = admin.map(|(credential, _)| credential.id.clone());
     let mutation = RpcRequest::Tokens(CredentialRequest::ChangeIdentities(mutation));
-    service.call_of_peer(admin, mutation).await.expect("a response");
+    service.call_of_peer(admin, mutation).await.expect("the request is answered");
 
     let set = |key: &str, id: u128, bytes: usize| {
-        let payload = Payload::new(&vec![id.to_le_bytes()[0]; bytes]).expect("a payload");
-        let owner = Owner::new("me").expect("an owner");
+        let payload =
+            Payload::new(&vec![id.to_le_bytes()[0]; bytes]).expect("the payload is valid");
+        let owner = Owner::new("me").expect("the owner is valid");
         let mutation =
             Mutation::Put(Put { lease_id: LeaseId(id), owner, payload, ttl: NewTtl::Never });
-        let name = LockName::new(key).expect("a name");
+        let name = LockName::new(key).expect("the name is valid");
         let ops = vec![TxnOp { name, precondition: Precondition::Anything, mutation }];
         Command::from(Txn::new(ops))
     };
     let by = async |request| service.call_of_peer(Some(one.clone()), request).await;
     let response = by(RpcRequest::ProposeAll(vec![set("a", 1, 60), set("b", 2, 60)])).await;
-    let ResponseBody::Outcomes(results) = response.expect("a response").body else {
-        panic!("a list")
+    let ResponseBody::Outcomes(results) = response.expect("the request is answered").body else {
+        panic!("expected outcomes")
     };
     assert!(
         matches!(results[..], [Ok(_), Err(ServiceError::OverQuota { limit: 100, .. })]),

@@ -16,7 +16,7 @@ use crate::rpc::messages::{CredentialError, MembershipRequest, MembershipRespons
 const DAY: Duration = Duration::from_hours(24);
 
 pub(super) fn put(node: &SingleNode, key: &str, text: &str) {
-    let key = RecordKey::new(key).expect("a key");
+    let key = RecordKey::new(key).expect("the key is valid");
     let value = RecordValue::new(text.as_bytes()).ok();
     let put = node.apply(
         Operation::PutRecord { key, value, precondition: RecordPrecondition::Absent }.into(),
@@ -146,7 +146,8 @@ async fn new_token_does_not_reload_other_credentials() {
     let (node, service) = leader();
     let (admin, ..) = enable_auth(&service, &["inspect"]).await;
     put_credentials(&node, 300, None);
-    let old = || service.access.credentials.credential("ffff000000000007").expect("it is known");
+    let old =
+        || service.access.credentials.credential("ffff000000000007").expect("the token is known");
     let before = old();
     let created = service
         .create_credential(&RequestContext::new(admin), new_credential(&["inspect"], None), false)
@@ -163,12 +164,12 @@ async fn credential_cache_detects_deletion_in_snapshot() {
     put_credentials(&node, 2, Some(LeaseTime(5)));
     let cache = CredentialCache::new(node.clone(), false);
     assert_eq!(cache.latest().index.len(), 2);
-    let key = RecordKey::new("auth/ffff000000000000").expect("a key");
+    let key = RecordKey::new("auth/ffff000000000000").expect("the key is valid");
     let deletion = Command::from(Operation::PutRecord {
         key,
         value: None,
         precondition: RecordPrecondition::Anything,
     });
-    node.apply(deletion).expect("applied");
+    node.apply(deletion).expect("the entry is applied");
     assert_eq!(cache.latest().index.len(), 1);
 }

@@ -24,9 +24,9 @@ fn entry(service: &Service, number: usize, every: &str) -> ScheduledFreeze {
     let holder = BTreeMap::from([(HOLDER_KEY.to_owned(), format!("f{number}"))]);
     service.new_plan(
         None,
-        LockName::new(&format!("team{number}/")).expect("a name"),
-        Owner::new("me").expect("an owner"),
-        Metadata::try_from(holder).expect("metadata"),
+        LockName::new(&format!("team{number}/")).expect("the name is valid"),
+        Owner::new("me").expect("the owner is valid"),
+        Metadata::try_from(holder).expect("the metadata is valid"),
         Vec::new(),
         Schedule::Weekly { every: every.to_owned(), zone: "UTC".to_owned() },
     )
@@ -34,7 +34,11 @@ fn entry(service: &Service, number: usize, every: &str) -> ScheduledFreeze {
 
 async fn create(service: &Service, number: usize, every: &str) {
     let plan = entry(service, number, every);
-    service.plan_freeze(&RequestContext::default(), plan).await.expect("a reply").expect("stored");
+    service
+        .plan_freeze(&RequestContext::default(), plan)
+        .await
+        .expect("the request is answered")
+        .expect("the plan is stored");
     // Let the scheduler run, as it does between the requests of a real client.
     settle().await;
 }
@@ -77,20 +81,24 @@ async fn new_schedule_starts_before_next_pass_of_scheduler() {
     let from_ms = service.wall_ms() + 5_000;
     let window = Window { from_ms, until_ms: from_ms + 60_000 };
     plan.when = Schedule::Once(window);
-    service.plan_freeze(&RequestContext::default(), plan).await.expect("a reply").expect("stored");
+    service
+        .plan_freeze(&RequestContext::default(), plan)
+        .await
+        .expect("the request is answered")
+        .expect("the plan is stored");
     assert_eq!(status(), ScheduleStatus::Pending);
     sleep(Duration::from_secs(6)).await;
     assert_eq!(status(), ScheduleStatus::Active);
 }
 
 fn delete(node: &SingleNode, id: &str) {
-    let key = RecordKey::new(&key_of(id)).expect("a key");
+    let key = RecordKey::new(&key_of(id)).expect("the key is valid");
     let command = Command::from(Operation::PutRecord {
         key,
         value: None,
         precondition: RecordPrecondition::Anything,
     });
-    node.apply(command).expect("applied");
+    node.apply(command).expect("the entry is applied");
 }
 
 /// No outcome reaches this cache, as after a snapshot. A gap of more than 256 changes also makes the
@@ -104,7 +112,7 @@ async fn schedule_cache_follows_state_without_notifications() {
             let mut plan = entry(&service, number, "daily 03:00 to 03:01");
             plan.id = id.to_owned();
             plan.maker = Some("shop".to_owned());
-            put(&node, &key_of(id), &serde_json::to_string(&plan).expect("JSON"));
+            put(&node, &key_of(id), &serde_json::to_string(&plan).expect("the value serializes"));
             plan
         };
         let cache = ScheduleCache::default();
@@ -121,6 +129,9 @@ async fn schedule_cache_follows_state_without_notifications() {
         let schedules = cache.current(node.as_ref());
         assert_eq!((schedules.count(), schedules.count_made_by("shop")), (1, 1));
         assert!(gone.iter().all(|plan| schedules.replaced_by(plan).is_none()));
-        assert_eq!(schedules.replaced_by(&replacement).expect("stored").plan, replacement);
+        assert_eq!(
+            schedules.replaced_by(&replacement).expect("the plan is stored").plan,
+            replacement
+        );
     }
 }

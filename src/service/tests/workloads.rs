@@ -68,7 +68,7 @@ impl Fixture {
         let issuer = Arc::<Mutex<FakeIssuer>>::default();
         let served = Arc::clone(&issuer);
         service.fetch_keys_with(Box::new(move |request| {
-            let mut issuer = served.lock().expect("not poisoned");
+            let mut issuer = served.lock().expect("no thread panicked");
             let is_first = request.url.ends_with("/.well-known/openid-configuration");
             issuer.fetches += usize::from(is_first);
             let document = json!({"issuer": URL, "jwks_uri": format!("{URL}/keys")}).to_string();
@@ -83,16 +83,19 @@ impl Fixture {
             Self { service, admin: RequestContext::new(admin), issuer, key: TestKey::ec("first") };
         fixture.publish(Some(&fixture.key));
         fixture.put_issuer().await;
-        fixture.create("shop", &["acquire", "inspect"], production()).await.expect("created");
+        fixture
+            .create("shop", &["acquire", "inspect"], production())
+            .await
+            .expect("the token is created");
         fixture
     }
 
     fn publish(&self, key: Option<&TestKey>) {
-        self.issuer.lock().expect("not poisoned").key_set = key.map(|key| key_set(&[key]));
+        self.issuer.lock().expect("no thread panicked").key_set = key.map(|key| key_set(&[key]));
     }
 
     fn fetches(&self) -> usize {
-        self.issuer.lock().expect("not poisoned").fetches
+        self.issuer.lock().expect("no thread panicked").fetches
     }
 
     async fn put_issuer(&self) -> IssuerChange {
@@ -113,14 +116,14 @@ impl Fixture {
         let kind = CredentialKind::Jwt { conditions, extension_ms: 0 };
         let wanted = NewCredential { name: name.into(), kind, ..new_credential(rights, None) };
         let created = self.service.create_credential(&self.admin, wanted, false).await;
-        created.expect("a response").map(drop)
+        created.expect("the request is answered").map(drop)
     }
 
     async fn edit(&self, name: &str, right: &str, jwt: JwtEdit) -> IdentitiesResponse {
         let rights = Some(vec![right.to_owned()]);
         let edits = vec![IdentityEdit { name: name.into(), rights, quotas: Vec::new(), jwt }];
         let request = IdentitiesRequest { edits, ..IdentitiesRequest::default() };
-        self.service.change_identities(&self.admin, request).await.expect("a response")
+        self.service.change_identities(&self.admin, request).await.expect("the request is answered")
     }
 
     /// Returns a JWT that expires `left_s` seconds from now.
@@ -154,7 +157,7 @@ async fn expired_jwt_continues_its_lease_but_starts_nothing() {
     let fresh = fixture.jwt(&fixture.key, 10);
     let expired = fixture.jwt(&fixture.key, -3_600);
     let Ok(Outcome::Granted(grant)) = fixture.propose(&fresh, acquire(1, 0, Some(1))).await else {
-        panic!("a grant")
+        panic!("expected a grant")
     };
     let renew = RpcRequest::Propose(Operation::Renew { lease_id: grant.lease_id }.into());
     assert!(matches!(fixture.propose(&expired, renew.clone()).await, Ok(Outcome::Renewed(_))));
@@ -177,9 +180,10 @@ async fn expired_jwt_continues_its_lease_but_starts_nothing() {
 async fn join_of_expired_jwt_gets_no_grant_if_lock_is_released_after_decision() {
     let fixture = Fixture::new().await;
     let fresh = fixture.jwt(&fixture.key, 10);
-    let expired = fixture.caller(&fixture.jwt(&fixture.key, -3_600)).await.expect("it continues");
+    let expired =
+        fixture.caller(&fixture.jwt(&fixture.key, -3_600)).await.expect("the caller is accepted");
     let command = |lease_id, kind| {
-        let name = LockName::new("a").expect("a name");
+        let name = LockName::new("a").expect("the name is valid");
         let request = Acquire {
             claims: Claims::List(vec![Claim {
                 lease_id,
@@ -187,15 +191,15 @@ async fn join_of_expired_jwt_gets_no_grant_if_lock_is_released_after_decision() 
                 mode: Mode::Exclusive,
                 lock_delay: LockDelay::NONE,
             }]),
-            owner: Owner::new("job").expect("an owner"),
-            lifetime: LeaseLifetime::Ttl(Ttl::new(9_000).expect("a TTL")),
+            owner: Owner::new("job").expect("the owner is valid"),
+            lifetime: LeaseLifetime::Ttl(Ttl::new(9_000).expect("the TTL is valid")),
             wait: Wait::NONE,
             grace: Grace::NONE,
             request_id: None,
-            metadata: expired.jwt().expect("a workload").origin.metadata(),
+            metadata: expired.jwt().expect("the caller has a JWT").origin.metadata(),
             extras: None,
         };
-        let id = expired.holder(HolderName::new("job").expect("a name"));
+        let id = expired.holder(HolderName::new("job").expect("the name is valid"));
         let holder = Some(AsHolder { id, kind, only_if_held: false });
         let extras = AcquireExtras { holder, ..AcquireExtras::default() };
         RpcRequest::Propose(request.with_extras(extras).into())
@@ -203,11 +207,15 @@ async fn join_of_expired_jwt_gets_no_grant_if_lock_is_released_after_decision() 
     let context = RequestContext::new(expired.clone());
     let inherited = LeaseKind::Inherited { enclosing: vec![LeaseId(3)] };
     for (outer, kind) in [(LeaseId(1), LeaseKind::Inside), (LeaseId(3), inherited)] {
-        fixture.propose(&fresh, command(outer, LeaseKind::Inside)).await.expect("granted");
+        fixture
+            .propose(&fresh, command(outer, LeaseKind::Inside))
+            .await
+            .expect("the lock is granted");
         let join = command(LeaseId(outer.0 + 1), kind);
-        let decided = fixture.service.continue_work(&context, join).await.expect("allowed");
+        let decided =
+            fixture.service.continue_work(&context, join).await.expect("the caller is allowed");
         let release = RpcRequest::Propose(Operation::Release { lease_id: outer }.into());
-        fixture.propose(&fresh, release).await.expect("released");
+        fixture.propose(&fresh, release).await.expect("the lock is released");
         let outcome = fixture.propose(&fresh, decided).await;
         assert!(matches!(outcome, Ok(Outcome::Rejected(Rejection::NotHeld(_)))), "{outcome:?}");
     }
@@ -219,12 +227,13 @@ async fn retry_of_expired_jwt_does_not_depend_on_tombstone() {
     let expired = fixture.jwt(&fixture.key, -3_600);
     let fresh = fixture.jwt(&fixture.key, 10);
     let Ok(Outcome::Granted(grant)) = fixture.propose(&fresh, acquire(1, 0, Some(1))).await else {
-        panic!("a grant")
+        panic!("expected a grant")
     };
     let lease_id = grant.lease_id;
     let release = RpcRequest::Propose(Operation::Release { lease_id }.into());
-    fixture.propose(&expired, release).await.expect("released");
-    let context = RequestContext::new(fixture.caller(&expired).await.expect("it continues"));
+    fixture.propose(&expired, release).await.expect("the lock is released");
+    let context =
+        RequestContext::new(fixture.caller(&expired).await.expect("the caller is accepted"));
     let decided = fixture.service.continue_work(&context, acquire(2, 0, Some(1))).await;
     assert_eq!(decided, Ok(RpcRequest::Propose(Operation::Attach { lease_id }.into())));
 }
@@ -249,7 +258,8 @@ async fn node_judges_no_jwt_before_a_majority_has_reported_its_clocks() {
 #[tokio::test(start_paused = true)]
 async fn connection_ends_a_day_after_its_jwt() {
     let fixture = Fixture::new().await;
-    let caller = fixture.caller(&fixture.jwt(&fixture.key, 10)).await.expect("valid");
+    let caller =
+        fixture.caller(&fixture.jwt(&fixture.key, 10)).await.expect("the caller is accepted");
     sleep(Duration::from_millis(CONTINUATION_MS)).await;
     assert!(fixture.service.is_valid(&caller));
     assert!(fixture.service.streams_end(&caller).await.contains("expired"));
@@ -275,16 +285,22 @@ async fn unknown_key_causes_one_fetch_in_thirty_seconds() {
     let second = TestKey::ec("second");
     fixture.publish(Some(&second));
     assert!(
-        !fixture.caller(&fixture.jwt(&second, 600)).await.expect("rotated").can_only_continue()
+        !fixture
+            .caller(&fixture.jwt(&second, 600))
+            .await
+            .expect("the caller is accepted")
+            .can_only_continue()
     );
-    let retired = fixture.caller(&fixture.jwt(&fixture.key, 600)).await.expect("it continues");
+    let retired =
+        fixture.caller(&fixture.jwt(&fixture.key, 600)).await.expect("the caller is accepted");
     assert!(is_denied(retired.require_current(), "retired"));
     assert_eq!(recovery(retired.require_current()), Some(Recovery::NewJwt));
 
     // The issuer rolls its rotation back.
     fixture.publish(Some(&fixture.key));
     sleep(Duration::from_secs(61)).await;
-    let restored = fixture.caller(&fixture.jwt(&fixture.key, 600)).await.expect("valid");
+    let restored =
+        fixture.caller(&fixture.jwt(&fixture.key, 600)).await.expect("the caller is accepted");
     assert!(!restored.can_only_continue());
 }
 
@@ -303,7 +319,7 @@ async fn new_key_is_fetched_soon_after_issuer_outage() {
 
     fixture.publish(Some(&second));
     sleep(Duration::from_secs(2)).await;
-    assert_eq!(fixture.caller(&jwt).await.expect("fetched").name(), "shop");
+    assert_eq!(fixture.caller(&jwt).await.expect("the caller is accepted").name(), "shop");
 }
 
 #[tokio::test(start_paused = true)]
@@ -327,7 +343,7 @@ async fn jwt_newer_than_last_fetch_waits_for_next_fetch() {
         assert!(is_denied(fixture.caller(&issued_in(seconds)).await, "unknown key"), "{seconds}");
     }
     sleep(Duration::from_secs(31)).await;
-    assert_eq!(fixture.caller(&rotated).await.expect("fetched").name(), "shop");
+    assert_eq!(fixture.caller(&rotated).await.expect("the caller is accepted").name(), "shop");
 }
 
 #[tokio::test(start_paused = true)]
@@ -335,11 +351,11 @@ async fn jwt_proves_first_credential_among_its_audiences_that_accepts_it() {
     let fixture = Fixture::new().await;
     let keys = KeySource::Given(key_set(&[&TestKey::ec("other")]));
     let request = IssuerRequest { name: "cd".into(), url: URL.into(), keys, dry_run: false };
-    fixture.service.put_issuer(&fixture.admin, request).await.expect("a response");
+    fixture.service.put_issuer(&fixture.admin, request).await.expect("the request is answered");
     let foreign = JwtConditions { issuer: "cd".into(), audience: "foreign".into(), ..production() };
     let test = JwtConditions { audience: "test".into(), ..conditions(&[("environment", "test")]) };
     for (name, conditions) in [("foreign", foreign), ("test", test)] {
-        fixture.create(name, &["inspect"], conditions).await.expect("created");
+        fixture.create(name, &["inspect"], conditions).await.expect("the token is created");
     }
     let jwt_for = |key: &TestKey, audiences: &[&str]| {
         let mut payload = claims(fixture.service.wall_ms() / 1_000 + 600);
@@ -347,12 +363,18 @@ async fn jwt_proves_first_credential_among_its_audiences_that_accepts_it() {
         key.sign(&payload)
     };
     let all = ["unknown", "foreign", "test", "oarlock:shop"];
-    assert_eq!(fixture.caller(&jwt_for(&fixture.key, &all)).await.expect("valid").name(), "shop");
+    assert_eq!(
+        fixture.caller(&jwt_for(&fixture.key, &all)).await.expect("the caller is accepted").name(),
+        "shop"
+    );
     assert!(is_denied(fixture.caller(&jwt_for(&fixture.key, &all[..3])).await, "`environment`"));
 
     let second = TestKey::ec("second");
     fixture.publish(Some(&second));
-    assert_eq!(fixture.caller(&jwt_for(&second, &all)).await.expect("fetched").name(), "shop");
+    assert_eq!(
+        fixture.caller(&jwt_for(&second, &all)).await.expect("the caller is accepted").name(),
+        "shop"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -366,7 +388,8 @@ async fn extension_applies_only_to_credential_that_jwt_proves() {
     ] {
         let mut payload = claims(fixture.service.wall_ms() / 1_000 - 3_600);
         payload["aud"] = json!(audiences);
-        let caller = fixture.caller(&fixture.key.sign(&payload)).await.expect("it continues");
+        let caller =
+            fixture.caller(&fixture.key.sign(&payload)).await.expect("the caller is accepted");
         assert_eq!((caller.name(), caller.can_only_continue()), (name, is_expired));
     }
 }
@@ -376,15 +399,16 @@ async fn withdrawn_extension_ends_only_connections_that_needed_it() {
     let fixture = Fixture::new().await;
     fixture.edit("shop", "acquire", JwtEdit::define(production(), 7_200_000)).await;
     let expired = fixture.jwt(&fixture.key, -3_600);
-    let late = fixture.caller(&expired).await.expect("valid");
-    let punctual = fixture.caller(&fixture.jwt(&fixture.key, 10)).await.expect("valid");
+    let late = fixture.caller(&expired).await.expect("the caller is accepted");
+    let punctual =
+        fixture.caller(&fixture.jwt(&fixture.key, 10)).await.expect("the caller is accepted");
     sleep(Duration::from_mins(10)).await;
     assert!(fixture.service.is_valid(&late) && !late.can_only_continue());
 
     fixture.edit("shop", "acquire", JwtEdit::Set(production())).await;
     assert!(!fixture.service.is_valid(&late));
     assert!(fixture.service.is_valid(&punctual));
-    assert!(fixture.caller(&expired).await.expect("it continues").can_only_continue());
+    assert!(fixture.caller(&expired).await.expect("the caller is accepted").can_only_continue());
 }
 
 #[tokio::test(start_paused = true)]
@@ -392,7 +416,10 @@ async fn new_key_with_known_id_causes_fetch() {
     let fixture = Fixture::new().await;
     let replaced = TestKey::ec("first");
     fixture.publish(Some(&replaced));
-    assert_eq!(fixture.caller(&fixture.jwt(&replaced, 600)).await.expect("fetched").name(), "shop");
+    assert_eq!(
+        fixture.caller(&fixture.jwt(&replaced, 600)).await.expect("the caller is accepted").name(),
+        "shop"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -400,7 +427,7 @@ async fn slow_fetch_delays_only_first_request_and_survives_it() {
     let fixture = Fixture::new().await;
     let second = TestKey::ec("second");
     fixture.publish(Some(&second));
-    fixture.issuer.lock().expect("not poisoned").delay = Duration::from_secs(2);
+    fixture.issuer.lock().expect("no thread panicked").delay = Duration::from_secs(2);
     let jwt = fixture.jwt(&second, 600);
     // Clients look for these words.
     let is_fetching = |result| matches!(result, Err(ServiceError::JwtUndecided(why)) if why.contains("being fetched"));
@@ -408,7 +435,7 @@ async fn slow_fetch_delays_only_first_request_and_survives_it() {
     let retry = timeout(Duration::from_millis(100), fixture.caller(&jwt)).await;
     assert!(is_fetching(retry.expect("the retry does not wait")));
     sleep(Duration::from_secs(3)).await;
-    assert_eq!(fixture.caller(&jwt).await.expect("fetched").name(), "shop");
+    assert_eq!(fixture.caller(&jwt).await.expect("the caller is accepted").name(), "shop");
 }
 
 #[tokio::test(start_paused = true)]
@@ -417,7 +444,7 @@ async fn failover_does_not_extend_wait_for_hanging_issuer() {
     let fixture = Fixture::on(Arc::clone(&pair.leader)).await;
     pair.replicate();
     pair.local.access.credentials.detect_snapshot();
-    fixture.issuer.lock().expect("not poisoned").delay = Duration::from_secs(4);
+    fixture.issuer.lock().expect("no thread panicked").delay = Duration::from_secs(4);
     let jwt = fixture.jwt(&TestKey::ec("second"), 600);
     let election = async {
         sleep(Duration::from_millis(900)).await;
@@ -437,7 +464,11 @@ async fn outage_keeps_keys_and_is_reported_until_it_ends() {
     sleep(Duration::from_mins(62)).await;
     assert!(is_failing());
     assert!(
-        !fixture.caller(&fixture.jwt(&fixture.key, 60)).await.expect("valid").can_only_continue()
+        !fixture
+            .caller(&fixture.jwt(&fixture.key, 60))
+            .await
+            .expect("the caller is accepted")
+            .can_only_continue()
     );
     let unchanged = fixture.put_issuer().await;
     assert!(unchanged.kind.is_none() && unchanged.fetch_error.is_some());
@@ -480,7 +511,7 @@ async fn edit_of_conditions_applies_to_cached_jwts() {
     let jwt = fixture.jwt(&fixture.key, 600);
     // The credential was created on its own, so an access file without it leaves it alone.
     fixture.edit("shop", "acquire", JwtEdit::Unset).await;
-    let running = fixture.caller(&jwt).await.expect("still valid");
+    let running = fixture.caller(&jwt).await.expect("the caller is accepted");
 
     fixture.edit("shop", "acquire", JwtEdit::Set(conditions(&[("environment", "prod*")]))).await;
     assert!(fixture.service.is_valid(&running), "wider conditions end no stream");
@@ -490,7 +521,7 @@ async fn edit_of_conditions_applies_to_cached_jwts() {
 
     fixture.edit("shop", "acquire", JwtEdit::Unset).await;
     assert_eq!(fixture.service.credential("oidc-shop"), None);
-    fixture.service.remove_issuer(&fixture.admin, "ci").await.expect("a response");
+    fixture.service.remove_issuer(&fixture.admin, "ci").await.expect("the request is answered");
     assert!(fixture.service.issuers().is_empty());
 }
 
@@ -498,11 +529,11 @@ async fn edit_of_conditions_applies_to_cached_jwts() {
 async fn cached_signature_does_not_prove_other_claims() {
     let fixture = Fixture::new().await;
     let cached = fixture.jwt(&fixture.key, 600);
-    fixture.caller(&cached).await.expect("valid");
+    fixture.caller(&cached).await.expect("the caller is accepted");
 
     let longer = fixture.jwt(&fixture.key, 6_000);
-    let (signed, _) = longer.rsplit_once('.').expect("a JWT");
-    let (_, signature) = cached.rsplit_once('.').expect("a JWT");
+    let (signed, _) = longer.rsplit_once('.').expect("the JWT has a signature");
+    let (_, signature) = cached.rsplit_once('.').expect("the JWT has a signature");
     assert!(is_denied(fixture.caller(&format!("{signed}.{signature}")).await, "signature"));
 }
 
@@ -510,7 +541,7 @@ async fn cached_signature_does_not_prove_other_claims() {
 async fn no_changed_character_matches_cached_jwt() {
     let fixture = Fixture::new().await;
     let cached = fixture.jwt(&fixture.key, 600);
-    fixture.caller(&cached).await.expect("valid");
+    fixture.caller(&cached).await.expect("the caller is accepted");
     for at in 0..cached.len() {
         let changed = format!("{}A{}", &cached[..at], &cached[at + 1..]);
         assert!(changed == cached || fixture.caller(&changed).await.is_err(), "{changed}");

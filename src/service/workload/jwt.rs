@@ -368,7 +368,7 @@ mod tests {
     fn both_algorithms_verify_with_and_without_key_id() {
         let keys = [&TestKey::rsa("rsa"), &TestKey::ec("ec")];
         for key in keys {
-            let jwt = verify(&key.sign(&claims(100)), &keys).expect("valid");
+            let jwt = verify(&key.sign(&claims(100)), &keys).expect("the token is valid");
             assert_eq!(jwt.subject.as_deref(), Some("repo:acme/shop"));
             assert_eq!(jwt.run.as_deref(), Some("run 7 attempt 1"));
             let anonymous = key.sign_with(&json!({"alg": key.algorithm()}), &claims(100));
@@ -382,7 +382,7 @@ mod tests {
         let payload = claims(100);
         let secret = EncodingKey::from_secret(key.entry().to_string().as_bytes());
         let header = Header { kid: Some("a".into()), ..Header::new(Algorithm::HS256) };
-        let hmac = jsonwebtoken::encode(&header, &payload, &secret.expect("a secret"));
+        let hmac = jsonwebtoken::encode(&header, &payload, &secret.expect("the secret is valid"));
         let valid = key.sign(&payload);
         let parts: Vec<&str> = valid.split('.').collect();
         let other = TestKey::ec("b");
@@ -392,7 +392,7 @@ mod tests {
         let invalid = JwtError::Signature("ci".to_owned());
         for (text, error) in [
             (format!("{}.{}.", encode(&json!({"alg": "none"})), parts[1]), JwtError::Algorithm),
-            (hmac.expect("signed"), JwtError::Algorithm),
+            (hmac.expect("the signing succeeds"), JwtError::Algorithm),
             (key.sign_with(&critical, &payload), JwtError::Algorithm),
             (format!("{}.{}.", parts[0], parts[1]), invalid.clone()),
             (format!("{}.{}.{}", parts[0], encode(&claims(200)), parts[2]), invalid.clone()),
@@ -445,10 +445,12 @@ mod tests {
         let entry_with = |field: &str, value: Value| {
             let mut entry = key.entry();
             entry[field] = value;
-            parse_key_set(json!({"keys": [entry]}).to_string().as_bytes()).expect("a key")
+            parse_key_set(json!({"keys": [entry]}).to_string().as_bytes())
+                .expect("the key set is valid")
         };
-        let modulus = URL_SAFE_NO_PAD.decode(key.entry()["n"].as_str().expect("a modulus"));
-        let padded = URL_SAFE_NO_PAD.encode([vec![0], modulus.expect("base64")].concat());
+        let modulus = URL_SAFE_NO_PAD.decode(key.entry()["n"].as_str().expect("`n` is a string"));
+        let padded =
+            URL_SAFE_NO_PAD.encode([vec![0], modulus.expect("the text is base64")].concat());
         let forms = [
             public_keys(&[&key]),
             entry_with("kid", Value::Null),
@@ -458,8 +460,8 @@ mod tests {
         ];
         let text = key.sign(&claims(100));
         let retired_at_ms = |issuer: &Issuer| {
-            let jwt = UnverifiedJwt::parse(&text).expect("a JWT");
-            jwt.check_signature(issuer, "ci").expect("a valid signature")
+            let jwt = UnverifiedJwt::parse(&text).expect("the JWT parses");
+            jwt.check_signature(issuer, "ci").expect("the signature is valid")
         };
         for other in &forms[1..] {
             for (before, after) in [(&forms[0], other), (other, &forms[0])] {
@@ -478,7 +480,7 @@ mod tests {
         let key = TestKey::ec("a");
         let mut payload = claims(1_000);
         payload["nbf"] = json!(700.5);
-        let jwt = verify(&key.sign(&payload), &[&key]).expect("valid");
+        let jwt = verify(&key.sign(&payload), &[&key]).expect("the token is valid");
         let restrictions =
             [640_499, 640_500, 1_059_999, 1_060_000].map(|now_ms| jwt.restriction_at(now_ms));
         assert_eq!(

@@ -189,7 +189,9 @@ mod tests {
             json!({"kty": "oct", "k": "c2VjcmV0"}),
             json!(7),
         ];
-        assert!(count(&others).expect_err("no key").contains("no usable key"));
+        assert!(
+            count(&others).expect_err("an empty key set is rejected").contains("no usable key")
+        );
         let with_chain = with(rsa, "x5c", json!(["A".repeat(5_000)]));
         assert_eq!(count(&[&others[..], &[with_chain, ec]].concat()), Ok(2));
     }
@@ -197,7 +199,7 @@ mod tests {
     #[test]
     fn private_key_is_rejected() {
         let entry = with(TestKey::ec("a").entry(), "d", json!("c2VjcmV0"));
-        assert!(count(&[entry]).expect_err("a secret").contains("private key"));
+        assert!(count(&[entry]).expect_err("a secret key is rejected").contains("private key"));
     }
 
     #[test]
@@ -206,6 +208,6 @@ mod tests {
         let numbered = |at: usize| with(entry.clone(), "kid", json!(at.to_string()));
         let entries: Vec<Value> = (0..=KEYS_MAX).map(numbered).collect();
         assert_eq!(count(&entries[1..]), Ok(KEYS_MAX));
-        assert!(count(&entries).expect_err("too many").contains("limit"));
+        assert!(count(&entries).expect_err("too many keys are rejected").contains("limit"));
     }
 }

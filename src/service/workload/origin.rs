@@ -299,7 +299,7 @@ mod tests {
     #[test]
     fn origin_is_found_in_truncated_owner() {
         let long = |run| Origin::of_claims(&json!({"sub": "s".repeat(300), "run_id": run}));
-        let owner = long("7").add_to_owner(Owner::new("a via b").expect("an owner"));
+        let owner = long("7").add_to_owner(Owner::new("a via b").expect("the owner is valid"));
         assert!(long("7").is_in_owner(&owner));
         assert!(!long("8").is_in_owner(&owner));
     }

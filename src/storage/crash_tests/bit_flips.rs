@@ -45,7 +45,7 @@ fn records(segment: &[u8]) -> Vec<RecordSpan> {
 /// looks like a torn tail.
 fn unvouched(image: &Image) -> (String, usize) {
     let used = image.iter().rev().find(|(_, bytes)| !records(bytes).is_empty());
-    let (name, bytes) = used.expect("a segment");
+    let (name, bytes) = used.expect("a segment exists");
     let upto = records(bytes).iter().map(|record| record.durable_upto).max();
     (name.clone(), upto.unwrap_or(0))
 }
@@ -97,7 +97,7 @@ impl BitFlipTest {
         let earlier = (0..acked).filter_map(|at| trace.progress_after(at).acknowledged).max();
         let vouched = Progress { acknowledged: earlier, submitted };
         let log = Log::new(script);
-        let intact = log.read(&Recorder::new(image.clone())).expect("it is whole");
+        let intact = log.read(&Recorder::new(image.clone())).expect("the audit chain is intact");
         Self { log, image, intact, vouched }
     }
 

@@ -106,7 +106,7 @@ impl Stores {
             ));
         }
         let same =
-            |entry: &LogId| snapshot.is_none_or(|it| it.index != entry.index || it == *entry);
+            |entry: &LogId| snapshot.is_none_or(|last| last.index != entry.index || last == *entry);
         match log.entries.iter().map(|entry| entry.log_id).find(|entry| !same(entry)) {
             Some(other) => Err(format!("the log has {other} where the snapshot has {snapshot:?}")),
             None => Ok((log, snapshot)),
@@ -208,7 +208,7 @@ impl CrashSubject for CombinedScript {
             recorder.acknowledged(number);
             if matches!(op, NodeOp::Restart) {
                 stores.log.close().expect("no disk fails");
-                stores = Stores::open(&recorder).expect("it opens again");
+                stores = Stores::open(&recorder).expect("the stores open");
             }
         }
         recorder.trace()

@@ -50,7 +50,8 @@ impl State {
     }
 
     fn summary(&self) -> String {
-        let ids: Vec<String> = self.entries.values().map(|it| it.log_id.to_string()).collect();
+        let ids: Vec<String> =
+            self.entries.values().map(|entry| entry.log_id.to_string()).collect();
         format!("vote {:?}, purged {:?}, entries {}", self.vote, self.purged, ids.join(" "))
     }
 }
@@ -121,7 +122,9 @@ impl Oracle {
         if found.last != state.last() {
             return Err(format!("the last id is {:?}, it must be {:?}", found.last, state.last()));
         }
-        let acked = |id| self.committed.iter().any(|it| it.0 <= progress.submitted && it.1 == id);
+        let acked = |id| {
+            self.committed.iter().any(|commit| commit.0 <= progress.submitted && commit.1 == id)
+        };
         match found.committed {
             Some(id) if !acked(id) => Err(format!("{id} was never told to be committed")),
             Some(_) | None => Ok(()),

@@ -45,7 +45,7 @@ pub(super) fn record(script: &Script) -> Trace {
         }
         if number == script.restart_after {
             log.close().expect("no disk fails");
-            log = script.open(&recorder).expect("it opens again");
+            log = script.open(&recorder).expect("the log reopens");
         }
     }
     log.write_group(false, |number| recorder.acknowledged(number)).expect("no disk fails");

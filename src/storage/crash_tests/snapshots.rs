@@ -206,7 +206,7 @@ impl CrashSubject for Script {
             self.step(&snapshots, number, *step_kind).expect("no disk fails");
             recorder.acknowledged(number);
             if *step_kind == SnapshotStep::Restart {
-                snapshots = open(&recorder, None).expect("it opens again");
+                snapshots = open(&recorder, None).expect("the stores reopen");
             }
         }
         recorder.trace()
@@ -277,12 +277,12 @@ fn snapshot_scripts_are_deterministic() {
 fn snapshot_bit_flip_falls_back_to_previous() {
     let script = Script::usual();
     let recorder = Recorder::default();
-    let snapshots = open(&recorder, None).expect("it opens");
+    let snapshots = open(&recorder, None).expect("the stores open");
     for number in [1, 2] {
         script.step(&snapshots, number, SnapshotStep::Built).expect("no disk fails");
     }
     let intact = recorder.image();
-    let (newest, bytes) = intact.last_key_value().expect("a file");
+    let (newest, bytes) = intact.last_key_value().expect("a file exists");
     let mut random = Random::new(settings::seed() as u64);
     let (edge, end) = (200, bytes.len() * 8);
     let sample = (0..settings::flips()).map(|_| random.below(end));
@@ -295,8 +295,14 @@ fn snapshot_bit_flip_falls_back_to_previous() {
         let snapshots = open(&recorder, None).expect("the one before is good");
         let current = snapshots.current().expect("the one before counts");
         assert_eq!(current.meta().last_log_id, Some(position(1)), "bit {bit} of {newest}");
-        assert_eq!(Ok(content(&current).expect("readable")), original(1, script.bytes));
-        assert!(recorder.image().contains_key(&format!("{newest}.bad")), "it is kept");
+        assert_eq!(
+            Ok(content(&current).expect("the snapshot is readable")),
+            original(1, script.bytes)
+        );
+        assert!(
+            recorder.image().contains_key(&format!("{newest}.bad")),
+            "the damaged snapshot is set aside"
+        );
     }
 }
 
@@ -313,24 +319,25 @@ impl Hooks for Unreadable {
 fn unreadable_or_newer_snapshot_is_not_quarantined() {
     let script = Script::usual();
     let recorder = Recorder::default();
-    let snapshots = open(&recorder, None).expect("it opens");
+    let snapshots = open(&recorder, None).expect("the stores open");
     script.step(&snapshots, 1, SnapshotStep::Built).expect("no disk fails");
     let intact = recorder.image();
-    let (name, bytes) = intact.first_key_value().expect("a file");
+    let (name, bytes) = intact.first_key_value().expect("a file exists");
     let files = MemoryFiles::with_file(name, bytes.clone()).with_hooks(Arc::new(Unreadable));
-    let error =
-        Snapshots::open_in(Arc::new(files.clone()), CLUSTER, None).err().expect("it is refused");
+    let error = Snapshots::open_in(Arc::new(files.clone()), CLUSTER, None)
+        .err()
+        .expect("the directory is rejected");
     assert!(error.to_string().contains("the disk does not read"), "{error}");
     assert_eq!(files.image(), intact);
 
     let mut image = intact.clone();
-    let bytes = image.values_mut().next().expect("a file");
+    let bytes = image.values_mut().next().expect("a file exists");
     let end = 6 + usize::from(bytes[2]);
     bytes[0] = 2;
     let checksum = crc32c::crc32c_append(0x4f53_4e41, &bytes[..end]);
     bytes[end..end + 4].copy_from_slice(&checksum.to_le_bytes());
     let recorder = Recorder::new(image.clone());
-    let error = open(&recorder, None).err().expect("it is refused");
+    let error = open(&recorder, None).err().expect("the directory is rejected");
     assert!(error.contains("upgrade this node"), "{error}");
     assert_eq!(recorder.image(), image, "the newer build finds it again");
 }

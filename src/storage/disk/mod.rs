@@ -393,22 +393,23 @@ mod tests {
 
     #[test]
     fn create_dir_restricts_mode_of_new_directories_only() {
-        let base = tempfile::tempdir().expect("directory");
-        let mode = |dir: &Path| dir.metadata().expect("it exists").permissions().mode() & 0o777;
+        let base = tempfile::tempdir().expect("a temp directory is created");
+        let mode =
+            |dir: &Path| dir.metadata().expect("the directory exists").permissions().mode() & 0o777;
         let dir = base.path().join("a/b");
-        create_dir(&dir).expect("it is created");
+        create_dir(&dir).expect("the directory is created");
         assert_eq!([mode(&dir), mode(&base.path().join("a"))], [0o700; 2]);
-        std::fs::set_permissions(&dir, Permissions::from_mode(0o750)).expect("its mode is set");
-        create_dir(&dir).expect("it exists");
+        std::fs::set_permissions(&dir, Permissions::from_mode(0o750)).expect("the mode is set");
+        create_dir(&dir).expect("the directory is created");
         assert_eq!(mode(&dir), 0o750);
     }
 
     #[test]
     fn create_dir_syncs_parent_of_each_new_directory() {
-        let base = tempfile::tempdir().expect("directory");
+        let base = tempfile::tempdir().expect("a temp directory is created");
         let at = |path: &str| base.path().join(path);
         assert_eq!(unsynced_parents(&at("a/b/c")), [at("a/b"), at("a"), base.path().into()]);
-        create_dir(&at("a/b/c")).expect("it is created");
+        create_dir(&at("a/b/c")).expect("the directory is created");
         assert_eq!(unsynced_parents(&at("a/b/c")), [at("a/b")], "an earlier process may not have");
         assert_eq!(unsynced_parents(Path::new("a-relative-one")), [Path::new(".")]);
     }

@@ -218,13 +218,13 @@ mod tests {
 
     fn open_reserve(dir: &Path, bytes: u64, free: Probe) -> DiskReserve {
         let reserve = DiskReserve::find_with(dir, bytes, free);
-        reserve.begin().expect("a reserve");
+        reserve.begin().expect("the reserve is created");
         reserve
     }
 
     #[test]
     fn released_reserve_is_reallocated_when_space_returns() {
-        let dir = tempfile::tempdir().expect("directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         let free = Arc::new(AtomicU64::new(1 << 30));
         let probe = Arc::clone(&free);
         let open = || {
@@ -232,31 +232,35 @@ mod tests {
             open_reserve(dir.path(), 3 << 20, Box::new(move |_| Ok(probe.load(Ordering::Relaxed))))
         };
         let reserve = open();
-        let size = || std::fs::metadata(dir.path().join(FILE_NAME)).expect("file").len();
+        let size = || std::fs::metadata(dir.path().join(FILE_NAME)).expect("the file exists").len();
         assert_eq!((reserve.state(), size()), (DiskState::Enough, 3 << 20));
 
         free.store(2 << 20, Ordering::Relaxed);
-        assert_eq!(reserve.check().expect("check"), DiskState::Low);
-        assert!(reserve.release().expect("release"));
-        assert!(!reserve.release().expect("release"), "nothing is left");
+        assert_eq!(reserve.check().expect("the reserve is checked"), DiskState::Low);
+        assert!(reserve.release().expect("the reserve is released"));
+        assert!(!reserve.release().expect("the reserve is released"), "nothing is left");
         assert_eq!((reserve.state(), size()), (DiskState::Low, 0));
         free.store(5 << 20, Ordering::Relaxed);
-        assert_eq!(reserve.check().expect("check"), DiskState::Low, "not room enough to retake it");
+        assert_eq!(
+            reserve.check().expect("the reserve is checked"),
+            DiskState::Low,
+            "not room enough to retake it"
+        );
         assert_eq!(open().state(), DiskState::Low, "a start without room is a start");
         free.store(6 << 20, Ordering::Relaxed);
-        assert_eq!(reserve.check().expect("check"), DiskState::Enough);
+        assert_eq!(reserve.check().expect("the reserve is checked"), DiskState::Enough);
         assert_eq!(size(), 3 << 20);
     }
 
     #[test]
     fn zeroed_reserve_is_rewritten_as_incompressible() {
-        let dir = tempfile::tempdir().expect("directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         let path = dir.path().join(FILE_NAME);
         let (bytes, free_space) = (2 << 20, 1 << 30);
         std::fs::write(&path, vec![0; 2 << 20]).expect("a reserve of zeros");
         let open = || open_reserve(dir.path(), bytes, Box::new(move |_| Ok(free_space)));
         assert_eq!(open().state(), DiskState::Enough);
-        let written = std::fs::read(&path).expect("read");
+        let written = std::fs::read(&path).expect("the file is readable");
         assert_eq!(written.len() as u64, bytes);
         let words: BTreeSet<&[u8]> = written.chunks(8).collect();
         assert_eq!(words.len(), written.len() / 8, "no word repeats");
@@ -268,15 +272,19 @@ mod tests {
         // compressor.
         assert!(counts.iter().all(|count| (7_600..8_800).contains(count)), "{counts:?}");
 
-        let modified = std::fs::metadata(&path).and_then(|file| file.modified()).expect("a time");
+        let modified = std::fs::metadata(&path)
+            .and_then(|file| file.modified())
+            .expect("the file has a modification time");
         open();
-        let now = std::fs::metadata(&path).and_then(|file| file.modified()).expect("a time");
+        let now = std::fs::metadata(&path)
+            .and_then(|file| file.modified())
+            .expect("the file has a modification time");
         assert_eq!(modified, now, "a reserve in place is not written again");
     }
 
     #[test]
     fn free_bytes_reads_real_file_system() {
-        let dir = tempfile::tempdir().expect("directory");
-        assert!(free_bytes(dir.path()).expect("statvfs") > 0);
+        let dir = tempfile::tempdir().expect("a temp directory is created");
+        assert!(free_bytes(dir.path()).expect("statvfs succeeds") > 0);
     }
 }

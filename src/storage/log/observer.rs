@@ -83,7 +83,7 @@ mod tests {
         let options = LogOptions { segment_bytes: 1 << 16, ..LogOptions::default() };
         let fatal = Arc::new(|why: &str| panic!("{why}"));
         let opened = manual_writer::open(Arc::new(MemoryFiles::new()), options, fatal);
-        let (mut log, mut writer) = opened.expect("a log");
+        let (mut log, mut writer) = opened.expect("the log opens");
         let observer = log.observer();
         let mut sync = || {
             writer.begin();
@@ -92,23 +92,29 @@ mod tests {
 
         // The node leads term 1, and cannot commit entry 1.
         let entries = [id(1, 0), id(1, 1)].map(LogEntry::new_blank);
-        log.append(entries, IOFlushed::noop()).await.expect("appended");
-        log.save_committed(Some(id(1, 0))).await.expect("noted");
+        log.append(entries, IOFlushed::noop()).await.expect("the append succeeds");
+        log.save_committed(Some(id(1, 0))).await.expect("the commit index is saved");
         sync();
 
         // It installs a snapshot of term 2, and follows while its next sync is slow.
-        log.purge(id(2, 8)).await.expect("purged");
-        log.append([LogEntry::new_blank(id(2, 9))], IOFlushed::noop()).await.expect("appended");
-        log.save_committed(Some(id(2, 9))).await.expect("noted");
+        log.purge(id(2, 8)).await.expect("the log is purged");
+        log.append([LogEntry::new_blank(id(2, 9))], IOFlushed::noop())
+            .await
+            .expect("the append succeeds");
+        log.save_committed(Some(id(2, 9))).await.expect("the commit index is saved");
         assert_eq!(observer.durable().committed, Some(id(1, 0)));
         sync();
         assert_eq!(observer.durable().committed, Some(id(2, 9)));
 
         // Within one leadership, a later commit also covers the synced entries.
-        log.append([LogEntry::new_blank(id(2, 10))], IOFlushed::noop()).await.expect("appended");
+        log.append([LogEntry::new_blank(id(2, 10))], IOFlushed::noop())
+            .await
+            .expect("the append succeeds");
         sync();
-        log.append([LogEntry::new_blank(id(2, 11))], IOFlushed::noop()).await.expect("appended");
-        log.save_committed(Some(id(2, 11))).await.expect("noted");
+        log.append([LogEntry::new_blank(id(2, 11))], IOFlushed::noop())
+            .await
+            .expect("the append succeeds");
+        log.save_committed(Some(id(2, 11))).await.expect("the commit index is saved");
         assert_eq!(observer.durable().committed, Some(id(2, 10)));
     }
 }

@@ -141,8 +141,8 @@ fn read_in_progress_survives_segment_purge() {
     let mut store = open(&files);
     save_vote(&store, 1).unwrap();
     append_range(&store, 1, 0..=99);
-    let found = store.shared.state().entry_index.find(0, 1, 1).pop().expect("entry 0");
-    assert!(matches!(found, StoredEntry::Disk(_)), "it is no longer in memory");
+    let found = store.shared.state().entry_index.find(0, 1, 1).pop().expect("entry 0 exists");
+    assert!(matches!(found, StoredEntry::Disk(_)), "the entry is no longer in memory");
     now(store.purge(log_id(1, 90))).unwrap();
     save_vote(&store, 2).unwrap();
     append_range(&store, 2, 100..=100);
@@ -244,7 +244,7 @@ fn batch_append_needs_one_fsync() {
 /// is idle.
 fn ends_in_witness(files: &MemoryFiles) -> bool {
     let image = files.image();
-    let segment = image.values().next().expect("a segment");
+    let segment = image.values().next().expect("a segment exists");
     let (mut offset, mut is_witness) = (0, false);
     while let Ok(record) = record::read(segment, 1, offset) {
         offset += record.bytes;
@@ -298,11 +298,15 @@ async fn truncate_completes_only_after_fsync() {
     let files = MemoryFiles::new();
     let fatal: Fatal = Arc::new(|why: &str| panic!("{why}"));
     let (store, mut disk) =
-        manual_writer::open(Arc::new(files.clone()), LogOptions::default(), fatal).expect("a log");
+        manual_writer::open(Arc::new(files.clone()), LogOptions::default(), fatal)
+            .expect("the log opens");
     let mut log = store.clone();
-    store.shared.submit(LogRecord::vote(vote(1)), Completion::Unawaited).expect("queued");
+    store
+        .shared
+        .submit(LogRecord::vote(vote(1)), Completion::Unawaited)
+        .expect("the request is queued");
     let entries = (0..=5).map(|index| blank(1, index)).collect();
-    store.shared.submit_entries(entries, Completion::Unawaited).expect("queued");
+    store.shared.submit_entries(entries, Completion::Unawaited).expect("the request is queued");
     assert!(disk.begin());
     disk.finish();
     let last = blank(1, 3).log_id;
@@ -310,6 +314,6 @@ async fn truncate_completes_only_after_fsync() {
     assert!(cut.as_mut().now_or_never().is_none(), "nothing is on the disk yet");
     assert!(disk.begin(), "the cut waits for the disk");
     disk.finish();
-    cut.await.expect("it is answered");
+    cut.await.expect("the request is answered");
     assert_eq!(ids(&open(&files.crash(Survival::Synced))).len(), 4);
 }

@@ -378,23 +378,28 @@ mod tests {
     }
 
     fn log(dir: &Path) -> LogStore {
-        let files = Disk::open(&dir.join("log")).expect("a directory");
+        let files = Disk::open(&dir.join("log")).expect("the directory opens");
         let fatal = Arc::new(|why: &str| panic!("{why}"));
         LogStore::open(Arc::new(files), LogOptions::default(), Box::new(|_, _| {}), fatal)
-            .expect("a log")
+            .expect("the log opens")
     }
 
     /// Writes a backup of a state machine whose lease clock has advanced.
     fn backup(dir: &Path) -> PathBuf {
         let mut machine = Machine::new();
         let commands = vec![(LeaseTime(9), Command::from(Operation::Advance))];
-        machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("a known level");
+        machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("the level is known");
         let at = LogId::new(Vote::new(5, 3).leader_id().to_committed(), 40);
         let meta = SnapshotMeta { last_log_id: Some(at), ..SnapshotMeta::default() };
-        let files: Arc<dyn Files> = Arc::new(Disk::open(dir).expect("a directory"));
+        let files: Arc<dyn Files> = Arc::new(Disk::open(dir).expect("the directory opens"));
         let header = Header::new(99, meta, machine.rows().count() as u64);
-        let writer = SnapshotWriter::create(&files, "part".to_owned(), header).expect("a file");
-        writer.write_all(machine.rows()).expect("rows").persist("a.backup").expect("a name");
+        let writer = SnapshotWriter::create(&files, "part".to_owned(), header)
+            .expect("the snapshot file is created");
+        writer
+            .write_all(machine.rows())
+            .expect("the write succeeds")
+            .persist("a.backup")
+            .expect("the backup is stored");
         let path = dir.join("a.backup");
         let file = File::open(&path).expect("the backup");
         file.set_modified(UNIX_EPOCH + Duration::from_millis(NOW_MS)).expect("a file time");
@@ -403,7 +408,8 @@ mod tests {
 
     fn prepared(dir: &Path, file: &Path, token_bound: TokenBound) -> PreparedRestore {
         let source = Source::Backup { file, others: &[] };
-        prepare(dir, &source, token_bound, NOW_MS, |_, _| {}, &|_| {}).expect("it is prepared")
+        prepare(dir, &source, token_bound, NOW_MS, |_, _| {}, &|_| {})
+            .expect("the restore is prepared")
     }
 
     async fn begin_restored(dir: &Path, identity: &Identity, log: &LogStore) -> io::Result<bool> {
@@ -418,7 +424,7 @@ mod tests {
 
     #[tokio::test]
     async fn seed_install_is_idempotent_after_power_cut() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         let backup = backup(&dir.path().join("elsewhere"));
         let dir = dir.path();
         let prepared = prepared(dir, &backup, TokenBound::UpTo(1_000));
@@ -426,12 +432,12 @@ mod tests {
         assert_eq!((held.cluster_id, held.applied_index), (99, 40));
         assert_eq!(ceiling, NOW_MS * 1_024);
         // Power cut before the log was written: the snapshot exists, the log is empty.
-        assert!(begin_restored(dir, &identity(), &log(dir)).await.expect("it begins"));
+        assert!(begin_restored(dir, &identity(), &log(dir)).await.expect("the restore begins"));
         std::fs::remove_dir_all(dir.join("log")).expect("the log is lost");
         for cut in ["after the snapshot", "after the log"] {
             let log = log(dir);
             let members = BTreeMap::from([(1, Member::default()), (2, Member::default())]);
-            let waits = check(dir, false, 1, &members).expect("it is the lowest");
+            let waits = check(dir, false, 1, &members).expect("the lowest node may start");
             assert!(waits, "{cut}: the identity does not say that it joined");
             assert!(begin_restored(dir, &identity(), &log).await.expect(cut), "{cut}");
             let file = current(dir);
@@ -439,7 +445,7 @@ mod tests {
             assert_eq!(at.map(|id| (id.leader_id.term, id.index)), Some((1, 40)), "{cut}");
             assert_eq!(log.bounds(), (at, at), "{cut}");
             assert!(!log.is_empty(), "{cut}: the vote is there");
-            let machine = file.machine().expect("rows");
+            let machine = file.machine().expect("the rows are valid");
             assert_eq!(machine.token_ceiling().0, ceiling, "{cut}");
             assert_eq!(machine.now(), LeaseTime(9), "{cut}: the lease clock goes on");
             assert_eq!(
@@ -448,20 +454,22 @@ mod tests {
                 "{cut}"
             );
         }
-        let waits = check(dir, true, 1, &BTreeMap::new()).expect("its cluster runs");
+        let waits = check(dir, true, 1, &BTreeMap::new()).expect("a running cluster may start");
         assert!(!waits, "once the identity is written");
-        assert!(!is_prepared(dir).expect("it can be looked at"));
+        assert!(!is_prepared(dir).expect("the check fails"));
     }
 
     #[tokio::test]
     async fn seed_install_rejects_log_in_use() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         let backup = backup(&dir.path().join("elsewhere"));
         prepared(dir.path(), &backup, TokenBound::FirstRestore);
         let log = log(dir.path());
         let mut writer = log.clone();
-        writer.save_vote(&Vote::new(3, 2)).await.expect("a vote");
-        let why = begin_restored(dir.path(), &identity(), &log).await.expect_err("refused");
+        writer.save_vote(&Vote::new(3, 2)).await.expect("the vote is saved");
+        let why = begin_restored(dir.path(), &identity(), &log)
+            .await
+            .expect_err("the restore is rejected");
         assert!(why.to_string().contains("already in use"), "{why}");
         let joined = Identity { joined: true, ..identity() };
         let has_begun = begin_restored(dir.path(), &joined, &log)
@@ -472,30 +480,31 @@ mod tests {
 
     #[test]
     fn unreadable_seed_fails_startup() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         // A path below a file cannot be read, even by root.
-        std::fs::write(dir.path().join(SEED_DIR), b"a file").expect("a file");
+        std::fs::write(dir.path().join(SEED_DIR), b"a file").expect("the file is written");
         let members = BTreeMap::from([(1, Member::default())]);
         assert!(check(dir.path(), false, 1, &members).is_err());
     }
 
     #[test]
     fn interrupted_restore_can_be_retried() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         let backup = backup(&dir.path().join("elsewhere"));
         let seed_dir = dir.path().join(SEED_DIR);
-        std::fs::create_dir_all(&seed_dir).expect("a directory");
-        std::fs::write(seed_dir.join(SEED_TEMP_FILE), b"half").expect("a file");
+        std::fs::create_dir_all(&seed_dir).expect("the directory is created");
+        std::fs::write(seed_dir.join(SEED_TEMP_FILE), b"half").expect("the file is written");
         let members = BTreeMap::from([(1, Member::default())]);
-        let why = check(dir.path(), false, 1, &members).expect_err("its locks would be missing");
+        let why = check(dir.path(), false, 1, &members)
+            .expect_err("a start without the locks is rejected");
         assert!(why.to_string().contains("run it again"), "{why}");
         prepared(dir.path(), &backup, TokenBound::FirstRestore);
-        assert!(is_prepared(dir.path()).expect("it can be looked at"));
+        assert!(is_prepared(dir.path()).expect("the directory is readable"));
     }
 
     #[test]
     fn restore_with_clock_before_backup_writes_no_state() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         let backup = backup(&dir.path().join("elsewhere"));
         let target = dir.path().join("node1");
         let source = Source::Backup { file: &backup, others: &[] };
@@ -514,7 +523,7 @@ mod tests {
 
     #[test]
     fn failed_restore_prevents_empty_start() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         let missing = dir.path().join("missing.backup");
         let target = dir.path().join("node1");
         let source = Source::Backup { file: &missing, others: &[] };
@@ -523,6 +532,6 @@ mod tests {
         let members = BTreeMap::from([(1, Member::default())]);
         assert!(check(&target, false, 1, &members).is_err());
         prepared(&target, &backup(&dir.path().join("elsewhere")), TokenBound::FirstRestore);
-        assert!(check(&target, false, 1, &members).expect("it waits"));
+        assert!(check(&target, false, 1, &members).expect("the node may wait"));
     }
 }

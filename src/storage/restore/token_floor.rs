@@ -230,7 +230,8 @@ mod tests {
 
     #[test]
     fn token_floor_exceeds_bound_that_is_ahead_of_clock() {
-        let floor = choose(7, &[], TokenBound::UpTo(2 * NOW_TOKEN), NOW_MS).expect("a bound");
+        let floor =
+            choose(7, &[], TokenBound::UpTo(2 * NOW_TOKEN), NOW_MS).expect("a floor is chosen");
         assert_eq!(floor.token, 2 * NOW_TOKEN + TOKEN_JUMP);
         assert!(floor.clock_warning.is_some());
     }

@@ -61,7 +61,7 @@ fn lock_name(number: u64) -> LockName {
         1 => "job000aaa1caaO".to_owned(),
         other => format!("lock/{other}"),
     };
-    LockName::new(&name).expect("a name")
+    LockName::new(&name).expect("the name is valid")
 }
 
 /// Returns an entry that acquires a lock, renews and releases older leases, and advances time so
@@ -74,12 +74,12 @@ fn core_entry(index: u64) -> Entry {
             lease_id: LeaseId(u128::from(index) << 64 | 5),
             name: lock_name(index % 37),
             mode,
-            lock_delay: LockDelay::new(0).expect("a lock-delay"),
+            lock_delay: LockDelay::new(0).expect("the delay is valid"),
         }),
-        owner: Owner::new("tester").expect("an owner"),
-        lifetime: LeaseLifetime::Ttl(Ttl::new(2_000).expect("a ttl")),
-        wait: Wait::new(1_000).expect("a wait"),
-        grace: Grace::new(500).expect("a grace"),
+        owner: Owner::new("tester").expect("the owner is valid"),
+        lifetime: LeaseLifetime::Ttl(Ttl::new(2_000).expect("the TTL is valid")),
+        wait: Wait::new(1_000).expect("the wait is valid"),
+        grace: Grace::new(500).expect("the grace is valid"),
         request_id: index.is_multiple_of(2).then(|| RequestId(u128::from(index))),
         metadata: Metadata::default(),
         extras: None,
@@ -101,7 +101,7 @@ fn log_entry(index: u64) -> LogEntry {
 fn model(last: u64) -> Machine {
     let mut machine = Machine::new();
     for index in 1..=last {
-        machine.apply(&core_entry(index)).expect("a known level");
+        machine.apply(&core_entry(index)).expect("the level is known");
     }
     machine
 }
@@ -120,7 +120,9 @@ struct Node {
 fn try_open(dir: &Path, first: u64, last: u64) -> io::Result<Node> {
     let failures = Arc::new(Mutex::new(Vec::new()));
     let received = Arc::clone(&failures);
-    let fatal = Arc::new(move |why: &str| received.lock().expect("lock").push(why.to_owned()));
+    let fatal = Arc::new(move |why: &str| {
+        received.lock().expect("no thread panicked").push(why.to_owned())
+    });
     let options = Options {
         batch_interval: Duration::from_millis(1),
         ..Options::new(dir.to_owned(), CLUSTER)
@@ -136,18 +138,18 @@ fn try_open(dir: &Path, first: u64, last: u64) -> io::Result<Node> {
 }
 
 fn open(dir: &Path, first: u64, last: u64) -> Node {
-    try_open(dir, first, last).expect("open")
+    try_open(dir, first, last).expect("the stores open")
 }
 
 impl Node {
     async fn apply(&mut self, indexes: impl Iterator<Item = u64> + Send) {
         let entries = indexes.map(|index| Ok((log_entry(index), None)));
-        self.machine.apply(stream::iter(entries)).await.expect("apply");
+        self.machine.apply(stream::iter(entries)).await.expect("the entries are applied");
     }
 
     async fn snapshot(&mut self) -> SnapshotFile {
         let mut builder = self.machine.get_snapshot_builder().await;
-        builder.build_snapshot().await.expect("build").snapshot
+        builder.build_snapshot().await.expect("the snapshot is built").snapshot
     }
 
     fn applied(&self) -> Option<u64> {
@@ -164,20 +166,22 @@ impl Node {
 }
 
 fn directory() -> tempfile::TempDir {
-    tempfile::tempdir().expect("directory")
+    tempfile::tempdir().expect("a temp directory is created")
 }
 
 fn backend(dir: &Path) -> SledBackend {
-    SledBackend::open(dir, 1 << 20).expect("a directory")
+    SledBackend::open(dir, 1 << 20).expect("the database opens")
 }
 
 fn create_store(backend: &SledBackend) -> StateStore {
-    let kv = backend.open("view").expect("a tree");
-    StateStore::create("view".to_owned(), kv, CLUSTER).expect("a view")
+    let kv = backend.open("view").expect("the tree opens");
+    StateStore::create("view".to_owned(), kv, CLUSTER).expect("the store is created")
 }
 
 fn write(store: &mut StateStore, rows: Vec<ChangedRow>, position: Option<&SnapshotMeta>) {
-    store.write(rows.into_iter().map(|row| Ok(encoded(row))), position, |_| {}).expect("written");
+    store
+        .write(rows.into_iter().map(|row| Ok(encoded(row))), position, |_| {})
+        .expect("the rows are written");
 }
 
 /// Returns the directory of the current state store.
@@ -188,8 +192,10 @@ fn store_dir(dir: &Path) -> PathBuf {
 }
 
 fn names(dir: &Path, prefix: &str) -> Vec<String> {
-    let entries = std::fs::read_dir(dir).expect("list");
-    let all = entries.map(|entry| entry.expect("entry").file_name().to_string_lossy().into_owned());
+    let entries = std::fs::read_dir(dir).expect("the directory is listed");
+    let all = entries.map(|entry| {
+        entry.expect("the entry is readable").file_name().to_string_lossy().into_owned()
+    });
     let mut names: Vec<_> = all.filter(|name| name.starts_with(prefix)).collect();
     names.sort();
     names
@@ -224,10 +230,11 @@ async fn blank_and_membership_entries_advance_position() {
         LogEntry { log_id: id(2), payload: EntryPayload::Blank },
     ];
     let entries = entries.into_iter().map(|entry| Ok((entry, None)));
-    node.machine.apply(stream::iter(entries)).await.expect("apply");
+    node.machine.apply(stream::iter(entries)).await.expect("the entries are applied");
     node.close();
     let mut node = open(dir.path(), 1, 2);
-    let (applied, membership) = node.machine.applied_state().await.expect("state");
+    let (applied, membership) =
+        node.machine.applied_state().await.expect("the applied state is readable");
     assert_eq!((applied, *membership.log_id()), (Some(id(2)), Some(id(1))));
 }
 
@@ -240,7 +247,7 @@ async fn unknown_feature_level_is_fatal() {
     let entry = LogEntry { log_id: id(11), payload: EntryPayload::Normal(Proposal::new(core)) };
     let applied = node.machine.apply(stream::iter([Ok((entry, None))])).await;
     assert!(applied.is_err());
-    let failures = node.failures.lock().expect("lock").clone();
+    let failures = node.failures.lock().expect("no thread panicked").clone();
     assert!(failures[0].contains("upgrade this node"), "{failures:?}");
     assert_eq!((node.applied(), node.image()), (Some(10), image(&model(10))));
     node.close();
@@ -255,7 +262,7 @@ async fn applying_entry_twice_is_fatal() {
     node.apply(1..=10).await;
     let again = node.machine.apply(stream::iter([Ok((log_entry(10), None))])).await;
     assert!(again.is_err());
-    assert_eq!(node.failures.lock().expect("lock").len(), 1);
+    assert_eq!(node.failures.lock().expect("no thread panicked").len(), 1);
 }
 
 #[tokio::test]
@@ -266,10 +273,13 @@ async fn event_sink_receives_events_in_order() {
     let received = Arc::clone(&revisions);
     node.handle.on_events(Box::new(move |events, outcomes| {
         assert_eq!(outcomes.len(), 3);
-        received.lock().expect("lock").extend(events.iter().map(|event| event.revision));
+        received
+            .lock()
+            .expect("no thread panicked")
+            .extend(events.iter().map(|event| event.revision));
     }));
     node.apply(1..=50).await;
-    let revisions = revisions.lock().expect("lock");
+    let revisions = revisions.lock().expect("no thread panicked");
     assert!(revisions.len() > 50 && revisions.is_sorted());
 }
 

@@ -39,7 +39,10 @@ mod tests {
     fn stored_block_has_fixed_format() {
         // Two literal bytes, a copy of 14 bytes from two bytes back, and six more literal bytes.
         let stored = b"\0\0\0\0\x16\0\0\0\x2aab\x02\0\x60cdefgh";
-        assert_eq!(&*decompress(stored).expect("a block"), b"ababababababababcdefgh");
+        assert_eq!(
+            &*decompress(stored).expect("the block decompresses"),
+            b"ababababababababcdefgh"
+        );
     }
 
     #[test]
@@ -47,8 +50,9 @@ mod tests {
         let block = b"deploy/shop".repeat(500);
         let stored = compress(&block);
         assert!(stored.len() < block.len() / 10);
-        assert_eq!(decompress(&stored).expect("a block"), block);
-        let error = decompress(&stored[..stored.len() - 1]).expect_err("it is truncated");
+        assert_eq!(decompress(&stored).expect("the block decompresses"), block);
+        let error =
+            decompress(&stored[..stored.len() - 1]).expect_err("the truncation is detected");
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
     }
 }

@@ -67,19 +67,19 @@ mod tests {
             let _disconnected = ends.recv();
             sender.send(()).expect("the test listens");
         });
-        thread.expect("a thread").join_within(Duration::from_millis(1));
-        assert!(receiver.try_recv().is_err(), "it still runs");
+        thread.expect("the thread starts").join_within(Duration::from_millis(1));
+        assert!(receiver.try_recv().is_err(), "the thread still runs");
         drop(end);
-        receiver.recv().expect("it went on");
+        receiver.recv().expect("the thread continues");
     }
 
     #[test]
     fn join_waits_until_flusher_exits_or_panics() {
         let (sender, receiver) = mpsc::sync_channel(1);
         let thread = FlusherThread::spawn(move || sender.send(()).expect("the test listens"));
-        thread.expect("a thread").join_within(Duration::MAX);
-        receiver.try_recv().expect("it had ended");
+        thread.expect("the thread starts").join_within(Duration::MAX);
+        receiver.try_recv().expect("the thread has ended");
         let thread = FlusherThread::spawn(|| panic!("injected"));
-        thread.expect("a thread").join_within(Duration::MAX);
+        thread.expect("the thread starts").join_within(Duration::MAX);
     }
 }

@@ -200,13 +200,14 @@ mod tests {
 
     #[test]
     fn sync_skips_files_that_were_deleted_after_the_listing() {
-        let dir = tempfile::tempdir().expect("a directory");
-        std::fs::create_dir(dir.path().join("blobs")).expect("a directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
+        std::fs::create_dir(dir.path().join("blobs")).expect("the directory is created");
         // A dangling link is listed, but cannot be opened, like a file that has just been deleted.
         for name in ["blobs/1", "snap.1"] {
-            std::os::unix::fs::symlink("deleted", dir.path().join(name)).expect("a link");
+            std::os::unix::fs::symlink("deleted", dir.path().join(name))
+                .expect("the link is created");
         }
-        sync_recursively(dir.path()).expect("a sync");
+        sync_recursively(dir.path()).expect("the sync succeeds");
     }
 
     #[test]

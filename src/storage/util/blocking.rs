@@ -50,10 +50,10 @@ mod tests {
     #[tokio::test]
     async fn blocking_work_runs_inline_only_in_simulation() {
         let here = || Ok(thread::current().id());
-        let served = blocking(here).await.expect("done");
+        let served = blocking(here).await.expect("the work finishes");
         assert_ne!(served, thread::current().id());
         work_in_place(Duration::ZERO);
-        let simulated = blocking(here).await.expect("done");
+        let simulated = blocking(here).await.expect("the work finishes");
         assert_eq!(simulated, thread::current().id());
     }
 }

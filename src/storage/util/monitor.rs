@@ -89,7 +89,9 @@ mod switched {
         pub(crate) fn lock(&self) -> Guard<'_, T> {
             match self {
                 Self::Standard(monitor) => Guard::Standard(monitor.lock()),
-                Self::Scheduled(parts) => Guard::Scheduled(parts.0.lock().expect("no panic")),
+                Self::Scheduled(parts) => {
+                    Guard::Scheduled(parts.0.lock().expect("no thread panicked"))
+                }
             }
         }
 
@@ -110,7 +112,7 @@ mod switched {
                     Guard::Standard(monitor.wait(guard, limit))
                 }
                 (Self::Scheduled(parts), Guard::Scheduled(guard)) if limit.is_none() => {
-                    Guard::Scheduled(parts.1.wait(guard).expect("no panic"))
+                    Guard::Scheduled(parts.1.wait(guard).expect("no thread panicked"))
                 }
                 // Model a timed wait as one that can time out at any moment.
                 (Self::Scheduled(_), guard) => {

@@ -36,28 +36,28 @@ pub(crate) fn run(data: &[u8]) {
 
 /// Returns a log entry with various commands, and a frame that contains it.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let name = LockName::new("deploy/prod").expect("a name");
+    let name = LockName::new("deploy/prod").expect("the name is valid");
     let acquire = |id: u128| Acquire {
         claims: Claims::One(Claim {
             lease_id: LeaseId(id),
             name: name.clone(),
             mode: if id.is_multiple_of(2) { Mode::Shared } else { Mode::Exclusive },
-            lock_delay: LockDelay::new(50).expect("a lock-delay"),
+            lock_delay: LockDelay::new(50).expect("the delay is valid"),
         }),
-        owner: Owner::new("me").expect("an owner"),
-        lifetime: LeaseLifetime::Ttl(Ttl::new(1_000).expect("a TTL")),
-        wait: Wait::new(5_000).expect("a wait"),
-        grace: Grace::new(100).expect("a grace"),
+        owner: Owner::new("me").expect("the owner is valid"),
+        lifetime: LeaseLifetime::Ttl(Ttl::new(1_000).expect("the TTL is valid")),
+        wait: Wait::new(5_000).expect("the wait is valid"),
+        grace: Grace::new(100).expect("the grace is valid"),
         request_id: Some(RequestId(id + 7)),
         metadata: Metadata::default(),
         extras: None,
     };
-    let pipeline = Some(Pipeline::new("main").expect("a pipeline"));
+    let pipeline = Some(Pipeline::new("main").expect("the pipeline is valid"));
     let build = AcquireOptions { build: Some(7), pipeline, ..AcquireOptions::default() };
     let report = ReportFailure {
         lease_ids: vec![LeaseId(3)],
         failure: Failure::Stopped,
-        reason: Reason::new("exit code 3").expect("a reason"),
+        reason: Reason::new("exit code 3").expect("the reason is valid"),
         retains: true,
     };
     let release = ReleaseRetained { name: name.clone(), identity: None, request_id: RequestId(1) };

@@ -11,7 +11,10 @@ pub(crate) fn run(data: &[u8]) {
             assert_eq!(Config::parse(&written, []), Ok(config));
         }
         Err(errors) => {
-            assert!(!errors.0.is_empty() && errors.0.iter().all(|it| !it.is_empty()), "{errors:?}");
+            assert!(
+                !errors.0.is_empty() && errors.0.iter().all(|error| !error.is_empty()),
+                "{errors:?}"
+            );
         }
     }
 }

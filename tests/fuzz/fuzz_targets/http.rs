@@ -27,10 +27,10 @@ pub(crate) fn run(data: &[u8]) {
         return;
     };
     let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
+    let runtime = runtime.enable_time().start_paused(true).build().expect("the runtime starts");
     runtime.block_on(async {
         let request = Request::builder().method(method).uri(uri).body(Body::from(body));
-        let call = check_response(request.expect("a request"));
+        let call = check_response(request.expect("the request is valid"));
         tokio::time::timeout(DEADLINE, call).await.expect("every call ends");
     });
 }
@@ -41,7 +41,7 @@ pub(super) fn send_requests(
     requests: &[(String, Option<&str>)],
 ) -> Option<Vec<(StatusCode, Value)>> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
+    let runtime = runtime.enable_time().start_paused(true).build().expect("the runtime starts");
     runtime.block_on(async {
         let (api, mut responses) = (single_node_api(), Vec::new());
         for (path, body) in requests {
@@ -49,10 +49,10 @@ pub(super) fn send_requests(
             let method = if body.is_some() { Method::POST } else { Method::GET };
             let body = Body::from(body.unwrap_or_default().to_owned());
             let request = Request::builder().method(method).uri(uri).body(body);
-            let response: Response = api.handle(request.expect("a request")).await;
+            let response: Response = api.handle(request.expect("the request is valid")).await;
             let (head, body) = response.into_parts();
-            let bytes = body.collect().await.expect("a body").to_bytes();
-            responses.push((head.status, serde_json::from_slice(&bytes).expect("JSON")));
+            let bytes = body.collect().await.expect("the body arrives").to_bytes();
+            responses.push((head.status, serde_json::from_slice(&bytes).expect("the JSON parses")));
         }
         Some(responses)
     })
@@ -67,17 +67,17 @@ async fn check_response(request: Request<Body>) {
     let is_head = request.method() == Method::HEAD;
     let response: Response = single_node_api().handle(request).await;
     let (head, mut body) = response.into_parts();
-    let is_json = |kind: &str| head.headers.get("content-type").is_some_and(|it| it == kind);
+    let is_json = |kind: &str| head.headers.get("content-type").is_some_and(|value| value == kind);
     if head.status == StatusCode::OK {
         // An event stream may never end, so read only its first frame.
         if is_json("text/event-stream") {
             let _first = body.frame().await;
             return;
         }
-        body.collect().await.expect("a body");
+        body.collect().await.expect("the body arrives");
         return;
     }
-    let bytes = body.collect().await.expect("a body").to_bytes();
+    let bytes = body.collect().await.expect("the body arrives").to_bytes();
     if is_head {
         return assert!(bytes.is_empty(), "the response to HEAD has no body");
     }

@@ -17,27 +17,27 @@ pub(crate) fn run(data: &[u8]) {
     if let Err(broken) = machine.check() {
         return assert!(!broken.is_empty());
     }
-    let again = Machine::from_rows(machine.rows().collect::<Vec<_>>()).expect("its own image");
-    assert!(again.rows().eq(machine.rows()), "and is its own image");
+    let again = Machine::from_rows(machine.rows().collect::<Vec<_>>()).expect("the rows are valid");
+    assert!(again.rows().eq(machine.rows()), "the restored state has the same rows");
     let later = LeaseTime(machine.now().0.saturating_add(3_600_000_000));
     let commands = vec![
         (later, Command::from(Operation::DetachAll)),
         (later, Command::from(Operation::Advance)),
     ];
-    machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("it goes on");
-    machine.check().expect("and stays whole");
+    machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("the entries are applied");
+    machine.check().expect("every invariant holds");
 }
 
 /// Returns the serialized state after one, two, three, seven and all commands of an entry. The
 /// seventh retains a lease.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let entry = super::codec::seeds().swap_remove(0);
-    let whole: Entry = codec::decode(&entry).expect("an entry");
+    let whole: Entry = codec::decode(&entry).expect("the bytes decode");
     let upto = [1, 2, 3, 7, whole.commands.len()];
     let image = |count: usize| {
         let mut machine = Machine::new();
         let commands = whole.commands[..count].to_vec();
-        machine.apply(&Entry { commands, ..whole.clone() }).expect("a level that it knows");
+        machine.apply(&Entry { commands, ..whole.clone() }).expect("the level is known");
         codec::encode(&machine.rows().collect::<Vec<_>>())
     };
     upto.map(image).to_vec()

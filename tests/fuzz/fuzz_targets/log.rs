@@ -29,13 +29,13 @@ fn entry(term: u64, index: u64) -> LogEntry {
 
 fn run_blocking<T>(future: impl Future<Output = T>) -> T {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
-    runtime.build().expect("a runtime").block_on(future)
+    runtime.build().expect("the runtime starts").block_on(future)
 }
 
 /// Saves a vote. The log accepts entries of a term only after the vote for that term.
 fn vote(store: &mut LogStore, term: u64) {
     let vote = Vote::from_leader_id(LeaderId::new(term, 1), true);
-    run_blocking(store.save_vote(&vote)).expect("a vote");
+    run_blocking(store.save_vote(&vote)).expect("the vote is saved");
 }
 
 fn entries(store: &mut LogStore) -> Vec<LogEntry> {
@@ -60,9 +60,9 @@ pub(crate) fn run(data: &[u8]) {
     }
     let next = found.len() as u64;
     vote(&mut store, 2);
-    run_blocking(store.blocking_append([entry(2, next)])).expect("it goes on");
+    run_blocking(store.blocking_append([entry(2, next)])).expect("the log accepts an append");
     drop(store);
-    let again = entries(&mut open(&files).expect("it opens again"));
+    let again = entries(&mut open(&files).expect("the log reopens"));
     assert_eq!(again.len() as u64, next + 1);
 }
 
@@ -74,7 +74,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         let mut store = open(&files).expect("a new log");
         vote(&mut store, 1);
         for index in 0..WRITTEN {
-            run_blocking(store.blocking_append([entry(1, index)])).expect("it is written");
+            run_blocking(store.blocking_append([entry(1, index)])).expect("the entry is written");
         }
         drop(store);
         let mut bytes = files.image()[SEGMENT].clone();

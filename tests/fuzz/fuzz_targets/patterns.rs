@@ -22,10 +22,11 @@ pub(crate) fn run(data: &[u8]) {
     }
 
     let lua = Lua::new();
-    let strings = arguments.map(|argument| lua.create_string(argument).expect("a string"));
-    lua.globals().set("ARGV", strings).expect("a global");
+    let strings =
+        arguments.map(|argument| lua.create_string(argument).expect("the string is created"));
+    lua.globals().set("ARGV", strings).expect("the global is set");
     let result: LuaString =
-        lua.load(ALL_SEARCHES).set_name("=user_script").eval().expect("a result");
+        lua.load(ALL_SEARCHES).set_name("=user_script").eval().expect("the script finishes");
     let result_bytes = result.as_bytes();
     let expected =
         [format!("${}\r\n", result_bytes.len()).as_bytes(), &result_bytes, b"\r\n"].concat();

@@ -73,9 +73,9 @@ fn node() -> &'static (Runtime, SocketAddr) {
         }));
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         runtime.thread_name(NODE_THREADS);
-        let runtime = runtime.worker_threads(1).enable_all().build().expect("a runtime");
-        let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).expect("a port");
-        let address = listener.local_addr().expect("an address");
+        let runtime = runtime.worker_threads(1).enable_all().build().expect("the runtime starts");
+        let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).expect("a port is free");
+        let address = listener.local_addr().expect("the socket is bound");
         let local =
             LocalNode::new(1, vec![(1, "a".to_owned()), (2, "b".to_owned())], Some(identity()));
         runtime.spawn(listen(Box::new(listener), local, Arc::new(Handlers::default())));
@@ -123,13 +123,13 @@ pub(crate) fn run(data: &[u8]) {
     let (runtime, address) = node();
     let panics = PANICS.load(Ordering::SeqCst);
     let received = runtime.block_on(async {
-        let mut stream = TcpStream::connect(address).await.expect("it listens");
+        let mut stream = TcpStream::connect(address).await.expect("the connection opens");
         let _may_be_cut = stream.write_all(&sent).await;
         let _may_be_cut = stream.shutdown().await;
         let mut received = Vec::new();
         let _may_be_cut = tokio::time::timeout(RESPONSE_TIMEOUT, stream.read_to_end(&mut received))
             .await
-            .expect("an end");
+            .expect("the stream ends in time");
         received
     });
     assert!(!is_peer || !received.is_empty(), "at least the hello is answered");

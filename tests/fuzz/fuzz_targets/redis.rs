@@ -22,7 +22,7 @@ pub(crate) fn run(data: &[u8]) {
 /// on each connection.
 pub(super) fn run_connections(inputs: &[&[u8]]) -> Vec<Vec<u8>> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
+    let runtime = runtime.enable_time().start_paused(true).build().expect("the runtime starts");
     runtime.block_on(async {
         let redis = Redis::new(single_node::service());
         let mut all = Vec::new();
@@ -42,7 +42,7 @@ pub(super) fn run_connections(inputs: &[&[u8]]) -> Vec<Vec<u8>> {
 
 async fn run_connection(redis: Redis, input: &[u8]) -> Vec<u8> {
     let (client, server) = duplex(1 << 20);
-    let address = "127.0.0.1:5".parse().expect("an address");
+    let address = "127.0.0.1:5".parse().expect("the address parses");
     let peer = Peer {
         address,
         local_address: None,
@@ -60,13 +60,13 @@ async fn run_connection(redis: Redis, input: &[u8]) -> Vec<u8> {
         let _may_be_closed = writer.shutdown().await;
     };
     let (read, (), ()) = tokio::join!(reader.read_to_end(&mut received), write, serve);
-    read.expect("an end");
+    read.expect("the stream ends in time");
     received
 }
 
 /// Skips one RESP2 or RESP3 reply and returns the rest. Returns `None` if the reply is malformed.
 fn skip_reply(bytes: &[u8]) -> Option<&[u8]> {
-    let end = bytes.windows(2).position(|it| it == b"\r\n")?;
+    let end = bytes.windows(2).position(|pair| pair == b"\r\n")?;
     let (line, rest) = (&bytes[1..end], &bytes[end + 2..]);
     let count = || std::str::from_utf8(line).ok()?.parse::<i64>().ok();
     let skip_items = |per_item: usize| {

@@ -16,7 +16,7 @@ const NAME: &str = "snapshot";
 fn rows() -> Vec<(RowKey, Row)> {
     let mut machine = Machine::new();
     let entry = super::codec::seeds().swap_remove(0);
-    machine.apply(&codec::decode(&entry).expect("an entry")).expect("a level that it knows");
+    machine.apply(&codec::decode(&entry).expect("the bytes decode")).expect("the level is known");
     machine.rows().collect()
 }
 
@@ -26,8 +26,11 @@ pub(crate) fn run(data: &[u8]) {
         Ok(opened) => opened,
         Err(error) => return assert!(error.to_string().len() > 5, "{error}"),
     };
-    let read: Vec<(RowKey, Row)> =
-        opened.rows().expect("its rows").map(|row| row.expect("a row")).collect();
+    let read: Vec<(RowKey, Row)> = opened
+        .rows()
+        .expect("the rows are readable")
+        .map(|row| row.expect("the row decodes"))
+        .collect();
     assert_eq!(read, rows(), "something else was read");
 }
 
@@ -36,8 +39,9 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let files: Arc<dyn Files> = Arc::new(memory.clone());
     let rows = rows();
     let header = Header::new(CLUSTER, openraft::SnapshotMeta::default(), rows.len() as u64);
-    let writer = SnapshotWriter::create(&files, NAME.to_owned(), header).expect("a writer");
-    let finished = writer.write_all(rows.into_iter()).expect("a snapshot");
+    let writer = SnapshotWriter::create(&files, NAME.to_owned(), header)
+        .expect("the snapshot file is created");
+    let finished = writer.write_all(rows.into_iter()).expect("the write succeeds");
     let bytes = memory.image()[NAME].clone();
     drop(finished);
     vec![bytes]

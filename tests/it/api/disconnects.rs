@@ -177,8 +177,8 @@ fn kill_leader(cluster: &mut Cluster) -> Failover {
         let others = cluster.nodes.iter().filter(|node| node.id != killed);
         let found = others
             .map(|node| send_request(&node.api, "GET", "/v1/cluster", "", TIMEOUT))
-            .any(|it| {
-                let leader = it.expect("it runs").body["leader_id"].as_u64();
+            .any(|response| {
+                let leader = response.expect("the node responds").body["leader_id"].as_u64();
                 leader.is_some_and(|leader| leader != killed)
             });
         if !found {
@@ -214,7 +214,10 @@ fn clients_that_time_out_at_paused_node_hold_no_lock() {
     cluster.resume(follower);
     // The node reads these requests after those that were buffered during the pause.
     for template in &TEMPLATES {
-        assert!(try_acquire(template, node, "second", WAIT_TIMEOUT).is_none(), "it answers again");
+        assert!(
+            try_acquire(template, node, "second", WAIT_TIMEOUT).is_none(),
+            "the node responds again"
+        );
     }
     for client in &disconnects {
         let lock = cluster.retry_request("GET", &format!("/v1/locks/{}", client.lock), "");
@@ -226,7 +229,7 @@ fn clients_that_time_out_at_paused_node_hold_no_lock() {
 #[ignore = "slow: waits for two slow elections"]
 fn disconnects_during_failover_leave_no_unlogged_lock() {
     let long_run = std::env::var("OARLOCK_HANG_UPS").ok();
-    let kills = long_run.as_ref().map_or(2, |kills| kills.parse().expect("a number"));
+    let kills = long_run.as_ref().map_or(2, |kills| kills.parse().expect("the text is a number"));
     let (mut cluster, nodes) = cluster_with_all_protocols(SLOW_ELECTIONS);
     let disconnects = Mutex::new(Vec::new());
     let recorded = || disconnects.lock().expect("no client panicked").clone();
@@ -270,7 +273,7 @@ fn check_disconnects(
     let mut ambiguous = 0;
     for client in disconnects {
         let lock = cluster.retry_request("GET", &format!("/v1/locks/{}", client.lock), "");
-        let is_held = lock.body["held"].as_bool().expect("a lock");
+        let is_held = lock.body["held"].as_bool().expect("`held` is a boolean");
 
         let had_no_leader = |failover: &Failover| {
             failover.start <= client.sent_at && client.closed_at <= failover.end

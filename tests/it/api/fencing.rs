@@ -38,7 +38,7 @@ fn paused(line: &[String]) -> Child {
 
 fn run(line: &[String]) -> Output {
     let mut command = Command::new(&line[0]);
-    command.args(&line[1..]).stdin(Stdio::null()).output().expect("it runs")
+    command.args(&line[1..]).stdin(Stdio::null()).output().expect("the command starts")
 }
 
 /// Returns standard output followed by standard error.
@@ -66,8 +66,8 @@ fn run_stale_writer(write: impl Fn(u64) -> Vec<String>) -> (Output, u64) {
     assert!(second > first, "the lock of the paused holder ended");
     let accepted = run(&write(second));
     assert!(accepted.status.success(), "{}", combined_output(&accepted));
-    machine::signal(writer.id(), "CONT").expect("it is there");
-    let rejected = writer.wait_with_output().expect("it ends");
+    machine::signal(writer.id(), "CONT").expect("the signal is sent");
+    let rejected = writer.wait_with_output().expect("the process exits");
     assert!(!rejected.status.success(), "{}", combined_output(&rejected));
     (rejected, second)
 }
@@ -84,11 +84,11 @@ fn words(line: &[&str]) -> Vec<String> {
 
 /// Serves `service` on a free port until the runtime is dropped, and returns the address.
 fn serve(runtime: &Runtime, service: Router) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
     listener.set_nonblocking(true).expect("a socket for tokio");
-    let address = listener.local_addr().expect("an address").to_string();
+    let address = listener.local_addr().expect("the socket is bound").to_string();
     runtime.spawn(async move {
-        let listener = tokio::net::TcpListener::from_std(listener).expect("a listener");
+        let listener = tokio::net::TcpListener::from_std(listener).expect("the sockets listen");
         axum::serve(listener, service).await
     });
     address
@@ -98,9 +98,10 @@ fn serve(runtime: &Runtime, service: Router) -> String {
 #[ignore = "needs curl"]
 fn http_fence_layer_rejects_paused_holder() {
     require(&[CURL]);
-    let directory = tempfile::tempdir().expect("a directory");
-    let fences = Fences::in_file(directory.path().join("tokens.json")).expect("a file");
-    let runtime = Runtime::new().expect("a runtime");
+    let directory = tempfile::tempdir().expect("a temp directory is created");
+    let fences =
+        Fences::in_file(directory.path().join("tokens.json")).expect("the token file opens");
+    let runtime = Runtime::new().expect("the runtime starts");
     let service = Router::new().route("/", put(async || "written"));
     let address = serve(&runtime, service.layer(FenceLayer::new("ledger", fences.clone())));
     let (rejected, second) = run_stale_writer(|token| {
@@ -132,8 +133,8 @@ fn fence_command_reports_stale_token() {
         "{}",
         combined_output(&holds)
     );
-    machine::signal(script.id(), "CONT").expect("it is there");
-    let rejected = script.wait_with_output().expect("it ends");
+    machine::signal(script.id(), "CONT").expect("the signal is sent");
+    let rejected = script.wait_with_output().expect("the process exits");
     assert_eq!(rejected.status.code(), Some(1));
     assert!(
         combined_output(&rejected).contains(&format!("latest fencing token is {second}")),
@@ -180,7 +181,7 @@ fn assert_rejects_former_holder(target: &str) {
 
 #[test]
 fn file_claim_records_token_and_keeps_content() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("a temp directory is created");
     let path = directory.path().join("report.csv");
     let target = path.display().to_string();
     assert!(run(&claim(&target, "2")).status.success());
@@ -188,21 +189,21 @@ fn file_claim_records_token_and_keeps_content() {
     assert!(run(&fenced_write(&target, "3")).status.success());
     assert!(run(&claim(&target, "5")).status.success());
     assert_rejects_former_holder(&target);
-    assert_eq!(fs::read_to_string(&path).expect("a file"), "by 3\n");
+    assert_eq!(fs::read_to_string(&path).expect("the file is readable"), "by 3\n");
     assert!(run(&fenced_write(&target, "5")).status.success());
 }
 
 #[test]
 fn fenced_file_rejects_paused_holder() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("a temp directory is created");
     let path = directory.path().join("the report.csv");
     let target = path.display().to_string();
     let (rejected, second) = run_stale_writer(|token| fenced_write(&target, &token.to_string()));
     assert_names_newest(&rejected, second);
     assert_eq!(rejected.status.code(), Some(1));
     assert_rejects_bad_tokens(&target, second);
-    assert_eq!(fs::read_to_string(&path).expect("a file"), format!("by {second}\n"));
-    let left = fs::read_dir(directory.path()).expect("a directory").count();
+    assert_eq!(fs::read_to_string(&path).expect("the file is readable"), format!("by {second}\n"));
+    let left = fs::read_dir(directory.path()).expect("the directory is listed").count();
     assert_eq!(left, 2, "only the file and its token stay");
     for bad in [path.join("below/a/file"), directory.path().to_owned()] {
         let rejected = run(&fenced_write(&bad.display().to_string(), "9"));

@@ -23,7 +23,7 @@ impl Drop for Balancer {
 /// Starts `haproxy` with the shipped configuration, substituting the addresses of this cluster.
 fn balance(cluster: &Cluster, port: u16) -> Balancer {
     let shipped = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster/haproxy.cfg");
-    let mut text = fs::read_to_string(shipped).expect("a configuration");
+    let mut text = fs::read_to_string(shipped).expect("the config is readable");
     for node in &cluster.nodes {
         let documented = format!("10.0.0.{}:7400", node.id);
         assert!(text.contains(&documented), "{documented} is in the file");
@@ -33,10 +33,10 @@ fn balance(cluster: &Cluster, port: u16) -> Balancer {
     // Omit the Redis section, because this cluster has no Redis listener.
     let end = text.find("# Clients of Redis.").expect("a second part");
     let config = cluster.dir.path().join("haproxy.cfg");
-    fs::write(&config, &text[..end]).expect("written");
+    fs::write(&config, &text[..end]).expect("the file is written");
     let mut haproxy = Command::new("haproxy");
     haproxy.arg("-f").arg(&config).stdin(Stdio::null()).stderr(Stdio::null());
-    Balancer(haproxy.stdout(Stdio::null()).spawn().expect("it runs"))
+    Balancer(haproxy.stdout(Stdio::null()).spawn().expect("the command starts"))
 }
 
 #[test]
@@ -47,13 +47,16 @@ fn clients_behind_load_balancer_keep_locks_when_node_dies() {
     let port = free_ports(1)[0];
     let _balancer = balance(&cluster, port);
     let address = format!("127.0.0.1:{port}");
-    let ready =
-        || send_request(&address, "GET", "/readyz", "", TIMEOUT).ok().filter(|it| it.status == 200);
+    let ready = || {
+        send_request(&address, "GET", "/readyz", "", TIMEOUT)
+            .ok()
+            .filter(|response| response.status == 200)
+    };
     eventually("the balancer finds a node", ready);
     let systems: [&dyn Client; 3] = [&Lockgate, &Terraform, &Tracker];
     for id in 1..=3 {
         let take = |system: &&dyn Client| {
-            eventually("it takes its lock", || system.acquire(&address, "me"))
+            eventually("the client acquires its lock", || system.acquire(&address, "me"))
         };
         let held: Vec<String> = systems.iter().map(take).collect();
         cluster.kill(id);

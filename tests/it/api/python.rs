@@ -15,16 +15,16 @@ use crate::support::signals::with_default_signals;
 fn python_client_test_suite_passes() -> Result<(), &'static str> {
     require(&[PYTHON]);
     let client = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/python");
-    let files = fs::read_dir(client.join("tests")).expect("its tests");
-    let files = files.map(|file| file.expect("a file").file_name());
+    let files = fs::read_dir(client.join("tests")).expect("the directory is listed");
+    let files = files.map(|file| file.expect("the entry is readable").file_name());
     let tests = files.filter(|name| name.to_string_lossy().starts_with("test_"));
     // The tests mostly wait for nodes or timeouts, so run all files concurrently.
     let reports: Vec<(OsString, String)> = thread::scope(|scope| {
         let client = &client;
-        let runs =
-            tests.map(|file| scope.spawn(move || failure(client, &file).map(|it| (file, it))));
+        let runs = tests
+            .map(|file| scope.spawn(move || failure(client, &file).map(|output| (file, output))));
         let runs: Vec<_> = runs.collect();
-        runs.into_iter().filter_map(|run| run.join().expect("it ends")).collect()
+        runs.into_iter().filter_map(|run| run.join().expect("the thread succeeds")).collect()
     });
     let mut summary = Vec::new();
     for (file, report) in &reports {

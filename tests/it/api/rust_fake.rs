@@ -44,7 +44,7 @@ fn encoded(text: &str) -> String {
 /// Returns a valid request with `fields` added or replaced.
 fn request(fields: &Value) -> Value {
     let mut request = json!({ "owner": "anna", "ttl_ms": 60_000 });
-    for (name, value) in fields.as_object().expect("an object") {
+    for (name, value) in fields.as_object().expect("the value is an object") {
         request[name] = value.clone();
     }
     request
@@ -89,7 +89,7 @@ fn fake_rejects_same_acquires_as_node() {
         let expected = of_node(&node.acquire(&encoded(name), &body.to_string()))
             .filter(|(_, kind, ..)| kind != "lease-gone");
         assert_eq!(expected.is_none(), is_valid, "{name:?} {body}: {expected:?}");
-        let request: AcquireRequest = serde_json::from_value(body).expect("a request");
+        let request: AcquireRequest = serde_json::from_value(body).expect("the JSON fits the type");
         assert_eq!(of_fake(blocking::wait(fake.acquire(name, request))), expected, "{name:?}");
     };
 
@@ -134,7 +134,7 @@ fn fake_rejects_same_multi_lock_acquires_as_node() {
         let expected = of_node(&node.retry_request("POST", "/v1/locks", &body));
         assert_eq!(expected.is_none(), is_valid, "{body}: {expected:?}");
         let request: WithTerms<AcquireManyRequest> =
-            serde_json::from_str(&body).expect("a request");
+            serde_json::from_str(&body).expect("the JSON parses");
         let result = blocking::wait(fake.acquire_locks(request, |_| {}));
         assert_eq!(of_fake(result.map_err(ClientError::from)), expected, "{body}");
     }

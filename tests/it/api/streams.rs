@@ -14,8 +14,8 @@ struct EventStream(BufReader<TcpStream>);
 
 impl EventStream {
     fn open(address: &str, method: &str, path: &str, body: &str) -> Self {
-        let mut stream = TcpStream::connect(address).expect("a connection");
-        stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout");
+        let mut stream = TcpStream::connect(address).expect("the connection opens");
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("the timeout is set");
         let request = format!(
             "{method} {path} HTTP/1.1\r\nhost: {address}\r\naccept: text/event-stream\r\n\
              content-length: {}\r\n\r\n{body}",
@@ -29,7 +29,7 @@ impl EventStream {
     fn line(&mut self, text: &str) -> String {
         let until = Instant::now() + WAIT_TIMEOUT;
         for line in (&mut self.0).lines() {
-            let line = line.expect("a line");
+            let line = line.expect("the line is present");
             if line.contains(text) {
                 return line;
             }
@@ -54,7 +54,7 @@ fn watch_at_follower_sees_grant_at_leader() {
     let body = r#"{"owner":"me","ttl_ms":60000}"#;
     let path = "/v1/locks/streams/seen";
     let response = send_request(cluster.api(leader), "POST", path, body, Duration::from_secs(30));
-    let lease = response.expect("a response");
+    let lease = response.expect("the request is answered");
     assert_eq!(lease.status, 200);
     watch.line("event: granted");
     let data = watch.line("data: ");
@@ -111,7 +111,9 @@ fn half_closed_client_gets_response_unless_queued() {
         // A node that was briefly starved of CPU treats a half-closed client as disconnected, so
         // retry.
         let send_until_response = |body: &str| {
-            eventually("a response", || send(body).ok().filter(|response| response.status != 503))
+            eventually("the node responds", || {
+                send(body).ok().filter(|response| response.status != 503)
+            })
         };
         let lease = send_until_response(r#"{"owner":"me","ttl_ms":600000,"wait_ms":600000}"#);
         assert_eq!(lease.status, 200, "{lease:?}");

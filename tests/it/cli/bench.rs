@@ -20,7 +20,7 @@ fn bench(cluster: &Cluster, arguments: &[&str]) -> Command {
 }
 
 fn run(cluster: &Cluster, arguments: &[&str]) -> Output {
-    bench(cluster, arguments).output().expect("it runs")
+    bench(cluster, arguments).output().expect("the command starts")
 }
 
 /// Runs a short benchmark, and returns its report and progress output.
@@ -29,7 +29,7 @@ fn report(cluster: &Cluster, arguments: &[&str]) -> (Value, String) {
     let output = run(cluster, &[common.as_slice(), arguments].concat());
     let progress = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.success(), "{arguments:?}: {progress}");
-    let report: Value = serde_json::from_slice(&output.stdout).expect("JSON and nothing else");
+    let report: Value = serde_json::from_slice(&output.stdout).expect("the JSON parses");
     assert_eq!(report["errors"], 0, "{report}");
     assert!(report.get("left_behind").is_none(), "{report}");
     (report, progress)
@@ -37,14 +37,14 @@ fn report(cluster: &Cluster, arguments: &[&str]) -> (Value, String) {
 
 fn locks(cluster: &Cluster) -> usize {
     let page = cluster.retry_request("GET", "/v1/locks?prefix=bench/", "");
-    page.body["locks"].as_array().expect("locks").len()
+    page.body["locks"].as_array().expect("`locks` is an array").len()
 }
 
 fn sessions(cluster: &Cluster) -> String {
     let leader = cluster.api(cluster.leader(None));
     let page = get_text(leader, "/metrics", WAIT_TIMEOUT).expect("the metrics");
     let line = page.lines().find_map(|line| line.strip_prefix("oarlock_sessions "));
-    line.expect("it is reported").to_owned()
+    line.expect("the line is present").to_owned()
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn every_workload_reports_measurements_and_cleans_up() {
             assert!(us[0] > 0 && us.is_sorted(), "{workload} {kind}: {us:?}");
         }
         let nodes = &report["nodes"];
-        assert_eq!(nodes["processes"], 3, "they were found by their ports: {report}");
+        assert_eq!(nodes["processes"], 3, "the nodes are found by their ports: {report}");
         assert!(nodes["cpu_s_per_10000"].is_f64() && nodes["memory_mib"].as_f64() > Some(1.0));
         assert!(report["syncs_per_s"].as_f64() > Some(0.0), "{report}");
         assert!(report["longest_gap_ms"].as_f64() > Some(0.0), "{report}");
@@ -96,13 +96,13 @@ fn live_locks_are_held_during_run_and_released() {
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
-            .expect("it runs");
-        eventually("they are held", || {
+            .expect("the command starts");
+        eventually("the locks are held", || {
             let page = cluster.get(1, "/v1/locks?prefix=bench/&limit=1000").ok()?;
             (page.body["locks"].as_array()?.len() == 1_000).then_some(())
         });
-        let output = child.wait_with_output().expect("it ends");
-        let report: Value = serde_json::from_slice(&output.stdout).expect("a report");
+        let output = child.wait_with_output().expect("the process exits");
+        let report: Value = serde_json::from_slice(&output.stdout).expect("the JSON parses");
         assert_eq!((&report["live_locks"], &report["errors"]), (&2_500.into(), &0.into()));
         assert!(report.get("left_behind").is_none(), "{report}");
         assert_eq!((locks(&cluster), sessions(&cluster)), (0, "0".to_owned()));
@@ -112,21 +112,25 @@ fn live_locks_are_held_during_run_and_released() {
 #[test]
 fn fixed_rate_is_kept_and_plotted() {
     let cluster = Cluster::single();
-    let out = tempfile::tempdir().expect("a directory");
+    let out = tempfile::tempdir().expect("a temp directory is created");
     let svg = out.path().join("latency.svg");
     // A busy host may complete no operation in a fixed time, and the costs are per operation.
-    let arguments = ["--rate", "100", "--operations", "50", "--svg", svg.to_str().expect("text")];
+    let arguments =
+        ["--rate", "100", "--operations", "50", "--svg", svg.to_str().expect("the path is UTF-8")];
     let short = ["--rate", "100", "--duration", "500ms", "--warmup", "100ms"];
     let (report, _) = report(&cluster, &short);
     assert_eq!(report["rate_per_s"], 100);
-    let all = report["operations"].as_u64().zip(report["missed"].as_u64()).expect("numbers");
+    let all = report["operations"]
+        .as_u64()
+        .zip(report["missed"].as_u64())
+        .expect("the counts are numbers");
     assert_eq!(all.0 + all.1, 50, "half a second: {report}");
     let text = run(&cluster, &[&["-c", "4", "--timeout", "60s"], arguments.as_slice()].concat());
     let printed = String::from_utf8_lossy(&text.stdout).into_owned();
     for word in ["operations/s", "acquire", "p99.9", "longest gap", "CPU s per 10,000", "fsyncs"] {
         assert!(printed.contains(word), "{word} is not in:\n{printed}");
     }
-    let picture = fs::read_to_string(svg).expect("a picture");
+    let picture = fs::read_to_string(svg).expect("the file is readable");
     assert!(picture.starts_with("<svg") && picture.contains("acquire: p50"), "{picture}");
     assert!(picture.contains("target rate 100 operations/s"), "{picture}");
 }
@@ -135,7 +139,7 @@ fn fixed_rate_is_kept_and_plotted() {
 #[ignore = "slow: runs a benchmark of 12 s"]
 fn failover_workload_reports_gap_and_cleans_up() {
     let mut cluster = Cluster::start();
-    let out = tempfile::tempdir().expect("a directory");
+    let out = tempfile::tempdir().expect("a temp directory is created");
     let progress = out.path().join("progress");
     let child = bench(
         &cluster,
@@ -143,16 +147,18 @@ fn failover_workload_reports_gap_and_cleans_up() {
     )
     .args(["--output", "json"])
     .stdout(Stdio::piped())
-    .stderr(fs::File::create(&progress).expect("a file"))
+    .stderr(fs::File::create(&progress).expect("the file is created"))
     .spawn()
-    .expect("it runs");
-    let read_progress = || fs::read_to_string(&progress).expect("its progress");
-    eventually("it asks for it", || read_progress().contains("kill the leader now").then_some(()));
+    .expect("the command starts");
+    let read_progress = || fs::read_to_string(&progress).expect("the file is readable");
+    eventually("the benchmark asks for the kill", || {
+        read_progress().contains("kill the leader now").then_some(())
+    });
     let leader = cluster.leader(None);
     cluster.kill(leader);
-    let output = child.wait_with_output().expect("it ends");
+    let output = child.wait_with_output().expect("the process exits");
     assert!(output.status.success(), "{}", read_progress());
-    let report: Value = serde_json::from_slice(&output.stdout).expect("a report");
+    let report: Value = serde_json::from_slice(&output.stdout).expect("the JSON parses");
     assert!(report["errors"].as_u64() > Some(0), "connections broke: {report}");
     assert!(report["longest_gap_ms"].as_f64() > Some(100.0), "{report}");
     assert!(report.get("left_behind").is_none(), "{report}");
@@ -164,19 +170,19 @@ fn failover_workload_reports_gap_and_cleans_up() {
 #[ignore = "slow: runs a benchmark at full load"]
 fn interrupted_bench_reports_partial_results_and_cleans_up() {
     let cluster = Cluster::single();
-    let out = tempfile::tempdir().expect("a directory");
+    let out = tempfile::tempdir().expect("a temp directory is created");
     let progress = out.path().join("progress");
     let child = bench(&cluster, &["--duration", "10m", "--live", "500", "--output", "json"])
         .stdout(Stdio::piped())
-        .stderr(fs::File::create(&progress).expect("a file"))
+        .stderr(fs::File::create(&progress).expect("the file is created"))
         .spawn()
-        .expect("it runs");
-    let read_progress = || fs::read_to_string(&progress).expect("its progress");
+        .expect("the command starts");
+    let read_progress = || fs::read_to_string(&progress).expect("the file is readable");
     eventually("a second of work", || read_progress().contains("1 of 600 s").then_some(()));
-    machine::signal(child.id(), "INT").expect("it runs");
-    let output = child.wait_with_output().expect("it ends");
+    machine::signal(child.id(), "INT").expect("the signal is sent");
+    let output = child.wait_with_output().expect("the process exits");
     assert!(output.status.success(), "{}", read_progress());
-    let report: Value = serde_json::from_slice(&output.stdout).expect("a report");
+    let report: Value = serde_json::from_slice(&output.stdout).expect("the JSON parses");
     assert!(report["operations"].as_u64() > Some(0) && report["seconds"].as_f64() < Some(300.0));
     assert_eq!(locks(&cluster), 0);
 }
@@ -186,7 +192,8 @@ fn invalid_bench_arguments_are_rejected() {
     let assert_fails = |arguments: &[&str], code: i32, word: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
         command.arg("bench").args(arguments).args(["--timeout", "1s"]);
-        let output = command.env("OARLOCK_ENDPOINTS", free_address()).output().expect("it runs");
+        let output =
+            command.env("OARLOCK_ENDPOINTS", free_address()).output().expect("the command starts");
         let why = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {why}");
         assert!(why.contains(word), "{word} is not in: {why}");

@@ -31,8 +31,9 @@ fn job(cluster: &Cluster, branch: &str, number: u64, line: &str) -> Command {
 
 /// Returns the exit code and the combined output.
 fn code_and_output(output: std::io::Result<Output>) -> (i32, String) {
-    let output = output.expect("it runs");
-    let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
+    let output = output.expect("the command starts");
+    let text =
+        String::from_utf8([output.stdout, output.stderr].concat()).expect("the text is UTF-8");
     (output.status.code().expect("an exit code"), text)
 }
 
@@ -44,15 +45,15 @@ fn deploy(cluster: &Cluster, branch: &str, number: u64, arguments: &str) -> (i32
 }
 
 fn succeeds(cluster: &Cluster, line: &str) -> String {
-    let output = plain_command(cluster, line).output().expect("it runs");
+    let output = plain_command(cluster, line).output().expect("the command starts");
     assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout).expect("text")
+    String::from_utf8(output.stdout).expect("the text is UTF-8")
 }
 
 fn inspected(cluster: &Cluster, lock: &str) -> Value {
     let (_, text) =
         code_and_output(plain_command(cluster, &format!("inspect {lock} -o json")).output());
-    serde_json::from_str(&text).expect("JSON")
+    serde_json::from_str(&text).expect("the JSON parses")
 }
 
 #[test]
@@ -98,9 +99,11 @@ fn waiting_job_is_superseded_by_newer_job() {
     let cluster = Cluster::shared();
     assert_eq!(code_and_output(plain_command(&cluster, "lock ci/queue --for 1h").output()).0, 0);
     let line = "run ci/queue --ci -- echo deployed";
-    let older = job(&cluster, "main", 1, line).spawn().expect("it starts");
-    eventually("it waits", || (inspected(&cluster, "ci/queue")["queue_length"] == 1).then_some(()));
-    let newer = job(&cluster, "main", 2, line).spawn().expect("it starts");
+    let older = job(&cluster, "main", 1, line).spawn().expect("the command starts");
+    eventually("the request waits", || {
+        (inspected(&cluster, "ci/queue")["queue_length"] == 1).then_some(())
+    });
+    let newer = job(&cluster, "main", 2, line).spawn().expect("the command starts");
     let (code, text) = code_and_output(older.wait_with_output());
     assert!(code == 0 && text.contains("did not run"), "{code} {text}");
     assert!(text.contains(&format!("build 2 of {LINK} has been waiting")), "{text}");
@@ -198,17 +201,17 @@ fn build_that_queues_behind_another_pipeline_keeps_its_number() {
     let cluster = Cluster::shared();
     let wait_for_queue = |length: u64| {
         let has_length = || inspected(&cluster, "ci/behind")["queue_length"] == length;
-        eventually("it waits", || has_length().then_some(()));
+        eventually("the request waits", || has_length().then_some(()));
     };
     succeeds(&cluster, "lock ci/behind --for 1h");
     let line = "run ci/behind --ci -- echo deployed";
-    let review = job(&cluster, "review", 40, line).spawn().expect("it starts");
+    let review = job(&cluster, "review", 40, line).spawn().expect("the command starts");
     wait_for_queue(1);
-    let newer = job(&cluster, "main", 11, line).spawn().expect("it starts");
+    let newer = job(&cluster, "main", 11, line).spawn().expect("the command starts");
     wait_for_queue(2);
 
     signal(&review, "TERM");
-    review.wait_with_output().expect("it ends");
+    review.wait_with_output().expect("the process exits");
     succeeds(&cluster, "unlock ci/behind");
     assert!(code_and_output(newer.wait_with_output()).1.starts_with("deployed\n"));
     assert_eq!(deploy(&cluster, "main", 10, "ci/behind"), (0, false));
@@ -218,13 +221,13 @@ fn build_that_queues_behind_another_pipeline_keeps_its_number() {
 fn builds_are_ordered_without_the_inspect_permission() {
     let cluster = Cluster::single();
     let secret = |json: String| {
-        let created: Value = serde_json::from_str(&json).expect("JSON");
-        created["access_token"].as_str().expect("a secret").to_owned()
+        let created: Value = serde_json::from_str(&json).expect("the JSON parses");
+        created["access_token"].as_str().expect("`access_token` is a string").to_owned()
     };
     let admin = secret(succeeds(&cluster, "tokens init -o json"));
     let mut create = plain_command(&cluster, "tokens create ci --right acquire -o json");
-    let created = create.env("OARLOCK_ACCESS_TOKEN", admin).output().expect("it runs");
-    let token = secret(String::from_utf8(created.stdout).expect("text"));
+    let created = create.env("OARLOCK_ACCESS_TOKEN", admin).output().expect("the command starts");
+    let token = secret(String::from_utf8(created.stdout).expect("the text is UTF-8"));
 
     for (branch, number, runs) in [("main", 500, true), ("fix", 3, true), ("fix", 2, false)] {
         let mut job = job(&cluster, branch, number, "run web --ci -- echo deployed");

@@ -15,7 +15,7 @@ fn run(endpoints: &str, arguments: &[&str]) -> Output {
 
 fn run_with(variables: &[(&str, &str)], arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
-    command.args(arguments).envs(variables.iter().copied()).output().expect("it runs")
+    command.args(arguments).envs(variables.iter().copied()).output().expect("the command starts")
 }
 
 /// Returns the exit code, standard output and standard error.
@@ -35,7 +35,7 @@ fn text(output: &Output) -> String {
 
 fn json(endpoints: &str, arguments: &[&str]) -> Value {
     let output = run(endpoints, &[arguments, &["--output", "json"]].concat());
-    serde_json::from_str(&text(&output)).expect("JSON and nothing else")
+    serde_json::from_str(&text(&output)).expect("the JSON parses")
 }
 
 #[test]
@@ -43,12 +43,15 @@ fn basic_commands_return_text_json_and_exit_codes() {
     let cluster = Cluster::shared();
     let to = endpoints(&cluster);
     let lease = json(&to, &["acquire", "commands/prod", "--ttl", "10m", "--owner", "one"]);
-    let id = lease["lease_id"].as_str().expect("a lease id").to_owned();
+    let id = lease["lease_id"].as_str().expect("`lease_id` is a string").to_owned();
     let token = lease["token"].to_string();
     let rejected = run(&to, &["acquire", "commands/prod", "--owner", "two"]);
     assert_eq!(rejected.status.code(), Some(1));
     let why = String::from_utf8_lossy(&rejected.stderr).into_owned();
-    assert!(why.contains("one") && !why.contains(&id), "it names the holder, not its right: {why}");
+    assert!(
+        why.contains("one") && !why.contains(&id),
+        "the error names the holder, not its lease: {why}"
+    );
     assert!(text(&run(&to, &["renew", &id])).contains("is yours"));
     assert!(text(&run(&to, &["inspect", "commands/prod"])).contains("holder  one"));
     assert_eq!(json(&to, &["list", "commands/"])["locks"][0]["lock"], "commands/prod");
@@ -70,7 +73,7 @@ fn session_can_be_opened_renewed_shown_and_closed() {
     let cluster = Cluster::shared();
     let to = endpoints(&cluster);
     let opened = json(&to, &["session", "open", "--owner", "me", "--ttl", "10m"]);
-    let id = opened["session_id"].as_str().expect("a session id");
+    let id = opened["session_id"].as_str().expect("`session_id` is a string");
     json(&to, &["acquire", "in-session", "--session", id]);
     assert!(text(&run(&to, &["session", "renew", id])).contains("session"));
     assert_eq!(json(&to, &["session", "show", id])["leases"], 1);
@@ -86,7 +89,7 @@ fn multi_lock_acquire_is_atomic_and_hand_over_replaces_lease() {
         &to,
         &["acquire", "together/db", "together/cache", "--ttl", "10m", "--owner", "green"],
     );
-    let leases = granted["leases"].as_array().expect("leases");
+    let leases = granted["leases"].as_array().expect("`leases` is an array");
     assert_eq!(
         (&leases[0]["lock"], &leases[1]["lock"]),
         (&"together/db".into(), &"together/cache".into())
@@ -95,7 +98,7 @@ fn multi_lock_acquire_is_atomic_and_hand_over_replaces_lease() {
     assert_eq!(rejected.status.code(), Some(1));
     assert_eq!(json(&to, &["inspect", "together/queue"])["held"], false, "all or nothing");
     let alone = json(&to, &["acquire", "handed-over", "--ttl", "10m", "--owner", "green"]);
-    let id = alone["lease_id"].as_str().expect("a lease id");
+    let id = alone["lease_id"].as_str().expect("`lease_id` is a string");
     let theirs = json(&to, &["hand-over", id, "--owner", "blue", "--ttl", "10m"]);
     assert!(theirs["token"].as_u64() > alone["token"].as_u64());
     assert_ne!(theirs["lease_id"], alone["lease_id"]);
@@ -127,7 +130,7 @@ fn failed_commands_suggest_a_fix_with_the_right_exit_code() {
     ] {
         let (ended, _, why) = code_and_streams(&run(&to, arguments));
         assert!(ended == Some(code) && why.contains(word), "{arguments:?}: {ended:?} {why}");
-        assert!(!why.contains("_ms"), "it speaks of flags, not of fields: {why}");
+        assert!(!why.contains("_ms"), "the error names flags, not fields: {why}");
     }
 }
 
@@ -219,9 +222,9 @@ fn missing_token_and_tls_mismatch_are_explained() {
 
     (1..=3).for_each(|id| cluster.kill(id));
     for id in 1..=3 {
-        let text = fs::read_to_string(cluster.config(id)).expect("a configuration");
+        let text = fs::read_to_string(cluster.config(id)).expect("the config is readable");
         let tls = format!("tls_cert = \"{certificate}\"\ntls_key = \"{key}\"\n{text}");
-        fs::write(cluster.config(id), tls).expect("written");
+        fs::write(cluster.config(id), tls).expect("the file is written");
         cluster.restart(id);
     }
     eventually("the nodes speak TLS", || {
@@ -238,26 +241,27 @@ fn lock_delay_and_member_lag_are_shown() {
     json(&to, &["acquire", "closed", "--ttl", "10m", "--owner", "one", "--metadata", "job=7"]);
     let shown = text(&run(&to, &["inspect", "closed", "--stale"]));
     assert!(shown.contains("held, exclusive") && shown.contains("job: 7"), "{shown}");
-    assert!(shown.contains("stale read"), "it tells its age: {shown}");
+    assert!(shown.contains("stale read"), "the output marks a stale read: {shown}");
     text(&run(&to, &["force-release", "closed", "--all", "--reason", "test"]));
     let shown = text(&run(&to, &["inspect", "closed"]));
     assert!(shown.starts_with("closed  in lock-delay for "), "{shown}");
     for node in &cluster.nodes {
         let members = json(&node.api, &["members", "list"]);
-        let members = members["members"].as_array().expect("members").clone();
-        assert!(members.iter().any(|it| it["lag_entries"].is_number()), "{members:?}");
+        let members = members["members"].as_array().expect("`members` is an array").clone();
+        assert!(members.iter().any(|member| member["lag_entries"].is_number()), "{members:?}");
     }
 }
 
 #[test]
 fn status_queries_nodes_concurrently_and_lists_unresponsive_ones() {
     let unresponsive: Vec<TcpListener> =
-        (0..8).map(|_| TcpListener::bind("127.0.0.1:0").expect("a port")).collect();
-    let address = |it: &TcpListener| it.local_addr().expect("an address").to_string();
+        (0..8).map(|_| TcpListener::bind("127.0.0.1:0").expect("a port is free")).collect();
+    let address =
+        |listener: &TcpListener| listener.local_addr().expect("the socket is bound").to_string();
     let all: Vec<String> = unresponsive.iter().map(address).collect();
     let began = Instant::now();
     let (code, _, why) = code_and_streams(&run(&all.join(", "), &["status"]));
-    assert!(code == Some(3) && all.iter().all(|it| why.contains(it)), "{why}");
+    assert!(code == Some(3) && all.iter().all(|address| why.contains(address)), "{why}");
     // Querying the eight nodes sequentially would exceed this limit, even on a fast host.
     assert!(began.elapsed() < Duration::from_secs(15), "{:?}", began.elapsed());
 }
@@ -275,7 +279,7 @@ fn watch_prints_local_time() {
             &["watch", "watched-hours", "--from-revision", &begin, "--count", "1"],
         ));
         assert!(line.contains("granted"), "{line}");
-        line[11..13].parse().expect("an hour")
+        line[11..13].parse().expect("the hour parses")
     };
     let apart = (hour("EAST-7") - hour("WEST+7")).rem_euclid(24);
     assert!([13, 14].contains(&apart), "an hour may begin between the two: {apart}");
@@ -283,10 +287,10 @@ fn watch_prints_local_time() {
 
 #[test]
 fn failed_write_to_stdout_is_an_error() {
-    let full = File::options().write(true).open("/dev/full").expect("it takes nothing");
+    let full = File::options().write(true).open("/dev/full").expect("/dev/full opens");
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
     command.args(["acquire", "cli/full"]).env("OARLOCK_ENDPOINTS", endpoints(&Cluster::shared()));
-    let output = command.stdout(full).output().expect("it runs");
+    let output = command.stdout(full).output().expect("the command starts");
     assert_eq!(output.status.code(), Some(4), "{output:?}");
     assert!(
         String::from_utf8_lossy(&output.stderr).contains("writing its output failed"),
@@ -297,12 +301,12 @@ fn failed_write_to_stdout_is_an_error() {
 #[test]
 fn unreachable_cluster_fails_within_timeout() {
     // One endpoint accepts connections and never replies; the other one is closed.
-    let unresponsive = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let unresponsive = TcpListener::bind("127.0.0.1:0").expect("a port is free");
     let closed = free_address();
     let unresponsive = unresponsive
         .local_addr()
         .map(|address| (address.to_string(), unresponsive))
-        .expect("silent");
+        .expect("the socket is bound");
     for (endpoint, code) in [(&closed, 3), (&unresponsive.0, 4)] {
         let began = Instant::now();
         let output = run(endpoint, &["acquire", "a", "--timeout", "2s"]);

@@ -64,14 +64,19 @@ async fn only_explicit_proxy_is_used() {
 
 #[tokio::test]
 async fn https_endpoint_without_ca_uses_system_trust_store() {
-    let issue = || rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a key");
+    let issue = || {
+        rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])
+            .expect("the certificate is signed")
+    };
     let [own, other] = [issue(), issue()];
-    let key = PrivateKeyDer::try_from(own.signing_key.serialize_der()).expect("PKCS 8");
+    let key = PrivateKeyDer::try_from(own.signing_key.serialize_der()).expect("the key is valid");
     let builder = rustls::ServerConfig::builder_with_provider(oarlock_crypto::provider())
         .with_safe_default_protocol_versions()
         .expect("the provider supports TLS 1.3")
         .with_no_client_auth();
-    let config = builder.with_single_cert(vec![own.cert.der().clone()], key).expect("valid");
+    let config = builder
+        .with_single_cert(vec![own.cert.der().clone()], key)
+        .expect("the key fits the certificate");
     let acceptor = TlsAcceptor::from(Arc::new(config));
     let (listener, address) = listen().await;
     tokio::spawn(async move {
@@ -82,14 +87,14 @@ async fn https_endpoint_without_ca_uses_system_trust_store() {
         }
     });
     let endpoint = format!("https://{address}");
-    let store = tempfile::NamedTempFile::new().expect("a file");
-    let variables = [("SSL_CERT_FILE", store.path().to_str().expect("UTF-8"))];
+    let store = tempfile::NamedTempFile::new().expect("a temp file is created");
+    let variables = [("SSL_CERT_FILE", store.path().to_str().expect("the path is UTF-8"))];
 
-    std::fs::write(store.path(), own.cert.pem()).expect("written");
+    std::fs::write(store.path(), own.cert.pem()).expect("the file is written");
     let (output, errors) = inspect(&["--endpoint", &endpoint], &variables).await;
     assert!(output.status.success(), "{errors}");
 
-    std::fs::write(store.path(), other.cert.pem()).expect("written");
+    std::fs::write(store.path(), other.cert.pem()).expect("the file is written");
     let (output, errors) = inspect(&["--endpoint", &endpoint], &variables).await;
     assert_eq!(output.status.code(), Some(2), "{errors}");
     assert!(errors.contains("system's trust store") && errors.contains("--ca"), "{errors}");
@@ -108,13 +113,13 @@ async fn test_cluster_fixture_runs_and_stops_a_real_node() {
         assert!(report.contains("ok. 1 passed"), "{report}");
         return;
     }
-    let cluster = oarlock_client::testing::TestCluster::start().expect("a node");
+    let cluster = oarlock_client::testing::TestCluster::start().expect("the node starts");
     let client = cluster.client();
-    let lock = client.lock("a").acquire().await.expect("free");
-    assert!(client.lock("a").acquire().await.expect_err("held").is_held_by_caller());
+    let lock = client.lock("a").acquire().await.expect("the lock is free");
+    assert!(client.lock("a").acquire().await.expect_err("the lock is held").is_held_by_caller());
     cluster.lose("a", "stuck").await;
     assert_eq!(lock.lost().await.force_reason(), Some("stuck"));
-    assert_eq!(lock.release().await.expect_err("gone").force_reason(), Some("stuck"));
+    assert_eq!(lock.release().await.expect_err("the lease is gone").force_reason(), Some("stuck"));
     cluster.hold("a", "ann").await;
     assert_eq!(cluster.held_locks().await, ["a"]);
     let endpoint = cluster.options().endpoints.remove(0);
@@ -126,13 +131,16 @@ async fn test_cluster_fixture_runs_and_stops_a_real_node() {
 
 #[tokio::test]
 async fn tls_listener_without_http_is_reported_as_peer_port() {
-    let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a key");
-    let key = PrivateKeyDer::try_from(own.signing_key.serialize_der()).expect("PKCS 8");
+    let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])
+        .expect("the certificate is signed");
+    let key = PrivateKeyDer::try_from(own.signing_key.serialize_der()).expect("the key is valid");
     let builder = rustls::ServerConfig::builder_with_provider(oarlock_crypto::provider())
         .with_safe_default_protocol_versions()
         .expect("the provider supports TLS 1.3")
         .with_no_client_auth();
-    let mut config = builder.with_single_cert(vec![own.cert.der().clone()], key).expect("valid");
+    let mut config = builder
+        .with_single_cert(vec![own.cert.der().clone()], key)
+        .expect("the key fits the certificate");
     config.alpn_protocols = vec![b"not-http".to_vec()];
     let acceptor = TlsAcceptor::from(Arc::new(config));
     let (listener, address) = listen().await;
@@ -141,9 +149,9 @@ async fn tls_listener_without_http_is_reported_as_peer_port() {
             tokio::spawn(acceptor.accept(stream));
         }
     });
-    let ca = tempfile::NamedTempFile::new().expect("a file");
-    std::fs::write(ca.path(), own.cert.pem()).expect("written");
-    let ca = ca.path().to_str().expect("UTF-8");
+    let ca = tempfile::NamedTempFile::new().expect("a temp file is created");
+    std::fs::write(ca.path(), own.cert.pem()).expect("the file is written");
+    let ca = ca.path().to_str().expect("the path is UTF-8");
     let (output, errors) =
         inspect(&["--endpoint", &address, "--ca", ca, "--timeout", "2s"], &[]).await;
     assert_eq!(output.status.code(), Some(3), "{errors}");
@@ -155,7 +163,8 @@ async fn run_command(name: &str, variables: &[(&str, &str)]) -> (Option<i32>, St
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
     command.arg(name).env_clear().envs(variables.iter().copied());
     let output = command.output().await.expect("run oarlock");
-    let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("UTF-8");
+    let text =
+        String::from_utf8([output.stdout, output.stderr].concat()).expect("the text is UTF-8");
     (output.status.code(), text)
 }
 
@@ -216,7 +225,8 @@ async fn status_and_doctor_report_a_host_name_that_does_not_resolve() {
         let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
         command.args([name, "--endpoint", &endpoint]).env_clear();
         let output = command.output().await.expect("run oarlock");
-        let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("UTF-8");
+        let text =
+            String::from_utf8([output.stdout, output.stderr].concat()).expect("the text is UTF-8");
         assert!(!output.status.success(), "{text}");
         assert!(text.contains(&format!("the DNS lookup of {host} failed")), "{text}");
         assert!(text.contains("the name servers of this host"), "{text}");
@@ -234,8 +244,9 @@ fn rate_limit_changes_no_result_of_a_run() {
         let output =
             shell.command(&format!("{} -o json tokens {arguments}", oarlock(creator))).output();
         let created: serde_json::Value =
-            serde_json::from_slice(&output.expect("it runs").stdout).expect("JSON");
-        created["access_token"].as_str().expect("a secret").to_owned()
+            serde_json::from_slice(&output.expect("the command starts").stdout)
+                .expect("the JSON parses");
+        created["access_token"].as_str().expect("`access_token` is a string").to_owned()
     };
     let admin = create_token("", "init");
     let team = create_token(&admin, "create team --right acquire --requests-per-second 2");

@@ -20,7 +20,7 @@ impl Team {
     }
 
     fn run(&self, arguments: &[&str]) -> Output {
-        self.command(arguments).output().expect("it runs")
+        self.command(arguments).output().expect("the command starts")
     }
 
     /// Runs a command, asserts its exit code, and returns its combined output.
@@ -28,7 +28,7 @@ impl Team {
         let output = self.run(arguments);
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {output:?}");
         let text = [output.stdout, output.stderr].concat();
-        String::from_utf8(text).expect("text")
+        String::from_utf8(text).expect("the text is UTF-8")
     }
 }
 
@@ -44,7 +44,11 @@ fn freeze_blocks_deployments_until_lifted() {
     let frozen =
         team.run_expecting(0, &["freeze", "prod/", "--for", "2h", "--reason", "migration"]);
     assert!(frozen.contains("still held: prod/api (build 41)"), "{frozen}");
-    let lease = frozen.lines().find_map(|line| line.split_once("--lease ")).expect("its lease").1;
+    let lease = frozen
+        .lines()
+        .find_map(|line| line.split_once("--lease "))
+        .expect("the output names the lease")
+        .1;
 
     let rejected =
         team.run_expecting(75, &["run", "prod/web", "--if-held", "skip", "--", "echo", "deployed"]);
@@ -53,7 +57,7 @@ fn freeze_blocks_deployments_until_lifted() {
     assert!(team.run_expecting(75, &waited).contains("migration"), "nobody else deploys");
     assert!(team.run_expecting(0, &["inspect", "prod/web"]).contains("frozen: "));
     let problem = team.run(&["--output", "json", "acquire", "prod/web"]).stdout;
-    let problem: serde_json::Value = serde_json::from_slice(&problem).expect("a problem");
+    let problem: serde_json::Value = serde_json::from_slice(&problem).expect("the JSON parses");
     assert_eq!(problem["freezes"][0]["reason"], "migration", "{problem}");
     let run = |flag, value| {
         team.run_expecting(0, &["run", "prod/web", flag, value, "--", "echo", "deployed"])
@@ -76,17 +80,21 @@ fn job_is_skipped_only_while_another_client_does_it() {
 
     // This waiter blocks the lock `free`, but does no work while it waits for `held`.
     let mut waiter = team.command(&["acquire", "free", "held", "--wait", "5m"]);
-    let mut waiter = waiter.stderr(Stdio::null()).spawn().expect("it starts");
-    eventually("it waits", || {
+    let mut waiter = waiter.stderr(Stdio::null()).spawn().expect("the command starts");
+    eventually("the request waits", || {
         (team.cluster.get(1, "/v1/locks/free").ok()?.number("queue_length") == 1).then_some(())
     });
     skip(75, "free", "0s");
     skip(75, "free", "100ms");
-    waiter.kill().expect("it is still waiting");
-    waiter.wait().expect("it ends");
+    waiter.kill().expect("the process is killed");
+    waiter.wait().expect("the process exits");
 
     let frozen = team.run_expecting(0, &["freeze", "held", "--for", "1h"]);
-    let lease = frozen.lines().find_map(|line| line.split_once("--lease ")).expect("its lease").1;
+    let lease = frozen
+        .lines()
+        .find_map(|line| line.split_once("--lease "))
+        .expect("the output names the lease")
+        .1;
     skip(75, "held", "0s");
     skip(75, "held", "100ms");
 
@@ -154,7 +162,11 @@ fn scheduled_freeze_starts_on_time_and_ends_with_its_plan() {
     };
     let (from, until) = (at(3), at(3_600));
     let planned = team.run_expecting(0, &["freeze", "prod/", "--from", &from, "--until", &until]);
-    let plan = planned.lines().find_map(|line| line.split_once("--plan ")).expect("its id").1;
+    let plan = planned
+        .lines()
+        .find_map(|line| line.split_once("--plan "))
+        .expect("the output names the plan")
+        .1;
     assert!(team.run_expecting(0, &["freezes"]).contains("prod/  planned by "));
     let rejected = eventually("the freeze begins", || {
         let output = team.run(&["run", "prod/web", "--", "true"]);
@@ -199,8 +211,10 @@ fn on_failure_keep_retains_lock() {
     assert!(team.run_expecting(0, &pool).ends_with("1 of 2 free; the request needs 1\n"));
     team.run_expecting(1, &pool[..3]);
     let advice = rejected.split('`').find_map(|part| part.strip_prefix("oarlock release "));
-    let by_name: Vec<_> =
-        ["release"].into_iter().chain(advice.expect("how to release it").split(' ')).collect();
+    let by_name: Vec<_> = ["release"]
+        .into_iter()
+        .chain(advice.expect("the output has a release command").split(' '))
+        .collect();
     team.run_expecting(0, &by_name);
     team.run_expecting(0, &pool[..3]);
     let history = team.run_expecting(0, &["history", "prod/web"]);
@@ -222,7 +236,7 @@ fn give_way_yields_lock_to_waiter() {
         });
         let waits = ["run", "stage", "--wait", "1m", "--reason", "demo", "--", "echo", "mine"];
         let next = team.run_expecting(0, &waits);
-        (held.join().expect("it ends"), next)
+        (held.join().expect("the thread succeeds"), next)
     });
     assert!(next.starts_with("mine\n"), "{next}");
     let printed = String::from_utf8_lossy(&held.stderr).into_owned();
@@ -234,19 +248,20 @@ fn drain_waits_until_frozen_locks_are_released() {
     let team = Team { cluster: Cluster::single() };
     let acquire = ["acquire", "prod/api", "--owner", "build 41", "--ttl", "1h", "--output", "json"];
     let acquired: serde_json::Value =
-        serde_json::from_slice(&team.run(&acquire).stdout).expect("a lease");
+        serde_json::from_slice(&team.run(&acquire).stdout).expect("the JSON parses");
     let program = env!("CARGO_BIN_EXE_oarlock");
     let migrate = ["run", "migration", "--freeze", "prod/", "--drain", "--wait", "1m", "--"];
     let mut drain = team.command(&[&migrate[..], &[program, "list", "prod/"]].concat());
-    let mut drain = drain.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it runs");
-    let mut lines = BufReader::new(drain.stderr.take().expect("a pipe")).lines();
+    let mut drain =
+        drain.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the command starts");
+    let mut lines = BufReader::new(drain.stderr.take().expect("stderr is piped")).lines();
     let mut messages = String::new();
     while !messages.contains("waiting for prod/api (build 41)") {
         let Some(line) = lines.next() else { panic!("the drain did not wait: {messages}") };
-        messages += &line.expect("a line");
+        messages += &line.expect("the line is present");
     }
 
-    let lease_id = acquired["lease_id"].as_str().expect("a lease ID");
+    let lease_id = acquired["lease_id"].as_str().expect("`lease_id` is a string");
     team.run_expecting(0, &["release", lease_id]);
     let printed = wait_expecting(0, drain);
     assert!(printed.contains("no lock"), "the command begins once the lock is free: {printed}");

@@ -41,7 +41,7 @@ fn free_base() -> u16 {
 
 fn start_dev() -> Dev {
     let port = free_base();
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let mut child = oarlock()
         .args(["dev", "--port-base", &port.to_string()])
         // `dev` cannot remove its temporary directory if it is killed.
@@ -53,10 +53,10 @@ fn start_dev() -> Dev {
         .stdout(Stdio::piped())
         .spawn()
         .expect("dev starts");
-    let mut lines = BufReader::new(child.stdout.take().expect("its output")).lines();
+    let mut lines = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
     let (mut pids, mut suggested) = (Vec::new(), Vec::new());
     for line in lines.by_ref() {
-        let line = line.expect("a line");
+        let line = line.expect("the line is present");
         if !line.contains("   pid ") && line.starts_with("  ") {
             suggested.push(line.trim().to_owned());
         }
@@ -77,12 +77,12 @@ fn is_running(pid: u32) -> bool {
 
 #[test]
 fn dev_exits_with_reason_when_node_cannot_start() {
-    let dir = tempfile::tempdir().expect("a directory");
-    std::fs::write(dir.path().join("node2"), "no directory").expect("a file");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
+    std::fs::write(dir.path().join("node2"), "no directory").expect("the file is written");
     let port = free_base().to_string();
     let mut dev = oarlock();
     dev.args(["dev", "--port-base", &port, "--data-dir"]).arg(dir.path()).stdin(Stdio::null());
-    let output = dev.output().expect("it runs");
+    let output = dev.output().expect("the command starts");
     let printed = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(3), "{printed}");
     assert!(
@@ -101,20 +101,20 @@ fn dev_cluster_serves_locks_and_stops_on_sigterm() {
     eventually("the lock is granted", || {
         let response =
             send_request(&api, "POST", "/v1/locks/deploy/prod", body, Duration::from_secs(30));
-        (response.expect("a response").status == 200).then_some(())
+        (response.expect("the request is answered").status == 200).then_some(())
     });
     let endpoints = format!("{api},127.0.0.1:{}", dev.port + 10);
     eventually("the cluster is healthy", || {
         let status = oarlock().args(["status", "--endpoint", &endpoints]).output();
-        status.expect("it runs").status.success().then_some(())
+        status.expect("the command starts").status.success().then_some(())
     });
     let rejected = oarlock().args(["acquire", "deploy/prod", "--endpoint", &endpoints]).output();
-    let rejected = rejected.expect("it runs");
+    let rejected = rejected.expect("the command starts");
     assert_eq!(rejected.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&rejected.stderr).contains("held by me"));
     let began = Instant::now();
-    machine::signal(dev.child.id(), "TERM").expect("it runs");
-    assert!(dev.child.wait().expect("it ends").success());
+    machine::signal(dev.child.id(), "TERM").expect("the signal is sent");
+    assert!(dev.child.wait().expect("the process exits").success());
     assert!(began.elapsed() < Duration::from_secs(30));
     assert!(dev.pids.iter().all(|pid| !is_running(*pid)));
 }
@@ -124,14 +124,14 @@ fn dev_cluster_serves_locks_and_stops_on_sigterm() {
 fn suggested_commands_work_in_another_directory() {
     require(&[CURL, REDIS_CLI]);
     let dev = start_dev();
-    let elsewhere = tempfile::tempdir().expect("a directory");
+    let elsewhere = tempfile::tempdir().expect("a temp directory is created");
     let lines = &dev.suggested;
     assert!(lines.len() >= 8, "{lines:?}");
     // `set -e` makes the shell stop at the first command that fails.
     let script = format!("set -e\n{}\n", lines.join("\n"));
     let mut shell = Command::new("sh");
     shell.args(["-c", &script]).current_dir(elsewhere.path()).env("OARLOCK_PROOF", "1");
-    let output = shell.stdin(Stdio::null()).output().expect("a shell");
+    let output = shell.stdin(Stdio::null()).output().expect("the command starts");
     let printed = [output.stdout, output.stderr].concat();
     let printed = String::from_utf8_lossy(&printed).into_owned();
     assert!(output.status.success(), "{script}\n{printed}");
@@ -142,8 +142,8 @@ fn suggested_commands_work_in_another_directory() {
 #[test]
 fn nodes_exit_when_dev_is_killed() {
     let mut dev = start_dev();
-    dev.child.kill().expect("killed");
-    dev.child.wait().expect("gone");
+    dev.child.kill().expect("the process is killed");
+    dev.child.wait().expect("the process exits");
     eventually("the nodes end", || dev.pids.iter().all(|pid| !is_running(*pid)).then_some(()));
 }
 
@@ -152,9 +152,10 @@ fn nodes_exit_when_dev_is_killed() {
 #[test]
 fn only_serve_disables_transparent_huge_pages() {
     let setting = |pid: u32| {
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
+        let status =
+            std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the file is readable");
         let line = status.lines().find_map(|line| line.strip_prefix("THP_enabled:"));
-        line.expect("Linux shows it since 5.0").trim().to_owned()
+        line.expect("Linux 5.0 or later has the field").trim().to_owned()
     };
     let dev = start_dev();
     assert_eq!(setting(dev.pids[0]), "0");
@@ -164,12 +165,12 @@ fn only_serve_disables_transparent_huge_pages() {
 #[test]
 fn dev_reports_port_in_use() {
     let port = free_base();
-    let _busy = TcpListener::bind(("127.0.0.1", port + 10)).expect("it was free");
+    let _busy = TcpListener::bind(("127.0.0.1", port + 10)).expect("a port is free");
     let output = oarlock()
         .args(["dev", "--port-base", &port.to_string()])
         .stdin(Stdio::null())
         .output()
-        .expect("it runs");
+        .expect("the CLI starts");
     assert_eq!(output.status.code(), Some(2));
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(text.contains(&(port + 10).to_string()) && text.contains("--port-base"), "{text}");
@@ -180,15 +181,20 @@ fn unreachable_node_and_bad_config_have_distinct_exit_codes() {
     let address = free_address();
     let output =
         oarlock().args(["acquire", "a", "--timeout", "2s", "--endpoint", &address]).output();
-    let output = output.expect("it runs");
+    let output = output.expect("the command starts");
     assert_eq!(output.status.code(), Some(3), "{output:?}");
     let mut child = oarlock()
         .args(["serve", "--config", "/nonexistent.toml"])
         .stderr(Stdio::piped())
         .spawn()
-        .expect("it runs");
-    assert_eq!(child.wait().expect("it ends").code(), Some(2));
+        .expect("the CLI starts");
+    assert_eq!(child.wait().expect("the process exits").code(), Some(2));
     let mut text = String::new();
-    child.stderr.take().expect("its errors").read_to_string(&mut text).expect("read");
+    child
+        .stderr
+        .take()
+        .expect("stderr is piped")
+        .read_to_string(&mut text)
+        .expect("the read succeeds");
     assert!(text.contains("nonexistent.toml"), "{text}");
 }

@@ -13,7 +13,7 @@ fn doctor(arguments: &[&str]) -> (Output, Value) {
         .args(["doctor", "--output", "json"])
         .args(arguments)
         .output()
-        .expect("it runs");
+        .expect("the CLI starts");
     let findings = serde_json::from_slice(&output.stdout)
         .unwrap_or_else(|error| panic!("{error}: {output:?}"));
     (output, findings)
@@ -22,8 +22,8 @@ fn doctor(arguments: &[&str]) -> (Output, Value) {
 /// Returns the verdict and the message of one check. Also asserts that exactly the checks that do
 /// not pass come with advice.
 fn verdict(findings: &Value, check: &str) -> (String, String) {
-    let all = findings["findings"].as_array().expect("a list");
-    let found = all.iter().find(|it| it["check"] == check);
+    let all = findings["findings"].as_array().expect("`findings` is an array");
+    let found = all.iter().find(|finding| finding["check"] == check);
     let found = found.unwrap_or_else(|| panic!("{check} is not in {findings}"));
     let text = |field: &str| found[field].as_str().unwrap_or_default().to_owned();
     assert_eq!(text("verdict") == "pass", text("advice").is_empty(), "{found}");
@@ -34,9 +34,9 @@ fn verdict(findings: &Value, check: &str) -> (String, String) {
 fn host_check_needs_no_node_and_creates_no_files() {
     let cluster = Cluster::configured("");
     let config = cluster.config(1);
-    let arguments = ["--config", config.to_str().expect("a path")];
+    let arguments = ["--config", config.to_str().expect("the path is UTF-8")];
     let (output, findings) = doctor(&arguments);
-    assert!(!cluster.data(1).exists(), "it makes nothing");
+    assert!(!cluster.data(1).exists(), "the doctor creates nothing");
     assert_eq!(verdict(&findings, "configuration").0, "pass");
     assert_eq!(verdict(&findings, "permissions").0, "pass");
     assert_eq!(verdict(&findings, "protection").0, "pass");
@@ -45,19 +45,19 @@ fn host_check_needs_no_node_and_creates_no_files() {
     for check in ["file system", "disk space", "sync", "open files", "clocks"] {
         assert!(!verdict(&findings, check).1.is_empty(), "{check}");
     }
-    let failed = findings["failures"].as_u64().expect("a number");
+    let failed = findings["failures"].as_u64().expect("`failures` is a number");
     assert_eq!(output.status.code(), Some(i32::from(failed > 0)), "{findings}");
-    let left: Vec<_> = fs::read_dir(cluster.dir.path()).expect("a directory").collect();
+    let left: Vec<_> = fs::read_dir(cluster.dir.path()).expect("the directory is listed").collect();
     assert_eq!(left.len(), 3, "the three configurations: {left:?}");
 }
 
 #[test]
 fn unwritable_data_directory_fails() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let config = dir.path().join("node.toml");
     // No user can create files there, not even root.
-    fs::write(&config, "data_dir = \"/proc/oarlock/data\"").expect("written");
-    let (output, findings) = doctor(&["--config", config.to_str().expect("a path")]);
+    fs::write(&config, "data_dir = \"/proc/oarlock/data\"").expect("the file is written");
+    let (output, findings) = doctor(&["--config", config.to_str().expect("the path is UTF-8")]);
     assert_eq!(output.status.code(), Some(1));
     let (failed, found) = verdict(&findings, "permissions");
     assert!(failed == "fail" && found.contains("/proc"), "{findings}");
@@ -65,29 +65,29 @@ fn unwritable_data_directory_fails() {
 
 #[test]
 fn non_local_listen_address_fails() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let config = dir.path().join("node.toml");
     let data = dir.path().join("data");
     // 192.0.2.0/24 is reserved for documentation. The command only tries to bind to the address.
     let text = format!(
         "data_dir = {data:?}\ninsecure_bind = true\nauth_required = true\nadmin_address = \"192.0.2.1:7403\""
     );
-    fs::write(&config, text).expect("written");
-    let (_, findings) = doctor(&["--config", config.to_str().expect("a path")]);
+    fs::write(&config, text).expect("the file is written");
+    let (_, findings) = doctor(&["--config", config.to_str().expect("the path is UTF-8")]);
     let (failed, found) = verdict(&findings, "listeners");
     assert!(failed == "fail" && found.contains("admin_address"), "{findings}");
 }
 
 #[test]
 fn low_open_file_limit_and_invalid_config_are_reported() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let config = dir.path().join("node.toml");
     let program = env!("CARGO_BIN_EXE_oarlock");
     let under = |limit: u32, text: &str| {
-        fs::write(&config, text).expect("written");
+        fs::write(&config, text).expect("the file is written");
         let run = format!("ulimit -n {limit}; exec \"$0\" doctor --output json --config \"$1\"");
         let shell = Command::new("sh").args(["-c", &run, program]).arg(&config).output();
-        let output = shell.expect("it runs");
+        let output = shell.expect("the command starts");
         serde_json::from_slice::<Value>(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
     };
     let data = format!("data_dir = \"{}\"\n", dir.path().display());
@@ -142,7 +142,7 @@ fn cluster_check_detects_paused_node_and_quorum_loss() {
 
     // Two of three nodes are down, so there is no quorum.
     (1..=2).for_each(|id| cluster.kill(id));
-    eventually("it is reported", || {
+    eventually("the doctor reports the problem", || {
         let (output, findings) = doctor(&["--endpoint", &all[2]]);
         let lost = verdict(&findings, "leader").0 == "fail" && output.status.code() == Some(1);
         lost.then_some(())
@@ -191,12 +191,14 @@ fn frequent_elections_cause_a_warning() {
 fn host_check_reports_a_stale_member_list_and_a_lost_disk() {
     let mut cluster = Cluster::start();
     let path = cluster.config(3);
-    let members = || verdict(&doctor(&["--config", path.to_str().expect("a path")]).1, "members");
+    let members =
+        || verdict(&doctor(&["--config", path.to_str().expect("the path is UTF-8")]).1, "members");
     eventually("the list is current", || (members().0 == "pass").then_some(()));
 
     let settings = fs::read_to_string(&path).expect("the configuration of node 3");
     let status = cluster.retry_request("GET", "/v1/cluster", "").body;
-    let first_peer = status["members"][0]["peer_address"].as_str().expect("an address");
+    let first_peer =
+        status["members"][0]["peer_address"].as_str().expect("`peer_address` is a string");
     let former = free_address();
     fs::write(&path, settings.replace(first_peer, &former)).expect("the file is writable");
     let (warned, found) = eventually("the lists are compared", || {
@@ -207,7 +209,7 @@ fn host_check_reports_a_stale_member_list_and_a_lost_disk() {
     cluster.kill(3);
     fs::remove_dir_all(cluster.data(3)).expect("the data directory is removable");
     eventually("the lost disk is reported", || {
-        let (output, findings) = doctor(&["--config", path.to_str().expect("a path")]);
+        let (output, findings) = doctor(&["--config", path.to_str().expect("the path is UTF-8")]);
         (findings.to_string().contains("has no data") && !output.status.success()).then_some(())
     });
 }
@@ -216,18 +218,20 @@ fn host_check_reports_a_stale_member_list_and_a_lost_disk() {
 fn public_listener_fails_unless_authentication_is_required() {
     let mut cluster = Cluster::start();
     let config = cluster.dir.path().join("wide.toml");
-    let port = cluster.api(1).rsplit_once(':').expect("a port").1.to_owned();
+    let port = cluster.api(1).rsplit_once(':').expect("the address has a port").1.to_owned();
     let text = format!(
         "data_dir = \"{}\"\napi_address = \"0.0.0.0:{port}\"\ninsecure_bind = true\n",
         cluster.data(1).display()
     );
-    fs::write(&config, text).expect("written");
-    let access = || verdict(&doctor(&["--config", config.to_str().expect("a path")]).1, "access").0;
+    fs::write(&config, text).expect("the file is written");
+    let access = || {
+        verdict(&doctor(&["--config", config.to_str().expect("the path is UTF-8")]).1, "access").0
+    };
     assert_eq!(access(), "fail", "anybody is let in");
     let made = Command::new(env!("CARGO_BIN_EXE_oarlock"))
         .args(["tokens", "init", "--endpoint", cluster.api(1)])
         .output();
-    assert!(made.as_ref().expect("it runs").status.success(), "{made:?}");
+    assert!(made.as_ref().expect("the command starts").status.success(), "{made:?}");
     // The peers of this configuration are on loopback.
     eventually("a token closes it", || (access() == "pass").then_some(()));
     (1..=3).for_each(|id| cluster.kill(id));
@@ -237,14 +241,14 @@ fn public_listener_fails_unless_authentication_is_required() {
 /// Runs `oarlock pki`, which must succeed.
 fn pki(arguments: &[&str]) {
     let made = Command::new(env!("CARGO_BIN_EXE_oarlock")).arg("pki").args(arguments).output();
-    assert!(made.as_ref().expect("it runs").status.success(), "{made:?}");
+    assert!(made.as_ref().expect("the command starts").status.success(), "{made:?}");
 }
 
 #[test]
 fn certificate_problems_are_reported() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let (config, made) = (dir.path().join("node.toml"), dir.path().join("pki"));
-    let place = made.to_str().expect("a path");
+    let place = made.to_str().expect("the path is UTF-8");
     let other = dir.path().join("other").display().to_string();
     pki(&["init", "--dir", place]);
     pki(&["node", "1", "--dir", place]);
@@ -260,8 +264,8 @@ fn certificate_problems_are_reported() {
             made.join(key).display(),
             made.join(ca).display(),
         );
-        fs::write(&config, text).expect("written");
-        doctor(&["--config", config.to_str().expect("a path")]).1
+        fs::write(&config, text).expect("the file is written");
+        doctor(&["--config", config.to_str().expect("the path is UTF-8")]).1
     };
     let healthy = examine(1, "node-1.crt", "node-1.key", "ca.crt");
     assert_eq!(verdict(&healthy, "peer cert").0, "pass", "{healthy}");

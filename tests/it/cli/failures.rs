@@ -13,7 +13,7 @@ fn is_in_lock_delay(shell: &Shell, lock: &str) -> bool {
 /// Creates an identity with these quotas. Returns the start of a script that acts as it.
 fn log_in(shell: &Shell, cluster: &Cluster, quotas: &str) -> String {
     let access = format!("[identity.shop]\npermissions = ['acquire', 'inspect']\n{quotas}");
-    fs::write(shell.cluster.dir.path().join("access.toml"), access).expect("written");
+    fs::write(shell.cluster.dir.path().join("access.toml"), access).expect("the file is written");
     let endpoint = format!("export OARLOCK_ENDPOINTS={};", cluster.api(1));
     let set_up = "oarlock tokens init > admin.txt; export OARLOCK_TOKEN_FILE=admin.txt
                   oarlock tokens apply access.toml; oarlock tokens create shop > shop.txt";
@@ -142,7 +142,7 @@ fn nested_run_joins_its_parent_after_parallel_job_has_kept_the_lock() {
          oarlock run beside/db beside/cache --as beside -- echo both
          {run} --held -- echo held"
     );
-    fs::write(shell.cluster.dir.path().join("script"), script).expect("written");
+    fs::write(shell.cluster.dir.path().join("script"), script).expect("the file is written");
     let job = shell.start(&format!("{run} -- sh -e script"));
     shell.wait_for_file("began");
     shell.run_expecting(1, &format!("{run} --on-failure keep -- false"));
@@ -236,7 +236,7 @@ fn last_of_parallel_jobs_keeps_lock_at_level_7() {
 
     run_expecting(0, "oarlock acquire db --as pipeline");
     let last = format!("{old} exec {keep} --ttl 6s -- sh -c '\"$@\"; false' sh {UNTIL_GO}");
-    let last = shell.command(&last).spawn().expect("it runs");
+    let last = shell.command(&last).spawn().expect("the command starts");
     shell.wait_for_file("began");
     assert_contains(&run_expecting(1, &format!("{keep} --ttl 1h -- false")), "cannot keep db");
 
@@ -295,8 +295,10 @@ fn drain_needs_no_request_for_each_lock() {
     // At this rate, an inspection of each lock would take longer than the time limit.
     let shop = log_in(&shell, &cluster, "requests_per_second = 2");
     let drain = format!("{shop} exec oarlock run migration --freeze env/ --drain -- true");
-    let mut job = shell.command(&drain).spawn().expect("it runs");
-    assert!(eventually("the drain ends", || job.try_wait().expect("its status")).success());
+    let mut job = shell.command(&drain).spawn().expect("the command starts");
+    assert!(
+        eventually("the drain ends", || job.try_wait().expect("the process is polled")).success()
+    );
 }
 
 #[test]

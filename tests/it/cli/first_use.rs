@@ -19,7 +19,7 @@ fn oarlock(cluster: &Cluster, token: &str, arguments: &str) -> Command {
 /// Runs a command until it succeeds, and returns its combined output.
 fn output_of(mut command: Command) -> String {
     let output = eventually(&format!("{command:?} succeeds"), || {
-        Some(command.output().expect("it runs")).filter(|output| output.status.success())
+        Some(command.output().expect("the command starts")).filter(|output| output.status.success())
     });
     output_expecting(0, output)
 }
@@ -40,7 +40,7 @@ fn members_list_checks_quorum_without_inspect_permission() {
         let list = output_of(oarlock(&cluster, &operator, "members list"));
         (list.contains(" leader ") && list.lines().count() == 4).then_some(())
     });
-    let doctor = oarlock(&cluster, &operator, "doctor").output().expect("it runs");
+    let doctor = oarlock(&cluster, &operator, "doctor").output().expect("the CLI starts");
     assert_contains(&String::from_utf8_lossy(&doctor.stdout), "1 of 1 nodes respond");
 
     cluster.kill(2);
@@ -56,9 +56,9 @@ fn doctor_passes_no_check_whose_metrics_it_cannot_read() {
     let settings = format!("admin_address = \"{}\"", free_address());
     let cluster = Cluster::single_with(&settings);
     let report: Value = serde_json::from_str(&output_of(oarlock(&cluster, "", "doctor -o json")))
-        .expect("a report");
+        .expect("the JSON parses");
     for check in ["commits", "copies", "disks", "snapshots", "builds", "limits"] {
-        let findings = report["findings"].as_array().expect("findings");
+        let findings = report["findings"].as_array().expect("`findings` is an array");
         let finding = findings.iter().find(|finding| finding["check"] == check).expect(check);
         assert_eq!(finding["verdict"], "warn", "{finding}");
     }
@@ -70,7 +70,7 @@ fn ready_reports_inaccessible_configuration_instead_of_using_defaults() {
     // Root may read every directory, but nobody can use a file as a directory.
     let mut ready = oarlock(&cluster, "", "ready --config node1.toml/oarlock.toml");
     ready.env("OARLOCK_API_ADDRESS", cluster.api(1));
-    let message = output_expecting(2, ready.output().expect("it runs"));
+    let message = output_expecting(2, ready.output().expect("the command starts"));
     assert_contains(&message, "node1.toml/oarlock.toml");
 }
 
@@ -79,7 +79,7 @@ fn token_file_that_overrides_another_token_causes_warning() {
     let cluster = Cluster::single();
     let admin = create_token(&cluster, "", "init");
     let team = create_token(&cluster, &admin, "create team --right acquire:team/");
-    fs::write(cluster.dir.path().join("admin.txt"), &admin).expect("written");
+    fs::write(cluster.dir.path().join("admin.txt"), &admin).expect("the file is written");
     let with_file = |token: &str, arguments: &str| {
         let mut command = oarlock(&cluster, token, arguments);
         command.env("OARLOCK_TOKEN_FILE", "admin.txt");

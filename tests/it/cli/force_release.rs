@@ -5,7 +5,7 @@ use crate::cli::named_holders::{Shell, assert_contains, wait_expecting};
 /// Removes the first waiter of a lock by the id that `oarlock inspect` prints.
 fn remove_first_waiter(shell: &Shell, lock: &str) {
     let inspected = shell.json(&format!("inspect {lock}"));
-    let id = inspected["waiter_ids"][0].as_str().expect("a waiter id");
+    let id = inspected["waiter_ids"][0].as_str().expect("the waiter id is a string");
     assert_contains(&shell.run_expecting(0, &format!("oarlock inspect {lock}")), id);
     let command = format!("oarlock force-release {lock} --waiter {id} --reason 'stuck job'");
     assert_contains(&shell.run_expecting(0, &command), &format!("removed waiter {id}"));
@@ -60,7 +60,7 @@ fn force_release_prints_command_that_ends_lock_delay() {
     let shell = Shell::new();
     shell.run_expecting(0, "oarlock acquire revoke/a --ttl 1h");
     let output = shell.run_expecting(0, "oarlock force-release revoke/a --all --reason died");
-    let (_, command) = output.split_once("end the lock-delay: ").expect("advice");
+    let (_, command) = output.split_once("end the lock-delay: ").expect("the output has advice");
     let force = "oarlock force-release revoke/a --reason x --lock-delay 10m";
     assert_contains(&shell.run_expecting(0, &format!("{force} --token 999999999")), "no effect");
     let changed = shell.run_expecting(0, &format!("{force} --all"));

@@ -24,8 +24,8 @@ struct Gate {
 impl Gate {
     /// Starts the gate with an API server that closes every connection, as in an outage.
     fn start(shell: &Shell, cluster: &Cluster, lock: &str) -> Self {
-        let api_server = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let api_address = api_server.local_addr().expect("an address");
+        let api_server = TcpListener::bind("127.0.0.1:0").expect("a port is free");
+        let api_address = api_server.local_addr().expect("the socket is bound");
         thread::spawn(move || api_server.incoming().for_each(drop));
 
         let address = free_address();
@@ -85,7 +85,7 @@ fn gate_rejects_token_of_kept_lock_among_many_holders() {
     let unlisted_kept_token = keep();
     let unlisted_token = acquire();
     let lock = inspect();
-    let listed = lock.body["holders"].as_array().expect("holders");
+    let listed = lock.body["holders"].as_array().expect("`holders` is an array");
     assert!(listed.iter().all(|holder| holder["token"] != unlisted_kept_token));
 
     run_expecting(0, "freeze prod/shop --for 1h --reason test");

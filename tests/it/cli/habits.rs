@@ -84,13 +84,14 @@ fn run_logs_a_failed_renewal_before_it_stops_the_command() {
     let file = cluster.dir.path().join("began");
     let script = format!("echo $$ > {}; exec sleep 600", file.display());
     let arguments = ["outage", "--ttl", "12s", "--stop-before", "500ms"];
-    let mut wrapper = oarlock_run(cluster.api(1), &arguments, &script).spawn().expect("it runs");
+    let mut wrapper =
+        oarlock_run(cluster.api(1), &arguments, &script).spawn().expect("the CLI starts");
     pid(&file);
     cluster.kill(1);
-    let mut log = BufReader::new(wrapper.stderr.take().expect("a pipe")).lines();
-    let first = log.next().expect("a line").expect("text");
+    let mut log = BufReader::new(wrapper.stderr.take().expect("stderr is piped")).lines();
+    let first = log.next().expect("a line arrives").expect("the line is text");
     signal(&wrapper, "-KILL");
-    wrapper.wait().expect("it ends");
+    wrapper.wait().expect("the process exits");
     assert_contains(&first, "outage: cannot renew the lock, retrying for another");
 }
 

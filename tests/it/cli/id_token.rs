@@ -11,21 +11,22 @@ const JWT: &str = "eyJhbGciOiJSUzI1NiJ9.eyJpYXQiOjAsImV4cCI6MzAwfQ.secret-signat
 fn oarlock(arguments: &[&str], variables: &[(&str, &str)]) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
     command.args(arguments).env_clear().envs(variables.iter().copied());
-    let output = command.output().expect("it runs");
+    let output = command.output().expect("the command starts");
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     (output.status.code().expect("an exit code"), printed)
 }
 
 /// Starts a token service that issues [`JWT`] once for the audience `shop`, and returns its URL.
 fn github() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let url = format!("http://{}/token?v=2", listener.local_addr().expect("an address"));
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
+    let url = format!("http://{}/token?v=2", listener.local_addr().expect("the socket is bound"));
     std::thread::spawn(move || {
-        let (mut stream, _) = listener.accept().expect("a client");
+        let (mut stream, _) = listener.accept().expect("a client connects");
         let lines = BufReader::new(&stream).lines().map_while(Result::ok);
         let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
         let status = if head[0] == "GET /token?v=2&audience=shop HTTP/1.1" { 200 } else { 400 };
-        write!(stream, "HTTP/1.1 {status} x\r\n\r\n{{\"value\":\"{JWT}\"}}").expect("written");
+        write!(stream, "HTTP/1.1 {status} x\r\n\r\n{{\"value\":\"{JWT}\"}}")
+            .expect("the response is sent");
     });
     url
 }

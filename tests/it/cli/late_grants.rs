@@ -26,16 +26,16 @@ pub(super) struct Proxy {
 
 impl Proxy {
     pub(super) fn start(node: &str, renewals: Renewals) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let address = listener.local_addr().expect("an address").to_string();
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
+        let address = listener.local_addr().expect("the socket is bound").to_string();
         let proxy = Self { address, resumed: Arc::default() };
 
         let (node, resumed) = (node.to_owned(), Arc::clone(&proxy.resumed));
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 let node = TcpStream::connect(&node).expect("the node");
-                let to_client = client.try_clone().expect("a socket");
-                let from_node = node.try_clone().expect("a socket");
+                let to_client = client.try_clone().expect("the handle is cloned");
+                let from_node = node.try_clone().expect("the handle is cloned");
                 let resumed = Arc::clone(&resumed);
                 thread::spawn(move || forward_requests(&client, &node, renewals));
                 thread::spawn(move || {
@@ -79,7 +79,7 @@ fn assert_acquires_again(command: &str, lock: &str, rest: &str) {
         eventually("the grant expires", || (grants()[0]["how"] == "expired").then_some(()));
         proxy.resume();
 
-        let Output { status, stderr, .. } = job.wait_with_output().expect("it ends");
+        let Output { status, stderr, .. } = job.wait_with_output().expect("the process exits");
         if !status.success() {
             return Err(text(&stderr));
         }

@@ -26,7 +26,10 @@ fn commands_name_lost_quorum_and_keep_their_exit_codes() {
 
     let log = cluster.dir.path().join("waiter.log");
     let mut waiter = oarlock(&cluster, "run job --wait 2m -- true");
-    let mut waiter = waiter.stderr(File::create(&log).expect("a file")).spawn().expect("it runs");
+    let mut waiter = waiter
+        .stderr(File::create(&log).expect("the file is created"))
+        .spawn()
+        .expect("the command starts");
 
     // The node responds after 10 s, so only some of these commands get its response.
     std::thread::scope(|scope| {
@@ -39,7 +42,7 @@ fn commands_name_lost_quorum_and_keep_their_exit_codes() {
         ] {
             let mut command = oarlock(&cluster, arguments);
             scope.spawn(move || {
-                let message = output_expecting(code, command.output().expect("it runs"));
+                let message = output_expecting(code, command.output().expect("the command starts"));
                 assert_contains(&message, "quorum");
                 assert!(!message.contains("check --endpoint"), "{message}");
             });
@@ -49,6 +52,6 @@ fn commands_name_lost_quorum_and_keep_their_exit_codes() {
     eventually("the waiting command logs the cause", || {
         fs::read_to_string(&log).ok()?.contains("leader with a quorum").then_some(())
     });
-    waiter.kill().expect("it can be killed");
-    waiter.wait().expect("it ends");
+    waiter.kill().expect("the process is killed");
+    waiter.wait().expect("the process exits");
 }

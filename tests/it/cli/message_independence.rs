@@ -46,7 +46,7 @@ fn problem(kind: &str, status: u16) -> Value {
 async fn command(status: u16, content_type: &'static str, body: String) -> Command {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind a port");
     let address = listener.local_addr().expect("read the address");
-    let status = StatusCode::from_u16(status).expect("a valid status");
+    let status = StatusCode::from_u16(status).expect("the status is valid");
     let response = (status, [(CONTENT_TYPE, content_type)], body);
     let node = Router::new().fallback(move |_request: String| async move { response });
     tokio::spawn(async move { axum::serve(listener, node).await });
@@ -71,7 +71,7 @@ async fn progress_line(place: &Value) -> String {
     let mut command = command(200, "text/event-stream", event).await;
     command.args(["acquire", "prod/web", "--wait", "5m"]).stderr(Stdio::piped());
     let mut child = command.spawn().expect("start oarlock");
-    let mut lines = BufReader::new(child.stderr.take().expect("a pipe")).lines();
+    let mut lines = BufReader::new(child.stderr.take().expect("stderr is piped")).lines();
     let with_place = async {
         loop {
             let line = lines.next_line().await.expect("read the log").expect("the wait goes on");

@@ -48,7 +48,7 @@ fn freeze_apply_checks_permissions_and_limits_before_first_change() {
         let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
         command.args(arguments.split(' ')).current_dir(&cluster.dir);
         command.env("OARLOCK_ENDPOINTS", cluster.api(1)).env("OARLOCK_ACCESS_TOKEN", token);
-        command.output().expect("it runs")
+        command.output().expect("the command starts")
     };
     let token = |by: &str, arguments: &str| {
         let output = run(by, &format!("--output json tokens {arguments}"));
@@ -56,11 +56,12 @@ fn freeze_apply_checks_permissions_and_limits_before_first_change() {
         created["access_token"].as_str().map(str::to_owned)
     };
     let admin = eventually("the first token", || token("", "init"));
-    let team = token(&admin, "create shop --right acquire:shop/ --locks 2").expect("a token");
+    let team =
+        token(&admin, "create shop --right acquire:shop/ --locks 2").expect("the token is created");
     let write = |names: &[&str]| {
         let entry = |name| format!("[freeze.'{name}']\nname = '{name}'\nuntil_lifted = true\n");
         let text = "as = 'shop'\n".to_owned() + &names.iter().map(entry).collect::<String>();
-        fs::write(cluster.dir.path().join("f"), text).expect("written");
+        fs::write(cluster.dir.path().join("f"), text).expect("the file is written");
     };
     for (names, code, cause) in [
         (&["shop/a/", "shpo/b/"][..], 2, "lacks the permission acquire for `shpo/b/`"),

@@ -20,7 +20,7 @@ fn job(name: &str) -> String {
 fn lose(shell: &Shell, mut process: Child, holder: &str) {
     shell.wait_for_file("began");
     signal(&process, "KILL");
-    process.wait().expect("it ends");
+    process.wait().expect("the process exits");
     eventually("the lease expires", || {
         let state =
             shell.cluster.retry_request("GET", &format!("/v1/holders?as={holder}"), "").body;
@@ -82,7 +82,7 @@ fn inherited_name_keeps_queue_position_and_gets_new_token() {
     }
     let order = shell.run_expecting(0, "cat order");
     let numbers: Vec<u64> =
-        order.split_whitespace().map(|word| word.parse().expect("a number")).collect();
+        order.split_whitespace().map(|word| word.parse().expect("the text is a number")).collect();
     assert!(numbers.iter().step_by(2).eq(&[1, 2, 3, 4]), "{order}");
     assert!(numbers[1..].iter().step_by(2).is_sorted_by(|one, next| one < next), "{order}");
 }
@@ -258,7 +258,10 @@ fn release_by_name_is_retried_while_leader_hangs() {
     cluster.pause(leader);
     let mut release = std::process::Command::new(env!("CARGO_BIN_EXE_oarlock"));
     release.args(["release", "--as", "pipeline", "--timeout", "1m", "--endpoint", &followers]);
-    assert_contains(&output_expecting(0, release.output().expect("it runs")), "env is released");
+    assert_contains(
+        &output_expecting(0, release.output().expect("the command starts")),
+        "env is released",
+    );
 }
 
 #[test]
@@ -268,7 +271,7 @@ fn drain_does_not_start_after_its_freeze_was_lifted() {
     // With this TTL, no renewal in the background notices the thaw.
     let drain = "oarlock run thawed/job --ttl 1h --freeze thawed/prod/ --drain --wait 5m";
     let migration = shell.start(&format!("{drain} -- echo migrated"));
-    eventually("it freezes", || shell.json("freezes thawed/")["freezes"].get(0).map(drop));
+    eventually("the freeze begins", || shell.json("freezes thawed/")["freezes"].get(0).map(drop));
     shell.run_expecting(
         0,
         &format!("oarlock thaw thawed/prod/ --reason urgent; oarlock release {lease}"),
@@ -352,7 +355,7 @@ fn giving_way_frees_lock_that_pipeline_keeps() {
     let polite = shell.start(&format!("{run} -- {UNTIL_GO}"));
     shell.wait_for_file("began");
     shell.run_expecting(0, "oarlock run polite/a --wait 1m -- true");
-    polite.wait_with_output().expect("it ends");
+    polite.wait_with_output().expect("the process exits");
 }
 
 #[test]
@@ -377,14 +380,18 @@ fn same_name_of_other_identity_is_explained() {
     let by = |token: &Value, arguments: &str| {
         let mut command = shell.command(&format!("oarlock {arguments}"));
         command.env("OARLOCK_ACCESS_TOKEN", token["access_token"].as_str().unwrap_or_default());
-        command.env("OARLOCK_ENDPOINTS", cluster.api(1)).output().expect("it runs")
+        command.env("OARLOCK_ENDPOINTS", cluster.api(1)).output().expect("the command starts")
     };
     let token = |of: &Value, arguments: &str| {
         let output = by(of, &format!("-o json tokens {arguments}"));
-        output.status.success().then(|| serde_json::from_slice(&output.stdout).expect("JSON"))
+        output
+            .status
+            .success()
+            .then(|| serde_json::from_slice(&output.stdout).expect("the JSON parses"))
     };
     let admin: Value = eventually("the first token", || token(&Value::Null, "init"));
-    let team = token(&admin, "create team --right acquire --right inspect").expect("a token");
+    let team =
+        token(&admin, "create team --right acquire --right inspect").expect("the token is created");
     assert_granted_briefly(&by(&admin, "acquire env --as run --ttl 100ms"));
     assert!(
         !output_expecting(0, by(&team, "run env --as run --wait 1m -- true")).contains("had lost")

@@ -21,13 +21,14 @@ impl Shell {
     pub(crate) fn new() -> Self {
         let cluster = Cluster::shared();
         let link = cluster.dir.path().join("oarlock");
-        std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_oarlock"), link).expect("a link");
+        std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_oarlock"), link)
+            .expect("the link is created");
         Self { cluster }
     }
 
     pub(crate) fn command(&self, script: &str) -> Command {
         let dir = self.cluster.dir.path();
-        let path = format!("{}:{}", dir.display(), std::env::var("PATH").expect("a path"));
+        let path = format!("{}:{}", dir.display(), std::env::var("PATH").expect("PATH is set"));
         let mut command = Command::new("sh");
         command.args(["-ec", script]).current_dir(dir).env("PATH", path);
         command.env("OARLOCK_ENDPOINTS", self.cluster.api(1));
@@ -38,17 +39,17 @@ impl Shell {
 
     /// Runs a script, asserts its exit code, and returns its combined output.
     pub(crate) fn run_expecting(&self, code: i32, script: &str) -> String {
-        output_expecting(code, self.command(script).output().expect("it runs"))
+        output_expecting(code, self.command(script).output().expect("the command starts"))
     }
 
     /// Starts a single command with `exec`, so that signals to the child reach the command itself.
     pub(crate) fn start(&self, command: &str) -> Child {
-        self.command(&format!("exec {command}")).spawn().expect("it runs")
+        self.command(&format!("exec {command}")).spawn().expect("the command starts")
     }
 
     pub(crate) fn json(&self, arguments: &str) -> Value {
         let output = self.command(&format!("oarlock --output json {arguments}")).output();
-        let output = output.expect("it runs");
+        let output = output.expect("the command starts");
         serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
     }
 
@@ -71,7 +72,7 @@ pub(crate) fn output_expecting(code: i32, output: Output) -> String {
 }
 
 pub(crate) fn wait_expecting(code: i32, child: Child) -> String {
-    output_expecting(code, child.wait_with_output().expect("it ends"))
+    output_expecting(code, child.wait_with_output().expect("the process exits"))
 }
 
 /// Asserts that an acquire with a very short TTL was granted. On a busy host, every grant is lost
@@ -106,7 +107,7 @@ fn waiter_outlasts_its_ttl() {
         });
 
         shell.run_expecting(0, &format!("oarlock release --as first-{ttl_s}"));
-        let output = next.wait_with_output().expect("it ends");
+        let output = next.wait_with_output().expect("the process exits");
         if output.status.success() { Ok(()) } else { Err(text(&output.stderr)) }
     });
 }
@@ -183,7 +184,7 @@ fn parallel_commands_with_inherited_name_exclude_each_other() {
 fn late_job_detects_that_pipeline_lost_lock() {
     let shell = Shell::new();
     let mut acquire = shell.command("oarlock acquire late/a --as 'late 1' --ttl 100ms");
-    assert_granted_briefly(&acquire.output().expect("it runs"));
+    assert_granted_briefly(&acquire.output().expect("the command starts"));
     shell.run_expecting(0, "oarlock acquire late/a --as 'late 2' --wait 1m");
     let rejected =
         shell.run_expecting(79, "oarlock run late/a --as 'late 1' --held -- echo deployed");
@@ -259,7 +260,7 @@ fn nested_acquire_and_release_keep_lock_of_pipeline() {
     for term in ["--ttl 10m", "--forever"] {
         let joined =
             shell.run_expecting(0, &format!("{run} oarlock --output json acquire script/a {term}"));
-        let joined: Value = serde_json::from_str(&joined).expect("a lease");
+        let joined: Value = serde_json::from_str(&joined).expect("the JSON parses");
         assert_eq!(joined["token"], token);
         shell.run_expecting(0, &format!("{run} oarlock release {}", joined["lease_id"]));
     }
@@ -295,20 +296,22 @@ fn rust_client_joins_named_holder_and_acquires_from_pool() {
     blocking::wait(async {
         let holder = client.holder("in rust");
         let keep = || holder.acquire("in-rust/a", Duration::from_hours(1), Duration::ZERO);
-        let kept = keep().await.expect("it is free");
-        assert_eq!(keep().await.expect("a retry").lease_id, kept.lease_id);
+        let kept = keep().await.expect("the lock is free");
+        assert_eq!(keep().await.expect("the retry succeeds").lease_id, kept.lease_id);
         let join = || client.lock("in-rust/a").holder("in rust").held().acquire();
         let inside = join().await.expect("the holder has it");
         assert_eq!(inside.token(), kept.token);
-        inside.release().await.expect("it was held");
+        inside.release().await.expect("the lock is still held");
 
         let pool = client.locks(["in-rust/a", "in-rust/b", "in-rust/c"]).any_of(2).acquire().await;
         let pool = pool.expect("two are free");
         let taken: Vec<&str> = pool.leases().iter().map(|lease| lease.lock.as_str()).collect();
         assert_eq!(taken, ["in-rust/b", "in-rust/c"]);
 
-        assert_eq!(holder.release(None).await.expect("a response").running, 0);
-        assert!(matches!(join().await, Err(ClientError::Refused(it)) if it.kind == "not-held"));
+        assert_eq!(holder.release(None).await.expect("the request is answered").running, 0);
+        assert!(
+            matches!(join().await, Err(ClientError::Refused(problem)) if problem.kind == "not-held")
+        );
     });
 }
 
@@ -372,8 +375,8 @@ fn users_can_lock_queue_in_background_and_take_over() {
         let notices = fs::read_to_string(shell.cluster.dir.path().join("notices")).ok()?;
         notices.contains("ben, you now hold people/web").then_some(())
     });
-    notify.kill().expect("it runs");
-    notify.wait().expect("it ends");
+    notify.kill().expect("the process is killed");
+    notify.wait().expect("the process exits");
 }
 
 #[test]

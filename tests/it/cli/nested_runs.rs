@@ -69,7 +69,7 @@ fn failing_nested_build_displaces_no_waiting_build() {
     let shell = Shell::new();
     let run = "oarlock run nested/builds --ci --wait 1m --";
     let script = format!("{UNTIL_GO}; {} {run} true; exit $?", build(9));
-    fs::write(shell.cluster.dir.path().join("deploy.sh"), script).expect("a script");
+    fs::write(shell.cluster.dir.path().join("deploy.sh"), script).expect("the script is written");
     let outer = shell.start(&format!("{} {run} sh deploy.sh", build(5)));
     shell.wait_for_file("began");
     let waiting = shell.start(&format!("{} {run} echo deployed", build(6)));
@@ -86,7 +86,7 @@ fn check_background_child(lock: &str, until_go: &str) {
     let shell = Shell::new();
     let child = format!("oarlock run {lock} --wait 1m -- echo child ran > log 2>&1");
     let script = format!("mkfifo pipe; {child} & {until_go}");
-    fs::write(shell.cluster.dir.path().join("parent.sh"), script).expect("a script");
+    fs::write(shell.cluster.dir.path().join("parent.sh"), script).expect("the script is written");
     let parent = shell.start(&format!("oarlock run {lock} -- sh parent.sh"));
     wait_for_text(&shell, "log", ENCLOSED);
     wait_for_text(&shell, "log", "waiting for the parent to exit");
@@ -137,11 +137,11 @@ fn child_behind_waiter_that_its_parent_blocks_is_never_skipped() {
     ] {
         let shell = Shell::new();
         let script = format!("{UNTIL_GO}; oarlock run {child} --if-held skip -- true; exit $?");
-        fs::write(shell.cluster.dir.path().join("job.sh"), script).expect("a script");
+        fs::write(shell.cluster.dir.path().join("job.sh"), script).expect("the script is written");
         let outer = shell.start(&format!("oarlock run {parent} -- sh job.sh"));
         shell.wait_for_file("began");
         let waiting = shell.start(&format!("oarlock run {waiter} --wait 1m -- true"));
-        shell.wait_for_queue(child.split(' ').next().expect("a lock"), 1);
+        shell.wait_for_queue(child.split(' ').next().expect("the child names a lock"), 1);
 
         shell.run_expecting(0, "touch go");
         assert_contains(&wait_expecting(75, outer), "blocked by an enclosing `oarlock run`");

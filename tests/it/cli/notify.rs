@@ -40,8 +40,8 @@ struct Webhook {
 
 impl Webhook {
     fn start(faults: &[Fault]) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let address = listener.local_addr().expect("an address").to_string();
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
+        let address = listener.local_addr().expect("the socket is bound").to_string();
         let state = Arc::new(Mutex::new(WebhookState {
             faults: faults.to_vec(),
             ..WebhookState::default()
@@ -57,7 +57,7 @@ impl Webhook {
     }
 
     fn messages(&self) -> Vec<(String, String, bool)> {
-        self.state.lock().expect("no panic").messages.clone()
+        self.state.lock().expect("no thread panicked").messages.clone()
     }
 
     /// Returns the lines of all accepted messages.
@@ -83,16 +83,16 @@ fn serve(stream: TcpStream, state: &Mutex<WebhookState>) {
             return;
         }
         if let Some(value) = line.to_lowercase().strip_prefix("content-length:") {
-            length = value.trim().parse().expect("a length");
+            length = value.trim().parse().expect("the length parses");
         }
         request.push_str(&line);
     }
     let mut body = vec![0; length];
-    reader.read_exact(&mut body).expect("a body");
-    let body: Value = serde_json::from_slice(&body).expect("JSON");
-    let path = request.split(' ').nth(1).expect("a path").to_owned();
+    reader.read_exact(&mut body).expect("the read succeeds");
+    let body: Value = serde_json::from_slice(&body).expect("the JSON parses");
+    let path = request.split(' ').nth(1).expect("the request has a path").to_owned();
     let fault = {
-        let mut state = state.lock().expect("no panic");
+        let mut state = state.lock().expect("no thread panicked");
         let fault = (!state.faults.is_empty()).then(|| state.faults.remove(0));
         // Teams and Discord have no field `text`.
         let text = body["text"].as_str().map_or_else(|| body.to_string(), str::to_owned);
@@ -122,7 +122,8 @@ impl Instance {
     fn start(cluster: &Cluster, webhook: &Webhook, name: &str, more: &[&str]) -> Self {
         let dir = cluster.dir.path();
         let (file, log) = (dir.join(format!("{name}.url")), dir.join(format!("{name}.log")));
-        fs::write(&file, format!("http://{}/{SECRET}\n", webhook.address)).expect("written");
+        fs::write(&file, format!("http://{}/{SECRET}\n", webhook.address))
+            .expect("the file is written");
         let endpoints = cluster.endpoints();
         let child = Command::new(env!("CARGO_BIN_EXE_oarlock"))
             .args(["notify", "prod/", "--to-file"])
@@ -130,15 +131,15 @@ impl Instance {
             .args(more)
             .env("OARLOCK_ENDPOINTS", endpoints.join(","))
             .stdin(Stdio::null())
-            .stderr(fs::File::create(&log).expect("a log"))
+            .stderr(fs::File::create(&log).expect("the file is created"))
             .spawn()
-            .expect("it starts");
+            .expect("the CLI starts");
         Self { child, log }
     }
 
     fn log(&self) -> String {
-        let log = fs::read_to_string(&self.log).expect("a log");
-        assert!(!log.contains("s3cr3t"), "it shows the URL: {log}");
+        let log = fs::read_to_string(&self.log).expect("the file is readable");
+        assert!(!log.contains("s3cr3t"), "the log shows the URL: {log}");
         log
     }
 
@@ -147,8 +148,8 @@ impl Instance {
     }
 
     fn end(&mut self) {
-        self.child.kill().expect("it can be killed");
-        self.child.wait().expect("it is gone");
+        self.child.kill().expect("the process is killed");
+        self.child.wait().expect("the process exits");
     }
 }
 
@@ -162,7 +163,7 @@ impl Drop for Instance {
 fn oarlock(cluster: &Cluster, arguments: &[&str]) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
     let output = command.args(arguments).env("OARLOCK_ENDPOINTS", cluster.api(1)).output();
-    let output = output.expect("it runs");
+    let output = output.expect("the command starts");
     assert!(output.status.success(), "{arguments:?}: {output:?}");
 }
 
@@ -172,7 +173,7 @@ fn events_are_delivered_once_across_instance_failover() {
     let webhook = Webhook::start(&[]);
     let get = |path: &str| cluster.retry_request("GET", path, "").body;
     oarlock(&cluster, &["acquire", "prod/old", "--owner", "build 41", "--ttl", "10m"]);
-    eventually("it is held for a second", || {
+    eventually("the lock is held for a second", || {
         (get("/v1/locks/prod/old")["holders"][0]["held_ms"].as_u64()? > 1_000).then_some(())
     });
     let options = ["--lock", "chat", "--held", "1s"];
@@ -209,7 +210,7 @@ fn events_are_delivered_once_across_instance_failover() {
     let accepted = webhook.accepted_lines();
     for word in ["prod/ frozen", "override", "lifted", "force-released from"] {
         assert_eq!(
-            accepted.iter().filter(|it| it.contains(word)).count(),
+            accepted.iter().filter(|message| message.contains(word)).count(),
             1,
             "{word}: {accepted:?}"
         );
@@ -270,7 +271,7 @@ fn freeze_of_notify_lock_is_reported_and_stops_no_notification() {
 
     oarlock(&cluster, &["thaw", "oarlock/notify/", "--reason", "a mistake"]);
     instances[0].wait_for_log("and posts the notifications");
-    let lease = frozen["lease_id"].as_str().expect("a lease id");
+    let lease = frozen["lease_id"].as_str().expect("`lease_id` is a string");
     oarlock(&cluster, &["thaw", "--lease", lease, "--reason", "done early"]);
     assert!(
         webhook.wait_for_line("freeze of prod/ lifted").ends_with("(frozen by anna): done early")
@@ -286,10 +287,11 @@ fn notify_needs_permissions_only_for_its_prefix() {
     let save_token = |name: &str, arguments: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
         command.args(["--output", "json", "tokens"]).args(arguments);
-        let output = command.env("OARLOCK_ENDPOINTS", cluster.api(1)).output().expect("it runs");
-        let made: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        let output =
+            command.env("OARLOCK_ENDPOINTS", cluster.api(1)).output().expect("the command starts");
+        let made: Value = serde_json::from_slice(&output.stdout).expect("the JSON parses");
         let token = made["access_token"].as_str().unwrap_or_else(|| panic!("{made}"));
-        fs::write(path(name), token).expect("written");
+        fs::write(path(name), token).expect("the file is written");
     };
     save_token("admin", &["init"]);
     let admin = path("admin");
@@ -332,9 +334,9 @@ fn webhook_redirect_and_404_are_explained_in_log() {
 
 #[test]
 fn invalid_notify_arguments_are_rejected_with_advice() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let file = |name: &str, text: &str| {
-        fs::write(dir.path().join(name), text).expect("written");
+        fs::write(dir.path().join(name), text).expect("the file is written");
         dir.path().join(name).display().to_string()
     };
     let (good, empty) = (file("good", "http://127.0.0.1:9/s3cr3t"), file("empty", "\n"));
@@ -355,7 +357,7 @@ fn invalid_notify_arguments_are_rejected_with_advice() {
         (&[], "OARLOCK_WEBHOOK"),
     ] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
-        let output = command.arg("notify").args(arguments).output().expect("it runs");
+        let output = command.arg("notify").args(arguments).output().expect("the command starts");
         let why = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(2), "{arguments:?}: {why}");
         assert!(why.contains(word) && !why.contains("s3cr3t"), "{arguments:?}: {why}");
@@ -384,7 +386,7 @@ fn teams_gets_a_burst_in_few_cards_and_discord_confirms_each_message() {
         teams.wait_for_line(&format!("prod/team-{team}/"));
     }
 
-    let cards = u32::try_from(teams.messages().len()).expect("few cards");
+    let cards = u32::try_from(teams.messages().len()).expect("the count fits");
     assert!(started_at.elapsed() >= (cards - 1) * Duration::from_secs(15), "{cards} cards");
     for (path, _, _) in discord.messages() {
         assert_eq!(path, format!("/{SECRET}?wait=true"));
@@ -399,7 +401,7 @@ fn failed_and_stopped_jobs_are_reported_once() {
     instance.wait_for_log("and posts the notifications");
     let fail = |arguments: &[&str], script| {
         let arguments = [arguments, &["--owner", "anna"]].concat();
-        oarlock_run(cluster.api(1), &arguments, script).output().expect("it runs")
+        oarlock_run(cluster.api(1), &arguments, script).output().expect("the CLI starts")
     };
 
     fail(&["prod/db", "--on-failure", "keep"], "exit 3");
@@ -424,9 +426,9 @@ fn proxy_url_with_https_gets_a_warning() {
         .env_remove("no_proxy");
 
     let mut notify = notify.spawn().expect("oarlock starts");
-    let stderr = BufReader::new(notify.stderr.take().expect("its errors are piped"));
+    let stderr = BufReader::new(notify.stderr.take().expect("stderr is piped"));
     let first_line = stderr.lines().next().and_then(Result::ok).unwrap_or_default();
-    notify.kill().expect("it still runs");
-    notify.wait().expect("it ends");
+    notify.kill().expect("the process is killed");
+    notify.wait().expect("the process exits");
     assert!(first_line.contains("gets plaintext HTTP"), "{first_line}");
 }

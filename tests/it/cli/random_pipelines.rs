@@ -319,20 +319,23 @@ fn check(work: &str) -> Result<usize, String> {
 }
 
 fn setting(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |value| value.parse().expect("a number"))
+    std::env::var(name).map_or(default, |value| value.parse().expect("the text is a number"))
 }
 
 /// Runs a command with `-o json`. `env` is the start of its command line.
 fn json(shell: &Shell, env: &str, arguments: &str) -> Value {
     let output = shell.command(&format!("{env} oarlock -o json {arguments}")).output();
-    let output = output.expect("it runs");
+    let output = output.expect("the command starts");
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
 }
 
 /// Creates an access token, and returns the start of a command line that uses it.
 fn create_token(shell: &Shell, env: &str, arguments: &str) -> String {
     let created = json(shell, env, &format!("tokens {arguments}"));
-    format!("{env} OARLOCK_ACCESS_TOKEN={}", created["access_token"].as_str().expect("a secret"))
+    format!(
+        "{env} OARLOCK_ACCESS_TOKEN={}",
+        created["access_token"].as_str().expect("`access_token` is a string")
+    )
 }
 
 /// Runs every scenario once per round, in a random order.

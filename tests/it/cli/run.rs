@@ -39,7 +39,7 @@ pub(crate) fn is_fallback() -> bool {
 }
 
 pub(crate) fn signal(child: &Child, signal: &str) {
-    machine::signal(child.id(), signal).expect("it runs");
+    machine::signal(child.id(), signal).expect("the signal is sent");
 }
 
 pub(crate) fn is_held(cluster: &Cluster, name: &str) -> bool {
@@ -57,7 +57,7 @@ pub(crate) fn text(bytes: &[u8]) -> String {
 /// Runs a command, asserts that standard output is empty, and returns the exit code and standard
 /// error.
 pub(crate) fn code_of(command: &mut Command) -> (Option<i32>, String) {
-    let Output { status, stdout, stderr } = command.output().expect("it runs");
+    let Output { status, stdout, stderr } = command.output().expect("the command starts");
     assert!(stdout.is_empty(), "{}", text(&stdout));
     (status.code(), text(&stderr))
 }
@@ -66,7 +66,10 @@ pub(crate) fn code_of(command: &mut Command) -> (Option<i32>, String) {
 /// that line.
 pub(crate) fn pid(file: &Path) -> String {
     eventually("the command begins", || {
-        fs::read_to_string(file).ok().filter(|text| text.ends_with('\n')).map(|it| it.trim().into())
+        fs::read_to_string(file)
+            .ok()
+            .filter(|text| text.ends_with('\n'))
+            .map(|text| text.trim().into())
     })
 }
 
@@ -84,7 +87,7 @@ pub(crate) fn children(process: u32) -> String {
 
 /// Returns the process id of the wrapper's watchdog.
 pub(crate) fn watchdog_of(wrapper: &Child) -> u32 {
-    children(wrapper.id()).parse().expect("one child")
+    children(wrapper.id()).parse().expect("the wrapper has one child")
 }
 
 /// Returns a script that ignores termination signals and starts a child that does the same. They
@@ -103,7 +106,8 @@ fn command_gets_lock_variables_and_exit_status_is_propagated() {
     let node = cluster.api(1);
     let script =
         "echo $OARLOCK_LOCK $OARLOCK_TOKEN ${#OARLOCK_LEASE}; echo \"$OARLOCK_LOCKS\"; exit 7";
-    let output = oarlock_run(node, &["run/prod", "run/db"], script).output().expect("it runs");
+    let output =
+        oarlock_run(node, &["run/prod", "run/db"], script).output().expect("the CLI starts");
     assert_eq!(output.status.code(), Some(7), "{output:?}");
     let past = cluster.retry_request("GET", "/v1/history/run/prod", "");
     let token = &past.body["grants"][0]["token"];
@@ -126,10 +130,11 @@ fn second_command_waits_fails_or_skips_while_lock_is_held() {
     let note = |what: &str| format!("echo {what} >> {}", record.display());
     let wait = format!("until [ -e {} ]; do sleep 0.05; done", go.display());
     let first = format!("{}; {wait}; {}", note("first-begins"), note("first-ends"));
-    let mut first = oarlock_run(cluster.api(1), &["run/turns"], &first).spawn().expect("runs");
+    let mut first =
+        oarlock_run(cluster.api(1), &["run/turns"], &first).spawn().expect("the CLI starts");
     eventually("the first runs", || record.exists().then_some(()));
     let mut second = oarlock_run(cluster.api(2), &["run/turns", "--wait", "2h"], &note("second"));
-    let mut second = second.spawn().expect("it runs");
+    let mut second = second.spawn().expect("the command starts");
     eventually("the second waits", || (queue_length(&cluster, "run/turns") == 1).then_some(()));
     let never = note("never");
     let (code, why) =
@@ -138,10 +143,13 @@ fn second_command_waits_fails_or_skips_while_lock_is_held() {
     let skip = ["run/turns", "--if-held", "skip"];
     let (code, why) = code_of(&mut oarlock_run(cluster.api(3), &skip, &never));
     assert_eq!((code, why.lines().count()), (Some(0), 1), "{why}");
-    fs::write(&go, "").expect("go");
-    assert!(first.wait().expect("it ends").success() && second.wait().expect("it ends").success());
+    fs::write(&go, "").expect("the file is written");
+    assert!(
+        first.wait().expect("the process exits").success()
+            && second.wait().expect("the process exits").success()
+    );
     assert_eq!(
-        fs::read_to_string(&record).expect("a record"),
+        fs::read_to_string(&record).expect("the record is readable"),
         "first-begins\nfirst-ends\nsecond\n"
     );
 }
@@ -169,7 +177,7 @@ fn lose_lock(cluster: &Cluster, case: &str, ttl: Duration) -> Result<(), String>
     let file = cluster.dir.path().join(&lock);
     let arguments = [&lock, "--ttl", &ttl_flag];
     let mut wrapper = oarlock_run(cluster.api(endpoint), &arguments, &ignores_signals(&file));
-    let mut wrapper = wrapper.spawn().expect("it runs");
+    let mut wrapper = wrapper.spawn().expect("the command starts");
     let pids = [pid(&file), pid(&file.with_extension("child"))];
 
     match case {
@@ -181,14 +189,14 @@ fn lose_lock(cluster: &Cluster, case: &str, ttl: Duration) -> Result<(), String>
     let body = r#"{"owner":"next","ttl_ms":60000,"wait_ms":600000}"#;
     let next = send_request(cluster.api(leader), "POST", &path, body, ttl + WAIT_TIMEOUT);
     let has_outlived = pids.iter().any(|pid| is_running(pid));
-    assert_eq!(next.expect("a response").status, 200);
+    assert_eq!(next.expect("the request is answered").status, 200);
 
     match case {
         "cut-off" => cluster.resume(endpoint),
         "suspended" => signal(&wrapper, "-CONT"),
         _ => {}
     }
-    let code = wrapper.wait().expect("it ends").code();
+    let code = wrapper.wait().expect("the process exits").code();
     assert_eq!(code, if case == "killed" { None } else { Some(79) }, "{case}");
     if has_outlived { Err(format!("{lock}: the command runs without its lock")) } else { Ok(()) }
 }
@@ -205,7 +213,8 @@ fn force_release_terminates_command_or_warns() {
             go.display()
         );
         let arguments = [lock, "--ttl", "3s", "--on-lost", on_lost];
-        let wrapper = oarlock_run(cluster.api(1), &arguments, &script).spawn().expect("it runs");
+        let wrapper =
+            oarlock_run(cluster.api(1), &arguments, &script).spawn().expect("the CLI starts");
         // A lock that is lost any earlier keeps the command from starting.
         pid(&began);
         let path = format!("/v1/locks/{lock}?all=true&reason=test");
@@ -213,15 +222,15 @@ fn force_release_terminates_command_or_warns() {
         wrapper
     };
 
-    let output = start_and_force("run/ended", "end").wait_with_output().expect("it ends");
+    let output = start_and_force("run/ended", "end").wait_with_output().expect("the process exits");
     assert_eq!(output.status.code(), Some(79), "{output:?}");
     assert!(text(&output.stderr).contains("run/ended: the lock was lost"), "{output:?}");
 
     let mut warned = start_and_force("run/warned", "warn");
-    let mut lines = BufReader::new(warned.stderr.take().expect("a pipe")).lines();
-    assert!(lines.any(|line| line.expect("a line").contains("the command continues")));
-    fs::write(&go, "").expect("go");
-    assert_eq!(warned.wait().expect("it ends").code(), Some(3));
+    let mut lines = BufReader::new(warned.stderr.take().expect("stderr is piped")).lines();
+    assert!(lines.any(|line| line.expect("the line is present").contains("the command continues")));
+    fs::write(&go, "").expect("the file is written");
+    assert_eq!(warned.wait().expect("the process exits").code(), Some(3));
 }
 
 #[test]
@@ -229,7 +238,7 @@ fn signal_is_forwarded_and_lock_is_held_until_children_exit() {
     let cluster = Cluster::shared();
     for (name, number) in [("-TERM", 15), ("-INT", 2), ("-HUP", 1), ("-QUIT", 3)] {
         let dir = cluster.dir.path().join(name);
-        fs::create_dir(&dir).expect("a directory");
+        fs::create_dir(&dir).expect("the directory is created");
         let file = |name: &str| dir.join(name).display().to_string();
         // The signal terminates the outer shell immediately. Its child shuts down gracefully, which
         // lasts until the test creates `go`.
@@ -242,16 +251,17 @@ fn signal_is_forwarded_and_lock_is_held_until_children_exit() {
         );
         let script = format!("sh -c '{child}'; echo never");
         let lock = format!("run/signal-{number}");
-        let mut wrapper = oarlock_run(cluster.api(1), &[&lock], &script).spawn().expect("it runs");
+        let mut wrapper =
+            oarlock_run(cluster.api(1), &[&lock], &script).spawn().expect("the CLI starts");
         let child = pid(&dir.join("pid"));
         signal(&wrapper, name);
         eventually("the child notices", || dir.join("noticed").exists().then_some(()));
         assert!(is_held(&cluster, &lock) && is_running(&child), "{name}");
-        assert_eq!(wrapper.try_wait().expect("its status"), None, "{name}");
-        fs::write(dir.join("go"), "").expect("go");
+        assert_eq!(wrapper.try_wait().expect("the process is polled"), None, "{name}");
+        fs::write(dir.join("go"), "").expect("the file is written");
         // The wrapper must die of the same signal, because a calling shell aborts its script after
         // Ctrl-C only in that case.
-        assert_eq!(wrapper.wait().expect("it ends").signal(), Some(number), "{name}");
+        assert_eq!(wrapper.wait().expect("the process exits").signal(), Some(number), "{name}");
         assert!(!is_held(&cluster, &lock) && !is_running(&child), "{name}");
     }
 }
@@ -262,10 +272,11 @@ fn time_limit_kills_command_that_ignores_signals() {
     let file = cluster.dir.path().join("command");
     let arguments = ["run/stubborn", "--ttl", "1m", "--stop-before", "1s", "--at-most", "2s"];
     let mut wrapper = oarlock_run(cluster.api(1), &arguments, &ignores_signals(&file));
-    let mut wrapper = wrapper.spawn().expect("it runs");
+    let mut wrapper = wrapper.spawn().expect("the command starts");
     let command = pid(&file);
     signal(&wrapper, "-HUP");
-    let code = eventually("it ends", || wrapper.try_wait().expect("its status"));
+    let code =
+        eventually("the wrapper exits", || wrapper.try_wait().expect("the process is polled"));
     assert_eq!(code.code(), Some(124));
     assert!(!is_running(&command) && !is_held(&cluster, "run/stubborn"));
 }
@@ -275,7 +286,7 @@ fn startup_errors_print_one_line_and_acquire_no_lock() {
     let cluster = Cluster::shared();
     let closed = free_address();
     let plain = cluster.dir.path().join("plain");
-    fs::write(&plain, "exit 3\n").expect("a file");
+    fs::write(&plain, "exit 3\n").expect("the file is written");
     let plain = plain.display().to_string();
     for (node, arguments, code) in [
         (cluster.api(1), ["run/refused", "--", "no-such-command"].as_slice(), 127),
@@ -292,7 +303,7 @@ fn startup_errors_print_one_line_and_acquire_no_lock() {
         assert_eq!((found, why.lines().count()), (Some(code), 1), "{arguments:?}: {why}");
     }
     let lock = cluster.retry_request("GET", "/v1/locks/run/refused", "");
-    assert!(lock.body["last_token"].is_null(), "it was never granted: {lock:?}");
+    assert!(lock.body["last_token"].is_null(), "the lock was never granted: {lock:?}");
 }
 
 #[test]
@@ -308,9 +319,9 @@ fn command_can_read_from_terminal() {
     script.args(["-qec", &inner, "/dev/null"]).env("SHELL", "/bin/sh");
     let mut script =
         script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("script runs");
-    let mut input = script.stdin.take().expect("a pipe");
-    input.write_all(b"one\ntwo\n").expect("written");
-    let output = script.wait_with_output().expect("it ends");
+    let mut input = script.stdin.take().expect("stdin is piped");
+    input.write_all(b"one\ntwo\n").expect("the write succeeds");
+    let output = script.wait_with_output().expect("the process exits");
     drop(input);
     let shown = text(&output.stdout);
     assert!(shown.contains("got one") && shown.contains("then two"), "{shown}");
@@ -327,10 +338,10 @@ fn service_signals_reach_only_the_command() {
         cluster.dir.path().display()
     );
     let mut wrapper =
-        oarlock_run(cluster.api(1), &["run/service"], &script).spawn().expect("it runs");
+        oarlock_run(cluster.api(1), &["run/service"], &script).spawn().expect("the CLI starts");
     pid(&file("pid"));
     let mut waits = oarlock_run(cluster.api(1), &["run/service", "--wait", "1h"], "exit 5");
-    let mut waits = waits.spawn().expect("it runs");
+    let mut waits = waits.spawn().expect("the command starts");
     eventually("the second waits", || (queue_length(&cluster, "run/service") == 1).then_some(()));
     for name in ["HUP", "USR1", "USR2"] {
         signal(&wrapper, &format!("-{name}"));
@@ -339,11 +350,15 @@ fn service_signals_reach_only_the_command() {
     }
     let helper = pid(&file("helper"));
     assert!(is_running(&helper), "a signal for the service reached its helper");
-    fs::write(file("go"), "").expect("go");
-    assert_eq!(wrapper.wait().expect("it ends").code(), Some(4));
-    assert_eq!(waits.wait().expect("it ends").code(), Some(5), "it kept its place");
+    fs::write(file("go"), "").expect("the file is written");
+    assert_eq!(wrapper.wait().expect("the process exits").code(), Some(4));
+    assert_eq!(
+        waits.wait().expect("the process exits").code(),
+        Some(5),
+        "the waiter keeps its position"
+    );
     assert!(is_running(&helper), "what a command leaves behind lives on when it ends normally");
-    machine::signal(helper.parse().expect("an id"), "TERM").expect("it runs");
+    machine::signal(helper.parse().expect("the ID parses"), "TERM").expect("the signal is sent");
 }
 
 #[test]
@@ -366,12 +381,12 @@ fn orphans_are_reaped_while_command_runs() {
         file.display()
     );
     let mut wrapper =
-        oarlock_run(cluster.api(1), &["run/orphans"], &script).spawn().expect("it runs");
+        oarlock_run(cluster.api(1), &["run/orphans"], &script).spawn().expect("the CLI starts");
     let command = pid(&file);
     let guard = watchdog_of(&wrapper);
     eventually("only the command is left", || (children(guard) == command).then_some(()));
     signal(&wrapper, "-TERM");
-    assert_eq!(wrapper.wait().expect("it ends").signal(), Some(15));
+    assert_eq!(wrapper.wait().expect("the process exits").signal(), Some(15));
 }
 
 #[test]
@@ -387,12 +402,13 @@ fn lock_lost_before_command_exits_is_reported() {
         // With this TTL, no renewal detects the loss during the test.
         let lock = format!("run/taken-{on_lost}");
         let arguments = [&lock, "--ttl", "1h", "--on-lost", on_lost];
-        let wrapper = oarlock_run(cluster.api(1), &arguments, &script).spawn().expect("it runs");
+        let wrapper =
+            oarlock_run(cluster.api(1), &arguments, &script).spawn().expect("the CLI starts");
         pid(&file("pid"));
         let path = format!("/v1/locks/{lock}?all=true&lock_delay_ms=0&reason=maintenance");
         assert_eq!(cluster.retry_request("DELETE", &path, "").status, 200);
-        fs::write(file("go"), "").expect("go");
-        let output = wrapper.wait_with_output().expect("it ends");
+        fs::write(file("go"), "").expect("the file is written");
+        let output = wrapper.wait_with_output().expect("the process exits");
         assert_eq!(output.status.code(), Some(code), "{output:?}");
         let printed = text(&output.stderr);
         assert!(
@@ -407,13 +423,15 @@ fn maximum_durations_do_not_overflow() {
     let forever = "18446744073709551615s";
     let arguments = ["run/forever", "--at-most", forever, "--at-least", forever];
     let mut wrapper = oarlock_run(cluster.api(1), &arguments, "echo done; exit 3");
-    let mut wrapper = wrapper.spawn().expect("it runs");
+    let mut wrapper = wrapper.spawn().expect("the command starts");
     let mut printed = String::new();
-    BufReader::new(wrapper.stdout.take().expect("a pipe")).read_line(&mut printed).expect("a line");
+    BufReader::new(wrapper.stdout.take().expect("stdout is piped"))
+        .read_line(&mut printed)
+        .expect("a line arrives");
     eventually("the command has ended", || children(wrapper.id()).is_empty().then_some(()));
     assert!(is_held(&cluster, "run/forever"));
     signal(&wrapper, "-TERM");
-    assert_eq!(wrapper.wait().expect("it ends").code(), Some(3));
+    assert_eq!(wrapper.wait().expect("the process exits").code(), Some(3));
     assert!(!is_held(&cluster, "run/forever"));
 }
 
@@ -436,7 +454,7 @@ fn job_is_skipped_during_minimum_hold() {
         assert_eq!(code, Some(0), "{why}");
     }
     let history = cluster.retry_request("GET", "/v1/history/run/nightly", "").body;
-    assert_eq!(history["grants"].as_array().map(Vec::len), Some(1), "it ran once: {history}");
+    assert_eq!(history["grants"].as_array().map(Vec::len), Some(1), "the job runs once: {history}");
 }
 
 #[test]
@@ -446,19 +464,23 @@ fn long_wait_logs_each_holder() {
     let go = cluster.dir.path().join("go");
     let second = format!("until [ -e {} ]; do sleep 0.05; done", go.display());
     let arguments = ["run/long-wait", "--wait", "1h", "--owner", "bob"];
-    let mut second = oarlock_run(cluster.api(1), &arguments, &second).spawn().expect("it runs");
+    let mut second =
+        oarlock_run(cluster.api(1), &arguments, &second).spawn().expect("the CLI starts");
     eventually("bob waits", || (queue_length(&cluster, "run/long-wait") == 1).then_some(()));
     let mut third = oarlock_run(cluster.api(1), &["run/long-wait", "--wait", "1h"], "true");
-    let mut third = third.spawn().expect("it runs");
-    let mut lines = BufReader::new(third.stderr.take().expect("a pipe")).lines();
-    let mut line = || lines.next().expect("a line").expect("a text");
+    let mut third = third.spawn().expect("the command starts");
+    let mut lines = BufReader::new(third.stderr.take().expect("stderr is piped")).lines();
+    let mut line = || lines.next().expect("a line arrives").expect("the line is text");
     assert_eq!(line(), "oarlock: waiting for run/long-wait: position 2; held by ann");
     let path = format!("/v1/leases/{}", first.text("lease_id"));
     assert_eq!(cluster.retry_request("DELETE", &path, "").status, 200);
     let next = line();
     assert!(next.contains("position 1") && next.ends_with("held by bob"), "{next}");
-    fs::write(go, "").expect("go");
-    assert!(second.wait().expect("it ends").success() && third.wait().expect("it ends").success());
+    fs::write(go, "").expect("the file is written");
+    assert!(
+        second.wait().expect("the process exits").success()
+            && third.wait().expect("the process exits").success()
+    );
 }
 
 #[test]
@@ -478,23 +500,25 @@ fn ctrl_c_aborts_calling_script() {
         ("waiting", format!("{held} true")),
     ] {
         let file = cluster.dir.path().join(shown);
-        fs::write(&file, format!("{line}\necho NEXT\n")).expect("a script");
+        fs::write(&file, format!("{line}\necho NEXT\n")).expect("the script is written");
         let mut script = with_default_signals("script");
         script.args(["-qec", &format!("bash {}", file.display()), "/dev/null"]);
         let mut script =
             script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("script runs");
-        let (mut keys, mut screen) =
-            (script.stdin.take().expect("a pipe"), script.stdout.take().expect("a pipe"));
-        keys.write_all(b"line\n").expect("typed");
+        let (mut keys, mut screen) = (
+            script.stdin.take().expect("stdin is piped"),
+            script.stdout.take().expect("stdout is piped"),
+        );
+        keys.write_all(b"line\n").expect("the write succeeds");
         let (mut seen, mut byte) = (String::new(), [0]);
         while !seen.contains(shown) {
-            assert_eq!(screen.read(&mut byte).expect("a byte"), 1, "{seen}");
+            assert_eq!(screen.read(&mut byte).expect("a byte arrives"), 1, "{seen}");
             seen.push(char::from(byte[0]));
         }
-        keys.write_all(b"\x03").expect("typed");
+        keys.write_all(b"\x03").expect("the write succeeds");
         screen.read_to_string(&mut seen).expect("the rest");
         assert!(!seen.contains("NEXT"), "{seen}");
-        script.wait().expect("it ends");
+        script.wait().expect("the process exits");
     }
     assert!(!is_held(&cluster, "run/typed"));
 }
@@ -503,26 +527,26 @@ fn ctrl_c_aborts_calling_script() {
 #[ignore = "slow: holds a lock for 7 s"]
 fn blocked_stderr_does_not_stop_renewals() {
     let cluster = Cluster::shared();
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let done = dir.path().join("done");
-    let (reader, mut writer) = io::pipe().expect("a pipe");
+    let (reader, mut writer) = io::pipe().expect("a pipe is created");
     ioctl_fionbio(&writer, true).expect("a non-blocking pipe");
     while writer.write(b"x").is_ok() {}
     ioctl_fionbio(&writer, false).expect("a blocking pipe");
     let script = format!("until [ -e {} ]; do sleep 0.05; done", done.display());
     let mut run = oarlock_run(cluster.api(1), &["run/unheard", "--ttl", "6s"], &script);
-    let mut run = run.stderr(writer).spawn().expect("it runs");
-    eventually("it has the lock", || is_held(&cluster, "run/unheard").then_some(()));
+    let mut run = run.stderr(writer).spawn().expect("the command starts");
+    eventually("the job holds the lock", || is_held(&cluster, "run/unheard").then_some(()));
     // A waiter makes the wrapper log a message, which blocks on the full pipe.
     let waiter = oarlock_run(cluster.api(1), &["run/unheard", "--wait", "1m"], "true").spawn();
-    eventually("it has outlived its TTL", || {
+    eventually("the lease outlives its TTL", || {
         let lock = cluster.retry_request("GET", "/v1/locks/run/unheard", "").body;
-        assert_eq!(run.try_wait().expect("a status"), None, "it lost the lock");
+        assert_eq!(run.try_wait().expect("the process is polled"), None, "the job lost the lock");
         (lock["queue_length"] == 1 && lock["holders"][0]["held_ms"].as_u64() > Some(7_000))
             .then_some(())
     });
-    fs::write(done, "").expect("written");
+    fs::write(done, "").expect("the file is written");
     drop(reader);
-    assert!(run.wait().expect("a status").success());
-    assert!(waiter.expect("it runs").wait().expect("a status").success());
+    assert!(run.wait().expect("the process exits").success());
+    assert!(waiter.expect("the command starts").wait().expect("the process exits").success());
 }

@@ -48,7 +48,7 @@ fn start_escaped(
     wrapper.env("OARLOCK", env!("CARGO_BIN_EXE_oarlock"));
     wrapper.env("READY", file.with_extension("ready"));
     wrapper.env("WORK", format!("echo $$ > {}; {work}", file.display()));
-    (wrapper.spawn().expect("it runs"), pid(file))
+    (wrapper.spawn().expect("the command starts"), pid(file))
 }
 
 #[test]
@@ -85,14 +85,14 @@ fn outlives_lock(cluster: &Cluster, number: usize, how: &str, ttl: &str) -> (boo
             drop(cluster.retry_request("DELETE", &format!("/v1/locks/{lock}?all=true"), ""));
         }
         "wrapper-killed" => signal(&wrapper, "-KILL"),
-        _ => machine::signal(watchdog_of(&wrapper), "KILL").expect("it runs"),
+        _ => machine::signal(watchdog_of(&wrapper), "KILL").expect("the signal is sent"),
     }
     let body = r#"{"owner":"next","ttl_ms":60000,"wait_ms":60000}"#;
     let path = format!("/v1/locks/{lock}");
     let next = send_request(cluster.api(1), "POST", &path, body, Duration::from_secs(90));
     let works = is_running(&work);
-    assert_eq!(next.expect("a response").status, 200);
-    let output = wrapper.wait_with_output().expect("it ends");
+    assert_eq!(next.expect("the request is answered").status, 200);
+    let output = wrapper.wait_with_output().expect("the process exits");
     (works, text(&output.stderr))
 }
 
@@ -113,10 +113,10 @@ fn sigterm_reaches_escaped_worker_once() {
         let signalled = file.with_extension("told");
         eventually("the worker is signalled", || signalled.exists().then_some(()));
         assert!(is_held(&cluster, &lock) && is_running(&process), "{command}");
-        fs::write(file.with_extension("go"), "").expect("go");
-        wrapper.wait().expect("it ends");
+        fs::write(file.with_extension("go"), "").expect("the file is written");
+        wrapper.wait().expect("the process exits");
         assert!(!is_held(&cluster, &lock) && !is_running(&process), "{command}");
-        let times = fs::read_to_string(&signalled).expect("a file").lines().count();
+        let times = fs::read_to_string(&signalled).expect("the file is readable").lines().count();
         assert!(times == 1 || command.starts_with("timeout"), "{command} was told {times} times");
     }
 }
@@ -132,11 +132,12 @@ fn daemon_is_stopped_or_reported() {
         let (wrapper, daemon) = start_escaped(cluster.api(1), &[&lock], DAEMON, work, &file);
         signal(&wrapper, how);
 
-        let stderr = text(&wrapper.wait_with_output().expect("it ends").stderr);
+        let stderr = text(&wrapper.wait_with_output().expect("the process exits").stderr);
         assert_eq!(is_running(&daemon), is_fallback(), "{how}");
         assert_eq!(stderr.contains("it may still be running"), is_fallback(), "{how}: {stderr}");
         if is_fallback() {
-            machine::signal(daemon.parse().expect("an id"), "KILL").expect("it runs");
+            machine::signal(daemon.parse().expect("the ID parses"), "KILL")
+                .expect("the signal is sent");
         }
     }
 }
@@ -151,20 +152,21 @@ fn daemon_started_during_shutdown_does_not_keep_lock() {
     let script = "(trap '' TERM; echo $$ > pid; until [ -e go ]; do sleep 0.05; done; \
                   setsid sleep 120 & echo $! > daemon; sleep 1) & wait";
     let mut wrapper = oarlock_run(cluster.api(1), &["run/late-daemon"], script);
-    let mut wrapper = wrapper.current_dir(cluster.dir.path()).spawn().expect("it runs");
+    let mut wrapper = wrapper.current_dir(cluster.dir.path()).spawn().expect("the command starts");
     pid(&file("pid"));
     signal(&wrapper, "-TERM");
 
-    let mut lines = BufReader::new(wrapper.stderr.take().expect("a pipe")).lines();
-    let warning = lines.next().expect("a line").expect("a text");
+    let mut lines = BufReader::new(wrapper.stderr.take().expect("stderr is piped")).lines();
+    let warning = lines.next().expect("a line arrives").expect("the line is text");
     assert!(warning.contains("holding the lock until"), "{warning}");
-    fs::write(file("go"), "").expect("go");
+    fs::write(file("go"), "").expect("the file is written");
     let daemon = pid(&file("daemon"));
 
-    eventually("the wrapper exits", || wrapper.try_wait().expect("its status"));
+    eventually("the wrapper exits", || wrapper.try_wait().expect("the process is polled"));
     assert!(!is_held(&cluster, "run/late-daemon"));
     if is_running(&daemon) {
-        machine::signal(daemon.parse().expect("an id"), "KILL").expect("it runs");
+        machine::signal(daemon.parse().expect("the ID parses"), "KILL")
+            .expect("the signal is sent");
         assert!(is_fallback(), "only the fallback may miss a daemon, on a busy host");
     }
 }
@@ -195,7 +197,7 @@ fn kill_guard_at_start(cluster: &Cluster, lock: &str) {
     let mut command = oarlock_run(cluster.api(1), &[lock, "--ttl", "1m"], &script);
     // A surviving command would keep the pipes open.
     command.stdout(Stdio::null()).stderr(Stdio::null());
-    assert!(!command.status().expect("it runs").success());
+    assert!(!command.status().expect("the command starts").success());
     assert!(!is_running(&pid(&file)), "the command works on without its lock");
     assert!(!is_held(cluster, lock));
 }

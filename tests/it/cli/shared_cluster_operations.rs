@@ -33,11 +33,16 @@ impl Operator {
     }
 
     fn write(&self, file: &str, text: &str) {
-        fs::write(self.0.dir.path().join(file), text).expect("written");
+        fs::write(self.0.dir.path().join(file), text).expect("the file is written");
     }
 
     fn save_token(&self, file: &str, arguments: &str) {
-        self.write(file, self.json("admin", arguments)["access_token"].as_str().expect("a secret"));
+        self.write(
+            file,
+            self.json("admin", arguments)["access_token"]
+                .as_str()
+                .expect("`access_token` is a string"),
+        );
     }
 
     fn command(&self, identity: &str, arguments: &str) -> Command {
@@ -49,19 +54,22 @@ impl Operator {
 
     #[track_caller]
     fn run(&self, code: i32, identity: &str, arguments: &str) -> String {
-        output_expecting(code, self.command(identity, arguments).output().expect("it runs"))
+        output_expecting(
+            code,
+            self.command(identity, arguments).output().expect("the command starts"),
+        )
     }
 
     fn json(&self, identity: &str, arguments: &str) -> Value {
         let output = self.command(identity, &format!("-o json {arguments}")).output();
-        let output = output.expect("it runs");
+        let output = output.expect("the command starts");
         serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
     }
 
     fn token_names(&self) -> Vec<String> {
         let list = self.json("admin", "tokens list");
-        let tokens = list["tokens"].as_array().expect("tokens").iter();
-        tokens.map(|it| it["name"].as_str().expect("a name").to_owned()).collect()
+        let tokens = list["tokens"].as_array().expect("`tokens` is an array").iter();
+        tokens.map(|token| token["name"].as_str().expect("`name` is a string").to_owned()).collect()
     }
 }
 
@@ -144,7 +152,8 @@ fn edited_quota_applies_to_existing_token_and_usage_names_its_identity() {
     assert_contains(&operator.run(0, "admin", "tokens edit shop --locks 1"), "locks: none -> 1");
     operator.run(1, "shop", "acquire shop/b --timeout 300ms");
     let usage = operator.run(0, "admin", "usage");
-    let (_, rejected) = usage.split_once("Rejected in the last minute:").expect("a table");
+    let (_, rejected) =
+        usage.split_once("Rejected in the last minute:").expect("the output has the table");
     let words: Vec<&str> = rejected.split_whitespace().skip(4).take(3).collect();
     assert_eq!(words, ["shop", "locks", "1/1"], "{usage}");
     assert_contains(&operator.run(0, "shop", "whoami"), "REJECTED");
@@ -172,7 +181,7 @@ fn offboard_removes_everything_under_prefix_and_grants_no_waiter() {
     let operator = Operator::without_tokens();
     for path in ["/terraform/shop/net", "/terraform/shopping/net"] {
         let stored = send_request(operator.0.api(1), "POST", path, "{}", WAIT_TIMEOUT);
-        assert_eq!(stored.expect("a response").status, 200);
+        assert_eq!(stored.expect("the request is answered").status, 200);
     }
     operator.save_token("admin", "tokens init");
     operator.save_token("shop", "tokens create shop --right acquire:shop/");
@@ -183,12 +192,13 @@ fn offboard_removes_everything_under_prefix_and_grants_no_waiter() {
     operator.run(
         0,
         "shop",
-        &format!("value set shop/a v1 --lease {}", lease.as_str().expect("id")),
+        &format!("value set shop/a v1 --lease {}", lease.as_str().expect("the value is a string")),
     );
     operator.run(0, "shop", "freeze shop/eu/ --for 1h --reason x");
     operator.run(0, "shop", "freeze shop/ --from 2127-01-01T00:00Z --until 2127-01-02T00:00Z");
     let mut waiter = operator.command("ci", "acquire shop/eu/web --wait 1h");
-    let waiter = waiter.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it runs");
+    let waiter =
+        waiter.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the command starts");
     eventually("the request waits", || {
         (operator.json("admin", "inspect shop/eu/web")["queue_length"] == 1).then_some(())
     });
@@ -209,18 +219,19 @@ fn offboard_removes_everything_under_prefix_and_grants_no_waiter() {
     let done = operator.json("admin", "offboard shop --yes");
     assert_eq!((&done["removed"], &done["left"]), (&expected, &json!({})));
     assert_contains(
-        &output_expecting(1, waiter.wait_with_output().expect("it ends")),
+        &output_expecting(1, waiter.wait_with_output().expect("the process exits")),
         "offboarded",
     );
     assert_eq!(operator.token_names(), ["admin", "ci"]);
     let locks = operator.json("admin", "list")["locks"].take();
     let names: Vec<&Value> =
-        locks.as_array().expect("locks").iter().map(|it| &it["lock"]).collect();
+        locks.as_array().expect("the value is an array").iter().map(|lock| &lock["lock"]).collect();
     assert_eq!(names, ["shopping/a", "terraform-state/shopping/net"]);
     assert_contains(&operator.run(0, "admin", "offboard shop/ --yes"), "Nothing to remove");
 
     operator.run(0, "ci", "acquire shop/web --build 7");
-    let output = operator.command("admin", "offboard shop/ --yes").output().expect("it runs");
+    let output =
+        operator.command("admin", "offboard shop/ --yes").output().expect("the command starts");
     assert_contains(&String::from_utf8_lossy(&output.stderr), "cleared 1 of 1 locks");
     assert_contains(&output_expecting(1, output), "which expire 7 days");
 }
@@ -260,7 +271,7 @@ fn offboard_leaves_freeze_of_running_command() {
     // The command runs until its input is closed.
     let mut job = operator.command("release", "run upkeep --freeze shop/env/ --drain -- cat");
     job.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let job = job.spawn().expect("it runs");
+    let job = job.spawn().expect("the command starts");
     eventually("the command has its freeze", || {
         (operator.json("admin", "freezes")["freezes"].as_array()?.len() == 3).then_some(())
     });
@@ -269,7 +280,7 @@ fn offboard_leaves_freeze_of_running_command() {
     assert_eq!(done["removed"], json!({"freezes": {"shop/old/": 1}}));
     let left = json!({"freezes": {"shop/env/": 1}, "running_freezes": {"shop/env/": 1}});
     assert_eq!(done["left"], left);
-    output_expecting(0, job.wait_with_output().expect("it ends"));
+    output_expecting(0, job.wait_with_output().expect("the process exits"));
 
     assert_contains(&operator.run(0, "admin", "offboard shop/ --yes"), "freezes: 1");
 }
@@ -280,14 +291,14 @@ fn terraform_at_quota_keeps_its_state_and_stops_before_the_next_change() {
     require(&[TERRAFORM]);
     let operator = Operator::new();
     let created = operator.json("admin", "tokens create shop --right acquire:terraform --locks 1");
-    let token = created["access_token"].as_str().expect("a secret");
+    let token = created["access_token"].as_str().expect("`access_token` is a string");
     let project = configuration(&operator.0, 1, "shop/net");
     let run = |code, arguments: &[&str]| {
         let mut command = terraform(project.path(), arguments);
         command.env("TF_HTTP_USERNAME", "shop").env("TF_HTTP_PASSWORD", token);
-        output_expecting(code, command.output().expect("it runs"))
+        output_expecting(code, command.output().expect("the command starts"))
     };
-    fs::write(project.path().join("go"), "").expect("a file");
+    fs::write(project.path().join("go"), "").expect("the file is written");
     run(0, &["init", "-no-color", "-input=false"]);
 
     // The lock uses up the quota, so the state exceeds it.

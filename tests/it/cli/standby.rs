@@ -21,10 +21,13 @@ impl Instance {
     fn start(shell: &Shell, file: &str, replace: &[(&str, &str)]) -> Self {
         let pod = &yaml::read(&format!("docs/recipes/jobs/{file}"))[0]["spec"]["template"]["spec"];
         let mut others = pod["initContainers"].as_array().into_iter().flatten();
-        let sidecar = others.find(|it| it["restartPolicy"] == "Always");
+        let sidecar = others.find(|container| container["restartPolicy"] == "Always");
         let container = sidecar.unwrap_or(&pod["containers"][0]);
-        let words = container["command"].as_array().expect("a command").iter();
-        let line = words.map(|word| word.as_str().expect("a text")).collect::<Vec<_>>().join(" ");
+        let words = container["command"].as_array().expect("`command` is an array").iter();
+        let line = words
+            .map(|word| word.as_str().expect("the value is a string"))
+            .collect::<Vec<_>>()
+            .join(" ");
         assert!(line.contains(&format!("[::]:{}", container["livenessProbe"]["httpGet"]["port"])));
         let address = free_address();
         let on_loopback = line.replace("[::]:8081", &address);
@@ -61,7 +64,7 @@ impl Instance {
 
     fn stop(mut self) {
         signal(&self.process, "TERM");
-        self.process.wait().expect("it ends");
+        self.process.wait().expect("the process exits");
     }
 }
 
@@ -154,11 +157,18 @@ fn sidecar_keeps_lock_while_application_shuts_down() {
 fn sidecar_recipe_holds_lock_for_the_whole_grace_period() {
     let pod = &yaml::read("docs/recipes/jobs/sidecar.yaml")[0]["spec"]["template"]["spec"];
     let sidecar = &pod["initContainers"][0];
-    assert_eq!(sidecar["restartPolicy"], "Always", "it must stop after the application");
-    let mut words = sidecar["command"].as_array().expect("a command").iter();
+    assert_eq!(sidecar["restartPolicy"], "Always", "the sidecar must stop after the application");
+    let mut words = sidecar["command"].as_array().expect("`command` is an array").iter();
     words.find(|word| *word == "--release-after").expect("the flag");
     let seconds = words.next().and_then(|word| word.as_str()?.strip_suffix('s')?.parse().ok());
-    assert!(seconds > Some(pod["terminationGracePeriodSeconds"].as_u64().expect("a number")));
+    assert!(
+        seconds
+            > Some(
+                pod["terminationGracePeriodSeconds"]
+                    .as_u64()
+                    .expect("`terminationGracePeriodSeconds` is a number")
+            )
+    );
 }
 
 #[test]

@@ -20,19 +20,19 @@ struct Window {
 impl Window {
     fn new() -> Self {
         let cluster = Cluster::shared();
-        symlink(PROGRAM, cluster.dir.path().join("oarlock")).expect("a link");
+        symlink(PROGRAM, cluster.dir.path().join("oarlock")).expect("the link is created");
         Self { socket: cluster.dir.path().join("tmux"), cluster }
     }
 
     /// Runs a command, asserts that it succeeds, and returns its standard output.
     fn output(&self, command: &mut Command) -> String {
         let dir = self.cluster.dir.path();
-        let path = format!("{}:{}", dir.display(), std::env::var("PATH").expect("a path"));
+        let path = format!("{}:{}", dir.display(), std::env::var("PATH").expect("PATH is set"));
         command.env_clear().current_dir(dir).env("HOME", dir).env("PATH", path);
         command.env("LANG", "C.UTF-8").env("OARLOCK_ENDPOINTS", self.cluster.api(1));
-        let output = command.output().expect("it runs");
+        let output = command.output().expect("the command starts");
         assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stdout).expect("text")
+        String::from_utf8(output.stdout).expect("the text is UTF-8")
     }
 
     fn piped(&self, arguments: &[&str]) -> String {
@@ -53,7 +53,7 @@ impl Window {
     fn showing(&self, session: &str, text: &str) -> String {
         eventually(&format!("{session} shows {text}"), || {
             Some(self.tmux(&["capture-pane", "-ep", "-t", &format!("{session}:")]))
-                .filter(|it| it.contains(text))
+                .filter(|screen| screen.contains(text))
         })
     }
 }
@@ -123,7 +123,7 @@ fn shells_complete_lock_names_without_expanding_them() {
         eventually(name, || {
             window.tmux(&["send-keys", "-t", name, &keys, "Enter"]);
             let text = eventually("the command ends", || fs::read_to_string(&found).ok());
-            fs::remove_file(&found).expect("removed");
+            fs::remove_file(&found).expect("the file is removed");
             (text.starts_with(odd) && text.contains("completed")).then_some(())
         });
     }

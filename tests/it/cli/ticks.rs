@@ -127,7 +127,8 @@ fn next_tick_waits_for_previous_run_that_still_holds_the_lock() {
         // The previous run claims a start 95 % of a period ago, so that the next tick is due
         // immediately. It passes twice the period, because the node accepts a start up to half a
         // period in the past.
-        let started_ms = tick_of_now(period).started_ms.expect("a clock") - period_ms * 95 / 100;
+        let started_ms =
+            tick_of_now(period).started_ms.expect("the tick has a start") - period_ms * 95 / 100;
         let once = json!({ "period_ms": 2 * period_ms, "started_ms": started_ms });
         let body = json!({ "owner": "slow", "ttl_ms": 600_000, "once": once });
         let previous = shell.cluster.acquire(&lock, &body.to_string());
@@ -135,8 +136,8 @@ fn next_tick_waits_for_previous_run_that_still_holds_the_lock() {
         let mut next =
             shell.start(&format!("oarlock run {lock} --once-per {period_ms}ms -- echo ran"));
         let mut line = String::new();
-        let mut errors = BufReader::new(next.stderr.as_mut().expect("a pipe"));
-        errors.read_line(&mut line).expect("a line");
+        let mut errors = BufReader::new(next.stderr.as_mut().expect("stderr is piped"));
+        errors.read_line(&mut line).expect("a line arrives");
         shell.run_expecting(0, &format!("oarlock release {}", previous.text("lease_id")));
 
         // The start gives up after half a period, also with exit code 0.
@@ -153,12 +154,12 @@ fn next_tick_waits_for_previous_run_that_still_holds_the_lock() {
 fn rust_program_runs_each_tick_once() {
     let shell = Shell::new();
     let client = client(&shell);
-    let once = || blocking::wait(client.once("ticks/rust", HOUR)).expect("a response");
+    let once = || blocking::wait(client.once("ticks/rust", HOUR)).expect("the request is answered");
     let lock = once().expect("the first start runs the job");
     assert!(once().is_none());
-    blocking::wait(lock.release()).expect("released");
+    blocking::wait(lock.release()).expect("the lock is released");
     assert!(once().is_none());
     let rerun =
         blocking::wait(client.lock("ticks/rust").acquire()).expect("the lock is not closed");
-    blocking::wait(rerun.release()).expect("released");
+    blocking::wait(rerun.release()).expect("the lock is released");
 }

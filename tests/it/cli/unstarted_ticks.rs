@@ -42,7 +42,7 @@ fn tick_fails_if_its_start_is_interrupted() {
     signal(&job, "-TERM");
     proxy.resume();
 
-    let output = job.wait_with_output().expect("it ends");
+    let output = job.wait_with_output().expect("the process exits");
     assert!(!output.status.success() && output.stdout.is_empty(), "{output:?}");
     assert_tick_fails(&shell, "unstarted/signal");
 }

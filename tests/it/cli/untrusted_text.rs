@@ -12,7 +12,7 @@ fn hold(shell: &Shell, lock: &str) {
     let lease = shell.cluster.acquire(lock, &body.to_string());
     let mut set = shell.command("oarlock value set \"$LOCK\" \"$TEXT\" --lease \"$LEASE\"");
     set.env("LOCK", lock).env("TEXT", TEXT).env("LEASE", lease.text("lease_id"));
-    assert!(set.output().expect("it runs").status.success());
+    assert!(set.output().expect("the command starts").status.success());
 }
 
 #[test]

@@ -20,7 +20,7 @@ use crate::support::requires::{FAKETIME, ROOT, require};
 
 fn oarlock(arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
-    command.args(arguments).output().expect("it runs")
+    command.args(arguments).output().expect("the command starts")
 }
 
 fn path(path: &Path) -> &str {
@@ -29,11 +29,11 @@ fn path(path: &Path) -> &str {
 
 fn json_of(output: &Output) -> Value {
     assert!(output.status.success(), "{output:?}");
-    serde_json::from_slice(&output.stdout).expect("JSON and nothing else")
+    serde_json::from_slice(&output.stdout).expect("the JSON parses")
 }
 
 fn stderr_of_failure(output: &Output) -> String {
-    assert!(!output.status.success(), "it is refused: {output:?}");
+    assert!(!output.status.success(), "the command fails: {output:?}");
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
@@ -42,7 +42,7 @@ fn back_up(cluster: &Cluster, node: u64) -> PathBuf {
     let endpoint = cluster.api(node);
     let done = oarlock(&["backup", path(&file), "--endpoint", endpoint, "--output", "json"]);
     assert!(json_of(&done)["locks"].as_u64() > Some(0), "{done:?}");
-    let mode = file.metadata().expect("it is there").permissions().mode();
+    let mode = file.metadata().expect("the file exists").permissions().mode();
     assert_eq!(mode & 0o777, 0o600, "a lease id in it is the right to release a lock");
     file
 }
@@ -78,7 +78,7 @@ fn restore_keeps_locks_and_never_reissues_tokens() {
     assert_eq!(old.retry_request("PUT", "/v1/values/deploy/prod", &set).status, 200);
     let (_, released) = take(&old, "batch/nightly");
     assert_eq!(old.retry_request("DELETE", &format!("/v1/leases/{released}"), "").status, 200);
-    let follower = (1..=3).find(|id| *id != old.leader(None)).expect("two of them");
+    let follower = (1..=3).find(|id| *id != old.leader(None)).expect("a follower exists");
     let backup = back_up(&old, follower);
     // The restore loses all grants after the backup, but clients have seen their tokens. The new
     // cluster must not issue those tokens again.
@@ -89,13 +89,13 @@ fn restore_keeps_locks_and_never_reissues_tokens() {
     let (mut once, above) = restored(3, &[path(&backup), "--token-above", &seen.to_string()]);
     assert!((seen + (1 << 40)..1 << 52).contains(&above), "{above}");
     for id in 1..=3 {
-        let lock = once.get(id, "/v1/locks/deploy/prod").expect("a response");
+        let lock = once.get(id, "/v1/locks/deploy/prod").expect("the request is answered");
         assert_eq!(lock.body["holders"][0]["token"].as_u64(), Some(first), "{lock:?}");
     }
     let value = once.retry_request("GET", "/v1/values/deploy/prod", "");
     assert_eq!(value.text("value"), "version 7");
     assert_eq!(
-        once.get(1, "/v1/locks/later/1").expect("a response").body["holders"],
+        once.get(1, "/v1/locks/later/1").expect("the request is answered").body["holders"],
         Value::Array(vec![])
     );
     assert_eq!(
@@ -105,8 +105,9 @@ fn restore_keeps_locks_and_never_reissues_tokens() {
     );
     let (again, _) = take(&once, "deploy/prod");
     assert!(again > above, "{again}");
-    let cluster_id =
-        |cluster: &Cluster| cluster.get(2, "/v1/cluster").expect("it").text("cluster_id");
+    let cluster_id = |cluster: &Cluster| {
+        cluster.get(2, "/v1/cluster").expect("the node responds").text("cluster_id")
+    };
     let its_id = cluster_id(&once);
     // The restored cluster survives a restart of all its nodes.
     (1..=3).for_each(|id| once.kill(id));
@@ -126,7 +127,7 @@ fn restore_keeps_locks_and_never_reissues_tokens() {
 fn backup_retention_keeps_latest_backups_and_unrelated_files() {
     let cluster = Cluster::single();
     take(&cluster, "deploy/prod");
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let staying = [
         "oarlock-2021-01-01T030000Z.backup",
         "oarlock-9000-01-01T030000Z.backup",
@@ -134,11 +135,11 @@ fn backup_retention_keeps_latest_backups_and_unrelated_files() {
     ];
     let going = ["oarlock-2020-01-01T030000Z.backup", "oarlock-2022-01-01T030000Z.backup.part"];
     for name in staying.iter().chain(&going) {
-        fs::write(dir.path().join(name), "").expect("written");
+        fs::write(dir.path().join(name), "").expect("the file is written");
     }
     let files = || {
-        let entries = fs::read_dir(dir.path()).expect("a directory");
-        entries.map(|entry| entry.expect("an entry").path()).collect::<Vec<_>>()
+        let entries = fs::read_dir(dir.path()).expect("the directory is listed");
+        entries.map(|entry| entry.expect("the entry is readable").path()).collect::<Vec<_>>()
     };
     let into = |folder: &Path, endpoint: &str, more: &[&str]| {
         oarlock(&[&["backup", path(folder), "--endpoint", endpoint], more].concat())
@@ -165,7 +166,7 @@ fn backup_retention_keeps_latest_backups_and_unrelated_files() {
             .contains(path(&new[0]))
     );
 
-    let running = fs::File::create(dir.path().join(going[1])).expect("a part");
+    let running = fs::File::create(dir.path().join(going[1])).expect("the file is created");
     running.lock().expect("locked as by a backup that runs");
     json_of(&into(dir.path(), endpoint, &["--keep", "1", "--output", "json"]));
     assert_eq!(files().len(), 3, "{:?}", files());
@@ -180,7 +181,7 @@ fn restore_keeps_permissions_quotas_and_expiry_of_access_tokens() {
     let run = |cluster: &Cluster, token: &str, arguments: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
         command.args(arguments.split(' ')).args(["--endpoint", cluster.api(2)]);
-        command.env("OARLOCK_ACCESS_TOKEN", token).output().expect("it runs")
+        command.env("OARLOCK_ACCESS_TOKEN", token).output().expect("the command starts")
     };
     let printed = |output: Output| {
         assert!(output.status.success(), "{output:?}");
@@ -193,8 +194,11 @@ fn restore_keeps_permissions_quotas_and_expiry_of_access_tokens() {
     let backup = old.dir.path().join("locks.backup");
     printed(run(&old, &admin, &format!("backup {}", path(&backup))));
     let file = fs::File::options().write(true).open(&backup).expect("the backup");
-    let written = file.metadata().and_then(|it| it.modified()).expect("its time");
-    file.set_modified(written - Duration::from_hours(2)).expect("it is older now");
+    let written = file
+        .metadata()
+        .and_then(|metadata| metadata.modified())
+        .expect("the file has a modification time");
+    file.set_modified(written - Duration::from_hours(2)).expect("the modification time is set");
 
     let (new, _) = restored_with(3, &[path(&backup), "--first-restore", "--keep-access"]);
     eventually("node 2 knows the token", || {
@@ -222,7 +226,7 @@ fn corrupt_or_truncated_backup_is_rejected() {
         let mut bytes = good.clone();
         let at = part * (good.len() - 1) / 15;
         bytes[at] ^= 1 << (part % 8);
-        fs::write(&bad, &bytes).expect("written");
+        fs::write(&bad, &bytes).expect("the file is written");
         let why = stderr_of_failure(&inspect(&bad));
         assert!(
             why.contains("cannot be used") || why.contains("newer oarlock"),
@@ -230,7 +234,7 @@ fn corrupt_or_truncated_backup_is_rejected() {
         );
     }
     for length in [0, 1, good.len() / 2, good.len() - 1] {
-        fs::write(&bad, &good[..length]).expect("written");
+        fs::write(&bad, &good[..length]).expect("the file is written");
         assert!(stderr_of_failure(&inspect(&bad)).contains("cannot be used"), "{length} bytes");
     }
     let missing = inspect(&backup.with_extension("nowhere"));
@@ -239,9 +243,10 @@ fn corrupt_or_truncated_backup_is_rejected() {
 
 /// Writes a backup of this feature level, with valid checksums and a row of an unknown type.
 fn backup_with_unknown_row(dir: &Path, level: u16) -> Vec<u8> {
-    let files: Arc<dyn Files> = Arc::new(Disk::open(dir).expect("a directory"));
+    let files: Arc<dyn Files> = Arc::new(Disk::open(dir).expect("the directory opens"));
     let header = Header::new(7, SnapshotMeta::default(), 2);
-    let writer = SnapshotWriter::create(&files, "made".to_owned(), header).expect("a file");
+    let writer = SnapshotWriter::create(&files, "made".to_owned(), header)
+        .expect("the snapshot file is created");
     // A key is a variant number. A row is a version, a variant number and the fields of `Meta`.
     let row = |variant: u8| (variant, (1_u8, variant, level, 0_u8, 0_u8, 0_u8));
     let _file = writer.write_all([row(200), row(0)].into_iter()).expect("the rows");
@@ -250,15 +255,15 @@ fn backup_with_unknown_row(dir: &Path, level: u16) -> Vec<u8> {
 
 /// Starts a fake node that serves this backup, and responds to other requests with an empty object.
 fn serve_backup(backup: Vec<u8>) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = listener.local_addr().expect("an address").to_string();
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
+    let address = listener.local_addr().expect("the socket is bound").to_string();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            let reader = BufReader::new(stream.try_clone().expect("a socket"));
+            let reader = BufReader::new(stream.try_clone().expect("the handle is cloned"));
             let backup = backup.clone();
             std::thread::spawn(move || {
                 for line in
-                    reader.lines().map_while(Result::ok).filter(|it| it.ends_with("HTTP/1.1"))
+                    reader.lines().map_while(Result::ok).filter(|line| line.ends_with("HTTP/1.1"))
                 {
                     let body =
                         if line.starts_with("POST /v1/backup ") { &backup[..] } else { b"{}" };
@@ -273,7 +278,7 @@ fn serve_backup(backup: Vec<u8>) -> String {
 
 #[test]
 fn backup_of_higher_level_is_kept_if_its_checksums_are_valid() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let file = dir.path().join("locks.backup");
     let download = |backup| {
         oarlock(&["backup", path(&file), "--endpoint", &serve_backup(backup), "--output", "json"])
@@ -308,7 +313,7 @@ fn unsafe_restore_is_rejected_with_advice() {
     let config = fresh.config(1);
     assert!(
         stderr_of_failure(&restore(&config, &[])).contains("--token-above"),
-        "it asks for the tokens"
+        "the restore asks for a token bound"
     );
     let both = restore(&config, &["--token-above", "7", "--first-restore"]);
     assert!(stderr_of_failure(&both).contains("cannot be used with"));
@@ -334,7 +339,7 @@ fn restore_at(date: &str, cluster: &Cluster, dir: &Path, arguments: &[&str]) -> 
     command.env("TZ", "UTC").env("DONT_FAKE_MONOTONIC", "1").env("NO_FAKE_STAT", "1");
     command.args([date, env!("CARGO_BIN_EXE_oarlock"), "restore", "--data-dir", path(dir)]);
     command.args(["--config", path(&cluster.config(1))]).args(arguments);
-    command.output().expect("it runs")
+    command.output().expect("the command starts")
 }
 
 #[test]
@@ -357,7 +362,7 @@ fn restore_with_unusable_clock_requires_token_bound() {
             ("11 years", "more than ten years after"),
             ("2200-01-01", "is after 2099"),
         ] {
-            let data = tempfile::tempdir().expect("a directory");
+            let data = tempfile::tempdir().expect("a temp directory is created");
             let restore =
                 |flags: &[&str]| restore_at(date, &cluster, data.path(), &[source, flags].concat());
             for flag in ["--first-restore", "--drill"] {
@@ -394,7 +399,7 @@ fn restore_prints_date_that_it_used() {
     assert_eq!(date, humantime::format_rfc3339_seconds(floor_time).to_string());
     assert_eq!(shown["clock_warning"], Value::Null);
 
-    let printed = String::from_utf8(restore("text").stdout).expect("UTF-8");
+    let printed = String::from_utf8(restore("text").stdout).expect("the text is UTF-8");
     assert!(printed.contains("the date on this host is 20"), "{printed}");
 }
 
@@ -429,8 +434,8 @@ fn restore_as_root_keeps_directory_owner() {
     take(&cluster, "deploy/prod");
     let backup = back_up(&cluster, 1);
     let data = cluster.dir.path().join("new");
-    fs::create_dir(&data).expect("a directory");
-    chown(&data, Some(65_534), Some(65_534)).expect("root may");
+    fs::create_dir(&data).expect("the directory is created");
+    chown(&data, Some(65_534), Some(65_534)).expect("root changes the owner");
     let config = cluster.config(1);
     let restore = ["restore", path(&backup), "--config", path(&config), "--data-dir", path(&data)];
     json_of(&oarlock(&[&restore[..], &["--first-restore", "--output", "json"]].concat()));
@@ -442,9 +447,9 @@ fn restore_as_root_keeps_directory_owner() {
 
 #[test]
 fn restore_reports_missing_flags_before_writing() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let config = dir.path().join("node.toml");
-    fs::write(&config, "node_id = 1").expect("written");
+    fs::write(&config, "node_id = 1").expect("the file is written");
     let restore = ["restore", "none.backup", "--config", path(&config)];
     let printed = stderr_of_failure(&oarlock(&restore));
     assert!(printed.contains("--token-above") && printed.contains("--first-restore"), "{printed}");

@@ -45,7 +45,7 @@ fn nodes_with_clock_offsets_agree_on_every_expiry() {
             pasts.filter(|pasts| pasts.iter().all(|past| past[0]["how"] == "expired"))
         });
         assert!(pasts.iter().all(|past| *past == pasts[0]), "{lock}: {pasts:?}");
-        let held_ms = pasts[0][0]["held_ms"].as_u64().expect("a time");
+        let held_ms = pasts[0][0]["held_ms"].as_u64().expect("`held_ms` is a number");
         assert!(held_ms >= TTL_MS, "{lock} expired early: {held_ms}");
         assert!(held_ms < TTL_MS + 3_600_000, "{lock} lived by another clock: {held_ms}");
     }

@@ -16,18 +16,21 @@ use crate::support::small_disks::SmallDisks;
 const HUGE_RESERVE: &str = "reserve_bytes = 1000000000000000";
 
 fn newest_segment(cluster: &Cluster, id: u64) -> PathBuf {
-    let dir = fs::read_dir(cluster.data(id).join("log")).expect("a log");
-    let mut paths: Vec<PathBuf> = dir.map(|entry| entry.expect("an entry").path()).collect();
+    let dir = fs::read_dir(cluster.data(id).join("log")).expect("the directory is listed");
+    let mut paths: Vec<PathBuf> =
+        dir.map(|entry| entry.expect("the entry is readable").path()).collect();
     paths.retain(|path| path.extension().is_some_and(|end| end == "seg"));
     paths.sort();
     // The last segment may be prepared but still empty.
-    let used = |path: &PathBuf| fs::read(path).expect("read").iter().any(|byte| *byte != 0);
+    let used = |path: &PathBuf| {
+        fs::read(path).expect("the file is readable").iter().any(|byte| *byte != 0)
+    };
     paths.into_iter().rfind(used).expect("a segment in use")
 }
 
 fn length_in_use(path: &PathBuf) -> u64 {
-    let bytes = fs::read(path).expect("read");
-    bytes.iter().rposition(|byte| *byte != 0).expect("it is used") as u64 + 1
+    let bytes = fs::read(path).expect("the file is readable");
+    bytes.iter().rposition(|byte| *byte != 0).expect("the segment has data") as u64 + 1
 }
 
 fn fill(cluster: &Cluster, numbers: Range<usize>) {
@@ -50,13 +53,13 @@ fn follower_behind_purged_log_catches_up_by_snapshot() {
     });
     cluster.restart(follower);
     cluster.wait_ready(follower);
-    eventually("it has everything", || {
+    eventually("the follower has every lock", || {
         let page =
             cluster.get(follower, "/v1/locks?prefix=filled/&limit=1000&consistency=stale").ok()?;
         (page.body["locks"].as_array()?.len() == 150).then_some(())
     });
-    let status = cluster.get(follower, "/v1/cluster").expect("a response");
-    assert!(status.number("snapshot_index") > 0, "it came by snapshot: {status:?}");
+    let status = cluster.get(follower, "/v1/cluster").expect("the request is answered");
+    assert!(status.number("snapshot_index") > 0, "the follower installed a snapshot: {status:?}");
 }
 
 #[test]
@@ -72,15 +75,21 @@ fn leader_reports_and_replaces_corrupt_snapshot() {
         fill(&cluster, round * 10..round * 10 + 10);
         let mut backup = Command::new(env!("CARGO_BIN_EXE_oarlock"));
         backup.arg("backup").arg(cluster.dir.path().join(format!("{round}.backup")));
-        let output = backup.args(["--endpoint", cluster.api(leader)]).output().expect("it runs");
+        let output =
+            backup.args(["--endpoint", cluster.api(leader)]).output().expect("the command starts");
         assert!(output.status.success(), "{output:?}");
     }
-    let snapshots = fs::read_dir(cluster.data(leader).join("snapshots")).expect("a directory");
-    let paths = snapshots.map(|entry| entry.expect("an entry").path());
-    let latest = paths.max_by_key(|path| fs::metadata(path).and_then(|it| it.modified()).ok());
-    let file = fs::File::options().write(true).open(latest.expect("a snapshot")).expect("it opens");
-    let middle = file.metadata().expect("a size").len() / 2;
-    file.write_all_at(b"corrupt", middle).expect("written");
+    let snapshots =
+        fs::read_dir(cluster.data(leader).join("snapshots")).expect("the directory is listed");
+    let paths = snapshots.map(|entry| entry.expect("the entry is readable").path());
+    let latest =
+        paths.max_by_key(|path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok());
+    let file = fs::File::options()
+        .write(true)
+        .open(latest.expect("a snapshot exists"))
+        .expect("the file opens");
+    let middle = file.metadata().expect("the size is known").len() / 2;
+    file.write_all_at(b"corrupt", middle).expect("the write succeeds");
 
     cluster.restart(follower);
     cluster.wait_ready(follower);
@@ -126,8 +135,8 @@ fn node_recovers_from_torn_log_tail() {
     cluster.kill(follower);
     let segment = newest_segment(&cluster, follower);
     let end = length_in_use(&segment);
-    let file = fs::File::options().write(true).open(&segment).expect("open");
-    file.write_all_at(&[0; 5], end - 5).expect("torn");
+    let file = fs::File::options().write(true).open(&segment).expect("the file opens");
+    file.write_all_at(&[0; 5], end - 5).expect("the write succeeds");
     cluster.restart(follower);
     cluster.wait_ready(follower);
     assert_eq!(cluster.acquire("after", r#"{"owner":"a","ttl_ms":1000}"#).status, 200);
@@ -141,16 +150,16 @@ fn node_exits_on_corruption_in_middle_of_log() {
     cluster.kill(follower);
     let segment = newest_segment(&cluster, follower);
     let middle = length_in_use(&segment) / 2;
-    let file = fs::File::options().read(true).write(true).open(&segment).expect("open");
+    let file = fs::File::options().read(true).write(true).open(&segment).expect("the file opens");
     let mut byte = [0; 1];
-    file.read_exact_at(&mut byte, middle).expect("read");
-    file.write_all_at(&[byte[0] ^ 0x10], middle).expect("flipped");
-    let before = fs::read(&segment).expect("read");
+    file.read_exact_at(&mut byte, middle).expect("the read succeeds");
+    file.write_all_at(&[byte[0] ^ 0x10], middle).expect("the write succeeds");
+    let before = fs::read(&segment).expect("the file is readable");
     cluster.restart(follower);
     assert_ne!(cluster.wait_exit(follower), 0);
     let log = cluster.log(follower);
     assert!(log.contains("corrupt") && log.contains("new ID"), "{log}");
-    assert_eq!(fs::read(&segment).expect("read"), before, "nothing was cut away");
+    assert_eq!(fs::read(&segment).expect("the file is readable"), before, "nothing was cut away");
     assert_eq!(cluster.acquire("after", r#"{"owner":"a","ttl_ms":1000}"#).status, 200);
 }
 
@@ -160,7 +169,7 @@ fn emptied_node_does_not_vote_and_explains_rejoin() {
     fill(&cluster, 0..5);
     let follower = cluster.leader(None) % 3 + 1;
     cluster.kill(follower);
-    fs::remove_dir_all(cluster.data(follower)).expect("emptied");
+    fs::remove_dir_all(cluster.data(follower)).expect("the directory is removed");
     cluster.restart(follower);
     assert_ne!(cluster.wait_exit(follower), 0);
     let log = cluster.log(follower);
@@ -191,7 +200,7 @@ fn rolled_back_disk_is_rejected_by_peers() {
     });
     cluster.kill(follower);
     let newest = cluster.dir.path().join("newest");
-    fs::rename(&data, &newest).expect("put aside");
+    fs::rename(&data, &newest).expect("the file is renamed");
     fs::rename(&image, &data).expect("the old image");
     cluster.restart(follower);
     assert_ne!(cluster.wait_exit(follower), 0);
@@ -253,7 +262,7 @@ fn second_process_on_data_directory_is_rejected() {
         .arg(cluster.dir.path().join("node1.toml"))
         .stdin(std::process::Stdio::null())
         .output()
-        .expect("it runs");
+        .expect("the CLI starts");
     assert!(!output.status.success());
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(text.contains("another oarlock process is using"), "{text}");
@@ -263,8 +272,9 @@ fn second_process_on_data_directory_is_rejected() {
 fn leader_with_full_disk_transfers_to_node_with_space() {
     let mut cluster = Cluster::configured("");
     for id in [1, 2] {
-        let text = fs::read_to_string(cluster.config(id)).expect("a config");
-        fs::write(cluster.config(id), text.replace(SMALL_RESERVE, HUGE_RESERVE)).expect("a config");
+        let text = fs::read_to_string(cluster.config(id)).expect("the config is readable");
+        fs::write(cluster.config(id), text.replace(SMALL_RESERVE, HUGE_RESERVE))
+            .expect("the config is written");
     }
     cluster.start_all();
     for full in [1, 2] {
@@ -287,8 +297,8 @@ fn full_disk_allows_releases_but_rejects_new_locks() {
         for id in 1..=3 {
             cluster.kill(id);
             let path = cluster.dir.path().join(format!("node{id}.toml"));
-            let text = change(fs::read_to_string(&path).expect("read"));
-            fs::write(&path, text).expect("written");
+            let text = change(fs::read_to_string(&path).expect("the file is readable"));
+            fs::write(&path, text).expect("the file is written");
         }
         (1..=3).for_each(|id| cluster.restart(id));
         (1..=3).for_each(|id| cluster.wait_ready(id));
@@ -351,18 +361,19 @@ fn node_with_hung_disk_serves_stale_reads_and_shuts_down() {
 }
 
 fn hang_and_stop(settings: &str) {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let mut cluster = Cluster::configured(settings);
     cluster.variables = vec![(3, slow_disk(dir.path()))];
     cluster.start_all();
     fill(&cluster, 0..3);
-    fs::write(dir.path().join("sync_ms"), "1000000000").expect("written");
+    fs::write(dir.path().join("sync_ms"), "1000000000").expect("the file is written");
     fill(&cluster, 3..6);
-    let read = cluster.get(3, "/v1/locks/filled/0?consistency=stale").expect("a response");
+    let read =
+        cluster.get(3, "/v1/locks/filled/0?consistency=stale").expect("the request is answered");
     assert_eq!(read.status, 200, "{read:?}");
     cluster.signal(3, "-TERM");
     assert_eq!(cluster.wait_exit(3), 70, "{}", cluster.log(3));
-    fs::remove_file(dir.path().join("sync_ms")).expect("it was there");
+    fs::remove_file(dir.path().join("sync_ms")).expect("the file is removed");
     cluster.restart(3);
     cluster.wait_ready(3);
 }

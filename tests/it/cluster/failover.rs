@@ -25,7 +25,7 @@ fn resumed_old_leader_serves_no_stale_read() {
         "",
         Duration::from_secs(30),
     );
-    assert_eq!(released.expect("a response").status, 200);
+    assert_eq!(released.expect("the request is answered").status, 200);
     let taken = send_request(
         cluster.api(next),
         "POST",
@@ -33,7 +33,7 @@ fn resumed_old_leader_serves_no_stale_read() {
         r#"{"owner":"new","ttl_ms":600000}"#,
         Duration::from_secs(30),
     );
-    assert_eq!(taken.expect("a response").status, 200);
+    assert_eq!(taken.expect("the request is answered").status, 200);
     std::thread::scope(|scope| {
         // Send the reads while the old leader is paused. It processes them as soon as it resumes.
         let reads: Vec<_> = (0..8)
@@ -54,13 +54,14 @@ fn resumed_old_leader_serves_no_stale_read() {
         });
         cluster.resume(leader);
         for read in reads {
-            let response = read.join().expect("no panic").expect("a response");
+            let response =
+                read.join().expect("the thread succeeds").expect("the request is answered");
             if response.status == 200 {
                 assert_eq!(response.body["holders"][0]["owner"], "new", "a stale answer");
             }
         }
     });
-    eventually("it follows", || {
+    eventually("the old leader follows", || {
         let response = cluster.get(leader, "/v1/locks/watched").ok()?;
         (response.status == 200 && response.body["holders"][0]["owner"] == "new").then_some(())
     });
@@ -68,8 +69,8 @@ fn resumed_old_leader_serves_no_stale_read() {
 
 /// Counts the connections to `address` that have unread data, according to `/proc/net/tcp`.
 fn unread_connections(address: &str) -> usize {
-    let (_, port) = address.rsplit_once(':').expect("a port");
-    let local = format!(":{:04X}", port.parse::<u16>().expect("a port"));
+    let (_, port) = address.rsplit_once(':').expect("the address has a port");
+    let local = format!(":{:04X}", port.parse::<u16>().expect("the port parses"));
     let table = std::fs::read_to_string("/proc/net/tcp").expect("the table of sockets");
     let has_unread = |line: &&str| {
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -157,16 +158,16 @@ fn waiter_without_request_id_survives_failover() {
         let waiter = scope.spawn(move || {
             let body = r#"{"owner":"two","ttl_ms":60000,"wait_ms":50000,"grace_ms":20000}"#;
             send_request(&api, "POST", "/v1/locks/queue", body, Duration::from_secs(70))
-                .expect("a response")
+                .expect("the request is answered")
         });
-        eventually("it waits", || {
+        eventually("the request waits", || {
             (cluster.get(follower, "/v1/locks/queue").ok()?.number("queue_length") == 1)
                 .then_some(())
         });
         cluster.kill(leader);
         let path = format!("/v1/leases/{}", held.text("lease_id"));
         assert_eq!(cluster.retry_request("DELETE", &path, "").status, 200);
-        let granted = waiter.join().expect("no panic");
+        let granted = waiter.join().expect("the thread succeeds");
         assert_eq!((granted.status, granted.text("owner").as_str()), (200, "two"), "{granted:?}");
     });
 }
@@ -184,20 +185,24 @@ fn leadership_transfer_succeeds_or_keeps_leader() {
     let response = transfer(&cluster, &to(others[0]));
     assert_eq!((response.status, response.number("leader_id")), (200, others[0]), "{response:?}");
     let again = transfer(&cluster, &to(others[0]));
-    assert_eq!((again.status, again.number("leader_id")), (200, others[0]), "it leads already");
+    assert_eq!(
+        (again.status, again.number("leader_id")),
+        (200, others[0]),
+        "the target leads already"
+    );
     assert_eq!(transfer(&cluster, &to(9)).status, 404);
     let anybody = transfer(&cluster, "");
     assert_ne!(anybody.number("leader_id"), others[0], "{anybody:?}");
     // A transfer to a node that is down fails quickly, and holders keep their locks.
     let leader = cluster.leader(None);
-    let down = (1..=3).find(|id| *id != leader).expect("two of them");
+    let down = (1..=3).find(|id| *id != leader).expect("a follower exists");
     cluster.kill(down);
     let body = format!("{{{}}}", to(down));
     let (mut leaders, api) = (0, cluster.api(leader).to_owned());
-    eventually("it is known to be gone", || {
+    eventually("the leader knows that the node is down", || {
         let rejected =
             send_request(&api, "POST", "/v1/cluster/leader", &body, Duration::from_secs(30));
-        let rejected = rejected.expect("a response");
+        let rejected = rejected.expect("the request is answered");
         let rejection = (rejected.status, rejected.text("type"));
         assert_eq!(rejection, (409, "not-transferred".to_owned()), "{rejected:?}");
         leaders += 1;
@@ -208,7 +213,7 @@ fn leadership_transfer_succeeds_or_keeps_leader() {
     let output = Command::new(env!("CARGO_BIN_EXE_oarlock"))
         .args(["transfer", &down.to_string(), "--endpoint", &api])
         .output()
-        .expect("it runs");
+        .expect("the CLI starts");
     let printed = String::from_utf8_lossy(&output.stderr);
     assert!(
         !output.status.success() && printed.contains("leadership was not transferred"),
@@ -224,7 +229,8 @@ const LOCKS_PER_REQUEST: usize = 64;
 
 /// Acquires the locks with these numbers in one request, with a TTL that ends at `due`.
 fn take_until(cluster: &Cluster, numbers: std::ops::Range<usize>, due: Instant) {
-    let locks: Vec<String> = numbers.map(|it| format!(r#"{{"name":"many/{it:05}"}}"#)).collect();
+    let locks: Vec<String> =
+        numbers.map(|number| format!(r#"{{"name":"many/{number:05}"}}"#)).collect();
     // If the host has slowed down since `due` was chosen, the TTL must still be valid.
     let ttl_ms = due.saturating_duration_since(Instant::now()).as_millis().max(1_000);
     let body = format!(r#"{{"owner":"many","ttl_ms":{ttl_ms},"locks":[{}]}}"#, locks.join(","));
@@ -249,8 +255,8 @@ fn failover_keeps_20000_leases_until_they_expire() {
     let begun = Instant::now();
     let kept = MANY / 20 / LOCKS_PER_REQUEST * LOCKS_PER_REQUEST;
     let hour = begun + Duration::from_hours(1);
-    (0..kept / LOCKS_PER_REQUEST).for_each(|it| {
-        take_until(&cluster, it * LOCKS_PER_REQUEST..(it + 1) * LOCKS_PER_REQUEST, hour);
+    (0..kept / LOCKS_PER_REQUEST).for_each(|batch| {
+        take_until(&cluster, batch * LOCKS_PER_REQUEST..(batch + 1) * LOCKS_PER_REQUEST, hour);
     });
     let due = Instant::now() + 30 * begun.elapsed() + Duration::from_secs(5);
     for first in (kept..MANY).step_by(LOCKS_PER_REQUEST) {
@@ -264,7 +270,7 @@ fn failover_keeps_20000_leases_until_they_expire() {
     assert_eq!(cluster.retry_request("GET", "/v1/locks/many/00000", "").status, 200);
 
     // A slow host has chosen long TTLs, so the time until they are due has no limit of its own.
-    let earliest = due.checked_sub(Duration::from_millis(10)).expect("after the boot");
+    let earliest = due.checked_sub(Duration::from_millis(10)).expect("the time is after the boot");
     let poller = Poller::new(earliest.saturating_duration_since(Instant::now()));
     let mut early = 0;
     while poller.pause_thread() {
@@ -291,8 +297,8 @@ fn node_with_unwritable_stderr_can_lead_and_shut_down() {
     cluster.kill(1);
     let mut program = Command::new("sh");
     program.args(["-c", r#"exec "$0" "$@" 2>/dev/full"#, env!("CARGO_BIN_EXE_oarlock")]);
-    cluster.machine(1).start(program, StartOptions::default()).expect("it starts");
-    eventually("it leads", || {
+    cluster.machine(1).start(program, StartOptions::default()).expect("the process starts");
+    eventually("the target leads", || {
         cluster.retry_request("POST", "/v1/cluster/leader", r#"{"node_id":1}"#);
         (cluster.leader(None) == 1).then_some(())
     });

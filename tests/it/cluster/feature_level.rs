@@ -13,7 +13,8 @@ use crate::support::http::send_request;
 fn status(cluster: &Cluster) -> String {
     let endpoints = [1, 2, 3].map(|id| cluster.api(id)).join(",");
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
-    let output = command.args(["status", "--endpoint", &endpoints]).output().expect("it runs");
+    let output =
+        command.args(["status", "--endpoint", &endpoints]).output().expect("the command starts");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
@@ -27,8 +28,11 @@ fn wait_for_level(cluster: &Cluster, level: u16) {
     eventually(&format!("all nodes have level {level}"), || {
         // The level rises with the next log entry.
         cluster.acquire("probe", r#"{"owner":"me","ttl_ms":1000}"#);
-        let has_level =
-            |id| cluster.get(id, "/v1/cluster/level").is_ok_and(|it| it.body["level"] == level);
+        let has_level = |id| {
+            cluster
+                .get(id, "/v1/cluster/level")
+                .is_ok_and(|response| response.body["level"] == level)
+        };
         [1, 2, 3].into_iter().all(has_level).then_some(())
     });
 }
@@ -50,14 +54,18 @@ fn pin_holds_feature_level_but_never_lowers_it() {
     eventually("status shows it", || status(&cluster).contains(&line).then_some(()));
     let rejected =
         send_request(cluster.api(1), "POST", "/v1/locks/new", named, Duration::from_secs(30));
-    assert!(rejected.expect("a response").text("detail").contains("behaviour_level_max"));
+    assert!(
+        rejected.expect("the request is answered").text("detail").contains("behaviour_level_max")
+    );
 
     for variables in [Vec::new(), holding] {
         cluster.kill(3);
         cluster.variables = variables;
         cluster.restart(3);
         cluster.wait_ready(3);
-        eventually("it is granted", || (cluster.acquire("new", named).status == 200).then_some(()));
+        eventually("the lock is granted", || {
+            (cluster.acquire("new", named).status == 200).then_some(())
+        });
         wait_for_level(&cluster, LEVEL);
         assert!(!status(&cluster).contains("pinned by"));
     }

@@ -28,7 +28,7 @@ fn leader_kills_under_load_never_duplicate_a_token() {
                     let path = format!("/v1/locks/shared/{}", client % 4);
                     let body = format!(r#"{{"owner":"c{client}","ttl_ms":60000,"wait_ms":20000,"request_id":"{request}"}}"#);
                     let mut attempt = client;
-                    let response = eventually("it is granted", || {
+                    let response = eventually("the lock is granted", || {
                         attempt += 1;
                         let response = send_request(&apis[attempt % 3], "POST", &path, &body, Duration::from_secs(40)).ok()?;
                         (response.status == 200).then_some(response)
@@ -36,10 +36,10 @@ fn leader_kills_under_load_never_duplicate_a_token() {
                     let from = Instant::now();
                     let token = response.number("token");
                     let to = Instant::now();
-                    let twice = grants.lock().expect("lock").insert(token, (from, to));
+                    let twice = grants.lock().expect("no thread panicked").insert(token, (from, to));
                     assert!(twice.is_none(), "token {token} was granted twice");
                     let lease = format!("/v1/leases/{}", response.text("lease_id"));
-                    eventually("it is released", || {
+                    eventually("the lock is released", || {
                         attempt += 1;
                         let response = send_request(&apis[attempt % 3], "DELETE", &lease, "", Duration::from_secs(40)).ok()?;
                         (response.status == 200).then_some(())
@@ -63,7 +63,7 @@ fn leader_kills_under_load_never_duplicate_a_token() {
             cluster.wait_ready(leader);
         }
     });
-    assert!(grants.lock().expect("lock").len() >= 300);
+    assert!(grants.lock().expect("no thread panicked").len() >= 300);
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn sighup_does_not_stop_node_without_tls() {
     for id in 1..=3 {
         cluster.signal(id, "-HUP");
         // The signal is delivered before the node responds to this request.
-        let lives = cluster.get(id, "/livez").expect("it responds");
+        let lives = cluster.get(id, "/livez").expect("the node responds");
         assert_eq!(lives.status, 200, "{lives:?}");
     }
     let taken = cluster.acquire("after", r#"{"owner":"me","ttl_ms":60000}"#);

@@ -22,7 +22,7 @@ fn node_without_quorum_never_grants() {
                 let path = format!("/v1/locks/cut/{n}");
                 let response =
                     send_request(api, "POST", &path, r#"{"owner":"a","ttl_ms":1000}"#, LONG);
-                let status = response.expect("it does not hang").status;
+                let status = response.expect("the node responds").status;
                 assert!(status == 503 || status == 504, "{status}");
             });
         }
@@ -72,7 +72,7 @@ fn queue_skips_disconnected_waiters() {
             crate::support::http::send_only(cluster.api(id), "POST", "/v1/locks/dead-waiters", body)
         })
         .collect();
-    eventually("they wait", || {
+    eventually("the requests wait", || {
         let lock = cluster.get(1, "/v1/locks/dead-waiters").ok()?;
         (lock.number("queue_length") == 3).then_some(())
     });
@@ -90,7 +90,7 @@ fn rejection_names_holder_not_requester() {
     for id in 1..=3 {
         let body = r#"{"owner":"asker","ttl_ms":1000}"#;
         let rejected = send_request(cluster.api(id), "POST", "/v1/locks/taken", body, LONG);
-        let rejected = rejected.expect("a response");
+        let rejected = rejected.expect("the request is answered");
         assert_eq!(
             (rejected.status, &rejected.body["holders"][0]["owner"]),
             (409, &"holder".into())

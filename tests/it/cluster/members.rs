@@ -21,9 +21,10 @@ fn invite(cluster: &Cluster, body: &str) -> Response {
 
 fn roles(cluster: &Cluster) -> Vec<(u64, bool)> {
     let response = cluster.retry_request("GET", "/v1/members", "");
-    let members = response.body["members"].as_array().expect("members").iter();
-    let role = |it: &serde_json::Value| Some((it["id"].as_u64()?, it["voter"].as_bool()?));
-    members.map(|it| role(it).expect("a member")).collect()
+    let members = response.body["members"].as_array().expect("`members` is an array").iter();
+    let role =
+        |member: &serde_json::Value| Some((member["id"].as_u64()?, member["voter"].as_bool()?));
+    members.map(|member| role(member).expect("the member has a role")).collect()
 }
 
 /// Waits until the member list equals `expected`, given as pairs of node id and whether the node is
@@ -123,7 +124,7 @@ fn member_joins_and_leader_is_removed_under_load() {
         cluster.restart(leader);
         assert_exits_with(&mut cluster, leader, "join under a new ID");
 
-        let second = (1..=4).find(|id| *id != leader && *id != next).expect("another");
+        let second = (1..=4).find(|id| *id != leader && *id != next).expect("a follower exists");
         let path = format!("/v1/members/{second}");
         let rejected = cluster.retry_request("DELETE", &path, "");
         assert_eq!(
@@ -146,7 +147,7 @@ fn member_joins_and_leader_is_removed_under_load() {
     // A member needs no join token to restart.
     let alive = roles(&cluster);
     assert!(alive.contains(&(4, true)) || alive.len() == 2, "{alive:?}");
-    let id = alive.iter().map(|(id, _)| *id).max().expect("a member");
+    let id = alive.iter().map(|(id, _)| *id).max().expect("a member is alive");
     cluster.kill(id);
     cluster.restart(id);
     cluster.wait_ready(id);
@@ -197,14 +198,14 @@ fn join_with_unreachable_address_is_rejected() {
     let mut cluster = Cluster::start();
     let token = invite(&cluster, "{}").text("join_token");
     assert_eq!(cluster.add_host(4), 4);
-    let right = std::fs::read_to_string(cluster.config(4)).expect("a config");
+    let right = std::fs::read_to_string(cluster.config(4)).expect("the config is readable");
     let wrong = format!("{right}advertise_peer_address = \"224.0.0.1:80\"\n");
-    std::fs::write(cluster.config(4), wrong).expect("a config");
+    std::fs::write(cluster.config(4), wrong).expect("the config is written");
     cluster.restart_with(4, &token);
     assert_exits_with(&mut cluster, 4, "no member can reach it at 224.0.0.1:80");
     assert_eq!(roles(&cluster).len(), 3);
     // With a correct address, the same join token works.
-    std::fs::write(cluster.config(4), right).expect("a config");
+    std::fs::write(cluster.config(4), right).expect("the config is written");
     cluster.restart_with(4, &token);
     cluster.wait_ready(4);
     assert_eq!(roles(&cluster).len(), 4);
@@ -271,7 +272,10 @@ fn replacement_by_voter_must_leave_three_voters() {
 fn oarlock(cluster: &Cluster, arguments: &str) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
     command.args(arguments.split(' ')).current_dir(&cluster.dir);
-    command.env("OARLOCK_ENDPOINTS", cluster.endpoints().join(",")).output().expect("it runs")
+    command
+        .env("OARLOCK_ENDPOINTS", cluster.endpoints().join(","))
+        .output()
+        .expect("the command starts")
 }
 
 #[test]
@@ -321,7 +325,7 @@ fn lose_cluster_after_replacement() -> Cluster {
     eventually("node 1 is replaced", || {
         (request_change(&cluster, "/v1/members/1/replace", &with).status == 200).then_some(())
     });
-    eventually("a backup", || {
+    eventually("a backup succeeds", || {
         oarlock(&cluster, "backup locks.backup").status.success().then_some(())
     });
     assert!(!cluster.log(2).contains("`members` setting"), "the addresses are still correct");
@@ -330,7 +334,7 @@ fn lose_cluster_after_replacement() -> Cluster {
 }
 
 fn node_id(cluster: &Cluster, host: u64) -> u64 {
-    cluster.get(host, "/v1/cluster").expect("a response").number("node_id")
+    cluster.get(host, "/v1/cluster").expect("the request is answered").number("node_id")
 }
 
 #[test]
@@ -403,7 +407,7 @@ fn stopped_learner_is_not_promoted_until_it_returns() {
 fn lose_disks(cluster: &mut Cluster, ids: &[u64]) {
     for id in ids {
         cluster.kill(*id);
-        std::fs::remove_dir_all(cluster.data(*id)).expect("emptied");
+        std::fs::remove_dir_all(cluster.data(*id)).expect("the directory is removed");
     }
 }
 
@@ -430,7 +434,7 @@ fn rejoin_after_disk_loss(cluster: &mut Cluster, machine: u64, old: u64) -> u64 
     cluster.kill(machine);
     cluster.restart(machine);
     cluster.wait_ready(machine);
-    let response = cluster.get(machine, "/v1/cluster").expect("a response");
+    let response = cluster.get(machine, "/v1/cluster").expect("the request is answered");
     assert_eq!(response.number("node_id"), new);
     new
 }
@@ -450,7 +454,7 @@ fn host_with_fixed_node_id_rejoins_after_each_disk_loss() {
     let lock = cluster.retry_request("GET", "/v1/locks/kept", "");
     assert_eq!(lock.body["holders"][0]["token"], kept.number("token"));
     for id in 1..=3 {
-        assert!(!cluster.log(id).contains("members are missing"), "its machines are listed");
+        assert!(!cluster.log(id).contains("members are missing"), "all members are listed");
     }
 }
 
@@ -481,7 +485,7 @@ fn data_directory_of_another_node_is_rejected() {
         let aside = cluster.dir.path().join("aside");
         let (two, three) = (cluster.data(2), cluster.data(3));
         for (from, to) in [(&two, &aside), (&three, &two), (&aside, &three)] {
-            std::fs::rename(from, to).expect("renamed");
+            std::fs::rename(from, to).expect("the file is renamed");
         }
     };
     cluster.kill(2);
@@ -534,7 +538,7 @@ fn removed_node_explains_how_to_rejoin() {
 /// identity.
 fn wait_not_bootstrapped(cluster: &Cluster, ids: &[u64]) {
     for id in ids {
-        eventually("it logs why it does not bootstrap", || {
+        eventually("the node logs why it does not bootstrap", || {
             cluster.log(*id).contains("BOOTSTRAP BLOCKED").then_some(())
         });
         assert!(!cluster.data(*id).join("identity").exists(), "node {id} is part of a cluster");
@@ -570,21 +574,25 @@ fn initial_members_keep_no_second_cluster_after_disk_loss() {
 fn list_members(cluster: &Cluster, of: &[u64]) {
     let members = cluster.retry_request("GET", "/v1/members", "");
     let member = |entry: &serde_json::Value| {
-        let text = |field: &str| entry[field].as_str().expect("an address").to_owned();
-        let id = entry["id"].as_u64().expect("a node id");
+        let text = |field: &str| entry[field].as_str().expect("the address is a string").to_owned();
+        let id = entry["id"].as_u64().expect("`id` is a number");
         Member { id, peer_address: text("peer_address"), api_address: text("api_address") }
             .to_string()
     };
-    let members: Vec<String> =
-        members.body["members"].as_array().expect("members").iter().map(member).collect();
+    let members: Vec<String> = members.body["members"]
+        .as_array()
+        .expect("`members` is an array")
+        .iter()
+        .map(member)
+        .collect();
     for id in of {
-        let text = std::fs::read_to_string(cluster.config(*id)).expect("a config");
+        let text = std::fs::read_to_string(cluster.config(*id)).expect("the config is readable");
         let list = format!("members = [{}]", members.join(", "));
         let line = |line: &str| {
             if line.starts_with("members") { list.clone() } else { line.to_owned() }
         };
         let text: Vec<String> = text.lines().map(line).collect();
-        std::fs::write(cluster.config(*id), text.join("\n")).expect("a config");
+        std::fs::write(cluster.config(*id), text.join("\n")).expect("the config is written");
     }
 }
 
@@ -614,16 +622,16 @@ fn hosts_of_replaced_members_do_not_bootstrap() {
     let wanted = r#"{"owner":"me","ttl_ms":1000}"#;
     let response =
         send_request(cluster.api(4), "POST", "/v1/locks/still", wanted, Duration::from_secs(30));
-    assert_eq!(response.expect("a response").status, 200);
+    assert_eq!(response.expect("the request is answered").status, 200);
 }
 
 /// Assigns new peer ports to the nodes `moved`, but updates only the configuration files of the
 /// nodes `updated`.
 fn assign_peer_ports(cluster: &Cluster, moved: &[u64], updated: &[u64]) {
-    let text = std::fs::read_to_string(cluster.config(1)).expect("a config");
+    let text = std::fs::read_to_string(cluster.config(1)).expect("the config is readable");
     let peer = |id: u64| {
         let entry = text.split(&format!("{{ id = {id}, peer_address = \"")).nth(1);
-        entry.and_then(|rest| rest.split('"').next()).expect("its address").to_owned()
+        entry.and_then(|rest| rest.split('"').next()).expect("the member has an address").to_owned()
     };
     let ports = crate::support::cluster::free_ports(moved.len());
     let changes: Vec<(String, String)> = moved
@@ -632,22 +640,23 @@ fn assign_peer_ports(cluster: &Cluster, moved: &[u64], updated: &[u64]) {
         .map(|(id, port)| (peer(*id), format!("127.0.0.1:{port}")))
         .collect();
     for id in updated {
-        let mut text = std::fs::read_to_string(cluster.config(*id)).expect("a config");
+        let mut text =
+            std::fs::read_to_string(cluster.config(*id)).expect("the config is readable");
         for (from, to) in &changes {
             text = text.replace(from, to);
         }
-        std::fs::write(cluster.config(*id), text).expect("a config");
+        std::fs::write(cluster.config(*id), text).expect("the config is written");
     }
 }
 
 /// Waits until the peer address of every member matches the configuration file of node `updated`.
 fn wait_moved(cluster: &Cluster, updated: u64) {
-    let text = std::fs::read_to_string(cluster.config(updated)).expect("a config");
+    let text = std::fs::read_to_string(cluster.config(updated)).expect("the config is readable");
     eventually("the membership has the new addresses", || {
         let response = cluster.retry_request("GET", "/v1/members", "");
         let members = response.body["members"].as_array()?;
-        let is_there = |it: &serde_json::Value| {
-            it["peer_address"].as_str().is_some_and(|address| text.contains(address))
+        let is_there = |member: &serde_json::Value| {
+            member["peer_address"].as_str().is_some_and(|address| text.contains(address))
         };
         members.iter().all(is_there).then_some(())
     });

@@ -45,9 +45,10 @@ fn bytes_on_disk(path: &Path) -> u64 {
 }
 
 fn resident_bytes(pid: u32) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("its size");
-    line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") * 1024
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the file is readable");
+    let line =
+        status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("the status has VmRSS");
+    line.trim().trim_end_matches(" kB").parse::<u64>().expect("the text is a number") * 1024
 }
 
 /// Acquires and releases this many locks with new names. Returns the memory and disk space of all
@@ -59,8 +60,8 @@ fn run_phase(cluster: &Cluster, names: u64) -> Footprint {
         .args(["--operations", &names.to_string()])
         .args(["--endpoint", &endpoints.join(","), "--output", "json"])
         .output()
-        .expect("it runs");
-    let report: Value = serde_json::from_slice(&output.stdout).expect("a report");
+        .expect("the CLI starts");
+    let report: Value = serde_json::from_slice(&output.stdout).expect("the JSON parses");
     assert_eq!((&report["operations"], &report["errors"]), (&names.into(), &0.into()));
     let memory_mib = cluster.pids().iter().map(|pid| resident_bytes(*pid)).sum::<u64>() / MIB;
     let disk_mib = (1..=3).map(|id| bytes_on_disk(&cluster.data(id))).sum::<u64>() / MIB;
@@ -70,8 +71,8 @@ fn run_phase(cluster: &Cluster, names: u64) -> Footprint {
 #[test]
 #[ignore = "slow: acquires 5,000 locks"]
 fn released_names_leak_no_memory_or_disk_space() {
-    let names: u64 =
-        std::env::var("OARLOCK_NAMES").map_or(NAMES, |text| text.parse().expect("a number"));
+    let names: u64 = std::env::var("OARLOCK_NAMES")
+        .map_or(NAMES, |text| text.parse().expect("the text is a number"));
     let cluster = Cluster::with("worker_threads = 1\n");
     let before = cluster.acquire("again", r#"{"owner":"me","ttl_ms":60000}"#);
     cluster.retry_request("DELETE", &format!("/v1/leases/{}", before.text("lease_id")), "");
@@ -87,8 +88,8 @@ fn released_names_leak_no_memory_or_disk_space() {
         // Allows for the allocator and for partly filled segments.
         full.zip(later).is_some_and(|(full, later)| later <= full + full / 8 + 64)
     };
-    assert!(flat(|it| it.memory_mib), "memory grew: {footprints:?}");
-    assert!(flat(|it| it.disk_mib), "the disk filled: {footprints:?}");
+    assert!(flat(|footprint| footprint.memory_mib), "memory grew: {footprints:?}");
+    assert!(flat(|footprint| footprint.disk_mib), "the disk filled: {footprints:?}");
     eventually("no lock is left", || {
         let page = cluster.get(1, "/v1/locks?limit=1").ok()?;
         page.body["locks"].as_array().is_some_and(Vec::is_empty).then_some(())

@@ -55,14 +55,15 @@ fn take_locks(
             let api = &apis[(client + round) % apis.len()];
             send_request(api, method, path, body, Duration::from_secs(5))
                 .ok()
-                .filter(|it| it.status == 200)
+                .filter(|response| response.status == 200)
         };
         let name = format!("held/{client}/{round}");
         let body = r#"{"owner":"me","ttl_ms":3600000}"#;
         let Some(grant) = call("POST", &format!("/v1/locks/{name}"), body) else { continue };
         let (token, lease) = (grant.number("token"), grant.text("lease_id"));
-        let note =
-            |observed| drop(outcomes.lock().expect("no panic").insert(name.clone(), observed));
+        let note = |observed| {
+            drop(outcomes.lock().expect("no thread panicked").insert(name.clone(), observed))
+        };
         if round % 3 == 0 {
             let released = call("DELETE", &format!("/v1/leases/{lease}"), "").is_some();
             note(if released { Outcome::Released { token } } else { Outcome::Unknown { token } });
@@ -97,7 +98,7 @@ fn lose_quorum(cluster: &mut Cluster) -> (u64, Outcomes) {
         cluster.kill(leader);
         cluster.nodes.iter().map(|node| node.id).find(|id| *id != leader && cluster.is_running(*id))
     });
-    (survivor.expect("one runs"), outcomes.into_inner().expect("no panic"))
+    (survivor.expect("a node survives"), outcomes.into_inner().expect("no thread panicked"))
 }
 
 /// Returns the `sh` blocks of the section "Recover from a lost quorum" in
@@ -106,7 +107,7 @@ fn steps() -> Vec<String> {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/operations/backup.md");
     let page = fs::read_to_string(page).expect("the page");
     let section = page.split("\n## ").find(|part| part.starts_with("Recover from a lost quorum\n"));
-    let blocks = section.expect("a section").split("```sh\n").skip(1);
+    let blocks = section.expect("the section exists").split("```sh\n").skip(1);
     let blocks = blocks.map(|part| part.split("```").next().unwrap_or_default().trim().lines());
     blocks.map(|lines| lines.map(str::trim).collect::<Vec<_>>().join("\n")).collect()
 }
@@ -120,24 +121,26 @@ fn run(cluster: &Cluster, id: u64, commands: &str) -> String {
         .replace("/etc/oarlock/oarlock.toml", &cluster.config(id).display().to_string());
     let program = env!("CARGO_BIN_EXE_oarlock");
     let shell = format!("systemctl() {{ :; }}\noarlock() {{ '{program}' \"$@\"; }}\n{commands}");
-    let output = Command::new("bash").args(["-euc", &shell]).output().expect("it runs");
+    let output = Command::new("bash").args(["-euc", &shell]).output().expect("bash starts");
     assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout).expect("text")
+    String::from_utf8(output.stdout).expect("the text is UTF-8")
 }
 
 /// Removes all other nodes from `members` in this node's configuration.
 fn remove_other_members(cluster: &Cluster, id: u64) {
-    let text = fs::read_to_string(cluster.config(id)).expect("a configuration");
+    let text = fs::read_to_string(cluster.config(id)).expect("the config is readable");
     let lines = text.lines().map(|line| match line.strip_prefix("members = ") {
         Some(members) => {
-            let own = members.split('{').find(|it| it.contains(&format!("id = {id},")));
-            format!("members = [{{{}", own.expect("it is listed").trim_end_matches([',', ' ', ']']))
-                + "]"
+            let own = members.split('{').find(|entry| entry.contains(&format!("id = {id},")));
+            format!(
+                "members = [{{{}",
+                own.expect("the node is listed").trim_end_matches([',', ' ', ']'])
+            ) + "]"
         }
         None => line.to_owned(),
     });
     let text = lines.map(|line| line + "\n").collect::<String>();
-    fs::write(cluster.config(id), text).expect("written");
+    fs::write(cluster.config(id), text).expect("the file is written");
 }
 
 #[test]
@@ -165,7 +168,7 @@ fn documented_recovery_keeps_acknowledged_locks_and_token_order() {
         let (token, is_right) = match observed {
             Outcome::Held { token, .. } => (token, holder == Some(*token)),
             Outcome::Released { token } => (token, holder.is_none()),
-            Outcome::Unknown { token } => (token, holder.is_none_or(|it| it == *token)),
+            Outcome::Unknown { token } => (token, holder.is_none_or(|held| held == *token)),
         };
         assert!(is_right, "{name} was {observed:?}, and is {lock:?}");
         assert!(next > *token, "{name}: {observed:?}");
@@ -246,11 +249,11 @@ fn restore_without_the_drill_flag_does_not_stop_a_running_cluster() {
 
 fn restore(arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
-    command.arg("restore").args(arguments).output().expect("it runs")
+    command.arg("restore").args(arguments).output().expect("the command starts")
 }
 
 fn stderr_of_failure(output: &Output) -> String {
-    assert!(!output.status.success(), "it is refused: {output:?}");
+    assert!(!output.status.success(), "the command fails: {output:?}");
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
@@ -260,7 +263,8 @@ fn unsafe_restore_from_node_is_rejected_with_advice() {
     assert_eq!(cluster.acquire("a", r#"{"owner":"me","ttl_ms":60000}"#).status, 200);
     let fresh = Cluster::of(1, "");
     let (data, config) = (cluster.data(3), fresh.config(1));
-    let (data, config) = (data.to_str().expect("text"), config.to_str().expect("text"));
+    let (data, config) =
+        (data.to_str().expect("the path is UTF-8"), config.to_str().expect("the path is UTF-8"));
     let from = ["--from-node", data, "--config", config];
     let with = |more: &[&str]| restore(&[&from[..], more].concat());
     let why = stderr_of_failure(&with(&["--first-restore"]));
@@ -272,7 +276,7 @@ fn unsafe_restore_from_node_is_rejected_with_advice() {
     assert!(why.contains(&format!("mv -T {data} {data}.old")), "{why}");
     let why = stderr_of_failure(&restore(&[
         "--from-node",
-        fresh.dir.path().to_str().expect("text"),
+        fresh.dir.path().to_str().expect("the path is UTF-8"),
         "--inspect",
     ]));
     assert!(why.contains("not the data directory of a node"), "{why}");
@@ -282,7 +286,7 @@ fn unsafe_restore_from_node_is_rejected_with_advice() {
         data,
         "--first-restore",
         "--config",
-        config.to_str().expect("text"),
+        config.to_str().expect("the path is UTF-8"),
         "--data-dir",
         "elsewhere",
     ]));
@@ -300,10 +304,10 @@ fn restore_from_read_only_disk_keeps_owner() {
     assert_eq!(cluster.acquire("a", r#"{"owner":"me","ttl_ms":60000}"#).status, 200);
     // Node 1 may be a follower that has not applied the grant yet.
     let shown = || cluster.get(1, "/v1/locks/a?consistency=stale").ok();
-    eventually("node 1 has the lock", || shown().filter(|it| it.body["held"] == true));
+    eventually("node 1 has the lock", || shown().filter(|response| response.body["held"] == true));
     (1..=3).for_each(|id| cluster.kill(id));
     let old = cluster.data(1);
-    chown(&old, Some(65_534), Some(65_534)).expect("root may");
+    chown(&old, Some(65_534), Some(65_534)).expect("root changes the owner");
     let fresh = Cluster::of(1, "");
     let script = "mount --bind \"$1\" \"$1\" && mount -o remount,ro,bind \"$1\" && ! touch \"$1/file\" && \
                   exec \"$2\" restore --from-node \"$1\" --config \"$3\" --first-restore --output json";
@@ -311,9 +315,9 @@ fn restore_from_read_only_disk_keeps_owner() {
         .args(["--mount", "--", "sh", "-c", script, "sh"])
         .args([&old, Path::new(env!("CARGO_BIN_EXE_oarlock")), &fresh.config(1)])
         .output()
-        .expect("it runs");
+        .expect("unshare starts");
     assert!(output.status.success(), "{output:?}");
-    let observed: Value = serde_json::from_slice(&output.stdout).expect("JSON and nothing else");
+    let observed: Value = serde_json::from_slice(&output.stdout).expect("the JSON parses");
     assert_eq!((&observed["node_id"], &observed["locks"]), (&1.into(), &1.into()), "{observed}");
     for file in ["", "LOCK", "restore", "restore/seed.osnap"] {
         let found = fs::metadata(fresh.data(1).join(file)).expect(file);

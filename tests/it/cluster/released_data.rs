@@ -107,19 +107,19 @@ impl Recording {
     }
 
     fn response(&self, file: &str) -> Value {
-        let text = fs::read_to_string(self.path(file)).expect("a recorded response");
-        serde_json::from_str(&text).expect("JSON")
+        let text = fs::read_to_string(self.path(file)).expect("the file is readable");
+        serde_json::from_str(&text).expect("the JSON parses")
     }
 
     /// Returns the recorded list of locks, without the [`TIMERS`].
     fn locks(&self) -> Value {
         let mut locks = self.response("locks.json")["locks"].take();
         for lock in locks.as_array_mut().expect("a list of locks") {
-            let fields = lock.as_object_mut().expect("an object");
+            let fields = lock.as_object_mut().expect("the value is an object");
             fields.retain(|name, _| !TIMERS.contains(&name.as_str()));
             for list in ["holders", "waiters"] {
                 for client in lock[list].as_array_mut().expect("a list of clients") {
-                    let fields = client.as_object_mut().expect("an object");
+                    let fields = client.as_object_mut().expect("the value is an object");
                     fields.retain(|name, _| !TIMERS.contains(&name.as_str()));
                 }
             }
@@ -136,10 +136,10 @@ impl Recording {
         }
         let identities = self.response("features.json")["/v1/identities"]["identities"].take();
         for identity in identities.as_array().expect("a list of identities") {
-            let quotas = identity["quotas"].as_object().expect("an object");
+            let quotas = identity["quotas"].as_object().expect("`quotas` is an object");
             for token in tokens.as_array_mut().expect("a list of tokens") {
                 if token["name"] == identity["name"] {
-                    token.as_object_mut().expect("an object").extend(quotas.clone());
+                    token.as_object_mut().expect("the value is an object").extend(quotas.clone());
                 }
             }
         }
@@ -148,7 +148,7 @@ impl Recording {
 
     /// Returns a writable copy of a node's data directory.
     fn copy_node(&self, node: &str) -> tempfile::TempDir {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         copy_dir(&self.path(node), dir.path());
         dir
     }
@@ -156,16 +156,16 @@ impl Recording {
 
 /// Copies a directory tree, and extends each log segment to its original size.
 fn copy_dir(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a directory");
-    for entry in fs::read_dir(from).expect("a recorded directory") {
-        let path = entry.expect("an entry").path();
-        let copy = to.join(path.file_name().expect("a name"));
+    fs::create_dir_all(to).expect("the directory is created");
+    for entry in fs::read_dir(from).expect("the directory is listed") {
+        let path = entry.expect("the entry is readable").path();
+        let copy = to.join(path.file_name().expect("the path has a name"));
         if path.is_dir() {
             copy_dir(&path, &copy);
             continue;
         }
-        fs::copy(&path, &copy).expect("a copy");
-        if copy.extension().is_some_and(|it| it == "seg") {
+        fs::copy(&path, &copy).expect("the file is copied");
+        if copy.extension().is_some_and(|extension| extension == "seg") {
             let segment = fs::File::options().write(true).open(&copy).expect("the segment");
             segment.set_len(SEGMENT_BYTES).expect("the segment is extended");
         }
@@ -186,7 +186,8 @@ impl NodeData {
     async fn open(recording: &Recording, node: &str) -> Self {
         let dir = recording.copy_node(node);
         let root = ReadOnly(dir.path().to_owned());
-        let identity = Identity::load(&root).expect("readable").expect("an identity");
+        let identity =
+            Identity::load(&root).expect("the identity loads").expect("the identity exists");
         let fatal: Fatal = Arc::new(|why| panic!("{why}"));
         let files = Disk::open(&dir.path().join("log")).expect("the log directory");
         let observe = Box::new(|_, _| {});
@@ -336,7 +337,8 @@ fn assert_matches_recording(machine: &Machine, recording: &Recording) {
     assert_eq!(locks.iter().map(lock_json).collect::<Value>(), recording.locks(), "{commit}");
 
     let value = recording.response("value.json");
-    let name = LockName::new(value["lock"].as_str().expect("a name")).expect("a lock");
+    let name = LockName::new(value["lock"].as_str().expect("`lock` is a string"))
+        .expect("the name is valid");
     let info = machine.value(&name).expect("the value of the lock");
     let is_current = machine.fence(&name, info.token).is_ok();
     let actual = json!({
@@ -347,14 +349,15 @@ fn assert_matches_recording(machine: &Machine, recording: &Recording) {
     assert_eq!(actual, value, "{commit}");
 
     let history = recording.response("history.json");
-    let name = LockName::new(history["lock"].as_str().expect("a name")).expect("a lock");
+    let name = LockName::new(history["lock"].as_str().expect("`lock` is a string"))
+        .expect("the name is valid");
     let page = machine.search_history(&mut HistorySearch::new(name, None, 1_000), usize::MAX);
     let grants = page.break_value().expect("a complete page").grants;
     let grants: Value = grants.iter().map(past_grant_json).collect();
     assert_eq!(grants, history["grants"], "{commit}");
 
     let session = recording.response("session.json");
-    let id = session["session_id"].as_str().expect("an id");
+    let id = session["session_id"].as_str().expect("`session_id` is a string");
     let id = SessionId(u128::from_str_radix(id, 16).expect("hexadecimal digits"));
     let SessionView::Open(open) = machine.session(id) else { panic!("{commit}: no open session") };
     let actual = json!([open.owner.as_str(), open.ttl_ms, open.lease_count]);
@@ -362,8 +365,8 @@ fn assert_matches_recording(machine: &Machine, recording: &Recording) {
 
     let records = machine.cluster_records(RECORDS);
     let credentials =
-        CredentialIndex::read(records.map(|(key, it)| (key.as_str(), it.value.as_bytes())));
-    let tokens: Value = credentials.all().map(|it| access_token_json(it)).collect();
+        CredentialIndex::read(records.map(|(key, record)| (key.as_str(), record.value.as_bytes())));
+    let tokens: Value = credentials.all().map(|credential| access_token_json(credential)).collect();
     assert_eq!(tokens, recording.credentials(), "{commit}");
 
     if recording.level >= LEVEL_OF_PAYLOADS {
@@ -394,7 +397,7 @@ fn assert_pipeline_builds(machine: &Machine, commit: &str) {
         ("search/schema", "schema", 5),
     ];
     for (lock, pipeline, build) in builds {
-        let pipeline = Pipeline::new(pipeline).expect("a pipeline");
+        let pipeline = Pipeline::new(pipeline).expect("the pipeline is valid");
         let stored = machine.newest_build_of(&lock_name(lock), Some(&pipeline));
         assert_eq!(stored, Some(build), "{commit}: {pipeline:?} on {lock}");
     }
@@ -426,8 +429,11 @@ fn assert_account_usage(machine: &Machine, recording: &Recording) {
     }
 
     let mut recorded = BTreeSet::new();
-    for identity in recording.response("usage.json")["identities"].as_array().expect("a list") {
-        let used = |resource| identity["usage"][resource]["used"].as_u64().expect("an amount");
+    for identity in
+        recording.response("usage.json")["identities"].as_array().expect("`identities` is an array")
+    {
+        let used =
+            |resource| identity["usage"][resource]["used"].as_u64().expect("`used` is a number");
         recorded.insert(["locks", "sessions", "values", "builds"].map(used));
     }
     // The state machine has no account for an identity that uses nothing.
@@ -436,7 +442,7 @@ fn assert_account_usage(machine: &Machine, recording: &Recording) {
 }
 
 fn assert_payload(machine: &Machine, lock: &str, expected: &[u8]) {
-    let name = LockName::new(lock).expect("a lock");
+    let name = LockName::new(lock).expect("the name is valid");
     let keys = machine.keys(std::iter::once(&name), machine.now());
     let KeyView::Held { payload, .. } = &keys[0] else { panic!("{lock} has no payload: {keys:?}") };
     assert_eq!(payload.as_bytes(), expected, "{lock}");
@@ -473,7 +479,8 @@ fn assert_restores(recording: &Recording, nodes: u64, source: &[&str]) {
     let (cluster, token_floor) = restored(nodes, &[source, &["--first-restore"]].concat());
     let mut responses = Map::new();
     if recording.level >= LEVEL_OF_PAYLOADS {
-        responses = serde_json::from_value(recording.response("features.json")).expect("an object");
+        responses = serde_json::from_value(recording.response("features.json"))
+            .expect("the JSON fits the type");
     }
     responses.insert("/v1/locks".to_owned(), recording.response("locks.json"));
     for (path, recorded) in &responses {
@@ -485,21 +492,21 @@ fn assert_restores(recording: &Recording, nodes: u64, source: &[&str]) {
 }
 
 fn lock_name(name: &str) -> LockName {
-    LockName::new(name).expect("a lock")
+    LockName::new(name).expect("the name is valid")
 }
 
 fn acquire(lease_id: u128, name: &str) -> Acquire {
     Acquire {
         claims: Claims::One(Claim {
             lease_id: LeaseId(lease_id),
-            name: LockName::new(name).expect("a name"),
+            name: LockName::new(name).expect("the name is valid"),
             mode: Mode::Exclusive,
             lock_delay: LockDelay::NONE,
         }),
-        owner: Owner::new("upgraded").expect("an owner"),
-        lifetime: LeaseLifetime::Ttl(Ttl::new(60_000).expect("a TTL")),
+        owner: Owner::new("upgraded").expect("the owner is valid"),
+        lifetime: LeaseLifetime::Ttl(Ttl::new(60_000).expect("the TTL is valid")),
         wait: Wait::NONE,
-        grace: Grace::new(500).expect("a grace"),
+        grace: Grace::new(500).expect("the grace is valid"),
         request_id: None,
         metadata: Metadata::default(),
         extras: None,
@@ -509,7 +516,7 @@ fn acquire(lease_id: u128, name: &str) -> Acquire {
 #[test]
 fn every_recording_is_listed_in_releases() {
     let entries = fs::read_dir(recordings_dir()).expect("the directory of recordings");
-    let paths = entries.map(|entry| entry.expect("an entry").path());
+    let paths = entries.map(|entry| entry.expect("the entry is readable").path());
     for dir in paths.filter(|path| path.join("backup.oarlock").exists()) {
         assert!(RELEASES.iter().any(|(commit, _)| dir.ends_with(commit)), "{}", dir.display());
     }
@@ -528,7 +535,7 @@ async fn released_data_directory_opens_with_recorded_state() {
             let commands = acquires.map(|acquire| (now, Command::from(acquire))).into();
             let ceiling = machine.token_ceiling();
             let applied = machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands });
-            let outcomes = applied.expect("a known level").outcomes;
+            let outcomes = applied.expect("the level is known").outcomes;
             assert!(matches!(&outcomes[0], Outcome::Granted(new) if new.token > ceiling));
             assert!(matches!(&outcomes[1], Outcome::Rejected(_)), "the lock is held: {outcomes:?}");
         }
@@ -550,7 +557,8 @@ async fn released_log_replays_to_stored_state_and_backup() {
         let file = fs::File::open(recording.path("backup.oarlock")).expect("the backup");
         let backup = SnapshotFile::of_any_cluster(Arc::new(file)).expect("the backup opens");
         let last_index = backup.meta().last_log_id.expect("a log position").index;
-        let rows = backup.rows().expect("rows").map(|row| row.expect("a row"));
+        let rows =
+            backup.rows().expect("the rows are readable").map(|row| row.expect("the row decodes"));
         // A snapshot sorts its rows by their encoded bytes, and the state machine by their keys.
         let rows: BTreeMap<_, _> = rows.collect();
         let mut machine = Machine::new();
@@ -572,7 +580,7 @@ async fn released_request_id_deduplicates_release_by_name() {
         let commands = vec![(machine.now(), release.expect("a release by name").clone())];
 
         let retry = Entry { level: recording.level, wall_ms: 0, commands };
-        let outcomes = machine.apply(&retry).expect("a known level").outcomes;
+        let outcomes = machine.apply(&retry).expect("the level is known").outcomes;
         assert!(matches!(&outcomes[0], Outcome::HolderReleased { ended, .. } if ended.len() == 1));
         // The holder has acquired the lock again since the release, and must still hold it.
         assert_matches_recording(&machine, &recording);
@@ -586,13 +594,14 @@ async fn released_builds_and_ticks_apply_at_latest_level() {
 
         // These locks and values repeat those of `record.py`. Build 42 still holds its lock.
         let older_build = |lease_id, pipeline: Option<&str>| {
-            let pipeline = pipeline.map(|name| Pipeline::new(name).expect("a pipeline"));
+            let pipeline = pipeline.map(|name| Pipeline::new(name).expect("the pipeline is valid"));
             let options = AcquireOptions { build: Some(41), pipeline, ..AcquireOptions::default() };
             acquire(lease_id, "ci/deploy").with_options(options)
         };
-        let period = Period::new(86_400_000).expect("a period");
-        let last_run = machine.last_tick(&LockName::new("cron/nightly").expect("a name"));
-        let last_ms = last_run.expect("a tick").started_wall_ms;
+        let period = Period::new(86_400_000).expect("the period is valid");
+        let last_run =
+            machine.last_tick(&LockName::new("cron/nightly").expect("the name is valid"));
+        let last_ms = last_run.expect("a tick has run").started_wall_ms;
         let start = |lease_id, wall_ms| {
             let mut start = acquire(lease_id, "cron/nightly");
             start.extras_mut().job_start = Some(JobStart { period, wall_ms });
@@ -607,7 +616,7 @@ async fn released_builds_and_ticks_apply_at_latest_level() {
         ];
         let commands = acquires.map(|acquire| (machine.now(), Command::from(acquire))).into();
         let applied = machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands });
-        let outcomes = applied.expect("a known level").outcomes;
+        let outcomes = applied.expect("the level is known").outcomes;
         let are_expected = matches!(
             &outcomes[..],
             [
@@ -638,7 +647,7 @@ async fn released_kept_lock_is_freed_only_by_new_release() {
         for (release, holder_count) in [(retry, 1), (new_release, 0)] {
             let commands = vec![(machine.now(), Command::from(release))];
             let applied = machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands });
-            let outcomes = applied.expect("a known level").outcomes;
+            let outcomes = applied.expect("the level is known").outcomes;
             let has_one_end =
                 matches!(&outcomes[0], Outcome::HolderReleased { ended, .. } if ended.len() == 1);
             assert!(has_one_end, "{}: {outcomes:?}", recording.commit);
@@ -729,7 +738,12 @@ fn released_data_directory_restores_recorded_state() {
 #[ignore = "slow: restores a cluster of each release"]
 fn released_backup_keeps_access_tokens_with_keep_access() {
     let ids = |tokens: &Value| -> Vec<Value> {
-        tokens.as_array().expect("a list").iter().map(|it| it["token_id"].clone()).collect()
+        tokens
+            .as_array()
+            .expect("the value is an array")
+            .iter()
+            .map(|token| token["token_id"].clone())
+            .collect()
     };
     for recording in Recording::all() {
         let backup = recording.path("backup.oarlock").display().to_string();

@@ -36,11 +36,11 @@ struct Hosts {
 impl Hosts {
     /// Installs and starts three nodes, as docs/operations/install.md does.
     fn install() -> Self {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         let nodes = (1..=3).map(|host| Machine::new(dir.path(), &format!("host{host}"))).collect();
         let mut hosts = Self { nodes, ports: free_ports(2), dir };
         for host in WORKSTATION..=3 {
-            fs::create_dir_all(hosts.home(host).join("etc")).expect("a directory");
+            fs::create_dir_all(hosts.home(host).join("etc")).expect("the directory is created");
         }
         hosts.run(
             WORKSTATION,
@@ -87,7 +87,7 @@ impl Hosts {
             shell.env("OARLOCK_ENDPOINTS", endpoints);
             shell.env("OARLOCK_CA", "pki/ca.crt").env("OARLOCK_TOKEN_FILE", "admin.txt");
         }
-        shell.output().expect("it runs")
+        shell.output().expect("the command starts")
     }
 
     fn run(&self, host: usize, script: &str) -> String {
@@ -102,7 +102,7 @@ impl Hosts {
     fn configure(&self, host: usize) {
         let installed = self.localize(host, &self.read(host, "etc/oarlock.toml"));
         fs::write(self.nodes[host - 1].config(), installed + &SMALL_FILES.join("\n"))
-            .expect("written");
+            .expect("the file is written");
     }
 
     /// Starts a node as its systemd unit does.
@@ -116,8 +116,8 @@ impl Hosts {
     }
 
     fn lose_disk(&mut self, host: usize) {
-        self.nodes[host - 1].kill().expect("it can be killed");
-        fs::remove_dir_all(self.home(host).join("data")).expect("removed");
+        self.nodes[host - 1].kill().expect("the process is killed");
+        fs::remove_dir_all(self.home(host).join("data")).expect("the directory is removed");
     }
 
     fn wait_until_ready(&mut self) {
@@ -137,7 +137,8 @@ impl Hosts {
 fn documented_blocks() -> Vec<String> {
     let section = PAGE.split("\n## ").find(|section| section.starts_with("Replace a lost node"));
     let fenced = section.expect("the section").split("```").skip(1).step_by(2);
-    let without_language = fenced.map(|block| block.split_once('\n').expect("a line").1);
+    let without_language =
+        fenced.map(|block| block.split_once('\n').expect("the block has a line").1);
     let unindent = |line: &str| line.strip_prefix("   ").unwrap_or(line).to_owned();
     without_language.map(|code| code.split_inclusive('\n').map(unindent).collect()).collect()
 }
@@ -151,7 +152,7 @@ fn documented_replacement_of_disk_works_with_tls_and_permits_later_restore() {
     };
     let mut hosts = Hosts::install();
     hosts.run(WORKSTATION, "oarlock lock survivor --until-unlocked --as anna");
-    hosts.nodes[1].kill().expect("it can be killed");
+    hosts.nodes[1].kill().expect("the process is killed");
     hosts.run(2, move_data);
     eventually("the others have a leader", || {
         hosts.try_run(WORKSTATION, "oarlock inspect survivor").status.success().then_some(())

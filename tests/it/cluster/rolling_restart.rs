@@ -63,7 +63,7 @@ fn rolling_restart_under_load_needs_only_retries() {
                     let token = granted.number("token");
                     assert!(token > last, "{token} after {last}");
                     last = token;
-                    assert!(tokens.lock().expect("lock").insert(token), "{token} was granted twice");
+                    assert!(tokens.lock().expect("no thread panicked").insert(token), "{token} was granted twice");
                     let lease = format!("/v1/leases/{}", granted.text("lease_id"));
                     send_with_retries(apis, &mut attempt, ("DELETE", &lease, ""));
                     done.fetch_add(1, Ordering::Relaxed);
@@ -92,7 +92,10 @@ fn rolling_restart_under_load_needs_only_retries() {
     let renew = format!("/v1/leases/{}/renew", kept.text("lease_id"));
     assert_eq!(cluster.retry_request("POST", &renew, "").status, 200, "nobody lost a lock");
     let next = cluster.acquire("next", r#"{"owner":"next","ttl_ms":1000}"#);
-    assert!(next.number("token") > *tokens.lock().expect("lock").last().expect("grants"));
+    assert!(
+        next.number("token")
+            > *tokens.lock().expect("no thread panicked").last().expect("a lock was granted")
+    );
 }
 
 #[test]
@@ -102,12 +105,18 @@ fn watch_command_reports_gap_and_continues_after_restart() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
     command.args(["watch", "quiet/", "--from-revision", "1", "--timeout", "10m"]);
     command.args(["--endpoint", cluster.api(1)]).stdin(Stdio::null());
-    let mut watch =
-        command.stdout(File::create(&output).expect("a file")).spawn().expect("it runs");
+    let mut watch = command
+        .stdout(File::create(&output).expect("the file is created"))
+        .spawn()
+        .expect("the command starts");
     let pid = watch.id();
     let mut wait_for = |text: &str| {
         eventually(&format!("the watch prints {text}"), || {
-            assert_eq!(watch.try_wait().expect("its status"), None, "the watch has ended");
+            assert_eq!(
+                watch.try_wait().expect("the process is polled"),
+                None,
+                "the watch has ended"
+            );
             fs::read_to_string(&output).ok()?.contains(text).then_some(())
         });
     };
@@ -123,18 +132,18 @@ fn watch_command_reports_gap_and_continues_after_restart() {
     wait_for("quiet/first");
 
     // The watch reconnects only after the second restart, when the node has lost an event.
-    machine::signal(pid, "STOP").expect("it runs");
+    machine::signal(pid, "STOP").expect("the signal is sent");
     eventually("the watch has stopped", || machine::is_stopped(pid).then_some(()));
     restart(&mut cluster);
     acquire(&cluster, "busy");
     restart(&mut cluster);
     acquire(&cluster, "quiet/second");
-    machine::signal(pid, "CONT").expect("it runs");
+    machine::signal(pid, "CONT").expect("the signal is sent");
     wait_for("missed the events before revision");
     wait_for("quiet/second");
 
-    watch.kill().expect("it can be killed");
-    watch.wait().expect("it ends");
+    watch.kill().expect("the process is killed");
+    watch.wait().expect("the process exits");
 }
 
 #[test]

@@ -47,7 +47,7 @@ pub(crate) const ALERTS: &[&str] = &[
 ];
 
 fn oarlock(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_oarlock")).args(arguments).output().expect("it runs")
+    Command::new(env!("CARGO_BIN_EXE_oarlock")).args(arguments).output().expect("the CLI starts")
 }
 
 fn audit_file(cluster: &Cluster, id: u64) -> PathBuf {
@@ -114,7 +114,8 @@ impl Soak {
             may_differ || ready.all(|(_, value)| *value > 0.5)
         };
         let leader = |moment: &Scrape| {
-            let mut all = moment.iter().filter(|(it, _)| it.starts_with("oarlock_is_leader{"));
+            let mut all =
+                moment.iter().filter(|(series, _)| series.starts_with("oarlock_is_leader{"));
             all.find(|(_, value)| **value > 0.5).map(|(series, _)| series.clone())
         };
         let (before, after) = eventually(&format!("this lasts: {name}"), || {
@@ -134,7 +135,7 @@ impl Soak {
         let path = format!("/v1/locks/tried/{}", TRIED.fetch_add(1, Ordering::Relaxed));
         let body = r#"{"owner":"me","ttl_ms":1000}"#;
         let response = send_request(self.cluster.api(id), "POST", &path, body, WAIT_TIMEOUT);
-        response.expect("a response").status
+        response.expect("the request is answered").status
     }
 
     /// Restarts each node gracefully, under load.
@@ -233,7 +234,7 @@ impl Soak {
                 let summary: serde_json::Value = serde_json::from_slice(&verified.stdout).ok()?;
                 (summary["first_line"].as_u64()? > 1).then_some(summary)
             });
-            let line = |name: &str| summary[name].as_u64().expect("a number");
+            let line = |name: &str| summary[name].as_u64().expect("the value is a number");
             let kept = line("last_line") - line("first_line");
             assert!((50..1_000).contains(&kept), "several files within their bound: {summary}");
         }
@@ -317,7 +318,8 @@ impl Soak {
 #[ignore = "needs root and promtool"]
 fn simulated_year_has_expected_logs_and_alerts() {
     require(&[MOUNTS, PROMTOOL]);
-    let minutes = std::env::var(MINUTES).map_or(0, |it| it.parse().expect("a number of minutes"));
+    let minutes =
+        std::env::var(MINUTES).map_or(0, |text| text.parse().expect("a number of minutes"));
     let until = Instant::now() + Duration::from_mins(minutes);
     let mut soak = Soak::begin();
     soak.record("nothing is wrong", &[], |soak| assert_eq!(soak.try_lock(1), 200));

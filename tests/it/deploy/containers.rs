@@ -59,7 +59,8 @@ fn compose() -> Command {
 
 /// Returns the runtime stage of cluster/Dockerfile, which starts at the last `FROM`.
 fn runtime_stage() -> String {
-    let text = fs::read_to_string(Path::new(ROOT).join("cluster/Dockerfile")).expect("it is there");
+    let text = fs::read_to_string(Path::new(ROOT).join("cluster/Dockerfile"))
+        .expect("the file is readable");
     let (_, stage) = text.rsplit_once(RUNTIME_STAGE).expect("a runtime stage from scratch");
     format!("{RUNTIME_STAGE}{stage}")
 }
@@ -69,7 +70,8 @@ fn runtime_stage() -> String {
 fn fill(image: &Path, program: &Path) {
     let put = |from: &Path, to: &Path| {
         let to = image.join(to.strip_prefix("/").expect("an absolute path"));
-        fs::create_dir_all(to.parent().expect("inside the image")).expect("a directory");
+        fs::create_dir_all(to.parent().expect("the path has a parent"))
+            .expect("the directory is created");
         fs::copy(from, to).unwrap_or_else(|error| panic!("copy {}: {error}", from.display()));
     };
     put(program, Path::new("/usr/bin/oarlock"));
@@ -93,26 +95,27 @@ struct Containers {
 impl Containers {
     fn start() -> Self {
         let project = format!("oarlock-it-{}", std::process::id());
-        let context = tempfile::tempdir().expect("a temporary directory");
+        let context = tempfile::tempdir().expect("a temp directory is created");
         fill(&context.path().join("image"), Path::new(env!("CARGO_BIN_EXE_oarlock")));
         let data = context.path().join("data/oarlock");
-        fs::create_dir_all(&data).expect("a directory");
-        fs::set_permissions(data, fs::Permissions::from_mode(0o700)).expect("its mode is set");
+        fs::create_dir_all(&data).expect("the directory is created");
+        fs::set_permissions(data, fs::Permissions::from_mode(0o700)).expect("the mode is set");
         let label = format!("LABEL test={project}\n");
         let builder = format!("FROM scratch AS builder\n{label}COPY . /\n");
         // A fault injection build serves only if this variable is set.
         let last = format!("{label}ENV OARLOCK_PROOF=1\n");
         let file = format!("{builder}{}{last}", runtime_stage());
         let cluster = context.path().join("cluster");
-        fs::create_dir_all(&cluster).expect("a directory");
-        fs::write(cluster.join("Dockerfile"), file).expect("written");
+        fs::create_dir_all(&cluster).expect("the directory is created");
+        fs::write(cluster.join("Dockerfile"), file).expect("the file is written");
         fs::copy(Path::new(ROOT).join("cluster/compose.toml"), cluster.join("compose.toml"))
-            .expect("copied");
+            .expect("the file is copied");
         let (ports, redis_ports) = (free_ports(3), free_ports(3));
-        let it = Self { image: format!("{project}:test"), project, ports, redis_ports, context };
+        let compose =
+            Self { image: format!("{project}:test"), project, ports, redis_ports, context };
         // The image does not exist yet, so this builds it.
-        it.up(&[]);
-        it
+        compose.up(&[]);
+        compose
     }
 
     fn compose(&self) -> Command {
@@ -240,7 +243,7 @@ fn compose_cluster_survives_stop_partition_and_recreation() {
     // Compose stops the leader with SIGTERM, so it transfers leadership and exits cleanly.
     let stopped = cluster.leader(&all);
     stdout_of(cluster.compose().args(["stop", &format!("node{stopped}")]));
-    assert_eq!(cluster.inspect(stopped, "{{.State.ExitCode}}"), "0", "it ended by itself");
+    assert_eq!(cluster.inspect(stopped, "{{.State.ExitCode}}"), "0", "the node exits cleanly");
     leases.push(("stopped", cluster.acquire(&others(stopped), "stopped")));
     stdout_of(cluster.compose().args(["start", &format!("node{stopped}")]));
     cluster.wait_healthy(stopped);
@@ -251,7 +254,7 @@ fn compose_cluster_survives_stop_partition_and_recreation() {
     stdout_of(docker().args(["network", "disconnect", &network, &container]));
     leases.push(("cut", cluster.acquire(&others(cut), "cut")));
     let alone = cluster.exec(cut, &["acquire", "alone", "--ttl", "1m", "--timeout", "3s"]);
-    assert!(matches!(alone.status.code(), Some(3 | 4)), "it grants nothing by itself: {alone:?}");
+    assert!(matches!(alone.status.code(), Some(3 | 4)), "one node alone grants nothing: {alone:?}");
     let alias = format!("node{cut}");
     stdout_of(docker().args(["network", "connect", "--alias", &alias, &network, &container]));
     cluster.wait_healthy(cut);
@@ -294,7 +297,8 @@ fn compose_file_is_valid_with_and_without_metrics() {
         assert!(services[node]["build"].is_null() && services[node]["pull_policy"] == "never");
     }
     // The default ports of the command line.
-    let text = fs::read_to_string(Path::new(ROOT).join("docker-compose.yml")).expect("it is there");
+    let text = fs::read_to_string(Path::new(ROOT).join("docker-compose.yml"))
+        .expect("the file is readable");
     for port in [7400, 7410, 7420] {
         assert!(text.contains(&format!(":-{port}}}:7400")), "{port}");
         assert!(text.contains(&format!(":-{}}}:7402", port + 2)), "{port}");

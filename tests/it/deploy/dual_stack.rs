@@ -42,7 +42,7 @@ int socket(int family, int type, int protocol) {
 
 /// Runs `setup` and then [`SCRIPT`] in a network namespace, and returns their output.
 fn connect_from(hosts: &str, setup: &str) -> String {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("a temp directory is created");
     let output = Command::new("timeout")
         .args(["--signal=KILL", "300", "unshare", "--net", "--pid", "--fork", "--kill-child"])
         .args(["--mount-proc", "bash", "-euc", &format!("{setup}{SCRIPT}")])
@@ -51,7 +51,7 @@ fn connect_from(hosts: &str, setup: &str) -> String {
         .envs([("OARLOCK", env!("CARGO_BIN_EXE_oarlock")), ("HOSTS", hosts)])
         .current_dir(&directory)
         .output()
-        .expect("it runs");
+        .expect("timeout starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }

@@ -57,13 +57,13 @@ fn accepted(text: &str, variables: &[(&str, String)]) -> Config {
 #[ignore = "needs systemd-analyze"]
 fn systemd_unit_is_valid_and_hardened() {
     require(&[SYSTEMD]);
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let unit = dir.path().join("oarlock.service");
     let shipped = text("cluster/oarlock.service");
     // systemd checks that the program exists, and it is not installed here.
     let program = env!("CARGO_BIN_EXE_oarlock");
     fs::write(&unit, shipped.replace("/usr/bin/oarlock serve", &format!("{program} serve")))
-        .expect("written");
+        .expect("the file is written");
     let threshold = format!("--threshold={EXPOSURE_MAX_TENTHS}");
     for arguments in [&["verify"][..], &["security", "--offline=true", &threshold]] {
         let output = Command::new("systemd-analyze").args(arguments).arg(&unit).output();
@@ -71,19 +71,22 @@ fn systemd_unit_is_valid_and_hardened() {
         let printed = [output.stdout, output.stderr].concat();
         let printed = String::from_utf8_lossy(&printed).into_owned();
         assert!(output.status.success(), "{arguments:?}: {printed}");
-        assert!(arguments[0] != "verify" || printed.is_empty(), "it is not quite right: {printed}");
+        assert!(arguments[0] != "verify" || printed.is_empty(), "the unit has warnings: {printed}");
     }
     let line = |name: &str| shipped.lines().find_map(|line| line.strip_prefix(name));
     // The program accepts the command line, and fails only because the configuration file is
     // missing.
-    let started = line("ExecStart=/usr/bin/oarlock ").expect("a command");
-    let output = Command::new(program).args(started.split(' ')).output().expect("it runs");
+    let started = line("ExecStart=/usr/bin/oarlock ").expect("the unit has ExecStart");
+    let output =
+        Command::new(program).args(started.split(' ')).output().expect("the command starts");
     let printed = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.code() == Some(2) && printed.contains("cannot read /etc/"), "{printed}");
     assert_eq!((line("StateDirectory="), line("Environment=")), (Some("oarlock"), None));
     assert_eq!((line("Type="), line("TimeoutStartSec=")), (Some("notify"), Some("infinity")));
-    assert!(line("ExecReload=").is_some_and(|it| it.contains("kill -HUP")));
-    let stop_s: u64 = line("TimeoutStopSec=").and_then(|it| it.parse().ok()).expect("seconds");
+    assert!(line("ExecReload=").is_some_and(|command| command.contains("kill -HUP")));
+    let stop_s: u64 = line("TimeoutStopSec=")
+        .and_then(|text| text.parse().ok())
+        .expect("the timeout is in seconds");
     assert!(stop_s >= STOP_S, "a stop takes up to ten seconds");
     assert_eq!(line("StartLimitIntervalSec="), Some("0"), "a disk may come back after any time");
 }
@@ -97,7 +100,7 @@ fn shipped_configurations_are_valid() {
             accepted(&text("cluster/compose.toml"), &[("OARLOCK_NODE_ID", id.to_string())]);
         assert_eq!(config.members.len(), 3);
         let maps = yaml::read("cluster/kubernetes/configmap.yaml");
-        let shown = maps[0]["data"]["oarlock.toml"].as_str().expect("a text");
+        let shown = maps[0]["data"]["oarlock.toml"].as_str().expect("the value is a string");
         let config = accepted(shown, &[("OARLOCK_NODE_ID", id.to_string())]);
         assert_eq!(config.data_dir, Path::new("/var/lib/oarlock"));
     }
@@ -116,8 +119,8 @@ fn shipped_configurations_are_valid() {
 fn manifests() -> Vec<Value> {
     let folder = Path::new(ROOT).join("cluster/kubernetes");
     let names = fs::read_dir(folder).expect("the directory exists");
-    let names = names.map(|entry| entry.expect("an entry").file_name().into_string());
-    let mut names: Vec<String> = names.map(|name| name.expect("a name")).collect();
+    let names = names.map(|entry| entry.expect("the entry is readable").file_name().into_string());
+    let mut names: Vec<String> = names.map(|name| name.expect("the name is a string")).collect();
     let is_read = |end: &OsStr| ["json", "yaml", "yml"].iter().any(|known| end == *known);
     names.retain(|name| Path::new(name).extension().is_some_and(is_read));
     names.sort();
@@ -125,7 +128,8 @@ fn manifests() -> Vec<Value> {
 }
 
 fn of_kind<'a>(all: &'a [Value], kind: &str, name: &str) -> &'a Value {
-    let found = all.iter().find(|it| it["kind"] == kind && it["metadata"]["name"] == name);
+    let found =
+        all.iter().find(|object| object["kind"] == kind && object["metadata"]["name"] == name);
     found.unwrap_or_else(|| panic!("there is no {kind} {name}"))
 }
 
@@ -133,8 +137,9 @@ fn fields_are_known(value: &Value, path: &str) {
     match value {
         Value::Object(fields) => {
             for (name, inner) in fields {
-                let free =
-                    ["labels", "matchLabels", "annotations"].iter().any(|it| path.ends_with(it));
+                let free = ["labels", "matchLabels", "annotations"]
+                    .iter()
+                    .any(|suffix| path.ends_with(suffix));
                 let free = free || path == "Service.spec.selector";
                 assert!(free || FIELDS.contains(&name.as_str()), "{path}.{name} is not known");
                 fields_are_known(inner, &format!("{path}.{name}"));
@@ -157,14 +162,17 @@ fn manifests_use_only_known_kinds_and_fields() {
     ];
     let all = manifests();
     let mut names = BTreeSet::new();
-    for it in &all {
-        let kind = it["kind"].as_str().expect("a kind");
+    for object in &all {
+        let kind = object["kind"].as_str().expect("`kind` is a string");
         assert!(
-            known.iter().any(|(of, version)| *of == kind && it["apiVersion"] == *version),
-            "{it}"
+            known.iter().any(|(of, version)| *of == kind && object["apiVersion"] == *version),
+            "{object}"
         );
-        assert!(names.insert((kind, it["metadata"]["name"].to_string())), "{kind} is there twice");
-        fields_are_known(it, kind);
+        assert!(
+            names.insert((kind, object["metadata"]["name"].to_string())),
+            "{kind} is there twice"
+        );
+        fields_are_known(object, kind);
     }
     assert_eq!(names.len(), 6, "{names:?}");
 }
@@ -188,14 +196,18 @@ fn manifests_are_consistent_with_configuration() {
     for selector in selectors {
         assert_eq!((selector[APP].as_str(), selector), (Some("oarlock"), labels));
     }
-    let service = of_kind(&all, "Service", set["spec"]["serviceName"].as_str().expect("a name"));
+    let service = of_kind(
+        &all,
+        "Service",
+        set["spec"]["serviceName"].as_str().expect("`serviceName` is a string"),
+    );
     assert_eq!(service["spec"]["clusterIP"], "None", "each pod has a name of its own");
     assert_eq!(service["spec"]["publishNotReadyAddresses"], true, "also before they are ready");
 
     // The ports must match between the configuration, the container, the services and the probes.
     let config = of_kind(&all, "ConfigMap", "oarlock")["data"]["oarlock.toml"].as_str();
-    let config = accepted(config.expect("a text"), &[]);
-    let shown = container["ports"].as_array().expect("ports");
+    let config = accepted(config.expect("the config is a string"), &[]);
+    let shown = container["ports"].as_array().expect("`ports` is an array");
     let number = |name: &str| {
         let port = shown.iter().find(|port| port["name"] == name);
         port.unwrap_or_else(|| panic!("no port {name}"))["containerPort"].as_u64()
@@ -205,11 +217,17 @@ fn manifests_are_consistent_with_configuration() {
     assert_eq!(number("peers"), bound(&config.peer_address));
     assert_eq!(number("redis"), bound(&config.redis_address));
     for name in ["oarlock", "oarlock-peers"] {
-        for port in of_kind(&all, "Service", name)["spec"]["ports"].as_array().expect("ports") {
-            assert_eq!(number(port["targetPort"].as_str().expect("a name")), port["port"].as_u64());
+        for port in
+            of_kind(&all, "Service", name)["spec"]["ports"].as_array().expect("`ports` is an array")
+        {
+            assert_eq!(
+                number(port["targetPort"].as_str().expect("`targetPort` is a string")),
+                port["port"].as_u64()
+            );
         }
     }
-    let described: Value = serde_json::from_str(&text("docs/api/openapi.json")).expect("JSON");
+    let described: Value =
+        serde_json::from_str(&text("docs/api/openapi.json")).expect("the JSON parses");
     for (probe, path) in
         [("startupProbe", "/livez"), ("livenessProbe", "/livez"), ("readinessProbe", "/readyz")]
     {
@@ -219,8 +237,8 @@ fn manifests_are_consistent_with_configuration() {
     }
 
     // The pod ordinal is the node id, and the pod's DNS name appears in the member list.
-    let first = set["spec"]["ordinals"]["start"].as_u64().expect("a number");
-    let count = set["spec"]["replicas"].as_u64().expect("a number");
+    let first = set["spec"]["ordinals"]["start"].as_u64().expect("`start` is a number");
+    let count = set["spec"]["replicas"].as_u64().expect("`replicas` is a number");
     let ids: Vec<u64> = config.members.iter().map(|member| member.id).collect();
     assert_eq!(ids, (first..first + count).collect::<Vec<_>>());
     for member in &config.members {
@@ -233,15 +251,15 @@ fn manifests_are_consistent_with_configuration() {
     // A joining pod must advertise the same addresses even if it is not in the member list. The
     // join token is optional.
     let variable = |name: &str| {
-        let all = container["env"].as_array().expect("variables");
-        all.iter().find(|it| it["name"] == name).unwrap_or_else(|| panic!("no {name}"))
+        let all = container["env"].as_array().expect("`env` is an array");
+        all.iter().find(|variable| variable["name"] == name).unwrap_or_else(|| panic!("no {name}"))
     };
     for member in &config.members {
         for (name, address) in [
             ("OARLOCK_ADVERTISE_PEER_ADDRESS", &member.peer_address),
             ("OARLOCK_ADVERTISE_API_ADDRESS", &member.api_address),
         ] {
-            let value = variable(name)["value"].as_str().expect("a text");
+            let value = variable(name)["value"].as_str().expect("`value` is a string");
             assert_eq!(value.replace("$(OARLOCK_NODE_ID)", &member.id.to_string()), *address);
         }
     }
@@ -250,11 +268,11 @@ fn manifests_are_consistent_with_configuration() {
     // The volumes are mounted where the configuration expects the data and the command expects the
     // configuration.
     let mounted = |path: &str| {
-        let mounts = container["volumeMounts"].as_array().expect("mounts");
+        let mounts = container["volumeMounts"].as_array().expect("`volumeMounts` is an array");
         let mount = mounts.iter().find(|mount| mount["mountPath"] == path);
         mount.unwrap_or_else(|| panic!("nothing at {path}"))["name"].clone()
     };
-    let data = config.data_dir.to_str().expect("a path");
+    let data = config.data_dir.to_str().expect("the path is UTF-8");
     assert_eq!(mounted(data), set["spec"]["volumeClaimTemplates"][0]["metadata"]["name"]);
     assert_eq!(mounted("/etc/oarlock"), pod["volumes"][0]["name"]);
     assert_eq!(pod["volumes"][0]["configMap"]["name"], "oarlock");
@@ -265,8 +283,10 @@ fn manifests_are_consistent_with_configuration() {
 fn kustomization_matches_manifests_and_disables_automatic_rollout() {
     let all = manifests();
     let base = &yaml::read("cluster/kubernetes/Kustomization")[0];
-    let files = base["resources"].as_array().expect("files").iter();
-    let read = |name: &Value| format!("cluster/kubernetes/{}", name.as_str().expect("a name"));
+    let files = base["resources"].as_array().expect("`resources` is an array").iter();
+    let read = |name: &Value| {
+        format!("cluster/kubernetes/{}", name.as_str().expect("the name is a string"))
+    };
     assert_eq!(files.flat_map(|name| yaml::read(&read(name))).collect::<Vec<_>>(), all);
     let set = &of_kind(&all, "StatefulSet", "oarlock")["spec"];
     let settings = &set["template"]["spec"]["containers"][0]["envFrom"][0]["configMapRef"];
@@ -301,7 +321,7 @@ fn probes_and_grace_period_tolerate_busy_or_stopping_pod() {
 fn image_and_user_match_across_manifests() {
     let all = manifests();
     let pod = &of_kind(&all, "StatefulSet", "oarlock")["spec"]["template"]["spec"];
-    let image = pod["containers"][0]["image"].as_str().expect("an image");
+    let image = pod["containers"][0]["image"].as_str().expect("`image` is a string");
     assert_eq!(image, format!("oarlock:{}", env!("CARGO_PKG_VERSION")));
     let job = &yaml::read("cluster/kubernetes/backup/cronjob.yaml")[0]["spec"]["jobTemplate"];
     let backup = &job["spec"]["template"]["spec"];
@@ -311,7 +331,7 @@ fn image_and_user_match_across_manifests() {
     assert!(compose.contains(&format!("image: ${{OARLOCK_IMAGE:-{image}}}")), "{compose}");
     let dockerfile = text("cluster/Dockerfile");
     assert!(dockerfile.contains(&format!("--tag {image} ")), "{dockerfile}");
-    let user = pod["securityContext"]["runAsUser"].as_u64().expect("a number");
+    let user = pod["securityContext"]["runAsUser"].as_u64().expect("`runAsUser` is a number");
     assert!(dockerfile.contains(&format!("USER {user}:{user}\n")), "{dockerfile}");
     assert_eq!(pod["securityContext"]["runAsNonRoot"], true);
     let inside = &pod["containers"][0]["securityContext"];
@@ -330,13 +350,18 @@ fn network_policy_admits_example_and_backup_jobs() {
         let labels = &job["spec"]["jobTemplate"]["spec"]["template"]["metadata"]["labels"];
         assert_ne!(labels[APP], "oarlock", "{file} would count as a node");
         let admits = |rule: &Value| {
-            let wanted = rule["from"][0]["podSelector"]["matchLabels"].as_object().expect("labels");
-            let is_open =
-                rule["ports"].as_array().expect("ports").iter().any(|it| it["port"] == "api");
+            let wanted = rule["from"][0]["podSelector"]["matchLabels"]
+                .as_object()
+                .expect("`matchLabels` is an object");
+            let is_open = rule["ports"]
+                .as_array()
+                .expect("`ports` is an array")
+                .iter()
+                .any(|port| port["port"] == "api");
             is_open && wanted.iter().all(|(label, value)| labels[label] == *value)
         };
         assert!(
-            rules.as_array().expect("rules").iter().any(admits),
+            rules.as_array().expect("the value is an array").iter().any(admits),
             "{file} is not let in by {rules}"
         );
     }
@@ -348,11 +373,12 @@ fn network_policy_admits_peers_clients_and_prometheus() {
     let rules = &of_kind(&all, "NetworkPolicy", "oarlock")["spec"]["ingress"];
     let rules: Vec<(Value, Vec<&str>)> = rules
         .as_array()
-        .expect("rules")
+        .expect("the value is an array")
         .iter()
         .map(|rule| {
-            let ports = rule["ports"].as_array().expect("ports").iter();
-            let ports = ports.map(|port| port["port"].as_str().expect("a name")).collect();
+            let ports = rule["ports"].as_array().expect("`ports` is an array").iter();
+            let ports =
+                ports.map(|port| port["port"].as_str().expect("`port` is a string")).collect();
             (rule["from"].clone(), ports)
         })
         .collect();

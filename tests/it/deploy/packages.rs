@@ -21,12 +21,12 @@ fn stdout_of(command: &mut Command) -> String {
 #[ignore = "needs dpkg-deb"]
 fn packages_contain_all_required_files() {
     require(&[DPKG]);
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     // Package a wrapper script, because the binary under test is too large to pack in a test.
     let program = dir.path().join("program");
     let script = format!("#!/bin/sh\nexec '{}' \"$@\"\n", env!("CARGO_BIN_EXE_oarlock"));
-    fs::write(&program, script).expect("written");
-    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("its mode is set");
+    fs::write(&program, script).expect("the file is written");
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("the mode is set");
     let build = Path::new(ROOT).join("cluster/package/build");
     let paths = stdout_of(Command::new(build).arg(&program).arg(dir.path()));
     let paths: Vec<&Path> = paths.lines().map(Path::new).collect();
@@ -38,9 +38,11 @@ fn packages_contain_all_required_files() {
     stdout_of(Command::new("dpkg-deb").arg("--raw-extract").arg(package).arg(&root));
     let text = |path: &str| fs::read_to_string(root.join(path)).expect(path);
     let unit = text("usr/lib/systemd/system/oarlock.service");
-    let started =
-        unit.lines().find_map(|line| line.strip_prefix("ExecStart=/")).expect("a command");
-    let installed = root.join(started.split(' ').next().expect("a path"));
+    let started = unit
+        .lines()
+        .find_map(|line| line.strip_prefix("ExecStart=/"))
+        .expect("the unit has ExecStart");
+    let installed = root.join(started.split(' ').next().expect("the command has a path"));
     assert!(stdout_of(Command::new(installed).arg("--version")).starts_with("oarlock "));
     for script in ["postinst", "prerm", "postrm"] {
         stdout_of(Command::new("sh").arg("-n").arg(root.join("DEBIAN").join(script)));

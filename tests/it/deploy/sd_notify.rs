@@ -27,8 +27,8 @@ fn ready_is_sent_when_caught_up_or_peers_are_down() {
     let mut cluster = Cluster::configured("");
     let listen = |cluster: &mut Cluster, name: &str| {
         let path = cluster.dir.path().join(name);
-        let systemd = UnixDatagram::bind(&path).expect("a socket");
-        systemd.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a deadline");
+        let systemd = UnixDatagram::bind(&path).expect("the socket binds");
+        systemd.set_read_timeout(Some(WAIT_TIMEOUT)).expect("the timeout is set");
         cluster.variables =
             vec![(1, vec![("NOTIFY_SOCKET".to_owned(), path.display().to_string())])];
         cluster.restart(1);
@@ -52,7 +52,8 @@ fn ready_is_sent_when_caught_up_or_peers_are_down() {
     let alone = listen(&mut cluster, "alone");
     assert!(next(&alone, "READY=1").contains("waiting for a quorum"));
     let log = cluster.log(1);
-    let (_, since_start) = log.rsplit_once("this node is a member of a cluster").expect("a start");
+    let (_, since_start) =
+        log.rsplit_once("this node is a member of a cluster").expect("the log records a start");
     assert!(
         !since_start.contains("leader elected: "),
         "the leader that it remembers is gone: {since_start}"

@@ -89,7 +89,8 @@ fn run_page(examples: &[Example<'_>], addresses: &[(&str, &str)], records: &Path
         if let Some(response) = example.response.as_ref().filter(|response| response.is_json) {
             let check = response.check.unwrap_or("true");
             writeln!(script, "jq . <{number}.body >{number}.json").expect("write to a string");
-            writeln!(script, "jq '{check}' <{number}.body >{number}.check").expect("likewise");
+            writeln!(script, "jq '{check}' <{number}.body >{number}.check")
+                .expect("the write succeeds");
         }
     }
     let script = addresses.iter().fold(script, |script, (shown, real)| script.replace(shown, real));
@@ -161,7 +162,7 @@ fn api_examples_return_documented_responses() {
 #[test]
 fn responses_are_compared_by_fields_and_words() {
     let same = |shown: &str, real: &str| {
-        let parse = |text| serde_json::from_str::<Value>(text).expect("JSON");
+        let parse = |text| serde_json::from_str::<Value>(text).expect("the JSON parses");
         is_equivalent(&parse(shown), &parse(real))
     };
     assert!(same(r#"{"token": 1, "text": "for 2 s"}"#, r#"{"token": 7, "text": "for 9 ms"}"#));
@@ -178,11 +179,11 @@ fn responses_are_compared_by_fields_and_words() {
 #[test]
 fn every_operation_and_error_type_is_documented() {
     let document = fs::read_to_string(format!("{DOCS}/api/openapi.json")).expect("read OpenAPI");
-    let document: Value = serde_json::from_str(&document).expect("JSON");
+    let document: Value = serde_json::from_str(&document).expect("the JSON parses");
     let all: String = pages().into_iter().map(|(_, text)| text).collect();
     let examples = examples(&all);
-    for (path, methods) in document["paths"].as_object().expect("paths") {
-        for method in methods.as_object().expect("methods").keys() {
+    for (path, methods) in document["paths"].as_object().expect("`paths` is an object") {
+        for method in methods.as_object().expect("the value is an object").keys() {
             let has_example = examples.iter().any(|example| example.calls(method, path));
             assert!(has_example, "no page has an example of {method} {path}");
         }

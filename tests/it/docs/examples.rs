@@ -29,7 +29,7 @@ fn election_followers_observe_each_leader() {
             }
         }
     };
-    tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
+    tokio::runtime::Runtime::new().expect("the runtime starts").block_on(async {
         tokio::select! {
             () = following => panic!("the follower has stopped"),
             result = timeout(WAIT_TIMEOUT, leading) => result.expect("both leaders are observed"),

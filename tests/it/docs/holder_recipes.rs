@@ -24,13 +24,13 @@ fn blocks(heading: &str) -> Vec<String> {
     let page = recipe("../reference/named-holders.md");
     let section = page.split("\n## ").find(|section| section.starts_with(heading)).expect(heading);
     let blocks = section.split("```sh\n").skip(1);
-    blocks.map(|block| block.split("```").next().expect("its end").to_owned()).collect()
+    blocks.map(|block| block.split("```").next().expect("the code block ends").to_owned()).collect()
 }
 
 fn write(shell: &Shell, name: &str, text: &str) {
     let path = shell.cluster.dir.path().join(name);
-    fs::write(&path, text).expect("written");
-    fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("executable");
+    fs::write(&path, text).expect("the file is written");
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("the mode is set");
 }
 
 /// Returns the `run` commands of the given jobs in a GitHub workflow.
@@ -52,7 +52,7 @@ fn pull_request_holds_environment_and_title_is_not_executed() {
     let run = |code, job: &str, number: u32, title: &str| {
         let mut command = shell.command(&github_commands(workflow, &[job]).join("\n"));
         command.env("OARLOCK_AS", format!("acme/shop PR {number}")).env("TITLE", title);
-        output_expecting(code, command.output().expect("it runs"))
+        output_expecting(code, command.output().expect("the command starts"))
     };
     // GitHub sends no `pull_request` event when a pull request with a conflict is closed.
     assert_eq!(workflow["on"]["pull_request_target"]["types"][0], "closed");
@@ -105,7 +105,10 @@ fn killed_terraform_run_releases_state_lock() {
         let mut command = shell.command(&block);
         command.env("NODE", format!("http://{}", shell.cluster.api(1))).env("RUN_ID", id);
         // Disable Terraform's online version check.
-        output_expecting(code, command.env("CHECKPOINT_DISABLE", "1").output().expect("it runs"))
+        output_expecting(
+            code,
+            command.env("CHECKPOINT_DISABLE", "1").output().expect("the command starts"),
+        )
     };
     run(137, "1");
     assert_contains(&run(0, "2"), "Apply complete");
@@ -124,8 +127,8 @@ fn freeze_apply_makes_cluster_match_file() {
         let of = |list: &str, field: &str| -> Vec<Value> {
             let entries = all[list].as_array().expect(list).iter();
             entries
-                .filter(|it| it["reason"] != "weekend" || list == "plans")
-                .map(|it| it[field].clone())
+                .filter(|entry| entry["reason"] != "weekend" || list == "plans")
+                .map(|entry| entry[field].clone())
                 .collect()
         };
         (of("plans", "plan"), of("freezes", "token"))
@@ -158,18 +161,20 @@ fn freeze_apply_ignores_same_name_of_other_identity() {
         command.args(["--output", "json"]).args(arguments.split(' ')).current_dir(&cluster.dir);
         command.env("OARLOCK_ENDPOINTS", cluster.api(1));
         command.env("OARLOCK_ACCESS_TOKEN", token["access_token"].as_str().unwrap_or_default());
-        let output = command.output().expect("it runs");
-        let parse = || serde_json::from_slice::<Value>(&output.stdout).expect("JSON");
+        let output = command.output().expect("the command starts");
+        let parse = || serde_json::from_slice::<Value>(&output.stdout).expect("the JSON parses");
         output.status.success().then(parse)
     };
     let admin = eventually("the first token", || by(&Value::Null, "tokens init"));
-    let team = by(&admin, "tokens create team --right acquire --right inspect").expect("a token");
-    fs::write(&path, recipe("jobs/freezes.toml").replace("2027", "2127")).expect("written");
+    let team = by(&admin, "tokens create team --right acquire --right inspect")
+        .expect("the token is created");
+    fs::write(&path, recipe("jobs/freezes.toml").replace("2027", "2127"))
+        .expect("the file is written");
     eventually("the file is applied", || by(&team, "freeze --apply freezes.toml"));
-    fs::write(&path, "as = 'shop'").expect("written");
+    fs::write(&path, "as = 'shop'").expect("the file is written");
     let lifted = |token| {
-        let report = by(token, "freeze --apply freezes.toml").expect("a report");
-        report["changes"].as_array().expect("changes").len()
+        let report = by(token, "freeze --apply freezes.toml").expect("the file is applied");
+        report["changes"].as_array().expect("`changes` is an array").len()
     };
     assert_eq!((lifted(&admin), lifted(&team)), (0, 3));
 }

@@ -35,7 +35,7 @@ struct Machine {
 
 impl Machine {
     fn new(address: &'static str, directory: PathBuf) -> Self {
-        fs::create_dir_all(directory.join("over")).expect("a directory");
+        fs::create_dir_all(directory.join("over")).expect("the directory is created");
         let mut holder = Command::new("unshare")
             .args(["--net", "--mount", "--pid", "--fork", "--kill-child", "--"])
             .arg(Path::new(ROOT).join("tests/it/docs/install/machine.sh"))
@@ -43,15 +43,15 @@ impl Machine {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()
-            .expect("it starts");
+            .expect("unshare starts");
         let mut line = String::new();
-        let out = holder.stdout.take().expect("a pipe");
-        BufReader::new(out).read_line(&mut line).expect("it says that it is ready");
+        let out = holder.stdout.take().expect("stdout is piped");
+        BufReader::new(out).read_line(&mut line).expect("a line arrives");
         assert_eq!(line, "ready\n", "{address}");
         let outer = holder.id();
         let inner = fs::read_to_string(format!("/proc/{outer}/task/{outer}/children"));
-        let pid = inner.expect("its child").trim().to_owned();
-        fs::write(directory.join("pid"), &pid).expect("written");
+        let pid = inner.expect("the process has a child").trim().to_owned();
+        fs::write(directory.join("pid"), &pid).expect("the file is written");
         Self { address, directory, holder, pid }
     }
 
@@ -59,7 +59,11 @@ impl Machine {
     fn ip(&self, arguments: &str) {
         let mut command = Command::new("nsenter");
         command.args(["--target", &self.pid, "--net", "--", "ip"]).args(arguments.split(' '));
-        assert!(command.status().expect("it runs").success(), "{}: ip {arguments}", self.address);
+        assert!(
+            command.status().expect("the command starts").success(),
+            "{}: ip {arguments}",
+            self.address
+        );
     }
 
     /// Runs shell commands in the directory of this host. Returns standard output, or all output if
@@ -92,7 +96,7 @@ impl Machine {
             .env("OARLOCK_PROOF", "1")
             .stdin(Stdio::null())
             .output()
-            .expect("it runs");
+            .expect("the command starts");
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let (out, printed) = (text(&output.stdout), text(&output.stderr));
         if output.status.success() { Ok(out) } else { Err(format!("{out}{printed}")) }
@@ -115,7 +119,7 @@ impl Drop for Machine {
 /// the first element. It has the binary and the directory `cluster`, as in a checkout.
 fn machines(directory: &Path, others: &[&'static str]) -> Vec<Machine> {
     let addresses = [WORKSTATION].into_iter().chain(others.iter().copied());
-    let machines: Vec<_> = addresses.map(|it| Machine::new(it, directory.join(it))).collect();
+    let machines: Vec<_> = addresses.map(|host| Machine::new(host, directory.join(host))).collect();
     let workstation = &machines[0];
     workstation.ip("link add br0 type bridge");
     workstation.ip(&format!("addr add {WORKSTATION}/24 dev br0"));
@@ -129,7 +133,7 @@ fn machines(directory: &Path, others: &[&'static str]) -> Vec<Machine> {
     }
     workstation
         .run(&format!("ln -s {ROOT}/cluster .; cp {ROOT}/tests/it/docs/install/oarlock /usr/bin/"))
-        .expect("it has both");
+        .expect("the binary is linked");
     machines
 }
 
@@ -138,9 +142,9 @@ fn machines(directory: &Path, others: &[&'static str]) -> Vec<Machine> {
 fn blocks(page: &str, heading: &str) -> Vec<(Vec<String>, String)> {
     let program = Path::new(ROOT).join("tests/it/docs/install/blocks");
     let output = Command::new(program).args([page, heading]).output();
-    let output = output.expect("it runs");
+    let output = output.expect("the command starts");
     assert!(output.status.success(), "{output:?}");
-    let text = String::from_utf8(output.stdout).expect("UTF-8");
+    let text = String::from_utf8(output.stdout).expect("the text is UTF-8");
     let blocks = text.split_terminator('\x0c').map(|block| {
         let (at, commands) = block.split_once('\n').expect("a line with addresses");
         (at.split(' ').map(str::to_owned).collect(), commands.to_owned())
@@ -166,7 +170,7 @@ fn shell_settings(commands: &str) -> String {
 #[ignore = "needs root, ip, curl, promtool and rsync"]
 fn documented_installation_creates_working_cluster() {
     require(&[MACHINES, CURL, PROMTOOL, RSYNC]);
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let machines = machines(dir.path(), &[NODES[0], NODES[1], NODES[2], MONITOR]);
     let workstation = &machines[0];
     let mut settings = String::new();
@@ -186,9 +190,11 @@ fn documented_installation_creates_working_cluster() {
             machines.iter().filter(is_there).for_each(Machine::wait_until_ready);
         }
     }
-    assert!(outputs.iter().any(|it| it.contains("This runs under a lock.")), "{outputs:?}");
+    assert!(outputs.iter().any(|output| output.contains("This runs under a lock.")), "{outputs:?}");
     let monitor = machines.last().expect("the last one");
-    monitor.run("oarlock restore --inspect /var/backups/oarlock/*.backup").expect("a backup");
+    monitor
+        .run("oarlock restore --inspect /var/backups/oarlock/*.backup")
+        .expect("the backup is valid");
 
     let pipeline =
         |command: &str| workstation.run(&format!("{settings}OARLOCK_TOKEN_FILE=ci.txt {command}"));
@@ -200,7 +206,10 @@ fn documented_installation_creates_working_cluster() {
     let metrics = "curl --silent --fail --cacert pki/ca.crt --oauth2-bearer \"$(cat prometheus.txt)\" \
                    https://10.0.0.2:7400/metrics";
     assert!(
-        workstation.run(metrics).expect("Prometheus may read them").contains("oarlock_ready 1")
+        workstation
+            .run(metrics)
+            .expect("Prometheus may read the files")
+            .contains("oarlock_ready 1")
     );
     let again = "oarlock tokens init --config /etc/oarlock/oarlock.toml";
     let rejected = machines[2].run(again).expect_err("there is an administrator");
@@ -213,7 +222,7 @@ fn documented_installation_creates_working_cluster() {
 #[ignore = "needs root and ip"]
 fn documented_single_node_grants_locks() {
     require(&[MACHINES]);
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let machines = machines(dir.path(), &NODES[..1]);
     let (workstation, node) = (&machines[0], &machines[1]);
     let steps = blocks("install.md", "Set up a single node");
@@ -225,7 +234,9 @@ fn documented_single_node_grants_locks() {
     workstation.run(create_certificate).expect("the node gets its files");
     node.run(start_node).expect("the node starts");
     node.wait_until_ready();
-    workstation.run(&format!("{create_token}cd /; oarlock run first -- true")).expect("a lock");
+    workstation
+        .run(&format!("{create_token}cd /; oarlock run first -- true"))
+        .expect("the lock is granted");
 }
 
 fn logs(machines: &[Machine]) -> String {

@@ -239,7 +239,7 @@ fn private(path: &str, declaration: &str) -> u64 {
     let source = read(path);
     let (_, rest) =
         source.split_once(declaration).unwrap_or_else(|| panic!("{path} has no `{declaration}`"));
-    let (_, value) = rest.split_once('=').expect("a value");
+    let (_, value) = rest.split_once('=').expect("the line has a value");
     let value = value.split([';', ',']).next().expect("a first part");
     let product = value.rsplit("bytes_max:").next().expect("a last part");
     let factors = product.split('*').map(|factor| factor.trim().replace('_', "").parse::<u64>());

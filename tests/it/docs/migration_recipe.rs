@@ -20,7 +20,7 @@ fn lock_of_interrupted_migration_stays_held_until_it_is_repaired() {
     let set_psql = |script: &str| {
         let path = shell.cluster.dir.path().join("psql");
         fs::write(&path, format!("#!/bin/sh\n{script}\n")).expect("the script is written");
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("it is executable");
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("the mode is set");
     };
     // Like a CI step, the shell runs with `-e`, and the recipe is not its last command.
     let in_pipeline =
@@ -44,7 +44,8 @@ fn lock_of_interrupted_migration_stays_held_until_it_is_repaired() {
         assert!(!rerun.contains("migrated"), "{rerun}");
 
         let lock = shell.json("inspect db/schema");
-        let holder = lock["holders"][0]["metadata"]["oarlock.as"].as_str().expect("it is held");
+        let holder =
+            lock["holders"][0]["metadata"]["oarlock.as"].as_str().expect("the value is a string");
         assert_contains(&shell.run_expecting(0, "oarlock inspect db/schema"), holder);
         assert_contains(&shell.run_expecting(0, &repair.replace("HOLDER", holder)), "migrated");
         assert!(!is_held(&shell.cluster, "db/schema"), "the repair releases the lock");

@@ -40,7 +40,7 @@ fn guides_show_the_tested_recipes() {
 #[ignore = "needs systemd-analyze"]
 fn systemd_units_are_valid_and_start_at_boot() {
     require(&[SYSTEMD]);
-    let root = tempfile::tempdir().expect("a temporary directory");
+    let root = tempfile::tempdir().expect("a temp directory is created");
     let directory = root.path().join("etc/systemd/system");
     fs::create_dir_all(&directory).expect("the directory of the units");
     let units = [

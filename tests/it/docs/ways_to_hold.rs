@@ -117,7 +117,8 @@ fn finish_work(shell: &Shell, work: Child) {
 
 /// Runs a command with JSON output, and returns a field of that output.
 fn string_field(shell: &Shell, command: &str, field: &str) -> String {
-    let output = shell.command(&format!("{command} --output json")).output().expect("it runs");
+    let output =
+        shell.command(&format!("{command} --output json")).output().expect("the command starts");
     let json: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     json[field].as_str().unwrap_or_else(|| panic!("no `{field}` in {output:?}")).to_owned()
 }
@@ -194,7 +195,7 @@ fn check_pipeline_excludes_other_identity(way: &Way) {
 
     let init = format!("{endpoint} oarlock tokens init --output json");
     let admin_token = eventually("the first token", || {
-        let output = shell.command(&init).output().expect("it runs");
+        let output = shell.command(&init).output().expect("the command starts");
         let created: Value = serde_json::from_slice(&output.stdout).ok()?;
         created["access_token"].as_str().map(str::to_owned)
     });

@@ -48,10 +48,10 @@ int fdatasync(int file) {
 /// delay to `dir/sync_ms`.
 pub(crate) fn slow_disk(dir: &Path) -> Vec<(String, String)> {
     let (source, library) = (dir.join("slow.c"), dir.join("slow.so"));
-    fs::write(&source, SLOW_DISK).expect("written");
+    fs::write(&source, SLOW_DISK).expect("the file is written");
     let mut compiler = Command::new("cc");
     compiler.args(["-shared", "-fPIC", "-o"]).args([&library, &source]);
-    assert!(compiler.status().expect("it runs").success());
+    assert!(compiler.status().expect("the command starts").success());
     let path = |path: &Path| path.display().to_string();
     vec![
         ("LD_PRELOAD".to_owned(), path(&library)),
@@ -97,14 +97,15 @@ fn isolate(cluster: &mut Cluster, id: u64) {
     let pki = cluster.dir.path().join("pki").display().to_string();
     for arguments in [&["pki", "init"][..], &["pki", "node", "3"]] {
         let mut program = Command::new(env!("CARGO_BIN_EXE_oarlock"));
-        let made = program.args(arguments).args(["--dir", &pki]).output().expect("it runs");
+        let made =
+            program.args(arguments).args(["--dir", &pki]).output().expect("the command starts");
         assert!(made.status.success(), "{made:?}");
     }
-    let config = fs::read_to_string(cluster.config(id)).expect("a config");
+    let config = fs::read_to_string(cluster.config(id)).expect("the config is readable");
     let tls = format!(
         "peer_tls_cert = \"{pki}/node-3.crt\"\npeer_tls_key = \"{pki}/node-3.key\"\npeer_tls_ca = \"{pki}/ca.crt\"\n"
     );
-    fs::write(cluster.config(id), config + &tls).expect("a config");
+    fs::write(cluster.config(id), config + &tls).expect("the config is written");
     cluster.kill(id);
     cluster.restart(id);
     eventually("the node is not ready", || {
@@ -133,9 +134,9 @@ fn hung_disk_scenario(cluster: &Cluster, sync_ms: &Path) -> Scenario {
             (last_index(3)? >= last_index(1)?).then_some(())
         });
 
-        fs::write(sync_ms, "1000000000").expect("written");
+        fs::write(sync_ms, "1000000000").expect("the file is written");
         let scrapes = scrape_around_growth_without_sync(cluster, term);
-        fs::write(sync_ms, "0").expect("written");
+        fs::write(sync_ms, "0").expect("the file is written");
 
         if let Some((before, after)) = scrapes {
             let fires = &["OarlockSlowSync"];
@@ -173,9 +174,10 @@ fn start(dir: &Path) -> (Cluster, SmallDisks) {
     let mut cluster = Cluster::configured(STABLE_LEADER);
     let audits = dir.join("audits");
     let disks = SmallDisks::mount(std::slice::from_ref(&audits), 1);
-    let config = fs::read_to_string(cluster.config(1)).expect("a config");
+    let config = fs::read_to_string(cluster.config(1)).expect("the config is readable");
     let file = audits.join("audit.log").display().to_string();
-    fs::write(cluster.config(1), format!("{config}audit_file = \"{file}\"\n")).expect("a config");
+    fs::write(cluster.config(1), format!("{config}audit_file = \"{file}\"\n"))
+        .expect("the config is written");
     cluster.mount_namespace = Some(disks.namespace());
     // The disk of node 3 has no delay until the test writes `sync_ms`.
     cluster.variables = vec![(3, slow_disk(dir))];
@@ -187,7 +189,7 @@ fn start(dir: &Path) -> (Cluster, SmallDisks) {
 #[ignore = "needs root and promtool"]
 fn every_alert_fires_only_in_its_scenario() {
     require(&[MOUNTS, PROMTOOL]);
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let (cluster, disks) = start(dir.path());
     let mut scenarios = Vec::new();
     let mut record = |name, fires, minutes, work: &dyn Fn()| {
@@ -230,7 +232,7 @@ fn every_alert_fires_only_in_its_scenario() {
         write_entries(&cluster, 3);
         eventually(name, || (value(&cluster, 3, name) >= before + more).then_some(()));
     };
-    fs::write(&sync_ms, "150").expect("written");
+    fs::write(&sync_ms, "150").expect("the file is written");
     grows("oarlock_fsync_seconds_count", 2.0);
     record("a disk is slow", &["OarlockSlowSync"], 20, &|| {
         grows("oarlock_fsync_seconds_count", 2.0);
@@ -265,7 +267,11 @@ fn every_alert_fires_only_in_its_scenario() {
     let mut fired = prometheus::check(&scenarios);
     fired.extend(soak::ALERTS);
     let rules = &yaml::read("cluster/alerts.yml")[0]["groups"][0]["rules"];
-    let all = rules.as_array().expect("rules").iter().filter_map(|rule| rule["alert"].as_str());
+    let all = rules
+        .as_array()
+        .expect("the value is an array")
+        .iter()
+        .filter_map(|rule| rule["alert"].as_str());
     assert_eq!(fired, all.collect::<BTreeSet<_>>(), "each alert has a state");
 }
 

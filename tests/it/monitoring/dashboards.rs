@@ -16,7 +16,9 @@ use crate::support::yaml;
 fn exported_series(page: &str) -> BTreeMap<String, BTreeSet<String>> {
     let mut series: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for line in page.lines() {
-        if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|it| it.split_once(' ')) {
+        if let Some((name, kind)) =
+            line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' '))
+        {
             let endings: &[&str] = match kind {
                 "counter" => &["_total"],
                 "histogram" => &["_bucket", "_sum", "_count"],
@@ -45,7 +47,7 @@ fn referenced_metrics(expression: &str) -> Vec<(String, Vec<String>)> {
         let labels = rest.strip_prefix('{').and_then(|rest| rest.split('}').next());
         let labels = labels.unwrap_or_default().split(',');
         let labels = labels.filter_map(|label| label.split(['=', '!']).next()).map(str::to_owned);
-        found.push((name.to_owned(), labels.filter(|it| !it.is_empty()).collect()));
+        found.push((name.to_owned(), labels.filter(|label| !label.is_empty()).collect()));
     }
     found
 }
@@ -84,7 +86,8 @@ fn dashboard_and_alerts_reference_only_exported_metrics() {
     assert_eq!(cluster.retry_request("DELETE", &release, "").status, 200);
     let mut series = BTreeMap::new();
     for node in &cluster.nodes {
-        let page = get_text(&node.api, "/metrics", Duration::from_secs(30)).expect("a page");
+        let page = get_text(&node.api, "/metrics", Duration::from_secs(30))
+            .expect("the metrics are served");
         for (name, labels) in exported_series(&page) {
             series.entry(name).or_insert_with(BTreeSet::new).extend(labels);
         }
@@ -116,23 +119,26 @@ fn dashboard_and_alerts_reference_only_exported_metrics() {
 
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster/grafana.json");
     let text = fs::read_to_string(path).expect("the board is there");
-    let dashboard: Value = serde_json::from_str(&text).expect("JSON");
-    let panels = dashboard["panels"].as_array().expect("panels");
+    let dashboard: Value = serde_json::from_str(&text).expect("the JSON parses");
+    let panels = dashboard["panels"].as_array().expect("`panels` is an array");
     let mut used = 0;
     for panel in panels {
-        for target in panel["targets"].as_array().expect("targets") {
-            used += check(&series, target["expr"].as_str().expect("an expression"));
+        for target in panel["targets"].as_array().expect("`targets` is an array") {
+            used += check(&series, target["expr"].as_str().expect("`expr` is a string"));
         }
     }
     assert!(panels.len() > 15 && used > panels.len(), "{used}");
 
     let alerts = &yaml::read("cluster/alerts.yml")[0]["groups"][0]["rules"];
-    let alerts = alerts.as_array().expect("rules");
+    let alerts = alerts.as_array().expect("the value is an array");
     let mut names = BTreeSet::new();
     for alert in alerts {
-        check(&series, alert["expr"].as_str().expect("an expression"));
-        assert!(names.insert(alert["alert"].as_str().expect("a name")), "{alert}");
-        assert!(["page", "ticket"].iter().any(|it| alert["labels"]["severity"] == *it), "{alert}");
+        check(&series, alert["expr"].as_str().expect("`expr` is a string"));
+        assert!(names.insert(alert["alert"].as_str().expect("`alert` is a string")), "{alert}");
+        assert!(
+            ["page", "ticket"].iter().any(|severity| alert["labels"]["severity"] == *severity),
+            "{alert}"
+        );
         for part in ["summary", "description"] {
             assert!(alert["annotations"][part].is_string(), "{alert}");
         }
@@ -141,7 +147,8 @@ fn dashboard_and_alerts_reference_only_exported_metrics() {
     assert!(names.len() >= 10, "{names:?}");
     // A node that is not ready answers health checks with 503, which is not an error for clients.
     let errors = alerts.iter().find(|alert| alert["alert"] == "OarlockServerErrors");
-    let errors = errors.and_then(|alert| alert["expr"].as_str()).expect("an expression");
+    let errors =
+        errors.and_then(|alert| alert["expr"].as_str()).expect("the alert has an expression");
     let without_probes = "route!~\"/livez|/readyz|/metrics\"";
     assert_eq!(errors.matches(without_probes).count(), 2, "above and below the line: {errors}");
     // The scrape configurations use the job name that the rules expect, and load the rules.
@@ -187,7 +194,7 @@ fn assert_in_reference(series: &BTreeMap<String, BTreeSet<String>>) {
 /// Asserts that an alert links to its own runbook entry, and that the entry has its severity.
 fn assert_has_runbook(alert: &Value) {
     const RUNBOOKS: &str = "docs/operations/runbooks.md";
-    let name = alert["alert"].as_str().expect("a name");
+    let name = alert["alert"].as_str().expect("`alert` is a string");
     assert_eq!(alert["annotations"]["runbook"], format!("{RUNBOOKS}#{}", name.to_lowercase()));
     let page = fs::read_to_string(format!("{}/{RUNBOOKS}", env!("CARGO_MANIFEST_DIR")));
     let severity = if alert["labels"]["severity"] == "page" { "Page" } else { "Ticket" };

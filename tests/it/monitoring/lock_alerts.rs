@@ -27,7 +27,8 @@ impl Prometheus {
     /// Starts Prometheus with the files of the cron guide, without TLS and with short intervals.
     fn start(cluster: &Cluster) -> Self {
         let guide = read("docs/guides/cron.md");
-        let mut blocks = guide.split("```yaml\n").skip(1).filter_map(|it| it.split("```").next());
+        let mut blocks =
+            guide.split("```yaml\n").skip(1).filter_map(|block| block.split("```").next());
         let config = blocks.next().expect("the guide has a scrape job");
         let config = config
             .replace("node1:7400, node2:7400, node3:7400", &cluster.endpoints().join(", "))
@@ -60,11 +61,11 @@ impl Prometheus {
         let body = text.find('{').map_or("", |start| &text[start..]);
         let response: Value = serde_json::from_str(body).unwrap_or_default();
         let series = response["data"]["result"].as_array().cloned().unwrap_or_default();
-        series.iter().filter_map(|it| Some(it["value"][1].as_str()?.to_owned())).collect()
+        series.iter().filter_map(|sample| Some(sample["value"][1].as_str()?.to_owned())).collect()
     }
 
     fn wait_for(&self, expression: &str) -> Vec<String> {
-        eventually(expression, || Some(self.query(expression)).filter(|it| !it.is_empty()))
+        eventually(expression, || Some(self.query(expression)).filter(|values| !values.is_empty()))
     }
 }
 

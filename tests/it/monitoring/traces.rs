@@ -66,14 +66,14 @@ fn stop(mut cluster: Cluster) {
 }
 
 fn send_request(node: &str, method: &str, path: &str, headers: &str, body: &str) -> (u16, Value) {
-    let mut stream = TcpStream::connect(node).expect("a connection");
+    let mut stream = TcpStream::connect(node).expect("the connection opens");
     let length = body.len();
     let head = format!(
         "{method} {path} HTTP/1.1\r\nhost: {node}\r\ncontent-length: {length}\r\n\
          {headers}connection: close\r\n\r\n"
     );
-    stream.write_all((head + body).as_bytes()).expect("it is sent");
-    let response = read_response(stream, WAIT_TIMEOUT).expect("a response");
+    stream.write_all((head + body).as_bytes()).expect("the write succeeds");
+    let response = read_response(stream, WAIT_TIMEOUT).expect("the request is answered");
     (response.status, response.body)
 }
 
@@ -102,16 +102,16 @@ fn trace_covers_forwarded_request_and_contains_no_secret() {
             send_request(&address, "POST", "/v1/locks/traced/one", &sampled, &body)
         })
     };
-    eventually("it waits", || {
+    eventually("the request waits", || {
         let lock = send_request(&at_leader, "GET", "/v1/locks/traced/one", &unsampled, "").1;
         (lock["queue_length"] == 1).then_some(())
     });
-    let lease_id = lease["lease_id"].as_str().expect("a lease").to_owned();
+    let lease_id = lease["lease_id"].as_str().expect("`lease_id` is a string").to_owned();
     let path = format!("/v1/leases/{lease_id}");
     assert_eq!(send_request(at_follower, "DELETE", &path, &sampled, "").0, 200);
-    let (status, second) = waiting.join().expect("a response");
+    let (status, second) = waiting.join().expect("the thread succeeds");
     assert_eq!(status, 200, "{second}");
-    let second_id = second["lease_id"].as_str().expect("a lease").to_owned();
+    let second_id = second["lease_id"].as_str().expect("`lease_id` is a string").to_owned();
 
     let spans = eventually("both acquires and the release are there", || {
         let spans = collector.spans();
@@ -127,13 +127,19 @@ fn trace_covers_forwarded_request_and_contains_no_secret() {
         let roots: Vec<&Span> = spans.iter().filter(is_root).collect();
         let is_acquire = |span: &&Span| {
             span.name == "propose"
-                && span.attributes.get("oarlock.command").is_some_and(|it| it == "acquire")
+                && span
+                    .attributes
+                    .get("oarlock.command")
+                    .is_some_and(|command| command == "acquire")
                 && roots.iter().any(|root| root.id == span.parent)
         };
         spans.iter().find(is_acquire).cloned()
     });
     has(&proposal, &[("oarlock.lock", "traced/one"), ("oarlock.outcome", "granted")]);
-    assert!(collector.spans().iter().all(|span| span.trace != UNSAMPLED), "it was not sampled");
+    assert!(
+        collector.spans().iter().all(|span| span.trace != UNSAMPLED),
+        "an unsampled trace is not exported"
+    );
     // Stopping the nodes sends the remaining spans, which must not contain secrets either.
     stop(cluster);
     let exports = collector.exports();
@@ -151,7 +157,7 @@ fn check_the_request(spans: &[Span], (leader, follower): (u64, u64)) {
     let (leader, follower) = (leader.to_string(), follower.to_string());
     let of = |span: &&&Span| span.attributes.get("oarlock.node_id") == Some(&follower);
     let requests = named(spans, TRACE, "POST /v1/locks/{name}");
-    let request = requests.iter().find(of).expect("that of the follower");
+    let request = requests.iter().find(of).expect("the follower has a span");
     assert_eq!((request.parent.as_str(), request.kind), (CALLER, 2));
     assert_eq!(request.service, "locks-of-a-test");
     has(
@@ -168,7 +174,8 @@ fn check_the_request(spans: &[Span], (leader, follower): (u64, u64)) {
         ],
     );
     let forwards = named(spans, TRACE, "forward to leader");
-    let forward = forwards.iter().find(|span| span.parent == request.id).expect("its way");
+    let forward =
+        forwards.iter().find(|span| span.parent == request.id).expect("the forward has a span");
     assert_eq!(forward.kind, 3);
     has(forward, &[("oarlock.leader_id", &leader), ("oarlock.lock", "traced/one")]);
     assert!(forward.attributes.contains_key("oarlock.term"));
@@ -181,7 +188,7 @@ fn check_the_wait(spans: &[Span], leader: u64) {
     let leader = leader.to_string();
     let of = |span: &&&Span| span.attributes.get("oarlock.node_id") == Some(&leader);
     let requests = named(spans, TRACE, "POST /v1/locks/{name}");
-    let request = requests.iter().find(of).expect("that of the leader");
+    let request = requests.iter().find(of).expect("the leader has a span");
     let below = |name: &str| {
         let spans = named(spans, TRACE, name);
         let found = spans.into_iter().find(|span| span.parent == request.id);
@@ -197,9 +204,9 @@ fn check_the_wait(spans: &[Span], leader: u64) {
 #[test]
 fn unavailable_collector_is_harmless_and_logged_once() {
     // One port is closed. At the other one, connections open but get no reply.
-    let closed = free_address().parse().expect("an address");
-    let hanging = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let hangs = hanging.local_addr().expect("its address");
+    let closed = free_address().parse().expect("the address parses");
+    let hanging = TcpListener::bind("127.0.0.1:0").expect("a port is free");
+    let hangs = hanging.local_addr().expect("the socket is bound");
     for (collector, timeout_ms) in [(closed, "10000"), (hangs, "300"), (hangs, "30000")] {
         let url = format!("http://{collector}");
         let more = [
@@ -217,11 +224,13 @@ fn unavailable_collector_is_harmless_and_logged_once() {
                 send_request(cluster.api(1), "POST", &path, &traceparent(TRACE, "01"), &body).0,
                 200
             );
-            assert!(began.elapsed() < Duration::from_secs(5), "it waited for the collector");
+            assert!(began.elapsed() < Duration::from_secs(5), "requests waited for the collector");
         }
         let complaint = "cannot send traces to the collector";
         if timeout_ms != "30000" {
-            eventually("it is reported", || cluster.log(1).contains(complaint).then_some(()));
+            eventually("the failure is logged", || {
+                cluster.log(1).contains(complaint).then_some(())
+            });
             // Even after several failed batches, the node logs the problem only once.
             let from = Instant::now();
             while from.elapsed() < Duration::from_secs(1) {
@@ -250,9 +259,10 @@ fn queued_spans_are_flushed_on_shutdown() {
 
 #[test]
 fn unsupported_tracing_settings_are_rejected_at_startup() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let config = dir.path().join("node.toml");
-    std::fs::write(&config, format!("data_dir = {:?}\n", dir.path().join("data"))).expect("a file");
+    std::fs::write(&config, format!("data_dir = {:?}\n", dir.path().join("data")))
+        .expect("the file is written");
     for (name, value, expected) in [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", "https://127.0.0.1:4318", "http://host:port"),
         ("OARLOCK_TRACES_ENDPOINT", "https://127.0.0.1:4318", "http://host:port"),
@@ -280,7 +290,7 @@ fn startup_error(config: &Path, variable: (&str, &str)) -> String {
         .env(variable.0, variable.1)
         .stdin(Stdio::null())
         .output()
-        .expect("it runs");
+        .expect("the CLI starts");
     assert_eq!(output.status.code(), Some(2), "{output:?}");
     String::from_utf8_lossy(&output.stderr).into_owned()
 }

@@ -18,7 +18,7 @@ pub(crate) const ALL_PROTOCOLS: &str = r#"surfaces = ["lockgate", "werf", "track
 /// Creates a Terraform project that stores its state in the cluster. An apply creates the file
 /// `began` and blocks until the file `go` exists.
 pub(crate) fn configuration(cluster: &Cluster, node: u64, name: &str) -> tempfile::TempDir {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let address = format!("http://{}/terraform/{name}", cluster.api(node));
     let text = format!(
         r#"
@@ -43,7 +43,7 @@ resource "terraform_data" "one" {{
 }}
 "#
     );
-    fs::write(dir.path().join("main.tf"), text).expect("a configuration");
+    fs::write(dir.path().join("main.tf"), text).expect("the config is written");
     dir
 }
 
@@ -62,7 +62,7 @@ fn text(output: &Output) -> String {
 }
 
 fn run(dir: &Path, arguments: &[&str]) -> String {
-    let output = terraform(dir, arguments).output().expect("it runs");
+    let output = terraform(dir, arguments).output().expect("the command starts");
     assert!(output.status.success(), "terraform {arguments:?}: {}", text(&output));
     text(&output)
 }
@@ -79,19 +79,19 @@ fn terraform_locks_and_stores_state() {
     for dir in [&one, &two] {
         run(dir.path(), &["init", "-no-color", "-input=false"]);
     }
-    let applying = terraform(one.path(), &APPLY).spawn().expect("it runs");
+    let applying = terraform(one.path(), &APPLY).spawn().expect("the command starts");
     eventually("the first apply has the lock", || one.path().join("began").exists().then_some(()));
-    let rejected = terraform(two.path(), &APPLY).output().expect("it runs");
+    let rejected = terraform(two.path(), &APPLY).output().expect("the command starts");
     let printed = text(&rejected);
     assert!(
         !rejected.status.success() && printed.contains("Error acquiring the state lock"),
         "{printed}"
     );
     let who = cluster.retry_request("GET", "/v1/locks/terraform/prod/a", "");
-    let who = who.body["holders"][0]["owner"].as_str().expect("a holder").to_owned();
+    let who = who.body["holders"][0]["owner"].as_str().expect("`owner` is a string").to_owned();
     assert!(printed.contains(&who), "{printed} names {who}");
-    fs::write(one.path().join("go"), "").expect("a file");
-    let applied = applying.wait_with_output().expect("it ends");
+    fs::write(one.path().join("go"), "").expect("the file is written");
+    let applied = applying.wait_with_output().expect("the process exits");
     assert!(applied.status.success(), "{}", text(&applied));
     assert!(run(two.path(), &["state", "pull"]).contains("\"input\""));
     let listed = run(two.path(), &["state", "list", "-no-color"]);
@@ -107,13 +107,13 @@ fn terraform_cannot_write_state_after_force_unlock() {
     let cluster = Cluster::shared();
     let dir = configuration(&cluster, 3, "forced");
     run(dir.path(), &["init", "-no-color", "-input=false"]);
-    let applying = terraform(dir.path(), &APPLY).spawn().expect("it runs");
+    let applying = terraform(dir.path(), &APPLY).spawn().expect("the command starts");
     eventually("the apply has the lock", || dir.path().join("began").exists().then_some(()));
     let taken = send_request(cluster.api(1), "LOCK", "/terraform/forced", r#"{"ID":"x"}"#, TIMEOUT);
-    let id = taken.expect("a response").text("ID");
+    let id = taken.expect("the request is answered").text("ID");
     run(dir.path(), &["force-unlock", "-force", "-no-color", &id]);
-    fs::write(dir.path().join("go"), "").expect("a file");
-    let ended = applying.wait_with_output().expect("it ends");
+    fs::write(dir.path().join("go"), "").expect("the file is written");
+    let ended = applying.wait_with_output().expect("the process exits");
     assert!(!ended.status.success(), "{}", text(&ended));
     assert!(dir.path().join("errored.tfstate").exists(), "terraform keeps what it could not write");
 
@@ -130,7 +130,7 @@ fn tracker_scripts_run_unmodified() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/tracker/scripts.sh");
     let mut scripts = Command::new("bash");
     scripts.args([script, &format!("http://{}", cluster.api(2))]).stdin(Stdio::null());
-    let output = scripts.output().expect("it runs");
+    let output = scripts.output().expect("the command starts");
     assert!(output.status.success(), "{}", text(&output));
 }
 
@@ -139,7 +139,7 @@ fn disabled_protocols_return_404() {
     let cluster = Cluster::single();
     for path in ["/lockgate/a/acquire", "/werf/health", "/terraform/a", "/api/v1alpha1/locks/list"]
     {
-        let rejected = cluster.get(1, path).expect("a response");
+        let rejected = cluster.get(1, path).expect("the request is answered");
         assert_eq!(
             (rejected.status, rejected.text("type")),
             (404, "not-found".to_owned()),

@@ -73,14 +73,16 @@ fn client(
             (lock.status == 200).then(|| lock.body["holders"][0]["token"].as_u64()).flatten()
         });
         resource.used_with(token, &me);
-        eventually("it is released", || system.release(next(), &held));
+        eventually("the lock is released", || system.release(next(), &held));
     }
 }
 
 #[test]
 #[ignore = "slow: kills two leaders under load"]
 fn compatibility_clients_exclude_each_other_during_failover() {
-    let kills = std::env::var("OARLOCK_SURFACE_KILLS").ok().map(|it| it.parse().expect("a number"));
+    let kills = std::env::var("OARLOCK_SURFACE_KILLS")
+        .ok()
+        .map(|text| text.parse().expect("the text is a number"));
     let clients = if kills.is_some() { LONG_RUN_CLIENTS } else { CLIENTS };
     let mut cluster = Cluster::with(ALL_PROTOCOLS);
     let nodes = cluster.endpoints();

@@ -11,14 +11,14 @@ pub(super) struct Client(TcpStream);
 
 impl Client {
     pub(super) fn of(address: &str) -> Self {
-        let stream = TcpStream::connect(address).expect("a node");
-        stream.set_read_timeout(Some(Duration::from_mins(1))).expect("a timeout");
+        let stream = TcpStream::connect(address).expect("the connection opens");
+        stream.set_read_timeout(Some(Duration::from_mins(1))).expect("the timeout is set");
         Self(stream)
     }
 
     /// Sends `commands`, and returns the received data up to and including `end`.
     pub(super) fn exchange(&mut self, commands: &str, end: &str) -> String {
-        self.0.write_all(commands.as_bytes()).expect("it is sent");
+        self.0.write_all(commands.as_bytes()).expect("the write succeeds");
         let mut received = String::new();
         while !received.ends_with(end) {
             let mut byte = [0];

@@ -16,7 +16,8 @@ const ACQUIRE: &str = "local now = tonumber(redis.call('time')[1]) \
 /// Redis addresses too.
 fn cluster_with_wrong_clock(offset: &str) -> (Cluster, [String; 3]) {
     let preload = Command::new("faketime").args(["-m", "now", "printenv", "LD_PRELOAD"]).output();
-    let preload = String::from_utf8(preload.expect("it runs").stdout).expect("a path");
+    let preload =
+        String::from_utf8(preload.expect("the command starts").stdout).expect("the text is UTF-8");
     let variables =
         [("LD_PRELOAD", preload.trim()), ("FAKETIME", offset), ("DONT_FAKE_MONOTONIC", "1")];
 
@@ -47,7 +48,8 @@ fn wrong_clock_of_one_node_ends_no_redis_lock() {
     });
     assert_eq!(reply, ":0\r\n");
 
-    let now_s = SystemTime::now().duration_since(UNIX_EPOCH).expect("a time").as_secs();
+    let now_s =
+        SystemTime::now().duration_since(UNIX_EPOCH).expect("the time is after 1970").as_secs();
     other.until(&format!("SET other me EXAT {}", now_s + 3_600), "+OK\r\n");
     holder.until("EXISTS other", ":1\r\n");
 }

@@ -17,7 +17,8 @@ fn subscriber_counts_cover_all_nodes() {
     // `PUBLISH` also counts the pattern subscriber.
     clients[0].until("PUBLISH turn one", ":2\r\n");
     clients[1].exchange("", "$3\r\none\r\n");
-    let follower = [2, 3].into_iter().find(|id| *id != cluster.leader(None)).expect("a follower");
+    let follower =
+        [2, 3].into_iter().find(|id| *id != cluster.leader(None)).expect("a follower exists");
     cluster.pause(follower);
     eventually("the count fails while a node is stopped", || {
         clients[0].reply("PUBSUB NUMSUB turn").starts_with('-').then_some(())

@@ -31,7 +31,7 @@ fn verify(files: &[&Path]) -> Output {
         .args(["audit", "verify", "--output", "json"])
         .args(files)
         .output();
-    program.expect("it runs")
+    program.expect("the command starts")
 }
 
 fn lines(path: &Path) -> Vec<Value> {
@@ -44,7 +44,7 @@ fn events(path: &Path) -> Vec<Value> {
     let mut all = lines(path);
     all.retain(|line| !matches!(line["action"].as_str(), Some("began" | "stopped" | "gap")));
     for line in &mut all {
-        let fields = line.as_object_mut().expect("a line");
+        let fields = line.as_object_mut().expect("the line is an object");
         for field in ["line", "previous", "hash", "more"] {
             fields.remove(field);
         }
@@ -71,7 +71,7 @@ fn all_nodes_record_same_events_despite_kill_and_rotation() {
     let other = leader % 3 + 1;
     let rotated = cluster.dir.path().join("rotated");
     cluster.kill(leader);
-    fs::rename(path(&cluster, other), &rotated).expect("rotated");
+    fs::rename(path(&cluster, other), &rotated).expect("the file is renamed");
     assert_eq!(cluster.acquire("audit/b", r#"{"owner":"cid","ttl_ms":600000}"#).status, 200);
     cluster.restart(leader);
     cluster.wait_ready(leader);
@@ -107,8 +107,9 @@ fn all_nodes_record_same_events_despite_kill_and_rotation() {
         // The nodes may have applied different numbers of entries, so only the events of this test
         // are compared.
         recorded.retain(|line| {
-            let is_start = line["detail"].as_str().is_some_and(|it| it.starts_with("started/"));
-            !is_start && line["lock"].as_str().is_none_or(|it| it.starts_with("audit/"))
+            let is_start =
+                line["detail"].as_str().is_some_and(|detail| detail.starts_with("started/"));
+            !is_start && line["lock"].as_str().is_none_or(|lock| lock.starts_with("audit/"))
         });
         all_events.push(recorded);
     }
@@ -123,8 +124,8 @@ fn all_nodes_record_same_events_despite_kill_and_rotation() {
 
     // The verification finds a changed line.
     let changed = cluster.dir.path().join("changed");
-    let text = fs::read_to_string(third).expect("it is there");
-    fs::write(&changed, text.replacen("she left", "he  left", 1)).expect("written");
+    let text = fs::read_to_string(third).expect("the file is readable");
+    fs::write(&changed, text.replacen("she left", "he  left", 1)).expect("the file is written");
     let broken = verify(&[&changed]);
     let printed = String::from_utf8_lossy(&broken.stderr).into_owned();
     assert!(
@@ -138,36 +139,39 @@ fn gateway_node_records_caller_identity_and_denials() {
     let cluster = audited("");
     let secret = cluster.dir.path().join("secret");
     let at = |id: u64, token: &str, command: &[&str]| {
-        fs::write(&secret, token).expect("written");
+        fs::write(&secret, token).expect("the file is written");
         let output = Command::new(env!("CARGO_BIN_EXE_oarlock"))
             .args(["--endpoint", cluster.api(id), "--output", "json", "--token-file"])
             .arg(&secret)
             .args(command)
             .output()
-            .expect("it runs");
+            .expect("the CLI starts");
         let made = serde_json::from_slice::<Value>(&output.stdout).ok();
         made.filter(|_| output.status.success())
     };
-    let secret_of = |made: &Value| made["access_token"].as_str().expect("a secret").to_owned();
-    let id_of = |made: &Value| made["token_id"].as_str().expect("an id").to_owned();
+    let secret_of = |made: &Value| {
+        made["access_token"].as_str().expect("`access_token` is a string").to_owned()
+    };
+    let id_of =
+        |made: &Value| made["token_id"].as_str().expect("`token_id` is a string").to_owned();
     let root = eventually("a first token", || at(1, "", &["tokens", "init"]));
     let create = ["tokens", "create", "ci", "--right", "acquire:ci/"];
-    let ci = eventually("another one", || at(1, &secret_of(&root), &create));
+    let ci = eventually("a second token is created", || at(1, &secret_of(&root), &create));
     let acquire =
         |name| at(2, &secret_of(&ci), &["acquire", name, "--owner", "me", "--ttl", "10m"]);
-    let lease = eventually("a lock", || acquire("ci/a"));
-    assert!(acquire("other").is_none(), "no right");
-    let lease_id = lease["lease_id"].as_str().expect("an id");
-    at(2, &secret_of(&ci), &["renew", lease_id]).expect("renewed");
-    at(2, &secret_of(&ci), &["release", lease_id]).expect("released");
-    assert!(at(2, "oarkey1-0-0", &["inspect", "ci/a"]).is_none(), "nobody");
+    let lease = eventually("the lock is granted", || acquire("ci/a"));
+    assert!(acquire("other").is_none(), "the permission is missing");
+    let lease_id = lease["lease_id"].as_str().expect("`lease_id` is a string");
+    at(2, &secret_of(&ci), &["renew", lease_id]).expect("the lease is renewed");
+    at(2, &secret_of(&ci), &["release", lease_id]).expect("the lock is released");
+    assert!(at(2, "oarkey1-0-0", &["inspect", "ci/a"]).is_none(), "an unknown token is rejected");
 
     let identity = format!("ci/{}", id_of(&ci));
     let of_calls = |id: u64| -> Vec<Value> {
         let all = lines(&path(&cluster, id)).into_iter();
         all.filter(|line| matches!(line["action"].as_str(), Some("called" | "denied"))).collect()
     };
-    let by_it = eventually("it is written", || {
+    let by_it = eventually("the calls are audited", || {
         let mut all = of_calls(2);
         let has_unknown = all.iter().any(|line| line["identity"] == "an unknown token");
         all.retain(|line| line["identity"] == identity.as_str());
@@ -182,7 +186,7 @@ fn gateway_node_records_caller_identity_and_denials() {
     assert!(recorded.contains(&["called", "release: released", "ci/a"]), "{recorded:?}");
     assert!(!recorded.iter().any(|line| line[1].starts_with("renew")), "{recorded:?}");
     let granted = by_it.iter().find(|line| line["detail"] == "acquire: granted");
-    let granted = granted.expect("it is there");
+    let granted = granted.expect("the lock is granted");
     assert_eq!(granted["token"], lease["token"], "the token leads to what every node wrote");
     assert!(granted["wall_ms"].as_u64().is_some_and(|ms| ms > 0), "{granted}");
     // Only the node that received a request records the caller's identity.
@@ -192,7 +196,7 @@ fn gateway_node_records_caller_identity_and_denials() {
     for id in 1..=3 {
         let file = path(&cluster, id);
         assert!(verify(&[&file]).status.success(), "node {id}");
-        let text = fs::read_to_string(file).expect("it is there");
+        let text = fs::read_to_string(file).expect("the file is readable");
         for secret in [lease_id, &secret_of(&root), &secret_of(&ci)] {
             assert!(!text.contains(secret), "a secret is in the audit of node {id}");
         }
@@ -202,8 +206,8 @@ fn gateway_node_records_caller_identity_and_denials() {
 /// Collects all files below a directory, except the log, snapshots and state, which must contain
 /// lease ids.
 fn stored(dir: &Path, found: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(dir).expect("a directory") {
-        let path = entry.expect("an entry").path();
+    for entry in fs::read_dir(dir).expect("the directory is listed") {
+        let path = entry.expect("the entry is readable").path();
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if !path.is_dir() {
             found.push(path);
@@ -231,8 +235,10 @@ fn secrets_appear_in_no_output_or_auxiliary_file() {
     let many =
         r#"{"owner":"cid","ttl_ms":60000,"locks":[{"name":"secret/x"},{"name":"secret/y"}]}"#;
     let many = cluster.retry_request("POST", "/v1/locks", many);
-    let leases = many.body["leases"].as_array().expect("leases").iter();
-    secrets.extend(leases.map(|lease| lease["lease_id"].as_str().expect("an id").to_owned()));
+    let leases = many.body["leases"].as_array().expect("`leases` is an array").iter();
+    secrets.extend(
+        leases.map(|lease| lease["lease_id"].as_str().expect("`lease_id` is a string").to_owned()),
+    );
     let invited = cluster.retry_request("POST", "/v1/members", r#"{"ttl_ms":60000}"#);
     secrets.push(invited.text("join_token"));
     // Rejections, renewals, a release, an expiry, a force release, and the loss of a leader.
@@ -242,7 +248,7 @@ fn secrets_appear_in_no_output_or_auxiliary_file() {
     assert_eq!(cluster.retry_request("DELETE", &lease(&secrets[3], ""), "").status, 200);
     let force = "/v1/locks/secret/a?all=true&reason=test";
     responses.push(cluster.retry_request("DELETE", force, ""));
-    eventually("it expires", || {
+    eventually("the lease expires", || {
         (cluster.retry_request("GET", "/v1/locks/secret/c", "").body["held"] == false).then_some(())
     });
     let leader = cluster.leader(None);
@@ -258,10 +264,11 @@ fn secrets_appear_in_no_output_or_auxiliary_file() {
 
     let mut texts: Vec<(String, String)> = responses
         .into_iter()
-        .map(|it| ("an answer to others".to_owned(), it.body.to_string()))
+        .map(|body| ("an answer to others".to_owned(), body.body.to_string()))
         .collect();
     for node in &cluster.nodes {
-        let metrics = get_text(&node.api, "/metrics", Duration::from_secs(30)).expect("a page");
+        let metrics = get_text(&node.api, "/metrics", Duration::from_secs(30))
+            .expect("the metrics are served");
         texts.push((format!("metrics of {}", node.id), metrics));
     }
     for arguments in [&["list"][..], &["list", "--graph"], &["status"], &["doctor"]] {
@@ -269,35 +276,36 @@ fn secrets_appear_in_no_output_or_auxiliary_file() {
             .args(arguments)
             .args(["--endpoint", cluster.api(1)])
             .output()
-            .expect("it runs");
+            .expect("the CLI starts");
         let printed = [output.stdout, output.stderr].concat();
         texts.push((arguments.join(" "), String::from_utf8_lossy(&printed).into_owned()));
     }
     let seen = cluster.dir.path().join("watched");
-    let out = fs::File::create(&seen).expect("a file");
+    let out = fs::File::create(&seen).expect("the file is created");
     let mut watch = Command::new(env!("CARGO_BIN_EXE_oarlock"))
         .args(["watch", "--endpoint", cluster.api(2)])
         .stdout(out)
         .spawn()
-        .expect("it runs");
+        .expect("the CLI starts");
     let mut round = 0;
-    eventually("it watches", || {
+    eventually("the watch receives an event", || {
         round += 1;
         let body = r#"{"owner":"fay","ttl_ms":200}"#;
         secrets
             .push(cluster.acquire_briefly(&format!("secret/watch/{round}"), body).text("lease_id"));
         (fs::metadata(&seen).ok()?.len() > 1_000).then_some(())
     });
-    watch.kill().expect("it can be stopped");
-    watch.wait().expect("it is gone");
+    watch.kill().expect("the process is killed");
+    watch.wait().expect("the process exits");
     assert!(texts.iter().all(|(_, text)| !text.is_empty()), "{texts:?}");
 
     let mut files = Vec::new();
     stored(cluster.dir.path(), &mut files);
-    let named = |end: &str| files.iter().filter(|it| it.to_string_lossy().ends_with(end)).count();
+    let named =
+        |end: &str| files.iter().filter(|path| path.to_string_lossy().ends_with(end)).count();
     assert_eq!((named(".log"), named(".audit")), (3, 3), "{files:?}");
     for file in files {
-        let bytes = fs::read(&file).expect("a file");
+        let bytes = fs::read(&file).expect("the file is readable");
         texts.push((file.display().to_string(), String::from_utf8_lossy(&bytes).into_owned()));
     }
     secrets.retain(|secret| !secret.is_empty());

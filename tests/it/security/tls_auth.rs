@@ -28,7 +28,7 @@ fn oarlock(arguments: &[&str]) -> Result<String, String> {
     ] {
         command.env_remove(name);
     }
-    let output = command.args(arguments).output().expect("it runs");
+    let output = command.args(arguments).output().expect("the command starts");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
@@ -87,9 +87,9 @@ impl SecuredCluster {
     /// Replaces the TLS settings in the configuration of a node.
     fn set(&self, id: u64, settings: &str) {
         let path = self.cluster.config(id);
-        let text = fs::read_to_string(&path).expect("a config");
+        let text = fs::read_to_string(&path).expect("the config is readable");
         let plain = text.split("cluster_name").next().unwrap_or_default();
-        fs::write(path, format!("{plain}{settings}")).expect("a config");
+        fs::write(path, format!("{plain}{settings}")).expect("the config is written");
     }
 
     /// Runs a command against one node, with additional arguments before the command.
@@ -103,7 +103,7 @@ impl SecuredCluster {
     fn retry_command(&self, id: u64, more: &[&str], command: &[&str]) -> Value {
         let text =
             eventually(&format!("{command:?} at node {id}"), || self.at(id, more, command).ok());
-        serde_json::from_str(&text).expect("JSON")
+        serde_json::from_str(&text).expect("the JSON parses")
     }
 
     fn wait_ready(&self) {
@@ -151,7 +151,8 @@ fn certificates_authenticate_and_rotate_while_locks_are_held() {
     assert_eq!((plaintext.status, plaintext.text("type")), (400, "tls-required".to_owned()));
     let init = secured.retry_command(1, &[], &["tokens", "init"]);
     let admin = secured.pki.file("admin.token");
-    fs::write(&admin, init["access_token"].as_str().expect("a secret")).expect("written");
+    fs::write(&admin, init["access_token"].as_str().expect("`access_token` is a string"))
+        .expect("the file is written");
     let admin = ["--token-file", admin.as_str()];
     // The token works at every node as soon as the node has applied its entry.
     (1..=3).for_each(|id| drop(secured.retry_command(id, &admin, &["tokens", "list"])));
@@ -168,7 +169,7 @@ fn certificates_authenticate_and_rotate_while_locks_are_held() {
     let acquire =
         |name: &str| secured.at(2, &ci, &["acquire", name, "--owner", "ci", "--ttl", "10m"]);
     let lease = eventually("the certificate is known", || acquire("ci/a").ok());
-    let lease: Value = serde_json::from_str(&lease).expect("JSON");
+    let lease: Value = serde_json::from_str(&lease).expect("the JSON parses");
     assert!(acquire("other").expect_err("permission is denied").contains("`acquire` on `other`"));
 
     // All nodes get new certificates and use them without a restart, while the lock is held.
@@ -179,7 +180,7 @@ fn certificates_authenticate_and_rotate_while_locks_are_held() {
     for id in 1..=3 {
         secured.wait_log(id, "reloaded the certificates");
     }
-    let lease_id = lease["lease_id"].as_str().expect("an id");
+    let lease_id = lease["lease_id"].as_str().expect("`lease_id` is a string");
     for id in 1..=3 {
         let renewed = secured.retry_command(id, &ci, &["renew", lease_id]);
         assert_eq!(renewed["token"], lease["token"], "nothing was lost");
@@ -193,7 +194,8 @@ fn certificates_authenticate_and_rotate_while_locks_are_held() {
     eventually("status needs the configuration and a token alone", || {
         oarlock(&[&["status", "--config", &config], &admin[..]].concat()).ok()
     });
-    let secret = fs::read_to_string(secured.pki.file("admin.token")).expect("a token");
+    let secret =
+        fs::read_to_string(secured.pki.file("admin.token")).expect("the token is readable");
     for id in 1..=3 {
         let log = secured.cluster.log(id);
         assert!(!log.contains(&secret) && !log.contains(lease_id), "a secret is in a log");
@@ -207,25 +209,27 @@ fn revoked_certificate_is_rejected_and_disconnected() {
     let secured = SecuredCluster::start_with_crl();
     let init = secured.retry_command(1, &[], &["tokens", "init"]);
     let admin = secured.pki.file("admin.token");
-    fs::write(&admin, init["access_token"].as_str().expect("a secret")).expect("written");
+    fs::write(&admin, init["access_token"].as_str().expect("`access_token` is a string"))
+        .expect("the file is written");
     let create = ["tokens", "create", "ci", "--certificate", "--right", "inspect"];
     secured.retry_command(1, &["--token-file", &admin], &create);
     secured.pki.make(&["client", "ci"]);
     let (crt, key) = (secured.pki.file("stolen.crt"), secured.pki.file("stolen.key"));
-    fs::copy(secured.pki.file("client-ci.crt"), &crt).expect("copied");
-    fs::copy(secured.pki.file("client-ci.key"), &key).expect("copied");
+    fs::copy(secured.pki.file("client-ci.crt"), &crt).expect("the file is copied");
+    fs::copy(secured.pki.file("client-ci.key"), &key).expect("the file is copied");
     let stolen = ["--cert", crt.as_str(), "--key", key.as_str(), "--timeout", "3s"];
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
     let endpoint = format!("https://{}", secured.cluster.api(1));
     command.args(["--endpoint", &endpoint, "--ca", &secured.pki.file("ca.crt")]);
-    let seen = fs::File::create(secured.pki.file("seen")).expect("a file");
-    let mut watch = command.args(stolen).arg("watch").stdout(seen).spawn().expect("it runs");
+    let seen = fs::File::create(secured.pki.file("seen")).expect("the file is created");
+    let mut watch =
+        command.args(stolen).arg("watch").stdout(seen).spawn().expect("the command starts");
     let ca = secured.pki.file("ca.crt");
     let inspect = |certified: &[&str]| {
         oarlock(&[&["--endpoint", &endpoint, "--ca", &ca], certified, &["inspect", "a"]].concat())
     };
-    eventually("it is accepted", || inspect(&stolen).ok());
-    eventually("and watches", || {
+    eventually("the certificate is accepted", || inspect(&stolen).ok());
+    eventually("the watch receives an event", || {
         let take = ["acquire", "a", "--owner", "me", "--ttl", "1s"];
         drop(secured.at(1, &["--token-file", &admin], &take));
         (fs::metadata(secured.pki.file("seen")).ok()?.len() > 0).then_some(())
@@ -233,17 +237,18 @@ fn revoked_certificate_is_rejected_and_disconnected() {
 
     // A corrupt CRL is ignored, and the previous one stays in effect.
     let list = secured.pki.file("ca.crl");
-    let good = fs::read(&list).expect("a list");
-    fs::write(&list, "-----BEGIN X509 CRL-----\n????").expect("written");
+    let good = fs::read(&list).expect("the file is readable");
+    fs::write(&list, "-----BEGIN X509 CRL-----\n????").expect("the file is written");
     secured.cluster.signal(1, "-HUP");
     secured.wait_log(1, "cannot load the changed certificate files");
-    fs::write(&list, good).expect("written");
+    fs::write(&list, good).expect("the file is written");
     assert!(inspect(&stolen).is_ok());
 
-    let other = tempfile::tempdir().expect("a directory");
+    let other = tempfile::tempdir().expect("a temp directory is created");
     let other = other.path().display().to_string();
-    oarlock(&["pki", "init", "--dir", &other]).expect("not signed by the configured CA");
-    let foreign = oarlock(&["pki", "revoke", &crt, "--dir", &other]).expect_err("not its own");
+    oarlock(&["pki", "init", "--dir", &other]).expect("another CA is created");
+    let foreign = oarlock(&["pki", "revoke", &crt, "--dir", &other])
+        .expect_err("the other CA did not sign the certificate");
     assert!(foreign.contains("is not a node or client certificate of the CA"), "{foreign}");
     let dir = secured.pki.file("");
     let whole = oarlock(&["pki", "revoke", "ca", "--dir", &dir]).expect_err("no node or client");
@@ -253,9 +258,9 @@ fn revoked_certificate_is_rejected_and_disconnected() {
     secured.pki.make(&["revoke", "client-ci"]);
     (1..=3).for_each(|id| secured.cluster.signal(id, "-HUP"));
     secured.wait_log(1, "closing a connection because its client certificate was revoked");
-    assert!(!watch.wait().expect("it ended").success());
+    assert!(!watch.wait().expect("the process exits").success());
     // The client fails at its first attempt, and the node logs at most one line per minute.
-    let rejected = inspect(&stolen).expect_err("it is revoked");
+    let rejected = inspect(&stolen).expect_err("the certificate is revoked");
     assert!(rejected.contains("the client certificate was revoked"), "{rejected}");
     assert!((0..3).all(|_| inspect(&stolen).is_err()));
     secured.wait_log(1, "the remote certificate was revoked");
@@ -265,7 +270,7 @@ fn revoked_certificate_is_rejected_and_disconnected() {
     let lines = log.lines().filter(of_client).count() as u64;
     assert!((1..=1 + began.elapsed().as_secs() / 60).contains(&lines), "{lines}: {log}");
     // The client is still rejected if the CRL file disappears.
-    fs::remove_file(&list).expect("removed");
+    fs::remove_file(&list).expect("the file is removed");
     secured.cluster.signal(1, "-HUP");
     assert!(inspect(&stolen).is_err());
     secured.pki.make(&["revoke"]);
@@ -296,7 +301,8 @@ fn revoked_certificate_is_rejected_and_disconnected() {
 
 /// Sets the validity period of a certificate, in seconds relative to now.
 fn in_seconds(params: &mut CertificateParams, good: std::ops::Range<i64>) {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs();
+    let now =
+        SystemTime::now().duration_since(UNIX_EPOCH).expect("the time is after 1970").as_secs();
     let at = |seconds: i64| {
         rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(now.saturating_add_signed(seconds))
     };
@@ -306,29 +312,32 @@ fn in_seconds(params: &mut CertificateParams, good: std::ops::Range<i64>) {
 /// Writes `file.crt` and `file.key`, with an issuer that has the same name as the cluster's CA. If
 /// `own` is set, the real CA key signs the certificate. Otherwise a random key does.
 fn foreign(pki: &Pki, seconds: std::ops::Range<i64>, own: bool, name: &str, file: &str) {
-    let key = KeyPair::generate().expect("a key");
+    let key = KeyPair::generate().expect("a key is generated");
     let real = PathBuf::from(pki.file("ca.crt"));
-    let real = certificates(&real, &fs::read(&real).expect("a file")).expect("a certificate");
+    let real = certificates(&real, &fs::read(&real).expect("the file is readable"))
+        .expect("the certificates parse");
     let mut authority = CertificateParams::default();
-    authority
-        .distinguished_name
-        .push(rcgen::DnType::CommonName, issuer_in(&real[0]).expect("a name"));
+    authority.distinguished_name.push(
+        rcgen::DnType::CommonName,
+        issuer_in(&real[0]).expect("the certificate has an issuer"),
+    );
     authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     let ca_key = if own {
-        let text = fs::read_to_string(pki.file("ca.key")).expect("a key");
-        KeyPair::from_pem(&text).expect("a key")
+        let text = fs::read_to_string(pki.file("ca.key")).expect("the key is readable");
+        KeyPair::from_pem(&text).expect("the key is valid")
     } else {
-        KeyPair::generate().expect("a key")
+        KeyPair::generate().expect("a key is generated")
     };
     let mut params = CertificateParams::default();
     params.subject_alt_names.push(match name.strip_prefix("oarlock:") {
-        Some(_) => SanType::URI(name.try_into().expect("a URI")),
-        None => SanType::DnsName(name.try_into().expect("a name")),
+        Some(_) => SanType::URI(name.try_into().expect("the URI is valid")),
+        None => SanType::DnsName(name.try_into().expect("the name is valid")),
     });
     in_seconds(&mut params, seconds);
-    let signed = params.signed_by(&key, &Issuer::new(authority, ca_key)).expect("signed");
-    fs::write(pki.file(&format!("{file}.crt")), signed.pem()).expect("written");
-    fs::write(pki.file(&format!("{file}.key")), key.serialize_pem()).expect("written");
+    let signed =
+        params.signed_by(&key, &Issuer::new(authority, ca_key)).expect("the certificate is signed");
+    fs::write(pki.file(&format!("{file}.crt")), signed.pem()).expect("the file is written");
+    fs::write(pki.file(&format!("{file}.key")), key.serialize_pem()).expect("the file is written");
 }
 
 #[test]
@@ -375,9 +384,9 @@ fn host_rejoins_with_certificate_for_new_node_id() {
         let other = machine % 3 + 1;
         let invited = secured.retry_command(other, &[], &["members", "add"]);
         assert_eq!(invited["node_id"], new);
-        let token = invited["join_token"].as_str().expect("a token");
+        let token = invited["join_token"].as_str().expect("`join_token` is a string");
         secured.cluster.kill(machine);
-        fs::remove_dir_all(secured.cluster.data(machine)).expect("emptied");
+        fs::remove_dir_all(secured.cluster.data(machine)).expect("the directory is removed");
         secured.cluster.restart_with(machine, token);
         assert_ne!(secured.cluster.wait_exit(machine), 0);
         secured.wait_log(machine, &format!("was issued for node {old}, so peers reject it"));
@@ -422,7 +431,8 @@ fn run_with_expired_certificate_does_not_start_command() {
     run.env("OARLOCK_ENDPOINTS", secured.cluster.api(1))
         .env("OARLOCK_CA", secured.pki.file("ca.crt"));
     run.env("OARLOCK_CERT", secured.pki.file("old.crt"));
-    let output = run.env("OARLOCK_KEY", secured.pki.file("old.key")).output().expect("it ends");
+    let output =
+        run.env("OARLOCK_KEY", secured.pki.file("old.key")).output().expect("the command starts");
     let printed = String::from_utf8_lossy(&output.stderr);
     assert!(output.stdout.is_empty() && output.status.code() == Some(2), "{output:?}");
     assert!(printed.lines().count() == 1 && printed.contains("certificate"), "{printed}");
@@ -434,7 +444,8 @@ fn client_connection_closes_when_certificate_expires() {
     let secured = SecuredCluster::start();
     let init = secured.retry_command(1, &[], &["tokens", "init"]);
     let admin = secured.pki.file("admin.token");
-    fs::write(&admin, init["access_token"].as_str().expect("a secret")).expect("written");
+    fs::write(&admin, init["access_token"].as_str().expect("`access_token` is a string"))
+        .expect("the file is written");
     let create = ["tokens", "create", "ci", "--certificate", "--right", "inspect"];
     secured.retry_command(1, &["--token-file", &admin], &create);
     // The handshake may take longer than a short validity, so the test tries longer ones.
@@ -470,7 +481,7 @@ fn peer_connection_closes_on_expiry_and_recovers_after_renewal() {
         foreign(&secured.pki, -DAY..life, true, "node-3.test.oarlock", "short");
         let over = Instant::now() + Duration::from_secs(life.unsigned_abs() + 4);
         secured.cluster.restart(3);
-        eventually("its peers end the connections, or it was too late to make some", || {
+        eventually("the peers close the connections, or the certificate expires first", || {
             (ended(&secured.cluster) || Instant::now() > over).then_some(())
         });
         if ended(&secured.cluster) {
@@ -488,7 +499,7 @@ fn peer_connection_closes_on_expiry_and_recovers_after_renewal() {
     // The running node loads the new certificate.
     for end in ["crt", "key"] {
         let from = secured.pki.file(&format!("node-3.{end}"));
-        fs::copy(from, secured.pki.file(&format!("short.{end}"))).expect("copied");
+        fs::copy(from, secured.pki.file(&format!("short.{end}"))).expect("the file is copied");
     }
     secured.cluster.signal(3, "-HUP");
     secured.wait_ready();
@@ -502,40 +513,43 @@ fn break_glass_token_restores_access_and_is_audited() {
     cluster.start_all();
     let at = |id: u64, token: &str, command: &[&str]| {
         let file = cluster.dir.path().join("token");
-        fs::write(&file, token).expect("written");
+        fs::write(&file, token).expect("the file is written");
         let file = file.display().to_string();
         let target = ["--endpoint", cluster.api(id), "--token-file", &file, "--output", "json"];
         oarlock(&[&target, command].concat())
     };
     drop(eventually("the first token, which is lost", || at(1, "", &["tokens", "init"]).ok()));
     let made = Command::new(env!("CARGO_BIN_EXE_oarlock")).args(["tokens", "break-glass"]).output();
-    let made = made.expect("it runs");
-    let access_token = String::from_utf8(made.stdout).expect("a word");
-    let printed = String::from_utf8(made.stderr).expect("a line");
-    let line = printed.lines().find(|line| line.starts_with("break_glass_hash")).expect("a line");
+    let made = made.expect("the command starts");
+    let access_token = String::from_utf8(made.stdout).expect("the text is UTF-8");
+    let printed = String::from_utf8(made.stderr).expect("the text is UTF-8");
+    let line = printed
+        .lines()
+        .find(|line| line.starts_with("break_glass_hash"))
+        .expect("the line is present");
     eventually("the cluster requires a token", || at(2, &access_token, &["tokens", "list"]).err());
 
     let path = cluster.config(2);
-    let text = fs::read_to_string(&path).expect("a config");
+    let text = fs::read_to_string(&path).expect("the config is readable");
     cluster.add_settings(2, line);
     cluster.signal(2, "-HUP");
     let create = ["tokens", "create", "admin-2", "--right", "admin"];
     let fresh =
         eventually("the node accepts the break-glass token", || at(2, &access_token, &create).ok());
-    let fresh: Value = serde_json::from_str(&fresh).expect("JSON");
-    let fresh = fresh["access_token"].as_str().expect("a secret");
-    assert!(at(1, &access_token, &["tokens", "list"]).is_err(), "that node has no such line");
+    let fresh: Value = serde_json::from_str(&fresh).expect("the JSON parses");
+    let fresh = fresh["access_token"].as_str().expect("`access_token` is a string");
+    assert!(at(1, &access_token, &["tokens", "list"]).is_err(), "the other node lacks the setting");
     eventually("the new token works", || at(1, fresh, &["tokens", "list"]).ok());
     let log = cluster.log(2);
     assert!(log.contains("BREAK-GLASS TOKEN OF THIS NODE WAS USED"), "{log}");
     assert!(!log.contains(access_token.trim()), "no secret is in a log");
-    eventually("it is in the audit", || {
+    eventually("the audit log has the call", || {
         let lines = fs::read_to_string(&audit).ok()?;
         (lines.contains("\"break-glass\"") && lines.contains("POST /v1/tokens")).then_some(())
     });
     oarlock(&["audit", "verify", &audit.display().to_string()]).expect("an unbroken chain");
 
-    fs::write(&path, text).expect("written");
+    fs::write(&path, text).expect("the file is written");
     cluster.signal(2, "-HUP");
     eventually("the removed break-glass token is rejected", || {
         at(2, &access_token, &["tokens", "list"]).err()
@@ -547,13 +561,15 @@ fn access_token_expires_at_every_node_of_idle_cluster() {
     let cluster = Cluster::start();
     let at = |id: u64, token: &str, command: &[&str]| {
         let file = cluster.dir.path().join(format!("token-{id}"));
-        fs::write(&file, token).expect("written");
+        fs::write(&file, token).expect("the file is written");
         let file = file.display().to_string();
         let target = ["--endpoint", cluster.api(id), "--token-file", &file, "--output", "json"];
         let made = oarlock(&[&target, command].concat())?;
         serde_json::from_str::<Value>(&made).map_err(|error| format!("{error}: {made}"))
     };
-    let secret = |made: &Value| made["access_token"].as_str().expect("a secret").to_owned();
+    let secret = |made: &Value| {
+        made["access_token"].as_str().expect("`access_token` is a string").to_owned()
+    };
     let admin = eventually("a first token", || at(1, "", &["tokens", "init"]).ok());
     let admin = secret(&admin);
     let create = ["tokens", "create", "short", "--right", "inspect", "--ttl", "3s"];
@@ -562,7 +578,9 @@ fn access_token_expires_at_every_node_of_idle_cluster() {
     // although no client writes.
     for id in 1..=3 {
         eventually("the token expires", || {
-            at(id, &short, &["inspect", "a", "--stale"]).err().filter(|it| it.contains("expired"))
+            at(id, &short, &["inspect", "a", "--stale"])
+                .err()
+                .filter(|error| error.contains("expired"))
         });
     }
 }
@@ -573,7 +591,8 @@ fn bench_and_prove_support_tls_and_tokens() {
     let secured = SecuredCluster::start();
     let init = secured.retry_command(1, &[], &["tokens", "init"]);
     let admin = secured.pki.file("admin.token");
-    fs::write(&admin, init["access_token"].as_str().expect("a secret")).expect("written");
+    fs::write(&admin, init["access_token"].as_str().expect("`access_token` is a string"))
+        .expect("the file is written");
     let endpoints: Vec<String> =
         (1..=3).map(|id| format!("https://{}", secured.cluster.api(id))).collect();
     let ca = secured.pki.file("ca.crt");
@@ -586,13 +605,13 @@ fn bench_and_prove_support_tls_and_tokens() {
     assert!(rejected.contains("--token-file"), "{rejected}");
     // Wait until every node has applied the new token.
     (1..=3).for_each(|id| drop(secured.retry_command(id, &token, &["tokens", "list"])));
-    let report = oarlock(&[&target[..], &token, &bench].concat()).expect("measured");
-    let report: Value = serde_json::from_str(&report).expect("JSON");
+    let report = oarlock(&[&target[..], &token, &bench].concat()).expect("`bench` succeeds");
+    let report: Value = serde_json::from_str(&report).expect("the JSON parses");
     assert_eq!((report["operations"].as_u64(), report["errors"].as_u64()), (Some(40), Some(0)));
     let out = secured.cluster.dir.path().join("report").display().to_string();
     let prove = ["prove", "--for", "2s", "--clients", "6", "--out", &out];
-    let verdict = oarlock(&[&target[..], &token, &prove].concat()).expect("judged");
-    let verdict: Value = serde_json::from_str(&verdict).expect("JSON");
+    let verdict = oarlock(&[&target[..], &token, &prove].concat()).expect("`prove` succeeds");
+    let verdict: Value = serde_json::from_str(&verdict).expect("the JSON parses");
     assert_eq!(verdict["verdict"], "ok", "{verdict}");
 }
 
@@ -602,17 +621,22 @@ fn admin_api_can_use_dedicated_listener() {
     let admin = free_address();
     cluster.add_settings(1, &format!("admin_address = \"{admin}\""));
     cluster.start_all();
-    let elsewhere = cluster.get(1, "/v1/tokens").expect("a response");
+    let elsewhere = cluster.get(1, "/v1/tokens").expect("the request is answered");
     assert_eq!((elsewhere.status, elsewhere.text("type")), (421, "other-listener".to_owned()));
-    assert_eq!(cluster.get(1, "/v1/locks").expect("a response").status, 200);
+    assert_eq!(cluster.get(1, "/v1/locks").expect("the request is answered").status, 200);
     let at = |endpoint: &str, command: &[&str]| {
         oarlock(&[&["--endpoint", endpoint, "--output", "json"], command].concat())
     };
-    let rejected = at(cluster.api(1), &["tokens", "init"]).expect_err("not there");
+    let rejected =
+        at(cluster.api(1), &["tokens", "init"]).expect_err("the API address rejects `init`");
     assert!(rejected.contains("admin_address"), "{rejected}");
-    at(&admin, &["inspect", "a"]).expect("it serves everything");
+    at(&admin, &["inspect", "a"]).expect("the admin address serves locks");
     at(&admin, &["tokens", "init"]).expect("the first token");
-    assert_eq!(cluster.get(1, "/metrics").expect("a response").status, 421, "whoever asks");
+    assert_eq!(
+        cluster.get(1, "/metrics").expect("the request is answered").status,
+        421,
+        "every caller is rejected"
+    );
 }
 
 #[test]

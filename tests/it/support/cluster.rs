@@ -83,7 +83,7 @@ pub(crate) fn with_growing_time(
 
 /// Returns `count` consecutive free ports.
 pub(crate) fn free_ports(count: usize) -> Vec<u16> {
-    ports::free_ports(count).expect("free ports")
+    ports::free_ports(count).expect("the ports are free")
 }
 
 /// Returns a loopback address on which nothing listens.
@@ -95,7 +95,7 @@ pub(crate) fn free_address() -> String {
 fn with_small_files(settings: &str) -> String {
     let mut lines = vec![settings];
     for line in SMALL_FILES {
-        let (name, _) = line.split_once(' ').expect("a setting");
+        let (name, _) = line.split_once(' ').expect("the setting has a value");
         if !settings.contains(name) {
             lines.push(line);
         }
@@ -138,7 +138,7 @@ impl Cluster {
         let member = |id| Member { id, peer_address: free_address(), api_address: free_address() };
         let mut cluster = Self {
             nodes: Vec::new(),
-            dir: tempfile::tempdir().expect("a temporary directory"),
+            dir: tempfile::tempdir().expect("a temp directory is created"),
             initial_members: (1..=count).map(member).collect(),
             hours_apart: 0,
             mount_namespace: None,
@@ -177,7 +177,7 @@ impl Cluster {
     /// Appends lines to the configuration file of one node.
     pub(crate) fn add_settings(&self, id: u64, settings: &str) {
         let file = fs::File::options().append(true).open(self.config(id));
-        writeln!(file.expect("a configuration"), "{settings}").expect("append the settings");
+        writeln!(file.expect("the config opens"), "{settings}").expect("append the settings");
     }
 
     /// Enables the Redis protocol in the configuration of one node, and returns its address.
@@ -296,7 +296,11 @@ impl Cluster {
             return process;
         }
         let children = fs::read_to_string(format!("/proc/{process}/task/{process}/children"));
-        children.expect("the children of `unshare`").trim().parse().expect("one process")
+        children
+            .expect("the children of `unshare`")
+            .trim()
+            .parse()
+            .expect("`unshare` has one child")
     }
 
     /// Sends a signal, such as `-TERM`, to the node process.
@@ -316,7 +320,7 @@ impl Cluster {
 
     /// Sends SIGKILL and waits until the process has exited.
     pub(crate) fn kill(&mut self, id: u64) {
-        self.machine(id).kill().expect("it can be killed");
+        self.machine(id).kill().expect("the process is killed");
     }
 
     /// Waits until a node exits on its own, and returns its exit code, or -1 if a signal killed it.

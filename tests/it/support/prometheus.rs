@@ -49,7 +49,7 @@ fn target(address: &str, path: &str, token: Option<&str>) -> Option<String> {
     let mut stream = TcpStream::connect(address).ok()?;
     stream.set_read_timeout(Some(SCRAPE_TIMEOUT)).ok()?;
     let authorization =
-        token.map(|it| format!("authorization: Bearer {it}\r\n")).unwrap_or_default();
+        token.map(|token| format!("authorization: Bearer {token}\r\n")).unwrap_or_default();
     let accept =
         "accept: application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5";
     let head = format!(
@@ -85,7 +85,7 @@ pub(crate) fn scrape_as(cluster: &Cluster, token: Option<&str>) -> Scrape {
             if rules.contains(name) {
                 let labels = labels.trim_end_matches('}');
                 let comma = if labels.is_empty() { "" } else { "," };
-                let value = value.parse().expect("a number");
+                let value = value.parse().expect("the text is a number");
                 found.insert(format!("{name}{{{added}{comma}{labels}}}"), value);
             }
         }
@@ -137,13 +137,13 @@ impl Scenario {
 
 /// Asserts that each scenario fires exactly its expected alerts. Returns all alerts that fired.
 pub(crate) fn check(scenarios: &[Scenario]) -> BTreeSet<&'static str> {
-    let dir = tempfile::tempdir().expect("a directory");
-    fs::write(dir.path().join("alerts.yml"), rules()).expect("written");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
+    fs::write(dir.path().join("alerts.yml"), rules()).expect("the file is written");
     let tests: Vec<Value> = scenarios.iter().map(Scenario::test).collect();
     let file = dir.path().join("tests.yml");
     let text = json!({ "rule_files": ["alerts.yml"], "evaluation_interval": "5m", "tests": tests });
     // JSON is valid YAML.
-    fs::write(&file, text.to_string()).expect("written");
+    fs::write(&file, text.to_string()).expect("the file is written");
     let output = Command::new("promtool").args(["test", "rules"]).arg(&file).output();
     let output = output.expect("promtool runs");
     let printed = [output.stdout, output.stderr].concat();

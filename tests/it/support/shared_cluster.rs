@@ -44,7 +44,7 @@ impl Cluster {
                 response => (response.ok()?.status == 200).then_some(()),
             });
         }
-        SharedCluster { dir: tempfile::tempdir().expect("a directory"), cluster }
+        SharedCluster { dir: tempfile::tempdir().expect("a temp directory is created"), cluster }
     }
 }
 
@@ -73,5 +73,5 @@ fn clean_up_after(cluster: &Cluster) -> Child {
     // Use a separate process group, so that Ctrl-C in a terminal does not kill the cleanup process
     // too.
     cleaner.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-    cleaner.spawn().expect("a shell")
+    cleaner.spawn().expect("the command starts")
 }

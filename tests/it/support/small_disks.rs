@@ -31,7 +31,7 @@ impl SmallDisks {
 
     fn mount_with(make: &str, dirs: &[PathBuf], mib: u32) -> Self {
         for dir in dirs {
-            fs::create_dir_all(dir).expect("a directory");
+            fs::create_dir_all(dir).expect("the directory is created");
         }
         // `cat` exits when its standard input closes, which unmounts the file systems.
         let keep =
@@ -44,8 +44,8 @@ impl SmallDisks {
             .spawn()
             .expect("a mount namespace");
         let mut printed = String::new();
-        let output = child.stdout.take().expect("it is piped");
-        BufReader::new(output).read_line(&mut printed).expect("it is read");
+        let output = child.stdout.take().expect("stdout is piped");
+        BufReader::new(output).read_line(&mut printed).expect("a line arrives");
         assert_eq!(printed, "mounted\n");
         Self(child)
     }
@@ -63,9 +63,9 @@ impl SmallDisks {
     /// Allocates all free space in a single call. Writing until the disk is full would also consume
     /// the reserve that the node then frees for its log.
     pub(crate) fn fill(&self, dir: &Path) {
-        let file = fs::File::create(self.filling(dir)).expect("a file");
+        let file = fs::File::create(self.filling(dir)).expect("the file is created");
         eventually("the disk is filled", || {
-            let disk = fstatvfs(&file).expect("its size");
+            let disk = fstatvfs(&file).expect("the size is known");
             fallocate(&file, FallocateFlags::empty(), 0, disk.f_bavail * disk.f_frsize).ok()
         });
     }
@@ -73,7 +73,8 @@ impl SmallDisks {
     /// Writes until no block is left, which also consumes any space that the node has just freed.
     pub(crate) fn fill_up(&self, dir: &Path) {
         let mut options = fs::OpenOptions::new();
-        let mut file = options.create(true).append(true).open(self.filling(dir)).expect("a file");
+        let mut file =
+            options.create(true).append(true).open(self.filling(dir)).expect("the file opens");
         for bytes in [1 << 20, 4096] {
             while file.write_all(&vec![1; bytes]).is_ok() {}
         }
@@ -82,7 +83,7 @@ impl SmallDisks {
 
     /// Frees the space that `fill` or `fill_up` allocated.
     pub(crate) fn clear(&self, dir: &Path) {
-        fs::remove_file(self.filling(dir)).expect("it was filled");
+        fs::remove_file(self.filling(dir)).expect("the file is removed");
     }
 }
 

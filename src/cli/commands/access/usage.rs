@@ -336,8 +336,9 @@ pub(crate) mod tests {
     /// Thirty teams, of which `team-17` fills the payload space and is rejected.
     pub(in crate::cli::commands) fn thirty_teams() -> Usage {
         let team = |at: u64| {
-            let quiet =
-                |it: Resource| (it.label(), json!({"used": at, "quota": 1000, "rejected": 0}));
+            let quiet = |resource: Resource| {
+                (resource.label(), json!({"used": at, "quota": 1000, "rejected": 0}))
+            };
             let mut usage = BTreeMap::from(Resource::ALL.map(quiet));
             if at == 17 {
                 usage.insert("payload_bytes", json!({"used": 230 << 20, "rejected": 35}));
@@ -349,7 +350,7 @@ pub(crate) mod tests {
             "limits": {"payload_bytes": {"used": 240 << 20, "limit": 256 << 20}},
             "unreachable": [],
         });
-        serde_json::from_value(usage).expect("a response")
+        serde_json::from_value(usage).expect("the JSON fits the type")
     }
 
     fn words(line: &str) -> String {
@@ -366,7 +367,7 @@ pub(crate) mod tests {
             "payload_bytes team-17 230MiB 89% of 256MiB 93%",
             "requests_per_second team-30 30/1000 6% of all use",
         ] {
-            assert!(last_screen.iter().any(|it| it == line), "{line}:\n{text}");
+            assert!(last_screen.iter().any(|shown| shown == line), "{line}:\n{text}");
         }
     }
 
@@ -375,6 +376,6 @@ pub(crate) mod tests {
         let mut usage = thirty_teams();
         usage.identities.truncate(1);
         let text = draw(&usage, &plain(80));
-        assert!(Resource::ALL.iter().all(|it| text.contains(it.label())), "{text}");
+        assert!(Resource::ALL.iter().all(|resource| text.contains(resource.label())), "{text}");
     }
 }

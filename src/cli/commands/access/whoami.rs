@@ -140,7 +140,8 @@ mod tests {
                 serde_json::json!({ "issuer": "k8s", "expires_in_ms": days * 86_400_000 });
             let mut credential = WhoAmI::default();
             credential.name = Some("shop".to_owned());
-            credential.workload = Some(serde_json::from_value(workload).expect("a workload"));
+            credential.workload =
+                Some(serde_json::from_value(workload).expect("the JSON fits the type"));
             text(&WhoAmIReport { credential, holder: "shop".to_owned() }).contains("Warning")
         };
         assert_eq!([1, 366, 3_650].map(warns), [false, false, true]);
@@ -154,7 +155,7 @@ mod tests {
             ["acquire:stage/", "acquire:dev/", "inspect", "admin"].map(String::from).into();
         let text = text(&WhoAmIReport { credential, holder: "ben".to_owned() });
         let scopes: Vec<&str> =
-            text.lines().filter_map(|it| Some(it.split_once(") ")?.1.trim())).collect();
+            text.lines().filter_map(|line| Some(line.split_once(") ")?.1.trim())).collect();
         assert_eq!(scopes, ["only stage/, dev/", "yes", "no", "yes", "yes"], "{text}");
     }
 }

@@ -360,9 +360,14 @@ mod tests {
                 "type": "members-busy", "title": "", "status": 409, "detail": "busy",
                 "outcome": "not_done",
             });
-            Err::<(), _>(ClientError::Refused(serde_json::from_value(problem).expect("a problem")))
+            Err::<(), _>(ClientError::Refused(
+                serde_json::from_value(problem).expect("the JSON fits the type"),
+            ))
         };
-        retry_change(RETRY_INTERVAL * 3 / 2, send).await.expect_err("a timeout").exit_code
+        retry_change(RETRY_INTERVAL * 3 / 2, send)
+            .await
+            .expect_err("the retries time out")
+            .exit_code
     }
 
     #[tokio::test(start_paused = true)]
@@ -378,7 +383,8 @@ mod tests {
         let fields = serde_json::json!({
             "node_id": 4, "join_token": "secret", "expires_in_ms": 900_000,
         });
-        let text = describe_join_token(&serde_json::from_value(fields).expect("an invitation"));
+        let text =
+            describe_join_token(&serde_json::from_value(fields).expect("the JSON fits the type"));
         let command =
             "OARLOCK_JOIN_TOKEN=secret oarlock serve --config /etc/oarlock/oarlock.toml\n";
         assert!(text.contains(command), "{text}");

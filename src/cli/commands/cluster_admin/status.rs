@@ -395,12 +395,12 @@ mod tests {
             "members": [member(1), member(2), member(3)], "applied_index": 9, "snapshot_index": 0,
             "quorum_age_ms": 1, "ready": ready,
         });
-        serde_json::from_value(cluster).expect("a cluster")
+        serde_json::from_value(cluster).expect("the JSON fits the type")
     }
 
     #[test]
     fn status_prefers_leader_and_marks_unreachable_nodes() {
-        let cluster = best_view(vec![view(2, true), view(1, true)], &[]).expect("two views");
+        let cluster = best_view(vec![view(2, true), view(1, true)], &[]).expect("a view is chosen");
         assert_eq!(cluster.node_id, 1);
         let bad = ProbeError::BadCertificate("its certificate has expired".to_owned());
         let unreachable = vec![
@@ -441,7 +441,7 @@ mod tests {
         assert_eq!(leader(vec![view(1, true)], &[gone(2), gone(3)]), None, "the others just died");
         assert_eq!(leader(vec![view(1, true), view(2, true)], &[gone(3)]), Some(1));
         assert_eq!(leader(vec![view(2, true), view(3, true)], &[unresponsive]), Some(1));
-        let cluster = best_view(vec![view(2, false)], &[]).expect("a view");
+        let cluster = best_view(vec![view(2, false)], &[]).expect("a view is chosen");
         let shown =
             text(&Status { cluster, unreachable: Vec::new(), behaviour: None, stoppages: None });
         assert!(shown.starts_with("no leader with a quorum, term 4"), "{shown}");
@@ -451,7 +451,7 @@ mod tests {
     fn leader_that_this_host_cannot_resolve_is_not_reported_as_down() {
         let unresolved = ProbeError::Unresolved("the DNS lookup of n1 failed".to_owned());
         let cluster = best_view(vec![view(2, true)], &[("n1:1".to_owned(), unresolved)]);
-        assert_eq!(cluster.expect("a view").leader_id, Some(1));
+        assert_eq!(cluster.expect("a view is chosen").leader_id, Some(1));
     }
 
     #[test]

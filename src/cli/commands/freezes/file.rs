@@ -298,7 +298,7 @@ mod tests {
     const FROM: &str = "from = '2026-11-01 00:00'\n";
 
     fn entries(text: &str) -> Result<Vec<FileEntry>, String> {
-        let now = "2026-12-01T00:00:00Z".parse().expect("a time");
+        let now = "2026-12-01T00:00:00Z".parse().expect("the time parses");
         read(text.as_bytes(), now).map(|file| file.entries)
     }
 
@@ -350,7 +350,7 @@ mod tests {
             assert!(error.contains(advice), "{lines}: {error}");
         }
         let no_zone = "as = 'a'\n[freeze.a]\nname = 'a'\nfrom = '2026-12-23 18:00'\nuntil = '2026-12-24 18:00'";
-        assert!(entries(no_zone).expect_err("no zone").contains("`zone`"));
+        assert!(entries(no_zone).expect_err("a missing zone is rejected").contains("`zone`"));
         assert!(entries("").expect_err("an empty file").contains("`as` is missing"));
     }
 }

@@ -123,7 +123,8 @@ mod tests {
     use super::*;
 
     fn shop(rights: &[&str]) -> WhoAmI {
-        serde_json::from_value(json!({ "name": "shop", "rights": rights })).expect("a caller")
+        serde_json::from_value(json!({ "name": "shop", "rights": rights }))
+            .expect("the JSON fits the type")
     }
 
     #[test]
@@ -145,7 +146,7 @@ mod tests {
             "limits": { "freezes": { "used": 5, "limit": 10 } },
             "unreachable": [],
         });
-        let usage: Usage = serde_json::from_value(usage).expect("usage");
+        let usage: Usage = serde_json::from_value(usage).expect("the JSON fits the type");
         for (caller, available) in [(shop(&[]), 2), (WhoAmI::default(), 5)] {
             assert!(check_limit(&usage, &caller, Resource::Freezes, available).is_ok());
             assert!(check_limit(&usage, &caller, Resource::Freezes, available + 1).is_err());

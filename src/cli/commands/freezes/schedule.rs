@@ -287,14 +287,14 @@ mod tests {
         };
         let mut request = FreezeRequest::default();
         request.for_ms = TtlMs::Ms(7_200_000);
-        assert!(flags.add_to(&mut request).expect("a plan"));
+        assert!(flags.add_to(&mut request).expect("the plan is valid"));
         assert_eq!(request.until.as_deref(), Some("2099-12-24T19:00:00Z"));
         assert_eq!(request.for_ms, TtlMs::Absent);
     }
 
     #[test]
     fn invalid_end_time_error_refers_to_flags() {
-        let at = |text: &str| format!("{text}T12:00:00Z").parse().expect("a time");
+        let at = |text: &str| format!("{text}T12:00:00Z").parse().expect("the time parses");
         for (from, until, advice) in [
             (None, "2026-12-21", "it is 12:44 CET now: use a later --from or --until"),
             (Some("2026-12-25"), "2026-12-24", "--until must be later than --from"),
@@ -307,7 +307,7 @@ mod tests {
 
     #[test]
     fn time_without_offset_uses_given_zone() {
-        let berlin = parse_zone(Some("Europe/Berlin")).expect("a zone");
+        let berlin = parse_zone(Some("Europe/Berlin")).expect("the zone is known");
         for text in [
             "2026-12-24 18:00",
             "2026-12-24T18:00:00",
@@ -321,10 +321,15 @@ mod tests {
         }
         assert!(
             parse_time("--from", "tomorrow", &berlin, Timestamp::now())
-                .expect_err("a word")
+                .expect_err("a word is no time")
                 .message
                 .contains("--from tomorrow")
         );
-        assert!(parse_zone(Some("Berlin")).expect_err("a city").message.contains("Europe/Berlin"));
+        assert!(
+            parse_zone(Some("Berlin"))
+                .expect_err("a city is no zone")
+                .message
+                .contains("Europe/Berlin")
+        );
     }
 }

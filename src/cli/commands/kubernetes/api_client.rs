@@ -373,8 +373,8 @@ mod tests {
     #[test]
     fn kubernetes_backoff_follows_retry_after_within_a_limit() {
         let backoff_s = |status: u16, value: &str| {
-            let headers = [(hyper::header::RETRY_AFTER, value.parse().expect("a header"))];
-            let status = StatusCode::from_u16(status).expect("a status");
+            let headers = [(hyper::header::RETRY_AFTER, value.parse().expect("the header parses"))];
+            let status = StatusCode::from_u16(status).expect("the status is valid");
             requested_backoff(status, &headers.into_iter().collect()).map(|time| time.as_secs())
         };
         assert_eq!(backoff_s(429, "7"), Some(7));
@@ -388,7 +388,7 @@ mod tests {
     #[test]
     fn kubernetes_success_without_an_object_is_an_error() {
         assert!(parse_response(StatusCode::OK, br#"{"kind": "Namespace"}"#).is_ok());
-        let error = parse_response(StatusCode::OK, b"<html>\nlogin").expect_err("no object");
+        let error = parse_response(StatusCode::OK, b"<html>\nlogin").expect_err("HTML is rejected");
         assert_eq!(error.to_string(), r"Kubernetes responded with 200: <html>\nlogin");
     }
 }

@@ -224,8 +224,8 @@ mod tests {
             "queue_length": 0, "last_token": null, "token_ceiling": 9, "revision": 3,
         });
         let Value::Object(fields) = fields else { panic!("fields are an object") };
-        lock.as_object_mut().expect("an object").extend(fields);
-        serde_json::from_value(lock).expect("a lock")
+        lock.as_object_mut().expect("the value is an object").extend(fields);
+        serde_json::from_value(lock).expect("the JSON fits the type")
     }
 
     #[test]

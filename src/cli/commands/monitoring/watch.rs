@@ -144,7 +144,7 @@ mod tests {
         let event = |kind: &str, data: &str| StreamEvent {
             kind: kind.to_owned(),
             revision: Some(7),
-            data: serde_json::from_str(data).expect("JSON"),
+            data: serde_json::from_str(data).expect("the JSON parses"),
         };
         let granted = format_event(&event("granted", r#"{"lock":"a","token":5,"owner":"me"}"#));
         assert!(granted.starts_with("granted") && granted.ends_with("  token 5  owner me\n"));

@@ -123,7 +123,7 @@ fn codec_cases(run: &mut impl FnMut(&mut dyn FnMut())) {
     run(&mut || log.iter().for_each(|entry| drop(black_box(codec::encode(entry)))));
     run(&mut || {
         for bytes in &encoded {
-            black_box(codec::decode::<Entry>(bytes).expect("an entry"));
+            black_box(codec::decode::<Entry>(bytes).expect("the bytes decode"));
         }
     });
 }
@@ -137,9 +137,9 @@ fn image_cases(run: &mut impl FnMut(&mut dyn FnMut())) {
     });
     run(&mut || {
         let decode = |(key, row): &(Vec<u8>, Vec<u8>)| {
-            let key = codec::decode::<RowKey>(key).expect("a key");
-            (key, codec::decode::<Row>(row).expect("a row"))
+            let key = codec::decode::<RowKey>(key).expect("the bytes decode");
+            (key, codec::decode::<Row>(row).expect("the bytes decode"))
         };
-        black_box(Machine::from_rows(image.iter().map(decode)).expect("an image"));
+        black_box(Machine::from_rows(image.iter().map(decode)).expect("the rows are valid"));
     });
 }

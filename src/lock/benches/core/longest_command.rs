@@ -54,15 +54,15 @@ fn cpu_time() -> Duration {
 }
 
 fn lock(text: &str) -> LockName {
-    LockName::new(text).expect("a name")
+    LockName::new(text).expect("the name is valid")
 }
 
 fn owner() -> Owner {
-    Owner::new("runner-7").expect("an owner")
+    Owner::new("runner-7").expect("the owner is valid")
 }
 
 fn day() -> LeaseLifetime {
-    LeaseLifetime::Ttl(Ttl::new(24 * HOUR_MS).expect("a TTL"))
+    LeaseLifetime::Ttl(Ttl::new(24 * HOUR_MS).expect("the TTL is valid"))
 }
 
 fn in_mode(mode: Mode, mut command: Command) -> Command {
@@ -78,7 +78,7 @@ fn force(name: &str) -> Command {
     Command::from(Operation::ForceRelease {
         name: lock(name),
         target: ForceTarget::All,
-        reason: Reason::new("a bench").expect("a reason"),
+        reason: Reason::new("a bench").expect("the reason is valid"),
         lock_delay: Some(LockDelay::NONE),
     })
 }
@@ -88,7 +88,7 @@ impl Bench {
         let commands = vec![(self.now, command)];
         let entry = Entry { level: LEVEL, wall_ms: 1_700_000_000_000, commands };
         let began = cpu_time();
-        let applied = self.machine.apply(&entry).expect("a known level");
+        let applied = self.machine.apply(&entry).expect("the level is known");
         let took = cpu_time().saturating_sub(began);
         let (longest, count) = self.longest.entry(what).or_default();
         (*longest, *count) = ((*longest).max(took), *count + 1);
@@ -96,7 +96,7 @@ impl Bench {
         if self.machine.changed_row_count() > 4_096 {
             std::hint::black_box(self.machine.take_changes());
         }
-        applied.outcomes.into_iter().next().expect("an outcome")
+        applied.outcomes.into_iter().next().expect("the command has an outcome")
     }
 
     /// Applies `Advance` until nothing is due, as the leader does.
@@ -143,7 +143,7 @@ impl Bench {
             Command::from(OpenSession {
                 session_id,
                 owner: owner(),
-                ttl: Ttl::new(ttl_ms).expect("a TTL"),
+                ttl: Ttl::new(ttl_ms).expect("the TTL is valid"),
                 request_id: None,
                 metadata: Metadata::default(),
             }),
@@ -206,8 +206,8 @@ impl Bench {
                     claims: Claims::List(claims),
                     owner: owner(),
                     lifetime: day(),
-                    wait: Wait::new(HOUR_MS).expect("a wait"),
-                    grace: Grace::new(SHORT_MS).expect("a grace"),
+                    wait: Wait::new(HOUR_MS).expect("the wait is valid"),
+                    grace: Grace::new(SHORT_MS).expect("the grace is valid"),
                     request_id: None,
                     metadata: Metadata::default(),
                     extras: None,
@@ -270,7 +270,7 @@ impl Bench {
     fn put(&mut self, what: &'static str, prefix: &str, keys: usize) {
         let puts = (0..keys).map(|key| {
             let number = self.number();
-            let payload = Payload::new(&number.to_le_bytes()).expect("a payload");
+            let payload = Payload::new(&number.to_le_bytes()).expect("the payload is valid");
             let (lease_id, owner, ttl) = (lease_id(number), owner(), NewTtl::Never);
             let mutation = Mutation::Put(Put { lease_id, owner, payload, ttl });
             TxnOp {
@@ -285,7 +285,7 @@ impl Bench {
     }
 
     fn transactions(&mut self) {
-        let payload = Payload::new(&[7; 4 * 1024]).expect("a payload");
+        let payload = Payload::new(&[7; 4 * 1024]).expect("the payload is valid");
         let step = |number: usize, mutation| TxnOp {
             name: lock(&format!("deploy/service-{}/key", number * 99_991)),
             precondition: Precondition::Anything,
@@ -325,8 +325,8 @@ impl Bench {
             claims: Claims::List(claims.collect()),
             owner: owner(),
             lifetime: LeaseLifetime::Forever,
-            wait: Wait::new(wait_ms).expect("a wait"),
-            grace: Grace::new(SHORT_MS).expect("a grace"),
+            wait: Wait::new(wait_ms).expect("the wait is valid"),
+            grace: Grace::new(SHORT_MS).expect("the grace is valid"),
             request_id: None,
             metadata: Metadata::default(),
             extras: None,
@@ -406,7 +406,7 @@ impl Bench {
                 && let Claims::One(claim) = &mut acquire.claims
             {
                 acquire.request_id = Some(RequestId(u128::from(number)));
-                claim.lock_delay = LockDelay::new(1_000).expect("a lock-delay");
+                claim.lock_delay = LockDelay::new(1_000).expect("the delay is valid");
             }
             self.apply("acquire with a request id", command);
             if number.is_multiple_of(2) {

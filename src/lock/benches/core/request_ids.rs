@@ -29,8 +29,10 @@ pub(crate) fn report(per_second: u64, is_random: bool) {
         let acquires = numbers.clone().map(|number| acquire_with_request_id(number, is_random));
         let releases =
             numbers.map(|number| Command::from(Operation::Release { lease_id: lease_id(number) }));
-        let commands =
-            acquires.chain(releases).chain([Command::from(Operation::Advance)]).map(|it| (at, it));
+        let commands = acquires
+            .chain(releases)
+            .chain([Command::from(Operation::Advance)])
+            .map(|command| (at, command));
         let entry = Entry { level: LEVEL, wall_ms: 0, commands: commands.collect() };
         apply_all(&mut machine, &[entry]);
     }

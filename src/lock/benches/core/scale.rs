@@ -74,7 +74,7 @@ fn renewals(machine: &mut Machine, clients: u64, command: impl Fn(u64) -> Comman
         let end = clients.min(first + COMMANDS_PER_ENTRY_MAX as u64);
         for entry in entries((first..end).map(&command), COMMANDS_PER_ENTRY_MAX as u64) {
             cost.log_bytes += codec::encode(&entry).len() as u64;
-            machine.apply(&entry).expect("a known level");
+            machine.apply(&entry).expect("the level is known");
             let rows = machine.take_changes();
             let bytes = |(key, row)| codec::encode(key).len() + codec::encode(row).len();
             cost.row_bytes +=

@@ -32,14 +32,14 @@ pub(crate) fn acquire(number: u64, lock: &str, wait_ms: u64, lifetime: LeaseLife
     Command::from(Acquire {
         claims: Claims::One(Claim {
             lease_id: lease_id(number),
-            name: LockName::new(lock).expect("a name"),
+            name: LockName::new(lock).expect("the name is valid"),
             mode: Mode::Exclusive,
-            lock_delay: LockDelay::new(0).expect("a lock-delay"),
+            lock_delay: LockDelay::new(0).expect("the delay is valid"),
         }),
-        owner: Owner::new("runner-7").expect("an owner"),
+        owner: Owner::new("runner-7").expect("the owner is valid"),
         lifetime,
-        wait: Wait::new(wait_ms).expect("a wait"),
-        grace: Grace::new(5_000).expect("a grace"),
+        wait: Wait::new(wait_ms).expect("the wait is valid"),
+        grace: Grace::new(5_000).expect("the grace is valid"),
         request_id: None,
         metadata: Metadata::default(),
         extras: None,
@@ -47,7 +47,7 @@ pub(crate) fn acquire(number: u64, lock: &str, wait_ms: u64, lifetime: LeaseLife
 }
 
 pub(crate) fn own_ttl() -> LeaseLifetime {
-    LeaseLifetime::Ttl(Ttl::new(TTL_MS).expect("a TTL"))
+    LeaseLifetime::Ttl(Ttl::new(TTL_MS).expect("the TTL is valid"))
 }
 
 pub(crate) fn name(number: u64) -> String {
@@ -62,8 +62,8 @@ pub(crate) fn opens(numbers: std::ops::Range<u64>) -> Vec<Entry> {
     let open = |number| {
         Command::from(OpenSession {
             session_id: session_id(number),
-            owner: Owner::new("runner-7").expect("an owner"),
-            ttl: Ttl::new(TTL_MS).expect("a TTL"),
+            owner: Owner::new("runner-7").expect("the owner is valid"),
+            ttl: Ttl::new(TTL_MS).expect("the TTL is valid"),
             request_id: None,
             metadata: Metadata::default(),
         })
@@ -91,7 +91,7 @@ pub(crate) fn entries(commands: impl Iterator<Item = Command>, per_entry: u64) -
 /// Applies the entries and takes the dirty rows after each, as a node does.
 pub(crate) fn apply_all(machine: &mut Machine, entries: &[Entry]) {
     for entry in entries {
-        let applied = machine.apply(entry).expect("a known level");
+        let applied = machine.apply(entry).expect("the level is known");
         let is_rejected = |outcome: &Outcome| matches!(outcome, Outcome::Rejected(_));
         assert!(!applied.outcomes.iter().any(is_rejected), "a bench measures no refusals");
         std::hint::black_box(machine.take_changes());

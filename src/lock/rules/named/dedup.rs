@@ -144,7 +144,8 @@ mod tests {
     use crate::types::time::LeaseTime;
 
     fn release_by_name(request_id: RequestId) -> (LeaseTime, Command) {
-        let holder = HolderId { identity: None, name: HolderName::new("run").expect("a name") };
+        let holder =
+            HolderId { identity: None, name: HolderName::new("run").expect("the name is valid") };
         let request_id = Some(request_id);
         let release = ReleaseHolder { holder, lock: None, only_abandoned: false, request_id };
         (LeaseTime(1), release.into())
@@ -156,8 +157,8 @@ mod tests {
         let request_ids = || (1..=1_000).map(|half| RequestId(half << 64 | half));
         let commands = request_ids().map(release_by_name).collect();
         let mut machine = Machine::new();
-        machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("a known level");
-        let restarted = Machine::from_rows(machine.rows()).expect("valid rows");
+        machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("the level is known");
+        let restarted = Machine::from_rows(machine.rows()).expect("the rows are valid");
 
         for machine in [machine, restarted] {
             assert!(request_ids().all(|request_id| machine.is_duplicate_request(request_id)));

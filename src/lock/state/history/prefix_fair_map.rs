@@ -232,7 +232,7 @@ mod tests {
             let mut map = PrefixFairMap::default();
             let mut kept: Vec<LockName> = Vec::new();
             for text in texts {
-                let name = LockName::new(&text).expect("a name");
+                let name = LockName::new(&text).expect("the name is valid");
                 prop_assert_eq!(map.get(&name), kept.contains(&name).then_some(&text));
                 if kept.contains(&name) {
                     continue;

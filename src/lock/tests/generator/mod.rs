@@ -28,7 +28,7 @@ const COVERED: [&str; 6] = ["/", "prod/", "prod/web", "prod/db/", "tools/", "x"]
 const RECENT: usize = 60;
 
 pub(crate) fn name(text: &str) -> LockName {
-    LockName::new(text).expect("a name")
+    LockName::new(text).expect("the name is valid")
 }
 
 /// The `SplitMix64` pseudo-random number generator.
@@ -51,7 +51,7 @@ impl SplitMix64 {
     }
 
     pub(crate) fn pick<T: Clone>(&mut self, all: &[T]) -> T {
-        let index = usize::try_from(self.below(all.len() as u64)).expect("an index");
+        let index = usize::try_from(self.below(all.len() as u64)).expect("the number fits");
         all[index].clone()
     }
 }
@@ -128,11 +128,12 @@ impl CommandGenerator {
     fn use_level_8(&mut self, operation: &mut Operation) {
         match operation {
             Operation::Acquire(acquire)
-                if acquire.options().is_some_and(|it| it.build.is_some()) =>
+                if acquire.options().is_some_and(|options| options.build.is_some()) =>
             {
                 // The pipeline depends only on the request, so that a retry has the same one.
                 let number = acquire.claims()[0].lease_id.0 % 3;
-                let pipeline = Pipeline::new(&format!("workflow-{number}")).expect("a pipeline");
+                let pipeline =
+                    Pipeline::new(&format!("workflow-{number}")).expect("the pipeline is valid");
                 acquire.extras_mut().options.pipeline = (number > 0).then_some(pipeline);
             }
             Operation::Detach { lease_id } if self.rng.one_in(2) => {
@@ -151,7 +152,7 @@ impl CommandGenerator {
         Operation::from(ReportFailure {
             lease_ids: (0..=self.rng.below(8)).map(|_| self.known_lease()).collect(),
             failure: self.rng.pick(&[Failure::Failed, Failure::Stopped]),
-            reason: Reason::new("exit code 3").expect("a reason"),
+            reason: Reason::new("exit code 3").expect("the reason is valid"),
             retains: self.rng.one_in(2),
         })
     }
@@ -186,13 +187,17 @@ impl CommandGenerator {
                 LeaseLifetime::Session(self.rng.pick(&self.sessions))
             }
             2 => LeaseLifetime::Forever,
-            it => LeaseLifetime::Ttl(Ttl::new(100 + 300 * it * it).expect("a TTL")),
+            step => {
+                LeaseLifetime::Ttl(Ttl::new(100 + 300 * step * step).expect("the TTL is valid"))
+            }
         }
     }
 
     fn mode(&mut self, lock: &str) -> Mode {
         if lock == "pool" {
-            return Mode::Permits(Permits::new(1 + self.rng.below(3), 4).expect("permits"));
+            return Mode::Permits(
+                Permits::new(1 + self.rng.below(3), 4).expect("the count is valid"),
+            );
         }
         if self.rng.one_in(4) { Mode::Shared } else { Mode::Exclusive }
     }
@@ -209,16 +214,16 @@ impl CommandGenerator {
             names.retain(|name| *name != lock);
             let mode = if is_exclusive { Mode::Exclusive } else { self.mode(lock) };
             let delay_ms = if self.rng.one_in(4) { 700 } else { 0 };
-            let lock_delay = LockDelay::new(delay_ms).expect("a lock-delay");
+            let lock_delay = LockDelay::new(delay_ms).expect("the delay is valid");
             claims.push(Claim { lease_id: self.new_lease(), name: name(lock), mode, lock_delay });
         }
         let wait_ms = self.rng.pick(&[0, 0, 500, 5_000, 60_000, 3_600_000]);
         Acquire {
             claims: Claims::List(claims),
-            owner: Owner::new("client").expect("an owner"),
+            owner: Owner::new("client").expect("the owner is valid"),
             lifetime: self.lifetime(),
-            wait: Wait::new(wait_ms).expect("a wait"),
-            grace: Grace::new(self.rng.pick(&[0, 300, 5_000])).expect("a grace"),
+            wait: Wait::new(wait_ms).expect("the wait is valid"),
+            grace: Grace::new(self.rng.pick(&[0, 300, 5_000])).expect("the grace is valid"),
             request_id: self.request_id(),
             metadata: Metadata::default(),
             extras: None,
@@ -238,16 +243,19 @@ impl CommandGenerator {
         let min_hold = self.rng.one_in(6).then(|| self.rng.below(3_000));
         let priority = if self.rng.one_in(3) { self.rng.below(10) } else { 0 };
         let bypass = match self.rng.below(8) {
-            0 => Some(FreezeBypass::All(Reason::new("urgent").expect("a reason"))),
+            0 => Some(FreezeBypass::All(Reason::new("urgent").expect("the reason is valid"))),
             1 | 2 => Some(FreezeBypass::Under(under)),
             _ => None,
         };
         let options = AcquireOptions {
-            max_hold: max_hold.map(|ms| MaxHold::new(ms).expect("a maximum")),
-            min_hold: min_hold.map(|ms| MinHold::new(ms).expect("a minimum")),
+            max_hold: max_hold.map(|ms| MaxHold::new(ms).expect("the hold is valid")),
+            min_hold: min_hold.map(|ms| MinHold::new(ms).expect("the hold is valid")),
             build,
             pipeline: None,
-            priority: u8::try_from(priority).expect("small").try_into().expect("a priority"),
+            priority: u8::try_from(priority)
+                .expect("the number fits")
+                .try_into()
+                .expect("the priority is valid"),
             is_any,
             bypass: bypass.map(Box::new),
             except: Vec::new(),
@@ -273,7 +281,7 @@ impl CommandGenerator {
         let max_hold = self.rng.one_in(2).then(|| 1_000 + self.rng.below(9_000));
         let except = self.rng.one_in(3).then(|| name(self.rng.pick(&NAMES)));
         let options = AcquireOptions {
-            max_hold: max_hold.map(|ms| MaxHold::new(ms).expect("a maximum")),
+            max_hold: max_hold.map(|ms| MaxHold::new(ms).expect("the hold is valid")),
             except: except.into_iter().collect(),
             ..AcquireOptions::default()
         };
@@ -286,12 +294,12 @@ impl CommandGenerator {
         for _ in 0..=self.rng.below(3) {
             let lock = self.rng.pick(&names);
             names.retain(|name| *name != lock);
-            let ttl_ms = PayloadTtl::new(1 + self.rng.below(3_000)).expect("a TTL");
+            let ttl_ms = PayloadTtl::new(1 + self.rng.below(3_000)).expect("the TTL is valid");
             let ttl = if self.rng.one_in(3) { NewTtl::Never } else { NewTtl::Ms(ttl_ms) };
             let put = Put {
                 lease_id: self.new_lease(),
-                owner: Owner::new(self.rng.pick(&["p", "q"])).expect("an owner"),
-                payload: Payload::new(b"xy").expect("a payload"),
+                owner: Owner::new(self.rng.pick(&["p", "q"])).expect("the owner is valid"),
+                payload: Payload::new(b"xy").expect("the payload is valid"),
                 ttl,
             };
             let mutation = match self.rng.below(5) {
@@ -314,11 +322,11 @@ impl CommandGenerator {
         let lock = name(self.rng.pick(&NAMES));
         let freeze = name(self.rng.pick(&COVERED)).of_freeze();
         let token = Token(self.rng.below(5_000));
-        let delay = LockDelay::new(self.rng.pick(&[0, 0, 900])).expect("a lock-delay");
+        let delay = LockDelay::new(self.rng.pick(&[0, 0, 900])).expect("the delay is valid");
         Operation::ForceRelease {
             name: if self.rng.one_in(4) { freeze } else { lock },
             target: if self.rng.one_in(3) { ForceTarget::Token(token) } else { ForceTarget::All },
-            reason: Reason::new("test").expect("a reason"),
+            reason: Reason::new("test").expect("the reason is valid"),
             lock_delay: self.rng.one_in(2).then_some(delay),
         }
     }
@@ -328,8 +336,8 @@ impl CommandGenerator {
         push_bounded(&mut self.sessions, session_id, 6);
         Operation::OpenSession(OpenSession {
             session_id,
-            owner: Owner::new("worker").expect("an owner"),
-            ttl: Ttl::new(500 + self.rng.below(6_000)).expect("a TTL"),
+            owner: Owner::new("worker").expect("the owner is valid"),
+            ttl: Ttl::new(500 + self.rng.below(6_000)).expect("the TTL is valid"),
             request_id: self.request_id(),
             metadata: Metadata::default(),
         })
@@ -353,7 +361,7 @@ impl CommandGenerator {
             77..80 => Operation::HandOver(HandOver {
                 lease_id,
                 new_lease_id: self.new_lease(),
-                owner: Owner::new("heir").expect("an owner"),
+                owner: Owner::new("heir").expect("the owner is valid"),
                 lifetime: self.lifetime(),
                 request_id: self.request_id(),
                 metadata: Metadata::default(),
@@ -362,7 +370,7 @@ impl CommandGenerator {
             80..84 => self.force(),
             84..90 => self.transact(),
             90..92 => {
-                let value = Some(Value::new("v").expect("a value"));
+                let value = Some(Value::new("v").expect("the value is valid"));
                 Operation::SetValue { name: name(self.rng.pick(&NAMES)), lease_id, value }
             }
             92..95 => self.open(),

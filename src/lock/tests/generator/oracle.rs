@@ -79,7 +79,11 @@ impl Oracle {
     fn freezes_over<'a>(&'a self, lock: &'a LockName) -> impl Iterator<Item = LeaseId> + 'a {
         let freezes = self.held.iter().filter(|(id, hold)| {
             hold.name.frozen().is_some_and(|covered| covers(covered, lock))
-                && !self.params[id].options.except.iter().any(|it| covers(it.as_str(), lock))
+                && !self.params[id]
+                    .options
+                    .except
+                    .iter()
+                    .any(|except| covers(except.as_str(), lock))
         });
         freezes.map(|(id, _)| *id).filter(|_| lock.frozen().is_none())
     }
@@ -110,21 +114,22 @@ impl Oracle {
                 let group = acquire.claims().iter().map(|claim| claim.lease_id).collect();
                 (group, acquire.options().cloned().unwrap_or_default(), Kind::Acquire)
             }
-            Operation::HandOver(it) => {
-                let before = self.params.get(&it.lease_id).map(|it| it.options.clone());
-                let hold = self.held.get(&it.lease_id);
+            Operation::HandOver(hand_over) => {
+                let before =
+                    self.params.get(&hand_over.lease_id).map(|params| params.options.clone());
+                let hold = self.held.get(&hand_over.lease_id);
                 let over_ms = hold.map_or(0, |hold| now.ms_since(hold.granted_at));
                 let before = before.unwrap_or_default();
-                let left = before.min_hold.map(|it| it.ms().saturating_sub(over_ms));
-                let min_hold = left.map(|ms| MinHold::new(ms).expect("a shorter one"));
+                let left = before.min_hold.map(|hold| hold.ms().saturating_sub(over_ms));
+                let min_hold = left.map(|ms| MinHold::new(ms).expect("a shorter value is valid"));
                 let options = AcquireOptions { bypass: None, is_any: false, min_hold, ..before };
-                (vec![it.new_lease_id], options, Kind::HandOver)
+                (vec![hand_over.new_lease_id], options, Kind::HandOver)
             }
-            Operation::Transact(it) => {
+            Operation::Transact(txn) => {
                 let is_held = |step: &&TxnOp| self.held.values().any(|hold| hold.name == step.name);
-                let held = it.ops.iter().filter(is_held).map(|step| step.name.clone());
+                let held = txn.ops.iter().filter(is_held).map(|step| step.name.clone());
                 self.touched = held.collect();
-                let puts = it.ops.iter().filter_map(TxnOp::put);
+                let puts = txn.ops.iter().filter_map(TxnOp::put);
                 (puts.map(|put| put.lease_id).collect(), AcquireOptions::default(), Kind::Put)
             }
             Operation::ReportFailure(report) if report.failure == Failure::Stopped => {
@@ -219,7 +224,7 @@ impl Oracle {
             is_claimed,
             is_retained: false,
         };
-        assert!(self.held.insert(grant.lease_id, hold).is_none(), "it is granted twice");
+        assert!(self.held.insert(grant.lease_id, hold).is_none(), "the lease is granted twice");
     }
 
     fn check_end(&mut self, ended: &LeaseEnd) {
@@ -251,7 +256,7 @@ impl Oracle {
 
         let is_voluntary =
             matches!(ended.end_reason, EndReason::Released | EndReason::SessionClosed);
-        let min_hold = self.params.get(&ended.lease_id).and_then(|it| it.options.min_hold);
+        let min_hold = self.params.get(&ended.lease_id).and_then(|params| params.options.min_hold);
         if let Some(min_hold) = min_hold
             && is_voluntary
             && hold.is_claimed
@@ -324,7 +329,7 @@ impl Oracle {
         }
         let lock_of = |id: &LeaseId| {
             let found = queues.iter().find(|(_, queue)| queue.contains(id));
-            found.expect("all wait together").0
+            found.expect("the requests wait together").0
         };
         let needed = |id: &LeaseId| {
             let RequestParams { options, group, .. } = &self.params[id];

@@ -10,7 +10,7 @@ fn last_outcome(level: u16, commands: &[String]) -> String {
     let script = format!("level {level}\n@0 {}", commands.join("\n+@0 "));
     let output = crate::run(&script, || 0);
     let mut outcomes = output.lines().filter_map(|line| line.strip_prefix("  -> "));
-    outcomes.next_back().expect("an outcome").to_string()
+    outcomes.next_back().expect("the command has an outcome").to_string()
 }
 
 /// Freezes the prefixes `1/` to `count/`.

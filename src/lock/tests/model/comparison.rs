@@ -57,7 +57,7 @@ struct Pair {
 impl Pair {
     fn apply(&mut self, step: &Step) -> Result<ApplyResult, String> {
         let entry = step.entry();
-        let applied = self.machine.apply(&entry).expect("a known level");
+        let applied = self.machine.apply(&entry).expect("the level is known");
         let (outcome, events) =
             self.model.apply(entry.level, entry.wall_ms, step.at, &step.command);
         same("the outcome", &applied.outcomes[0], &outcome)?;
@@ -123,7 +123,7 @@ impl Pair {
         same("the tick", &machine.last_tick(name), &model.last_tick(name))?;
 
         let Some(run) = model.last_tick(name) else { return Ok(()) };
-        let period = Period::new(PERIOD_MS).expect("a period");
+        let period = Period::new(PERIOD_MS).expect("the period is valid");
         for gap_ms in (0..=2 * PERIOD_MS).step_by(1_000) {
             let start = JobStart { period, wall_ms: run.started_wall_ms + gap_ms };
             let found = (start, machine.tick_is_new(name, start));

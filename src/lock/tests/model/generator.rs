@@ -244,7 +244,7 @@ impl Generator {
     }
 
     fn index(&mut self, length: usize) -> usize {
-        usize::try_from(self.below(length as u64)).expect("an index")
+        usize::try_from(self.below(length as u64)).expect("the number fits")
     }
 
     fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
@@ -297,7 +297,7 @@ impl Generator {
             return false;
         }
         let mut machine = self.machine.clone();
-        machine.apply(&step.entry()).expect("a known level");
+        machine.apply(&step.entry()).expect("the level is known");
         LOCKS.iter().any(|lock| machine.queue(&parse::name(lock)).len() > self.queue_length_max)
     }
 
@@ -312,7 +312,7 @@ impl Generator {
     }
 
     fn apply(&mut self, step: &Step) {
-        self.machine.apply(&step.entry()).expect("a known level");
+        self.machine.apply(&step.entry()).expect("the level is known");
         self.live_leases.extend(&step.new_leases);
         self.live_leases.sort_unstable();
         self.live_leases.dedup();
@@ -660,7 +660,7 @@ impl Generator {
             // Most scripts use the last lock for nothing else.
             format!("{}:{NEW_ID}", LOCKS[3])
         };
-        let (first_lock, _) = claims.split_once(':').expect("a claim");
+        let (first_lock, _) = claims.split_once(':').expect("the claim has a colon");
         let schedule = if self.one_in(5) {
             format!("period=4h at={}m", 5 * self.below(100))
         } else {

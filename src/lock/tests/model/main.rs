@@ -74,7 +74,7 @@ fn for_each_script(default_runs: u64, test: impl Fn(Script) + Sync) {
 }
 
 fn apply(machine: &mut Machine, entry: &Entry) -> ApplyResult {
-    machine.apply(entry).expect("a known level")
+    machine.apply(entry).expect("the level is known")
 }
 
 #[test]
@@ -87,13 +87,13 @@ fn state_machine_matches_reference_model() {
             let mismatch = compare(&shortest, None).expect_err("the script still fails");
             panic!("the state machine differs from the reference model:\n{shortest}\n{mismatch}");
         }
-        coverage.lock().expect("no panic while counting").add(observer.coverage);
+        coverage.lock().expect("no thread panicked").add(observer.coverage);
     });
 
     // Only a run that includes the default seeds is known to reach every situation.
     let is_shorter = variable("OARLOCK_RUNS").is_some_and(|runs| runs < COMPARED_RUNS);
     if !is_shorter && variable("OARLOCK_SEED").is_none() {
-        coverage.lock().expect("no panic while counting").assert_complete();
+        coverage.lock().expect("no thread panicked").assert_complete();
     }
 }
 
@@ -175,7 +175,7 @@ fn rebuilt(machine: &Machine, limits: Limits) -> Machine {
     // A state store may return its rows in any order.
     let rows: Vec<(RowKey, Row)> = machine.rows().collect();
     let mut replica =
-        Machine::from_rows_with_limits(rows.into_iter().rev(), limits).expect("valid rows");
+        Machine::from_rows_with_limits(rows.into_iter().rev(), limits).expect("the rows are valid");
     assert_eq!(replica.check(), Ok(()));
     assert_eq!(replica.take_changes(), []);
     replica

@@ -16,9 +16,9 @@ use crate::script_syntax::parse;
 /// Returns the encoded value in hex, after checking that it decodes to the same value.
 fn hex<T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(value: &T) -> String {
     let config = bincode::config::standard();
-    let bytes = bincode::serde::encode_to_vec(value, config).expect("encodable");
+    let bytes = bincode::serde::encode_to_vec(value, config).expect("the value encodes");
     let (decoded, read) =
-        bincode::serde::decode_from_slice::<T, _>(&bytes, config).expect("decodable");
+        bincode::serde::decode_from_slice::<T, _>(&bytes, config).expect("the bytes decode");
     assert_eq!((&decoded, read), (value, bytes.len()));
     bytes.iter().fold(String::new(), |mut text, byte| {
         write!(text, "{byte:02x}").expect("a string grows");
@@ -33,7 +33,7 @@ fn after(lines: &[&str]) -> Machine {
 fn after_level(level: u16, lines: &[&str]) -> Machine {
     let commands = lines.iter().map(|line| parse::command(line)).collect();
     let mut machine = Machine::new();
-    machine.apply(&Entry { level, wall_ms: 250, commands }).expect("a known level");
+    machine.apply(&Entry { level, wall_ms: 250, commands }).expect("the level is known");
     machine
 }
 
@@ -133,7 +133,7 @@ fn commands_outcomes_and_rows_of_level_8_have_fixed_bytes() {
 
     let mut machine = after_level(8, &earlier);
     let entry = Entry { level: 8, wall_ms: 250, commands: commands.into() };
-    let outcomes = machine.apply(&entry).expect("a known level").outcomes;
+    let outcomes = machine.apply(&entry).expect("the level is known").outcomes;
     bytes.extend(outcomes.last().map(hex));
 
     let is_new = |key: &RowKey| {
@@ -172,13 +172,13 @@ fn import_rejects_rows_of_level_8_without_their_subject() {
 #[test]
 fn restored_retained_lease_has_no_deadline() {
     let backup = after(&["0 as db:1 max=5s", "0 fail 1 retain=yes"]);
-    let mut machine = Machine::from_rows(backup.rows()).expect("valid rows");
+    let mut machine = Machine::from_rows(backup.rows()).expect("the rows are valid");
     machine.restored(Token(0)).expect("tokens are left");
     machine.check().expect("every invariant holds");
     assert_eq!(machine.lock(&parse::name("db"), 1, 0).holders[0].deadline, None);
 
     let commands = vec![parse::command("1 release-retained db request=101")];
-    machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("a known level");
+    machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("the level is known");
     assert_eq!(machine.totals().leases_held, 0);
 }
 
@@ -199,8 +199,8 @@ fn archive_row_has_fixed_bytes() {
     let mut machine = Machine::with_limits(parse::limits("limits history_max=1"));
     let lines = ["0 acquire a id=1", "0 release 1", "0 acquire b id=2", "0 release 2"];
     let commands = lines.map(parse::command).into();
-    machine.apply(&Entry { level: LEVEL, wall_ms: 250, commands }).expect("a known level");
-    let (key, row) = machine.rows().last().expect("rows");
+    machine.apply(&Entry { level: LEVEL, wall_ms: 250, commands }).expect("the level is known");
+    let (key, row) = machine.rows().last().expect("the state has rows");
     assert_eq!(
         [hex(&key), hex(&row)],
         ["150161", "0110020101610108636c69656e742d310000fa00000100fa00"]
@@ -214,7 +214,7 @@ fn restored_holder_keeps_leases_and_restarts_ttl() {
         "0 bind b:free:put/2/doc/never as=7/run",
         "9000 advance",
     ]);
-    let mut machine = Machine::from_rows(backup.rows()).expect("valid rows");
+    let mut machine = Machine::from_rows(backup.rows()).expect("the rows are valid");
     machine.restored(Token(0)).expect("tokens are left");
     machine.check().expect("every invariant holds");
     let holder = machine.named_holder(&parse::holder_id("7/run")).expect("the holder");
@@ -240,7 +240,7 @@ fn holder_at_lease_limit_expires_atomically() {
     let mut machine = after(&lines.iter().map(String::as_str).collect::<Vec<_>>());
     assert_eq!(machine.totals().leases_held, 1_000, "a client's command does not pay for the end");
     let commands = vec![parse::command("10000 advance")];
-    machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("a known level");
+    machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("the level is known");
     assert_eq!((machine.totals().leases_held, machine.totals().sessions), (0, 0));
 }
 

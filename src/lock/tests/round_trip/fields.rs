@@ -55,45 +55,52 @@ impl Fields {
     }
 
     fn owner(&mut self) -> Owner {
-        Owner::new(self.0.pick(&["me", "runner-7"])).expect("an owner")
+        Owner::new(self.0.pick(&["me", "runner-7"])).expect("the owner is valid")
     }
 
     fn reason(&mut self) -> Reason {
-        Reason::new(self.0.pick(&["outage", "release"])).expect("a reason")
+        Reason::new(self.0.pick(&["outage", "release"])).expect("the reason is valid")
     }
 
     pub(super) fn pipeline(&mut self) -> Pipeline {
-        Pipeline::new(self.0.pick(&["main", "deploy.yml@refs/heads/release"])).expect("a pipeline")
+        Pipeline::new(self.0.pick(&["main", "deploy.yml@refs/heads/release"]))
+            .expect("the pipeline is valid")
     }
 
     pub(super) fn payload(&mut self) -> Payload {
-        Payload::new(self.0.pick(&["", "x"]).as_bytes()).expect("a payload")
+        Payload::new(self.0.pick(&["", "x"]).as_bytes()).expect("the payload is valid")
     }
 
     fn metadata(&mut self) -> Metadata {
         let empty = Metadata::default();
-        if self.0.one_in(2) { empty } else { empty.with("job", "17").expect("metadata") }
+        if self.0.one_in(2) {
+            empty
+        } else {
+            empty.with("job", "17").expect("the metadata is valid")
+        }
     }
 
     fn lock_delay(&mut self) -> LockDelay {
-        LockDelay::new(self.0.pick(&[0, 0, 700])).expect("a lock-delay")
+        LockDelay::new(self.0.pick(&[0, 0, 700])).expect("the delay is valid")
     }
 
     fn lifetime(&mut self) -> LeaseLifetime {
         match self.0.below(7) {
             0 => LeaseLifetime::Session(SessionId(self.id())),
             1..4 => LeaseLifetime::Forever,
-            _ => LeaseLifetime::Ttl(Ttl::new(1_000 + self.0.below(9_000)).expect("a TTL")),
+            _ => {
+                LeaseLifetime::Ttl(Ttl::new(1_000 + self.0.below(9_000)).expect("the TTL is valid"))
+            }
         }
     }
 
     pub(super) fn holder(&mut self) -> HolderId {
-        let name = HolderName::new("run").expect("a holder name");
+        let name = HolderName::new("run").expect("the name is valid");
         HolderId { identity: self.one_in(2, |_| AccountId(7)), name }
     }
 
     fn holder_ttl(&mut self) -> NewHolderTtl {
-        let ttl = HolderTtl::new(60_000).expect("a TTL");
+        let ttl = HolderTtl::new(60_000).expect("the TTL is valid");
         self.0.pick(&[
             NewHolderTtl::Keep,
             NewHolderTtl::Never,
@@ -105,7 +112,7 @@ impl Fields {
     }
 
     fn claim(&mut self) -> Claim {
-        let permits = Mode::Permits(Permits::new(2, 300).expect("permits"));
+        let permits = Mode::Permits(Permits::new(2, 300).expect("the count is valid"));
         let mode = self.0.pick(&[Mode::Exclusive, Mode::Exclusive, Mode::Shared, permits]);
         let name = if self.0.one_in(8) { self.lock().of_freeze() } else { self.lock() };
         Claim { lease_id: self.lease_id(), name, mode, lock_delay: self.lock_delay() }
@@ -117,12 +124,12 @@ impl Fields {
         let bypass = [FreezeBypass::Under(self.lease_id()), FreezeBypass::All(self.reason())];
         let build = self.one_in(4, |fields| fields.0.below(300));
         AcquireOptions {
-            max_hold: self.one_in(3, |_| MaxHold::new(60_000).expect("a maximum hold")),
+            max_hold: self.one_in(3, |_| MaxHold::new(60_000).expect("the hold is valid")),
             min_hold: self.one_in(3, |_| min_hold.expect("a minimum hold")),
             build,
             // The rules reject a pipeline without a build, but it has an encoding.
             pipeline: self.one_in(if build.is_some() { 2 } else { 20 }, Self::pipeline),
-            priority: self.0.pick(&[0, 0, 9]).try_into().expect("a priority"),
+            priority: self.0.pick(&[0, 0, 9]).try_into().expect("the priority is valid"),
             is_any: self.0.one_in(5),
             bypass: self.one_in(4, |fields| Box::new(fields.0.pick(&bypass))),
             except: self.one_in(8, |fields| fields.list(2, Self::lock)).unwrap_or_default(),
@@ -138,7 +145,7 @@ impl Fields {
     }
 
     fn extras(&mut self) -> AcquireExtras {
-        let period = Period::new(60_000).expect("a period");
+        let period = Period::new(60_000).expect("the period is valid");
         let mut extras = AcquireExtras {
             options: self.options(),
             holder: self.one_in(3, |fields| AsHolder {
@@ -175,8 +182,8 @@ impl Fields {
             owner: self.owner(),
             lifetime: self.lifetime(),
             // A wait of more than an hour needs a higher level.
-            wait: Wait::new(self.0.pick(&[0, 1, 3_600_000, 7_200_000])).expect("a wait"),
-            grace: Grace::new(self.0.below(5_000)).expect("a grace"),
+            wait: Wait::new(self.0.pick(&[0, 1, 3_600_000, 7_200_000])).expect("the wait is valid"),
+            grace: Grace::new(self.0.below(5_000)).expect("the grace is valid"),
             request_id: self.request_id(),
             metadata: self.metadata(),
             extras: if self.0.one_in(3) { None } else { Some(Box::new(self.extras())) },
@@ -236,20 +243,21 @@ impl Fields {
             7 => Operation::OpenSession(OpenSession {
                 session_id,
                 owner: self.owner(),
-                ttl: Ttl::new(10_000).expect("a TTL"),
+                ttl: Ttl::new(10_000).expect("the TTL is valid"),
                 request_id: self.request_id(),
                 metadata: self.metadata(),
             }),
             8 => Operation::RenewSession { session_id },
             9 => Operation::CloseSession { session_id },
             10 => {
-                let value = self.one_in(2, |_| Value::new("v").expect("a value"));
+                let value = self.one_in(2, |_| Value::new("v").expect("the value is valid"));
                 Operation::SetValue { name: self.lock(), lease_id, value }
             }
             11 => Operation::DeleteValue { name: self.lock() },
             12 => Operation::PutRecord {
-                key: RecordKey::new("a/1").expect("a key"),
-                value: self.one_in(2, |_| RecordValue::new(&[1, 0xff]).expect("a record")),
+                key: RecordKey::new("a/1").expect("the key is valid"),
+                value: self
+                    .one_in(2, |_| RecordValue::new(&[1, 0xff]).expect("the value is valid")),
                 precondition: RecordPrecondition::At(Revision(self.0.below(300))),
             },
             13 => Operation::Edit(Box::new(Edit {

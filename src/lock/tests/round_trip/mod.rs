@@ -166,7 +166,7 @@ fn lease_of_acquire_has_released_fingerprint_and_extras() {
         let Some(first) = acquire.claims().first() else { continue };
 
         let mut machine = Machine::new();
-        machine.apply(&entry(1, acquire.clone().into())).expect("a known level");
+        machine.apply(&entry(1, acquire.clone().into())).expect("the level is known");
         let row = machine.rows().find(|(key, _)| *key == RowKey::Lease(first.lease_id));
         // The rules reject many of the random requests.
         let Some((_, row)) = row else { continue };

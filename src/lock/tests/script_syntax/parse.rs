@@ -75,25 +75,25 @@ fn duration_ms(text: &str) -> u64 {
 
 /// Parses a lock name. `freeze:prod/` is the internal lock that stores the freezes of `prod/`.
 pub(crate) fn name(text: &str) -> LockName {
-    let new = |text| LockName::new(text).expect("a valid lock name");
+    let new = |text| LockName::new(text).expect("the lock name is valid");
     text.strip_prefix("freeze:").map_or_else(|| new(text), |covered| new(covered).of_freeze())
 }
 
 pub(crate) fn pipeline(text: &str) -> Pipeline {
-    Pipeline::new(text).expect("a valid pipeline")
+    Pipeline::new(text).expect("the pipeline is valid")
 }
 
 fn owner(text: &str) -> Owner {
-    Owner::new(text).expect("a valid owner")
+    Owner::new(text).expect("the owner is valid")
 }
 
 fn metadata(text: Option<&str>) -> Metadata {
     let pairs = text.into_iter().flat_map(|text| text.split(','));
     let map: BTreeMap<String, String> = pairs
-        .map(|pair| pair.split_once(':').expect("key:value"))
+        .map(|pair| pair.split_once(':').expect("the pair is key:value"))
         .map(|(key, value)| (key.to_string(), value.to_string()))
         .collect();
-    Metadata::try_from(map).expect("valid metadata")
+    Metadata::try_from(map).expect("the metadata is valid")
 }
 
 /// Parses a command line without its leading `@`, such as `1000 acquire db id=1`.
@@ -120,7 +120,8 @@ pub(crate) fn command(line: &str) -> (LeaseTime, Command) {
                 (None, Some(lease)) => ForceTarget::Waiter(WaiterId::of(LeaseId(number(lease)))),
                 (None, None) => ForceTarget::All,
             },
-            reason: Reason::new(words.take("reason").unwrap_or("because")).expect("a reason"),
+            reason: Reason::new(words.take("reason").unwrap_or("because"))
+                .expect("the reason is valid"),
             // Scripts default to no lock-delay, because most of them test something else.
             // `delay=remaining` selects the server's default.
             lock_delay: match words.take("delay") {
@@ -131,13 +132,13 @@ pub(crate) fn command(line: &str) -> (LeaseTime, Command) {
         "set" => Operation::SetValue {
             name: name(words.plain(1)),
             lease_id: LeaseId(number(words.plain(2))),
-            value: words.take("value").map(|text| Value::new(text).expect("a valid value")),
+            value: words.take("value").map(|text| Value::new(text).expect("the value is valid")),
         },
         "many" => Operation::Acquire(many(&mut words)),
         "as" => Operation::Acquire(with_options(&mut words)),
         "hand-over" => Operation::HandOver(hand_over(&mut words)),
         "put" => Operation::PutRecord {
-            key: RecordKey::new(words.plain(1)).expect("a valid key"),
+            key: RecordKey::new(words.plain(1)).expect("the key is valid"),
             value: words.take("value").map(record_value),
             precondition: match words.take("expect") {
                 None => RecordPrecondition::Anything,
@@ -177,7 +178,7 @@ fn account(text: &str) -> Account {
 }
 
 fn record_value(text: &str) -> RecordValue {
-    RecordValue::new(text.as_bytes()).expect("a valid record")
+    RecordValue::new(text.as_bytes()).expect("the record is valid")
 }
 
 fn acquire(words: &mut Words) -> Acquire {
@@ -193,7 +194,7 @@ fn acquire_of(words: &mut Words, what: &str, id: &str, name: &LockName) -> Acqui
         (None, Some("none")) => LeaseLifetime::Forever,
         (None, ttl) => {
             let ttl_ms = duration_ms(ttl.unwrap_or("10s"));
-            LeaseLifetime::Ttl(Ttl::new(ttl_ms).expect("a valid TTL"))
+            LeaseLifetime::Ttl(Ttl::new(ttl_ms).expect("the TTL is valid"))
         }
         (Some(_), Some(_)) => panic!("a session's lease has no TTL: {what}"),
     };
@@ -206,9 +207,9 @@ fn acquire_of(words: &mut Words, what: &str, id: &str, name: &LockName) -> Acqui
         }),
         owner: owner(words.take("owner").unwrap_or(&format!("client-{id}"))),
         lifetime,
-        wait: Wait::new(words.take("wait").map_or(0, duration_ms)).expect("a valid wait"),
+        wait: Wait::new(words.take("wait").map_or(0, duration_ms)).expect("the wait is valid"),
         grace: Grace::new(words.take("grace").map_or(GRACE_MS_DEFAULT, duration_ms))
-            .expect("a valid grace"),
+            .expect("the grace is valid"),
         request_id: words.take("request").map(|id| RequestId(number(id))),
         metadata: metadata(words.take("metadata")),
         extras: None,
@@ -227,10 +228,10 @@ fn many(words: &mut Words) -> Acquire {
         let mut part = || parts.next();
         claims.push(Claim {
             name: {
-                let name = name(part().expect("a name"));
+                let name = name(part().expect("the step has a name"));
                 if is_freeze { name.of_freeze() } else { name }
             },
-            lease_id: LeaseId(number(part().expect("an id"))),
+            lease_id: LeaseId(number(part().expect("the step has an ID"))),
             mode: mode(part().or(is_freeze.then_some("shared"))),
             lock_delay: part().map_or(delay, |own| lock_delay(Some(own))),
         });
@@ -249,15 +250,24 @@ fn with_options(words: &mut Words) -> Acquire {
 /// override=why except=a,b/`.
 fn options(words: &mut Words) -> AcquireOptions {
     let under = words.take("under").map(|id| FreezeBypass::Under(LeaseId(number(id))));
-    let all =
-        words.take("override").map(|why| FreezeBypass::All(Reason::new(why).expect("a reason")));
+    let all = words
+        .take("override")
+        .map(|why| FreezeBypass::All(Reason::new(why).expect("the reason is valid")));
     let except = words.take("except").into_iter().flat_map(|all| all.split(','));
     AcquireOptions {
-        max_hold: words.take("max").map(|it| MaxHold::new(duration_ms(it)).expect("a maximum")),
-        min_hold: words.take("min").map(|it| MinHold::new(duration_ms(it)).expect("a minimum")),
+        max_hold: words
+            .take("max")
+            .map(|text| MaxHold::new(duration_ms(text)).expect("the hold is valid")),
+        min_hold: words
+            .take("min")
+            .map(|text| MinHold::new(duration_ms(text)).expect("the hold is valid")),
         build: words.take("build").map(number),
         pipeline: words.take("pipeline").map(pipeline),
-        priority: words.take("priority").map_or(0, number::<u8>).try_into().expect("a priority"),
+        priority: words
+            .take("priority")
+            .map_or(0, number::<u8>)
+            .try_into()
+            .expect("the priority is valid"),
         is_any: words.take("any").is_some(),
         bypass: under.or(all).map(Box::new),
         except: except.map(name).collect(),
@@ -285,14 +295,14 @@ fn transact(words: &mut Words) -> Txn {
     let ops = words.plain.iter().skip(1).map(|word| step(word)).collect();
     let messages = words.take("publish").into_iter().flat_map(|all| all.split(','));
     let message = |text: &str| {
-        let (channel, text) = text.split_once('/').expect("channel/text");
+        let (channel, text) = text.split_once('/').expect("the text is channel/text");
         Message { channel: payload(channel), body: payload(text) }
     };
     Txn { ops, messages: messages.map(message).collect(), holder: None }
 }
 
 fn payload(text: &str) -> Payload {
-    Payload::new(text.as_bytes()).expect("a valid payload")
+    Payload::new(text.as_bytes()).expect("the payload is valid")
 }
 
 fn step(word: &str) -> TxnOp {
@@ -331,7 +341,7 @@ fn new_ttl(text: &str) -> NewTtl {
     match text {
         "keep" => NewTtl::Keep,
         "never" => NewTtl::Never,
-        ttl => NewTtl::Ms(PayloadTtl::new(duration_ms(ttl)).expect("a valid TTL")),
+        ttl => NewTtl::Ms(PayloadTtl::new(duration_ms(ttl)).expect("the TTL is valid")),
     }
 }
 
@@ -341,13 +351,13 @@ fn mode(text: Option<&str>) -> Mode {
         Some("shared") => Mode::Shared,
         Some(of) => {
             let (count, limit) = of.split_once('/').unwrap_or_else(|| panic!("mode {of}"));
-            Mode::Permits(Permits::new(number(count), number(limit)).expect("permits"))
+            Mode::Permits(Permits::new(number(count), number(limit)).expect("the count is valid"))
         }
     }
 }
 
 fn lock_delay(text: Option<&str>) -> LockDelay {
-    LockDelay::new(text.map_or(0, duration_ms)).expect("a valid lock-delay")
+    LockDelay::new(text.map_or(0, duration_ms)).expect("the lock-delay is valid")
 }
 
 fn open(words: &mut Words) -> OpenSession {
@@ -355,7 +365,7 @@ fn open(words: &mut Words) -> OpenSession {
     OpenSession {
         session_id: SessionId(number(id)),
         owner: owner(words.take("owner").unwrap_or(&format!("client-{id}"))),
-        ttl: Ttl::new(duration_ms(words.take("ttl").unwrap_or("10s"))).expect("a valid TTL"),
+        ttl: Ttl::new(duration_ms(words.take("ttl").unwrap_or("10s"))).expect("the TTL is valid"),
         request_id: words.take("request").map(|id| RequestId(number(id))),
         metadata: metadata(words.take("metadata")),
     }

@@ -253,8 +253,8 @@ fn rejection(rejection: &Rejection) -> (&'static str, String) {
         }
         Rejection::RecordChanged { revision } => ("RecordChanged", at_revision(*revision)),
         Rejection::RecordsFull { limit } => ("RecordsFull", limit.to_string()),
-        Rejection::Unexpected { op_index, actual: it } => {
-            ("Unexpected", format!("step {op_index}: {}", found(it)))
+        Rejection::Unexpected { op_index, actual } => {
+            ("Unexpected", format!("step {op_index}: {}", found(actual)))
         }
         Rejection::TransactInvalid => ("TransactInvalid", String::new()),
         Rejection::PayloadsFull { limit } => ("PayloadsFull", limit.to_string()),
@@ -334,8 +334,9 @@ pub(crate) const END_REASONS: [&str; 10] = [
 ];
 
 fn places(all: &[QueuePosition]) -> String {
-    let place =
-        |it: &QueuePosition| format!("lease {} at position {}", { it.lease_id.0 }, it.position);
+    let place = |position: &QueuePosition| {
+        format!("lease {} at position {}", { position.lease_id.0 }, position.position)
+    };
     all.iter().map(place).collect::<Vec<_>>().join("; ")
 }
 
@@ -352,7 +353,11 @@ fn named_holder(view: &HolderView) -> Vec<String> {
         };
         lines.push(format!("{role} {}", grant(&lease.grant)));
     }
-    lines.extend(view.waiting.iter().map(|it| format!("waits for {} at {}", it.name, it.position)));
+    lines.extend(
+        view.waiting
+            .iter()
+            .map(|waiter| format!("waits for {} at {}", waiter.name, waiter.position)),
+    );
     lines
 }
 

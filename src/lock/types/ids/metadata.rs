@@ -218,7 +218,7 @@ mod tests {
 
         #[test]
         fn packed_entries_equal_the_map(map in btree_map("(?s).{0,40}", "(?s).{0,100}", 0..6)) {
-            let metadata = Metadata::try_from(map.clone()).expect("below the limit");
+            let metadata = Metadata::try_from(map.clone()).expect("the size is below the limit");
             prop_assert!(metadata.entries().eq(map.iter().map(|(k, v)| (k.as_str(), v.as_str()))));
             prop_assert_eq!(BTreeMap::from(metadata), map);
         }
@@ -242,7 +242,7 @@ mod tests {
     #[test]
     fn limit_counts_only_keys_and_values() {
         let of_length = |bytes| Metadata::default().with("", &"x".repeat(bytes));
-        let largest = of_length(METADATA_BYTES_MAX).expect("at the limit");
+        let largest = of_length(METADATA_BYTES_MAX).expect("the limit is allowed");
         assert_eq!(
             largest.entries().map(|(_, value)| value.len()).sum::<usize>(),
             METADATA_BYTES_MAX

@@ -73,7 +73,7 @@ async fn repeat_pairs(client: Client, form: Form, task: usize, pairs: Arc<Atomic
             Form::Shared | Form::Dedicated => acquire(&client, &name, &owner).await,
             Form::MultiLock => acquire_as_list(&client, &name, &owner).await,
         };
-        assert!(client.release(&lease_id).await.expect("a response").released);
+        assert!(client.release(&lease_id).await.expect("the request is answered").released);
         pairs.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -82,7 +82,7 @@ async fn acquire(client: &Client, name: &str, owner: &str) -> String {
     let owner = Some(owner.to_owned());
     let request =
         AcquireRequest { owner, ttl_ms: TTL, wait_ms: WAIT_MS, ..AcquireRequest::default() };
-    let (lease, _) = client.acquire(name, request).await.expect("a grant");
+    let (lease, _) = client.acquire(name, request).await.expect("the lock is granted");
     lease.lease_id
 }
 
@@ -94,6 +94,6 @@ async fn acquire_as_list(client: &Client, name: &str, owner: &str) -> String {
         wait_ms: WAIT_MS,
         ..AcquireManyRequest::default()
     };
-    let (mut granted, _) = client.acquire_many(request).await.expect("a grant");
+    let (mut granted, _) = client.acquire_many(request).await.expect("the lock is granted");
     granted.leases.remove(0).lease_id
 }

@@ -46,7 +46,7 @@ fn main() {
         arguments[1..].iter().map(|text| text.parse().expect(USAGE)).collect();
     let [gateway_id, tasks, window_ms, warm_up_pairs] = numbers.try_into().expect(USAGE);
 
-    let directory = tempfile::tempdir().expect("a temporary directory");
+    let directory = tempfile::tempdir().expect("a temp directory is created");
     let sockets: Vec<NodeSockets> =
         (1..=3).map(|id| NodeSockets { id, api: bind(), peer: bind() }).collect();
     let members: Vec<_> = sockets.iter().map(NodeSockets::to_member).collect();
@@ -69,12 +69,12 @@ fn main() {
     }
 
     println!("warm");
-    std::io::stdin().read_line(&mut String::new()).expect("a line");
+    std::io::stdin().read_line(&mut String::new()).expect("a line arrives");
     println!("{}", run_window(&client, &nodes, window_ms, true) - pairs_before);
 }
 
 fn bind() -> TcpListener {
-    TcpListener::bind("127.0.0.1:0").expect("a free port")
+    TcpListener::bind("127.0.0.1:0").expect("a port is free")
 }
 
 fn wait_until_ready(nodes: &[ParticipantThread]) {

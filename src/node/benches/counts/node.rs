@@ -38,7 +38,8 @@ impl NodeSockets {
     }
 
     pub(crate) fn to_member(&self) -> MemberConfig {
-        let address = |socket: &TcpListener| socket.local_addr().expect("an address").to_string();
+        let address =
+            |socket: &TcpListener| socket.local_addr().expect("the socket is bound").to_string();
         MemberConfig {
             id: self.id,
             peer_address: address(&self.peer),

@@ -78,7 +78,7 @@ impl Drop for ParticipantThread {
 fn paused_runtime() -> Runtime {
     let mut builder = Builder::new_current_thread();
     builder.enable_all().start_paused(true).rng_seed(RngSeed::from_bytes(b"counts"));
-    builder.build().expect("a runtime")
+    builder.build().expect("the runtime starts")
 }
 
 /// Callgrind counts only inside this function, which it finds by name.

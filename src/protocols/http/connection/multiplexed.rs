@@ -387,7 +387,8 @@ mod tests {
         let mut input = Input::default();
         input.bytes.extend_from_slice(format!("{acquire}{release}DELETE /v1").as_bytes());
         for text in [acquire, release] {
-            let request = input.next().expect("a complete request").expect("a supported one");
+            let request =
+                input.next().expect("a complete request").expect("the level is supported");
             assert_eq!(Some(request.as_raw()), RawRequest::read(text.as_bytes()));
         }
         assert!(input.next().is_none() && !input.has_ended);

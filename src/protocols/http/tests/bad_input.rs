@@ -76,7 +76,7 @@ async fn invalid_ttl_error_states_the_valid_range() {
     ] {
         let body = format!(r#"{{"owner":"me","ttl_ms":{ttl}}}"#);
         let problem = node.post("/v1/locks/a", &body).await.expect_error(400, "bad-request");
-        let detail = problem["detail"].as_str().expect("a detail");
+        let detail = problem["detail"].as_str().expect("`detail` is a string");
         assert!(detail.contains("ttl_ms") && detail.contains(why), "{ttl}: {detail}");
     }
     let problem =
@@ -196,7 +196,7 @@ async fn invalid_queries_bodies_and_idempotency_keys_are_rejected() {
         .body(Body::from(
             r#"{"owner":"me","ttl_ms":1000,"request_id":"7fa459ea-ee8a-3ca4-894e-db77e160355e"}"#,
         ));
-    node.request(two_keys.expect("a request")).await.expect_error(400, "bad-request");
+    node.request(two_keys.expect("the request is valid")).await.expect_error(400, "bad-request");
     assert_eq!(node.service.node_state().totals.leases_held, 1, "nothing changed");
 }
 

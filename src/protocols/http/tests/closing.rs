@@ -84,8 +84,8 @@ async fn rejection_with_unfinished_body_announces_the_close_quickly() {
 async fn rejection_of_revoked_token_announces_the_close() {
     let node = Node::new();
     let admin = node.enable_auth().await;
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("an address");
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+    let address = listener.local_addr().expect("the socket is bound");
     let api = node.api.clone();
     tokio::spawn(serve(
         tcp::acceptor(listener, None),
@@ -99,11 +99,11 @@ async fn rejection_of_revoked_token_announces_the_close() {
         let request = format!(
             "GET /v1/locks/a{query} HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {token}\r\n\r\n"
         );
-        let mut stream = TcpStream::connect(address).await.expect("a connection");
-        stream.write_all(request.as_bytes()).await.expect("a write");
+        let mut stream = TcpStream::connect(address).await.expect("the connection opens");
+        stream.write_all(request.as_bytes()).await.expect("the write succeeds");
         assert!(!read_response(&mut stream).await.0.contains(CLOSE));
         node.send_json("DELETE", &format!("/v1/tokens/{id}"), Value::Null, &admin).await;
-        stream.write_all(request.as_bytes()).await.expect("a write");
+        stream.write_all(request.as_bytes()).await.expect("the write succeeds");
         // The node sends nothing if it has already closed the idle connection.
         let response = read_to_close(stream).await;
         assert!(response.is_empty() || response.contains(CLOSE), "{response}");
@@ -114,7 +114,7 @@ async fn rejection_of_revoked_token_announces_the_close() {
 async fn connection_of_stopping_node(node: &Node, request: &str) -> DuplexStream {
     let (mut stream, server) = duplex(1 << 16);
     let peer = Peer {
-        address: "127.0.0.1:5".parse().expect("an address"),
+        address: "127.0.0.1:5".parse().expect("the address parses"),
         local_address: None,
         certificate: None,
         slot: crate::net::connections::ConnectionSlot::default(),
@@ -163,10 +163,10 @@ async fn shutdown_waits_only_for_idle_clients_with_one_address() {
 async fn shutdown_serves_connections_in_the_backlog() {
     let mut server = start_server(Limits::default()).await;
     // These calls do not yield, so the listener has not accepted the connection when it stops.
-    let mut stream = std::net::TcpStream::connect(server.address).expect("a connection");
-    std::io::Write::write_all(&mut stream, LIVE.as_bytes()).expect("a write");
+    let mut stream = std::net::TcpStream::connect(server.address).expect("the connection opens");
+    std::io::Write::write_all(&mut stream, LIVE.as_bytes()).expect("the write succeeds");
     server.stop();
     stream.set_nonblocking(true).expect("a socket option");
-    let mut stream = TcpStream::from_std(stream).expect("a runtime");
+    let mut stream = TcpStream::from_std(stream).expect("a runtime is running");
     assert_eq!(read_response(&mut stream).await.1, "alive\n");
 }

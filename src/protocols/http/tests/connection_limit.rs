@@ -34,7 +34,7 @@ async fn write<S: AsyncWrite + Unpin>(stream: &mut S, token: &str, request: &str
     let length = body.len();
     let text =
         format!("{request} HTTP/1.1\r\nhost: x\r\n{header}content-length: {length}\r\n\r\n{body}");
-    stream.write_all(text.as_bytes()).await.expect("a write");
+    stream.write_all(text.as_bytes()).await.expect("the write succeeds");
 }
 
 /// Sends a request, such as `GET /livez`, and returns the status and the JSON body, if any.
@@ -46,7 +46,10 @@ async fn send<S: AsyncRead + AsyncWrite + Unpin>(
 ) -> (u16, Value) {
     write(stream, token, request, body).await;
     let (head, body) = read_response(stream).await;
-    (head[9..12].parse().expect("a status"), serde_json::from_str(&body).unwrap_or_default())
+    (
+        head[9..12].parse().expect("the status parses"),
+        serde_json::from_str(&body).unwrap_or_default(),
+    )
 }
 
 async fn server_with_limit(connections_max: usize) -> (TestServer, ConnectionTable) {
@@ -71,13 +74,14 @@ impl Node {
     /// Creates a token that may acquire and inspect all locks. Returns its secret and its id.
     pub(super) async fn team(&self, admin: &str, name: &str, quotas: Quotas) -> (String, String) {
         let request = self.request_of(admin);
-        let rights = ["acquire", "inspect"].map(|it| it.parse().expect("a right")).into();
+        let rights =
+            ["acquire", "inspect"].map(|right| right.parse().expect("the right parses")).into();
         let name = name.to_owned();
         let wanted =
             NewCredential { name, kind: CredentialKind::Token, rights, ttl_ms: None, quotas };
         let created = self.service.create_credential(&request, wanted, false).await;
-        let (id, key) = created.expect("a response").expect("a credential");
-        (key.expect("a token").to_text(), id)
+        let (id, key) = created.expect("the request is answered").expect("the token is created");
+        (key.expect("the token has a key").to_text(), id)
     }
 
     async fn set_connection_quota(&self, admin: &str, name: &str, quota: u32) {
@@ -91,11 +95,15 @@ impl Node {
 
     fn request_of(&self, token: &str) -> RequestContext {
         let caller = self.service.identify(PresentedCredential::Token(token), format_args!("test"));
-        RequestContext::new(caller.expect("known"))
+        RequestContext::new(caller.expect("the caller is known"))
     }
 
     fn connections_of(&self, token: &str) -> u64 {
-        self.request_of(token).caller.account().expect("an account").used(Resource::Connections)
+        self.request_of(token)
+            .caller
+            .account()
+            .expect("the caller has an account")
+            .used(Resource::Connections)
     }
 }
 
@@ -195,7 +203,10 @@ async fn busy_connections_beyond_share_are_rejected_but_renewals_are_served() {
     let (status, problem) = send(&mut rejected, &hog, "POST /v1/locks/busy", WAIT).await;
     assert_eq!((status, problem["type"].as_str()), (429, Some("quota-exceeded")), "{problem}");
     closed(&mut rejected).await;
-    let renew = format!("POST /v1/leases/{}/renew", lease["lease_id"].as_str().expect("an id"));
+    let renew = format!(
+        "POST /v1/leases/{}/renew",
+        lease["lease_id"].as_str().expect("`lease_id` is a string")
+    );
     assert_eq!(server.status_on_new_connection(&hog, &renew, "").await, 200);
     assert_eq!(server.status_on_new_connection(&other, "POST /v1/locks/b", ACQUIRE).await, 200);
 }
@@ -227,7 +238,8 @@ async fn revocation_closes_connections_but_not_the_request_of_another_identity()
     server.waiters(1).await;
     server.node.send_json("DELETE", &format!("/v1/tokens/{id}"), Value::Null, &admin).await;
     assert_eq!(closed(&mut own).await, "");
-    let release = format!("/v1/leases/{}", lease["lease_id"].as_str().expect("an id"));
+    let release =
+        format!("/v1/leases/{}", lease["lease_id"].as_str().expect("`lease_id` is a string"));
     server.node.send_json("DELETE", &release, Value::Null, &admin).await;
     let (head, _) = read_response(&mut proxy).await;
     assert!(head.starts_with("http/1.1 200 ") && !head.contains("connection: close"), "{head}");
@@ -236,8 +248,8 @@ async fn revocation_closes_connections_but_not_the_request_of_another_identity()
 #[tokio::test]
 async fn http2_connection_is_evicted_only_without_a_stream() {
     let node = Node::new().with_mirror();
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("an address");
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+    let address = listener.local_addr().expect("the socket is bound");
     let limits = Limits::of(&ConnectionTable::default(), 1);
     tokio::spawn(serve(
         tcp::acceptor(listener, None),
@@ -245,13 +257,14 @@ async fn http2_connection_is_evicted_only_without_a_stream() {
         limits,
         Box::pin(std::future::pending()),
     ));
-    let connect = async || TcpStream::connect(address).await.expect("a connection");
+    let connect = async || TcpStream::connect(address).await.expect("the connection opens");
     let io = TokioIo::new(connect().await);
     let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await;
-    let (mut client, connection) = handshake.expect("HTTP/2");
+    let (mut client, connection) = handshake.expect("the handshake succeeds");
     let connection = tokio::spawn(connection);
     let watch = axum::http::Request::get("http://x/v1/watch").body(axum::body::Body::empty());
-    let stream = client.send_request(watch.expect("a request")).await.expect("a stream");
+    let stream =
+        client.send_request(watch.expect("the request is valid")).await.expect("the stream opens");
     assert_eq!(send(&mut connect().await, "", "GET /v1/locks/a", "").await.0, 503);
     drop(stream);
     let evicting = async {
@@ -322,9 +335,13 @@ async fn node_with_only_busy_connections_serves_probes() {
         for path in ["/v1/locks/a", "/v1/cluster", "/livez/x"] {
             let (head, body) = request_over(&server, tls, path).await;
             assert!(head.starts_with("http/1.1 503 ") && head.contains("retry-after: 1"), "{head}");
-            let problem: Value = serde_json::from_str(&body).expect("JSON");
+            let problem: Value = serde_json::from_str(&body).expect("the JSON parses");
             assert_eq!(problem["type"], "overloaded");
-            assert!(problem["detail"].as_str().is_some_and(|it| it.contains("try another node")));
+            assert!(
+                problem["detail"]
+                    .as_str()
+                    .is_some_and(|detail| detail.contains("try another node"))
+            );
         }
     }
 }
@@ -333,6 +350,7 @@ async fn node_with_only_busy_connections_serves_probes() {
 async fn idle_connection_above_limit_gets_503() {
     let (server, _busy) = full_server(None).await;
     let second = server.connect().await;
-    let received = timeout(TEST_TIMEOUT, read_to_close(second)).await.expect("an end in time");
+    let received =
+        timeout(TEST_TIMEOUT, read_to_close(second)).await.expect("the wait ends in time");
     assert!(received.starts_with("HTTP/1.1 503 ") && received.contains("overloaded"), "{received}");
 }

@@ -48,8 +48,8 @@ pub(super) async fn start_server_with_tls(
     tls: Option<Arc<CertStore>>,
 ) -> TestServer {
     let node = Node::new();
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("an address");
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+    let address = listener.local_addr().expect("the socket is bound");
     let (stop, stopped) = oneshot::channel();
     let stopped = Box::pin(async move {
         let _dropped_counts_too = stopped.await;
@@ -65,7 +65,7 @@ pub(super) async fn start_server_with_tls(
 
 impl TestServer {
     pub(super) async fn connect(&self) -> TcpStream {
-        TcpStream::connect(self.address).await.expect("a connection")
+        TcpStream::connect(self.address).await.expect("the connection opens")
     }
 
     /// Starts a graceful shutdown of the listener.
@@ -75,7 +75,10 @@ impl TestServer {
 
     /// Waits until the listener has shut down.
     pub(super) async fn ended(self) {
-        timeout(TEST_TIMEOUT, self.serving).await.expect("an end in time").expect("no panic");
+        timeout(TEST_TIMEOUT, self.serving)
+            .await
+            .expect("the wait ends in time")
+            .expect("the task succeeds");
     }
 
     pub(super) async fn waiters(&self, count: u64) {
@@ -97,23 +100,24 @@ pub(super) async fn read_response<S: AsyncRead + Unpin>(stream: &mut S) -> (Stri
     let read = async {
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
-            head.push(stream.read_u8().await.expect("more of the head"));
+            head.push(stream.read_u8().await.expect("a byte arrives"));
         }
-        let head = String::from_utf8(head).expect("UTF-8").to_lowercase();
+        let head = String::from_utf8(head).expect("the text is UTF-8").to_lowercase();
         let length = head
             .lines()
             .find_map(|line| line.strip_prefix("content-length: "))
             .unwrap_or_else(|| panic!("no length in {head}"));
-        let mut body = vec![0; length.parse().expect("a number")];
+        let mut body = vec![0; length.parse().expect("the text is a number")];
         stream.read_exact(&mut body).await.expect("the body");
-        (head, String::from_utf8(body).expect("UTF-8"))
+        (head, String::from_utf8(body).expect("the text is UTF-8"))
     };
     timeout(TEST_TIMEOUT, read).await.expect("a response in time")
 }
 
 pub(super) async fn closed(stream: &mut TcpStream) -> String {
     let mut rest = Vec::new();
-    let end = timeout(TEST_TIMEOUT, stream.read_to_end(&mut rest)).await.expect("an end in time");
+    let end =
+        timeout(TEST_TIMEOUT, stream.read_to_end(&mut rest)).await.expect("the wait ends in time");
     // A reset also counts as a close.
     drop(end);
     String::from_utf8_lossy(&rest).into_owned()
@@ -125,7 +129,7 @@ async fn keep_alive_connection_serves_multiple_requests() {
     let mut stream = server.connect().await;
     for name in ["a", "b", "c"] {
         let request = post(&format!("/v1/locks/{name}"), r#"{"owner":"me","ttl_ms":30000}"#);
-        stream.write_all(request.as_bytes()).await.expect("a write");
+        stream.write_all(request.as_bytes()).await.expect("the write succeeds");
         let (head, body) = read_response(&mut stream).await;
         assert!(head.starts_with("http/1.1 200"), "{head}");
         assert!(body.contains("lease_id"), "{body}");
@@ -173,7 +177,7 @@ async fn fast_path_and_hyper_send_identical_responses() {
                  content-length: {}\r\n\r\n{body}",
                 body.len()
             );
-            stream.write_all(request.as_bytes()).await.expect("a write");
+            stream.write_all(request.as_bytes()).await.expect("the write succeeds");
             responses.push(normalized_response(&mut stream).await);
         }
         assert_eq!(responses[0], responses[1], "{method} {path} {body}");
@@ -191,13 +195,13 @@ async fn pipelined_responses_stay_in_order_across_switch_to_hyper() {
         .concat();
     // The last request arrives in two pieces.
     let (now, later) = all.split_at(all.len() - 9);
-    stream.write_all(now.as_bytes()).await.expect("a write");
+    stream.write_all(now.as_bytes()).await.expect("the write succeeds");
     for lock in ["a", "b", "b", "b"] {
         let (head, body) = read_response(&mut stream).await;
         assert!(head.starts_with("http/1.1 200"), "{head}");
         assert!(body.contains(&format!(r#""lock":"{lock}""#)), "{body}");
     }
-    stream.write_all(later.as_bytes()).await.expect("a write");
+    stream.write_all(later.as_bytes()).await.expect("the write succeeds");
     assert!(read_response(&mut stream).await.1.contains(r#""lock":"c""#));
 }
 
@@ -207,7 +211,7 @@ async fn disconnected_waiter_is_removed_from_queue() {
     server.node.acquire("/v1/locks/a").await;
     let mut stream = server.connect().await;
     let body = r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000,"grace_ms":0}"#;
-    stream.write_all(post("/v1/locks/a", body).as_bytes()).await.expect("a write");
+    stream.write_all(post("/v1/locks/a", body).as_bytes()).await.expect("the write succeeds");
     server.waiters(1).await;
     drop(stream);
     server.waiters(0).await;
@@ -218,7 +222,7 @@ async fn large_body_is_drained_and_huge_body_closes_connection() {
     let server = start_server(Limits::default()).await;
     let mut stream = server.connect().await;
     let large = "x".repeat(500 * 1024);
-    stream.write_all(post("/v1/locks/a", &large).as_bytes()).await.expect("a write");
+    stream.write_all(post("/v1/locks/a", &large).as_bytes()).await.expect("the write succeeds");
     let (head, body) = read_response(&mut stream).await;
     assert!(head.starts_with("http/1.1 413"), "{head}");
     assert!(body.contains("body-too-large"), "{body}");
@@ -228,7 +232,7 @@ async fn large_body_is_drained_and_huge_body_closes_connection() {
 
     let mut stream = server.connect().await;
     let head = "POST /v1/locks/a HTTP/1.1\r\nhost: x\r\ncontent-length: 99999999\r\n\r\n";
-    stream.write_all(head.as_bytes()).await.expect("a write");
+    stream.write_all(head.as_bytes()).await.expect("the write succeeds");
     let (head, _) = read_response(&mut stream).await;
     assert!(head.starts_with("http/1.1 413") && head.contains("connection: close"), "{head}");
     closed(&mut stream).await;
@@ -238,7 +242,7 @@ async fn large_body_is_drained_and_huge_body_closes_connection() {
 async fn incomplete_request_head_times_out() {
     let server = start_server(Limits::default()).await;
     let mut stream = server.connect().await;
-    stream.write_all(b"GET /livez HTTP/1.1\r\nhost: x\r\n").await.expect("a write");
+    stream.write_all(b"GET /livez HTTP/1.1\r\nhost: x\r\n").await.expect("the write succeeds");
     let began = std::time::Instant::now();
     let received = closed(&mut stream).await;
     assert!(
@@ -255,7 +259,7 @@ async fn shutdown_responds_to_waiters_and_closes_idle_connections() {
     let mut idle = server.connect().await;
     let mut waiting = server.connect().await;
     let body = r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000}"#;
-    waiting.write_all(post("/v1/locks/a", body).as_bytes()).await.expect("a write");
+    waiting.write_all(post("/v1/locks/a", body).as_bytes()).await.expect("the write succeeds");
     server.waiters(1).await;
     server.node.service.drain();
     server.stop();
@@ -270,7 +274,10 @@ async fn shutdown_responds_to_waiters_and_closes_idle_connections() {
 async fn stream_outlives_idle_timeout_and_stops_on_disconnect() {
     let server = start_server(Limits::default()).await;
     let mut stream = server.connect().await;
-    stream.write_all(b"GET /v1/watch HTTP/1.1\r\nhost: x\r\n\r\n").await.expect("a write");
+    stream
+        .write_all(b"GET /v1/watch HTTP/1.1\r\nhost: x\r\n\r\n")
+        .await
+        .expect("the write succeeds");
     read_until(&mut stream, ": ping").await;
     tokio::time::pause();
     for _ in 0..20 {
@@ -283,7 +290,7 @@ async fn stream_outlives_idle_timeout_and_stops_on_disconnect() {
     let hold = "GET /v1/hold/b?owner=me&grace_ms=1000\
                 &request_id=8a4f31b4-5a5c-4a3a-9d50-0a54f8f8a111 HTTP/1.1\r\nhost: x\r\n\r\n";
     let mut stream = server.connect().await;
-    stream.write_all(hold.as_bytes()).await.expect("a write");
+    stream.write_all(hold.as_bytes()).await.expect("the write succeeds");
     read_until(&mut stream, "event: granted").await;
     drop(stream);
     let free = async {
@@ -299,7 +306,7 @@ async fn read_until(stream: &mut TcpStream, text: &str) {
     let read = async {
         let mut seen = Vec::new();
         while !String::from_utf8_lossy(&seen).contains(text) {
-            seen.push(stream.read_u8().await.expect("more of the stream"));
+            seen.push(stream.read_u8().await.expect("a byte arrives"));
         }
     };
     timeout(TEST_TIMEOUT, read).await.expect("the text in time");
@@ -309,7 +316,7 @@ async fn read_until(stream: &mut TcpStream, text: &str) {
 pub(super) async fn read_to_close<S: AsyncRead + Unpin>(mut stream: S) -> String {
     let mut bytes = Vec::new();
     let reading = timeout(TEST_TIMEOUT, stream.read_to_end(&mut bytes));
-    let _may_be_reset = reading.await.expect("an end in time");
+    let _may_be_reset = reading.await.expect("the stream ends in time");
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
@@ -327,7 +334,7 @@ async fn ambiguous_body_length_is_rejected_and_closes_connection() {
     ] {
         let mut stream = server.connect().await;
         let sent = format!("POST /v1/locks/a HTTP/1.1\r\nhost: x\r\n{lengths}\r\n\r\n{{}}{hidden}");
-        stream.write_all(sent.as_bytes()).await.expect("sent");
+        stream.write_all(sent.as_bytes()).await.expect("the write succeeds");
         let received = read_to_close(stream).await;
         assert!(received.starts_with("HTTP/1.1 400 "), "{lengths}: {received}");
         assert!(received.contains(r#""type":"bad-request""#), "{lengths}: {received}");
@@ -353,16 +360,16 @@ async fn unparsable_request_head_gets_problem_document() {
     ] {
         for before in ["", good] {
             let mut stream = server.connect().await;
-            stream.write_all(before.as_bytes()).await.expect("a write");
+            stream.write_all(before.as_bytes()).await.expect("the write succeeds");
             if !before.is_empty() {
                 read_response(&mut stream).await;
             }
-            stream.write_all(sent.as_bytes()).await.expect("a write");
+            stream.write_all(sent.as_bytes()).await.expect("the write succeeds");
             let (head, body) = read_response(&mut stream).await;
             assert!(head.starts_with(&format!("http/1.1 {status} ")), "{sent:.40}: {head}");
             assert!(head.contains("content-type: application/problem+json"), "{sent:.40}: {head}");
             assert!(head.contains("connection: close"), "{sent:.40}: {head}");
-            let problem: serde_json::Value = serde_json::from_str(&body).expect("JSON");
+            let problem: serde_json::Value = serde_json::from_str(&body).expect("the JSON parses");
             assert_eq!((&problem["type"], &problem["status"]), (&kind.into(), &status.into()));
             drop(stream);
         }
@@ -374,7 +381,7 @@ async fn plaintext_request_to_tls_listener_gets_readable_error() {
     let pair = tls::TlsFixture::new();
     let server = start_server_with_tls(Limits::default(), Some(pair.material())).await;
     let mut stream = server.connect().await;
-    stream.write_all(b"GET /livez HTTP/1.1\r\nhost: x\r\n\r\n").await.expect("a write");
+    stream.write_all(b"GET /livez HTTP/1.1\r\nhost: x\r\n\r\n").await.expect("the write succeeds");
     let (head, body) = read_response(&mut stream).await;
     assert!(head.starts_with("http/1.1 400 ") && body.contains("https://"), "{head}{body}");
 }

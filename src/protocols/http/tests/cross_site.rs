@@ -11,12 +11,13 @@ async fn cross_site_requests_are_rejected_on_every_route() {
     let node = Node::new().with_mirror();
     let calls = all_operations().await.into_iter().map(|(route, method)| (route.pattern, method));
     let others = [("/mirror/a", "GET"), ("/none", "POST"), ("/v1/locks/a", "OPTIONS")];
-    let others = others.map(|(path, method)| (path, method.parse().expect("a method")));
+    let others = others.map(|(path, method)| (path, method.parse().expect("the method parses")));
     for (path, method) in calls.chain(others) {
         let path = path.replace("{name}", "a").replace("{id}", "1").replace("{file}", "main.js");
         for site in [("sec-fetch-site", "cross-site"), ("origin", "http://page.example")] {
             let request = Request::builder().method(&method).uri(&path).header("host", "node-1");
-            let request = request.header(site.0, site.1).body(Body::empty()).expect("a request");
+            let request =
+                request.header(site.0, site.1).body(Body::empty()).expect("the request is valid");
             node.request(request).await.expect_error(403, "forbidden");
         }
     }
@@ -34,9 +35,9 @@ async fn cross_site_check_cannot_be_bypassed_via_fast_path() {
     ] {
         let mut client = node.connect();
         let sent = format!("{call} HTTP/1.1\r\n{headers}connection: close\r\n\r\n");
-        client.write_all(sent.as_bytes()).await.expect("it is open");
+        client.write_all(sent.as_bytes()).await.expect("the write succeeds");
         let mut response = String::new();
-        client.read_to_string(&mut response).await.expect("an end");
+        client.read_to_string(&mut response).await.expect("the read succeeds");
         assert!(response.starts_with("HTTP/1.1 403"), "{sent}{response}");
     }
 }

@@ -23,7 +23,7 @@ impl Node {
     async fn without_leader(&self, request: &str) -> DuplexStream {
         self.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
         let mut client = self.connect();
-        client.write_all(request.as_bytes()).await.expect("a write");
+        client.write_all(request.as_bytes()).await.expect("the write succeeds");
         client
     }
 
@@ -67,7 +67,7 @@ async fn client_half_closed_with_its_request_gets_lock_after_election() {
         client.shutdown().await.expect("the sending side is closed");
         node.elect().await;
         let mut response = String::new();
-        client.read_to_string(&mut response).await.expect("a response");
+        client.read_to_string(&mut response).await.expect("the read succeeds");
         assert!(response.starts_with("HTTP/1.1 200 "), "{request}: {response}");
         assert_ne!(node.service.node_state().totals.leases_held, 0, "{request}");
     }
@@ -96,14 +96,14 @@ async fn half_close_after_process_pause_cancels_acquires_but_not_reads() {
     {
         let node = Node::new();
         let mut watch = Box::pin(node.service.pauses.watch());
-        assert!(watch.as_mut().now_or_never().is_none(), "it has read the clock once");
+        assert!(watch.as_mut().now_or_never().is_none(), "the watch is still pending");
         // Even this pause outlasts the timeout of some clients.
         sleep(Duration::from_millis(300)).await;
         let mut client = node.connect();
-        client.write_all(request.as_bytes()).await.expect("a write");
+        client.write_all(request.as_bytes()).await.expect("the write succeeds");
         client.shutdown().await.expect("the sending side is closed");
         let mut response = String::new();
-        client.read_to_string(&mut response).await.expect("a response");
+        client.read_to_string(&mut response).await.expect("the read succeeds");
         assert!(response.starts_with(status), "{request}: {response}");
         assert_eq!(node.service.node_state().totals.leases_held, 0, "{request}");
     }
@@ -114,12 +114,15 @@ async fn cancelled_http2_request_after_process_pause_gets_no_lock() {
     for (timeout_ms, leases) in [(1, 0), (1_000, 1)] {
         let node = Node::new().with_mirror();
         let io = TokioIo::new(node.connect());
-        let (mut client, connection) = handshake(TokioExecutor::new(), io).await.expect("HTTP/2");
+        let (mut client, connection) =
+            handshake(TokioExecutor::new(), io).await.expect("the handshake succeeds");
         tokio::spawn(connection);
         let mut watch = Box::pin(node.service.pauses.watch());
-        assert!(watch.as_mut().now_or_never().is_none(), "it has read the clock once");
+        assert!(watch.as_mut().now_or_never().is_none(), "the watch is still pending");
         sleep(Duration::from_secs(1)).await;
-        let take = Request::post("http://x/v1/locks/a").body(Body::from(TAKE)).expect("a request");
+        let take = Request::post("http://x/v1/locks/a")
+            .body(Body::from(TAKE))
+            .expect("the request is valid");
         // A client that times out resets its stream but keeps the connection open.
         let _ = timeout(Duration::from_millis(timeout_ms), client.send_request(take)).await;
         sleep(Duration::from_secs(1)).await;
@@ -140,7 +143,7 @@ async fn waiter_that_closes_its_connection_leaves_queue_before_its_grace_ends() 
         let waiters = || node.service.node_state().totals.leases_waiting;
         node.acquire("/v1/locks/a").await;
         let mut client = node.connect();
-        client.write_all(request.as_bytes()).await.expect("a write");
+        client.write_all(request.as_bytes()).await.expect("the write succeeds");
         sleep(Duration::from_millis(1_500)).await;
 
         drop(client);
@@ -179,7 +182,7 @@ async fn waiter_keeps_its_grace_when_its_connection_times_out() {
         node.acquire("/v1/locks/a").await;
         let (mut client, server) = duplex(1 << 16);
         node.serve(Box::new(tokio::io::join(TimesOutAtEnd(server), tokio::io::sink())));
-        client.write_all(request.as_bytes()).await.expect("a write");
+        client.write_all(request.as_bytes()).await.expect("the write succeeds");
         sleep(Duration::from_millis(1_500)).await;
 
         drop(client);
@@ -196,7 +199,7 @@ async fn waiter_keeps_its_grace_when_node_ends_its_request() {
     node.acquire("/v1/locks/a").await;
     let wait = r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000,"grace_ms":20000}"#;
     let mut client = node.connect();
-    client.write_all(post("/v1/locks/a", wait).as_bytes()).await.expect("a write");
+    client.write_all(post("/v1/locks/a", wait).as_bytes()).await.expect("the write succeeds");
     sleep(Duration::from_secs(1)).await;
 
     node.service.enter_lame_duck();

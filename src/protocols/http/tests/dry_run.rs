@@ -10,8 +10,8 @@ use super::Node;
 const CI: &str = r#"{"owner":"ci","ttl_ms":60000}"#;
 
 fn kinds(found: &Value) -> Vec<&str> {
-    let obstacles = found["obstacles"].as_array().expect("a list");
-    obstacles.iter().filter_map(|it| it["type"].as_str()).collect()
+    let obstacles = found["obstacles"].as_array().expect("`obstacles` is an array");
+    obstacles.iter().filter_map(|obstacle| obstacle["type"].as_str()).collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -30,11 +30,13 @@ async fn dry_run_lists_all_obstacles_without_acquiring() {
     let older = r#"{"owner":"ci","ttl_ms":60000,"build":11}"#;
     assert_eq!(kinds(&dry_run(older).await), ["held", "frozen", "superseded"]);
 
-    let lease = lease["lease_id"].as_str().expect("a lease id");
+    let lease = lease["lease_id"].as_str().expect("`lease_id` is a string");
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
     let found = dry_run(CI).await;
     assert_eq!(kinds(&found), ["frozen"]);
-    assert!(found["obstacles"][0]["text"].as_str().expect("a string").contains("migration"));
+    assert!(
+        found["obstacles"][0]["text"].as_str().expect("`text` is a string").contains("migration")
+    );
     let under = json!({ "owner": "anna", "ttl_ms": 60_000, "under": freeze["lease_id"] });
     assert_eq!(dry_run(&under.to_string()).await, free);
     node.post("/v1/locks/a?dry_run=maybe", CI).await.expect_error(400, "bad-request");
@@ -44,7 +46,8 @@ async fn dry_run_lists_all_obstacles_without_acquiring() {
 async fn renewal_response_reports_waiters() {
     let node = Node::new();
     let lease = node.post("/v1/locks/web", CI).await.ok();
-    let renew = format!("/v1/leases/{}/renew", lease["lease_id"].as_str().expect("a lease id"));
+    let renew =
+        format!("/v1/leases/{}/renew", lease["lease_id"].as_str().expect("`lease_id` is a string"));
     assert_eq!(node.post(&renew, "").await.ok()["waiting"], Value::Null);
     let waits =
         r#"{"owner":"ben","ttl_ms":60000,"wait_ms":5000,"build":7,"metadata":{"reason":"demo"}}"#;

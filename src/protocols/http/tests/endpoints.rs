@@ -104,7 +104,7 @@ async fn waiter_is_granted_on_release() {
     assert_eq!(inspected["waiters"][0]["owner"], "you");
     assert_eq!(inspected["waiters"][0]["position"], 1);
     assert_eq!(node.delete(&format!("/v1/leases/{lease_id}")).await.ok()["released"], true);
-    let lease = waiter.await.expect("no panic");
+    let lease = waiter.await.expect("the task succeeds");
     assert_eq!(lease["token"], 2);
     assert_eq!(lease["waited_ms"], 5_000);
 }
@@ -173,7 +173,7 @@ async fn retry_with_same_request_id_returns_same_lease() {
     let by_header = Request::post("/v1/locks/a")
         .header("Idempotency-Key", id)
         .body(Body::from(r#"{"owner":"me","ttl_ms":30000}"#));
-    let second = node.request(by_header.expect("a request")).await.ok();
+    let second = node.request(by_header.expect("the request is valid")).await.ok();
     assert_eq!(first["lease_id"], second["lease_id"]);
     assert_eq!(first["token"], second["token"]);
     node.post("/v1/locks/b", &body).await.expect_error(422, "request-id-reused");
@@ -188,7 +188,7 @@ async fn lock_list_paginates_within_prefix() {
     let page = node.get("/v1/locks?prefix=a%2F&limit=2").await.ok();
     assert_eq!(page["locks"][0]["lock"], "a/1");
     assert_eq!(page["locks"][1]["lock"], "a/2");
-    let cursor = page["cursor"].as_str().expect("a cursor");
+    let cursor = page["cursor"].as_str().expect("`cursor` is a string");
     let rest = node.get(&format!("/v1/locks?prefix=a/&limit=2&cursor={cursor}")).await.ok();
     assert_eq!(rest["locks"].as_array().map(Vec::len), Some(1));
     assert_eq!(rest["locks"][0]["lock"], "a/3");
@@ -215,7 +215,7 @@ async fn force_release_is_idempotent_and_reported_to_holder() {
 async fn session_keeps_leases_alive_until_closed() {
     let node = Node::new();
     let session = node.post("/v1/sessions", r#"{"owner":"svc","ttl_ms":10000}"#).await.ok();
-    let id = session["session_id"].as_str().expect("an id").to_owned();
+    let id = session["session_id"].as_str().expect("`session_id` is a string").to_owned();
     let body = format!(r#"{{"session_id":"{id}"}}"#);
     let lease = node.post("/v1/locks/a", &body).await.ok();
     assert_eq!(lease["owner"], "svc", "defaults to the session's");
@@ -263,7 +263,7 @@ async fn only_stale_reads_report_staleness() {
 #[tokio::test(start_paused = true)]
 async fn node_without_leader_rejects_requests_and_is_not_ready() {
     let node = Node::new();
-    node.get("/readyz").await.headers.get("oarlock-leader").expect("a leader");
+    node.get("/readyz").await.headers.get("oarlock-leader").expect("a leader is elected");
     node.solo.set_leadership(Leadership::default());
     let response = node.post("/v1/locks/a", r#"{"owner":"me","ttl_ms":1000}"#).await;
     response.expect_error(503, "no-leader");
@@ -284,7 +284,7 @@ async fn shutdown_instructs_waiter_to_retry() {
     });
     sleep(Duration::from_secs(1)).await;
     node.service.drain();
-    let response = waiter.await.expect("no panic");
+    let response = waiter.await.expect("the task succeeds");
     assert_eq!(response.status, 503);
     let problem = response.json();
     assert_eq!(problem["type"], "shutting-down");

@@ -30,7 +30,7 @@ async fn errors_report_feature_level_on_every_kind_of_connection() {
             if is_multiplexed {
                 upgrade(&mut stream).await;
             }
-            stream.write_all(post(path, body).as_bytes()).await.expect("a write");
+            stream.write_all(post(path, body).as_bytes()).await.expect("the write succeeds");
 
             let (_head, response) = read_response(&mut stream).await;
             let problem: Value = serde_json::from_str(&response).expect("a complete JSON body");
@@ -47,7 +47,8 @@ async fn refused_event_reports_feature_level() {
     node.acquire("/v1/locks/a").await;
 
     let request = Request::post("/v1/locks/b").header("accept", "text/event-stream");
-    let events = node.request(request.body(Body::from(INHERITED)).expect("a request")).await.text;
+    let events =
+        node.request(request.body(Body::from(INHERITED)).expect("the request is valid")).await.text;
     assert!(events.contains("event: refused"), "{events}");
     assert!(events.contains(r#""feature_level":6"#), "{events}");
 }

@@ -26,7 +26,10 @@ async fn lock_delay_is_explained_and_can_be_shortened_by_operator() {
     assert_eq!(stale["why"]["text"], text);
     let rejected = node.post("/v1/locks/a", DAY).await.expect_error(409, "lock-held");
     assert_eq!(rejected["why"]["text"], text);
-    assert!(rejected["detail"].as_str().expect("a string").contains(text), "{rejected}");
+    assert!(
+        rejected["detail"].as_str().expect("`detail` is a string").contains(text),
+        "{rejected}"
+    );
 
     // Nothing changes without `lock_delay_ms`, or with a token that the lock never had.
     for target in ["all=true", "token=1", "token=2&lock_delay_ms=0"] {
@@ -128,7 +131,7 @@ async fn removed_waiter_receives_reason_also_on_retry() {
     let removal = async {
         sleep(Duration::from_secs(1)).await;
         let inspected = node.get("/v1/locks/a").await.ok();
-        let id = inspected["waiter_ids"][0].as_str().expect("a waiter id");
+        let id = inspected["waiter_ids"][0].as_str().expect("the waiter id is a string");
         node.delete(&format!("/v1/locks/a?waiter={id}&reason=stuck")).await.ok()
     };
     let (first, removed) = tokio::join!(node.post("/v1/locks/a", body), removal);
@@ -150,7 +153,8 @@ async fn waiter_id_is_stable_while_queue_moves() {
         assert_eq!(node.post("/v1/locks/a", &body.to_string()).await.status, 202);
     }
     let ids = node.get("/v1/locks/a").await.ok()["waiter_ids"].clone();
-    let path = format!("/v1/locks/a?waiter={}", ids[0].as_str().expect("a waiter id"));
+    let path =
+        format!("/v1/locks/a?waiter={}", ids[0].as_str().expect("the waiter id is a string"));
     assert_eq!(node.delete(&path).await.ok()["released"], json!([{"token": null}]));
     assert_eq!(node.delete(&path).await.ok()["released"], json!([]));
     assert_eq!(node.get("/v1/locks/a").await.ok()["waiter_ids"], json!([ids[1]]));

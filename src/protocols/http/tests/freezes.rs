@@ -18,15 +18,15 @@ async fn frozen_error_reports_owner_reason_and_expiry() {
 
     let rejected = node.post("/v1/locks/prod/web", CI).await.expect_error(409, "frozen");
     assert_eq!(rejected["freezes"][0]["reason"], "migration");
-    let detail = rejected["detail"].as_str().expect("a string");
+    let detail = rejected["detail"].as_str().expect("`detail` is a string");
     assert!(detail.contains("`prod/` by anna") && detail.contains("\"migration\""), "{detail}");
     let held = node.post("/v1/locks/prod/api", CI).await.expect_error(409, "frozen");
-    let detail = held["detail"].as_str().expect("a string");
+    let detail = held["detail"].as_str().expect("`detail` is a string");
     assert!(detail.contains("still held by build 41"), "{detail}");
     let inspected = node.get("/v1/locks/prod/web").await.ok();
     assert_eq!(inspected["freezes"][0]["name"], "prod/");
     assert!(
-        inspected["why"]["text"].as_str().expect("a string").starts_with("frozen: "),
+        inspected["why"]["text"].as_str().expect("`text` is a string").starts_with("frozen: "),
         "{inspected}"
     );
     assert_eq!(node.get("/v1/freezes?lock=prod/web").await.ok()["freezes"], inspected["freezes"]);
@@ -34,7 +34,7 @@ async fn frozen_error_reports_owner_reason_and_expiry() {
     let held = node.get("/v1/locks").await.ok();
     assert_eq!(held["locks"].as_array().map(Vec::len), Some(1), "a freeze is no lock: {held}");
 
-    let lease = frozen["lease_id"].as_str().expect("a lease id");
+    let lease = frozen["lease_id"].as_str().expect("`lease_id` is a string");
     let under = format!(r#"{{"owner":"anna","ttl_ms":60000,"under":"{lease}"}}"#);
     node.post("/v1/locks/prod/web", &under).await.ok();
     let urgent = r#"{"owner":"ben","ttl_ms":60000,"override":"INC-42"}"#;
@@ -71,7 +71,7 @@ async fn older_build_is_rejected_as_superseded() {
         let (newer, ()) = tokio::join!(node.post("/v1/locks/web", &newer), async {
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
             assert_eq!(node.get("/v1/locks/web").await.ok()["waiting_build"], 12);
-            let lease = held["lease_id"].as_str().expect("a lease id");
+            let lease = held["lease_id"].as_str().expect("`lease_id` is a string");
             node.delete(&format!("/v1/leases/{lease}")).await.ok();
         });
         newer.ok()
@@ -101,9 +101,12 @@ async fn expired_lease_error_distinguishes_ttl_from_max_hold() {
             .await
             .ok();
         tokio::time::sleep(std::time::Duration::from_secs(3)).await;
-        let renew = format!("/v1/leases/{}/renew", lease["lease_id"].as_str().expect("a lease id"));
+        let renew = format!(
+            "/v1/leases/{}/renew",
+            lease["lease_id"].as_str().expect("`lease_id` is a string")
+        );
         let gone = node.post(&renew, "").await.expect_error(410, "lease-gone");
-        assert!(gone["detail"].as_str().expect("a string").ends_with(reason), "{gone}");
+        assert!(gone["detail"].as_str().expect("`detail` is a string").ends_with(reason), "{gone}");
     }
 }
 
@@ -112,9 +115,12 @@ async fn minimum_hold_is_not_reported_as_loss() {
     let node = Node::new();
     let lease =
         node.post("/v1/locks/a", r#"{"owner":"ci","ttl_ms":60000,"min_hold_ms":30000}"#).await.ok();
-    node.delete(&format!("/v1/leases/{}", lease["lease_id"].as_str().expect("a lease id")))
-        .await
-        .ok();
+    node.delete(&format!(
+        "/v1/leases/{}",
+        lease["lease_id"].as_str().expect("`lease_id` is a string")
+    ))
+    .await
+    .ok();
     let text = "in its minimum hold time for 30 s more";
     assert_eq!(node.get("/v1/locks/a").await.ok()["why"]["text"], text);
     assert_eq!(node.post("/v1/locks/a?dry_run=true", CI).await.ok()["obstacles"][0]["text"], text);
@@ -144,11 +150,14 @@ async fn any_acquire_with_count_grants_atomically() {
     };
     for wrong in [r#""count":2"#, r#""any":true,"count":0"#, r#""any":true,"count":4"#] {
         let rejected = node.post("/v1/locks", &pool(wrong)).await.expect_error(400, "bad-request");
-        assert!(rejected["detail"].as_str().is_some_and(|it| it.contains("`count`")), "{rejected}");
+        assert!(
+            rejected["detail"].as_str().is_some_and(|detail| detail.contains("`count`")),
+            "{rejected}"
+        );
     }
     node.post("/v1/locks", &pool(r#""any":true,"count":2"#)).await.expect_error(409, "lock-held");
     let taken = node.post("/v1/locks", &pool(r#""any":true,"count":2,"wait_ms":5000"#)).await.ok();
-    let leases = taken["leases"].as_array().expect("leases");
+    let leases = taken["leases"].as_array().expect("`leases` is an array");
     assert_eq!(leases.iter().map(|lease| &lease["lock"]).collect::<Vec<_>>(), ["b", "c"]);
 }
 
@@ -167,7 +176,7 @@ async fn invalid_acquire_option_error_specifies_field() {
         (r#""bild":1"#, "`bild`"),
     ] {
         let rejected = node.post("/v1/locks/a", &one(field)).await.expect_error(400, "bad-request");
-        let detail = rejected["detail"].as_str().expect("a string");
+        let detail = rejected["detail"].as_str().expect("`detail` is a string");
         assert!(detail.contains(named), "{field}: {detail}");
     }
     for (body, named) in [
@@ -178,7 +187,7 @@ async fn invalid_acquire_option_error_specifies_field() {
     ] {
         let rejected = node.post("/v1/freezes", body).await.expect_error(400, "bad-request");
         assert!(
-            rejected["detail"].as_str().expect("a string").contains(named),
+            rejected["detail"].as_str().expect("`detail` is a string").contains(named),
             "{body}: {rejected}"
         );
     }

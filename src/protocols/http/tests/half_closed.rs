@@ -16,7 +16,7 @@ async fn send_and_half_close<S: AsyncRead + AsyncWrite + Unpin>(
     mut stream: S,
     sent: &str,
 ) -> String {
-    stream.write_all(sent.as_bytes()).await.expect("a write");
+    stream.write_all(sent.as_bytes()).await.expect("the write succeeds");
     stream.shutdown().await.expect("the sending side is closed");
     read_to_close(stream).await
 }
@@ -28,7 +28,7 @@ pub(super) fn for_both_parsers(request: &str) -> [String; 2] {
 
 /// Connects, in plaintext or over TLS, and sends a request with a half-close.
 async fn request_over(server: &TestServer, tls: Option<&tls::TlsFixture>, sent: &str) -> String {
-    let stream = TcpStream::connect(server.address).await.expect("a connection");
+    let stream = TcpStream::connect(server.address).await.expect("the connection opens");
     match tls {
         None => send_and_half_close(stream, sent).await,
         Some(tls) => send_and_half_close(tls.connect(stream).await, sent).await,

@@ -39,8 +39,11 @@ async fn requests_with_same_holder_name_share_one_grant() {
     assert_eq!(inside["token"], first["token"]);
     let holder = node.post("/v1/holders/renew", NAME).await.ok();
     assert_eq!(holder["ttl_ms"], 172_800_000);
-    let leases = holder["leases"].as_array().expect("leases");
-    assert_eq!((leases.len(), leases.iter().filter(|it| it["inside"] == true).count()), (2, 1));
+    let leases = holder["leases"].as_array().expect("`leases` is an array");
+    assert_eq!(
+        (leases.len(), leases.iter().filter(|lease| lease["inside"] == true).count()),
+        (2, 1)
+    );
     assert_eq!(node.get("/v1/holders?as=run+17").await.ok(), holder);
 
     let released = json!([{ "lock": "deploy", "token": first["token"] }]);
@@ -110,9 +113,11 @@ async fn duplicate_holder_request_sees_position_and_release_cancels_wait() {
     node.post("/v1/locks/a", OTHER).await.ok();
     let (first, ()) = tokio::join!(node.post("/v1/locks/a", WAITS), async {
         let request = Request::post("/v1/locks/a").header("accept", "text/event-stream");
-        let mut events = node.api.handle(request.body(Body::from(WAITS)).expect("a request")).await;
-        let frame = events.frame().await.expect("a frame").expect("no error");
-        let event = String::from_utf8_lossy(frame.data_ref().expect("data")).into_owned();
+        let mut events =
+            node.api.handle(request.body(Body::from(WAITS)).expect("the request is valid")).await;
+        let frame = events.frame().await.expect("a frame arrives").expect("the frame is intact");
+        let event =
+            String::from_utf8_lossy(frame.data_ref().expect("the frame has data")).into_owned();
         assert!(event.contains("event: queued") && event.contains(r#""position":1"#), "{event}");
         let released = node.post("/v1/holders/release", NAME).await.ok();
         assert_eq!(released["released"], json!([{ "lock": "a", "token": null }]));
@@ -124,8 +129,10 @@ async fn duplicate_holder_request_sees_position_and_release_cancels_wait() {
 async fn background_wait_needs_no_connection() {
     let node = Node::new();
     node.post("/v1/locks/a", OTHER).await.ok();
-    let mut watch =
-        node.api.handle(Request::get("/v1/watch").body(Body::empty()).expect("a request")).await;
+    let mut watch = node
+        .api
+        .handle(Request::get("/v1/watch").body(Body::empty()).expect("the request is valid"))
+        .await;
     for (path, body) in [
         ("/v1/locks/a", r#"{"as":"anna","ttl_ms":null,"background":true}"#),
         ("/v1/locks", r#"{"as":"anna","ttl_ms":null,"background":true,"locks":[{"name":"a"}]}"#),
@@ -142,8 +149,9 @@ async fn background_wait_needs_no_connection() {
     seconds(600).await;
     assert_eq!(node.get("/v1/locks/a").await.ok()["holders"][0]["owner"], "anna");
     loop {
-        let frame = watch.frame().await.expect("a frame").expect("no error");
-        let event = String::from_utf8_lossy(frame.data_ref().expect("data")).into_owned();
+        let frame = watch.frame().await.expect("a frame arrives").expect("the frame is intact");
+        let event =
+            String::from_utf8_lossy(frame.data_ref().expect("the frame has data")).into_owned();
         if event.contains("event: granted") {
             assert!(event.contains(r#""how":"background""#), "{event}");
             break;
@@ -320,7 +328,7 @@ async fn lost_command_is_reported_as_lock_delay_despite_minimum_hold() {
 #[tokio::test(start_paused = true)]
 async fn watch_reports_holder_name_edits_and_lost_commands() {
     let node = Node::new();
-    let request = Request::get("/v1/watch").body(Body::empty()).expect("a request");
+    let request = Request::get("/v1/watch").body(Body::empty()).expect("the request is valid");
     let mut watch = node.api.handle(request).await;
     node.post("/v1/locks/a", r#"{"as":"run 17","owner":"runner"}"#).await.ok();
     let edit = r#"{"as":"run 17","max_hold_ms":60000,"metadata":{"reason":"demo"}}"#;
@@ -328,10 +336,12 @@ async fn watch_reports_holder_name_edits_and_lost_commands() {
     node.post("/v1/locks/a", INSIDE).await.ok();
     let mut events: Vec<Value> = Vec::new();
     while events.len() < 3 {
-        let frame = watch.frame().await.expect("a frame").expect("no error");
-        let lines = String::from_utf8_lossy(frame.data_ref().expect("data")).into_owned();
+        let frame = watch.frame().await.expect("a frame arrives").expect("the frame is intact");
+        let lines =
+            String::from_utf8_lossy(frame.data_ref().expect("the frame has data")).into_owned();
         let data = lines.lines().filter_map(|line| line.strip_prefix("data: "));
-        events.extend(data.map(|json| serde_json::from_str::<Value>(json).expect("JSON")));
+        events
+            .extend(data.map(|json| serde_json::from_str::<Value>(json).expect("the JSON parses")));
     }
     let kinds: Vec<&str> = events.iter().map(|event| text(&event["type"])).collect();
     assert_eq!(kinds, ["granted", "changed", "command-expired"]);

@@ -31,7 +31,7 @@ impl SharedNode {
     async fn token(&self, body: Value) -> String {
         let (status, response) = self.post("/v1/tokens", body).await;
         assert_eq!(status, 200, "{response}");
-        response["access_token"].as_str().expect("a secret").to_owned()
+        response["access_token"].as_str().expect("`access_token` is a string").to_owned()
     }
 
     async fn acquire(&self, token: &str, name: &str) -> u16 {
@@ -71,8 +71,12 @@ async fn team_sees_only_its_own_usage_and_revoked_usage_stays_visible() {
     assert_eq!(shared.acquire(&team, "shop/a").await, 200);
     let locks = async |token: &str| {
         let usage = shared.get("/v1/usage", token).await;
-        let identities = usage["identities"].as_array().expect("a list").iter();
-        json!(identities.map(|it| (&it["name"], &it["usage"]["locks"]["used"])).collect::<Vec<_>>())
+        let identities = usage["identities"].as_array().expect("`identities` is an array").iter();
+        json!(
+            identities
+                .map(|identity| (&identity["name"], &identity["usage"]["locks"]["used"]))
+                .collect::<Vec<_>>()
+        )
     };
     assert_eq!(locks(&team).await, json!([["shop", 1]]));
     assert_eq!(locks(&shared.admin).await, json!([["root", 0], ["shop", 1]]));
@@ -246,8 +250,15 @@ async fn change_of_identities_does_not_leave_only_administrator_that_expires_soo
 
     // A revocation by id is deliberate, and needs only another valid administrator.
     let list = shared.get("/v1/tokens", &hour).await;
-    let days = list["tokens"].as_array().expect("tokens").iter().find(|it| it["name"] == "days");
-    let path = format!("/v1/tokens/{}", days.expect("listed")["token_id"].as_str().expect("an id"));
+    let days = list["tokens"]
+        .as_array()
+        .expect("`tokens` is an array")
+        .iter()
+        .find(|token| token["name"] == "days");
+    let path = format!(
+        "/v1/tokens/{}",
+        days.expect("the token is listed")["token_id"].as_str().expect("`token_id` is a string")
+    );
     assert_eq!(shared.node.send_json("DELETE", &path, Value::Null, &hour).await.0, 200);
 
     // All administrators now expire soon, so only the latest is protected.

@@ -24,7 +24,10 @@ async fn byte_order_mark_is_skipped_and_utf_16_is_rejected() {
         let wide = LEASE.encode_utf16().flat_map(u16::to_le_bytes);
         let body: Vec<u8> = mark.iter().copied().chain(wide).collect();
         let problem = node.send("POST", "/v1/locks/c", body).await.expect_error(400, "bad-request");
-        assert!(problem["detail"].as_str().is_some_and(|it| it.contains("UTF-16")), "{problem}");
+        assert!(
+            problem["detail"].as_str().is_some_and(|detail| detail.contains("UTF-16")),
+            "{problem}"
+        );
     }
 }
 
@@ -79,11 +82,14 @@ async fn type_error_specifies_field() {
         ("/v1/locks/a", r#"{"owner":"me","ttl_ms":6e4,"ttl_ms":6e4}"#, "`ttl_ms`"),
     ] {
         let problem = node.post(path, body).await.expect_error(400, "bad-request");
-        let detail = problem["detail"].as_str().expect("a detail");
+        let detail = problem["detail"].as_str().expect("`detail` is a string");
         assert!(detail.contains(field), "{body}: {detail}");
     }
     let problem = node.get("/v1/locks?limit=1.5").await.expect_error(400, "bad-request");
-    assert!(problem["detail"].as_str().is_some_and(|it| it.contains("`limit`")), "{problem}");
+    assert!(
+        problem["detail"].as_str().is_some_and(|detail| detail.contains("`limit`")),
+        "{problem}"
+    );
 }
 
 #[tokio::test]
@@ -101,7 +107,8 @@ async fn all_uuid_spellings_are_one_request_id() {
     let mut tokens = Vec::new();
     for form in &forms {
         let request = Request::post("/v1/locks/a").header("Idempotency-Key", form);
-        let response = node.request(request.body(Body::from(LEASE)).expect("a request")).await;
+        let response =
+            node.request(request.body(Body::from(LEASE)).expect("the request is valid")).await;
         tokens.push(response.ok()["token"].clone());
         let body = serde_json::json!({ "owner": "me", "ttl_ms": 30000, "request_id": form });
         tokens.push(node.post("/v1/locks/a", &body.to_string()).await.ok()["token"].clone());
@@ -117,7 +124,8 @@ async fn confusable_lock_name_is_rejected_on_acquire() {
     {
         node.post(&format!("/v1/locks/{name}"), LEASE).await.expect_error(400, "bad-name");
         node.get(&format!("/v1/hold/{name}?{hold}")).await.expect_error(400, "bad-name");
-        let name = percent_encoding::percent_decode_str(name).decode_utf8().expect("UTF-8");
+        let name =
+            percent_encoding::percent_decode_str(name).decode_utf8().expect("the name is UTF-8");
         let many =
             serde_json::json!({ "owner": "me", "ttl_ms": 30000, "locks": [{ "name": name }] });
         node.post("/v1/locks", &many.to_string()).await.expect_error(400, "bad-name");
@@ -132,20 +140,20 @@ async fn existing_lock_with_confusable_name_remains_usable() {
         let acquire = Acquire {
             claims: Claims::One(Claim {
                 lease_id,
-                name: LockName::new("pr\u{200b}od ").expect("a stored name"),
+                name: LockName::new("pr\u{200b}od ").expect("the name is valid"),
                 mode: Mode::Exclusive,
                 lock_delay: LockDelay::NONE,
             }),
-            owner: Owner::new("me").expect("an owner"),
-            lifetime: LeaseLifetime::Ttl(Ttl::new(30_000).expect("a TTL")),
-            wait: Wait::new(0).expect("a wait"),
-            grace: Grace::new(0).expect("a grace"),
+            owner: Owner::new("me").expect("the owner is valid"),
+            lifetime: LeaseLifetime::Ttl(Ttl::new(30_000).expect("the TTL is valid")),
+            wait: Wait::new(0).expect("the wait is valid"),
+            grace: Grace::new(0).expect("the grace is valid"),
             request_id: None,
             metadata: Metadata::default(),
             extras: None,
         };
         let request = RpcRequest::Propose(acquire.into());
-        node.service.call(request, REQUEST_DEADLINE).await.expect("a grant");
+        node.service.call(request, REQUEST_DEADLINE).await.expect("the lock is granted");
         let path = "/v1/locks/pr%E2%80%8Bod%20";
         assert_eq!(node.get(path).await.ok()["held"], true);
         node.post(&format!("/v1/leases/{lease_id}/renew"), "").await.ok();

@@ -10,7 +10,7 @@ use super::Node;
 /// Extracts the value of one series from a metrics document.
 fn value(page: &str, series: &str) -> f64 {
     let line = page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
-    line.unwrap_or_else(|| panic!("no {series} in\n{page}")).parse().expect("a number")
+    line.unwrap_or_else(|| panic!("no {series} in\n{page}")).parse().expect("the text is a number")
 }
 
 fn near(page: &str, series: &str, expected: f64) {

@@ -31,7 +31,8 @@ impl HttpProtocol for Mirror {
     }
 
     fn handle(&self, request: AuthResult, _http: HttpRequest) -> BoxFuture<'_, Response> {
-        let text = request.map_or_else(|error| error.to_string(), |it| it.caller.name().to_owned());
+        let text = request
+            .map_or_else(|error| error.to_string(), |request| request.caller.name().to_owned());
         Box::pin(async { typed_response(StatusCode::OK, "text/plain", text) })
     }
 }
@@ -49,7 +50,7 @@ impl Node {
     }
 
     pub(super) fn serve(&self, stream: ClientStream) {
-        let address = "127.0.0.1:5".parse().expect("an address");
+        let address = "127.0.0.1:5".parse().expect("the address parses");
         let peer = Peer {
             address,
             local_address: None,
@@ -76,7 +77,8 @@ async fn mounted_protocol_receives_authenticated_caller() {
         (String::new(), "Bearer"),
     ] {
         let request = Request::builder().uri("/mirror/a/b").header("authorization", &header);
-        let response = node.request(request.body(Body::empty()).expect("a request")).await;
+        let response =
+            node.request(request.body(Body::empty()).expect("the request is valid")).await;
         assert!(response.text.contains(expected), "{header}: {}", response.text);
     }
     assert_eq!(node.get("/mirrors").await.status, StatusCode::NOT_FOUND);
@@ -87,21 +89,21 @@ async fn listener_serves_both_http1_and_http2() {
     let node = Node::new().with_mirror();
     let io = TokioIo::new(node.connect());
     let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await;
-    let (mut client, connection) = handshake.expect("HTTP/2");
+    let (mut client, connection) = handshake.expect("the handshake succeeds");
     tokio::spawn(connection);
     for (path, expected) in [("/mirror", "-"), ("/livez", "alive\n"), ("/mirror", "-")] {
         let request = Request::builder().uri(format!("http://x{path}"));
-        let request = request.body(Body::empty()).expect("a request");
-        let response = client.send_request(request).await.expect("a response");
-        let body = response.into_body().collect().await.expect("a body").to_bytes();
+        let request = request.body(Body::empty()).expect("the request is valid");
+        let response = client.send_request(request).await.expect("the request is answered");
+        let body = response.into_body().collect().await.expect("the body arrives").to_bytes();
         assert_eq!(body, expected, "{path}");
     }
     let mut old = node.connect();
     for piece in ["P", "UT /mirror HTTP/1.1\r\nhost: x\r\n", "connection: close\r\n\r\n"] {
-        old.write_all(piece.as_bytes()).await.expect("it is open");
+        old.write_all(piece.as_bytes()).await.expect("the write succeeds");
         tokio::task::yield_now().await;
     }
     let mut response = String::new();
-    old.read_to_string(&mut response).await.expect("an end");
+    old.read_to_string(&mut response).await.expect("the read succeeds");
     assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("\r\n\r\n-"), "{response}");
 }

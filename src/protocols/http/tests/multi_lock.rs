@@ -9,12 +9,15 @@ use tokio::time::sleep;
 use super::Node;
 
 fn id(lease: &Value) -> String {
-    lease["lease_id"].as_str().expect("an id").to_owned()
+    lease["lease_id"].as_str().expect("`lease_id` is a string").to_owned()
 }
 
 async fn session(node: &Node, owner: &str) -> String {
     let body = json!({"owner": owner, "ttl_ms": 30_000}).to_string();
-    node.post("/v1/sessions", &body).await.ok()["session_id"].as_str().expect("an id").to_owned()
+    node.post("/v1/sessions", &body).await.ok()["session_id"]
+        .as_str()
+        .expect("`session_id` is a string")
+        .to_owned()
 }
 
 #[tokio::test(start_paused = true)]
@@ -23,7 +26,7 @@ async fn multi_lock_grants_follow_request_order() {
     let body = r#"{"owner":"me","ttl_ms":5000,"locks":[{"name":"b"},{"name":"a/x","mode":"shared"},
                   {"name":"c","mode":"permits","permits":2,"limit":3}]}"#;
     let response = node.post("/v1/locks", body).await.ok();
-    let leases = response["leases"].as_array().expect("leases");
+    let leases = response["leases"].as_array().expect("`leases` is an array");
     let granted: Vec<_> = leases.iter().map(|l| (l["lock"].clone(), l["token"].clone())).collect();
     let expected =
         [("b", 1), ("a/x", 2), ("c", 3)].map(|(lock, token)| (json!(lock), json!(token)));
@@ -60,7 +63,7 @@ async fn multi_lock_wait_is_granted_when_all_locks_are_free() {
     sleep(Duration::from_secs(1)).await;
     assert_eq!(node.get("/v1/locks/a").await.ok()["held"], false, "none is held before all are");
     node.delete(&format!("/v1/leases/{second}")).await.ok();
-    let response = waiter.await.expect("no panic");
+    let response = waiter.await.expect("the task succeeds");
     assert_eq!(response["leases"][1]["lock"], "b");
     assert_eq!(response["leases"][0]["waited_ms"], 2_000);
 }
@@ -73,7 +76,7 @@ async fn multi_lock_timeout_reports_a_held_lock() {
         r#"{"owner":"you","ttl_ms":5000,"wait_ms":1000,"locks":[{"name":"b"},{"name":"a"}]}"#;
     let problem = node.post("/v1/locks", body).await.expect_error(409, "wait-timeout");
     assert_eq!((&problem["lock"], &problem["holders"][0]["owner"]), (&json!("a"), &json!("me")));
-    assert!(problem["detail"].as_str().is_some_and(|it| it.contains("`a`")), "{problem}");
+    assert!(problem["detail"].as_str().is_some_and(|detail| detail.contains("`a`")), "{problem}");
     assert_eq!(node.get("/v1/locks/b").await.ok()["queue_length"], 0);
 }
 

@@ -26,10 +26,10 @@ pub(super) async fn upgrade(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) 
 }
 
 async fn upgrade_with(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), request: &str) {
-    stream.write_all(request.as_bytes()).await.expect("a write");
+    stream.write_all(request.as_bytes()).await.expect("the write succeeds");
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
-        head.push(stream.read_u8().await.expect("more of the head"));
+        head.push(stream.read_u8().await.expect("a byte arrives"));
     }
     assert!(head.starts_with(b"HTTP/1.1 101 "), "{}", String::from_utf8_lossy(&head));
 }
@@ -48,7 +48,7 @@ pub(super) async fn read_responses(
     let mut all = Vec::new();
     for _ in 0..count {
         let (head, body) = read_response(stream).await;
-        all.push((head[9..12].parse().expect("a status"), body));
+        all.push((head[9..12].parse().expect("the status parses"), body));
     }
     all
 }
@@ -65,7 +65,8 @@ async fn multiplexed_responses_keep_request_order() {
     });
     let requests: String = requests.collect();
     let (mut reader, mut writer) = stream.split();
-    let writing = async { writer.write_all(requests.as_bytes()).await.expect("a write") };
+    let writing =
+        async { writer.write_all(requests.as_bytes()).await.expect("the write succeeds") };
     let ((), responses) = tokio::join!(writing, read_responses(&mut reader, names.len()));
     for (name, (status, body)) in names.iter().zip(responses) {
         assert!(status == 200 && body.contains(&format!("\"lock\":\"{name}\"")), "{name}: {body}");
@@ -80,9 +81,9 @@ async fn unnumbered_request_never_waits_for_lock() {
     upgrade(&mut stream).await;
     let requests =
         [post("/v1/locks/a", WAIT), post("/v1/locks/b", WAIT), post("/v1/locks/c", "{}")];
-    stream.write_all(requests.concat().as_bytes()).await.expect("a write");
+    stream.write_all(requests.concat().as_bytes()).await.expect("the write succeeds");
     let responses = read_responses(&mut stream, 3).await;
-    assert_eq!(responses.iter().map(|it| it.0).collect::<Vec<_>>(), [409, 200, 400]);
+    assert_eq!(responses.iter().map(|response| response.0).collect::<Vec<_>>(), [409, 200, 400]);
     assert!(responses[0].1.contains("lock-held"), "{responses:?}");
 }
 
@@ -93,11 +94,11 @@ async fn unnumbered_duplicate_of_queued_request_does_not_wait() {
     let id = r#"{"request_id":"8a4f31b4-5a5c-4a3a-9d50-0a54f8f8a111","#;
     let request = post("/v1/locks/a", &WAIT.replacen('{', id, 1));
     let mut waiting = server.connect().await;
-    waiting.write_all(request.as_bytes()).await.expect("a write");
+    waiting.write_all(request.as_bytes()).await.expect("the write succeeds");
     server.waiters(1).await;
     let mut stream = server.connect().await;
     upgrade(&mut stream).await;
-    stream.write_all(request.as_bytes()).await.expect("a write");
+    stream.write_all(request.as_bytes()).await.expect("the write succeeds");
     let responses = read_responses(&mut stream, 1).await;
     assert!(responses[0].0 == 409 && responses[0].1.contains("is already queued"), "{responses:?}");
 }
@@ -109,7 +110,7 @@ async fn unsupported_request_is_rejected_and_closes_connection() {
     upgrade(&mut stream).await;
     let requests =
         [&post("/v1/locks/a", TAKE), "GET /v1/watch HTTP/1.1\r\n\r\n", &post("/v1/locks/b", TAKE)];
-    stream.write_all(requests.concat().as_bytes()).await.expect("a write");
+    stream.write_all(requests.concat().as_bytes()).await.expect("the write succeeds");
     let responses = read_responses(&mut stream, 2).await;
     assert_eq!((responses[0].0, responses[1].0), (200, 400), "{responses:?}");
     assert!(responses[1].1.contains("acquire, inspect, renew and release"), "{responses:?}");
@@ -123,7 +124,7 @@ async fn disconnected_multiplexed_client_gets_no_locks() {
     upgrade(&mut client).await;
     node.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
     let requests = [post("/v1/locks/a", TAKE), post("/v1/locks/b", TAKE)];
-    client.write_all(requests.concat().as_bytes()).await.expect("a write");
+    client.write_all(requests.concat().as_bytes()).await.expect("the write succeeds");
     sleep(Duration::from_millis(400)).await;
     drop(client);
     sleep(Duration::from_secs(1)).await;
@@ -149,16 +150,17 @@ async fn batched_requests_get_individual_outcomes() {
         format!("DELETE /v1/leases/{lease} HTTP/1.1\r\n\r\n"),
         acquire_request("held", 4),
     ];
-    stream.write_all(requests.concat().as_bytes()).await.expect("a write");
+    stream.write_all(requests.concat().as_bytes()).await.expect("the write succeeds");
     let responses = read_responses(&mut stream, requests.len()).await;
-    let statuses: Vec<u16> = responses.iter().map(|it| it.0).collect();
+    let statuses: Vec<u16> = responses.iter().map(|response| response.0).collect();
     assert_eq!(statuses, [200, 409, 200, 404, 200, 409, 200, 200], "{responses:?}");
     assert!(
         responses[1].1.contains("lock-held") && responses[2].1.contains(&lease),
         "{responses:?}"
     );
-    let lease_of = |nth: usize| serde_json::from_str::<Value>(&responses[nth].1).expect("JSON");
-    assert_eq!(lease_of(0)["lease_id"], lease_of(4)["lease_id"], "it was repeated");
+    let lease_of =
+        |nth: usize| serde_json::from_str::<Value>(&responses[nth].1).expect("the JSON parses");
+    assert_eq!(lease_of(0)["lease_id"], lease_of(4)["lease_id"], "the retry gets the same lease");
 }
 
 #[tokio::test(start_paused = true)]
@@ -170,7 +172,7 @@ async fn batched_requests_wait_for_leader() {
     client
         .write_all([acquire_request("a", 1), acquire_request("b", 2)].concat().as_bytes())
         .await
-        .expect("a write");
+        .expect("the write succeeds");
     sleep(Duration::from_secs(3)).await;
     node.solo.set_leadership(Leadership { leader_id: Some(1), term: 3, serving_here: true });
     let responses = read_responses(&mut client, 2).await;
@@ -180,11 +182,15 @@ async fn batched_requests_wait_for_leader() {
     client
         .write_all([acquire_request("c", 3), acquire_request("d", 4)].concat().as_bytes())
         .await
-        .expect("a write");
+        .expect("the write succeeds");
     sleep(REQUEST_DEADLINE).await;
-    let responses =
-        timeout(Duration::from_secs(1), read_responses(&mut client, 2)).await.expect("in time");
-    assert!(responses.iter().all(|it| it.0 == 503 && it.1.contains("not_done")), "{responses:?}");
+    let responses = timeout(Duration::from_secs(1), read_responses(&mut client, 2))
+        .await
+        .expect("the wait ends in time");
+    assert!(
+        responses.iter().all(|response| response.0 == 503 && response.1.contains("not_done")),
+        "{responses:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -202,7 +208,7 @@ async fn lost_batch_response_keeps_outcome_unknown_after_failed_retry() {
     let renew = oarlock_service::rpc::typed::renew(LeaseId(7));
     let (result, ()) = tokio::join!(app.call_leader(renew), lose);
     let error = result.expect_err("there is no leader");
-    let problem = serde_json::to_value(error.problem()).expect("JSON");
+    let problem = serde_json::to_value(error.problem()).expect("the value serializes");
     assert_eq!(problem["outcome"], "unknown", "{problem}");
 }
 
@@ -211,7 +217,7 @@ async fn shutdown_closes_multiplexed_connection_after_responding() {
     let mut server = start_server(Limits::default()).await;
     let mut stream = server.connect().await;
     upgrade(&mut stream).await;
-    stream.write_all(post("/v1/locks/a", TAKE).as_bytes()).await.expect("a write");
+    stream.write_all(post("/v1/locks/a", TAKE).as_bytes()).await.expect("the write succeeds");
     assert_eq!(read_responses(&mut stream, 1).await[0].0, 200);
     server.stop();
     assert_eq!(closed(&mut stream).await, "");
@@ -233,13 +239,13 @@ async fn upgrade_token_is_default_credential_until_revoked() {
         acquire_request("other", 3).replacen(" HTTP/1.1\r\n", &as_admin, 1),
         acquire_request("other", 4),
     ];
-    stream.write_all(requests.concat().as_bytes()).await.expect("a write");
+    stream.write_all(requests.concat().as_bytes()).await.expect("the write succeeds");
     let responses = read_responses(&mut stream, 4).await;
-    let statuses: Vec<u16> = responses.iter().map(|it| it.0).collect();
+    let statuses: Vec<u16> = responses.iter().map(|response| response.0).collect();
     assert_eq!(statuses, [200, 403, 200, 403], "{responses:?}");
     let path = format!("/v1/tokens/{id}");
     assert_eq!(server.node.send_json("DELETE", &path, Value::Null, &admin).await.0, 200);
-    stream.write_all(post("/v1/locks/team/b", TAKE).as_bytes()).await.expect("a write");
+    stream.write_all(post("/v1/locks/team/b", TAKE).as_bytes()).await.expect("the write succeeds");
     assert_eq!(read_responses(&mut stream, 1).await[0].0, 401);
 }
 
@@ -252,12 +258,13 @@ async fn named_holder_waits_only_in_background_on_unnumbered_request() {
         post("/v1/locks/a", &format!(r#"{{"as":"anna","ttl_ms":null,"background":true,{id}}}"#));
     let waits = post("/v1/locks/a", r#"{"as":"anna","ttl_ms":null,"wait_ms":60000}"#);
     let mut plain = server.connect().await;
-    plain.write_all(background.as_bytes()).await.expect("a write");
+    plain.write_all(background.as_bytes()).await.expect("the write succeeds");
     assert_eq!(read_responses(&mut plain, 1).await[0].0, 202);
     let mut stream = server.connect().await;
     upgrade(&mut stream).await;
-    stream.write_all((background + &waits).as_bytes()).await.expect("a write");
-    let statuses: Vec<u16> = read_responses(&mut stream, 2).await.iter().map(|it| it.0).collect();
+    stream.write_all((background + &waits).as_bytes()).await.expect("the write succeeds");
+    let statuses: Vec<u16> =
+        read_responses(&mut stream, 2).await.iter().map(|response| response.0).collect();
     assert_eq!(statuses, [202, 409]);
     assert_eq!(server.node.get("/v1/locks/a").await.ok()["queue_length"], 1);
 }

@@ -40,7 +40,7 @@ async fn numbered_request_waits_without_blocking_others() {
     client
         .write_all([numbered(7, ""), acquire_request("b", 1)].concat().as_bytes())
         .await
-        .expect("a write");
+        .expect("the write succeeds");
     let (head, body) = read_response(&mut client).await;
     assert!(!head.contains("oarlock-call") && body.contains(r#""lock":"b""#), "{head}{body}");
     assert_eq!(node.service.node_state().totals.leases_waiting, 1);
@@ -67,7 +67,7 @@ async fn waiting_acquire_is_batched_only_for_available_lock() {
     for (number, (lock, option, batched)) in cases.into_iter().enumerate() {
         let body = format!(r#"{{"owner":"you","ttl_ms":30000,"wait_ms":60000{option}}}"#);
         let key = format!("8a4f31b4-5a5c-4a3a-9d50-{number:012x}");
-        let name = LockName::new(lock).expect("a name");
+        let name = LockName::new(lock).expect("the name is valid");
         let acquire = locks::acquire(&app, name, true, Some(&key), body.as_bytes());
         assert!(timeout(Duration::from_millis(10), acquire).await.is_err(), "no response yet");
         assert_eq!(batch.take().len(), batched, "{lock}{option}");
@@ -79,7 +79,7 @@ async fn acquire_that_loses_in_its_batch_waits() {
     let node = Node::new();
     let mut client = queued(&node, &[numbered(1, ""), numbered(2, "")].concat()).await;
     let first = expect_response(&mut client, 200).await;
-    let lease = first["lease_id"].as_str().expect("an id");
+    let lease = first["lease_id"].as_str().expect("`lease_id` is a string");
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
     assert!(expect_response(&mut client, 200).await["token"].as_u64() > first["token"].as_u64());
 }
@@ -90,15 +90,15 @@ async fn long_wait_keeps_queue_position_on_dedicated_connection() {
     let (lease, _) = node.acquire("/v1/locks/a").await;
     let mut client = node.connect();
     upgrade(&mut client).await;
-    client.write_all(numbered(1, "").as_bytes()).await.expect("a write");
+    client.write_all(numbered(1, "").as_bytes()).await.expect("the write succeeds");
     let (head, body) = read_response(&mut client).await;
     assert!(head.contains("oarlock-call: 1") && body.contains("is already queued"), "{body}");
     assert!(body.contains(r#""outcome":"unknown""#), "{body}");
     let mut later = node.connect();
-    later.write_all(post("/v1/locks/a", WAIT).as_bytes()).await.expect("a write");
+    later.write_all(post("/v1/locks/a", WAIT).as_bytes()).await.expect("the write succeeds");
     sleep(Duration::from_secs(1)).await;
     let mut own = node.connect();
-    own.write_all(numbered(1, "").as_bytes()).await.expect("a write");
+    own.write_all(numbered(1, "").as_bytes()).await.expect("the write succeeds");
     // Advance the paused clock past the grace period.
     sleep(Duration::from_secs(10)).await;
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
@@ -114,7 +114,10 @@ async fn numbered_request_with_idempotency_key_waits() {
     upgrade(&mut client).await;
     let request = with_number(1, r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000}"#);
     let key = "\r\nIdempotency-Key: 8a4f31b4-5a5c-4a3a-9d50-000000000001\r\n";
-    client.write_all(request.replacen("\r\n", key, 1).as_bytes()).await.expect("a write");
+    client
+        .write_all(request.replacen("\r\n", key, 1).as_bytes())
+        .await
+        .expect("the write succeeds");
     let responses = read_responses(&mut client, 1).await;
     assert!(responses[0].1.contains("is already queued"), "{responses:?}");
 }
@@ -134,7 +137,7 @@ async fn numbered_request_does_not_wait_if_it_cannot_keep_its_position() {
     let without_grace = numbered(1, r#""grace_ms":0,"#);
     for request in [by(&admin, without_grace), by(&admin, without_id), by(&token, numbered(3, ""))]
     {
-        client.write_all(request.as_bytes()).await.expect("a write");
+        client.write_all(request.as_bytes()).await.expect("the write succeeds");
         let responses = read_responses(&mut client, 1).await;
         assert!(
             responses[0].0 == 409 && !responses[0].1.contains("is already queued"),
@@ -161,7 +164,7 @@ async fn disconnected_numbered_waiter_holds_lock_only_for_grace_period() {
 async fn queued(node: &Node, request: &str) -> impl AsyncRead + AsyncWrite + Unpin + use<> {
     let mut client = node.connect();
     upgrade(&mut client).await;
-    client.write_all(request.as_bytes()).await.expect("a write");
+    client.write_all(request.as_bytes()).await.expect("the write succeeds");
     // The paused clock advances only once the node is idle, so the request has been applied.
     sleep(Duration::from_millis(10)).await;
     assert_eq!(node.service.node_state().totals.leases_waiting, 1);
@@ -172,7 +175,7 @@ async fn queued(node: &Node, request: &str) -> impl AsyncRead + AsyncWrite + Unp
 async fn expect_response(client: &mut (impl AsyncRead + Unpin), status: u16) -> Value {
     let responses = read_responses(client, 1).await;
     assert_eq!(responses[0].0, status, "{responses:?}");
-    serde_json::from_str(&responses[0].1).expect("JSON")
+    serde_json::from_str(&responses[0].1).expect("the JSON parses")
 }
 
 #[tokio::test(start_paused = true)]
@@ -185,7 +188,7 @@ async fn freeze_during_brief_wait_blocks_waiter_until_lifted() {
     assert_eq!(expect_response(&mut client, 409).await["outcome"], "unknown");
     assert_eq!(node.get("/v1/locks/a").await.ok()["held"], false);
     let mut own = node.connect();
-    own.write_all(numbered(1, "").as_bytes()).await.expect("a write");
+    own.write_all(numbered(1, "").as_bytes()).await.expect("the write succeeds");
     node.post("/v1/freezes/lift", r#"{"name":"/","reason":"done"}"#).await.ok();
     assert_eq!(expect_response(&mut own, 200).await["waited_ms"], 150);
 }
@@ -195,7 +198,7 @@ async fn brief_wait_fails_when_its_session_closes() {
     let node = Node::new();
     node.acquire("/v1/locks/a").await;
     let session = node.post("/v1/sessions", r#"{"owner":"svc","ttl_ms":10000}"#).await.ok();
-    let session_id = session["session_id"].as_str().expect("an id");
+    let session_id = session["session_id"].as_str().expect("`session_id` is a string");
     let request_id = "8a4f31b4-5a5c-4a3a-9d50-000000000001";
     let body = json!({ "session_id": session_id, "wait_ms": 60_000, "request_id": request_id });
     let mut client = queued(&node, &with_number(1, &body.to_string())).await;
@@ -209,7 +212,7 @@ async fn brief_wait_is_superseded_by_newer_build() {
     let node = Node::new();
     let (lease, _) = node.acquire("/v1/locks/a").await;
     let mut client = queued(&node, &numbered(1, r#""build":11,"#)).await;
-    client.write_all(numbered(2, r#""build":12,"#).as_bytes()).await.expect("a write");
+    client.write_all(numbered(2, r#""build":12,"#).as_bytes()).await.expect("the write succeeds");
     assert_eq!(expect_response(&mut client, 412).await["type"], "superseded");
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
     let (head, _) = read_response(&mut client).await;

@@ -194,15 +194,19 @@ fn responses(op: &Operation) -> Value {
     let mut responses = Map::new();
     let content = match op.response {
         // Browsers get the web UI.
-        it if op.id == "index" => json!({ it: { "schema": {} }, "text/html": { "schema": {} } }),
-        it if op.id == "hold" => json!({ it: { "schema": {} }, "text/plain": { "schema": {} } }),
-        it if it.contains('/') => json!({ it: { "schema": {} } }),
+        body if op.id == "index" => {
+            json!({ body: { "schema": {} }, "text/html": { "schema": {} } })
+        }
+        body if op.id == "hold" => {
+            json!({ body: { "schema": {} }, "text/plain": { "schema": {} } })
+        }
+        body if body.contains('/') => json!({ body: { "schema": {} } }),
         // A waiting acquire can also stream its queue position as events.
-        it if matches!(op.id, "acquire" | "acquire-many") => json!({
-            "application/json": { "schema": response_schema(it) },
+        body if matches!(op.id, "acquire" | "acquire-many") => json!({
+            "application/json": { "schema": response_schema(body) },
             "text/event-stream": { "schema": {} },
         }),
-        it => json!({ "application/json": { "schema": response_schema(it) } }),
+        body => json!({ "application/json": { "schema": response_schema(body) } }),
     };
     let leader = json!({
         "description": "The node ID of the leader, if known.",
@@ -253,12 +257,12 @@ fn response_schema(name: &str) -> Value {
 
 #[test]
 fn committed_openapi_document_is_up_to_date() {
-    let mut made = serde_json::to_string_pretty(&document()).expect("it is JSON");
+    let mut made = serde_json::to_string_pretty(&document()).expect("the document serializes");
     made.push('\n');
     if std::env::var_os("OARLOCK_WRITE_OPENAPI").is_some() {
-        std::fs::write(PATH, &made).expect("it can be written");
+        std::fs::write(PATH, &made).expect("the file is written");
     }
-    let committed = std::fs::read_to_string(PATH).expect("it is there");
+    let committed = std::fs::read_to_string(PATH).expect("the file is readable");
     assert!(
         made == committed,
         "docs/api/openapi.json is out of date; regenerate it with \

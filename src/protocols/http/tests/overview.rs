@@ -8,19 +8,22 @@ use tokio::time::sleep;
 use super::Node;
 
 fn names(overview: &Value) -> Vec<&str> {
-    let locks = overview["locks"].as_array().expect("locks");
-    locks.iter().filter_map(|it| it["lock"].as_str()).collect()
+    let locks = overview["locks"].as_array().expect("`locks` is an array");
+    locks.iter().filter_map(|lock| lock["lock"].as_str()).collect()
 }
 
 fn numbers(overview: &Value) -> [u64; 4] {
-    ["held", "queues", "waiting", "found"].map(|it| overview[it].as_u64().expect("a number"))
+    ["held", "queues", "waiting", "found"]
+        .map(|field| overview[field].as_u64().expect("the value is a number"))
 }
 
 /// Advances the clock by a second, then acquires a lock or queues for it in the background.
 async fn acquire_or_queue(node: &Node, lock: &str, name: &str, more: Value) {
     sleep(Duration::from_secs(1)).await;
     let mut body = json!({ "as": name, "ttl_ms": null, "background": true });
-    body.as_object_mut().expect("an object").extend(more.as_object().expect("an object").clone());
+    body.as_object_mut()
+        .expect("the value is an object")
+        .extend(more.as_object().expect("the value is an object").clone());
     let response = node.post(&format!("/v1/locks/{lock}"), &body.to_string()).await;
     assert!(response.status.is_success(), "{}", response.text);
 }
@@ -30,7 +33,11 @@ async fn acquire_or_queue(node: &Node, lock: &str, name: &str, more: Value) {
 async fn node() -> Node {
     let node = Node::new();
     let built = node.post("/v1/locks/a/free", r#"{"owner":"ci","ttl_ms":5000,"build":7}"#).await;
-    node.delete(&format!("/v1/leases/{}", built.ok()["lease_id"].as_str().expect("an id"))).await;
+    node.delete(&format!(
+        "/v1/leases/{}",
+        built.ok()["lease_id"].as_str().expect("`lease_id` is a string")
+    ))
+    .await;
     acquire_or_queue(
         &node,
         "b/held",
@@ -122,7 +129,12 @@ async fn overview_distinguishes_minimum_hold_from_lock_delay() {
     let node = node().await;
     let body = r#"{"owner":"cron","ttl_ms":5000,"min_hold_ms":60000}"#;
     let lease = node.post("/v1/locks/f/done", body).await.ok();
-    node.delete(&format!("/v1/leases/{}", lease["lease_id"].as_str().expect("an id"))).await.ok();
+    node.delete(&format!(
+        "/v1/leases/{}",
+        lease["lease_id"].as_str().expect("`lease_id` is a string")
+    ))
+    .await
+    .ok();
     let overview = node.get("/v1/overview?state=delayed").await.ok();
     assert_eq!(names(&overview), ["c/closed", "f/done"]);
     assert_eq!(overview["locks"][0]["in_shortest_hold"], Value::Null);

@@ -10,7 +10,12 @@ use tokio::time::sleep;
 use super::Node;
 
 fn names(page: &Value) -> Vec<&str> {
-    page["locks"].as_array().expect("locks").iter().filter_map(|it| it["lock"].as_str()).collect()
+    page["locks"]
+        .as_array()
+        .expect("`locks` is an array")
+        .iter()
+        .filter_map(|lock| lock["lock"].as_str())
+        .collect()
 }
 
 async fn get(node: &Node, path: &str, token: &str) -> Value {
@@ -54,8 +59,12 @@ async fn lists_are_filtered_by_permission_and_report_their_scope() {
         sleep(Duration::from_secs(1)).await;
     }
     let past = get(&node, "/v1/history?prefix=", &few).await;
-    let ended: Vec<_> =
-        past["grants"].as_array().expect("grants").iter().map(|it| &it["lock"]).collect();
+    let ended: Vec<_> = past["grants"]
+        .as_array()
+        .expect("`grants` is an array")
+        .iter()
+        .map(|grant| &grant["lock"])
+        .collect();
     assert_eq!(ended, ["dev/a", "dev/b", "stage/a"], "the newest end first");
     assert_eq!(past["only"], json!(["dev/", "stage/"]));
     let (status, rejected) =
@@ -69,15 +78,18 @@ async fn watch_announces_its_scope_and_omits_hidden_locks() {
     let watch = node.open(&Method::GET, "/v1/watch?from_revision=1", "", Some(&few)).await;
     assert_eq!(watch.status(), 200);
     let (_, all) = node.send_json("GET", "/v1/tokens", Value::Null, &admin).await;
-    let tokens = all["tokens"].as_array().expect("tokens");
-    let id = tokens.iter().find(|it| it["rights"] == json!(["inspect:dev/", "inspect:stage/"]));
-    let id = id.and_then(|it| it["token_id"].as_str()).expect("an id");
+    let tokens = all["tokens"].as_array().expect("`tokens` is an array");
+    let id =
+        tokens.iter().find(|token| token["rights"] == json!(["inspect:dev/", "inspect:stage/"]));
+    let id = id.and_then(|token| token["token_id"].as_str()).expect("the token has an ID");
     let revoke = async {
         sleep(Duration::from_secs(1)).await;
         node.send_json("DELETE", &format!("/v1/tokens/{id}"), Value::Null, &admin).await
     };
     let (received, _) = tokio::join!(watch.into_body().collect(), revoke);
-    let received = String::from_utf8(received.expect("it ends").to_bytes().to_vec()).expect("text");
+    let received =
+        String::from_utf8(received.expect("the stream ends in time").to_bytes().to_vec())
+            .expect("the text is UTF-8");
     assert!(
         received.starts_with("event: only\ndata: {\"only\":[\"dev/\",\"stage/\"]}"),
         "{received}"
@@ -118,7 +130,8 @@ async fn freeze_history_lists_only_visible_exceptions() {
     let except = json!(["dev/a", "secret/", "stage/"]);
     let freeze = json!({ "name": "/", "owner": "op", "for_ms": null, "except": except });
     let (_, frozen) = node.send_json("POST", "/v1/freezes", freeze, &admin).await;
-    let thaw = format!("/v1/leases/{}", frozen["lease_id"].as_str().expect("an id"));
+    let thaw =
+        format!("/v1/leases/{}", frozen["lease_id"].as_str().expect("`lease_id` is a string"));
     assert_eq!(node.send_json("DELETE", &thaw, Value::Null, &admin).await.0, 200);
     let token = frozen["token"].to_string();
     let all = get(&node, "/v1/history?prefix=", &admin).await;
@@ -141,7 +154,8 @@ async fn inspection_flags_minimum_hold_unless_lease_expired() {
         if is_lost {
             sleep(Duration::from_secs(3)).await;
         }
-        let release = format!("/v1/leases/{}", lease["lease_id"].as_str().expect("an id"));
+        let release =
+            format!("/v1/leases/{}", lease["lease_id"].as_str().expect("`lease_id` is a string"));
         node.send_json("DELETE", &release, Value::Null, &admin).await;
         let inspected = get(&node, &path, &admin).await;
         assert_eq!(inspected["held"], false, "{inspected}");
@@ -164,7 +178,7 @@ async fn scheduled_freeze_removal_requires_creator_or_force_permission() {
     for remover in [&maker, &operator, &renewed] {
         let (status, plan) = node.send_json("POST", "/v1/freezes", now.clone(), &maker).await;
         assert_eq!((status, &plan["state"]), (200, &json!("in-force")), "{plan}");
-        let path = format!("/v1/freezes/{}", plan["plan"].as_str().expect("an id"));
+        let path = format!("/v1/freezes/{}", plan["plan"].as_str().expect("`plan` is a string"));
         assert_eq!(node.send_json("DELETE", &path, Value::Null, &other).await.0, 403);
         let (status, unknown) = node.send_json("DELETE", &path, Value::Null, &stranger).await;
         assert_eq!((status, unknown["type"].as_str()), (404, Some("plan-unknown")));

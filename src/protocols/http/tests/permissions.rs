@@ -95,7 +95,7 @@ impl Node {
         if let Some(token) = token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
-        let request = request.body(Body::from(body.to_owned())).expect("a request");
+        let request = request.body(Body::from(body.to_owned())).expect("the request is valid");
         self.api.handle(request).await
     }
 
@@ -106,11 +106,11 @@ impl Node {
         body: Value,
         token: &str,
     ) -> (u16, Value) {
-        let method = method.parse().expect("a method");
+        let method = method.parse().expect("the method parses");
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let response = self.open(&method, path, &body, Some(token)).await;
         let status = response.status().as_u16();
-        let bytes = response.into_body().collect().await.expect("a body").to_bytes();
+        let bytes = response.into_body().collect().await.expect("the body arrives").to_bytes();
         (status, serde_json::from_slice(&bytes).unwrap_or(Value::Null))
     }
 
@@ -120,8 +120,9 @@ impl Node {
         if is_proxied {
             request = request.header("x-forwarded-for", "203.0.113.9");
         }
-        let mut request = request.body(Body::from(r#"{"name":"root"}"#)).expect("a request");
-        let address = |text: &str| text.parse::<SocketAddr>().expect("an address");
+        let mut request =
+            request.body(Body::from(r#"{"name":"root"}"#)).expect("the request is valid");
+        let address = |text: &str| text.parse::<SocketAddr>().expect("the address parses");
         request.extensions_mut().insert(Peer {
             write_timeout: crate::net::slow_reader::WriteTimeoutMode::default(),
             address: address(from),
@@ -131,8 +132,8 @@ impl Node {
         });
         let response = self.api.handle(request).await;
         let status = response.status().as_u16();
-        let bytes = response.into_body().collect().await.expect("a body").to_bytes();
-        (status, serde_json::from_slice(&bytes).expect("JSON"))
+        let bytes = response.into_body().collect().await.expect("the body arrives").to_bytes();
+        (status, serde_json::from_slice(&bytes).expect("the JSON parses"))
     }
 
     /// Creates a node that requires authentication, and returns it with the administrator's token.
@@ -146,7 +147,7 @@ impl Node {
     pub(super) async fn enable_auth(&self) -> String {
         let (status, first) = self.init("127.0.0.1:40000", false).await;
         assert_eq!(status, 200, "{first}");
-        first["access_token"].as_str().expect("a secret").to_owned()
+        first["access_token"].as_str().expect("`access_token` is a string").to_owned()
     }
 
     pub(super) async fn token(
@@ -157,11 +158,11 @@ impl Node {
     ) -> (String, String) {
         let mut body = json!({ "name": "one", "rights": rights });
         body.as_object_mut()
-            .expect("an object")
+            .expect("the value is an object")
             .extend(more.as_object().cloned().unwrap_or_default());
         let (status, made) = self.send_json("POST", "/v1/tokens", body, admin).await;
         assert_eq!(status, 200, "{made}");
-        let text = |field: &str| made[field].as_str().expect("a string").to_owned();
+        let text = |field: &str| made[field].as_str().expect("the value is a string").to_owned();
         (text("access_token"), text("token_id"))
     }
 }
@@ -236,20 +237,24 @@ async fn first_token_is_created_only_locally_and_only_once() {
     // A local proxy that adds no headers is detected by the user that it runs as.
     let (status, rejected) = node.init(&format!("127.0.0.1:{PORT_OF_A_PROXY}"), false).await;
     assert_eq!(status, 403);
-    assert!(rejected["detail"].as_str().is_some_and(|it| it.contains("a proxy")), "{rejected}");
+    assert!(
+        rejected["detail"].as_str().is_some_and(|detail| detail.contains("a proxy")),
+        "{rejected}"
+    );
     // An unauthenticated caller cannot create an admin token on the regular route either.
     let body = json!({ "name": "me", "rights": ["admin"] });
     assert_eq!(node.send_json("POST", "/v1/tokens", body, "x").await.0, 403);
     assert_eq!(node.get("/v1/locks").await.status, 200, "nothing is configured yet");
     let (status, first) = node.init("[::ffff:127.0.0.1]:9", false).await;
     assert_eq!(status, 200, "{first}");
-    assert_eq!(node.get("/v1/locks").await.status, 401, "and now it is");
+    assert_eq!(node.get("/v1/locks").await.status, 401, "a token is now required");
     assert_eq!(node.init("127.0.0.1:9", false).await.0, 403, "there is one to ask");
-    let admin = first["access_token"].as_str().expect("a secret");
+    let admin = first["access_token"].as_str().expect("`access_token` is a string");
     let (status, all) = node.send_json("GET", "/v1/tokens", Value::Null, admin).await;
     assert_eq!((status, all["tokens"].as_array().map(Vec::len)), (200, Some(1)));
     assert!(!all.to_string().contains(admin), "{all}");
-    let last = format!("/v1/tokens/{}", first["token_id"].as_str().expect("an id"));
+    let last =
+        format!("/v1/tokens/{}", first["token_id"].as_str().expect("`token_id` is a string"));
     let (status, rejected) = node.send_json("DELETE", &last, Value::Null, admin).await;
     assert_eq!((status, rejected["type"].as_str()), (409, Some("last-admin")), "{rejected}");
 }
@@ -277,7 +282,7 @@ async fn client_listener_rejects_administration_for_every_caller() {
     let (_, rejected) = clients.send_json("GET", "/v1/tokens", Value::Null, &admin).await;
     assert_eq!(rejected["type"], "other-listener");
     assert!(
-        rejected["detail"].as_str().is_some_and(|it| it.contains("admin_address")),
+        rejected["detail"].as_str().is_some_and(|detail| detail.contains("admin_address")),
         "{rejected}"
     );
 }
@@ -300,7 +305,10 @@ async fn permissions_are_checked_for_each_lock_name() {
         json!({ "owner": "me", "ttl_ms": 5000, "locks": [{ "name": "a/x" }, { "name": "b/x" }] });
     let (status, rejected) = node.send_json("POST", "/v1/locks", both, &one).await;
     assert_eq!(status, 403);
-    assert!(rejected["detail"].as_str().is_some_and(|it| it.contains("`b/x`")), "{rejected}");
+    assert!(
+        rejected["detail"].as_str().is_some_and(|detail| detail.contains("`b/x`")),
+        "{rejected}"
+    );
     for (path, status) in [
         ("/v1/locks", 200),
         ("/v1/locks?prefix=a", 200),
@@ -344,19 +352,22 @@ async fn lock_and_session_quota_errors_state_the_limit() {
             (rejected["outcome"].as_str(), rejected["limit"].as_u64()),
             (Some("not_done"), Some(1))
         );
-        assert!(rejected["detail"].as_str().is_some_and(|it| it.contains(what)), "{rejected}");
+        assert!(
+            rejected["detail"].as_str().is_some_and(|detail| detail.contains(what)),
+            "{rejected}"
+        );
     }
     let (_, all) = node.send_json("GET", "/v1/tokens", Value::Null, &admin).await;
-    let listed = all["tokens"].as_array().expect("a list");
-    assert!(listed.iter().any(|it| it["locks"] == 1 && it["sessions"] == 1), "{all}");
+    let listed = all["tokens"].as_array().expect("`tokens` is an array");
+    assert!(listed.iter().any(|token| token["locks"] == 1 && token["sessions"] == 1), "{all}");
 }
 
 /// Reads a stream until it is complete.
 async fn read_stream(response: Response) -> String {
     assert_eq!(response.status(), 200);
     let body = tokio::time::timeout(Duration::from_mins(5), response.into_body().collect());
-    let bytes = body.await.expect("the stream ends").expect("it is whole").to_bytes();
-    String::from_utf8(bytes.to_vec()).expect("UTF-8")
+    let bytes = body.await.expect("the stream ends").expect("the audit chain is intact").to_bytes();
+    String::from_utf8(bytes.to_vec()).expect("the text is UTF-8")
 }
 
 #[tokio::test(start_paused = true)]
@@ -410,7 +421,10 @@ async fn token_expires_by_lease_clock_and_closes_its_streams() {
     assert!(read_stream(watch).await.contains("expired"));
     let (status, rejected) = node.send_json("GET", "/v1/locks", Value::Null, &one).await;
     assert_eq!(status, 401);
-    assert!(rejected["detail"].as_str().is_some_and(|it| it.contains("expired")), "{rejected}");
+    assert!(
+        rejected["detail"].as_str().is_some_and(|detail| detail.contains("expired")),
+        "{rejected}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -421,7 +435,10 @@ async fn rate_wait_and_stream_quotas_apply_per_identity() {
     let watch = node.open(&Method::GET, "/v1/watch", "", Some(&one)).await;
     let (status, rejected) = node.send_json("GET", "/v1/watch", Value::Null, &one).await;
     assert_eq!((status, rejected["type"].as_str()), (429, Some("quota-exceeded")), "{rejected}");
-    assert!(rejected["detail"].as_str().is_some_and(|it| it.contains("1 streams")), "{rejected}");
+    assert!(
+        rejected["detail"].as_str().is_some_and(|detail| detail.contains("1 streams")),
+        "{rejected}"
+    );
     drop(watch);
     assert_eq!(node.open(&Method::GET, "/v1/watch", "", Some(&one)).await.status(), 200);
 
@@ -443,7 +460,11 @@ async fn rate_wait_and_stream_quotas_apply_per_identity() {
         statuses.push(node.send_json("GET", "/v1/locks", Value::Null, &one).await.0);
     }
     assert_eq!(statuses, [200, 200, 200, 200, 200, 429, 429, 429]);
-    assert_eq!(node.send_json("GET", "/v1/locks", Value::Null, &admin).await.0, 200, "it has none");
+    assert_eq!(
+        node.send_json("GET", "/v1/locks", Value::Null, &admin).await.0,
+        200,
+        "the token lacks the permission"
+    );
     tokio::time::advance(Duration::from_millis(200)).await;
     assert_eq!(node.send_json("GET", "/v1/locks", Value::Null, &one).await.0, 200);
 }

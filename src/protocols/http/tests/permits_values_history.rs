@@ -52,7 +52,10 @@ async fn force_released_lock_reports_remaining_lock_delay() {
     assert_eq!(problem["why"]["cause"], "lock-delay");
     assert_eq!(problem["why"]["reopens_in_ms"], 30_000);
     assert!(
-        problem["detail"].as_str().expect("a string").contains("in lock-delay for 30 s"),
+        problem["detail"]
+            .as_str()
+            .expect("`detail` is a string")
+            .contains("in lock-delay for 30 s"),
         "{problem}"
     );
     let lease =
@@ -164,7 +167,7 @@ async fn recent_grants_are_listed_by_prefix_and_incrementally() {
 
     let found = node.get("/v1/history?prefix=a/").await.ok();
     let tokens = |found: &serde_json::Value| {
-        let grants = found["grants"].as_array().expect("grants").iter();
+        let grants = found["grants"].as_array().expect("`grants` is an array").iter();
         grants.map(|grant| grant["token"].clone()).collect::<Vec<_>>()
     };
     assert_eq!(tokens(&found), [json!(held), json!(first)]);

@@ -38,7 +38,7 @@ async fn recurring_freeze_follows_its_schedule() {
     hours(24).await;
     node.post("/v1/locks/prod/api", CI).await.expect_error(409, "frozen");
 
-    let path = format!("/v1/freezes/{}", plan["plan"].as_str().expect("an id"));
+    let path = format!("/v1/freezes/{}", plan["plan"].as_str().expect("`plan` is a string"));
     node.delete(&path).await.ok();
     node.post("/v1/locks/prod/api", CI).await.ok();
     node.delete(&path).await.expect_error(404, "plan-unknown");
@@ -64,7 +64,7 @@ async fn one_time_freeze_is_removed_after_its_window() {
 async fn schedule_with_current_window_freezes_immediately() {
     let node = Node::new();
     let begun = r#"{"name":"web","owner":"anna","from":"2025-12-31T00:00:00Z","until":"2026-01-01T01:00:00Z"}"#;
-    node.post("/v1/freezes", begun).await.ok()["plan"].as_str().expect("a plan");
+    node.post("/v1/freezes", begun).await.ok()["plan"].as_str().expect("`plan` is a string");
     sleep(Duration::from_secs(1)).await;
     node.post("/v1/locks/web", CI).await.expect_error(409, "frozen");
 }
@@ -91,7 +91,10 @@ async fn invalid_schedule_error_specifies_field() {
     ] {
         let body = format!(r#"{{"name":"prod/","owner":"anna",{fields}}}"#);
         let rejected = node.post("/v1/freezes", &body).await.expect_error(400, "bad-request");
-        assert!(rejected["detail"].as_str().expect("a string").contains(field), "{rejected}");
+        assert!(
+            rejected["detail"].as_str().expect("`detail` is a string").contains(field),
+            "{rejected}"
+        );
     }
 }
 

@@ -18,23 +18,25 @@ pub(super) struct TlsFixture {
 
 impl TlsFixture {
     pub(super) fn new() -> Self {
-        let files = tempfile::tempdir().expect("a directory");
+        let files = tempfile::tempdir().expect("a temp directory is created");
         let path = |name: &str| files.path().join(name).display().to_string();
-        let key = KeyPair::generate().expect("a key");
-        let mut authority = CertificateParams::new(Vec::new()).expect("parameters");
+        let key = KeyPair::generate().expect("a key is generated");
+        let mut authority = CertificateParams::new(Vec::new()).expect("the names are valid");
         authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let root = authority.self_signed(&key).expect("a root");
+        let root = authority.self_signed(&key).expect("the certificate is signed");
         let issuer = Issuer::new(authority, key);
-        let key = KeyPair::generate().expect("a key");
-        let leaf = CertificateParams::new(vec!["localhost".to_owned()]).expect("parameters");
-        let leaf = leaf.signed_by(&key, &issuer).expect("a certificate");
+        let key = KeyPair::generate().expect("a key is generated");
+        let leaf =
+            CertificateParams::new(vec!["localhost".to_owned()]).expect("the names are valid");
+        let leaf = leaf.signed_by(&key, &issuer).expect("the certificate is signed");
         for (name, text) in [("ca", root.pem()), ("crt", leaf.pem()), ("key", key.serialize_pem())]
         {
-            std::fs::write(path(name), text).expect("a file");
+            std::fs::write(path(name), text).expect("the file is written");
         }
-        let read = TlsPaths::of(&path("crt"), &path("key"), &path("ca"), "").expect("a path");
-        let material =
-            CertStore::read(read, ClientAuth::Optional, &[b"http/1.1"]).expect("certificates");
+        let read =
+            TlsPaths::of(&path("crt"), &path("key"), &path("ca"), "").expect("the paths are valid");
+        let material = CertStore::read(read, ClientAuth::Optional, &[b"http/1.1"])
+            .expect("the certificates load");
         Self { material, _files: files }
     }
 
@@ -43,8 +45,9 @@ impl TlsFixture {
     }
 
     pub(super) async fn connect(&self, stream: TcpStream) -> TlsStream<TcpStream> {
-        let connector = TlsConnector::from(self.material.client().expect("a client"));
-        let name = ServerName::try_from("localhost").expect("a name");
-        connector.connect(name, stream).await.expect("a handshake")
+        let connector =
+            TlsConnector::from(self.material.client().expect("the client config is valid"));
+        let name = ServerName::try_from("localhost").expect("the server name is valid");
+        connector.connect(name, stream).await.expect("the handshake succeeds")
     }
 }

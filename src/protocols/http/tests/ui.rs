@@ -7,7 +7,7 @@ use super::{Node, TestResponse};
 
 async fn index(node: &Node, accept: &str) -> TestResponse {
     let request = Request::builder().uri("/").header("accept", accept);
-    node.request(request.body(Body::empty()).expect("a request")).await
+    node.request(request.body(Body::empty()).expect("the request is valid")).await
 }
 
 #[tokio::test]
@@ -31,7 +31,7 @@ async fn index_serves_html_to_browsers_and_plain_text_to_others() {
 async fn web_ui_has_no_inline_code_and_references_only_served_assets() {
     let node = Node::new();
     let page = index(&node, "text/html").await;
-    let policy = page.headers["content-security-policy"].to_str().expect("a string");
+    let policy = page.headers["content-security-policy"].to_str().expect("the header is text");
     assert!(
         policy.starts_with("default-src 'none'; script-src 'self';") && !policy.contains("unsafe")
     );
@@ -45,7 +45,7 @@ async fn web_ui_has_no_inline_code_and_references_only_served_assets() {
         let file = node.get(&format!("/page/{name}")).await;
         assert_eq!(
             (file.status.as_u16(), &file.headers["x-content-type-options"]),
-            (200, &"nosniff".parse().expect("a value"))
+            (200, &"nosniff".parse().expect("the value parses"))
         );
         files += 1;
         for import in file.text.split("from './").skip(1).filter_map(|rest| rest.split('\'').next())

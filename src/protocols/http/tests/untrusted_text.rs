@@ -9,7 +9,7 @@ const ESCAPED: &str = r"#\#vso[a] section_end\:b\u{202e}\u{2028}";
 
 #[track_caller]
 fn assert_quoted(sentence: &Value, times: usize) {
-    let sentence = sentence.as_str().expect("a sentence");
+    let sentence = sentence.as_str().expect("the sentence is a string");
     assert_eq!(sentence.matches(ESCAPED).count(), times, "{sentence}");
     assert!(!sentence.contains("##"), "{sentence}");
 }
@@ -40,7 +40,7 @@ async fn force_reason_is_escaped_in_sentences() {
     let lease = node.post("/v1/locks/a", r#"{"owner":"me","ttl_ms":60000}"#).await.ok();
     let reason = percent_encoding::utf8_percent_encode(TEXT, percent_encoding::NON_ALPHANUMERIC);
     node.delete(&format!("/v1/locks/a?all=true&reason={reason}")).await.ok();
-    let lease_id = lease["lease_id"].as_str().expect("an id");
+    let lease_id = lease["lease_id"].as_str().expect("`lease_id` is a string");
     let gone = node.post(&format!("/v1/leases/{lease_id}/renew"), "").await.json();
     assert_quoted(&gone["detail"], 1);
     assert_eq!(gone["reason"], TEXT);

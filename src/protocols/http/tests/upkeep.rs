@@ -159,9 +159,9 @@ async fn exhausted_rate_quota_admits_renewals_on_fast_path_and_multiplexed_conne
         let mut stream = node.connect();
         if is_multiplexed {
             let upgrade = format!("GET /v1/calls {head}upgrade: oarlock-calls\r\n\r\n");
-            stream.write_all(upgrade.as_bytes()).await.expect("a write");
+            stream.write_all(upgrade.as_bytes()).await.expect("the write succeeds");
         }
-        stream.write_all(renewals.as_bytes()).await.expect("a write");
+        stream.write_all(renewals.as_bytes()).await.expect("the write succeeds");
         if is_multiplexed {
             skip_head(&mut stream).await;
         }
@@ -270,11 +270,11 @@ async fn exhausted_rate_quota_admits_retry_on_fast_path_and_multiplexed_connecti
         if is_multiplexed {
             tokio::time::advance(Duration::from_secs(1)).await;
             let upgrade = format!("GET /v1/calls {head}upgrade: oarlock-calls\r\n\r\n");
-            stream.write_all(upgrade.as_bytes()).await.expect("a write");
+            stream.write_all(upgrade.as_bytes()).await.expect("the write succeeds");
             skip_head(&mut stream).await;
         }
         node.exhaust_quota(&token).await;
-        stream.write_all(retry.as_bytes()).await.expect("a write");
+        stream.write_all(retry.as_bytes()).await.expect("the write succeeds");
         let (head, body) = read_response(&mut stream).await;
         assert!(head.starts_with("http/1.1 200 "), "{head}{body}");
     }
@@ -347,6 +347,6 @@ async fn dry_run_over_quota_is_not_counted_as_rejection() {
 async fn skip_head(stream: &mut tokio::io::DuplexStream) {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
-        head.push(tokio::io::AsyncReadExt::read_u8(stream).await.expect("more of the head"));
+        head.push(tokio::io::AsyncReadExt::read_u8(stream).await.expect("a byte arrives"));
     }
 }

@@ -306,7 +306,7 @@ mod tests {
     use super::*;
 
     fn payload(text: &str) -> Payload {
-        Payload::new(text.as_bytes()).expect("a payload")
+        Payload::new(text.as_bytes()).expect("the payload is valid")
     }
 
     fn apply(machine: &mut Machine, ops: Vec<TxnOp>) -> Outcome {
@@ -318,9 +318,12 @@ mod tests {
 
     /// Returns every kind of change to a key.
     fn changes(next_id: &mut u128) -> Vec<Mutation> {
-        let owner = Owner::new("me").expect("an owner");
-        let ttls =
-            [NewTtl::Keep, NewTtl::Never, NewTtl::Ms(PayloadTtl::new(9_000).expect("a TTL"))];
+        let owner = Owner::new("me").expect("the owner is valid");
+        let ttls = [
+            NewTtl::Keep,
+            NewTtl::Never,
+            NewTtl::Ms(PayloadTtl::new(9_000).expect("the TTL is valid")),
+        ];
         let mut changes = vec![Mutation::Release];
         for ttl in ttls {
             changes.push(Mutation::Write { payload: None, ttl });
@@ -338,7 +341,7 @@ mod tests {
     /// must yield the same payload and TTL as applying them to the state machine one by one.
     #[test]
     fn merged_change_equals_individual_operations() {
-        let name = LockName::new("redis/0/k").expect("a name");
+        let name = LockName::new("redis/0/k").expect("the name is valid");
         let op = |expect: &Precondition, change: &Mutation| TxnOp {
             name: name.clone(),
             precondition: expect.clone(),

@@ -253,10 +253,10 @@ mod tests {
             ),
         ];
         for (structure, name) in all {
-            let payload = structure.payload().expect("short enough");
+            let payload = structure.payload().expect("the payload fits");
             assert_eq!((Structure::of(&payload), type_of(&payload)), (Some(structure), name));
         }
-        let string = payload(b"l").expect("short enough");
+        let string = payload(b"l").expect("the payload fits");
         assert_eq!((Structure::of(&string), text(&string)), (None, Some(&b"l"[..])));
         assert_eq!(type_of(&string), "string");
     }

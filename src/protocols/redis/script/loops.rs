@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     fn rewritten(source: &str) -> String {
-        String::from_utf8(with_integer_counters(source.as_bytes())).expect("text")
+        String::from_utf8(with_integer_counters(source.as_bytes())).expect("the text is UTF-8")
     }
 
     #[test]

@@ -44,7 +44,7 @@ impl Store {
     }
 
     fn run(&mut self, words: &[&str]) -> Reply {
-        let number = |text: &str| text.parse::<i64>().expect("a number");
+        let number = |text: &str| text.parse::<i64>().expect("the text is a number");
         let name = words[0].to_lowercase();
         let entry = words.get(1).and_then(|key| self.0.get_mut(*key));
         match (name.as_str(), &words[1..], entry) {
@@ -70,7 +70,7 @@ impl Store {
                 Reply::Integer(1)
             }
             ("hexists", [_, field], entry) => {
-                Reply::Integer(entry.is_some_and(|it| it.fields.contains_key(*field)).into())
+                Reply::Integer(entry.is_some_and(|entry| entry.fields.contains_key(*field)).into())
             }
             ("hincrby", [key, field, by], _) => {
                 let fields = &mut self.0.entry((*key).into()).or_default().fields;
@@ -90,7 +90,8 @@ impl Store {
             let words: Vec<_> = words.iter().map(|word| String::from_utf8_lossy(word)).collect();
             Ok(self.run(&words.iter().map(AsRef::as_ref).collect::<Vec<_>>()))
         };
-        run(&source.to_owned().into(), &bytes(keys), &bytes(arguments), command).expect("no stop")
+        run(&source.to_owned().into(), &bytes(keys), &bytes(arguments), command)
+            .expect("the script finishes")
     }
 
     fn ttl_ms(&self, key: &str) -> Option<i64> {

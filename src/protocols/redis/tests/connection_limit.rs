@@ -28,16 +28,16 @@ struct Client(BufReader<TcpStream>);
 
 impl Client {
     async fn connect(address: SocketAddr) -> Self {
-        Self(BufReader::new(TcpStream::connect(address).await.expect("a connection")))
+        Self(BufReader::new(TcpStream::connect(address).await.expect("the connection opens")))
     }
 
     /// Sends inline commands, and returns the next `lines` lines of replies.
     async fn send(&mut self, commands: &str, lines: usize) -> String {
-        self.0.write_all(commands.as_bytes()).await.expect("a write");
+        self.0.write_all(commands.as_bytes()).await.expect("the write succeeds");
         let mut replies = String::new();
         for _ in 0..lines {
             let read = timeout(Duration::from_secs(20), self.0.read_line(&mut replies)).await;
-            read.expect("a reply in time").expect("a reply");
+            read.expect("a reply in time").expect("the request is answered");
         }
         replies
     }
@@ -48,8 +48,8 @@ impl Client {
 }
 
 async fn listen(service: &Arc<Service>, connections_max: usize) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("an address");
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+    let address = listener.local_addr().expect("the socket is bound");
     let limits = Limits::of(&ConnectionTable::default(), connections_max);
     let redis = Redis::new(Arc::clone(service));
     tokio::spawn(serve(
@@ -68,9 +68,14 @@ async fn token(service: &Service, creator: Caller, name: &str) -> (String, Calle
     let wanted = NewCredential { name, kind: CredentialKind::Token, rights, ttl_ms: None, quotas };
     let (request, is_first) = (RequestContext::new(creator), !service.requires_credentials());
     let created = service.create_credential(&request, wanted, is_first).await;
-    let text = created.expect("a response").expect("created").1.expect("a token").to_text();
+    let text = created
+        .expect("the request is answered")
+        .expect("the token is created")
+        .1
+        .expect("the token has a key")
+        .to_text();
     let caller = service.identify(PresentedCredential::Token(&text), format_args!("test"));
-    (text, caller.expect("known"))
+    (text, caller.expect("the caller is known"))
 }
 
 #[tokio::test]
@@ -117,7 +122,11 @@ async fn revocation_closes_idle_redis_connection() {
     let (team, caller) = token(&service, admin.clone(), "team").await;
     let mut client = Client::connect(listen(&service, 100).await).await;
     assert_eq!(client.send(&format!("auth {team}\r\n"), 1).await, "+OK\r\n");
-    let (request, id) = (RequestContext::new(admin), caller.id().expect("an id"));
-    service.revoke_credential(&request, &id).await.expect("a response").expect("revoked");
+    let (request, id) = (RequestContext::new(admin), caller.id().expect("the caller has an ID"));
+    service
+        .revoke_credential(&request, &id)
+        .await
+        .expect("the request is answered")
+        .expect("the token is revoked");
     client.assert_closed().await;
 }

@@ -100,7 +100,7 @@ async fn pipeline_without_leader_fails_before_client_timeout() {
     let received = timeout(Duration::from_secs(2), async {
         for _ in 0..4 {
             client.assert_receives("-LOADING ", "a command").await;
-            while client.0.read_u8().await.expect("more") != b'\n' {}
+            while client.0.read_u8().await.expect("a byte arrives") != b'\n' {}
         }
         client.assert_receives("+PONG\r\n", "ping").await;
     });

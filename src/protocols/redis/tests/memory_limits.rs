@@ -97,7 +97,7 @@ fn queued_command_does_not_retain_input_buffer() {
     transaction.intercept(&[input.slice(6..)]);
 
     assert!(input.is_unique());
-    assert_eq!(transaction.queue.expect("a transaction").requests, [["ping"]]);
+    assert_eq!(transaction.queue.expect("the transaction is open").requests, [["ping"]]);
 }
 
 #[tokio::test(start_paused = true)]

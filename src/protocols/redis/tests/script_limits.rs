@@ -106,7 +106,7 @@ async fn set_keys(client: &mut Client, count: usize) {
 }
 
 fn name_of(key: &str) -> LockName {
-    LockName::new(&format!("redis/0/{key}")).expect("a name")
+    LockName::new(&format!("redis/0/{key}")).expect("the name is valid")
 }
 
 async fn new_session(node: &Node) -> Session {
@@ -119,8 +119,11 @@ async fn new_session(node: &Node) -> Session {
 async fn eval_untimed(node: &Node, words: &[String]) -> String {
     let session = new_session(node).await;
     let request: Vec<Bytes> = words.iter().cloned().map(Bytes::from).collect();
-    let script = eval::prepare(&session, &request).await.expect("EVAL").expect("valid arguments");
-    let names = script.names(&session.context()).expect("valid keys");
+    let script = eval::prepare(&session, &request)
+        .await
+        .expect("the command is EVAL")
+        .expect("the arguments are valid");
+    let names = script.names(&session.context()).expect("the keys are valid");
     let run = move |attempt: &mut Attempt<'_>| {
         if attempt.limits == Limits::FULL {
             attempt.limits.cpu_time = Duration::from_mins(1);
@@ -307,7 +310,7 @@ async fn small_renewal_never_commits_over_change_of_its_key() {
     let solo = Arc::clone(&node.solo);
     let script = move |attempt: &mut Attempt<'_>| {
         let version = match attempt.overlay.view(&name_of("k"))? {
-            KeyView::Held { payload, .. } => text(payload).expect("a string").len(),
+            KeyView::Held { payload, .. } => text(payload).expect("the payload is a string").len(),
             view => panic!("the key is {view:?}"),
         };
         if version <= CONFLICTS {
@@ -315,7 +318,7 @@ async fn small_renewal_never_commits_over_change_of_its_key() {
             let payload = payload(&vec![b'0'; version + 1]).ok();
             let write = Mutation::Write { payload, ttl: NewTtl::Keep };
             let ops = vec![txn_op(name_of("k"), Precondition::Held, write)];
-            solo.apply(Txn::new(ops).into()).expect("an outcome");
+            solo.apply(Txn::new(ops).into()).expect("the command has an outcome");
         }
 
         WriteReply::One.run(&[expire(name_of("k"), ttl(60_000))], &mut attempt.overlay)?;

@@ -98,7 +98,7 @@ async fn zinterstore_applies_weights() {
         ("zinterstore a 2 a b aggregate min", "2"),
     ] {
         client.assert_replies(&format!("{command}\r\n"), ":1\r\n").await;
-        let to = command.split(' ').nth(1).expect("a key");
+        let to = command.split(' ').nth(1).expect("the command has a key");
         let length = score.len();
         client
             .assert_replies(&format!("zscore {to} y\r\n"), &format!("${length}\r\n{score}\r\n"))
@@ -209,8 +209,8 @@ async fn size_limit_discards_all_writes_of_script_or_transaction() {
 #[tokio::test(start_paused = true)]
 async fn lock_of_another_protocol_reads_as_empty_with_finite_ttl() {
     let node = node();
-    let lock = LockName::new("redis/0/k").expect("a name");
-    let (owner, lease_id) = (Owner::new("ann").expect("an owner"), LeaseId(7));
+    let lock = LockName::new("redis/0/k").expect("the name is valid");
+    let (owner, lease_id) = (Owner::new("ann").expect("the owner is valid"), LeaseId(7));
     let acquire = Acquire {
         claims: Claims::One(Claim {
             lease_id,
@@ -226,7 +226,7 @@ async fn lock_of_another_protocol_reads_as_empty_with_finite_ttl() {
         metadata: Metadata::default(),
         extras: None,
     };
-    node.solo.propose(acquire.into()).await.expect("granted");
+    node.solo.propose(acquire.into()).await.expect("the lock is granted");
     let mut client = node.connect();
     client.assert_replies("exists k\r\nhexists k me\r\npttl k\r\n", ":1\r\n:0\r\n:1000\r\n").await;
     client

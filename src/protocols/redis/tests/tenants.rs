@@ -27,7 +27,7 @@ impl Client {
         self.send(command(words).as_bytes()).await;
         let mut line = Vec::new();
         while !line.ends_with(b"\r\n") {
-            line.push(self.0.read_u8().await.expect("a reply"));
+            line.push(self.0.read_u8().await.expect("a byte arrives"));
         }
         String::from_utf8_lossy(&line).trim_end().to_owned()
     }
@@ -40,7 +40,7 @@ async fn team(
     database: &str,
     quotas: &[(Resource, u32)],
 ) -> Client {
-    let rights = [database, "scripts", "parts"].map(|it| format!("acquire:redis/{it}/"));
+    let rights = [database, "scripts", "parts"].map(|part| format!("acquire:redis/{part}/"));
     let (token, _) = identities.create(&format!("team{database}"), &rights, quotas).await;
     let mut client = node.connect();
     assert_eq!(client.call(&["auth", &token]).await, "+OK");
@@ -49,7 +49,7 @@ async fn team(
 }
 
 async fn stored_parts(node: &Node) -> usize {
-    node.service.local_key_page("redis/parts/", None).await.expect("a page").keys.len()
+    node.service.local_key_page("redis/parts/", None).await.expect("the page is read").keys.len()
 }
 
 #[tokio::test(start_paused = true)]
@@ -203,7 +203,9 @@ async fn subscription_ends_with_permission_that_was_added_after_auth() {
     identities.edit("team", &[shop.clone(), redis], &[]).await;
     client.assert_replies("subscribe c\r\n", SUBSCRIBED).await;
     identities.edit("team", &[shop], &[]).await;
-    timeout(Duration::from_secs(1), client.read_until_closed()).await.expect("an end");
+    timeout(Duration::from_secs(1), client.read_until_closed())
+        .await
+        .expect("the wait ends in time");
 }
 
 #[tokio::test(start_paused = true)]
@@ -285,15 +287,17 @@ async fn script_whose_keys_missed_a_new_key_does_not_report_success() {
 
     let node = node();
     let session = Session::new(Arc::new(ListenerState::new(node.service.clone())), peer()).await;
-    let name = |text| LockName::new(text).expect("a name");
+    let name = |text| LockName::new(text).expect("the name is valid");
     let guard = [name("redis/scripts/search-0")].into();
     let keys: KeySnapshot =
-        node.service.read_keys(&RequestContext::default(), guard).await.expect("keys");
-    let mut searches =
-        Searches::default().with_listing(&session, "reader:*".into()).await.expect("keys");
+        node.service.read_keys(&RequestContext::default(), guard).await.expect("the keys are read");
+    let mut searches = Searches::default()
+        .with_listing(&session, "reader:*".into())
+        .await
+        .expect("the keys are read");
     let mut changes = WriteSet::default();
     let put = session.context().put(b"1", Some(oarlock_core::command::NewTtl::Never));
-    changes.by_name.insert(name("redis/0/writer"), put.expect("a change"));
+    changes.by_name.insert(name("redis/0/writer"), put.expect("the change is applied"));
     assert_eq!(searches.add_guard(&session.context(), &keys, &mut changes), None);
 
     assert_eq!(node.connect().call(&["set", "reader:1", "1"]).await, "+OK");

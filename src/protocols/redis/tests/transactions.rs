@@ -84,7 +84,7 @@ async fn exec_does_nothing_after_watched_key_changes() {
     {
         client.assert_replies("watch a b\r\n", "+OK\r\n").await;
         other.send(format!("{change}\r\necho end\r\n").as_bytes()).await;
-        while other.0.read_u8().await.expect("a reply") != b'd' {}
+        while other.0.read_u8().await.expect("a byte arrives") != b'd' {}
         other.assert_receives("\r\n", "echo").await;
         let expected = if change == "get a" { done } else { not_done };
         client.assert_replies(transaction, expected).await;

@@ -11,7 +11,7 @@ impl Node {
         let cancellation = Cancellation::default();
         cancellation.cancel();
         let request = HttpRequest::builder().method(method).uri(path);
-        let request = request.body(body.into()).expect("a request");
+        let request = request.body(body.into()).expect("the request is valid");
         self.0.handle(Ok(RequestContext::default().until(&cancellation)), request).await;
     }
 

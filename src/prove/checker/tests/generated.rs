@@ -85,7 +85,7 @@ fn fast_rules_and_search_agree_on_perturbed_histories() {
         let broken = |rules: &[&str]| {
             verdict.rules.iter().any(|(rule, found)| {
                 matches!(found, RuleResult::Violation(_))
-                    && rules.iter().any(|it| rule.starts_with(it))
+                    && rules.iter().any(|known| rule.starts_with(known))
             })
         };
         let fast = broken(&[ORDER, IN_TIME, ONCE, REAL_TIME]);

@@ -232,8 +232,11 @@ fn holders_with_lost_responses_are_checked_by_requested_mode() {
     lost.clone().read(seen(&[(2, 1)], &[], 2), (30, 40)).assert_valid();
     let both = lost.read(seen(&[(2, 1), (3, 2)], &[], 3), (30, 40));
     let verdict = check(&both.0);
-    let (_, reads) =
-        verdict.rules.iter().find(|(rule, _)| rule.starts_with(READS)).expect("a rule");
+    let (_, reads) = verdict
+        .rules
+        .iter()
+        .find(|(rule, _)| rule.starts_with(READS))
+        .expect("the rule has a result");
     assert!(matches!(reads, RuleResult::Violation(why) if why.contains("too many holders")));
 }
 

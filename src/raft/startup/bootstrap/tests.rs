@@ -112,7 +112,7 @@ impl Drop for Node {
 
 impl Node {
     fn start(network: &Arc<Network>, id: NodeId, first: BTreeMap<NodeId, Member>) -> Self {
-        let dir = tempfile::tempdir().expect("directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         Self::start_in(network, id, first, dir)
     }
 
@@ -122,7 +122,7 @@ impl Node {
         first: BTreeMap<NodeId, Member>,
         dir: tempfile::TempDir,
     ) -> Self {
-        let identity = Identity::load(&files(dir.path())).expect("readable");
+        let identity = Identity::load(&files(dir.path())).expect("the identity loads");
         let local = LocalNode::new(id, addresses(&first), identity);
         let handlers = Arc::new(Handlers::default());
         let (sender, receiver) = mpsc::channel(16);
@@ -149,7 +149,7 @@ impl Node {
 
     /// Stops the node and returns its data directory.
     fn kill(mut self) -> tempfile::TempDir {
-        let none = tempfile::tempdir().expect("directory");
+        let none = tempfile::tempdir().expect("a temp directory is created");
         std::mem::replace(&mut self.dir, none)
     }
 
@@ -186,14 +186,14 @@ impl Node {
     }
 
     fn on_disk(&self) -> Option<Identity> {
-        Identity::load(&files(self.dir.path())).expect("readable")
+        Identity::load(&files(self.dir.path())).expect("the identity loads")
     }
 }
 
 /// Marks a node as a member of a running cluster.
 fn join(node: &Node, identity: &Identity) {
     let joined = Identity { joined: true, ..identity.clone() };
-    joined.save(&files(node.dir.path())).expect("saved");
+    joined.save(&files(node.dir.path())).expect("the save succeeds");
     node.local.set_identity(joined);
 }
 
@@ -202,7 +202,7 @@ async fn empty_nodes_bootstrap_one_cluster() {
     let network = Arc::new(Network::default());
     let [a, b, c] = [1, 2, 3].map(|id| Node::start(&network, id, members(1..=3)));
     let (one, two, three) = tokio::join!(a.bootstrapped(), b.bootstrapped(), c.bootstrapped());
-    let bootstrapped = [one, two, three].map(|result| result.expect("a bootstrap"));
+    let bootstrapped = [one, two, three].map(|result| result.expect("the node bootstraps"));
     let instances: BTreeSet<_> = bootstrapped.iter().map(Identity::instance_id).collect();
     assert_eq!(instances.len(), 3, "each has an instance of its own");
     assert!(!instances.contains(&0));
@@ -211,8 +211,8 @@ async fn empty_nodes_bootstrap_one_cluster() {
         assert_eq!(identity.members, bootstrapped[0].members);
         assert_eq!(identity.node_id, node.local.node_id);
         assert!(!identity.joined, "no log was used yet");
-        assert_eq!(node.on_disk().as_ref(), Some(identity), "it is on disk");
-        assert_eq!(node.local.identity().as_ref(), Some(identity), "and told to peers");
+        assert_eq!(node.on_disk().as_ref(), Some(identity), "the identity is on disk");
+        assert_eq!(node.local.identity().as_ref(), Some(identity), "peers are told the identity");
     }
     assert_ne!(bootstrapped[0].cluster_id, 0);
 }
@@ -221,7 +221,7 @@ async fn empty_nodes_bootstrap_one_cluster() {
 async fn single_initial_member_bootstraps() {
     let network = Arc::new(Network::default());
     let node = Node::start(&network, 4, members([4]));
-    let bootstrapped = node.bootstrapped().await.expect("a bootstrap");
+    let bootstrapped = node.bootstrapped().await.expect("the node bootstraps");
     assert_eq!((bootstrapped.node_id, node.on_disk()), (4, Some(bootstrapped.clone())));
 }
 
@@ -231,13 +231,14 @@ async fn empty_node_exits_if_peer_runs_cluster() {
     let [a, b] = [1, 2].map(|id| Node::start(&network, id, members(1..=3)));
     let c = Node::start(&network, 3, members(1..=3));
     let bootstrapped = tokio::join!(a.bootstrapped(), b.bootstrapped(), c.bootstrapped());
-    join(&a, &bootstrapped.0.expect("a bootstrap"));
+    join(&a, &bootstrapped.0.expect("the node bootstraps"));
     // Node 3 loses its disk, and node 2 is down. The response of node 1 is sufficient.
     drop(b.kill());
     drop(c.kill());
     lock(&network.listeners).remove(&address(2));
     let emptied = Node::start(&network, 3, members(1..=3));
-    let why = emptied.bootstrapped().await.expect_err("it must not vote again").to_string();
+    let why =
+        emptied.bootstrapped().await.expect_err("the emptied node refuses to vote").to_string();
     assert!(why.contains("node 1 already runs cluster"), "{why}");
     assert!(why.contains("with a join token from `oarlock members add`"), "{why}");
     assert_eq!(emptied.on_disk(), None);
@@ -246,10 +247,14 @@ async fn empty_node_exits_if_peer_runs_cluster() {
     let network = Arc::new(Network::default());
     let [a, b] = [1, 2].map(|id| Node::start(&network, id, members(1..=2)));
     let bootstrapped = tokio::join!(a.bootstrapped(), b.bootstrapped());
-    join(&b, &bootstrapped.1.expect("a bootstrap"));
+    join(&b, &bootstrapped.1.expect("the node bootstraps"));
     drop(a.kill());
     let emptied = Node::start(&network, 1, members(1..=2));
-    let why = emptied.bootstrapped().await.expect_err("it must not mint").to_string();
+    let why = emptied
+        .bootstrapped()
+        .await
+        .expect_err("the emptied node refuses to bootstrap")
+        .to_string();
     assert!(why.contains("node 2 already runs cluster"), "{why}");
     assert_eq!(emptied.on_disk(), None);
 }
@@ -264,7 +269,7 @@ async fn bootstrap_detects_member_with_new_id_at_listed_address() {
         ..new_identity(&members([4]), false, &random_u128)
     };
     join(&four, &identity);
-    let listener = lock(&network.listeners).remove(&address(4)).expect("it listens");
+    let listener = lock(&network.listeners).remove(&address(4)).expect("the node listens");
     lock(&network.listeners).insert(address(2), listener);
     let emptied = Node::start(&network, 1, members(1..=3));
     let why = emptied.bootstrapped().await.expect_err("there is a cluster").to_string();
@@ -324,7 +329,7 @@ async fn bootstrap_waits_for_all_initial_members() {
     assert_eq!((a.on_disk(), b.on_disk()), (None, None), "a majority is not enough");
     let c = Node::start(&network, 3, members(1..=3));
     let ((one, two), three) = tokio::join!(others, c.bootstrapped());
-    let ids = [one, two, three].map(|result| result.expect("a bootstrap").cluster_id);
+    let ids = [one, two, three].map(|result| result.expect("the node bootstraps").cluster_id);
     assert_eq!(ids, [ids[0]; 3]);
 }
 
@@ -335,7 +340,7 @@ async fn interrupted_bootstrap_resumes_with_same_identity() {
     // Node 1 crashes after node 2 has accepted. Identities are offered in the order of node ids.
     let first = tokio::select! {
         biased;
-        bootstrapped = b.bootstrapped() => bootstrapped.expect("a bootstrap"),
+        bootstrapped = b.bootstrapped() => bootstrapped.expect("the node bootstraps"),
         bootstrapped = a.bootstrapped() => panic!("node 3 never agreed: {bootstrapped:?}"),
     };
     assert_eq!((a.on_disk(), c.on_disk()), (None, None));
@@ -343,7 +348,7 @@ async fn interrupted_bootstrap_resumes_with_same_identity() {
     // Node 2 restarts, too. It has its identity and probes no peer.
     let b = Node::start_in(&network, 2, members(1..=3), b.kill());
     let (one, three) = tokio::join!(a.bootstrapped(), c.bootstrapped());
-    let (one, three) = (one.expect("a bootstrap"), three.expect("a bootstrap"));
+    let (one, three) = (one.expect("the node bootstraps"), three.expect("the node bootstraps"));
     for identity in [&one, &three] {
         assert_eq!(identity.cluster_id, first.cluster_id);
         assert_eq!(identity.members, first.members, "the instances stay");
@@ -372,8 +377,8 @@ async fn accepted_offer_cancels_pending_probe() {
     // Node 2 accepts immediately, and does not wait for the response to its pending probe.
     let (bootstrapped, offered) =
         tokio::join!(bootstrapped, peers.offer_identity(2, identity.clone()));
-    offered.expect("it agrees");
-    let bootstrapped = bootstrapped.expect("a bootstrap");
+    offered.expect("the offer is accepted");
+    let bootstrapped = bootstrapped.expect("the node bootstraps");
     assert_eq!((bootstrapped.cluster_id, bootstrapped.node_id), (identity.cluster_id, 2));
     drop(receiver);
 }
@@ -408,14 +413,18 @@ async fn foreign_cluster_prevents_bootstrap_unless_forced() {
         network.await_attempts(3, 50).await;
         // An offer that is not forced is rejected as well.
         let offer = Identity { node_id: 1, ..new_identity(&members(1..=3), false, &random_u128) };
-        let rejection =
-            a.peers.offer_identity(3, offer).await.expect_err("it is claimed").to_string();
+        let rejection = a
+            .peers
+            .offer_identity(3, offer)
+            .await
+            .expect_err("the peer is already claimed")
+            .to_string();
         assert!(rejection.contains("contacted by the running cluster"), "{rejection}");
     };
     tokio::select! {
-        bootstrapped = a.bootstrapped() => panic!("it minted: {bootstrapped:?}"),
-        bootstrapped = b.bootstrapped() => panic!("it was born: {bootstrapped:?}"),
-        bootstrapped = c.bootstrapped() => panic!("it was born: {bootstrapped:?}"),
+        bootstrapped = a.bootstrapped() => panic!("node a created a cluster: {bootstrapped:?}"),
+        bootstrapped = b.bootstrapped() => panic!("node b bootstrapped: {bootstrapped:?}"),
+        bootstrapped = c.bootstrapped() => panic!("node c bootstrapped: {bootstrapped:?}"),
         () = calls => {}
     }
     assert_eq!([&a, &b, &c].map(Node::on_disk), [None, None, None]);
@@ -432,7 +441,7 @@ async fn foreign_cluster_prevents_bootstrap_unless_forced() {
     survivor(&network, 4, 3).handshake_with_all().await;
     let (one, two, three) =
         tokio::join!(a.bootstrapped_with(true), b.bootstrapped(), c.bootstrapped());
-    let ids = [one, two, three].map(|result| result.expect("a bootstrap").cluster_id);
+    let ids = [one, two, three].map(|result| result.expect("the node bootstraps").cluster_id);
     assert_eq!(ids, [ids[0]; 3]);
 }
 
@@ -443,12 +452,15 @@ async fn automatic_bootstrap_waits_for_foreign_cluster() {
     let began = clock::timer_now();
     let both = async { tokio::join!(a.bootstrapped(), b.bootstrapped()) };
     let (one, two) = both.await;
-    assert_eq!(one.expect("a bootstrap").cluster_id, two.expect("a bootstrap").cluster_id);
+    assert_eq!(
+        one.expect("the node bootstraps").cluster_id,
+        two.expect("the node bootstraps").cluster_id
+    );
     let took = clock::timer_now() - began;
     assert!(took >= 2 * LEASE + FOREIGN_CLUSTER_WAIT && took < Duration::from_secs(4), "{took:?}");
 
     let (alone, began) = (Node::start(&network, 4, members([4])), clock::timer_now());
-    alone.bootstrapped_with(true).await.expect("a bootstrap");
+    alone.bootstrapped_with(true).await.expect("the node bootstraps");
     assert!(clock::timer_now() - began < LEASE, "a person asked for it");
 }
 
@@ -470,7 +482,7 @@ async fn bootstrap_retries_offer_same_identity() {
     let takes_long =
         move |offer| -> BoxFuture<'static, _> { Box::pin(std::future::ready(takes_long(offer))) };
     assert!(b.handlers.bootstrap.set(Box::new(takes_long)).is_ok());
-    let bootstrapped = a.bootstrapped().await.expect("a bootstrap");
+    let bootstrapped = a.bootstrapped().await.expect("the node bootstraps");
     let offers = lock(&offers).clone();
     assert_eq!(offers.len(), 3);
     assert!(offers.iter().all(|offer| offer.cluster_id == bootstrapped.cluster_id), "{offers:?}");
@@ -492,9 +504,9 @@ async fn concurrent_offer_does_not_replace_identity() {
         peers.peers.offer_identity(2, first.clone()).await
     };
     let (bootstrapped, known) = tokio::join!(node.bootstrapped(), offers);
-    assert_eq!(bootstrapped.expect("a bootstrap").cluster_id, first.cluster_id);
+    assert_eq!(bootstrapped.expect("the node bootstraps").cluster_id, first.cluster_id);
     assert_eq!(known.map_err(|error| error.to_string()), Ok(()));
-    assert_eq!(node.on_disk().map(|it| it.cluster_id), Some(first.cluster_id));
+    assert_eq!(node.on_disk().map(|identity| identity.cluster_id), Some(first.cluster_id));
 }
 
 #[test]
@@ -504,5 +516,5 @@ fn unreachable_members_are_logged_immediately_and_then_with_backoff() {
 }
 
 fn files(dir: &std::path::Path) -> oarlock_storage::disk::Disk {
-    oarlock_storage::disk::Disk::open(dir).expect("a directory")
+    oarlock_storage::disk::Disk::open(dir).expect("the directory opens")
 }

@@ -127,7 +127,7 @@ impl Disk {
 
     fn recorded(&self, member: usize) -> Option<ModelIncarnation> {
         let records = self.log.iter().rev().flat_map(|entry| entry.records);
-        records.into_iter().find(|(id, _)| usize::from(*id) == member).map(|(_, it)| it)
+        records.into_iter().find(|(id, _)| usize::from(*id) == member).map(|(_, record)| record)
     }
 
     /// Whether the two histories record different processes under one incarnation number of any
@@ -156,7 +156,11 @@ impl OwnDisk for Disk {
 
     fn committed_near(&self, index: u64) -> Vec<LogId> {
         let length = usize::try_from(index).unwrap();
-        self.log.get(length - 1).and_then(|it| log_id(it.leadership, length)).into_iter().collect()
+        self.log
+            .get(length - 1)
+            .and_then(|entry| log_id(entry.leadership, length))
+            .into_iter()
+            .collect()
     }
 }
 
@@ -199,7 +203,7 @@ impl World {
 
     /// Starts a new process, unless the disk says that the node was rejected.
     fn start(&mut self, machine: usize) {
-        let is_reverted = self.reverted.is_some_and(|(it, ..)| it == machine);
+        let is_reverted = self.reverted.is_some_and(|(reverted, ..)| reverted == machine);
         let mut disk = self.disk(machine).clone();
         let is_running = !disk.is_rejected;
         let id = machine * 16 + usize::from(is_reverted) * 8 + disk.processes.len();
@@ -237,13 +241,17 @@ impl World {
             return listener < MEMBERS
                 && !reachable.contains(&(dialer % MEMBERS))
                 && entries.all(|(a, b)| a.leadership == b.leadership)
-                && !reachable.iter().any(|it| self.disk(*it).was_replaced_in(*it, clone))
+                && !reachable.iter().any(|index| self.disk(*index).was_replaced_in(*index, clone))
                 && !self.knows_better(listener, dialer);
         }
         // A reverted node that has met no peer with evidence.
         match self.reverted {
-            Some((it, true, false)) if it == dialer => !self.knows_better(listener, dialer),
-            Some((it, true, false)) if it == listener => !self.knows_better(dialer, listener),
+            Some((restarted, true, false)) if restarted == dialer => {
+                !self.knows_better(listener, dialer)
+            }
+            Some((restarted, true, false)) if restarted == listener => {
+                !self.knows_better(dialer, listener)
+            }
             _ => false,
         }
     }
@@ -278,7 +286,8 @@ impl World {
         reachable: &[usize],
         flaw: Flaw,
     ) -> Result<bool, &'static str> {
-        let incumbent = |it: &usize| ((it % MEMBERS) as u64, start(self.disk(*it).incarnation()));
+        let incumbent =
+            |index: &usize| ((index % MEMBERS) as u64, start(self.disk(*index).incarnation()));
         let answering: BTreeMap<u64, Incarnation> = reachable.iter().map(incumbent).collect();
         let recorded = |member| Some((member as u64, start(self.disk(dialer).recorded(member)?)));
         let members = if flaw == Flaw::IgnoresKnownStarts { 0 } else { MEMBERS };
@@ -323,7 +332,8 @@ impl World {
         let stays_leader = self.machines[leader].is_leader && theirs.vote <= own.vote;
         let next_term = own.vote.0.max(theirs.vote.0) + 1;
         let leadership = if stays_leader { own.vote } else { (next_term, member(leader)) };
-        let records = [leader, follower].map(|it| (member(it), self.disk(it).incarnation()));
+        let records =
+            [leader, follower].map(|index| (member(index), self.disk(index).incarnation()));
         let log = [&own.log[..], &[Entry { leadership, records }]].concat();
         if leader.min(follower) < MEMBERS {
             if !log.starts_with(&self.history) {
@@ -346,7 +356,8 @@ impl World {
         if listener >= MEMBERS {
             return vec![vec![listener, dialer]];
         }
-        let others = (0..MEMBERS).filter(|it| *it != listener && self.machines[*it].is_running);
+        let others =
+            (0..MEMBERS).filter(|other| *other != listener && self.machines[*other].is_running);
         let mut sets = vec![vec![listener]];
         for other in others {
             let with_other: Vec<_> = sets.iter().map(|set| [&set[..], &[other]].concat()).collect();
@@ -360,7 +371,7 @@ impl World {
     }
 
     fn connections(&self, flaw: Flaw, next: &mut Vec<Self>) -> Result<(), &'static str> {
-        let running = || (0..MACHINES).filter(|it| self.machines[*it].is_running);
+        let running = || (0..MACHINES).filter(|index| self.machines[*index].is_running);
         for (dialer, listener) in running().flat_map(|a| running().map(move |b| (a, b))) {
             // Production does not know the addresses of the clones.
             if dialer % MEMBERS == listener % MEMBERS || (dialer < MEMBERS && listener >= MEMBERS) {
@@ -444,7 +455,8 @@ impl World {
 fn rule_allows_no_second_holder_and_no_exit_of_a_healthy_node() {
     let worlds = match std::env::var("OARLOCK_MODEL") {
         Ok(bounds) => {
-            let (commits, restarts) = bounds.split_once(',').expect("COMMITS,RESTARTS");
+            let (commits, restarts) =
+                bounds.split_once(',').expect("OARLOCK_MODEL is COMMITS,RESTARTS");
             vec![World::new(commits.parse().unwrap(), restarts.parse().unwrap(), true, true)]
         }
         Err(_) => vec![

@@ -285,7 +285,9 @@ mod tests {
         let processes = Arc::<Processes>::default();
         let cases = [(0, 9, false), (4, 11, true), (5, 12, true), (5, 13, false), (6, 14, false)];
         for (number, process, is_displaced) in cases {
-            let guard = admit(&processes, incarnation(number, process)).await.expect("admitted");
+            let guard = admit(&processes, incarnation(number, process))
+                .await
+                .expect("the process is admitted");
             processes.disconnect_superseded(&[(2, incarnation(5, 13))].into());
             assert_eq!(guard.displaced.is_cancelled(), is_displaced, "start {number}");
         }

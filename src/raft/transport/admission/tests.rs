@@ -40,13 +40,15 @@ fn is_rolled_back(own: &Admission, peer: &Admission) -> bool {
 }
 
 fn open_log(dir: &tempfile::TempDir) -> LogStore {
-    let files = on_disk(&dir.path().join("log"), None).expect("a directory");
+    let files = on_disk(&dir.path().join("log"), None).expect("the directory opens");
     let fatal = Arc::new(|why: &str| panic!("{why}"));
-    LogStore::open(files, LogOptions::default(), Box::new(|_, _| {}), fatal).expect("a log")
+    LogStore::open(files, LogOptions::default(), Box::new(|_, _| {}), fatal).expect("the log opens")
 }
 
 fn open_snapshots(dir: &tempfile::TempDir) -> Arc<Snapshots> {
-    Arc::new(Snapshots::open(&dir.path().join("snapshots"), 7, None).expect("a directory"))
+    Arc::new(
+        Snapshots::open(&dir.path().join("snapshots"), 7, None).expect("the snapshot store opens"),
+    )
 }
 
 #[test]
@@ -118,7 +120,7 @@ fn member_that_has_diverged_cannot_make_this_node_exit_later() {
     original.conflicts.diverged(3, INCARNATION.process);
     let restarted = Incarnation { number: 2, process: 8 };
     let report = || PeerReport { incarnation: restarted, ..peer.report(2) };
-    assert_eq!(original.check_peer(2, 3, &report()), Ok(()), "it may have a good disk now");
+    assert_eq!(original.check_peer(2, 3, &report()), Ok(()), "the peer may have a good disk now");
     peer.memory.raise(2, peer.durable_mark());
     assert_eq!(original.check_peer(2, 3, &report()), Err(Contradiction::Diverged));
 }
@@ -136,24 +138,24 @@ fn divergence_ends_when_it_is_refuted_but_not_when_its_evidence_is_purged() {
 
 #[tokio::test]
 async fn longer_log_detects_divergence_by_looking_up_the_peers_commit_position() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let mut log = open_log(&dir);
     let ids = [entry(1, 0), entry(1, 1), entry(3, 2), entry(3, 3), entry(3, 4), entry(5, 5)];
     let entries = ids.into_iter().flatten().map(LogEntry::new_blank);
-    log.append(entries, IOFlushed::noop()).await.expect("appended");
+    log.append(entries, IOFlushed::noop()).await.expect("the append succeeds");
     for committed in [entry(3, 2), entry(3, 4)] {
-        log.save_committed(committed).await.expect("noted");
+        log.save_committed(committed).await.expect("the commit index is saved");
     }
-    log.synced()().await.expect("synced");
+    log.synced()().await.expect("the sync succeeds");
     let local = LocalNode::new(2, Vec::new(), None);
     peer_check::register_disk(&log, open_snapshots(&dir), &local, IncarnationLog::default());
     let is_diverged = |last| local.admission.check_report(2, &node(None, last).report(2)).is_err();
     assert!(is_diverged(entry(1, 2)) && is_diverged(entry(2, 3)));
     assert!(!is_diverged(entry(1, 1)) && !is_diverged(entry(3, 3)));
     assert!(!is_diverged(entry(6, 5)), "entry 5 is not committed here");
-    log.purge(entry(1, 1).unwrap()).await.expect("purged");
+    log.purge(entry(1, 1).unwrap()).await.expect("the log is purged");
     assert!(is_diverged(entry(2, 0)) && !is_diverged(entry(1, 0)));
-    log.purge(entry(3, 4).unwrap()).await.expect("purged");
+    log.purge(entry(3, 4).unwrap()).await.expect("the log is purged");
     assert!(is_diverged(entry(1, 3)), "term 3 had committed entry 2 already");
 }
 
@@ -164,7 +166,9 @@ fn legacy_peer_is_checked_by_the_first_hello_of_each_process() {
     leader.check_legacy_peer(2, hello(1, entry(3, 5))).expect("nothing is remembered");
     leader.memory.raise(2, leader.durable_mark());
     leader.check_legacy_peer(2, hello(1, entry(3, 5))).expect("a delayed hello");
-    let reason = leader.check_legacy_peer(2, hello(2, entry(3, 5))).expect_err("reverted");
+    let reason = leader
+        .check_legacy_peer(2, hello(2, entry(3, 5)))
+        .expect_err("the reverted peer is rejected");
     assert!(reason.starts_with(WENT_BACK), "old releases exit on this: {reason}");
     leader.check_legacy_peer(2, hello(3, entry(3, 10))).expect("an ordinary restart");
 }
@@ -172,13 +176,14 @@ fn legacy_peer_is_checked_by_the_first_hello_of_each_process() {
 /// The node installed a snapshot, and lost power before its log was purged up to the snapshot.
 #[test]
 fn snapshot_ahead_of_the_log_is_not_a_rollback() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temp directory is created");
     let log = open_log(&dir);
     let snapshots = open_snapshots(&dir);
     let installed = entry(3, 40);
     let meta = SnapshotMeta { last_log_id: installed, ..SnapshotMeta::default() };
-    let file = snapshots.begin(meta, 0).and_then(|file| file.finish(0)).expect("a snapshot");
-    snapshots.put(&file).expect("a name");
+    let file =
+        snapshots.begin(meta, 0).and_then(|file| file.finish(0)).expect("the snapshot is written");
+    snapshots.put(&file).expect("the snapshot is stored");
 
     let leader = node(None, installed);
     leader.memory.raise(2, leader.durable_mark());

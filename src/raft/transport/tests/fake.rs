@@ -86,8 +86,9 @@ pub(super) struct FakeRaft {
 
 impl FakeRaft {
     pub(super) fn new(members: BTreeMap<NodeId, Member>) -> Arc<Self> {
-        let dir = tempfile::tempdir().expect("directory");
-        let snapshots = Snapshots::open(dir.path(), CLUSTER, None).expect("snapshots");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
+        let snapshots =
+            Snapshots::open(dir.path(), CLUSTER, None).expect("the snapshot store opens");
         Arc::new(Self {
             did: Mutex::default(),
             disk: Semaphore::new(0),
@@ -142,11 +143,11 @@ impl FakeRaft {
     }
 
     fn note(&self, did: RaftCall) {
-        self.did.lock().expect("unpoisoned").push(did);
+        self.did.lock().expect("no thread panicked").push(did);
     }
 
     pub(super) fn appended(&self) -> Vec<Option<u64>> {
-        let did = self.did.lock().expect("unpoisoned");
+        let did = self.did.lock().expect("no thread panicked");
         let indexes = did.iter().filter_map(|did| match did {
             RaftCall::Appended(index) => Some(*index),
             _ => None,
@@ -180,7 +181,7 @@ impl RaftPeer for Arc<FakeRaft> {
         snapshot: SnapshotFile,
     ) -> BoxFuture<'static, io::Result<SnapshotResponse<TypeConfig>>> {
         self.note(RaftCall::Installed(meta));
-        *self.installed.lock().expect("unpoisoned") = Some(snapshot);
+        *self.installed.lock().expect("no thread panicked") = Some(snapshot);
         std::future::ready(Ok(SnapshotResponse::new(vote))).boxed()
     }
 
@@ -214,14 +215,14 @@ pub(super) fn snapshot(dir: &Snapshots, rows: u64) -> SnapshotFile {
         last_log_id: Some(log_id(rows)),
         last_membership: StoredMembership::default(),
     };
-    let mut writer = dir.begin(meta, rows).expect("begin");
+    let mut writer = dir.begin(meta, rows).expect("the snapshot file is created");
     let mut sum = 0_u64;
     for row in 0..rows {
         let (key, value) = (row.to_be_bytes(), [row.to_le_bytes()[0]; 1024]);
-        writer.push(&key, &value).expect("push");
+        writer.push(&key, &value).expect("the row is written");
         sum = sum.wrapping_add(row_hash(&key, &value));
     }
-    writer.finish(sum).expect("finish")
+    writer.finish(sum).expect("the snapshot is written")
 }
 
 /// A node that listens on loopback. Dropping it closes all its connections.
@@ -249,8 +250,8 @@ impl Node {
     }
 
     pub(super) async fn start_as(id: NodeId, identity: Option<Identity>, address: &str) -> Self {
-        let listener = TcpListener::bind(address).await.expect("bind");
-        let address = listener.local_addr().expect("address").to_string();
+        let listener = TcpListener::bind(address).await.expect("a port is free");
+        let address = listener.local_addr().expect("the socket is bound").to_string();
         let local = LocalNode::new(id, vec![(id, address.clone())], identity);
         let handlers = Arc::new(Handlers::default());
         let raft = FakeRaft::new(BTreeMap::from([1, 9].map(|id| (id, member(id)))));

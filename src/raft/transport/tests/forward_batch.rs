@@ -26,9 +26,9 @@ const EXPIRED: u128 = 10_002;
 fn expired() -> Outcome {
     Outcome::Granted(Box::new(Grant {
         lease_id: LeaseId(EXPIRED),
-        name: LockName::new("a").expect("a name"),
+        name: LockName::new("a").expect("the name is valid"),
         mode: Mode::Exclusive,
-        owner: Owner::new("me").expect("an owner"),
+        owner: Owner::new("me").expect("the owner is valid"),
         token: Token(1),
         session_id: None,
         ttl_ms: Some(1),
@@ -47,14 +47,14 @@ fn acquire(lease: u128) -> RpcRequest {
     RpcRequest::Propose(Command::from(Acquire {
         claims: Claims::One(Claim {
             lease_id: LeaseId(lease),
-            name: LockName::new("a").expect("a name"),
+            name: LockName::new("a").expect("the name is valid"),
             mode: Mode::Exclusive,
-            lock_delay: LockDelay::new(0).expect("a lock-delay"),
+            lock_delay: LockDelay::new(0).expect("the delay is valid"),
         }),
-        owner: Owner::new("me").expect("an owner"),
+        owner: Owner::new("me").expect("the owner is valid"),
         lifetime: LeaseLifetime::Forever,
-        wait: Wait::new(0).expect("a wait"),
-        grace: Grace::new(1_000).expect("a grace"),
+        wait: Wait::new(0).expect("the wait is valid"),
+        grace: Grace::new(1_000).expect("the grace is valid"),
         request_id: None,
         metadata: Metadata::default(),
         extras: None,
@@ -110,14 +110,18 @@ async fn batched_commands_get_individual_outcomes() {
     let node = Node::start(2).await;
     let seen = calls(&node);
     let peers = peers(&node);
-    assert_eq!(peers.forward(2, None, release(0)).await, Ok(done(1)), "its build is not known yet");
+    assert_eq!(
+        peers.forward(2, None, release(0)).await,
+        Ok(done(1)),
+        "the peer's build is not known yet"
+    );
     peers.local.levels.announced(2, 3);
     let leases = (0..140).chain([REJECTED, QUEUED, EXPIRED]);
     let results = join_all(leases.map(|lease| peers.forward(2, None, release(lease)))).await;
     assert_eq!(results[0], Ok(done(64)));
     assert_eq!(results[139], Ok(done(15)));
     assert_eq!(results[140], Err(ForwardError::Remote(ServiceError::NoLeader)));
-    assert_eq!(results[141], Ok(done(1)), "it was forwarded again, alone");
+    assert_eq!(results[141], Ok(done(1)), "the request is forwarded again, alone");
     let in_doubt = matches!(results[142], Err(ForwardError::Broken(_)));
     assert!(in_doubt, "the lock was held for a moment: {:?}", results[142]);
     let mut counts: Vec<usize> = lock(&seen).iter().map(|(_, count)| *count).collect();
@@ -129,7 +133,7 @@ async fn batched_commands_get_individual_outcomes() {
 fn acquire_list(locks: u128, has_option: bool) -> RpcRequest {
     let RpcRequest::Propose(Command { operation: Operation::Acquire(mut list), .. }) = acquire(1)
     else {
-        unreachable!("it is an acquire");
+        unreachable!("the command is an acquire");
     };
     let claim = |lease| Claim { lease_id: LeaseId(lease), ..list.claims()[0].clone() };
     list.claims = Claims::List((0..locks).map(claim).collect());
@@ -144,7 +148,7 @@ async fn batch_sizes(level: u16, requests: Vec<RpcRequest>) -> Vec<usize> {
     let node = Node::start(2).await;
     let seen = calls(&node);
     let peers = peers(&node);
-    peers.forward(2, None, release(0)).await.expect("a connection");
+    peers.forward(2, None, release(0)).await.expect("the request is forwarded");
     peers.local.levels.announced(2, level);
     lock(&seen).clear();
 
@@ -222,8 +226,8 @@ async fn batch_is_cancelled_when_all_clients_disconnect() {
         let peers = Arc::clone(&peers);
         async move { join_all((0..3).map(|lease| peers.forward(2, None, acquire(lease)))).await }
     });
-    let ended = calls.recv().await.expect("it arrives");
+    let ended = calls.recv().await.expect("the call arrives");
     clients.abort();
     let ended = timeout(Duration::from_secs(5), ended).await;
-    assert!(ended.expect("it is cancelled").is_err());
+    assert!(ended.expect("the call is cancelled").is_err());
 }

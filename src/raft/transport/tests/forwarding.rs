@@ -56,7 +56,7 @@ fn serve_calls(node: &Node) -> (Arc<Semaphore>, mpsc::Receiver<Seen>) {
             assert_ne!(limit, u32::MAX, "a handler that panics");
             let _test_may_be_over = seen.try_send(Seen::Begun(limit));
             let _guard = Guard(limit, seen);
-            gate.acquire().await.expect("open").forget();
+            gate.acquire().await.expect("the gate is open").forget();
             Ok(reply(u64::from(limit)))
         }
         .boxed()
@@ -83,7 +83,7 @@ async fn forwarded_requests_complete_out_of_order() {
     let rejected = peers.forward(2, None, command).await;
     assert_eq!(rejected, Err(ForwardError::Remote(ServiceError::NoLeader)));
     permits.add_permits(1);
-    assert_eq!(waiting.await.expect("joined"), Ok(reply(1)));
+    assert_eq!(waiting.await.expect("the task succeeds"), Ok(reply(1)));
 
     permits.add_permits(1000);
     let all = join_all((0..1000).map(|limit| peers.forward(2, None, call(limit)))).await;
@@ -98,7 +98,7 @@ async fn dropping_forwarded_request_cancels_handler() {
     let peers = peers(&node);
     let mut given_up = Box::pin(peers.forward(2, None, call(1)));
     tokio::select! {
-        result = &mut given_up => panic!("it was answered: {result:?}"),
+        result = &mut given_up => panic!("the call was answered: {result:?}"),
         seen = seeing.recv() => assert_eq!(seen, Some(Seen::Begun(1))),
     }
     drop(given_up);
@@ -134,7 +134,8 @@ async fn peer_crash_makes_forwarded_request_ambiguous() {
     assert_eq!(seeing.recv().await, Some(Seen::Begun(1)));
     let address = node.address.clone();
     node.kill().await;
-    let result = timeout(LONG, waiting).await.expect("it ends").expect("joined");
+    let result =
+        timeout(LONG, waiting).await.expect("the wait ends in time").expect("the task succeeds");
     assert!(matches!(result, Err(ForwardError::Broken(_))), "{result:?}");
 
     let result = peers.forward(2, None, call(2)).await;
@@ -152,16 +153,17 @@ async fn peer_crash_makes_forwarded_request_ambiguous() {
 async fn handler_panic_makes_forwarded_request_ambiguous() {
     let node = Node::start(2).await;
     let (_permits, _seeing) = serve_calls(&node);
-    let result =
-        timeout(LONG, peers(&node).forward(2, None, call(u32::MAX))).await.expect("it ends");
+    let result = timeout(LONG, peers(&node).forward(2, None, call(u32::MAX)))
+        .await
+        .expect("the wait ends in time");
     assert!(matches!(result, Err(ForwardError::Broken(_))), "{result:?}");
 }
 
 #[tokio::test]
 async fn request_to_unreachable_peer_is_not_sent() {
     // The address of a closed listener, where connections are refused.
-    let free = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
-    let address = free.local_addr().expect("address").to_string();
+    let free = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+    let address = free.local_addr().expect("the socket is bound").to_string();
     drop(free);
     let peers = peers_as(1, Some(identity(1, CLUSTER)), 2, &address);
     let result = peers.forward(2, None, call(1)).await;
@@ -180,11 +182,15 @@ async fn request_above_peer_feature_level_is_not_sent() {
     assert!(matches!(unknown_level, Err(ForwardError::NotSent(_))), "{unknown_level:?}");
     peers.local.levels.announced(2, 2);
     let Err(ForwardError::Remote(ServiceError::Overloaded(why))) = newer().await else {
-        panic!("it was sent to an older build");
+        panic!("the call was sent to an older build");
     };
     assert!(why.contains("upgrade all nodes"), "{why}");
     peers.local.levels.announced(2, 3);
-    assert_eq!(newer().await, Err(ForwardError::Remote(ServiceError::NoLeader)), "it arrived");
+    assert_eq!(
+        newer().await,
+        Err(ForwardError::Remote(ServiceError::NoLeader)),
+        "the call reaches the peer"
+    );
 }
 
 #[tokio::test]
@@ -215,7 +221,7 @@ async fn forwarded_request_from_non_member_is_rejected() {
 async fn beacons_are_sent_only_to_connected_peers() {
     let node = Node::start(2).await;
     let (sender, mut beacons) = mpsc::channel(16);
-    let hear = move |beacon| sender.try_send(beacon).expect("room");
+    let hear = move |beacon| sender.try_send(beacon).expect("the channel has room");
     assert!(node.handlers.beacon.set(Box::new(hear)).is_ok());
     let peers = peers(&node);
     let beacon = |term| Beacon {
@@ -228,6 +234,6 @@ async fn beacons_are_sent_only_to_connected_peers() {
     peers.broadcast_beacon(&beacon(1));
     assert!(peers.forward(2, None, call(1)).await.is_err(), "no service, but a connection");
     peers.broadcast_beacon(&beacon(2));
-    let received = timeout(LONG, beacons.recv()).await.expect("in time");
+    let received = timeout(LONG, beacons.recv()).await.expect("the wait ends in time");
     assert_eq!(received, Some(beacon(2)), "the first found no connection");
 }

@@ -30,7 +30,7 @@ impl AsyncWrite for Writes {
         _: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.0.lock().expect("unpoisoned").push(bytes.len());
+        self.0.lock().expect("no thread panicked").push(bytes.len());
         Poll::Ready(Ok(bytes.len()))
     }
 
@@ -47,13 +47,13 @@ impl AsyncWrite for Writes {
 async fn queued_frames_are_coalesced_into_one_write() {
     let (frames, queue) = mpsc::channel(1000);
     for id in 0..1000 {
-        frames.try_send(wire::request(id, &Request::Ping)).expect("room");
+        frames.try_send(wire::request(id, &Request::Ping)).expect("the channel has room");
     }
     drop(frames);
     let writes = Writes::default();
-    write_frames(queue, writes.clone()).await.expect("written");
+    write_frames(queue, writes.clone()).await.expect("the frames are written");
     let bytes = 1000 * wire::request(0, &Request::Ping).len();
-    assert_eq!(*writes.0.lock().expect("unpoisoned"), [bytes]);
+    assert_eq!(*writes.0.lock().expect("no thread panicked"), [bytes]);
 }
 
 #[tokio::test]
@@ -61,12 +61,12 @@ async fn large_frame_ends_write_coalescing() {
     let (frames, queue) = mpsc::channel(10);
     let large = vec![7; 1024 * 1024];
     for frame in [vec![1; 10], vec![2; 10], large.clone(), vec![3; 10]] {
-        frames.try_send(frame).expect("room");
+        frames.try_send(frame).expect("the channel has room");
     }
     drop(frames);
     let writes = Writes::default();
-    write_frames(queue, writes.clone()).await.expect("written");
-    assert_eq!(*writes.0.lock().expect("unpoisoned"), [20 + large.len(), 10]);
+    write_frames(queue, writes.clone()).await.expect("the frames are written");
+    assert_eq!(*writes.0.lock().expect("no thread panicked"), [20 + large.len(), 10]);
 }
 
 #[tokio::test]
@@ -76,18 +76,18 @@ async fn fragmented_frames_are_reassembled() {
     let chunk = || Request::SnapshotChunk { offset: 3, bytes: Bytes(vec![9; 5000]) };
     let writing = tokio::spawn(async move {
         for id in 1..=3 {
-            near.write_all(&wire::request(id, &chunk())).await.expect("write");
+            near.write_all(&wire::request(id, &chunk())).await.expect("the write succeeds");
         }
     });
     let mut reader = FrameReader::new(far, 10_000, LONG);
     for expected in 1..=3 {
-        let (id, request) = reader.next::<Request>(KIND_REQUEST).await.expect("a frame");
+        let (id, request) = reader.next::<Request>(KIND_REQUEST).await.expect("a frame arrives");
         assert_eq!(id, expected);
         assert!(
             matches!(request, Request::SnapshotChunk { offset: 3, bytes: Bytes(b) } if b == bytes)
         );
     }
-    writing.await.expect("writer");
+    writing.await.expect("the task succeeds");
     let end = reader.next::<Request>(KIND_REQUEST).await.expect_err("the end");
     assert_eq!(end.kind(), io::ErrorKind::UnexpectedEof);
 }
@@ -99,7 +99,7 @@ async fn every_bit_flip_in_frame_is_detected() {
         let mut bad = good.clone();
         bad[bit / 8] ^= 1 << (bit % 8);
         let mut reader = FrameReader::new(bad.as_slice(), 10_000, LONG);
-        let error = reader.next::<Request>(KIND_REQUEST).await.expect_err("damage");
+        let error = reader.next::<Request>(KIND_REQUEST).await.expect_err("the damage is detected");
         assert_eq!(error.kind(), io::ErrorKind::InvalidData, "bit {bit}: {error}");
     }
 }
@@ -108,19 +108,20 @@ async fn every_bit_flip_in_frame_is_detected() {
 async fn frame_of_wrong_kind_is_rejected() {
     let frame = wire::response(5, &Response::Pong);
     let mut reader = FrameReader::new(frame.as_slice(), 10_000, LONG);
-    let error = reader.next::<Request>(KIND_REQUEST).await.expect_err("another kind");
+    let error = reader.next::<Request>(KIND_REQUEST).await.expect_err("the wrong kind is rejected");
     assert!(error.to_string().contains("kind"), "{error}");
 }
 
 /// Opens a connection and completes the hello.
 async fn greeted(node: &Node, purpose: Purpose) -> TcpStream {
-    let mut stream = TcpStream::connect(&node.address).await.expect("connect");
+    let mut stream = TcpStream::connect(&node.address).await.expect("the connection opens");
     let local = LocalNode::new(1, vec![], Some(identity(1, CLUSTER)));
     let hello = wire::frame(KIND_HELLO, 0, &local.hello(node.id, purpose));
-    stream.write_all(&hello).await.expect("hello");
+    stream.write_all(&hello).await.expect("the write succeeds");
     let mut reader = FrameReader::new(&mut stream, 1024, LONG);
-    let (_, reply) = reader.next::<HelloReply>(KIND_WELCOME).await.expect("a reply");
-    reply.expect("welcome");
+    let (_, reply) =
+        reader.next::<HelloReply>(KIND_WELCOME).await.expect("the request is answered");
+    reply.expect("the peer is welcomed");
     stream
 }
 
@@ -141,7 +142,7 @@ async fn oversized_frame_is_rejected_by_header() {
         let mut stream = greeted(&node, purpose).await;
         let mut header = vec![1, KIND_REQUEST];
         header.extend_from_slice(&length.to_le_bytes());
-        stream.write_all(&header).await.expect("write");
+        stream.write_all(&header).await.expect("the write succeeds");
         assert_closed(stream).await;
     }
 }
@@ -153,7 +154,7 @@ async fn corrupt_frame_closes_connection() {
     let mut frame = wire::request(1, &Request::Ping);
     let last = frame.len() - 1;
     frame[last] ^= 1;
-    stream.write_all(&frame).await.expect("write");
+    stream.write_all(&frame).await.expect("the write succeeds");
     assert_closed(stream).await;
 }
 
@@ -161,14 +162,15 @@ async fn corrupt_frame_closes_connection() {
 async fn request_must_match_connection_purpose() {
     let node = Node::start(2).await;
     let mut stream = greeted(&node, Purpose::Append).await;
-    stream.write_all(&wire::request(1, &Request::Probe)).await.expect("write");
+    stream.write_all(&wire::request(1, &Request::Probe)).await.expect("the write succeeds");
     assert_closed(stream).await;
 
     let mut stream = greeted(&node, Purpose::Bootstrap).await;
     let vote = openraft::raft::VoteRequest::new(super::fake::vote(), None).into();
-    stream.write_all(&wire::request(1, &Request::Vote(vote))).await.expect("write");
+    stream.write_all(&wire::request(1, &Request::Vote(vote))).await.expect("the write succeeds");
     let mut reader = FrameReader::new(&mut stream, 1024, LONG);
-    let (_, response) = reader.next::<Response>(KIND_RESPONSE).await.expect("an answer");
+    let (_, response) =
+        reader.next::<Response>(KIND_RESPONSE).await.expect("the request is answered");
     assert!(matches!(response, Response::Failed(_)), "{response:?}");
-    assert!(node.raft.did.lock().expect("unpoisoned").is_empty());
+    assert!(node.raft.did.lock().expect("no thread panicked").is_empty());
 }

@@ -59,12 +59,12 @@ fn assert_golden<T: Serialize + DeserializeOwned + Debug>(golden: &[(T, &str)]) 
         if hex(&bytes) != *expected {
             wrong.push(format!("{message:?}\n  is \"{}\"\n not \"{expected}\"", hex(&bytes)));
         }
-        let again: T = codec::decode(&bytes).expect("it decodes");
+        let again: T = codec::decode(&bytes).expect("the bytes decode");
         assert_eq!(format!("{again:?}"), format!("{message:?}"));
     }
     assert!(wrong.is_empty(), "the protocol changed:\n{}", wrong.join("\n"));
     tags.dedup();
-    let count = u8::try_from(tags.len()).expect("few");
+    let count = u8::try_from(tags.len()).expect("the number fits");
     assert_eq!(tags, (0..count).collect::<Vec<_>>(), "each variant is listed, in order");
     let beyond = codec::decode::<T>(&[count]).expect_err("no such variant").to_string();
     let unknown = beyond.contains("expected variant") || beyond.contains("`Ok` or `Err`");
@@ -72,11 +72,11 @@ fn assert_golden<T: Serialize + DeserializeOwned + Debug>(golden: &[(T, &str)]) 
 }
 
 fn name() -> LockName {
-    LockName::new("a/b").expect("a name")
+    LockName::new("a/b").expect("the name is valid")
 }
 
 fn owner() -> Owner {
-    Owner::new("me").expect("an owner")
+    Owner::new("me").expect("the owner is valid")
 }
 
 fn join() -> JoinRequest {
@@ -94,7 +94,7 @@ fn meta() -> SnapshotMeta {
         (id, Member { peer_address, api_address, instance_id: u128::from(id) << 64 })
     };
     let nodes: BTreeMap<_, _> = (1..=2).map(node).collect();
-    let membership = Membership::new(vec![[1].into()], nodes).expect("a membership");
+    let membership = Membership::new(vec![[1].into()], nodes).expect("the membership is valid");
     let last_membership = StoredMembership::new(Some(log_id(4)), membership);
     SnapshotMeta { last_log_id: Some(log_id(300)), last_membership }
 }
@@ -259,7 +259,7 @@ fn forwarded_requests_match_golden_bytes() {
             RpcRequest::Propose(Command::from(Operation::ForceRelease {
                 name: name(),
                 target: ForceTarget::Waiter(WaiterId(7)),
-                reason: Reason::new("r").expect("a reason"),
+                reason: Reason::new("r").expect("the reason is valid"),
                 lock_delay: None,
             })),
             "000703612f620207017200",
@@ -316,7 +316,10 @@ fn forwarded_requests_match_golden_bytes() {
         (Query::KeyPage { prefix: "a".to_owned(), after: None, limit: 7 }, "0801610007"),
         (Query::Freezes { lock: Some(name()), prefix: "a".to_owned() }, "090103612f620161"),
         (
-            Query::Holder(HolderId { identity: None, name: HolderName::new("a").expect("a name") }),
+            Query::Holder(HolderId {
+                identity: None,
+                name: HolderName::new("a").expect("the name is valid"),
+            }),
             "0a000161",
         ),
         (Query::FreezesOf(name()), "0b03612f62"),

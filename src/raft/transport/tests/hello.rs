@@ -37,7 +37,7 @@ fn call() -> RpcRequest {
 async fn rejection_reason(peers: &Peers) -> String {
     match peers.forward(2, None, call()).await {
         Err(ForwardError::NotSent(why)) => why,
-        other => panic!("it was sent: {other:?}"),
+        other => panic!("the call was sent: {other:?}"),
     }
 }
 
@@ -104,15 +104,16 @@ async fn removed_member_is_disconnected_and_rejected_permanently() {
         }
     };
     assert!(why.contains("it was removed from this cluster"), "{why}");
-    assert!(is_removal(&local.rejection.reason().expect("it stops")));
-    let probed = peers.probe(2).await.expect_err("not for that either").to_string();
+    assert!(is_removal(&local.rejection.reason().expect("the node has a reason to stop")));
+    let probed = peers.probe(2).await.expect_err("the probe is rejected").to_string();
     assert!(probed.contains("it was removed"), "{probed}");
 }
 
 /// Returns the peers of a clone of node 1.
 fn process(number: u64, to: &Node) -> Arc<Peers> {
     let peers = peers(to);
-    let incarnations = IncarnationLog::begin(&MemoryFiles::new(), number).expect("written");
+    let incarnations =
+        IncarnationLog::begin(&MemoryFiles::new(), number).expect("the incarnation is saved");
     peers.local.admission.set_own(incarnations, DurableState::default());
     peers
 }
@@ -133,16 +134,17 @@ async fn rejected_clone_cannot_change_member_address() {
     let original = process(11, &node);
     let sent = original.forward(2, None, call()).await;
     assert!(matches!(sent, Err(ForwardError::Remote(_))), "{sent:?}");
-    let moved = original.join(2, request.clone()).await.expect("an answer");
+    let moved = original.join(2, request.clone()).await.expect("the request is answered");
     assert_eq!(moved, Ok(MembershipResponse::Changed));
-    let rejected = process(12, &node).join(2, request).await.expect_err("of a copy").to_string();
+    let rejected =
+        process(12, &node).join(2, request).await.expect_err("a copy cannot join").to_string();
     assert!(rejected.contains("another process is already connected as node 1"), "{rejected}");
 }
 
 #[tokio::test]
 async fn stale_clone_detects_rollback_from_rejecting_peer() {
     let node = Node::start(2).await;
-    let own = IncarnationLog::begin(&MemoryFiles::new(), 5).expect("written");
+    let own = IncarnationLog::begin(&MemoryFiles::new(), 5).expect("the incarnation is saved");
     node.local.admission.set_own(own, DurableState::default());
     let original = process(11, &node);
     let sent = original.forward(2, None, call()).await;
@@ -154,7 +156,13 @@ async fn stale_clone_detects_rollback_from_rejecting_peer() {
     let granted = Vote::new(3, 2);
     node.local.admission.memory.voted(1, granted);
     rejection_reason(&copy).await;
-    assert!(copy.local.rejection.reason().expect("it stops").contains("it is a copy"));
+    assert!(
+        copy.local
+            .rejection
+            .reason()
+            .expect("the node has a reason to stop")
+            .contains("it is a copy")
+    );
     let sent = original.forward(2, None, call()).await;
     assert!(matches!(sent, Err(ForwardError::Remote(_))), "{sent:?}");
 }
@@ -175,14 +183,15 @@ async fn node_without_identity_serves_only_bootstrap_requests() {
     let without_identity = Node::start_as(2, None, "127.0.0.1:0").await;
     let why = rejection_reason(&peers(&without_identity)).await;
     assert!(why.contains("this node is not part of a cluster yet"), "{why}");
-    let reply = peers(&without_identity).probe(2).await.expect("a reply");
+    let reply = peers(&without_identity).probe(2).await.expect("the request is answered");
     assert_eq!((reply.node_id, reply.identity), (2, None));
     assert_eq!(reply.first_members, [(2, without_identity.address.clone())]);
 
     let born = Node::start(2).await;
     let why = rejection_reason(&peers_as(1, None, 2, &born.address)).await;
     assert!(why.contains("node 1 is not part of a cluster yet"), "{why}");
-    let reply = peers_as(1, None, 2, &born.address).probe(2).await.expect("a reply");
+    let reply =
+        peers_as(1, None, 2, &born.address).probe(2).await.expect("the request is answered");
     assert_eq!(reply.identity, Some(identity(2, CLUSTER)));
 }
 
@@ -193,7 +202,7 @@ async fn channel_works_once_peer_has_identity_and_has_started() {
     rejection_reason(&peers).await;
     node.local.set_identity(identity(2, CLUSTER));
     let why = rejection_reason(&peers).await;
-    assert!(why.contains("this node is starting"), "it cannot check its peers yet: {why}");
+    assert!(why.contains("this node is starting"), "a starting node cannot check its peers: {why}");
     node.run_raft();
     let sent = peers.forward(2, None, call()).await;
     assert!(matches!(sent, Err(ForwardError::Remote(_))), "{sent:?}");
@@ -210,21 +219,24 @@ async fn identity_offer_is_idempotent_across_restart() {
     };
     assert!(node.handlers.bootstrap.set(Box::new(accept)).is_ok());
     let without_identity = peers_as(1, None, 2, &node.address);
-    without_identity.offer_identity(2, offer(CLUSTER)).await.expect("accepted");
+    without_identity.offer_identity(2, offer(CLUSTER)).await.expect("the offer is accepted");
     assert_eq!(offers.recv().await, Some(offer(CLUSTER)));
 
     // After a restart with its identity, the node has no handler for offers.
     let node = Node::start_as(2, Some(identity(2, CLUSTER)), "127.0.0.1:0").await;
     let without_identity = peers_as(1, None, 2, &node.address);
-    without_identity.offer_identity(2, offer(CLUSTER)).await.expect("accepted");
-    let error = without_identity.offer_identity(2, offer(8)).await.expect_err("different cluster");
+    without_identity.offer_identity(2, offer(CLUSTER)).await.expect("the offer is accepted");
+    let error = without_identity
+        .offer_identity(2, offer(8))
+        .await
+        .expect_err("another cluster is rejected");
     assert!(error.to_string().contains("different cluster"), "{error}");
 }
 
 #[tokio::test]
 async fn dialer_verifies_welcome() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
-    let address = listener.local_addr().expect("address").to_string();
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+    let address = listener.local_addr().expect("the socket is bound").to_string();
     let answers = [
         (Some(CLUSTER), 3, 103, LEVEL, "expected node 2 at this address, but found node 3"),
         (Some(8), 2, 102, LEVEL, "node 2 belongs to a different cluster"),
@@ -234,10 +246,13 @@ async fn dialer_verifies_welcome() {
     ];
     let serving = tokio::spawn(async move {
         for (cluster_id, node_id, instance_id, level, _) in answers {
-            let (mut stream, _) = listener.accept().await.expect("accept");
+            let (mut stream, _) = listener.accept().await.expect("a client connects");
             let reply: HelloReply =
                 Ok(Welcome { cluster_id, node_id, instance_id, mark: None, level });
-            stream.write_all(&wire::frame(KIND_WELCOME, 0, &reply)).await.expect("write");
+            stream
+                .write_all(&wire::frame(KIND_WELCOME, 0, &reply))
+                .await
+                .expect("the write succeeds");
         }
     });
     let peers = peers_as(1, Some(identity(1, CLUSTER)), 2, &address);
@@ -245,7 +260,7 @@ async fn dialer_verifies_welcome() {
         let why = rejection_reason(&peers).await;
         assert!(why.contains(expected), "{why}");
     }
-    serving.await.expect("served");
+    serving.await.expect("the node serves");
 }
 
 #[tokio::test]
@@ -266,11 +281,12 @@ async fn other_protocol_is_rejected_with_reason() {
         (newer, "uses version 7, the listening node version 6"),
         (b"GET / HTTP/1.1\r\nHost: oarlock\r\n\r\n".to_vec(), "invalid peer handshake"),
     ] {
-        let mut stream = TcpStream::connect(&node.address).await.expect("connect");
-        stream.write_all(&bytes).await.expect("write");
+        let mut stream = TcpStream::connect(&node.address).await.expect("the connection opens");
+        stream.write_all(&bytes).await.expect("the write succeeds");
         let mut reader = FrameReader::new(stream, 1024, Duration::from_secs(5));
-        let (_, reply) = reader.next::<HelloReply>(KIND_WELCOME).await.expect("a reply");
-        let why = reply.expect_err("a refusal");
+        let (_, reply) =
+            reader.next::<HelloReply>(KIND_WELCOME).await.expect("the request is answered");
+        let why = reply.expect_err("the peer is rejected");
         assert!(why.contains(expected), "{why}");
     }
 }
@@ -280,7 +296,7 @@ struct ChangingDisk(Arc<Mutex<DurableState>>);
 
 impl OwnDisk for ChangingDisk {
     fn durable(&self) -> DurableState {
-        *self.0.lock().expect("unpoisoned")
+        *self.0.lock().expect("no thread panicked")
     }
 
     fn committed_near(&self, _index: u64) -> Vec<LogId> {
@@ -292,7 +308,9 @@ impl OwnDisk for ChangingDisk {
 #[tokio::test]
 async fn divergence_alarm_ends_on_both_sides_with_its_evidence() {
     let committed = |id| DurableState { vote: None, last: Some(id), committed: Some(id) };
-    let incarnations = |process| IncarnationLog::begin(&MemoryFiles::new(), process).expect("ok");
+    let incarnations = |process| {
+        IncarnationLog::begin(&MemoryFiles::new(), process).expect("the incarnation is saved")
+    };
     let node = Node::start(2).await;
     node.local.admission.set_own(incarnations(20), committed(log_id(9)));
     let other_entry = LogId::new(Vote::new(2, 1).leader_id().to_committed(), 9);
@@ -305,7 +323,7 @@ async fn divergence_alarm_ends_on_both_sides_with_its_evidence() {
     assert_eq!(node.local.admission.conflicting_peers(), [1]);
     assert_eq!(peers.local.admission.conflicting_peers(), [2]);
 
-    *disk.lock().expect("unpoisoned") = committed(log_id(9));
+    *disk.lock().expect("no thread panicked") = committed(log_id(9));
     let sent = peers.forward(2, None, call()).await;
     assert!(matches!(sent, Err(ForwardError::Remote(_))), "{sent:?}");
     assert_eq!(peers.local.admission.conflicting_peers(), [0; 0]);

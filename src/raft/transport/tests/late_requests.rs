@@ -23,8 +23,8 @@ const SERVED: ForwardError = ForwardError::Remote(ServiceError::NotUpgraded);
 
 /// Connects a dialer to a node, and holds back each of the dialer's writes for the current `delay`.
 async fn run_link(dialer: DuplexStream, address: String, delay: watch::Receiver<Duration>) {
-    let listener = TcpStream::connect(address).await.expect("a connection");
-    listener.set_nodelay(true).expect("an option");
+    let listener = TcpStream::connect(address).await.expect("the connection opens");
+    listener.set_nodelay(true).expect("the option is set");
     let (mut from_listener, mut to_listener) = listener.into_split();
     let (mut from_dialer, mut to_dialer) = tokio::io::split(dialer);
     tokio::spawn(async move { tokio::io::copy(&mut from_listener, &mut to_dialer).await });
@@ -33,7 +33,7 @@ async fn run_link(dialer: DuplexStream, address: String, delay: watch::Receiver<
     while from_dialer.read_buf(&mut bytes).await.is_ok_and(|count| count > 0) {
         let delay = *delay.borrow();
         tokio::time::sleep(delay).await;
-        to_listener.write_all(&std::mem::take(&mut bytes)).await.expect("a write");
+        to_listener.write_all(&std::mem::take(&mut bytes)).await.expect("the write succeeds");
     }
 }
 
@@ -54,7 +54,7 @@ async fn leader_rejects_only_delayed_write_by_name() {
     let local = LocalNode::new(1, vec![(2, node.address.clone())], Some(identity(1, CLUSTER)));
     let peers: Arc<Peers> = Peers::new(local, network);
 
-    let name = LockName::new("deploy").expect("a name");
+    let name = LockName::new("deploy").expect("the name is valid");
     let by_name = RpcRequest::Propose(Operation::DeleteValue { name }.into());
     let by_id = RpcRequest::Propose(Operation::Release { lease_id: LeaseId(1) }.into());
     let send = |request| peers.forward_since(2, None, request, Some(Instant::now()));

@@ -76,7 +76,12 @@ async fn single_and_batched_requests_use_reverse_connection() {
 #[tokio::test]
 async fn broken_reverse_connection_is_reopened() {
     let pair = OneWayPair::start().await;
-    pair.follower.local.reverse_connections.get(pair.leader.id).expect("it is open").close();
+    pair.follower
+        .local
+        .reverse_connections
+        .get(pair.leader.id)
+        .expect("the stream is open")
+        .close();
     pair.wait_until_can_forward(true).await;
     assert_eq!(pair.forward_release().await, Err(ForwardError::Remote(REACHED)));
 }

@@ -44,22 +44,28 @@ async fn every_raft_rpc_gets_response() {
     let peers = peers(&node);
     let mut network = client(Arc::clone(&peers), &node).await;
     let request = || VoteRequest::new(vote(), None);
-    assert!(network.vote(request(), option()).await.expect("an answer").vote_granted);
-    assert!(!network.pre_vote(request(), option()).await.expect("an answer").vote_granted);
+    assert!(network.vote(request(), option()).await.expect("the request is answered").vote_granted);
+    assert!(
+        !network.pre_vote(request(), option()).await.expect("the request is answered").vote_granted
+    );
     let transfer = TransferLeaderRequest::new(vote(), 2, None);
-    assert_eq!(network.transfer_leader(transfer, option()).await.expect("an answer"), Ok(()));
+    assert_eq!(
+        network.transfer_leader(transfer, option()).await.expect("the request is answered"),
+        Ok(())
+    );
     node.raft.flow();
-    let response = network.append_entries(append(1), option()).await.expect("an answer");
+    let response =
+        network.append_entries(append(1), option()).await.expect("the request is answered");
     assert!(response.is_ok());
     let mut beats = factory(peers).new_heartbeat_client(2, &place(&node)).await;
     let input = stream::iter([heartbeat()]);
     let responses: Vec<_> =
-        beats.stream_append(input, option()).await.expect("a stream").collect().await;
+        beats.stream_append(input, option()).await.expect("the stream opens").collect().await;
     assert!(
         matches!(responses.as_slice(), [Ok(Ok(last))] if *last == Some(log_id(3))),
         "{responses:?}"
     );
-    let did = node.raft.did.lock().expect("unpoisoned").clone();
+    let did = node.raft.did.lock().expect("no thread panicked").clone();
     let expected = [
         RaftCall::Voted,
         RaftCall::PreVoted,
@@ -76,10 +82,10 @@ async fn pipelined_appends_keep_their_order() {
     let mut network = client(peers(&node), &node).await;
     let (sent, mut input) = tokio::sync::mpsc::channel(200);
     let input = stream::poll_fn(move |context| input.poll_recv(context));
-    let mut responses = network.stream_append(input, option()).await.expect("a stream");
+    let mut responses = network.stream_append(input, option()).await.expect("the stream opens");
     // These exceed the in-flight limit, and none has a response yet.
     for index in 0..200 {
-        sent.try_send(append(index)).expect("room");
+        sent.try_send(append(index)).expect("the channel has room");
     }
     let early = timeout(Duration::from_millis(300), responses.next()).await;
     assert!(early.is_err(), "the disk is slow: {early:?}");
@@ -88,7 +94,8 @@ async fn pipelined_appends_keep_their_order() {
 
     node.raft.flow();
     drop(sent);
-    let responses: Vec<_> = responses.map(|response| response.expect("an answer")).collect().await;
+    let responses: Vec<_> =
+        responses.map(|response| response.expect("the request is answered")).collect().await;
     let expected: Vec<_> = (0..200).map(|index| Ok(Some(log_id(index)))).collect();
     assert_eq!(responses, expected);
     let expected: Vec<_> = (0..200).map(Some).collect();
@@ -101,15 +108,15 @@ async fn votes_and_heartbeats_do_not_wait_for_appends() {
     let peers = peers(&node);
     let mut network = client(Arc::clone(&peers), &node).await;
     let mut responses =
-        network.stream_append(stream::iter([append(1)]), option()).await.expect("a stream");
+        network.stream_append(stream::iter([append(1)]), option()).await.expect("the stream opens");
     let stuck = timeout(Duration::from_millis(100), responses.next()).await;
     assert!(stuck.is_err(), "{stuck:?}");
     let mut candidate = client(Arc::clone(&peers), &node).await;
     let granted = candidate.vote(VoteRequest::new(vote(), None), option()).await;
-    assert!(granted.expect("an answer").vote_granted);
+    assert!(granted.expect("the request is answered").vote_granted);
     let mut beats = factory(peers).new_heartbeat_client(2, &place(&node)).await;
     let beat = beats.stream_append(stream::iter([heartbeat()]), option());
-    let beat = beat.await.expect("a stream").next().await;
+    let beat = beat.await.expect("the stream opens").next().await;
     assert!(matches!(beat, Some(Ok(Ok(_)))), "{beat:?}");
 }
 
@@ -123,7 +130,7 @@ async fn starting_or_stopped_peer_is_unreachable() {
     starting.kill().await;
 
     let input = stream::iter([append(1), append(2)]);
-    let responses = network.stream_append(input, option()).await.expect("a stream");
+    let responses = network.stream_append(input, option()).await.expect("the stream opens");
     let responses: Vec<_> = responses.collect().await;
     assert_eq!(responses.len(), 1, "an error ends the stream: {responses:?}");
     let response = network.pre_vote(VoteRequest::new(vote(), None), option()).await;
@@ -136,7 +143,7 @@ async fn append_stream_recovers_after_peer_restart() {
     node.raft.flow();
     let mut network = client(peers(&node), &node).await;
     let first = network.append_entries(append(1), option()).await;
-    assert!(first.expect("an answer").is_ok());
+    assert!(first.expect("the request is answered").is_ok());
     let address = node.address.clone();
     node.kill().await;
     assert!(network.append_entries(append(2), option()).await.is_err());
@@ -144,7 +151,7 @@ async fn append_stream_recovers_after_peer_restart() {
     node.run_raft();
     node.raft.flow();
     let again = network.append_entries(append(2), option()).await;
-    assert!(again.expect("an answer").is_ok());
+    assert!(again.expect("the request is answered").is_ok());
 }
 
 fn of(file: SnapshotFile) -> SnapshotOf<TypeConfig, SnapshotFile> {
@@ -160,15 +167,21 @@ async fn snapshot_is_transferred_intact() {
     assert!(file.bytes() > 5_000_000);
     let mut network = client(peers(&node), &node).await;
     let sent = network.full_snapshot(vote(), of(file.clone()), std::future::pending(), option());
-    assert_eq!(sent.await.expect("installed").vote, vote());
-    let installed = node.raft.installed.lock().expect("unpoisoned").take().expect("a snapshot");
+    assert_eq!(sent.await.expect("the snapshot is installed").vote, vote());
+    let installed = node
+        .raft
+        .installed
+        .lock()
+        .expect("no thread panicked")
+        .take()
+        .expect("a snapshot was installed");
     assert_eq!((installed.bytes(), installed.row_count()), (file.bytes(), 5000));
     let (mut sent, mut received) = (vec![0; 5_000_000], vec![0; 5_000_000]);
-    file.read_at(&mut sent, 0).expect("read");
-    installed.read_at(&mut received, 0).expect("read");
+    file.read_at(&mut sent, 0).expect("the read succeeds");
+    installed.read_at(&mut received, 0).expect("the read succeeds");
     assert!(sent == received, "the same bytes");
     assert_eq!(
-        *node.raft.did.lock().expect("unpoisoned"),
+        *node.raft.did.lock().expect("no thread panicked"),
         [RaftCall::Installed(file.meta().clone())]
     );
 }
@@ -184,7 +197,7 @@ async fn snapshot_that_differs_from_announcement_is_not_installed() {
     let sent = network.full_snapshot(vote(), wrong, std::future::pending(), option()).await;
     let Err(StreamingError::Unreachable(why)) = sent else { panic!("{sent:?}") };
     assert!(why.to_string().contains("does not match its announced metadata"), "{why}");
-    assert!(node.raft.installed.lock().expect("unpoisoned").is_none());
+    assert!(node.raft.installed.lock().expect("no thread panicked").is_none());
 }
 
 #[tokio::test]

@@ -32,7 +32,7 @@ fn id(index: u64) -> LogId {
 fn append(entries: std::ops::Range<u64>, committed: Option<u64>) -> Request {
     let nodes = [1, 2, 3].map(|id| (id, Member::default()));
     let membership = Membership::new(vec![[1, 2, 3].into()], BTreeMap::from(nodes));
-    let payload = EntryPayload::Membership(membership.expect("a membership"));
+    let payload = EntryPayload::Membership(membership.expect("the membership is valid"));
     let entry = |index| LogEntry { log_id: id(index), payload: payload.clone() };
     Request::Append(AppendRequest {
         vote: Vote::new_committed(1, 1),
@@ -47,19 +47,19 @@ async fn follower() -> (TestRaft, LocalRaft) {
     let mut node = TestRaft::start(3).await;
     let peer = LocalRaft::new(node.raft.clone(), node.machine.snapshots(), node.log.observer());
     let first = tokio::spawn(peer.respond(append(0..1, None)));
-    node.drive(first).await.expect("it is written");
+    node.drive(first).await.expect("the entry is written");
     (node, peer)
 }
 
 /// Returns the leader's snapshot of an empty state at this index.
 fn snapshot_at(index: u64) -> SnapshotFile {
-    let snapshots =
-        Snapshots::open_in(Arc::new(MemoryFiles::new()), CLUSTER, None).expect("a directory");
+    let snapshots = Snapshots::open_in(Arc::new(MemoryFiles::new()), CLUSTER, None)
+        .expect("the snapshot store opens");
     let last_membership = StoredMembership::default();
     let meta = SnapshotMeta { last_log_id: Some(id(index)), last_membership };
     let machine = Machine::new();
     let writer = snapshots.begin(meta, machine.rows().count() as u64);
-    writer.and_then(|writer| writer.write_all(machine.rows())).expect("a snapshot")
+    writer.and_then(|writer| writer.write_all(machine.rows())).expect("the snapshot is written")
 }
 
 fn install(peer: &LocalRaft, file: SnapshotFile) -> JoinHandle<Vote> {
@@ -80,7 +80,7 @@ async fn snapshot_is_installed_while_append_responses_wait_for_the_disk() {
     settle().await;
     assert_eq!(node.drive(installing).await, Vote::new_committed(1, 1));
     for response in [entries, heartbeat] {
-        node.drive(response).await.expect("it is answered");
+        node.drive(response).await.expect("the request is answered");
     }
     assert_eq!(node.machine.with_position(|_, at| at.last_log_id), Some(id(50)));
 }
@@ -121,7 +121,7 @@ async fn heartbeat_does_not_wait_for_a_slow_disk_which_counts_as_hung_after_ten_
 
     // `drive` never lets the runtime idle, so a paused clock would not reach openraft's timers.
     tokio::time::resume();
-    node.drive(entries).await.expect("it is written");
+    node.drive(entries).await.expect("the entry is written");
     tokio::time::pause();
     send_heartbeat().await.expect("the disk works again");
 }

@@ -54,9 +54,9 @@ fn node() -> (Arc<Peers>, mpsc::Receiver<DuplexStream>) {
 
 /// Responds to the hello as node 2, and to nothing else.
 async fn welcome(far: &mut mpsc::Receiver<DuplexStream>) -> (Purpose, FrameReader<DuplexStream>) {
-    let stream = far.recv().await.expect("a connection");
+    let stream = far.recv().await.expect("a connection arrives");
     let mut reader = FrameReader::new(stream, 1024 * 1024, Duration::from_hours(1));
-    let (_, hello) = reader.next::<Hello>(KIND_HELLO).await.expect("hello");
+    let (_, hello) = reader.next::<Hello>(KIND_HELLO).await.expect("a hello arrives");
     let reply: HelloReply = Ok(Welcome {
         cluster_id: Some(CLUSTER),
         node_id: 2,
@@ -65,7 +65,7 @@ async fn welcome(far: &mut mpsc::Receiver<DuplexStream>) -> (Purpose, FrameReade
         level: LEVEL,
     });
     let frame = wire::frame(KIND_WELCOME, 0, &reply);
-    reader.stream_mut().write_all(&frame).await.expect("write");
+    reader.stream_mut().write_all(&frame).await.expect("the write succeeds");
     (hello.purpose, reader)
 }
 
@@ -106,7 +106,8 @@ async fn forwarded_request_waits_while_pings_succeed() {
         let begun = Instant::now();
         let mut waiting = None;
         loop {
-            let (id, request) = reader.next::<Request>(KIND_REQUEST).await.expect("a request");
+            let (id, request) =
+                reader.next::<Request>(KIND_REQUEST).await.expect("a request arrives");
             let result = match request {
                 Request::Ping => wire::response(id, &Response::Pong),
                 Request::Call(_) => {
@@ -115,10 +116,10 @@ async fn forwarded_request_waits_while_pings_succeed() {
                 }
                 other => panic!("{other:?}"),
             };
-            reader.stream_mut().write_all(&result).await.expect("write");
+            reader.stream_mut().write_all(&result).await.expect("the write succeeds");
             if let Some(id) = waiting.filter(|_| begun.elapsed() > Duration::from_hours(1)) {
                 let done = wire::response(id, &Response::Failed("done".to_owned()));
-                reader.stream_mut().write_all(&done).await.expect("write");
+                reader.stream_mut().write_all(&done).await.expect("the write succeeds");
                 return reader;
             }
         }
@@ -137,7 +138,7 @@ async fn request_blocked_by_full_queue_is_not_sent() {
             let peers = Arc::clone(&peers);
             async move { peers.forward(2, None, call()).await }
         });
-        let welcomed = silent.await.expect("welcomed");
+        let welcomed = silent.await.expect("the peer is welcomed");
         // The peer stops reading. First the stream fills up, and then the frame queue.
         let mut long = Vec::new();
         for _ in 0..20_000 {
@@ -146,14 +147,14 @@ async fn request_blocked_by_full_queue_is_not_sent() {
         }
         let mut not_sent = 0;
         for task in long {
-            match task.await.expect("joined") {
+            match task.await.expect("the task succeeds") {
                 Err(ForwardError::NotSent(_)) => not_sent += 1,
                 Err(ForwardError::Broken(_)) => {}
                 other => panic!("{other:?}"),
             }
         }
         assert!(not_sent > 5000, "{not_sent}");
-        assert!(matches!(first.await.expect("joined"), Err(ForwardError::Broken(_))));
+        assert!(matches!(first.await.expect("the task succeeds"), Err(ForwardError::Broken(_))));
         welcomed
     };
     drop(reader);
@@ -182,18 +183,19 @@ async fn connection_attempt_outlives_its_callers() {
     let (_, mut reader) = welcome(&mut far).await;
     let responding = async {
         loop {
-            let (id, request) = reader.next::<Request>(KIND_REQUEST).await.expect("a request");
+            let (id, request) =
+                reader.next::<Request>(KIND_REQUEST).await.expect("a request arrives");
             if let Request::Vote(rpc) = request {
                 let granted =
                     VoteResponse { vote: rpc.vote, vote_granted: true, last_log_id: None };
                 let frame = wire::response(id, &Response::Vote(granted));
-                reader.stream_mut().write_all(&frame).await.expect("write");
+                reader.stream_mut().write_all(&frame).await.expect("the write succeeds");
             }
         }
     };
     tokio::select! {
         () = responding => {}
-        result = network.vote(vote(), option()) => assert!(result.expect("an answer").vote_granted),
+        result = network.vote(vote(), option()) => assert!(result.expect("the request is answered").vote_granted),
     }
     assert!(far.try_recv().is_err(), "one connection was enough");
 }
@@ -224,7 +226,7 @@ async fn heartbeat_to_distant_region_is_acknowledged() {
             if let Request::Append(_) = request {
                 sleep(DISTANT_ROUND_TRIP).await;
                 let frame = wire::response(id, &Response::Append(AppendResponse::Success));
-                reader.stream_mut().write_all(&frame).await.expect("write");
+                reader.stream_mut().write_all(&frame).await.expect("the write succeeds");
             }
         }
     });
@@ -257,12 +259,12 @@ async fn vote_request_waits_while_pings_succeed() {
                 Some(id) => wire::response(id, &Response::Vote(granted)),
                 None => wire::response(0, &Response::Pong),
             };
-            reader.stream_mut().write_all(&frame).await.expect("write");
+            reader.stream_mut().write_all(&frame).await.expect("the write succeeds");
         }
     });
     let option = RPCOption::new(Duration::from_millis(400));
     let response = network.vote(VoteRequest::new(vote(), None), option).await;
-    assert!(response.expect("a response").vote_granted);
+    assert!(response.expect("the request is answered").vote_granted);
     voter.abort();
 }
 
@@ -277,7 +279,8 @@ async fn stalled_append_stream_closes_connection() {
         // The first two appends get slow responses, which is progress. The third gets none.
         for index in 0..3 {
             let id = loop {
-                let (id, request) = reader.next::<Request>(KIND_REQUEST).await.expect("a request");
+                let (id, request) =
+                    reader.next::<Request>(KIND_REQUEST).await.expect("a request arrives");
                 if matches!(request, Request::Append(_)) {
                     break id;
                 }
@@ -286,7 +289,7 @@ async fn stalled_append_stream_closes_connection() {
                 sleep(Duration::from_millis(900)).await;
                 let result = Response::Append(AppendResponse::Success);
                 let frame = wire::response(id, &result);
-                reader.stream_mut().write_all(&frame).await.expect("write");
+                reader.stream_mut().write_all(&frame).await.expect("the write succeeds");
             }
         }
         // Wait until the other end disconnects.
@@ -298,14 +301,14 @@ async fn stalled_append_stream_closes_connection() {
     });
     let option = RPCOption::new(Duration::from_millis(100));
     let input = stream::iter((1..=3).map(append));
-    let responses = network.stream_append(input, option).await.expect("a stream");
+    let responses = network.stream_append(input, option).await.expect("the stream opens");
     let responses: Vec<_> = responses.collect().await;
     assert!(
         matches!(responses.as_slice(), [Ok(Ok(_)), Ok(Ok(_)), Err(RPCError::Timeout(_))]),
         "{responses:?}"
     );
     assert_eq!(after(begun).as_millis(), 900 + 900 + 3 * 900, "the timeout follows the responses");
-    assert_eq!(peer.await.expect("joined"), io::ErrorKind::UnexpectedEof);
+    assert_eq!(peer.await.expect("the task succeeds"), io::ErrorKind::UnexpectedEof);
 }
 
 /// Receives a snapshot on a slow disk: five seconds per chunk, and `works_for` after the last one.
@@ -333,7 +336,11 @@ async fn receive_slowly(reader: &mut FrameReader<DuplexStream>, works_for: Durat
             Ok((_, other)) => panic!("{other:?}"),
             Err(error) => return error,
         };
-        reader.stream_mut().write_all(&wire::response(id, &response)).await.expect("write");
+        reader
+            .stream_mut()
+            .write_all(&wire::response(id, &response))
+            .await
+            .expect("the write succeeds");
     }
 }
 
@@ -375,7 +382,7 @@ async fn commit_only_append_is_delayed_briefly() {
                     }
                     let result = Response::Append(AppendResponse::Success);
                     let frame = wire::response(id, &result);
-                    reader.stream_mut().write_all(&frame).await.expect("write");
+                    reader.stream_mut().write_all(&frame).await.expect("the write succeeds");
                 }
             }
         });
@@ -386,12 +393,12 @@ async fn commit_only_append_is_delayed_briefly() {
         let input = stream::poll_fn(move |_| {
             let next = requests.next();
             if next.is_none() {
-                asked.try_send(after(begun).as_millis()).expect("room");
+                asked.try_send(after(begun).as_millis()).expect("the channel has room");
             }
             std::task::Poll::Ready(next)
         });
         let option = RPCOption::new(Duration::from_millis(100));
-        let responses = network.stream_append(input, option).await.expect("a stream");
+        let responses = network.stream_append(input, option).await.expect("the stream opens");
         let growing = async {
             sleep(Duration::from_millis(grows_after_ms)).await;
             log_end.send_replace(log(3));
@@ -436,7 +443,7 @@ async fn hangs_up(reader: &mut FrameReader<DuplexStream>) -> bool {
 async fn connection_without_hello_is_closed() {
     let (connect, serving) = listener();
     let (near, far) = tokio::io::duplex(1024);
-    connect.send(far).await.expect("sent");
+    connect.send(far).await.expect("the connection is handed over");
     let begun = Instant::now();
     let mut reader = FrameReader::new(near, 1024, Duration::from_hours(1));
     assert!(hangs_up(&mut reader).await);
@@ -449,15 +456,16 @@ async fn peer_stalling_inside_or_between_frames_is_disconnected() {
     let (connect, serving) = listener();
     for bytes in [5, 0] {
         let (mut near, far) = tokio::io::duplex(1024);
-        connect.send(far).await.expect("sent");
+        connect.send(far).await.expect("the connection is handed over");
         let local = LocalNode::new(1, vec![], Some(identity(1, CLUSTER)));
         let hello = wire::frame(KIND_HELLO, 0, &local.hello(2, Purpose::Control));
-        near.write_all(&hello).await.expect("write");
+        near.write_all(&hello).await.expect("the write succeeds");
         let mut reader = FrameReader::new(near, 1024, Duration::from_hours(1));
-        let (_, reply) = reader.next::<HelloReply>(KIND_WELCOME).await.expect("a reply");
-        reply.expect("welcome");
+        let (_, reply) =
+            reader.next::<HelloReply>(KIND_WELCOME).await.expect("the request is answered");
+        reply.expect("the peer is welcomed");
         let half = &wire::request(1, &Request::Ping)[..bytes];
-        reader.stream_mut().write_all(half).await.expect("write");
+        reader.stream_mut().write_all(half).await.expect("the write succeeds");
         let begun = Instant::now();
         assert!(hangs_up(&mut reader).await);
         assert_eq!(after(begun).as_secs(), 10);

@@ -9,12 +9,14 @@ use crate::gateway::reads::matches_any_prefix;
 
 fn events(revisions: std::ops::RangeInclusive<u64>) -> Vec<Event> {
     let kind = EventKind::SessionOpened { session_id: SessionId(1) };
-    revisions.map(|it| Event { revision: Revision(it), wall_ms: 0, kind: kind.clone() }).collect()
+    revisions
+        .map(|number| Event { revision: Revision(number), wall_ms: 0, kind: kind.clone() })
+        .collect()
 }
 
 /// Parses a lock name, or `!` and a frozen name or prefix.
 fn name(text: &str) -> LockName {
-    let parse = |text| LockName::new(text).expect("a name");
+    let parse = |text| LockName::new(text).expect("the name is valid");
     text.strip_prefix('!').map_or_else(|| parse(text), |frozen| parse(frozen).of_freeze())
 }
 
@@ -62,7 +64,7 @@ fn ring_starts_after_state_revision() {
     assert!(matches!(recent.read(7), FoundEvents::Gap { oldest: 8 }));
     assert!(matches!(recent.read(8), FoundEvents::Nothing));
     recent.push(events(8..=9));
-    assert!(matches!(recent.read(9), FoundEvents::Events(it) if it.events().count() == 1));
+    assert!(matches!(recent.read(9), FoundEvents::Events(found) if found.events().count() == 1));
 }
 
 #[test]
@@ -88,7 +90,7 @@ fn ring_drops_spare_batch_capacity() {
     let mut few = events(1..=2);
     few.reserve(1_000);
     recent.push(few);
-    assert!(matches!(recent.read(1), FoundEvents::Events(it) if it.batch.capacity() == 2));
+    assert!(matches!(recent.read(1), FoundEvents::Events(found) if found.batch.capacity() == 2));
 }
 
 #[test]
@@ -193,8 +195,9 @@ fn cursor_returns_every_event_after_its_last_gap() {
         let mut cursors = prefixes.map(|prefix| watch(&recent, 1, prefix));
         for _ in 0..3_000 {
             let lock = match random(100) {
-                0 => ["!/", "!a/", "!b/2/", "rare/x"][usize::try_from(random(4)).expect("small")]
-                    .to_owned(),
+                0 => ["!/", "!a/", "!b/2/", "rare/x"]
+                    [usize::try_from(random(4)).expect("the number fits")]
+                .to_owned(),
                 1..50 => format!("a/{}", random(1_000)),
                 50..80 => format!("b/{}/x", random(4)),
                 _ => format!("c/{}", random(10)),
@@ -203,7 +206,7 @@ fn cursor_returns_every_event_after_its_last_gap() {
             if random(20) > 0 {
                 continue;
             }
-            let at = usize::try_from(random(7)).expect("small");
+            let at = usize::try_from(random(7)).expect("the number fits");
             if random(2) == 0 {
                 cursors[at] = watch(&recent, 1 + random(recent.next_revision()), prefixes[at]);
             }
@@ -211,8 +214,9 @@ fn cursor_returns_every_event_after_its_last_gap() {
             let (gap, found) = drain(&mut cursors[at], prefixes[at]);
             let watched = [prefixes[at].to_owned()];
             let from = gap.unwrap_or(position);
-            let wanted = written.iter().filter(|it| it.0 >= from);
-            let expected = wanted.filter(|it| matches_any_prefix(&it.1, &watched)).map(|it| it.0);
+            let wanted = written.iter().filter(|event| event.0 >= from);
+            let expected =
+                wanted.filter(|event| matches_any_prefix(&event.1, &watched)).map(|event| event.0);
             assert_eq!(found, expected.collect::<Vec<_>>(), "{watched:?} from {from}");
         }
     }

@@ -47,8 +47,8 @@ async fn tenant_with_least_cpu_runs_first() {
     for (heavy, light) in [(caller("heavy"), caller("light")), Default::default()] {
         let pool = pool();
         let [heavy, light] = [(heavy, 1), (light, 2)]
-            .map(|(caller, id)| pool.admit(&caller, Some(id)).expect("no quota"));
-        heavy.run(|| burn(Duration::from_millis(1))).await.expect("a result");
+            .map(|(caller, id)| pool.admit(&caller, Some(id)).expect("no quota applies"));
+        heavy.run(|| burn(Duration::from_millis(1))).await.expect("the work finishes");
         let (release, _running) = occupy(&heavy);
         let order = Arc::new(Mutex::new(Vec::new()));
         let jobs = [(&heavy, "heavy"), (&heavy, "heavy"), (&light, "light")].map(|(work, name)| {
@@ -80,7 +80,7 @@ async fn short_job_leaves_runtime_thread_until_budget_is_repaid() {
         [&noisy, &caller("other")].map(|caller| pool.admit_over_quota(caller, None));
     let here = thread::current().id();
     let is_inline = move || thread::current().id() == here;
-    work.run_short(|| burn(Duration::from_millis(6))).await.expect("a result");
+    work.run_short(|| burn(Duration::from_millis(6))).await.expect("the work finishes");
     assert_eq!(work.run_short(is_inline).await, Ok(false));
     assert_eq!(other.run_short(is_inline).await, Ok(true));
     assert!(noisy.account().is_some_and(|account| account.used(Resource::Cpu) > 0));
@@ -93,7 +93,7 @@ async fn new_anonymous_connection_gets_no_new_inline_budget() {
     let pool = pool();
     let [first, second] = [1, 2].map(|id| pool.admit_over_quota(&Caller::default(), Some(id)));
     let here = thread::current().id();
-    first.run_short(|| burn(Duration::from_millis(6))).await.expect("a result");
+    first.run_short(|| burn(Duration::from_millis(6))).await.expect("the work finishes");
     assert_eq!(second.run_short(move || thread::current().id() == here).await, Ok(false));
 }
 

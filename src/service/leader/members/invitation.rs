@@ -117,18 +117,23 @@ mod tests {
 
     #[test]
     fn invitation_binds_to_one_instance() {
-        let bound = check(None).accept(&TOKEN, 5).expect("a valid token").expect("a new binding");
+        let bound =
+            check(None).accept(&TOKEN, 5).expect("the token is valid").expect("a new binding");
         assert_eq!(bound.instance_id, Some(5));
         assert_eq!(bound.hash, TOKEN.secret.hash());
         assert_eq!(check(Some(5)).accept(&TOKEN, 5), Ok(None), "a repeat by the same");
-        assert_eq!(check(Some(5)).accept(&TOKEN, 6), Err(JoinTokenError::Used), "by another");
+        assert_eq!(
+            check(Some(5)).accept(&TOKEN, 6),
+            Err(JoinTokenError::Used),
+            "another node used the token"
+        );
     }
 
     #[test]
     fn invitation_expires_unless_used() {
         let late = |instance_id| JoinCheck { now: LeaseTime(1_000), ..check(instance_id) };
         assert_eq!(late(None).accept(&TOKEN, 5), Err(JoinTokenError::Expired));
-        assert_eq!(late(Some(5)).accept(&TOKEN, 5), Ok(None), "its answer may have been lost");
+        assert_eq!(late(Some(5)).accept(&TOKEN, 5), Ok(None), "a retry is accepted");
         assert_eq!(late(Some(5)).accept(&TOKEN, 6), Err(JoinTokenError::Used));
     }
 
@@ -139,7 +144,11 @@ mod tests {
         for bit in 0..128 {
             let guess = JoinToken { secret: Secret(TOKEN.secret.0 ^ (1 << bit)), ..TOKEN };
             assert_eq!(check(None).accept(&guess, 5), Err(JoinTokenError::Unknown));
-            assert_eq!(check(Some(5)).accept(&guess, 5), Err(JoinTokenError::Unknown), "also used");
+            assert_eq!(
+                check(Some(5)).accept(&guess, 5),
+                Err(JoinTokenError::Unknown),
+                "a wrong token stays unknown"
+            );
         }
         let nobody = JoinCheck { invitation: None, ..check(None) };
         assert_eq!(nobody.accept(&TOKEN, 5), Err(JoinTokenError::Unknown));
@@ -149,7 +158,7 @@ mod tests {
 
     #[test]
     fn invitation_format_is_stable() {
-        let hash = std::array::from_fn(|at| u8::try_from(at).expect("small"));
+        let hash = std::array::from_fn(|at| u8::try_from(at).expect("the number fits"));
         let open = Invitation { hash, expires_at: LeaseTime(12), instance_id: None };
         let used = Invitation { instance_id: Some(1 << 100), ..open.clone() };
         let digits = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";

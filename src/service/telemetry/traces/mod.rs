@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn rejected_endpoint_is_shown_without_its_secrets() {
-        let why = problem("https://me:secret@otel:4318?key=secret").expect("it is rejected");
+        let why = problem("https://me:secret@otel:4318?key=secret").expect("the URL is rejected");
         assert!(!why.contains("secret"), "{why}");
     }
 

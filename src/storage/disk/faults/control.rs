@@ -209,7 +209,7 @@ mod tests {
         let config = FaultConfig::parse(
             "unsynced = memory\nsync = 250\n\n disk=full\nclock_ppm = -4500\nwall_ms = 3600000\nprocess = 7\n",
         )
-        .expect("orders");
+        .expect("the faults parse");
         let expected = FaultConfig {
             early: 0,
             sync: SyncBehavior::Takes(Duration::from_millis(250)),
@@ -219,7 +219,7 @@ mod tests {
             process: Some(7),
         };
         assert_eq!(config, expected);
-        assert_eq!(FaultConfig::parse("").expect("none"), FaultConfig::default());
+        assert_eq!(FaultConfig::parse("").expect("the faults parse"), FaultConfig::default());
         for wrong in ["sync = soon", "sink = works", "sync"] {
             assert!(FaultConfig::parse(wrong).is_err(), "{wrong}");
         }
@@ -227,18 +227,19 @@ mod tests {
 
     #[test]
     fn fault_config_reload_writes_stats() {
-        let dir = tempfile::tempdir().expect("directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         let path = dir.path().join("node.faults");
-        std::fs::write(&path, "sync = holds\n").expect("orders");
-        let control = FaultControl::open(&path).expect("open");
+        std::fs::write(&path, "sync = holds\n").expect("the file is written");
+        let control = FaultControl::open(&path).expect("the control file opens");
         assert_eq!(control.config().sync, SyncBehavior::Holds);
         control.record(|stats| stats.unsynced_bytes += 17);
-        std::fs::write(&path, "sync = fails\n").expect("orders");
+        std::fs::write(&path, "sync = fails\n").expect("the file is written");
         let until = Instant::now() + Duration::from_secs(10);
         while control.config().sync != SyncBehavior::Fails {
             assert!(Instant::now() < until, "the orders were not read again");
         }
-        let written = std::fs::read_to_string(path.with_extension("state")).expect("evidence");
+        let written =
+            std::fs::read_to_string(path.with_extension("state")).expect("the file is readable");
         assert!(written.contains("unsynced_bytes = 17\n"), "{written}");
     }
 }

@@ -352,24 +352,29 @@ mod tests {
     impl TestHost {
         /// Creates a temporary directory with this fault configuration.
         fn with(config: &str) -> Self {
-            let dir = tempfile::tempdir().expect("directory");
+            let dir = tempfile::tempdir().expect("a temp directory is created");
             let path = dir.path().join("node.faults");
-            std::fs::write(&path, config).expect("orders");
-            let control = Box::leak(Box::new(FaultControl::open(&path).expect("control")));
+            std::fs::write(&path, config).expect("the file is written");
+            let control =
+                Box::leak(Box::new(FaultControl::open(&path).expect("the control file opens")));
             Self { dir, control }
         }
 
         /// Opens the directory as a restarted process would find it.
         fn start(&self) -> FaultyDisk {
-            let real = Disk::open(&self.dir.path().join("log")).expect("directory");
-            FaultyDisk::open(real, self.control).expect("open")
+            let real = Disk::open(&self.dir.path().join("log")).expect("the directory opens");
+            FaultyDisk::open(real, self.control).expect("the disk opens")
         }
     }
 
     fn read(disk: &FaultyDisk, name: &str) -> Vec<u8> {
-        let file = disk.open(name).expect("open");
-        let mut bytes = vec![0; usize::try_from(file.size().expect("size")).expect("small")];
-        file.read_at(&mut bytes, 0).expect("read");
+        let file = disk.open(name).expect("the file opens");
+        let mut bytes = vec![
+            0;
+            usize::try_from(file.size().expect("the size is known"))
+                .expect("the number fits")
+        ];
+        file.read_at(&mut bytes, 0).expect("the read succeeds");
         bytes
     }
 
@@ -377,23 +382,26 @@ mod tests {
     fn faulty_disk_keeps_only_synced_data_after_kill() {
         let host = TestHost::with("unsynced = memory\n");
         let disk = host.start();
-        let file = disk.create("a").expect("create");
-        file.write_at(b"kept", 0).expect("write");
-        file.sync().expect("sync");
-        assert!(host.start().list().expect("list").is_empty(), "its name is not synced");
+        let file = disk.create("a").expect("the file is created");
+        file.write_at(b"kept", 0).expect("the write succeeds");
+        file.sync().expect("the sync succeeds");
+        assert!(
+            host.start().list().expect("the directory is listed").is_empty(),
+            "the file name is not synced"
+        );
 
         let disk = host.start();
-        let file = disk.create("a").expect("create");
-        file.write_at(b"kept", 0).expect("write");
-        file.sync().expect("sync");
-        disk.sync_dir().expect("sync");
-        file.write_at(b"lost", 2).expect("write");
-        disk.create("b").expect("create");
-        disk.rename("a", "c").expect("rename");
-        assert_eq!(disk.list().expect("list"), ["b", "c"]);
+        let file = disk.create("a").expect("the file is created");
+        file.write_at(b"kept", 0).expect("the write succeeds");
+        file.sync().expect("the sync succeeds");
+        disk.sync_dir().expect("the sync succeeds");
+        file.write_at(b"lost", 2).expect("the write succeeds");
+        disk.create("b").expect("the file is created");
+        disk.rename("a", "c").expect("the file is renamed");
+        assert_eq!(disk.list().expect("the directory is listed"), ["b", "c"]);
         assert_eq!(read(&disk, "c"), b"kelost", "the process sees what it wrote");
         let next = host.start();
-        assert_eq!(next.list().expect("list"), ["a"]);
+        assert_eq!(next.list().expect("the directory is listed"), ["a"]);
         assert_eq!(read(&next, "a"), b"kept");
     }
 
@@ -401,14 +409,14 @@ mod tests {
     fn faulty_disk_tears_unsynced_write() {
         let host = TestHost::with("unsynced = sectors\n");
         let disk = host.start();
-        let file = disk.create("a").expect("create");
-        disk.sync_dir().expect("sync");
+        let file = disk.create("a").expect("the file is created");
+        disk.sync_dir().expect("the sync succeeds");
         let size = 64 * SECTOR;
-        file.write_at(&vec![1; size], 7).expect("write");
+        file.write_at(&vec![1; size], 7).expect("the write succeeds");
         let found = read(&host.start(), "a");
         let ones: usize = found.iter().map(|byte| usize::from(*byte)).sum();
         assert!(0 < ones && ones < size, "{ones} of {size}");
-        file.sync().expect("sync");
+        file.sync().expect("the sync succeeds");
         assert_eq!(read(&host.start(), "a")[7..], vec![1; size]);
     }
 
@@ -416,11 +424,11 @@ mod tests {
     fn faulty_disk_loses_writes_on_failed_sync_or_full_disk() {
         let host = TestHost::with("unsynced = memory\n");
         let disk = host.start();
-        let file = disk.create("a").expect("create");
-        disk.sync_dir().expect("sync");
-        file.write_at(b"lost", 0).expect("write");
+        let file = disk.create("a").expect("the file is created");
+        disk.sync_dir().expect("the sync succeeds");
+        file.write_at(b"lost", 0).expect("the write succeeds");
         let config = |text: &str, as_wanted: &dyn Fn() -> bool| {
-            std::fs::write(host.dir.path().join("node.faults"), text).expect("orders");
+            std::fs::write(host.dir.path().join("node.faults"), text).expect("the file is written");
             (0..1000).find(|_| {
                 wait(HELD_POLL_INTERVAL);
                 as_wanted()
@@ -431,9 +439,9 @@ mod tests {
         });
         assert!(file.sync().is_err());
         config("unsynced = memory\ndisk = full\n", &|| host.control.config().full);
-        file.sync().expect("it works again, with nothing to write");
+        file.sync().expect("the sync succeeds");
         assert!(read(&host.start(), "a").is_empty());
-        let error = file.write_at(b"more", 0).expect_err("full");
+        let error = file.write_at(b"more", 0).expect_err("the disk is full");
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
         assert!(disk.create("b").is_err());
     }

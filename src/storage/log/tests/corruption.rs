@@ -16,7 +16,7 @@ fn written(last: u64) -> MemoryFiles {
 /// Asserts that opening fails with the file name and advice in the error, and modifies no file.
 fn assert_rejected(files: &MemoryFiles, name: &str) {
     let before = files.image();
-    let error = try_open(files, SMALL).err().expect("it is refused").to_string();
+    let error = try_open(files, SMALL).err().expect("the log is rejected").to_string();
     assert!(error.contains(name), "{name}: {error}");
     assert!(error.contains("rebuild this node from its peers"), "{error}");
     assert_eq!(files.image(), before, "a refused log was changed");

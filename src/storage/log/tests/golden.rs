@@ -34,7 +34,7 @@ fn log_record_encoding_is_stable() {
         let begin = segment.len();
         record.write(2, begin as u64, begin as u64 / 2, &mut segment);
         found.push(format!("{name} {}", hex(&segment[begin..])));
-        record::read(&segment, 2, begin).expect("it reads back");
+        record::read(&segment, 2, begin).expect("the record reads back");
     }
     let expected = [
         "header 01011f0000000000000000000000020103010101020104010301fb2c010105010301fb2d01d9ef22ca",

@@ -25,15 +25,15 @@ fn acquire(round: u64, lock: u64) -> Command {
         lease_id: lease_id(round, lock),
         name: lock_name(lock),
         mode: Mode::Exclusive,
-        lock_delay: LockDelay::new(0).expect("a lock-delay"),
+        lock_delay: LockDelay::new(0).expect("the delay is valid"),
     };
-    let owner = Owner::new("tester").expect("an owner");
+    let owner = Owner::new("tester").expect("the owner is valid");
     Command::from(Acquire::new(Claims::One(claim), owner, LeaseLifetime::Forever))
 }
 
 fn apply_to_each_lock(machine: &mut Machine, command: impl Fn(u64) -> Command) {
     let commands = (0..LOCKS).map(|lock| (LeaseTime(1), command(lock))).collect();
-    machine.apply(&Entry { level: LEVEL, wall_ms: 1, commands }).expect("a known level");
+    machine.apply(&Entry { level: LEVEL, wall_ms: 1, commands }).expect("the level is known");
 }
 
 /// Returns a state whose locks were stored, then released, and then acquired again.
@@ -79,7 +79,7 @@ fn acquire_at(state: &mut MachineState, at_ms: u64, locks: Range<u64>) -> usize 
     let now = LeaseTime(at_ms * 1_000);
     let mut commands: Vec<_> = locks.map(|lock| (now, acquire(1, lock))).collect();
     commands.push((now, Operation::Advance.into()));
-    state.machine.apply(&Entry { level: LEVEL, wall_ms: 1, commands }).expect("a known level");
+    state.machine.apply(&Entry { level: LEVEL, wall_ms: 1, commands }).expect("the level is known");
 
     let dirty_before = state.machine.changed_row_count();
     state.on_applied();

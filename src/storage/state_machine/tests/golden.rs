@@ -29,7 +29,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 fn name(text: &str) -> LockName {
-    LockName::new(text).expect("a name")
+    LockName::new(text).expect("the name is valid")
 }
 
 fn acquire(lease: u128, lock: &str, mode: Mode, lifetime: LeaseLifetime) -> Acquire {
@@ -38,12 +38,12 @@ fn acquire(lease: u128, lock: &str, mode: Mode, lifetime: LeaseLifetime) -> Acqu
             lease_id: LeaseId(lease),
             name: name(lock),
             mode,
-            lock_delay: LockDelay::new(0).expect("a lock-delay"),
+            lock_delay: LockDelay::new(0).expect("the delay is valid"),
         }),
-        owner: Owner::new("me").expect("an owner"),
+        owner: Owner::new("me").expect("the owner is valid"),
         lifetime,
-        wait: Wait::new(9_000).expect("a wait"),
-        grace: Grace::new(500).expect("a grace"),
+        wait: Wait::new(9_000).expect("the wait is valid"),
+        grace: Grace::new(500).expect("the grace is valid"),
         request_id: None,
         metadata: Metadata::default(),
         extras: None,
@@ -52,8 +52,8 @@ fn acquire(lease: u128, lock: &str, mode: Mode, lifetime: LeaseLifetime) -> Acqu
 
 /// Returns a small state that has rows of every kind and in every state.
 fn machine() -> Machine {
-    let ttl = Ttl::new(60_000).expect("a ttl");
-    let owner = || Owner::new("me").expect("an owner");
+    let ttl = Ttl::new(60_000).expect("the TTL is valid");
+    let owner = || Owner::new("me").expect("the owner is valid");
     let session_id = SessionId(1 << 100);
     let session = OpenSession {
         session_id,
@@ -65,19 +65,19 @@ fn machine() -> Machine {
     let remembered =
         |acquire| Command::from(Acquire { request_id: Some(RequestId(91)), ..acquire });
     let own = LeaseLifetime::Ttl(ttl);
-    let permits = Mode::Permits(Permits::new(2, 3).expect("permits"));
+    let permits = Mode::Permits(Permits::new(2, 3).expect("the count is valid"));
     let claim = |lease, lock| Claim {
         lease_id: LeaseId(lease),
         name: name(lock),
         mode: Mode::Exclusive,
-        lock_delay: LockDelay::new(0).expect("a lock-delay"),
+        lock_delay: LockDelay::new(0).expect("the delay is valid"),
     };
     let many = Acquire {
         claims: Claims::List(vec![claim(6, "m"), claim(7, "n")]),
         owner: owner(),
         lifetime: LeaseLifetime::Forever,
-        wait: Wait::new(9_000).expect("a wait"),
-        grace: Grace::new(500).expect("a grace"),
+        wait: Wait::new(9_000).expect("the wait is valid"),
+        grace: Grace::new(500).expect("the grace is valid"),
         request_id: None,
         metadata: Metadata::default(),
         extras: None,
@@ -93,19 +93,19 @@ fn machine() -> Machine {
         Command::from(Operation::SetValue {
             name: name("v"),
             lease_id: LeaseId(4),
-            value: Some(Value::new("x").expect("a value")),
+            value: Some(Value::new("x").expect("the value is valid")),
         }),
         Command::from(Operation::Release { lease_id: LeaseId(4) }),
         Command::from(acquire(5, "f", Mode::Exclusive, own)),
         Command::from(Operation::ForceRelease {
             name: name("f"),
             target: ForceTarget::All,
-            reason: Reason::new("because").expect("a reason"),
-            lock_delay: Some(LockDelay::new(700).expect("a lock-delay")),
+            reason: Reason::new("because").expect("the reason is valid"),
+            lock_delay: Some(LockDelay::new(700).expect("the delay is valid")),
         }),
         Command::from(many),
         Command::from(Operation::PutRecord {
-            key: RecordKey::new("a/1").expect("a key"),
+            key: RecordKey::new("a/1").expect("the key is valid"),
             value: RecordValue::new(&[1, 0xff]).ok(),
             precondition: RecordPrecondition::Absent,
         }),
@@ -113,7 +113,7 @@ fn machine() -> Machine {
     ];
     let commands = (300..).map(LeaseTime).zip(commands).collect();
     let mut machine = Machine::new();
-    machine.apply(&Entry { level: 1, wall_ms: 250, commands }).expect("a known level");
+    machine.apply(&Entry { level: 1, wall_ms: 250, commands }).expect("the level is known");
     machine
 }
 
@@ -124,7 +124,8 @@ fn position() -> SnapshotMeta {
         instance_id: 1 << 100,
     };
     let nodes = std::collections::BTreeMap::from([(1, member.clone()), (2, member)]);
-    let membership = Membership::new(vec![BTreeSet::from([1])], nodes).expect("a membership");
+    let membership =
+        Membership::new(vec![BTreeSet::from([1])], nodes).expect("the membership is valid");
     SnapshotMeta {
         last_log_id: Some(id(300)),
         last_membership: StoredMembership::new(Some(id(7)), membership),
@@ -176,8 +177,9 @@ const ROWS: [&str; 28] = [
 
 fn bytes(hex: &str) -> Vec<u8> {
     let digits: Vec<u8> = hex.bytes().collect();
-    let pairs = digits.chunks(2).map(|pair| std::str::from_utf8(pair).expect("hex"));
-    pairs.map(|pair| u8::from_str_radix(pair, 16).expect("hex")).collect()
+    let pairs =
+        digits.chunks(2).map(|pair| std::str::from_utf8(pair).expect("the text is hexadecimal"));
+    pairs.map(|pair| u8::from_str_radix(pair, 16).expect("the text is hexadecimal")).collect()
 }
 
 #[test]
@@ -185,19 +187,23 @@ fn legacy_state_store_is_converted() {
     let dir = directory();
     let backend = backend(dir.path());
     let stored = ROWS.iter().map(|row| {
-        let (key, value) = row.split_once(' ').expect("key and value");
+        let (key, value) = row.split_once(' ').expect("the row has a key and a value");
         let key = if key.starts_with("meta/") { key.as_bytes().to_vec() } else { bytes(key) };
         (key, Some(bytes(value)))
     });
-    backend.open("view").expect("a tree").write(stored.collect()).expect("written");
+    backend
+        .open("view")
+        .expect("the tree opens")
+        .write(stored.collect())
+        .expect("the rows are written");
     for _ in 0..2 {
-        let kv = backend.open("view").expect("a tree");
-        let loaded = StateStore::load("view".to_owned(), kv, CLUSTER).expect("readable");
-        let (store, found) = loaded.expect("finished");
+        let kv = backend.open("view").expect("the tree opens");
+        let loaded = StateStore::load("view".to_owned(), kv, CLUSTER).expect("the state loads");
+        let (store, found) = loaded.expect("the store is complete");
         assert_eq!((image(&found), &store.position), (image(&machine()), &position()));
     }
-    let kv = backend.open("view").expect("a tree");
-    let unfinished = kv.get(b"meta/unfinished").expect("readable");
+    let kv = backend.open("view").expect("the tree opens");
+    let unfinished = kv.get(b"meta/unfinished").expect("the read succeeds");
     assert_eq!(unfinished, Some(Vec::new()), "an earlier build does not go on from the old rows");
 }
 
@@ -211,24 +217,27 @@ const FIRST_BLOCK: &[u8] = b"b\0\0\0\0\0\0\0\0";
 fn state_store_with_uncompressed_blocks_is_continued() {
     let dir = directory();
     let backend = backend(dir.path());
-    let open = || backend.open("view").expect("a tree");
+    let open = || backend.open("view").expect("the tree opens");
     let mut block = Vec::new();
     for row in &ROWS[5..] {
-        let (key, value) = row.split_once(' ').expect("key and value");
-        crate::snapshot::block::push(&mut block, &bytes(key)[1..], &bytes(value)).expect("a row");
+        let (key, value) = row.split_once(' ').expect("the row has a key and a value");
+        crate::snapshot::block::push(&mut block, &bytes(key)[1..], &bytes(value))
+            .expect("the row is written");
     }
     let items = [(FIRST_BLOCK, block), (&b"meta/record"[..], bytes(RECORD))];
-    open().write(items.map(|(key, value)| (key.to_vec(), Some(value))).into()).expect("written");
+    open()
+        .write(items.map(|(key, value)| (key.to_vec(), Some(value))).into())
+        .expect("the rows are written");
     let rows = image(&machine());
     // The second round reads one block of each kind.
     for _ in 0..2 {
-        let loaded = StateStore::load("view".to_owned(), open(), CLUSTER).expect("readable");
-        let (mut store, found) = loaded.expect("finished");
+        let loaded = StateStore::load("view".to_owned(), open(), CLUSTER).expect("the state loads");
+        let (mut store, found) = loaded.expect("the store is complete");
         assert_eq!((&image(&found), &store.position), (&rows, &position()));
         let (key, row) = rows[0].clone();
         write(&mut store, vec![(key, Some(row))], Some(&position()));
     }
-    let former = open().get(b"meta/record").expect("readable");
+    let former = open().get(b"meta/record").expect("the read succeeds");
     assert_eq!(former, None, "an older release must not read the compressed blocks");
 }
 
@@ -238,15 +247,16 @@ fn state_store_encoding_is_stable() {
     let rows = image(&machine());
     let changes: Vec<_> = rows.iter().cloned().map(|(key, row)| (key, Some(row))).collect();
     write(&mut create_store(&backend(dir.path())), changes, Some(&position()));
-    let db = open_unlocked(&sled::Config::new().path(dir.path().join("view"))).expect("sled");
-    let get = |key: &[u8]| db.get(key).expect("readable").expect("it is there").to_vec();
+    let db = open_unlocked(&sled::Config::new().path(dir.path().join("view"))).expect("sled opens");
+    let get =
+        |key: &[u8]| db.get(key).expect("the read succeeds").expect("the key exists").to_vec();
     assert_eq!(hex(&get(b"meta/checkpoint")), RECORD);
     let stored = get(FIRST_BLOCK);
-    let block = decompress(&stored).expect("a block");
+    let block = decompress(&stored).expect("the block decompresses");
     assert!(stored.len() < block.len());
     let (mut block, mut found) = (&block[..], Vec::new());
     while !block.is_empty() {
-        let (key, value) = crate::snapshot::block::take(&mut block).expect("a row");
+        let (key, value) = crate::snapshot::block::take(&mut block).expect("the row decodes");
         found.push(format!("72{} {}", hex(key), hex(value)));
     }
     assert_eq!(found, ROWS[5..]);
@@ -267,17 +277,18 @@ fn state_store_encoding_is_stable() {
 #[test]
 fn snapshot_encoding_is_stable() {
     let dir = directory();
-    let files: Arc<dyn Files> = Arc::new(Disk::open(dir.path()).expect("open"));
+    let files: Arc<dyn Files> = Arc::new(Disk::open(dir.path()).expect("the directory opens"));
     let header = Header::new(CLUSTER, position(), 2);
-    let mut writer = SnapshotWriter::create(&files, "file".to_owned(), header).expect("create");
+    let mut writer = SnapshotWriter::create(&files, "file".to_owned(), header)
+        .expect("the snapshot file is created");
     let mut sum = 0_u64;
     for (key, value) in [(&b"k"[..], &b"value"[..]), (b"l", b"")] {
-        writer.push(key, value).expect("push");
+        writer.push(key, value).expect("the row is written");
         sum = sum.wrapping_add(crate::snapshot::checksum::row_hash(key, value));
     }
-    let file = writer.finish(sum).expect("finish");
-    let mut bytes = vec![0; usize::try_from(file.bytes()).expect("small")];
-    file.read_at(&mut bytes, 0).expect("read");
+    let file = writer.finish(sum).expect("the snapshot is written");
+    let mut bytes = vec![0; usize::try_from(file.bytes()).expect("the number fits")];
+    file.read_at(&mut bytes, 0).expect("the read succeeds");
     let mut parts = Vec::new();
     while !bytes.is_empty() {
         let length = u32::from_le_bytes([bytes[2], bytes[3], bytes[4], bytes[5]]) as usize;
@@ -302,16 +313,18 @@ fn current_and_identity_file_encodings_are_stable() {
     let dir = directory();
     let generations =
         crate::state_store::generations::Generations { backend: Box::new(backend(dir.path())) };
-    generations.switch("state-12").expect("switch");
-    let pointer = std::fs::read(dir.path().join("CURRENT")).expect("read");
+    generations.switch("state-12").expect("the generation is switched");
+    let pointer = std::fs::read(dir.path().join("CURRENT")).expect("the file is readable");
     assert_eq!(hex(&pointer), "01430800000073746174652d3132d7ac2bc5");
 
     let members =
         position().last_membership.nodes().map(|(id, node)| (*id, node.clone())).collect();
     let identity =
         Identity { cluster_id: CLUSTER, node_id: 2, members, joined: true, invited: false };
-    identity.save(&Disk::open(dir.path()).expect("a directory")).expect("save");
-    let written = std::fs::read(dir.path().join("identity")).expect("read");
+    identity
+        .save(&Disk::open(dir.path()).expect("the directory opens"))
+        .expect("the save succeeds");
+    let written = std::fs::read(dir.path().join("identity")).expect("the file is readable");
     assert_eq!(
         hex(&written),
         "014148000000fe0000000000000000006001000000000002020103703a3103613a32fe0000000000\
@@ -319,7 +332,7 @@ fn current_and_identity_file_encodings_are_stable() {
          b435"
     );
     let invited = Identity { invited: true, ..identity };
-    invited.save(&Disk::open(dir.path()).expect("a directory")).expect("save");
-    let written = std::fs::read(dir.path().join("identity")).expect("read");
+    invited.save(&Disk::open(dir.path()).expect("the directory opens")).expect("the save succeeds");
+    let written = std::fs::read(dir.path().join("identity")).expect("the file is readable");
     assert!(hex(&written).starts_with("014a48000000fe00"), "{}", hex(&written));
 }

@@ -51,13 +51,13 @@ pub(super) fn rows_at(index: u64) -> &'static [(RowKey, Row)] {
             if let EntryPayload::Normal(proposal) = busy_entry(index).payload
                 && index > 0
             {
-                machine.apply(proposal.entry()).expect("a known level");
+                machine.apply(proposal.entry()).expect("the level is known");
             }
             image(&machine)
         };
         (0..=ENTRIES).map(after).collect()
     });
-    &rows[usize::try_from(index).expect("small")]
+    &rows[usize::try_from(index).expect("the number fits")]
 }
 
 pub(super) fn index_of(file: &SnapshotFile) -> u64 {
@@ -66,9 +66,9 @@ pub(super) fn index_of(file: &SnapshotFile) -> u64 {
 
 /// Asserts that the snapshot equals the reference state at its log position.
 pub(super) fn assert_consistent(file: &SnapshotFile) {
-    let rows: io::Result<BTreeMap<_, _>> = file.rows().expect("readable").collect();
+    let rows: io::Result<BTreeMap<_, _>> = file.rows().expect("the rows are readable").collect();
     let index = index_of(file);
-    let is_it = rows.expect("readable").into_iter().eq(rows_at(index).iter().cloned());
+    let is_it = rows.expect("the rows are readable").into_iter().eq(rows_at(index).iter().cloned());
     assert!(is_it, "not the rows at entry {index}");
 }
 
@@ -96,7 +96,7 @@ impl ManualNode {
             &facts,
             fatal,
         )
-        .expect("it opens");
+        .expect("the stores open");
         let applied = handle.with_position(|_, at| at.last_log_id.map_or(0, |id| id.index));
         let found = handle.with(image);
         assert!(found == rows_at(applied), "not the rows at entry {applied}");
@@ -106,19 +106,26 @@ impl ManualNode {
     pub(super) fn apply(&mut self) {
         self.applied += 1;
         let entries = stream::iter([Ok((busy_entry(self.applied), None))]);
-        self.machine.apply(entries).now_or_never().expect("it never waits").expect("applied");
+        self.machine
+            .apply(entries)
+            .now_or_never()
+            .expect("the future is ready")
+            .expect("the entry is applied");
     }
 
     fn install(&mut self) {
         let index = self.applied + 3;
         let rows = rows_at(index);
         let snapshots = self.handle.snapshots();
-        let file = snapshots.begin(at(index), rows.len() as u64).expect("begun");
-        let file = file.write_all(rows.iter().map(|(key, row)| (key, row))).expect("written");
+        let file =
+            snapshots.begin(at(index), rows.len() as u64).expect("the snapshot file is created");
+        let file =
+            file.write_all(rows.iter().map(|(key, row)| (key, row))).expect("the write succeeds");
         let position = at(index);
         let installed = self.machine.install_snapshot(&position, file);
-        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-        runtime.block_on(installed).expect("installed");
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().build().expect("the runtime starts");
+        runtime.block_on(installed).expect("the snapshot is installed");
         self.applied = index;
     }
 
@@ -127,7 +134,7 @@ impl ManualNode {
             Step::Apply => self.apply(),
             Step::Snapshot => {
                 let builder = self.machine.get_snapshot_builder().now_or_never();
-                self.wanted.push((self.applied, builder.expect("it never waits")));
+                self.wanted.push((self.applied, builder.expect("the builder is ready")));
             }
             Step::Write => self.flusher.work(),
             Step::Install => self.install(),
@@ -148,8 +155,8 @@ impl ManualNode {
             assert!(steps < 1_000, "the writer never ends");
         }
         for (since, mut builder) in self.wanted.drain(..) {
-            let built = builder.build_snapshot().now_or_never().expect("an answer");
-            let file = built.expect("a snapshot").snapshot;
+            let built = builder.build_snapshot().now_or_never().expect("the future is ready");
+            let file = built.expect("the snapshot is built").snapshot;
             assert!(index_of(&file) >= since, "{} for {since}", index_of(&file));
             assert_consistent(&file);
         }

@@ -22,9 +22,9 @@ fn verify_snapshots(files: &mpsc::Receiver<SnapshotFile>) {
         while applied < index_of(&file) {
             applied += 1;
             let EntryPayload::Normal(proposal) = busy_entry(applied).payload else { continue };
-            machine.apply(proposal.entry()).expect("a known level");
+            machine.apply(proposal.entry()).expect("the level is known");
         }
-        let found = image(&file.machine().expect("its rows are a state"));
+        let found = image(&file.machine().expect("the rows are valid"));
         assert!(found == image(&machine), "not the state at entry {applied}");
     }
 }
@@ -47,13 +47,13 @@ async fn each_snapshot_under_load_is_consistent() {
             let built = loop {
                 index += 1;
                 let entries = stream::iter([Ok((busy_entry(index), None))]);
-                node.machine.apply(entries).await.expect("applied");
+                node.machine.apply(entries).await.expect("the entry is applied");
                 if let Ok(built) = tokio::time::timeout(PACE, &mut building).await {
                     break built;
                 }
             };
-            let file = built.expect("no panic").expect("a snapshot").snapshot;
-            sender.send(file).expect("heard");
+            let file = built.expect("the task succeeds").expect("the snapshot is built").snapshot;
+            sender.send(file).expect("the receiver waits");
         }
         drop((sender, backup_guard));
         checker.join().expect("every snapshot is right");

@@ -11,7 +11,8 @@ fn open_stepped(snapshots: &MemoryFiles) -> (Node, ManualFlusher) {
     let (snapshots, stores) = (Arc::new(snapshots.clone()), Arc::new(MemoryFiles::new()));
     let fatal = Arc::new(|why: &str| panic!("{why}"));
     let (machine, handle, flusher) =
-        manual_flusher::open(snapshots, stores, CLUSTER, &COMPLETE_LOG, fatal).expect("open");
+        manual_flusher::open(snapshots, stores, CLUSTER, &COMPLETE_LOG, fatal)
+            .expect("the stores open");
     (Node { machine, handle, failures: Arc::default() }, flusher)
 }
 
@@ -25,7 +26,7 @@ fn flush(flusher: &mut ManualFlusher) {
 async fn snapshot(node: &mut Node, flusher: &mut ManualFlusher) -> SnapshotFile {
     let mut builder = node.machine.get_snapshot_builder().await;
     flush(flusher);
-    builder.build_snapshot().await.expect("build").snapshot
+    builder.build_snapshot().await.expect("the snapshot is built").snapshot
 }
 
 /// Returns a directory with a snapshot at entry 40.
@@ -46,7 +47,7 @@ async fn unreadable_snapshot_is_rewritten_at_same_position() {
     assert!(damaged.read_at(&mut [0; 200], 0).is_err());
 
     let replacement = snapshot(&mut node, &mut flusher).await;
-    assert_eq!(image(&replacement.machine().expect("a state")), image(&model(40)));
+    assert_eq!(image(&replacement.machine().expect("the rows are valid")), image(&model(40)));
     let names: Vec<_> = files.image().into_keys().collect();
     assert_eq!(names, ["snapshot-1-40.osnap", "snapshot-1-40.osnap.bad"]);
 }
@@ -64,7 +65,7 @@ async fn damaged_snapshots_neither_become_fallback_nor_accumulate() {
 
     node.apply(45..=45).await;
     snapshot(&mut node, &mut flusher).await;
-    assert_eq!(node.handle.snapshots().index_before().expect("listed"), Some(40));
+    assert_eq!(node.handle.snapshots().index_before().expect("the directory is listed"), Some(40));
     assert_eq!(files.image().into_keys().filter(|name| name.contains(".bad")).count(), 2);
 }
 
@@ -76,7 +77,7 @@ async fn state_store_is_built_from_memory_if_its_snapshot_is_corrupt() {
     node.apply(41..=50).await;
 
     let file = snapshot(&mut node, &mut flusher).await;
-    assert_eq!(image(&file.machine().expect("a state")), image(&model(50)));
+    assert_eq!(image(&file.machine().expect("the rows are valid")), image(&model(50)));
 }
 
 #[tokio::test]
@@ -113,10 +114,11 @@ async fn start_on_full_disk_quarantines_nothing() {
     node.close();
 
     let options = Options::new(dir.path().to_owned(), CLUSTER);
-    let snapshots = recovery::open_snapshots(&options, None).expect("snapshots");
+    let snapshots = recovery::open_snapshots(&options, None).expect("the snapshot store opens");
     let full = Box::new(FullBackend(backend(&dir.path().join("state"))));
     let fatal = Arc::new(|why: &str| panic!("{why}"));
-    let flusher = recovery::open_in(full, &options, snapshots, &COMPLETE_LOG, fatal).expect("open");
+    let flusher = recovery::open_in(full, &options, snapshots, &COMPLETE_LOG, fatal)
+        .expect("the stores open");
     assert_eq!(image(&flusher.shared.lock().machine), image(&model(40)));
     assert_eq!(names(&dir.path().join("state"), "state.bad"), [""; 0]);
 }

@@ -96,16 +96,17 @@ fn open_with_gate(dir: &Path, gate: CallGate) -> Node {
         batch_interval: Duration::from_millis(1),
         ..Options::new(dir.to_owned(), CLUSTER)
     };
-    let snapshots = recovery::open_snapshots(&options, None).expect("snapshots");
+    let snapshots = recovery::open_snapshots(&options, None).expect("the snapshot store opens");
     let backend = Arc::new(HangingBackend(backend(&dir.join("state")), gate));
     let backend = WatchdogBackend::new(backend, Arc::clone(&snapshots), TINY_TIMEOUT);
     let has = |requested: LogId| Ok(requested.index <= 120);
     let facts = LogFacts { has: &has, last_purged: None };
     let fatal = Arc::new(|why: &str| panic!("{why}"));
-    let flusher =
-        recovery::open_in(Box::new(backend), &options, snapshots, &facts, fatal).expect("it opens");
+    let flusher = recovery::open_in(Box::new(backend), &options, snapshots, &facts, fatal)
+        .expect("the stores open");
     let shared = Arc::clone(&flusher.shared);
-    *lock(&shared.flusher) = Some(FlusherThread::spawn(|| flusher.run()).expect("a thread"));
+    *lock(&shared.flusher) =
+        Some(FlusherThread::spawn(|| flusher.run()).expect("the thread starts"));
     let machine = StateMachine { shared: Arc::clone(&shared) };
     Node { machine, handle: MachineHandle { shared }, failures: Arc::default() }
 }
@@ -121,7 +122,7 @@ async fn snapshots_continue_when_sled_hangs() {
     for last in [80, 100] {
         node.apply(last - 19..=last).await;
         let file = node.snapshot().await;
-        assert_eq!(image(&file.machine().expect("its rows are a state")), image(&model(last)));
+        assert_eq!(image(&file.machine().expect("the rows are valid")), image(&model(last)));
     }
     assert!(node.handle.view_hangs());
     node.apply(101..=120).await;
@@ -149,7 +150,7 @@ async fn node_starts_when_sled_hangs_on_open() {
     assert_eq!((node.applied(), node.image()), (Some(60), image(&model(60))));
     node.apply(61..=100).await;
     let file = node.snapshot().await;
-    assert_eq!(image(&file.machine().expect("its rows are a state")), image(&model(100)));
+    assert_eq!(image(&file.machine().expect("the rows are valid")), image(&model(100)));
     assert!(node.handle.view_hangs());
     node.close();
     assert_eq!(names(&dir.path().join("state"), "state").len(), 1, "the one that hangs");
@@ -178,18 +179,19 @@ fn watchdog_does_not_fire_while_disk_hangs() {
     let ((requested, is_requested), (resume, resumes)) = (sync_channel(1), sync_channel::<()>(1));
     let disk = MemoryFiles::new()
         .with_hooks(Arc::new(BlockingDisk { requested, resumes: Mutex::new(resumes) }));
-    let snapshots = Snapshots::open_in(Arc::new(disk), CLUSTER, None).expect("snapshots");
+    let snapshots =
+        Snapshots::open_in(Arc::new(disk), CLUSTER, None).expect("the snapshot store opens");
     let (gate, hang) = CallGate::new();
     let backend = Arc::new(HangingBackend(backend(dir.path()), gate));
     let backend = WatchdogBackend::new(backend, Arc::new(snapshots), Duration::from_secs(1));
-    let kv = backend.open("view").expect("a tree");
+    let kv = backend.open("view").expect("the tree opens");
     hang.activate();
     std::thread::scope(|scope| {
         let written = scope.spawn(move || kv.sync());
         is_requested.recv().expect("the disk is asked");
         // Resume the disk and the sled call.
         drop((hang, resume));
-        written.join().expect("no panic").expect("it was only slow");
+        written.join().expect("the thread succeeds").expect("the slow write succeeds");
     });
     assert!(!backend.is_hung());
 }

@@ -10,12 +10,12 @@ async fn startup_fails_without_store_snapshot_or_full_log() {
     node.apply(1..=50).await;
     node.snapshot().await;
     node.close();
-    std::fs::remove_dir_all(dir.path().join("state")).expect("remove");
+    std::fs::remove_dir_all(dir.path().join("state")).expect("the directory is removed");
     let path = snapshot_path(dir.path(), 50);
-    let mut bytes = std::fs::read(&path).expect("read");
+    let mut bytes = std::fs::read(&path).expect("the file is readable");
     bytes[100] ^= 4;
-    std::fs::write(&path, bytes).expect("write");
-    let Err(error) = try_open(dir.path(), 40, 60) else { panic!("it must refuse") };
+    std::fs::write(&path, bytes).expect("the file is written");
+    let Err(error) = try_open(dir.path(), 40, 60) else { panic!("the stores opened") };
     assert!(error.to_string().contains("rejoin"), "{error}");
     assert_eq!(names(&dir.path().join("snapshots"), "snapshot-1-50.osnap.bad").len(), 1);
     // With a complete log, the node can start from an empty state.
@@ -33,10 +33,10 @@ async fn truncated_snapshot_falls_back_to_previous() {
     let found = names(&dir.path().join("snapshots"), "");
     assert_eq!(found, ["snapshot-1-80.osnap", "snapshot-2-120.osnap"], "two are kept");
     node.close();
-    std::fs::remove_dir_all(dir.path().join("state")).expect("remove");
+    std::fs::remove_dir_all(dir.path().join("state")).expect("the directory is removed");
     let path = snapshot_path(dir.path(), 120);
-    let bytes = std::fs::read(&path).expect("read");
-    std::fs::write(&path, &bytes[..bytes.len() - 1]).expect("write");
+    let bytes = std::fs::read(&path).expect("the file is readable");
+    std::fs::write(&path, &bytes[..bytes.len() - 1]).expect("the file is written");
     let mut node = open(dir.path(), 81, 300);
     assert_eq!((node.applied(), node.image()), (Some(80), image(&model(80))));
     node.apply(81..=120).await;
@@ -63,15 +63,15 @@ async fn corrupt_or_truncated_snapshot_is_rejected() {
     let mut node = open(dir.path(), 1, 30);
     node.apply(1..=30).await;
     let file = node.snapshot().await;
-    let good = std::fs::read(snapshot_path(dir.path(), 30)).expect("read");
+    let good = std::fs::read(snapshot_path(dir.path(), 30)).expect("the file is readable");
     assert_eq!(good.len() as u64, file.bytes());
     let path = dir.path().join("copy");
-    let files = Disk::open(dir.path()).expect("directory");
+    let files = Disk::open(dir.path()).expect("the directory opens");
     let check = |bytes: &[u8]| {
-        std::fs::write(&path, bytes).expect("write");
+        std::fs::write(&path, bytes).expect("the file is written");
         SnapshotFile::open(&files, "copy", CLUSTER)
     };
-    assert_eq!(check(&good).expect("good").meta(), file.meta());
+    assert_eq!(check(&good).expect("the snapshot is intact").meta(), file.meta());
     let edges = (0..200).chain(good.len() - 200..good.len());
     for at in edges.chain((200..good.len() - 200).step_by(97)) {
         let mut bad = good.clone();
@@ -96,22 +96,22 @@ async fn installed_snapshot_replaces_state() {
     let before = store_dir(to.path());
 
     let snapshots = node.handle.snapshots();
-    let mut other = snapshots.receive().expect("receive");
-    other.write(b"another sender, another file").expect("write");
-    let mut incoming = snapshots.receive().expect("receive");
+    let mut other = snapshots.receive().expect("the transfer begins");
+    other.write(b"another sender, another file").expect("the write succeeds");
+    let mut incoming = snapshots.receive().expect("the transfer begins");
     while incoming.bytes() < sent.bytes() {
-        let left = usize::try_from(sent.bytes() - incoming.bytes()).expect("small");
+        let left = usize::try_from(sent.bytes() - incoming.bytes()).expect("the number fits");
         let mut part = vec![0; left.min(1_000)];
-        sent.read_at(&mut part, incoming.bytes()).expect("read");
-        incoming.write(&part).expect("write");
+        sent.read_at(&mut part, incoming.bytes()).expect("the read succeeds");
+        incoming.write(&part).expect("the write succeeds");
     }
     assert!(other.finish().is_err(), "what does not verify is not a snapshot");
-    let file = incoming.finish().expect("verified");
+    let file = incoming.finish().expect("the snapshot is verified");
     let meta = file.meta().clone();
-    node.machine.install_snapshot(&meta, file).await.expect("install");
+    node.machine.install_snapshot(&meta, file).await.expect("the snapshot is installed");
     assert_eq!((node.applied(), node.image()), (Some(250), image(&model(250))));
     let Some(Snapshot { meta: current, .. }) =
-        node.machine.get_current_snapshot().await.expect("current")
+        node.machine.get_current_snapshot().await.expect("the snapshot is readable")
     else {
         panic!("there is a snapshot")
     };
@@ -138,12 +138,13 @@ async fn snapshot_during_applies_matches_its_position() {
         for index in cut + 1..=cut + 300 {
             node.apply(index..=index).await;
         }
-        let file = building.await.expect("task").expect("build").snapshot;
-        let index = file.meta().last_log_id.expect("a position").index;
+        let file =
+            building.await.expect("the task succeeds").expect("the snapshot is built").snapshot;
+        let index = file.meta().last_log_id.expect("the snapshot has a log ID").index;
         assert!((cut..=cut + 300).contains(&index), "{index}");
-        assert_eq!(image(&file.machine().expect("a state")), image(&model(index)));
+        assert_eq!(image(&file.machine().expect("the rows are valid")), image(&model(index)));
     }
-    let last = node.applied().expect("applied");
+    let last = node.applied().expect("the entry is applied");
     node.close();
     let node = open(dir.path(), 1, 2_000);
     assert_eq!((node.applied(), node.image()), (Some(last), image(&model(last))));
@@ -152,16 +153,19 @@ async fn snapshot_during_applies_matches_its_position() {
 #[test]
 fn inconsistent_snapshot_falls_back_to_previous() {
     let dir = directory();
-    let snapshots = Snapshots::open(&dir.path().join("snapshots"), CLUSTER, None).expect("open");
+    let snapshots = Snapshots::open(&dir.path().join("snapshots"), CLUSTER, None)
+        .expect("the snapshot store opens");
     let good = image(&model(40));
     // Leases without their locks, as in a snapshot that mixes two log positions.
     let of_lock = |row: &&(RowKey, Row)| !matches!(row.0, RowKey::Lock(_));
     let bad: Vec<_> = image(&model(80)).iter().filter(of_lock).cloned().collect();
     for (rows, index) in [(good, 40), (bad, 80)] {
-        let file = snapshots.begin(at(index), rows.len() as u64).expect("begun");
-        let file = file.write_all(rows.iter().map(|(key, row)| (key, row))).expect("written");
+        let file =
+            snapshots.begin(at(index), rows.len() as u64).expect("the snapshot file is created");
+        let file =
+            file.write_all(rows.iter().map(|(key, row)| (key, row))).expect("the write succeeds");
         assert_eq!(file.load().is_ok(), index == 40);
-        snapshots.put(&file).expect("put");
+        snapshots.put(&file).expect("the snapshot is stored");
     }
     drop(snapshots);
     let node = open(dir.path(), 1, 100);

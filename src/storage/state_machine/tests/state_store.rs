@@ -4,8 +4,8 @@ use super::*;
 use crate::state_machine::flush_queue::FlushTask;
 
 fn load(backend: &SledBackend, name: &str) -> Option<(StateStore, Machine)> {
-    let kv = backend.open(name).expect("a tree");
-    StateStore::load(name.to_owned(), kv, CLUSTER).expect("readable")
+    let kv = backend.open(name).expect("the tree opens");
+    StateStore::load(name.to_owned(), kv, CLUSTER).expect("the state loads")
 }
 
 #[test]
@@ -15,7 +15,7 @@ fn state_store_matches_state_at_every_checkpoint() {
     let mut store = create_store(&backend);
     let mut machine = Machine::new();
     for index in 1..=40 {
-        machine.apply(&core_entry(index)).expect("a known level");
+        machine.apply(&core_entry(index)).expect("the level is known");
         write(&mut store, machine.take_changes(), Some(&at(index)));
         if index % 4 == 0 {
             drop(store);
@@ -40,18 +40,18 @@ fn large_flush_is_atomic() {
             if let Operation::Acquire(acquire) = &mut command.operation
                 && let Claims::One(claim) = &mut acquire.claims
             {
-                claim.name = LockName::new(&format!("lock/{index}")).expect("a name");
+                claim.name = LockName::new(&format!("lock/{index}")).expect("the name is valid");
             }
         });
         entry.commands.truncate(1);
-        machine.apply(&entry).expect("a known level");
+        machine.apply(&entry).expect("the level is known");
     }
     let rows = machine.take_changes();
     assert!(rows.len() > 4_000, "several parts");
     let mut store = create_store(&backend);
     let mut pauses = 0;
     let all = rows.iter().cloned().map(|row| Ok(encoded(row)));
-    store.write(all, Some(&at(2_000)), |_| pauses += 1).expect("write");
+    store.write(all, Some(&at(2_000)), |_| pauses += 1).expect("the rows are written");
     assert!(pauses > 1, "one after each part but the last: {pauses}");
     drop(store);
     let (mut store, found) = load(&backend, "view").expect("a finished view");
@@ -106,10 +106,14 @@ async fn interrupted_flush_keeps_previous_checkpoint() {
     node.apply(1..=120).await;
     node.close();
     let backend = backend(&dir.path().join("state"));
-    let name = store_dir(dir.path()).file_name().expect("a name").to_string_lossy().into_owned();
+    let name = store_dir(dir.path())
+        .file_name()
+        .expect("the path has a name")
+        .to_string_lossy()
+        .into_owned();
     for _ in 0..2 {
         let (mut store, mut machine) = load(&backend, &name).expect("a finished view");
-        machine.apply(&core_entry(121)).expect("a known level");
+        machine.apply(&core_entry(121)).expect("the level is known");
         write(&mut store, machine.take_changes(), None);
         drop(store);
         let node = open(dir.path(), 1, 130);
@@ -150,7 +154,7 @@ async fn deleted_state_store_is_rebuilt_from_snapshot() {
     node.snapshot().await;
     node.apply(91..=120).await;
     node.close();
-    std::fs::remove_dir_all(store_dir(dir.path())).expect("remove");
+    std::fs::remove_dir_all(store_dir(dir.path())).expect("the directory is removed");
     let mut node = open(dir.path(), 50, 120);
     assert!(node.handle.was_rebuilt());
     assert_eq!((node.applied(), node.image()), (Some(90), image(&model(90))));
@@ -169,7 +173,8 @@ async fn unreadable_state_store_is_quarantined() {
         let store = store_dir(dir.path());
         for name in names(&store, "") {
             if store.join(&name).is_file() {
-                std::fs::write(store.join(name), vec![0x5a; 100_000 * round]).expect("write");
+                std::fs::write(store.join(name), vec![0x5a; 100_000 * round])
+                    .expect("the file is written");
             }
         }
         let node = open(dir.path(), 1, 60);
@@ -188,12 +193,13 @@ async fn corrupt_row_is_detected() {
     node.apply(1..=60).await;
     node.snapshot().await;
     node.close();
-    let db = open_unlocked(&sled::Config::new().path(store_dir(dir.path()))).expect("sled");
-    let (key, value) = db.scan_prefix(b"b").next().expect("a block").expect("readable");
+    let db = open_unlocked(&sled::Config::new().path(store_dir(dir.path()))).expect("sled opens");
+    let (key, value) =
+        db.scan_prefix(b"b").next().expect("a block exists").expect("the read succeeds");
     let mut value = value.to_vec();
-    *value.last_mut().expect("not empty") ^= 1;
-    db.insert(key, value).expect("insert");
-    db.flush().expect("flush");
+    *value.last_mut().expect("the block is not empty") ^= 1;
+    db.insert(key, value).expect("the insert succeeds");
+    db.flush().expect("the flush succeeds");
     drop(db);
     let node = open(dir.path(), 1, 60);
     assert!(node.handle.was_rebuilt());
@@ -231,9 +237,9 @@ async fn store_ahead_of_log_or_from_other_cluster_is_rejected() {
     node.close();
     let options = Options::new(dir.path().to_owned(), CLUSTER + 1);
     let facts = LogFacts { has: &|_| Ok(true), last_purged: None };
-    let snapshots = recovery::open_snapshots(&options, None).expect("snapshots");
+    let snapshots = recovery::open_snapshots(&options, None).expect("the snapshot store opens");
     let (_machine, handle) =
-        recovery::open(&options, snapshots, &facts, Arc::new(|_| {})).expect("open");
+        recovery::open(&options, snapshots, &facts, Arc::new(|_| {})).expect("the stores open");
     assert!(handle.was_rebuilt());
     assert!(handle.snapshots().current().is_none(), "the snapshot is another cluster's too");
     assert_eq!(handle.with(image), image(&Machine::new()));
@@ -246,8 +252,8 @@ async fn crash_before_switch_keeps_previous_store() {
     node.apply(1..=30).await;
     node.close();
     // A crash during an install leaves a store that CURRENT does not reference.
-    std::fs::create_dir(dir.path().join("state/state-7")).expect("create");
-    std::fs::write(dir.path().join("state/state-7/db"), b"half").expect("write");
+    std::fs::create_dir(dir.path().join("state/state-7")).expect("the directory is created");
+    std::fs::write(dir.path().join("state/state-7/db"), b"half").expect("the file is written");
     let node = open(dir.path(), 1, 30);
     assert!(!node.handle.was_rebuilt());
     assert_eq!(node.image(), image(&model(30)));
@@ -258,8 +264,8 @@ async fn crash_before_switch_keeps_previous_store() {
 async fn incomplete_first_store_is_not_quarantined() {
     let dir = directory();
     let unfinished = dir.path().join("state/state-1");
-    std::fs::create_dir_all(&unfinished).expect("create");
-    std::fs::write(unfinished.join("db"), b"half").expect("write");
+    std::fs::create_dir_all(&unfinished).expect("the directory is created");
+    std::fs::write(unfinished.join("db"), b"half").expect("the file is written");
     let mut node = open(dir.path(), 1, 30);
     node.apply(1..=30).await;
     assert_eq!(node.image(), image(&model(30)));
@@ -282,13 +288,15 @@ fn manual_node() -> interleavings::ManualNode {
 #[tokio::test]
 async fn store_corruption_does_not_reach_snapshot() {
     let mut node = manual_node();
-    node.flusher.store().expect("a view").corrupt();
+    node.flusher.store().expect("the store is open").corrupt();
     let mut builder = node.machine.get_snapshot_builder().await;
     while node.flusher.has_work() {
         node.flusher.work();
     }
-    interleavings::assert_consistent(&builder.build_snapshot().await.expect("a snapshot").snapshot);
-    let stores = node.stores.list().expect("readable");
+    interleavings::assert_consistent(
+        &builder.build_snapshot().await.expect("the snapshot is built").snapshot,
+    );
+    let stores = node.stores.list().expect("the directory is listed");
     assert!(stores.contains(&"state.bad-1".to_owned()), "the damaged view is kept: {stores:?}");
 }
 
@@ -300,7 +308,7 @@ fn state_store_is_rebuilt_after_full_disk() {
     for _ in 0..20 {
         node.flusher.work();
     }
-    let stores = node.stores.list().expect("readable");
+    let stores = node.stores.list().expect("the directory is listed");
     assert!(stores.len() <= 2, "the current view and its pointer: {stores:?}");
     node.stores.set_full(false);
     node.apply();
@@ -317,19 +325,23 @@ fn persistent_store_creation_failure_is_fatal() {
     let dir = directory();
     let failures = Arc::new(Mutex::new(Vec::new()));
     let received = Arc::clone(&failures);
-    let fatal = Arc::new(move |why: &str| received.lock().expect("lock").push(why.to_owned()));
+    let fatal = Arc::new(move |why: &str| {
+        received.lock().expect("no thread panicked").push(why.to_owned())
+    });
     let options = Options::new(dir.path().to_owned(), CLUSTER);
-    let snapshots = recovery::open_snapshots(&options, None).expect("snapshots");
+    let snapshots = recovery::open_snapshots(&options, None).expect("the snapshot store opens");
     let facts = LogFacts { has: &|_| Ok(true), last_purged: None };
     let backend = Box::new(backend(&dir.path().join("state")));
-    let mut flusher = recovery::open_in(backend, &options, snapshots, &facts, fatal).expect("open");
-    std::fs::remove_dir_all(dir.path().join("state")).expect("remove");
-    std::fs::write(dir.path().join("state"), b"a file where the directory was").expect("write");
+    let mut flusher =
+        recovery::open_in(backend, &options, snapshots, &facts, fatal).expect("the stores open");
+    std::fs::remove_dir_all(dir.path().join("state")).expect("the directory is removed");
+    std::fs::write(dir.path().join("state"), b"a file where the directory was")
+        .expect("the file is written");
     for _ in 0..5 {
         let work = flusher.shared.lock().next(true).expect("a view is missing");
         assert!(flusher.perform(work).is_some());
     }
-    assert_eq!(failures.lock().expect("lock").len(), 1);
+    assert_eq!(failures.lock().expect("no thread panicked").len(), 1);
     assert!(matches!(flusher.shared.lock().next(true), Some(FlushTask::Stop)));
 }
 

@@ -16,19 +16,20 @@ use crate::types::Vote;
 async fn write_log(dir: &Path, last: u64, purged: Option<u64>) {
     let identity =
         Identity { cluster_id: CLUSTER, node_id: 3, joined: true, ..Identity::default() };
-    identity.save(&Disk::open(dir).expect("a directory")).expect("saved");
-    let files = Arc::new(Disk::open(&dir.join("log")).expect("a directory"));
+    identity.save(&Disk::open(dir).expect("the directory opens")).expect("the save succeeds");
+    let files = Arc::new(Disk::open(&dir.join("log")).expect("the directory opens"));
     let options = LogOptions { segment_bytes: 4_096, ..LogOptions::default() };
     let fatal = Arc::new(|why: &str| panic!("{why}"));
-    let mut log = LogStore::open(files, options, Box::new(|_, _| {}), fatal).expect("a log");
-    log.save_vote(&Vote::new(9, 1)).await.expect("a vote");
+    let mut log =
+        LogStore::open(files, options, Box::new(|_, _| {}), fatal).expect("the log opens");
+    log.save_vote(&Vote::new(9, 1)).await.expect("the vote is saved");
     let blank = LogEntry { log_id: id(0), payload: EntryPayload::Blank };
     let entries = std::iter::once(blank).chain((1..=last).map(log_entry));
-    log.append(entries, IOFlushed::noop()).await.expect("entries");
+    log.append(entries, IOFlushed::noop()).await.expect("the append succeeds");
     if let Some(index) = purged {
-        log.purge(id(index)).await.expect("a purge");
+        log.purge(id(index)).await.expect("the log is purged");
     }
-    log.synced()().await.expect("synced");
+    log.synced()().await.expect("the sync succeeds");
 }
 
 /// Takes snapshots at these entries.
@@ -48,21 +49,21 @@ fn read(dir: &Path) -> Result<StoppedNode, String> {
 }
 
 fn flip(path: &Path) {
-    let mut bytes = std::fs::read(path).expect("read");
+    let mut bytes = std::fs::read(path).expect("the file is readable");
     let middle = bytes.len() / 2;
     bytes[middle] ^= 4;
-    std::fs::write(path, bytes).expect("written");
+    std::fs::write(path, bytes).expect("the file is written");
 }
 
 /// Returns all files under a directory, with their contents.
 fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
-    for entry in std::fs::read_dir(dir).expect("a directory") {
-        let path = entry.expect("an entry").path();
+    for entry in std::fs::read_dir(dir).expect("the directory is listed") {
+        let path = entry.expect("the entry is readable").path();
         if path.is_dir() {
             found.extend(contents(&path));
         } else {
-            found.insert(path.clone(), std::fs::read(&path).expect("read"));
+            found.insert(path.clone(), std::fs::read(&path).expect("the file is readable"));
         }
     }
     found
@@ -74,10 +75,10 @@ async fn stopped_node_is_read_to_last_entry_without_modification() {
     write_snapshots(dir.path(), &[40, 80]).await;
     write_log(dir.path(), 150, Some(40)).await;
     let before = contents(dir.path());
-    let found = read(dir.path()).expect("a state");
+    let found = read(dir.path()).expect("the state is readable");
     assert_eq!(image(&found.machine), image(&model(150)));
     assert_eq!(found.position.last_log_id, Some(id(150)));
-    let told = Source::Node(dir.path()).inspect(&|_| {}).expect("a state");
+    let told = Source::Node(dir.path()).inspect(&|_| {}).expect("the state is readable");
     let Summary { cluster_id, term, applied_index, origin, .. } = told;
     assert_eq!((cluster_id, term, applied_index), (CLUSTER, 2, 150));
     assert_eq!(origin, Origin::Node { id: 3, written_wall_ms: Some(150) });
@@ -88,7 +89,7 @@ async fn stopped_node_is_read_to_last_entry_without_modification() {
 async fn stopped_node_without_snapshot_is_replayed_from_log() {
     let dir = directory();
     write_log(dir.path(), 60, None).await;
-    let found = read(dir.path()).expect("a state");
+    let found = read(dir.path()).expect("the state is readable");
     assert_eq!(image(&found.machine), image(&model(60)));
 }
 
@@ -114,7 +115,7 @@ async fn corrupt_snapshot_ahead_of_log_is_an_error() {
         write_log(dir.path(), 70, None).await;
         flip(&snapshot_path(dir.path(), 80));
         let renamed = dir.path().join("snapshots").join(name);
-        std::fs::rename(snapshot_path(dir.path(), 80), renamed).expect("renamed");
+        std::fs::rename(snapshot_path(dir.path(), 80), renamed).expect("the file is renamed");
         let why = read(dir.path()).err().expect("locks may be missing");
         assert!(why.contains("the log ends at index 70"), "{why}");
     }
@@ -127,8 +128,8 @@ async fn corrupt_log_is_rejected_with_alternatives() {
     flip(&dir.path().join("log/log-0000000000000001.seg"));
     let why = read(dir.path()).err().expect("entries are missing");
     assert!(why.contains("the log is corrupt") && why.contains("another node"), "{why}");
-    assert!(!why.contains("under a new ID"), "that needs peers: {why}");
-    std::fs::remove_dir_all(dir.path().join("log")).expect("removed");
+    assert!(!why.contains("under a new ID"), "the advice needs peers: {why}");
+    std::fs::remove_dir_all(dir.path().join("log")).expect("the directory is removed");
     let why = read(dir.path()).err().expect("there is no log");
     assert!(why.contains("the log is missing"), "{why}");
 }
@@ -137,17 +138,19 @@ async fn corrupt_log_is_rejected_with_alternatives() {
 async fn log_of_newer_feature_level_is_rejected() {
     let dir = directory();
     write_log(dir.path(), 0, None).await;
-    let files = Arc::new(Disk::open(&dir.path().join("log")).expect("a directory"));
+    let files = Arc::new(Disk::open(&dir.path().join("log")).expect("the directory opens"));
     let fatal = Arc::new(|why: &str| panic!("{why}"));
     let observe = Box::new(|_, _| {});
     let log = LogStore::open(files, LogOptions::default(), observe, fatal);
-    let mut log = log.expect("a log");
+    let mut log = log.expect("the log opens");
     let core = Entry { level: LEVEL + 1, wall_ms: 0, commands: Vec::new() };
     let payload = EntryPayload::Normal(Proposal::new(core));
-    log.append([LogEntry { log_id: id(1), payload }], IOFlushed::noop()).await.expect("an entry");
-    log.synced()().await.expect("synced");
+    log.append([LogEntry { log_id: id(1), payload }], IOFlushed::noop())
+        .await
+        .expect("the append succeeds");
+    log.synced()().await.expect("the sync succeeds");
     drop(log);
-    let why = read(dir.path()).err().expect("its rules are unknown");
+    let why = read(dir.path()).err().expect("unknown rules are rejected");
     let level = format!("has feature level {}", LEVEL + 1);
     assert!(why.contains("or a later one") && why.contains(&level), "{why}");
 }
@@ -156,11 +159,11 @@ async fn log_of_newer_feature_level_is_rejected() {
 async fn directory_lock_excludes_reader_and_running_node() {
     let dir = directory();
     write_log(dir.path(), 5, None).await;
-    let running = DirectoryLock::take(dir.path()).expect("it starts");
-    let why = read(dir.path()).err().expect("it runs");
+    let running = DirectoryLock::take(dir.path()).expect("the node starts");
+    let why = read(dir.path()).err().expect("a running node is rejected");
     assert!(why.contains("still running; stop it"), "{why}");
     drop(running);
-    let _reading = DirectoryLock::take_shared(dir.path()).expect("it is down");
+    let _reading = DirectoryLock::take_shared(dir.path()).expect("the node is stopped");
     read(dir.path()).expect("a second reader does no harm");
     assert!(DirectoryLock::take(dir.path()).is_err());
 }
@@ -169,8 +172,8 @@ async fn directory_lock_excludes_reader_and_running_node() {
 fn restore_target_inside_source_is_rejected() {
     let dir = directory();
     let old = dir.path().join("old");
-    std::fs::create_dir(&old).expect("a directory");
-    std::os::unix::fs::symlink(&old, dir.path().join("link")).expect("a link");
+    std::fs::create_dir(&old).expect("the directory is created");
+    std::os::unix::fs::symlink(&old, dir.path().join("link")).expect("the link is created");
     let source = Source::Node(&old);
     for target in ["old", "old/new", "old/new/deeper", "link", "link/new"] {
         let why = source.create_target(&dir.path().join(target));
@@ -178,6 +181,6 @@ fn restore_target_inside_source_is_rejected() {
         assert!(why.contains("Move it away"), "{target}: {why}");
     }
     assert_eq!(names(&old, ""), [""; 0]);
-    source.create_target(&dir.path().join("older/new")).expect("it lies elsewhere");
+    source.create_target(&dir.path().join("older/new")).expect("the target is outside the source");
     assert!(dir.path().join("older/new").is_dir());
 }

@@ -29,19 +29,25 @@ fn apply_and_snapshot() {
     let mut wanted = Vec::new();
     for index in 1..=ENTRIES {
         let entries = stream::iter([Ok((interleavings::busy_entry(index), None))]);
-        machine.apply(entries).now_or_never().expect("it never waits").expect("applied");
+        machine
+            .apply(entries)
+            .now_or_never()
+            .expect("the future is ready")
+            .expect("the entry is applied");
         if index % 2 == 0 {
-            let builder = machine.get_snapshot_builder().now_or_never().expect("it never waits");
+            let builder =
+                machine.get_snapshot_builder().now_or_never().expect("the future is ready");
             wanted.push((index, builder));
         }
     }
     for (since, mut builder) in wanted {
-        let built = shuttle::future::block_on(builder.build_snapshot()).expect("a snapshot");
+        let built =
+            shuttle::future::block_on(builder.build_snapshot()).expect("the snapshot is built");
         assert!(index_of(&built.snapshot) >= since);
         assert_consistent(&built.snapshot);
     }
     handle.stop();
-    writer.join().expect("no panic");
+    writer.join().expect("the thread succeeds");
     // Opening verifies the recovered state.
     drop(ManualNode::open(snapshots, stores));
 }

@@ -47,10 +47,10 @@ struct HoldInterval {
 #[ignore = "needs Python"]
 fn rust_and_python_holders_never_overlap_on_faulty_links() {
     require(&[PYTHON]);
-    let seconds =
-        std::env::var("OARLOCK_HOLDERS_SECONDS").map_or(20, |it| it.parse().expect("a number"));
+    let seconds = std::env::var("OARLOCK_HOLDERS_SECONDS")
+        .map_or(20, |text| text.parse().expect("the text is a number"));
     let cluster = Cluster::start();
-    let runtime = Runtime::new().expect("a runtime");
+    let runtime = Runtime::new().expect("the runtime starts");
     let (mut rust, mut python) = (Vec::new(), Vec::new());
     // Python programs start more slowly and queue behind the Rust programs. On a slow host they may
     // not get the lock in the first round, so run longer rounds until both have held it.
@@ -63,7 +63,7 @@ fn rust_and_python_holders_never_overlap_on_faulty_links() {
         }
         assert!(round < 5, "only one of both had the lock: {rust:?} {python:?}");
     }
-    let is_long = |it: &&HoldInterval| it.end_ms - it.start_ms > TTL.as_millis() / 2;
+    let is_long = |hold: &&HoldInterval| hold.end_ms - hold.start_ms > TTL.as_millis() / 2;
     let long = rust.iter().chain(&python).filter(is_long).count();
     eprintln!(
         "{} grants to Rust, {} to Python, {long} for more than half of the TTL",
@@ -105,7 +105,7 @@ fn run_round(
                 scope.spawn(move || hold(number, &links.endpoints, until, other))
             })
             .collect();
-        holders.into_iter().flat_map(|holder| holder.join().expect("no panic")).collect()
+        holders.into_iter().flat_map(|holder| holder.join().expect("the thread succeeds")).collect()
     });
     (rust, python.into_iter().flat_map(|(child, path)| read_intervals(child, &path)).collect())
 }
@@ -142,7 +142,7 @@ async fn inject_faults(links: Arc<Links>, mut rng: Rng, until: Duration) {
 /// renews the lease, and the client must still signal the loss.
 fn hold(number: usize, endpoints: &[String], until: Duration, other: &Handle) -> Vec<HoldInterval> {
     let client = Client::new(Options { endpoints: endpoints.to_vec(), ..Options::default() });
-    let own = Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let own = Builder::new_current_thread().enable_all().build().expect("the runtime starts");
     let mut rng = Rng::new(number as u64 + 1);
     let mut intervals = Vec::new();
     while since_boot() < until {
@@ -201,7 +201,7 @@ fn start_python(
         .env("PYTHONPATH", format!("{root}/clients/python/src"))
         .envs(PYTHON_BYTECODE_CACHE)
         .stdin(Stdio::null())
-        .stdout(File::options().create(true).append(true).open(&path).expect("a file"))
+        .stdout(File::options().create(true).append(true).open(&path).expect("the file opens"))
         .stderr(Stdio::null())
         .spawn();
     (child.expect("python3 runs"), path)
@@ -209,12 +209,13 @@ fn start_python(
 
 /// Waits for a Python program to exit and parses the intervals that it recorded.
 fn read_intervals(mut child: Child, path: &std::path::Path) -> Vec<HoldInterval> {
-    let status = child.wait().expect("it ends");
-    let text = fs::read_to_string(path).expect("its notes");
-    fs::remove_file(path).expect("its notes");
+    let status = child.wait().expect("the process exits");
+    let text = fs::read_to_string(path).expect("the file is readable");
+    fs::remove_file(path).expect("the file is removed");
     assert!(status.success(), "{status}: {text}");
     let interval = |line: &str| {
-        let mut numbers = line.split(' ').map(|it| it.parse::<u64>().expect("a number"));
+        let mut numbers =
+            line.split(' ').map(|text| text.parse::<u64>().expect("the text is a number"));
         let mut next = || numbers.next().expect("three numbers");
         HoldInterval { start_ms: next().into(), end_ms: next().into(), token: next() }
     };

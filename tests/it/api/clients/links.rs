@@ -29,8 +29,8 @@ impl Links {
         let (fault, rule) = watch::channel(Fault::None);
         let mut endpoints = Vec::new();
         for node in nodes {
-            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-            endpoints.push(listener.local_addr().expect("an address").to_string());
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+            endpoints.push(listener.local_addr().expect("the socket is bound").to_string());
             tokio::spawn(serve(listener, node.clone(), rule.clone()));
         }
         Self { endpoints, fault }

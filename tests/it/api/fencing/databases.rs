@@ -47,10 +47,10 @@ fn program(name: &str) -> PathBuf {
 
 impl Postgres {
     fn start() -> Self {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("a temp directory is created");
         let user = user();
         if let Some((id, group)) = user {
-            chown(directory.path(), Some(id), Some(group)).expect("root may do it");
+            chown(directory.path(), Some(id), Some(group)).expect("root changes the owner");
         }
         let command = |name| {
             let mut command = Command::new(program(name));
@@ -113,10 +113,11 @@ impl Drop for Postgres {
 fn postgresql_rejects_paused_holder() {
     require(&[POSTGRESQL]);
     let database = Postgres::start();
-    let definition = fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("a file");
+    let definition =
+        fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("the file is readable");
     for _ in 0..2 {
         let made = database.query(&definition);
-        assert!(made.status.success(), "it may run twice: {}", combined_output(&made));
+        assert!(made.status.success(), "the setup may run twice: {}", combined_output(&made));
     }
     database.query("CREATE TABLE ledger AS SELECT 0::bigint AS writer");
     let (rejected, second) = run_stale_writer(|token| {
@@ -157,7 +158,7 @@ fn postgresql_installation_waits_for_concurrent_installation() {
             let second = install(&[]);
             assert!(second.status.success(), "{}", combined_output(&second));
             assert_eq!(second.stdout, b"DO\n", "some drivers accept only one statement");
-            assert!(first.join().expect("no panic").status.success());
+            assert!(first.join().expect("the thread succeeds").status.success());
         });
     }
 }
@@ -168,7 +169,9 @@ fn postgresql_installation_waits_for_concurrent_installation() {
 fn postgresql_newer_holder_waits_for_older_transaction() {
     require(&[POSTGRESQL]);
     let database = Postgres::start();
-    database.query(&fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("a file"));
+    database.query(
+        &fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("the file is readable"),
+    );
     database.query("CREATE TABLE ledger AS SELECT 0 AS writer");
     let writes = |token: u32, between: &str| {
         let fence = format!("SELECT oarlock_fence('ledger', {token})");
@@ -178,7 +181,7 @@ fn postgresql_newer_holder_waits_for_older_transaction() {
         let former = scope.spawn(|| run(&writes(1, WAIT_FOR_BLOCKED_SESSION)));
         database.wait_for_session("wait_event = 'PgSleep'");
         assert!(run(&writes(2, "SELECT 1")).status.success());
-        assert!(former.join().expect("no panic").status.success());
+        assert!(former.join().expect("the thread succeeds").status.success());
     });
     assert_eq!(combined_output(&database.query("SELECT writer FROM ledger")), "2\n");
 }
@@ -191,7 +194,9 @@ fn postgresql_newer_holder_waits_for_older_transaction() {
 fn postgresql_newer_holder_gets_retryable_error_under_strict_isolation() {
     require(&[POSTGRESQL]);
     let database = Postgres::start();
-    database.query(&fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("a file"));
+    database.query(
+        &fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("the file is readable"),
+    );
     for (level, former) in [("REPEATABLE READ", 1), ("SERIALIZABLE", 3)] {
         let level = format!("SET TRANSACTION ISOLATION LEVEL {level}");
         let present = |token: u32, then: &str| {
@@ -203,7 +208,7 @@ fn postgresql_newer_holder_gets_retryable_error_under_strict_isolation() {
             database.wait_for_session("wait_event = 'PgSleep'");
             let newer = run(&present(former + 1, "SELECT 1"));
             assert!(combined_output(&newer).contains("40001"), "{}", combined_output(&newer));
-            assert!(inside.join().expect("no panic").status.success());
+            assert!(inside.join().expect("the thread succeeds").status.success());
         });
         assert!(run(&present(former + 1, "SELECT 1")).status.success(), "the repeat succeeds");
         let stale = run(&present(former, "SELECT 1"));
@@ -216,7 +221,8 @@ fn postgresql_newer_holder_gets_retryable_error_under_strict_isolation() {
 fn postgresql_fence_table_is_independent_of_search_path_and_role() {
     require(&[POSTGRESQL]);
     let database = Postgres::start();
-    let definition = fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("a file");
+    let definition =
+        fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("the file is readable");
     database.query(&definition);
     database.query("CREATE SCHEMA \"My app\"");
     database.query(&format!("SET search_path = \"My app\"; {definition}"));
@@ -255,14 +261,15 @@ with sqlite3.connect(sys.argv[1]) as database:
 #[ignore = "needs Python"]
 fn sqlite_rejects_paused_holder() {
     require(&[PYTHON]);
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("a temp directory is created");
     let path = directory.path().join("app.db").display().to_string();
     let setup = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).executescript(sys.argv[2])";
-    let definition = fs::read_to_string(Path::new(SQL).join("sqlite.sql")).expect("a file");
+    let definition =
+        fs::read_to_string(Path::new(SQL).join("sqlite.sql")).expect("the file is readable");
     let table = "CREATE TABLE IF NOT EXISTS ledger AS SELECT 0 AS writer;";
     for _ in 0..2 {
         let made = run(&words(&["python3", "-c", setup, &path, &(definition.clone() + table)]));
-        assert!(made.status.success(), "it may run twice: {}", combined_output(&made));
+        assert!(made.status.success(), "the setup may run twice: {}", combined_output(&made));
     }
     let line =
         |statements: &str, value: &str| words(&["python3", "-c", SQLITE, &path, statements, value]);
@@ -299,9 +306,10 @@ replica.executescript(sys.argv[2])
 holder.commit()
 ";
     require(&[PYTHON]);
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("a temp directory is created");
     let path = directory.path().join("app.db").display().to_string();
-    let definition = fs::read_to_string(Path::new(SQL).join("sqlite.sql")).expect("a file");
+    let definition =
+        fs::read_to_string(Path::new(SQL).join("sqlite.sql")).expect("the file is readable");
     let installed = run(&words(&["python3", "-c", SCRIPT, &path, &definition]));
     assert!(installed.status.success(), "{}", combined_output(&installed));
 }
@@ -312,7 +320,7 @@ holder.commit()
 #[ignore = "needs sqlite3"]
 fn sqlite_shell_aborts_script_with_stale_token() {
     require(&[SQLITE3]);
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("a temp directory is created");
     let path = directory.path().join("app.db").display().to_string();
     let pipe = |statements: &str| {
         run(&words(&[
@@ -324,7 +332,8 @@ fn sqlite_shell_aborts_script_with_stale_token() {
             statements,
         ]))
     };
-    let definition = fs::read_to_string(Path::new(SQL).join("sqlite.sql")).expect("a file");
+    let definition =
+        fs::read_to_string(Path::new(SQL).join("sqlite.sql")).expect("the file is readable");
     let made = pipe(&(definition + "CREATE TABLE ledger AS SELECT 0 AS writer;"));
     assert!(made.status.success(), "{}", combined_output(&made));
     let writes = |token: u32| {

@@ -46,13 +46,13 @@ impl Object {
 
 /// Handles `GET` and `HEAD`.
 async fn read_object(State(store): State<Arc<Store>>) -> (StatusCode, HeaderMap, String) {
-    let object = store.object.lock().expect("no panic");
+    let object = store.object.lock().expect("no thread panicked");
     let mut headers = HeaderMap::new();
     headers.insert("x-guploader-uploadid", HeaderValue::from_static("x"));
     if object.generation == 0 {
         return (StatusCode::NOT_FOUND, headers, "NoSuchKey".to_owned());
     }
-    headers.insert("etag", object.etag().parse().expect("a value"));
+    headers.insert("etag", object.etag().parse().expect("the value parses"));
     headers.insert("x-goog-generation", object.generation.into());
     if let Some(token) = &object.token {
         headers.insert(TOKEN, token.clone());
@@ -69,7 +69,8 @@ async fn write_object(
     headers: HeaderMap,
     text: String,
 ) -> StatusCode {
-    let is_delayed = std::mem::take(&mut *store.delays_next_write.lock().expect("no panic"));
+    let is_delayed =
+        std::mem::take(&mut *store.delays_next_write.lock().expect("no thread panicked"));
     if is_delayed {
         store.write_arrived.notify_one();
         store.resume.notified().await;
@@ -77,7 +78,7 @@ async fn write_object(
     if headers.keys().any(|name| name.as_str().starts_with("x-amz-")) {
         return StatusCode::BAD_REQUEST;
     }
-    let mut object = store.object.lock().expect("no panic");
+    let mut object = store.object.lock().expect("no thread panicked");
     let expected = headers.get("x-goog-if-generation-match");
     if expected.is_some_and(|generation| generation != HeaderValue::from(object.generation)) {
         return StatusCode::PRECONDITION_FAILED;
@@ -101,38 +102,39 @@ fn start_store(runtime: &Runtime) -> (Arc<Store>, String) {
 #[ignore = "needs curl"]
 fn google_rejects_write_delayed_past_claim() {
     require(&[CURL]);
-    let runtime = Runtime::new().expect("a runtime");
+    let runtime = Runtime::new().expect("the runtime starts");
     let (store, url) = start_store(&runtime);
     assert!(run(&fenced_write(&url, "3")).status.success());
-    *store.delays_next_write.lock().expect("no panic") = true;
+    *store.delays_next_write.lock().expect("no thread panicked") = true;
     let (claimed, rejected) = std::thread::scope(|scope| {
         let late = scope.spawn(|| run(&fenced_write(&url, "4")));
         runtime.block_on(store.write_arrived.notified());
         let claimed = run(&claim(&url, "5"));
         store.resume.notify_one();
-        (claimed, late.join().expect("no panic"))
+        (claimed, late.join().expect("the thread succeeds"))
     });
     assert!(claimed.status.success(), "{}", combined_output(&claimed));
     assert_eq!(rejected.status.code(), Some(1), "{}", combined_output(&rejected));
-    assert_eq!(store.object.lock().expect("no panic").text, "by 3\n");
+    assert_eq!(store.object.lock().expect("no thread panicked").text, "by 3\n");
 }
 
 #[test]
 #[ignore = "needs curl"]
 fn google_claim_records_token_and_keeps_content() {
     require(&[CURL]);
-    let runtime = Runtime::new().expect("a runtime");
+    let runtime = Runtime::new().expect("the runtime starts");
     let (store, url) = start_store(&runtime);
     assert!(run(&claim(&url, "2")).status.success(), "there is no object yet");
-    assert_eq!(store.object.lock().expect("no panic").text, "");
+    assert_eq!(store.object.lock().expect("no thread panicked").text, "");
     assert!(run(&fenced_write(&url, "3")).status.success());
-    store.object.lock().expect("no panic").content_type = Some(HeaderValue::from_static("a/b"));
+    store.object.lock().expect("no thread panicked").content_type =
+        Some(HeaderValue::from_static("a/b"));
     for _ in 0..2 {
         let claimed = run(&claim(&url, "5"));
         assert!(claimed.status.success(), "{}", combined_output(&claimed));
     }
     assert_rejects_former_holder(&url);
-    let object = store.object.lock().expect("no panic");
+    let object = store.object.lock().expect("no thread panicked");
     assert_eq!((object.text.as_str(), object.generation), ("by 3\n", 3), "one claim writes once");
     assert_eq!(object.content_type.as_ref().expect("the type is kept"), "a/b");
 }

@@ -29,25 +29,27 @@ fn run_ok(arguments: &[&str]) -> String {
 impl SecuredCluster {
     fn begin() -> Self {
         let cluster = Cluster::configured("");
-        let mut it = Self { cluster, prometheus_token: String::new(), scenarios: Vec::new() };
-        let pki = it.file("pki");
+        let mut dates = Self { cluster, prometheus_token: String::new(), scenarios: Vec::new() };
+        let pki = dates.file("pki");
         run_ok(&["pki", "init", "--dir", &pki]);
         for id in 1..=3 {
-            it.certify(id, "365");
+            dates.certify(id, "365");
             let settings = format!(
                 "{}peer_tls_cert = \"{pki}/node-{id}.crt\"\npeer_tls_key = \"{pki}/node-{id}.key\"\n\
                  peer_tls_ca = \"{pki}/ca.crt\"\npeer_tls_revoked = \"{pki}/ca.crl\"\naudit_file = \"{}\"\n",
-                fs::read_to_string(it.cluster.config(id)).expect("a config"),
-                it.file(&format!("audit{id}"))
+                fs::read_to_string(dates.cluster.config(id)).expect("the config is readable"),
+                dates.file(&format!("audit{id}"))
             );
-            fs::write(it.cluster.config(id), settings).expect("a config");
+            fs::write(dates.cluster.config(id), settings).expect("the config is written");
         }
-        it.cluster.start_all();
-        let admin = oarlock(&["tokens", "init", "--endpoint", it.cluster.api(1)]);
-        fs::write(it.file("admin.txt"), admin.stdout).expect("written");
-        let made = it.create("prometheus", &[]);
-        it.prometheus_token.push_str(made["access_token"].as_str().expect("a token"));
-        it
+        dates.cluster.start_all();
+        let admin = oarlock(&["tokens", "init", "--endpoint", dates.cluster.api(1)]);
+        fs::write(dates.file("admin.txt"), admin.stdout).expect("the file is written");
+        let made = dates.create("prometheus", &[]);
+        dates
+            .prometheus_token
+            .push_str(made["access_token"].as_str().expect("`access_token` is a string"));
+        dates
     }
 
     fn file(&self, name: &str) -> String {
@@ -83,8 +85,10 @@ impl SecuredCluster {
     fn wait_for_finding(&self, check: &str, verdict: &str, words: &str) {
         eventually(&format!("{check}: {verdict}, {words}"), || {
             let examined = self.run_as_admin(&["doctor"]);
-            let finding =
-                examined["findings"].as_array()?.iter().find(|it| it["check"] == check)?;
+            let finding = examined["findings"]
+                .as_array()?
+                .iter()
+                .find(|finding| finding["check"] == check)?;
             (finding["verdict"] == verdict && finding["found"].as_str()?.contains(words))
                 .then_some(())
         });
@@ -96,12 +100,16 @@ impl SecuredCluster {
         let scrape = eventually(name, || {
             let scrape = scrape_as(&self.cluster, Some(&self.prometheus_token));
             let values = |metric: &str| -> Vec<f64> {
-                scrape.iter().filter(|(it, _)| it.starts_with(metric)).map(|(_, it)| *it).collect()
+                scrape
+                    .iter()
+                    .filter(|(series, _)| series.starts_with(metric))
+                    .map(|(_, value)| *value)
+                    .collect()
             };
             let applied = values("oarlock_log_applied_index{");
-            let is_level = applied.iter().all(|it| (it - applied[0]).abs() < 0.5);
-            let is_ready = values("oarlock_ready{").iter().all(|it| *it > 0.5);
-            let count = values("up{").iter().filter(|it| **it > 0.5).count();
+            let is_level = applied.iter().all(|index| (index - applied[0]).abs() < 0.5);
+            let is_ready = values("oarlock_ready{").iter().all(|value| *value > 0.5);
+            let count = values("up{").iter().filter(|value| **value > 0.5).count();
             (is_level && is_ready && count == up).then_some(scrape)
         });
         let before = scrape.clone();
@@ -139,9 +147,9 @@ impl SecuredCluster {
         self.cluster.signal(2, "-HUP");
         self.wait_for_finding("certificates", "pass", "next expiry");
         self.record("the certificate is renewed", &[], 6);
-        let series = &self.scenarios.last().expect("a state").after;
+        let series = &self.scenarios.last().expect("a scenario has begun").after;
         for of in ["peers-authority", "peers-revocation-list"] {
-            assert!(series.keys().any(|it| it.contains(of)), "{of}: {series:?}");
+            assert!(series.keys().any(|key| key.contains(of)), "{of}: {series:?}");
         }
     }
 
@@ -152,7 +160,7 @@ impl SecuredCluster {
         self.run_as_admin(&["backup", &backup]);
         for id in 1..=3 {
             self.cluster.kill(id);
-            fs::remove_dir_all(self.cluster.data(id)).expect("its data");
+            fs::remove_dir_all(self.cluster.data(id)).expect("the directory is removed");
         }
         let config = self.cluster.config(1).display().to_string();
         run_ok(&["restore", &backup, "--config", &config, "--first-restore", "--keep-access"]);
@@ -163,12 +171,13 @@ impl SecuredCluster {
 
     fn lock_out(&mut self) {
         let tokens = self.run_as_admin(&["tokens", "list"]);
-        let mut all = tokens["tokens"].as_array().expect("a list").iter();
-        let prometheus_token = all.find(|it| it["name"] == "prometheus").expect("its token");
+        let mut all = tokens["tokens"].as_array().expect("`tokens` is an array").iter();
+        let prometheus_token =
+            all.find(|token| token["name"] == "prometheus").expect("the token is listed");
         self.run_as_admin(&[
             "tokens",
             "revoke",
-            prometheus_token["token_id"].as_str().expect("an id"),
+            prometheus_token["token_id"].as_str().expect("`token_id` is a string"),
         ]);
         self.record("Prometheus is locked out", &["OarlockLockedOut"], 3);
         (1..=3).for_each(|id| self.cluster.kill(id));

@@ -12,9 +12,9 @@ pub(super) fn check_procedures(machines: &[Machine], settings: &str) {
     let [workstation, nodes @ .., monitor] = machines else { panic!("too few hosts") };
     let operator = |commands: &str| workstation.run(&format!("{settings}{commands}"));
 
-    operator("oarlock lock survivor --until-unlocked --as anna").expect("a lock");
-    operator(&script(PAGE, "Take a backup", WORKSTATION)).expect("a backup");
-    operator("oarlock restore locks.backup --inspect").expect("it is valid");
+    operator("oarlock lock survivor --until-unlocked --as anna").expect("the lock is granted");
+    operator(&script(PAGE, "Take a backup", WORKSTATION)).expect("the backup is taken");
+    operator("oarlock restore locks.backup --inspect").expect("the backup is valid");
     monitor.run("/etc/cron.daily/oarlock-backup").expect("a nightly backup with the lock");
 
     let drill = monitor.run(&script(PAGE, "Test a backup", MONITOR)).expect("the drill passes");
@@ -32,7 +32,7 @@ pub(super) fn check_procedures(machines: &[Machine], settings: &str) {
 /// Checks that the job sends a backup, and that each failure is reported and harms no copy.
 fn check_off_site_job(monitor: &Machine) {
     let server = monitor.directory.with_file_name("offsite.example.com");
-    fs::create_dir(&server).expect("a directory");
+    fs::create_dir(&server).expect("the directory is created");
     let copies = || monitor.run(&format!("sha256sum '{}'/oarlock/*", server.display()));
     let job_after = |commands: &str| {
         monitor
@@ -46,7 +46,7 @@ fn check_off_site_job(monitor: &Machine) {
     monitor.run(&script(PAGE, "Send backups off the site", MONITOR)).expect("a backup is sent");
     let inspect = format!("oarlock restore --inspect '{}'/oarlock/*", server.display());
     monitor.run(&inspect).expect("the copy is valid");
-    let sent = copies().expect("a copy");
+    let sent = copies().expect("the backup is copied");
 
     // The new backup is from the restored cluster, so it differs from the copy whose name it gets.
     let reuse_name = "name=$(ls | tail -n 1); rm ./*; /etc/cron.daily/oarlock-backup
@@ -54,9 +54,9 @@ fn check_off_site_job(monitor: &Machine) {
     job_after(reuse_name).expect("an existing copy is skipped");
 
     let unreachable = server.with_file_name("unreachable");
-    fs::rename(&server, &unreachable).expect("renamed");
+    fs::rename(&server, &unreachable).expect("the file is renamed");
     assert_job_fails("", "was not sent");
-    fs::rename(&unreachable, &server).expect("renamed");
+    fs::rename(&unreachable, &server).expect("the file is renamed");
 
     assert_job_fails("truncate --size 10 ./*", "is corrupt");
     assert_job_fails("touch --date yesterday ./*", "there is no backup");

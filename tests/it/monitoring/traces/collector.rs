@@ -35,8 +35,8 @@ pub(crate) struct Collector {
 
 impl Collector {
     pub(crate) fn start() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let url = format!("http://{}", listener.local_addr().expect("an address"));
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
+        let url = format!("http://{}", listener.local_addr().expect("the socket is bound"));
         let exports = Arc::new(Mutex::new(Vec::new()));
         let kept = Arc::clone(&exports);
         std::thread::spawn(move || {
@@ -95,7 +95,7 @@ fn fields(mut bytes: &[u8]) -> Vec<(u64, Value<'_>)> {
             0 => Value::Number(varint(&mut bytes)),
             1 => Value::Bytes(split(&mut bytes, 8)),
             2 => {
-                let length = usize::try_from(varint(&mut bytes)).expect("a length");
+                let length = usize::try_from(varint(&mut bytes)).expect("the number fits");
                 Value::Bytes(split(&mut bytes, length))
             }
             5 => Value::Bytes(split(&mut bytes, 4)),

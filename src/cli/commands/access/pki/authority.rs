@@ -83,34 +83,34 @@ mod tests {
 
     /// Returns the issuer name in the certificate of node 1.
     fn issuer_of_node(dir: &Path) -> Option<String> {
-        let text = fs::read(dir.join("node-1.crt")).expect("a certificate");
-        let signed = certificates(Path::new("node-1.crt"), &text).expect("a certificate");
+        let text = fs::read(dir.join("node-1.crt")).expect("the file is readable");
+        let signed = certificates(Path::new("node-1.crt"), &text).expect("the certificates parse");
         issuer_in(&signed[0])
     }
 
     #[test]
     fn two_cas_of_one_cluster_have_different_names() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         let [old, new] = ["old", "new"].map(|name| dir.path().join(name));
         for authority in [&old, &new] {
-            init(authority, "locks", 9).expect("an authority");
-            node(authority, 1, &[], 9).expect("signed");
+            init(authority, "locks", 9).expect("the CA is created");
+            node(authority, 1, &[], 9).expect("the signing succeeds");
         }
         assert_ne!(issuer_of_node(&old), issuer_of_node(&new));
     }
 
     #[test]
     fn ca_from_earlier_release_keeps_its_name() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         let dir = dir.path();
-        init(dir, "locks", 9).expect("an authority");
-        let (_, text) = read_ca_file(dir, "ca.key").expect("a key");
-        let key = key_pair(Path::new("ca.key"), &text).expect("a key");
-        let earlier = params("oarlock locks").self_signed(&key).expect("a certificate");
-        write_file(&dir.join("ca.crt"), &earlier.pem(), 0o644).expect("written");
-        node(dir, 1, &[], 9).expect("signed");
+        init(dir, "locks", 9).expect("the CA is created");
+        let (_, text) = read_ca_file(dir, "ca.key").expect("the CA key is readable");
+        let key = key_pair(Path::new("ca.key"), &text).expect("the key parses");
+        let earlier = params("oarlock locks").self_signed(&key).expect("the certificate is signed");
+        write_file(&dir.join("ca.crt"), &earlier.pem(), 0o644).expect("the file is written");
+        node(dir, 1, &[], 9).expect("the signing succeeds");
         assert_eq!(issuer_of_node(dir).as_deref(), Some("oarlock locks"));
-        fs::remove_file(dir.join("ca.crt")).expect("removed");
+        fs::remove_file(dir.join("ca.crt")).expect("the file is removed");
         issuer(dir).expect_err("the CA's name is unknown without its certificate");
     }
 }

@@ -79,10 +79,12 @@ mod tests {
         let hosts = ["10.0.0.1", "2001:db8::2", "locks-3.example.com"];
         let members: Vec<Member> =
             (1..).zip(hosts).map(|(id, host)| Member { id, host: host.to_owned() }).collect();
-        let read = members.iter().map(|it| Config::parse(&text(it, &members, "locks"), []));
-        let read = read.collect::<Result<Vec<_>, _>>().expect("valid");
-        assert!(read.iter().all(|it| it.members == read[0].members && it.auth_required));
-        let bound: Vec<_> = read.iter().map(|it| it.api_address.as_str()).collect();
+        let read = members.iter().map(|member| Config::parse(&text(member, &members, "locks"), []));
+        let read = read.collect::<Result<Vec<_>, _>>().expect("every config is valid");
+        assert!(
+            read.iter().all(|config| config.members == read[0].members && config.auth_required)
+        );
+        let bound: Vec<_> = read.iter().map(|config| config.api_address.as_str()).collect();
         assert_eq!(bound, ["10.0.0.1:7400", "[2001:db8::2]:7400", "[::]:7400"]);
         assert_eq!(read[0].members[2].peer_address, "locks-3.example.com:7401");
     }

@@ -433,24 +433,24 @@ mod tests {
 
     #[test]
     fn revocation_is_recorded_even_if_crl_write_fails() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         let dir = dir.path();
-        init(dir, "locks", 9).expect("an authority");
-        client(dir, "ci", 9).expect("a certificate");
+        init(dir, "locks", 9).expect("the CA is created");
+        client(dir, "ci", 9).expect("the certificate is issued");
         let nowhere = dir.join("none").join(CRL_FILE);
         revoke(dir, &["client-ci".to_owned()], &nowhere, 9).expect_err("no such directory");
-        assert_eq!(read_revocations(dir).expect("numbers").lines().count(), 1);
+        assert_eq!(read_revocations(dir).expect("the revocations are readable").lines().count(), 1);
     }
 
     #[test]
     fn renewal_does_not_replace_unreadable_key() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         let dir = dir.path();
-        init(dir, "locks", 9).expect("an authority");
+        init(dir, "locks", 9).expect("the CA is created");
 
         // Even root cannot read a link to itself.
         let key_path = dir.join("client-ci.key");
-        std::os::unix::fs::symlink(&key_path, &key_path).expect("a link");
+        std::os::unix::fs::symlink(&key_path, &key_path).expect("the link is created");
         client(dir, "ci", 9).expect_err("the key is unreadable");
         assert!(key_path.is_symlink());
     }

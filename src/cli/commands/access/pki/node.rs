@@ -300,17 +300,19 @@ mod tests {
 
     #[test]
     fn renewed_certificate_keeps_hosts_by_default() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         let dir = dir.path();
-        init(dir, "locks", 9).expect("an authority");
-        let hosts = |names: &[&str]| names.iter().map(|it| (*it).to_owned()).collect::<Vec<_>>();
-        let present =
-            || hosts_of(dir, 1, "locks").expect("a valid file").expect("node 1 has a certificate");
+        init(dir, "locks", 9).expect("the CA is created");
+        let hosts =
+            |names: &[&str]| names.iter().map(|host| (*host).to_owned()).collect::<Vec<_>>();
+        let present = || {
+            hosts_of(dir, 1, "locks").expect("the file is valid").expect("node 1 has a certificate")
+        };
         let both = hosts(&["10.0.0.1", "locks-1.example.com"]);
-        node(dir, 1, &both, 9).expect("made");
-        node(dir, 1, &[], 9).expect("renewed");
+        node(dir, 1, &both, 9).expect("the certificate is issued");
+        node(dir, 1, &[], 9).expect("the lease is renewed");
         assert_eq!(present(), both);
-        node(dir, 1, &hosts(&["10.0.0.9"]), 9).expect("renewed");
+        node(dir, 1, &hosts(&["10.0.0.9"]), 9).expect("the lease is renewed");
         assert_eq!(present(), ["10.0.0.9"]);
         let next_steps = next_steps(dir, 1, &present(), Some(&both), &[1]);
         assert!(
@@ -321,21 +323,23 @@ mod tests {
 
     #[test]
     fn each_node_config_lists_all_members() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         let dir = dir.path();
-        init(dir, "locks", 9).expect("an authority");
+        init(dir, "locks", 9).expect("the CA is created");
         for id in 1..=3 {
-            node(dir, id, &[format!("10.0.0.{id}")], 9).expect("made");
+            node(dir, id, &[format!("10.0.0.{id}")], 9).expect("the certificate is issued");
         }
         for id in 1..=3 {
-            let text = fs::read_to_string(dir.join(format!("node-{id}.toml"))).expect("written");
-            let config = oarlock_node::config::Config::parse(&text, []).expect("valid");
+            let text = fs::read_to_string(dir.join(format!("node-{id}.toml")))
+                .expect("the file is readable");
+            let config =
+                oarlock_node::config::Config::parse(&text, []).expect("the config is valid");
             assert_eq!((config.node_id, config.members.len()), (id, 3));
         }
         assert!(dir.join(CRL_FILE).exists(), "the configurations name the CRL");
         // Omitting node 1 from the configurations would make the others bootstrap a different
         // cluster.
-        fs::write(dir.join("node-1.crt"), "damaged").expect("written");
+        fs::write(dir.join("node-1.crt"), "damaged").expect("the file is written");
         let next_steps = node(dir, 2, &[], 9).expect_err("node 1 is missing").message;
         assert!(next_steps.contains("node-1.crt"), "{next_steps}");
     }
@@ -364,35 +368,37 @@ mod tests {
 
     #[test]
     fn forgotten_node_is_removed_from_configs() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         let dir = dir.path();
-        init(dir, "locks", 9).expect("an authority");
+        init(dir, "locks", 9).expect("the CA is created");
         for id in 1..=4 {
-            node(dir, id, &[format!("10.0.0.{id}")], 9).expect("made");
+            node(dir, id, &[format!("10.0.0.{id}")], 9).expect("the certificate is issued");
         }
-        forget(dir, 2).expect("forgotten");
-        let text = fs::read_to_string(dir.join("node-1.toml")).expect("written");
+        forget(dir, 2).expect("the node is forgotten");
+        let text = fs::read_to_string(dir.join("node-1.toml")).expect("the file is readable");
         assert!(!text.contains("10.0.0.2") && !dir.join("node-2.toml").exists(), "{text}");
-        assert_eq!(write_configurations(dir, "locks").expect("written"), [1, 3, 4]);
+        assert_eq!(write_configurations(dir, "locks").expect("the configs are written"), [1, 3, 4]);
         forget(dir, 9).expect_err("there is no such node");
     }
 
     #[test]
     fn loopback_host_gets_configuration_unless_node_has_another_host() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         let dir = dir.path();
-        init(dir, "locks", 9).expect("an authority");
+        init(dir, "locks", 9).expect("the CA is created");
         let hosts = [&["127.0.0.1"][..], &["localhost"], &["127.0.0.1", "10.0.0.3"]];
         let expected = ["127.0.0.1:7400", "localhost:7400", "10.0.0.3:7400"];
         for ((id, hosts), address) in (1..).zip(hosts).zip(expected) {
             let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
-            node(dir, id, &hosts, 9).expect("made");
-            let text = fs::read_to_string(dir.join(format!("node-{id}.toml"))).expect("written");
-            let config = oarlock_node::config::Config::parse(&text, []).expect("valid");
+            node(dir, id, &hosts, 9).expect("the certificate is issued");
+            let text = fs::read_to_string(dir.join(format!("node-{id}.toml")))
+                .expect("the file is readable");
+            let config =
+                oarlock_node::config::Config::parse(&text, []).expect("the config is valid");
             assert_eq!(config.api_address, address);
         }
         assert_eq!(
-            write_configurations(dir, "locks").expect("written"),
+            write_configurations(dir, "locks").expect("the configs are written"),
             [3],
             "node 3 cannot reach the others"
         );

@@ -374,9 +374,10 @@ mod tests {
             "\u{feff}{SHOP}locks = 'none'\r\npayload_bytes = '8MiB'\r\n\
              [defaults]\nlocks = 5\nsessions = 1_000\n"
         );
-        let shop = read(text.as_bytes()).expect("a valid file").identities.remove(0);
+        let shop = read(text.as_bytes()).expect("the file is valid").identities.remove(0);
         assert_eq!(shop.rights, Some(vec!["acquire:shop/".to_owned()]));
-        let quotas = ["locks", "payload_bytes", "sessions", "streams"].map(|it| shop.quotas[it]);
+        let quotas =
+            ["locks", "payload_bytes", "sessions", "streams"].map(|quota| shop.quotas[quota]);
         assert_eq!(quotas, [None, Some(8 << 20), Some(1_000), None]);
     }
 
@@ -387,11 +388,12 @@ mod tests {
              [identity.shop.claims]\nproject_id = 1_234\nref_protected = true\n\
              [issuer.gitlab]\nurl = 'https://gitlab.example'\nca = 'ca.pem'\n"
         );
-        let file = read(text.as_bytes()).expect("a valid file");
-        let conditions = file.identities[0].jwt.clone().flatten().expect("conditions");
+        let file = read(text.as_bytes()).expect("the file is valid");
+        let conditions =
+            file.identities[0].jwt.clone().flatten().expect("the identity has conditions");
         assert_eq!(conditions.claims.values().collect::<Vec<_>>(), ["1234", "true"]);
         assert_eq!(file.issuers[0].issuer_ca, Some("ca.pem".into()));
-        assert_eq!(read(SHOP.as_bytes()).expect("a valid file").identities[0].jwt, Some(None));
+        assert_eq!(read(SHOP.as_bytes()).expect("the file is valid").identities[0].jwt, Some(None));
     }
 
     #[test]

@@ -206,9 +206,11 @@ mod tests {
 
     #[test]
     fn rejected_identity_is_reported() {
-        let found = rejections(Some(&thirty_teams())).expect("a finding").found;
+        let found = rejections(Some(&thirty_teams())).expect("the check has a finding").found;
         assert_eq!(found, "rejected in the last minute: `team-17` for payload_bytes (35)");
         assert_eq!(rejections(Some(&Usage::default())), None);
-        assert!(rejections(None).expect("a finding").found.starts_with("not checked"));
+        assert!(
+            rejections(None).expect("the check has a finding").found.starts_with("not checked")
+        );
     }
 }

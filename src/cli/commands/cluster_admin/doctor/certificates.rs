@@ -272,15 +272,15 @@ mod tests {
 
     #[test]
     fn default_cluster_name_with_shared_ca_warns() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         let path = dir.path().join("ca.crt");
         let is_accepted = |authority: &str, cluster_name: &str| {
-            let key = rcgen::KeyPair::generate().expect("a key");
+            let key = rcgen::KeyPair::generate().expect("a key is generated");
             let mut params = rcgen::CertificateParams::default();
             params.distinguished_name.push(rcgen::DnType::CommonName, authority);
             params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-            let signed = params.self_signed(&key).expect("a certificate");
-            std::fs::write(&path, signed.pem()).expect("written");
+            let signed = params.self_signed(&key).expect("the certificate is signed");
+            std::fs::write(&path, signed.pem()).expect("the file is written");
             let config = Config { cluster_name: cluster_name.to_owned(), ..Config::default() };
             check_ca_is_dedicated(&config, &path).is_ok()
         };

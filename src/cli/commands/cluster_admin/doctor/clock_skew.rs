@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn large_clock_skew_is_reported() {
         let date = "Thu, 17 Dec 2026 19:27:16 GMT".parse().expect("a header value");
-        let there = date_in(&HeaderMap::from_iter([(DATE, date)])).expect("a date");
+        let there = date_in(&HeaderMap::from_iter([(DATE, date)])).expect("the date parses");
         let reading = |address, local_time| ClockReading { address, node_time: there, local_time };
         let hour = Duration::from_hours(1);
         assert_eq!(compare(&[reading("a:1", there + SKEW_MAX)]).verdict, Verdict::Pass);

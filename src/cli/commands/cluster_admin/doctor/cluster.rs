@@ -338,22 +338,31 @@ mod tests {
         let checked = |check: fn(&[NodeReport]) -> Finding, responses: &[NodeReport]| {
             check(responses).verdict
         };
-        let stranger = node(2, |it| it.cluster_id = Some("d".to_owned()));
+        let stranger = node(2, |status| status.cluster_id = Some("d".to_owned()));
         assert_eq!(checked(identity, &[node(1, |_| ()), stranger]), Verdict::Fail);
-        assert_eq!(checked(leader, &[node(1, |it| it.leader_id = None)]), Verdict::Fail);
-        let other = node(2, |it| it.leader_id = Some(2));
+        assert_eq!(checked(leader, &[node(1, |status| status.leader_id = None)]), Verdict::Fail);
+        let other = node(2, |status| status.leader_id = Some(2));
         assert_eq!(checked(leader, &[node(1, |_| ()), other]), Verdict::Warn);
-        assert_eq!(checked(leader, &[node(1, |it| it.ready = false)]), Verdict::Fail);
-        let lost = [node(1, |_| ()), node(2, |it| it.ready = false)];
+        assert_eq!(checked(leader, &[node(1, |status| status.ready = false)]), Verdict::Fail);
+        let lost = [node(1, |_| ()), node(2, |status| status.ready = false)];
         assert_eq!(checked(leader, &lost), Verdict::Warn);
-        assert_eq!(checked(quorum, &[node(1, |it| it.quorum_age_ms = None)]), Verdict::Fail);
-        assert_eq!(checked(quorum, &[node(1, |it| it.quorum_age_ms = Some(9_000))]), Verdict::Warn);
         assert_eq!(
-            checked(quorum, &[node(1, |it| it.quorum_age_ms = Some(90_000))]),
+            checked(quorum, &[node(1, |status| status.quorum_age_ms = None)]),
             Verdict::Fail
         );
-        assert_eq!(checked(members, &[node(1, |it| it.members.truncate(2))]), Verdict::Warn);
-        let behind = node(1, |it| it.members[2].lag_entries = Some(20_000));
+        assert_eq!(
+            checked(quorum, &[node(1, |status| status.quorum_age_ms = Some(9_000))]),
+            Verdict::Warn
+        );
+        assert_eq!(
+            checked(quorum, &[node(1, |status| status.quorum_age_ms = Some(90_000))]),
+            Verdict::Fail
+        );
+        assert_eq!(
+            checked(members, &[node(1, |status| status.members.truncate(2))]),
+            Verdict::Warn
+        );
+        let behind = node(1, |status| status.members[2].lag_entries = Some(20_000));
         assert_eq!(checked(members, &[behind]), Verdict::Warn);
         assert_eq!(checked(members, &[node(2, |_| ())]), Verdict::Warn, "the lag is unknown");
         assert_eq!(grants(&Err("no answer".to_owned())).verdict, Verdict::Warn);

@@ -259,7 +259,7 @@ mod tests {
         assert_eq!(checked(STATE_DIRECTORY).verdict, Verdict::Warn);
         let other = checked("/var/lib/locks");
         assert_eq!(other.verdict, Verdict::Fail);
-        assert!(other.advice.is_some_and(|it| it.ends_with(" /var/lib/locks")));
+        assert!(other.advice.is_some_and(|advice| advice.ends_with(" /var/lib/locks")));
     }
 
     #[test]
@@ -282,7 +282,7 @@ mod tests {
 
     #[test]
     fn data_dir_readable_by_others_warns() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         let config = Config { data_dir: dir.path().to_owned(), ..Config::default() };
         let checked = |mode: u32| {
             fs::set_permissions(dir.path(), fs::Permissions::from_mode(mode))
@@ -290,7 +290,10 @@ mod tests {
             permissions(dir.path(), &config)
         };
         let open = checked(0o755);
-        assert!(open.advice.as_ref().is_some_and(|it| it.contains("chmod 700")), "{open:?}");
+        assert!(
+            open.advice.as_ref().is_some_and(|advice| advice.contains("chmod 700")),
+            "{open:?}"
+        );
         assert_eq!(checked(0o750).verdict, Verdict::Warn);
         assert_eq!(checked(0o700).verdict, Verdict::Pass);
     }
@@ -303,7 +306,7 @@ mod tests {
 
     #[test]
     fn missing_data_dir_falls_back_to_existing_ancestor() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a temp directory is created");
         assert_eq!(nearest_existing(&dir.path().join("a/b")), dir.path());
         assert_eq!(nearest_existing(Path::new("not-there")), Path::new("."));
     }

@@ -540,13 +540,16 @@ mod tests {
     #[test]
     fn open_api_fails_and_plaintext_peers_warn() {
         let checked_as = |text: &str, access_probe: AnonymousAccess| {
-            access(&Config::parse(text, []).expect("valid"), access_probe)
+            access(&Config::parse(text, []).expect("the config is valid"), access_probe)
         };
         let checked = |text: &str| checked_as(text, AnonymousAccess::NotProbed);
         let wide = "api_address = \"0.0.0.0:7400\"\ntls_cert = \"a\"\ntls_key = \"b\"\n";
         let open = checked_as(wide, AnonymousAccess::Allowed);
         assert_eq!(open.verdict, Verdict::Fail, "{open:?}");
-        assert!(open.advice.as_ref().is_some_and(|it| it.contains("auth_required")), "{open:?}");
+        assert!(
+            open.advice.as_ref().is_some_and(|advice| advice.contains("auth_required")),
+            "{open:?}"
+        );
         assert_eq!(checked(&format!("{wide}auth_required = true")).verdict, Verdict::Pass);
         assert_eq!(checked("").verdict, Verdict::Pass, "on loopback");
         assert_eq!(
@@ -579,7 +582,11 @@ mod tests {
         }
         let finding = peers(&config).await;
         assert_eq!(finding.verdict, Verdict::Warn);
-        assert!(finding.advice.is_some_and(|it| it.contains("expected if those nodes have not")));
+        assert!(
+            finding
+                .advice
+                .is_some_and(|advice| advice.contains("expected if those nodes have not"))
+        );
     }
 
     #[test]

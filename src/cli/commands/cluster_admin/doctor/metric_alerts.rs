@@ -258,15 +258,18 @@ mod tests {
             (tokens(&pages).verdict, tokens(&pages[1..]).verdict),
             (Verdict::Warn, Verdict::Pass)
         );
-        assert_eq!(client_certificates(&pages).map(|it| it.verdict), Some(Verdict::Pass));
-        assert_eq!(client_certificates(&pages[..1]).map(|it| it.verdict), Some(Verdict::Warn));
+        assert_eq!(client_certificates(&pages).map(|finding| finding.verdict), Some(Verdict::Pass));
+        assert_eq!(
+            client_certificates(&pages[..1]).map(|finding| finding.verdict),
+            Some(Verdict::Warn)
+        );
     }
 
     #[test]
     fn recent_fetch_failure_shows_age_of_keys_in_minutes() {
         let page =
             line("issuer_keys_age_seconds", "ci", 200) + &line("issuer_fetch_failing", "ci", 1);
-        let finding = issuers(&[(1, &page)]).expect("an issuer");
+        let finding = issuers(&[(1, &page)]).expect("the check has a finding");
         assert_eq!(finding.found, "the keys of `ci` cannot be refreshed, and are 3 min old");
     }
 
@@ -275,7 +278,7 @@ mod tests {
         let checked = |of, life_h: i64, left_h: i64| {
             let page = line("certificate_left_seconds", of, left_h * 3_600)
                 + &line("certificate_life_seconds", of, life_h * 3_600);
-            node_certificates(&[(1, &page)]).map(|it| it.verdict)
+            node_certificates(&[(1, &page)]).map(|finding| finding.verdict)
         };
         assert_eq!((checked("api", 24, 20), checked("api", 24, 7)), (None, Some(Verdict::Warn)));
         assert_eq!(checked("peers-authority", 9_000, 300), Some(Verdict::Warn));

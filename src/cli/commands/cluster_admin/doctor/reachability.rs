@@ -172,7 +172,10 @@ mod tests {
             (ProbeError::BadCertificate("its certificate has expired".to_owned()), "pki node"),
         ] {
             let finding = reachable(&[unresponsive(), failed_with(reason)]);
-            assert!(finding.advice.as_ref().is_some_and(|it| it.contains(advice)), "{finding:?}");
+            assert!(
+                finding.advice.as_ref().is_some_and(|text| text.contains(advice)),
+                "{finding:?}"
+            );
         }
     }
 
@@ -191,9 +194,13 @@ mod tests {
 
     #[test]
     fn advice_for_unresponsive_node_depends_on_quorum() {
-        let advice = |ready| reachable(&[node(1, |it| it.ready = ready), unresponsive()]).advice;
-        assert!(advice(true).is_some_and(|it| it.contains("members replace")));
-        assert!(advice(false).is_some_and(|it| it.contains("restore") && !it.contains("members")));
+        let advice =
+            |ready| reachable(&[node(1, |status| status.ready = ready), unresponsive()]).advice;
+        assert!(advice(true).is_some_and(|advice| advice.contains("members replace")));
+        assert!(
+            advice(false)
+                .is_some_and(|advice| advice.contains("restore") && !advice.contains("members"))
+        );
     }
 
     #[test]

@@ -271,7 +271,7 @@ mod tests {
     fn gate_evaluates_every_kind_of_namespace_selector() {
         let labels = Labels::from([("team".to_owned(), "shop".to_owned())]);
         let matches = |selector: Value| {
-            LabelSelector::deserialize(selector).expect("a selector").matches(&labels)
+            LabelSelector::deserialize(selector).expect("the selector parses").matches(&labels)
         };
         assert!(matches(json!({})) && matches(json!({ "matchLabels": { "team": "shop" } })));
         assert!(!matches(json!({ "matchLabels": { "team": "shop", "tier": "web" } })));
@@ -298,7 +298,7 @@ mod tests {
             let spec = json!({
                 "policyName": "freeze", "validationActions": ["Deny"], "matchResources": resources,
             });
-            let binding = Binding::deserialize(spec).expect("a binding");
+            let binding = Binding::deserialize(spec).expect("the binding parses");
             defect(Some(&binding), "freeze", &Labels::new())
         };
         assert_eq!(defect_of(json!({ "objectSelector": {} })), None);

@@ -122,7 +122,7 @@ mod tests {
     fn freeze(reason: &str) -> Freeze {
         let fields =
             json!({ "name": "prod/", "owner": "anna", "reason": reason, "token": 1, "since": "" });
-        serde_json::from_value(fields).expect("a freeze")
+        serde_json::from_value(fields).expect("the JSON fits the type")
     }
 
     #[test]
@@ -139,7 +139,8 @@ mod tests {
     fn gate_message_fits_the_limit_of_kubernetes() {
         let long = "ü".repeat(512);
         assert!(describe_one(&freeze(&long)).ends_with(&long));
-        let message = describe(&vec![freeze(&"\u{1}ü".repeat(341)); 5]).expect("frozen");
+        let message =
+            describe(&vec![freeze(&"\u{1}ü".repeat(341)); 5]).expect("the freezes are described");
         assert!(message.len() < 4_500 && message.ends_with("…; and 3 more"), "{message}");
     }
 }

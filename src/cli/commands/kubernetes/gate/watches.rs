@@ -135,7 +135,7 @@ mod tests {
     fn gate_syncs_after_events_of_its_lock_and_of_covering_freezes() {
         let is_relevant = |kind: &str, lock: &str| {
             let event = json!({ "type": kind, "lock": lock, "revision": 1, "at": "" });
-            affects(&serde_json::from_value(event).expect("an event"), "prod/shop")
+            affects(&serde_json::from_value(event).expect("the JSON fits the type"), "prod/shop")
         };
         assert!(is_relevant("granted", "prod/shop") && is_relevant("expired", "prod/shop"));
         assert!(is_relevant("frozen", "/") && is_relevant("changed", "prod/"));

@@ -566,14 +566,14 @@ mod tests {
             "mode": "exclusive", "since": NOW, "until": until, "how": until.map(|_| "released"),
             "waited_ms": waited * 60_000, "held_ms": held * 60_000,
         }))
-        .expect("a grant")
+        .expect("the JSON fits the type")
     }
 
     fn drawn(grants: Vec<PastGrant>, freezes: Vec<PastGrant>, complete_from: &str) -> String {
         let mut recent = RecentGrants::default();
         (recent.grants, recent.freezes) = (grants, freezes);
         recent.complete_from = Some(complete_from.to_owned());
-        let now_ms = wall_ms(NOW).expect("a time");
+        let now_ms = wall_ms(NOW).expect("the time parses");
         let clock = Clock::of(TimeZone::UTC);
         let timeline = Timeline { recent: &recent, locks: &[], freezes: &[], now_ms, clock };
         timeline.draw("deploy/", 3_600_000, LABEL_WIDTH + 60)
@@ -597,7 +597,7 @@ mod tests {
         let held: String = cells.iter().map(|(cell, count)| cell.repeat(*count)).collect();
         assert_eq!(line("held"), held, "{text}");
         assert_eq!(line("waiting"), "11111", "{text}");
-        let axis = Scale::new(3_600_000, wall_ms(NOW).expect("a time") + 420_000, 60);
+        let axis = Scale::new(3_600_000, wall_ms(NOW).expect("the time parses") + 420_000, 60);
         let ticks = "   |19:10    |19:20    |19:30    |19:40    |19:50    |20:00";
         assert_eq!(axis.draw_axis(&Clock::of(TimeZone::UTC)), ticks);
         assert_eq!(line("frozen"), "=====", "{text}");
@@ -619,8 +619,8 @@ mod tests {
         let in_force = serde_json::json!({
             "name": "deploy/", "owner": "eve", "token": 1, "since": NOW, "except": ["deploy/status"],
         });
-        let freezes = [serde_json::from_value(in_force).expect("a freeze")];
-        let now_ms = wall_ms(NOW).expect("a time");
+        let freezes = [serde_json::from_value(in_force).expect("the JSON fits the type")];
+        let now_ms = wall_ms(NOW).expect("the time parses");
         let clock = Clock::of(TimeZone::UTC);
         let timeline = Timeline { recent: &recent, locks: &[], freezes: &freezes, now_ms, clock };
         let have_ended = |lock| -> Vec<bool> {

@@ -541,9 +541,9 @@ mod tests {
             "name": "prod/", "owner": "anna", "reason": "migration", "token": 8, "since": "",
             "ends_in_ms": 7_196_000, "except": ["prod/status"],
         }] });
-        let freezes = Some(serde_json::from_value(freezes).expect("freezes"));
+        let freezes = Some(serde_json::from_value(freezes).expect("the JSON fits the type"));
         Board {
-            overview: serde_json::from_value(overview).expect("an overview"),
+            overview: serde_json::from_value(overview).expect("the JSON fits the type"),
             freezes,
             delays: BTreeMap::from([("stage/db".to_owned(), DelayCause::LockDelay)]),
             shows_free: false,
@@ -565,7 +565,7 @@ mod tests {
         };
         let locks: Vec<Value> = (0..12).map(free_lock).collect();
         let overview = json!({"held": 0, "queues": 0, "waiting": 0, "found": 12, "locks": locks});
-        let overview = serde_json::from_value(overview).expect("an overview");
+        let overview = serde_json::from_value(overview).expect("the JSON fits the type");
 
         let text = Board { overview, ..busy_day() }.draw(&plain(100), &berlin(), usize::MAX);
         assert!(

@@ -150,7 +150,7 @@ mod tests {
             "value": { "lock": "a", "value": value, "token": 1, "owner": "o", "written": "", "revision": 1,
                 "current": is_current },
         });
-        serde_json::from_value(lock).expect("a lock")
+        serde_json::from_value(lock).expect("the JSON fits the type")
     }
 
     #[test]

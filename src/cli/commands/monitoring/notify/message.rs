@@ -362,7 +362,7 @@ mod tests {
             assert_eq!(notification(on, "anna", "migration").text, text);
         }
         let late = notification(EventFilter::Forced, "anna", "");
-        let at_ms = late.at_ms.expect("a time");
+        let at_ms = late.at_ms.expect("the message has a time");
         assert_eq!(late.line(at_ms + 100_000), "prod/ force-released from anna after 2 h");
         assert_eq!(
             late.line(at_ms + 720_000),

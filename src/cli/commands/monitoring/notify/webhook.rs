@@ -297,7 +297,7 @@ mod tests {
 
     #[test]
     fn discord_url_waits_for_the_message_to_be_saved() {
-        let url = |text: &str, form| request_url(&text.parse().expect("a URL"), form);
+        let url = |text: &str, form| request_url(&text.parse().expect("the URL parses"), form);
         for (given, expected) in [
             ("https://chat.example/a", "https://chat.example/a?wait=true"),
             ("https://chat.example/a?thread_id=7", "https://chat.example/a?thread_id=7&wait=true"),
@@ -318,15 +318,17 @@ mod tests {
     fn response_status_determines_backoff() {
         let classify = |format, status: u16, after: Option<&'static str>| {
             let after = after.map(|after| (RETRY_AFTER, HeaderValue::from_static(after)));
-            let status = StatusCode::from_u16(status).expect("a status");
+            let status = StatusCode::from_u16(status).expect("the status is valid");
             classify_response(status, &after.into_iter().collect(), format)
         };
-        let discord = classify(PayloadFormat::Discord, 429, Some("1901")).expect_err("a refusal");
+        let discord = classify(PayloadFormat::Discord, 429, Some("1901"))
+            .expect_err("the response is a failure");
         assert_eq!(discord.backoff, Some(DISCORD_RETRY_AFTER_MAX));
 
         let classify_response = |status, after| classify(PayloadFormat::Slack, status, after);
-        let backoff =
-            |status, after| classify_response(status, after).expect_err("a refusal").backoff;
+        let backoff = |status, after| {
+            classify_response(status, after).expect_err("the response is a failure").backoff
+        };
         assert_eq!(classify_response(202, None), Ok(()));
         assert_eq!(backoff(429, Some("7")), Some(Duration::from_secs(7)));
         assert_eq!(backoff(503, Some("999999")), Some(RETRY_AFTER_MAX));
@@ -335,6 +337,8 @@ mod tests {
         for status in [302, 401, 404, 410] {
             assert_eq!(backoff(status, Some("1")), Some(BACKOFF_AFTER_REJECTION), "{status}");
         }
-        assert!(classify_response(400, None).expect_err("a refusal").is_bad_message);
+        assert!(
+            classify_response(400, None).expect_err("the response is a failure").is_bad_message
+        );
     }
 }

@@ -262,7 +262,7 @@ impl ReferenceModel {
 
     fn take_over_now(&mut self, request: &Request) -> Outcome {
         let name = &request.claims[0].name;
-        let reason = &request.take_over.as_ref().expect("a take-over").reason;
+        let reason = &request.take_over.as_ref().expect("the request is a take-over").reason;
         for id in self.leases_to_revoke(name) {
             self.end_lease(id, EndReason::Forced, Some(reason));
         }
@@ -275,7 +275,7 @@ impl ReferenceModel {
     }
 
     fn take_over_after_delay(&mut self, request: &Request) -> Outcome {
-        let reason = &request.take_over.as_ref().expect("a take-over").reason;
+        let reason = &request.take_over.as_ref().expect("the request is a take-over").reason;
         self.revoke_all(&request.claims[0].name, reason);
         self.enqueue(request)
     }

@@ -169,7 +169,8 @@ impl ReferenceModel {
         });
         waiters.sort_by_key(|waiter| waiter.options.build);
 
-        let reason = Reason::new(&format!("build {build} took its place")).expect("a reason");
+        let reason =
+            Reason::new(&format!("build {build} took its place")).expect("the reason is valid");
         for waiter in &waiters {
             self.end_lease(waiter.id, EndReason::Superseded, Some(&reason));
         }

@@ -83,7 +83,7 @@ impl Content {
         };
         if let Some(take_over) = &mut content.take_over {
             take_over.reopens_immediately = false;
-            take_over.reason = Reason::new("any").expect("a reason");
+            take_over.reason = Reason::new("any").expect("the reason is valid");
         }
         for claim in &mut content.claims {
             claim.lease_id = LeaseId(0);

@@ -69,7 +69,7 @@ impl ReferenceModel {
 
     fn describe_freeze(&self, freeze: &Lease) -> Freeze {
         Freeze {
-            covers: LockName::new(covered_by(freeze)).expect("a valid name"),
+            covers: LockName::new(covered_by(freeze)).expect("the name is valid"),
             holder: self.describe_holder(freeze),
             except: freeze.options.except.clone(),
         }
@@ -111,7 +111,7 @@ impl ReferenceModel {
             self.schedule_thaw(covered);
             return None;
         }
-        Some(LockName::new(covered).expect("a valid name"))
+        Some(LockName::new(covered).expect("the name is valid"))
     }
 
     pub(super) fn schedule_thaw(&mut self, prefix: &str) {

@@ -66,7 +66,11 @@ impl ReferenceModel {
                 NewHolderTtl::Default => NewHolderTtl::Keep,
                 ttl => ttl,
             };
-            self.restart_ttl(request.holder.as_ref().expect("a holder"), ttl, Some(request));
+            self.restart_ttl(
+                request.holder.as_ref().expect("the request has a holder"),
+                ttl,
+                Some(request),
+            );
         }
 
         if are_held {

@@ -156,7 +156,7 @@ impl ReferenceModel {
         let claim = Claim { lock_delay: LockDelay::NONE, ..ended.claim_for(placeholder_id(ended)) };
         let request = Request {
             kind: Kind::Placeholder,
-            ..Request::plain(vec![claim], &ended.owner, &metadata.expect("short metadata"))
+            ..Request::plain(vec![claim], &ended.owner, &metadata.expect("the metadata is valid"))
         };
 
         let token = self.next_token();

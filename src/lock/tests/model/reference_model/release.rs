@@ -210,7 +210,9 @@ impl ReferenceModel {
                 && lease.mode == Mode::Exclusive
                 && self.lock_delay_until(&lease.name) > Some(self.clock)
             {
-                reason = Some(Reason::new("a command may still be running").expect("a reason"));
+                reason = Some(
+                    Reason::new("a command may still be running").expect("the reason is valid"),
+                );
             }
             held_ms = self.clock.ms_since(lease.held().granted_at);
             self.add_to_history(lease, ended.end_reason, reason.clone());

@@ -249,8 +249,10 @@ impl ReferenceModel {
         if let Some(&Binding { holder, kind }) = binding {
             request.holder = Some(holder.clone());
             request.kind = kind;
-            request.metadata =
-                request.metadata.with("oarlock.as", holder.name.as_str()).expect("short metadata");
+            request.metadata = request
+                .metadata
+                .with("oarlock.as", holder.name.as_str())
+                .expect("the metadata is valid");
         }
 
         let token = self.next_token();

@@ -11,7 +11,7 @@ pub(super) fn report(words: &mut Words) -> ReportFailure {
     ReportFailure {
         lease_ids: words.plain.iter().skip(1).map(|id| LeaseId(number(id))).collect(),
         failure: if is_stopped { Failure::Stopped } else { Failure::Failed },
-        reason: Reason::new(words.take("reason").unwrap_or("broken")).expect("a reason"),
+        reason: Reason::new(words.take("reason").unwrap_or("broken")).expect("the reason is valid"),
         retains: words.take("retain").is_some(),
     }
 }

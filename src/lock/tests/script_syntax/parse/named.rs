@@ -21,7 +21,7 @@ pub(super) fn operation(words: &mut Words) -> Operation {
         "once" => {
             let mut ms = |name| duration_ms(words.take(name).expect("a period and a start"));
             let start = JobStart {
-                period: Period::new(ms("period")).expect("a period"),
+                period: Period::new(ms("period")).expect("the period is valid"),
                 wall_ms: ms("at"),
             };
             let mut acquire = with_options(words);
@@ -66,17 +66,17 @@ pub(crate) fn holder_id(text: &str) -> HolderId {
         Some((identity, name)) => (Some(AccountId(number(identity))), name),
         None => (None, text),
     };
-    HolderId { identity, name: HolderName::new(name).expect("a valid name") }
+    HolderId { identity, name: HolderName::new(name).expect("the name is valid") }
 }
 
 fn holder(words: &mut Words) -> HolderId {
-    holder_id(words.take("as").expect("a holder"))
+    holder_id(words.take("as").expect("the request has a holder"))
 }
 
 /// Parses a holder TTL. `5s` and `none` set the TTL of the entire holder, while `5s+` and `exempt`
 /// apply to the requested locks.
 fn holder_ttl(text: &str) -> NewHolderTtl {
-    let ttl = |text| HolderTtl::new(duration_ms(text)).expect("a valid TTL");
+    let ttl = |text| HolderTtl::new(duration_ms(text)).expect("the TTL is valid");
     match (text, text.strip_suffix('+')) {
         ("keep", _) => NewHolderTtl::Keep,
         ("none", _) => NewHolderTtl::Never,
@@ -88,7 +88,7 @@ fn holder_ttl(text: &str) -> NewHolderTtl {
 }
 
 fn reason(text: &str) -> Reason {
-    Reason::new(text).expect("a reason")
+    Reason::new(text).expect("the reason is valid")
 }
 
 /// Parses an extended acquire, with the options `held=yes background=yes take-over=why now=yes
@@ -139,7 +139,9 @@ fn edit(words: &mut Words) -> Edit {
         end: match words.take("for") {
             None => NewEnd::Keep,
             Some("none") => NewEnd::Never,
-            Some(time) => NewEnd::After(MaxHold::new(duration_ms(time)).expect("a maximum")),
+            Some(time) => {
+                NewEnd::After(MaxHold::new(duration_ms(time)).expect("the hold is valid"))
+            }
         },
         reason: words.take("reason").map(reason),
     }

@@ -29,8 +29,9 @@ fn request(machine: &Machine, id: RequestId) -> String {
 fn records(machine: &Machine, prefix: &str) -> Vec<String> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let records = machine.cluster_records(prefix);
-    let lines = records
-        .map(|(key, it)| format!("{key} at {}: {}", it.revision.0, text(it.value.as_bytes())));
+    let lines = records.map(|(key, record)| {
+        format!("{key} at {}: {}", record.revision.0, text(record.value.as_bytes()))
+    });
     let last = format!("the last revision is {}", machine.record_revision().0);
     lines.chain([last]).collect()
 }

@@ -24,8 +24,11 @@ pub(super) fn add_examples(operation: &mut Value, method: &str, path: &str, manu
         if example.script.contains("dry_run") || body.contains('…') {
             continue;
         }
-        let value =
-            if response.is_json { serde_json::from_str(body).expect("JSON") } else { json!(body) };
+        let value = if response.is_json {
+            serde_json::from_str(body).expect("the JSON parses")
+        } else {
+            json!(body)
+        };
         let media_type = match (response.is_json, response.status) {
             (true, ..400) => "application~1json",
             (true, _) => "application~1problem+json",

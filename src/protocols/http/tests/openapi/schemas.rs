@@ -66,10 +66,13 @@ pub(super) fn schemas() -> Map<String, Value> {
     let either = json!({ "anyOf": [schema("Frozen"), schema("Plan")] });
     all.insert("FrozenOrPlanned".to_owned(), either);
     // The acquire options (`Terms`) are flattened into these requests.
-    let terms = all.remove("Terms").expect("it was added");
+    let terms = all.remove("Terms").expect("the schema was added");
     for request in ["AcquireRequest", "AcquireManyRequest"] {
-        let terms = terms["properties"].as_object().expect("fields").clone();
-        all[request]["properties"].as_object_mut().expect("fields").extend(terms);
+        let terms = terms["properties"].as_object().expect("`properties` is an object").clone();
+        all[request]["properties"]
+            .as_object_mut()
+            .expect("`properties` is an object")
+            .extend(terms);
     }
     add_holders(&mut all, &terms["properties"]["as"]);
     all.values_mut().for_each(use_json_terms);
@@ -286,7 +289,8 @@ fn bounds_of_failures() -> [(&'static str, &'static str, Value); 2] {
 fn bounds_of_terms() -> Vec<(&'static str, &'static str, Value)> {
     let covered = || {
         let name = name();
-        let pattern = name["pattern"].as_str().expect("a pattern").trim_start_matches('^');
+        let pattern =
+            name["pattern"].as_str().expect("`pattern` is a string").trim_start_matches('^');
         let pattern = pattern.trim_end_matches('$');
         json!({ "minLength": 1, "maxLength": limits::NAME_BYTES_MAX, "pattern": format!("^(/|{pattern}/?)$") })
     };

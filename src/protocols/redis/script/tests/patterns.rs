@@ -33,15 +33,16 @@ impl Oracle {
     fn new() -> Self {
         let lua = Lua::new();
         let chunk = lua.load(ALL_SEARCHES).set_name("=user_script");
-        let all_searches = chunk.into_function().expect("valid Lua");
+        let all_searches = chunk.into_function().expect("the Lua code compiles");
         Self { lua, all_searches }
     }
 
     /// Checks that the sandbox agrees for a text, a pattern, a template and a start position.
     fn assert_agrees(&self, arguments: [&[u8]; 4]) {
-        let strings = arguments.map(|text| self.lua.create_string(text).expect("a string"));
-        self.lua.globals().set("ARGV", strings).expect("a global");
-        let expected: LuaString = self.all_searches.call(()).expect("a result");
+        let strings =
+            arguments.map(|text| self.lua.create_string(text).expect("the string is created"));
+        self.lua.globals().set("ARGV", strings).expect("the global is set");
+        let expected: LuaString = self.all_searches.call(()).expect("the script finishes");
         let expected = Reply::Bulk(expected.as_bytes().to_vec().into());
         let arguments = arguments.map(Bytes::copy_from_slice);
         assert_eq!(eval_with(ALL_SEARCHES, &arguments), expected, "{arguments:?}");
@@ -49,7 +50,8 @@ impl Oracle {
 }
 
 fn eval_with(source: &str, arguments: &[Bytes]) -> Reply {
-    run(&source.to_owned().into(), &[], arguments, &mut |_| Ok(Reply::Nil)).expect("no keys")
+    run(&source.to_owned().into(), &[], arguments, &mut |_| Ok(Reply::Nil))
+        .expect("the script finishes")
 }
 
 /// Joins up to `count_max` pieces, with an arbitrary byte now and then.
@@ -68,7 +70,7 @@ fn joined(random: &mut Random, pieces: &[&str], count_max: usize) -> Vec<u8> {
 #[test]
 fn random_searches_agree_with_lua() {
     let setting = |name, default: u64| {
-        std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
+        std::env::var(name).map_or(default, |text| text.parse().expect("the text is a number"))
     };
     let mut random = Random::new(setting("OARLOCK_FUZZ_SEED", 1));
     let oracle = Oracle::new();

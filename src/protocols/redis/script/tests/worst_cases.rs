@@ -156,7 +156,8 @@ fn run_bounded(unit: &str, setup: &str, body: &str) -> Reply {
         })
     };
     let started = thread_cpu_time();
-    let reply = run(&source.clone().into(), &[], &arguments, &mut command).expect("no keys");
+    let reply =
+        run(&source.clone().into(), &[], &arguments, &mut command).expect("the script finishes");
     let time = thread_cpu_time().saturating_sub(started);
     assert!(time < CPU_TIME_MAX, "{source} took {time:?}");
     assert!(is_prepared, "{source}: {reply:?}");
@@ -261,7 +262,7 @@ fn collect(table: &Table, prefix: &str, visited: &mut Vec<Table>, names: &mut BT
         collect(&content, prefix, visited, names);
     }
     for pair in table.pairs::<String, Value>() {
-        match pair.expect("a field") {
+        match pair.expect("the field is readable") {
             (name, Value::Function(_)) => drop(names.insert(format!("{prefix}{name}"))),
             (name, Value::Table(inner)) => {
                 collect(&inner, &format!("{prefix}{name}."), visited, names);
@@ -273,7 +274,7 @@ fn collect(table: &Table, prefix: &str, visited: &mut Vec<Table>, names: &mut BT
 
 #[test]
 fn every_reachable_function_has_worst_case() {
-    let engine = Engine::new().expect("an engine");
+    let engine = Engine::new().expect("the engine starts");
     let mut visited = Vec::new();
     let mut reachable = BTreeSet::new();
     for root in engine.roots() {

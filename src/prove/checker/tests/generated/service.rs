@@ -186,7 +186,7 @@ impl Service {
                 }
             }
             Call::SetValue { request, lock, value } => {
-                let lock = self.locks.get_mut(lock).expect("a lock");
+                let lock = self.locks.get_mut(lock).expect("the lock exists");
                 match lock.holders.iter().find(|(holder, ..)| holder == request) {
                     Some((_, _, token)) => {
                         lock.value = Some((*value, *token));
@@ -199,7 +199,11 @@ impl Service {
             Call::Read { lock } => {
                 let of = &self.locks[lock];
                 Outcome::Ok(Response::LockState(LockState {
-                    holders: of.holders.iter().map(|(it, _, token)| (*token, *it)).collect(),
+                    holders: of
+                        .holders
+                        .iter()
+                        .map(|(holder, _, token)| (*token, *holder))
+                        .collect(),
                     complete: true,
                     waiters: of.queue.iter().copied().collect(),
                     token_ceiling: self.token,
@@ -222,7 +226,11 @@ impl Service {
             return;
         };
         for lock_request in &lock_requests {
-            self.locks.get_mut(&lock_request.lock).expect("a lock").queue.push_back(request);
+            self.locks
+                .get_mut(&lock_request.lock)
+                .expect("the lock exists")
+                .queue
+                .push_back(request);
         }
         self.waiters.insert(request, Waiter { client, pending });
         self.grant_waiters(now);
@@ -250,13 +258,14 @@ impl Service {
                 })
             });
             let Some((&request, _)) = next else { return };
-            let Waiter { client, pending } = self.waiters.remove(&request).expect("it waits");
+            let Waiter { client, pending } =
+                self.waiters.remove(&request).expect("the request is waiting");
             let Call::Acquire { lock_requests, .. } = &pending.call else { return };
             let mut tokens = Vec::new();
             for lock_request in lock_requests {
                 self.token += 1;
                 tokens.push(self.token);
-                let lock = self.locks.get_mut(&lock_request.lock).expect("a lock");
+                let lock = self.locks.get_mut(&lock_request.lock).expect("the lock exists");
                 lock.queue.pop_front();
                 lock.holders.push((request, lock_request.mode, self.token));
                 self.schedule_expiry(request, &lock_request.lock, now);
@@ -277,9 +286,9 @@ impl Service {
         for lock_request in lock_requests {
             self.locks
                 .get_mut(&lock_request.lock)
-                .expect("a lock")
+                .expect("the lock exists")
                 .queue
-                .retain(|it| *it != request);
+                .retain(|queued| *queued != request);
         }
         let kind = if *wait_ms == 0 { "lock-held" } else { "wait-timeout" };
         let rejection = Rejection { kind: kind.to_owned(), holders };
@@ -302,7 +311,7 @@ impl Service {
 
     fn leave(&mut self, request: u64, lock: &str, now: u64) {
         self.generations.remove(&(request, lock.to_owned()));
-        let of = self.locks.get_mut(lock).expect("a lock");
+        let of = self.locks.get_mut(lock).expect("the lock exists");
         of.holders.retain(|(holder, ..)| *holder != request);
         self.grant_waiters(now);
     }
