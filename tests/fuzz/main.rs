@@ -5,10 +5,10 @@
 //! not coverage-guided, so it needs only the normal toolchain. A coverage-guided fuzzer can drive
 //! the same targets.
 //!
-//! `OARLOCK_FUZZ_RUNS` sets the number of inputs per target, or `OARLOCK_FUZZ_SECONDS` the
-//! duration. `OARLOCK_FUZZ_SEED` seeds the mutations. On failure, the harness saves the input and
-//! prints a command that reproduces it. That command filters tests by the target's name, so each
-//! test name must contain it.
+//! `OARLOCK_SEEDS` selects the seeds of the mutations. Each target tries 500 inputs per seed, or as
+//! many as fit into `OARLOCK_FUZZ_SECONDS`. On failure, the harness saves the input and prints a
+//! command that reproduces it. That command filters tests by the target's name, so each test name
+//! must contain it.
 
 #![expect(clippy::print_stderr, reason = "a run says how much it tried")]
 
@@ -25,16 +25,11 @@ use fuzz_targets::{
     codec, config, http, image, log, names, patterns, peers, redis, scripts, snapshot,
 };
 use mutate::mutant;
-use oarlock_storage::testing::Random;
+use oarlock_storage::testing::{Random, selected_seeds};
 
-/// Default number of inputs per target. All targets together then take a few seconds. CI sets a
-/// duration instead.
+/// Default number of inputs per target and seed. All targets together then take a few seconds. CI
+/// sets a duration instead.
 const RUNS: u64 = 500;
-const SEED: u64 = 1;
-
-fn env_number(variable: &str, default: u64) -> u64 {
-    std::env::var(variable).map_or(default, |text| text.parse().expect("the text is a number"))
-}
 
 fn corpus(target: &str) -> Vec<Vec<u8>> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/corpus").join(target);
@@ -67,19 +62,18 @@ fn fuzz(target: &str, run: fn(&[u8]), seeds: Vec<Vec<u8>>) {
     for input in &inputs {
         run_one(target, run, input);
     }
-    let mut random = Random::new(env_number("OARLOCK_FUZZ_SEED", SEED));
-    let seconds =
-        std::env::var_os("OARLOCK_FUZZ_SECONDS").map(|_| env_number("OARLOCK_FUZZ_SECONDS", 0));
-    let (started, mut runs) = (Instant::now(), 0);
-    let should_continue = |runs: u64| match seconds {
-        Some(seconds) => started.elapsed() < Duration::from_secs(seconds),
-        None => runs < env_number("OARLOCK_FUZZ_RUNS", RUNS),
-    };
-    while should_continue(runs) {
-        run_one(target, run, &mutant(&mut random, &inputs));
-        runs += 1;
+    let seconds = std::env::var("OARLOCK_FUZZ_SECONDS").ok();
+    let duration = seconds
+        .map(|text| Duration::from_secs(text.parse().expect("OARLOCK_FUZZ_SECONDS is a number")));
+    for seed in selected_seeds().unwrap_or(1..2) {
+        let mut random = Random::new(seed);
+        let (started, mut runs) = (Instant::now(), 0);
+        while duration.map_or(runs < RUNS, |duration| started.elapsed() < duration) {
+            run_one(target, run, &mutant(&mut random, &inputs));
+            runs += 1;
+        }
+        eprintln!("{target}, seed {seed}: {runs} inputs in {:.1?}", started.elapsed());
     }
-    eprintln!("{target}: {runs} inputs in {:.1?}", started.elapsed());
 }
 
 #[test]

@@ -10,5 +10,8 @@ mod pagination;
 mod random_runs;
 mod restore;
 mod round_trip;
+#[expect(unreachable_pub, reason = "`oarlock-storage` exports the function")]
+#[path = "../../storage/testing/seeds.rs"]
+mod seeds;
 mod ticks;
 mod txn_limits;

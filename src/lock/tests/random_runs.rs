@@ -2,10 +2,10 @@
 //! `Advance` when a deadline is due, replicas are rebuilt from rows, and backups are restored. The
 //! oracle in [`generator::oracle`] checks the guarantees from what clients can observe.
 //!
-//! To run more seeds, starting from a given one:
+//! To run more seeds:
 //!
 //! ```sh
-//! OARLOCK_RUNS=2000 OARLOCK_SEED=1 cargo test -p oarlock-core --release random_runs
+//! OARLOCK_SEEDS=1..2001 cargo test -p oarlock-core --release random_runs
 //! ```
 
 use std::collections::BTreeMap;
@@ -20,6 +20,7 @@ use oarlock_core::time::LeaseTime;
 
 use crate::generator::oracle::Oracle;
 use crate::generator::{CommandGenerator, NAMES, name};
+use crate::seeds::selected_seeds;
 
 const ENTRIES: usize = 300;
 
@@ -184,17 +185,11 @@ fn run(seed: u64) {
     run.end(&mut clients);
 }
 
-fn chosen(name: &str, usual: u64) -> u64 {
-    let text = std::env::var(name).ok();
-    text.map_or(usual, |text| text.parse().expect("the text is a number"))
-}
-
 #[test]
 fn random_runs_preserve_guarantees() {
-    let first = chosen("OARLOCK_SEED", 1);
-    for seed in first..first + chosen("OARLOCK_RUNS", 24) {
+    for seed in selected_seeds().unwrap_or(1..25) {
         // The test harness shows this line only if the run fails.
-        println!("to reproduce: OARLOCK_SEED={seed} OARLOCK_RUNS=1");
+        println!("to reproduce: OARLOCK_SEEDS={seed}");
         run(seed);
     }
 }

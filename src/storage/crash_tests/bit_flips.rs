@@ -149,7 +149,7 @@ impl BitFlipTest {
                 let (script, seed, flips) =
                     (&self.log.script.name, settings::seed(), settings::flips());
                 panic!(
-                    "{script}, bit {bit} of {name}: {why}\n  OARLOCK_CRASH_SEED={seed} \
+                    "{script}, bit {bit} of {name}: {why}\n  OARLOCK_SEEDS={seed} \
                      OARLOCK_FLIPS={flips} cargo test -p oarlock-storage crash_tests::bit_flips"
                 )
             });

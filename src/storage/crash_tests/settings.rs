@@ -1,6 +1,9 @@
 //! Environment variables that control the size of the crash tests; see `docs/internals/testing.md`.
 
+use std::ops::Range;
 use std::str::FromStr;
+
+use crate::testing::selected_seeds;
 
 /// Identifies one or two consecutive crashes of a script. Each is given as the number of preceding
 /// calls and the index of its survival pattern.
@@ -60,19 +63,26 @@ pub(super) fn only() -> Option<CrashPoint> {
     Some(text.parse().unwrap_or_else(|error| panic!("{error}")))
 }
 
-/// Seed of the first random script. The others use the numbers after it.
+/// Returns the seeds of the random scripts.
+fn seeds() -> Range<usize> {
+    let seeds = selected_seeds().unwrap_or(1..3);
+    let narrow = |seed: u64| usize::try_from(seed).expect("the seed fits");
+    narrow(seeds.start)..narrow(seeds.end)
+}
+
+/// Returns the first seed, which also chooses the bits to flip.
 pub(super) fn seed() -> usize {
-    number("OARLOCK_CRASH_SEED", 1)
+    seeds().start
 }
 
 /// Calls `work` with the seed of each random script, in parallel on all CPUs.
 pub(super) fn for_each_seed(work: impl Fn(usize) + Sync) {
-    let (first, scripts) = (seed(), number("OARLOCK_CRASH_SCRIPTS", 2));
+    let Range { start, end } = seeds();
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for thread in 0..threads {
             let work = &work;
-            scope.spawn(move || (first + thread..first + scripts).step_by(threads).for_each(work));
+            scope.spawn(move || (start + thread..end).step_by(threads).for_each(work));
         }
     });
 }

@@ -259,8 +259,9 @@ MULTI|MULTI|MULTI|MULTI|EXEC|EXEC|EXEC|EXEC|EXEC|EXEC|DISCARD|WATCH w|WATCH w|UN
 #: Commands whose replies have no defined order or contain a time.
 LOOSE = {b"HGETALL", b"HKEYS", b"HVALS", b"SMEMBERS", b"TTL", b"PTTL"}
 IN_SCRIPT = [b"EVAL", b"return redis.pcall(unpack(ARGV))", b"0"]
-#: OARLOCK_REDIS_SEEDS=from-to selects other seeds.
-SEEDS = [int(seed) for seed in os.environ.get("OARLOCK_REDIS_SEEDS", "1-4").split("-")]
+#: OARLOCK_SEEDS selects one seed, or a range that excludes its end.
+FIRST_SEED, _, SEEDS_END = os.environ.get("OARLOCK_SEEDS", "1..5").partition("..")
+SEEDS = range(int(FIRST_SEED), int(SEEDS_END or int(FIRST_SEED) + 1))
 
 
 def random_call(rng: random.Random) -> list[bytes]:
@@ -289,7 +290,7 @@ def are_alike(calls: list[list[bytes]], wanted: bytes, found: bytes) -> bool:
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-@pytest.mark.parametrize("seed", range(SEEDS[0], SEEDS[-1] + 1))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_replies_to_random_commands_match_real_redis(seed: int, protocol: int) -> None:
     """Two clients send single commands and pipelines in random order."""
     rng = random.Random(seed)
@@ -313,7 +314,7 @@ def test_replies_to_random_commands_match_real_redis(seed: int, protocol: int) -
                     pytest.fail(
                         "\n".join(history[-20:])
                         + f"\nexpected: {readable(wanted)}\nfound:    {readable(found)}\n"
-                        + f"repeat: OARLOCK_REDIS_SEEDS={seed} tests/clients/redis.sh reference",
+                        + f"repeat: OARLOCK_SEEDS={seed} tests/clients/redis.sh reference",
                         pytrace=False,
                     )
                 if wanted != b"+QUEUED\r\n" and call != [b"MULTI"]:

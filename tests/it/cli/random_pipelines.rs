@@ -9,14 +9,15 @@
 //! Each team has its own identity, with quotas of requests, locks and sessions. The rate is low
 //! enough to slow its commands down, which must not change any result.
 //!
-//! The seed fixes what each team does, but not the timing. `OARLOCK_JOBS_SEED` selects another
-//! seed, and `OARLOCK_JOBS_ROUNDS` makes the run longer.
+//! The seed fixes what each team does, but not the timing. `OARLOCK_SEEDS` selects other seeds,
+//! and `OARLOCK_JOBS_ROUNDS` makes each run longer.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::process::Child;
 use std::thread;
 
+use oarlock_storage::testing::selected_seeds;
 use serde_json::Value;
 
 use crate::cli::named_holders::{Shell, assert_contains, wait_expecting};
@@ -367,10 +368,15 @@ fn run_team(shell: &Shell, env: &str, team: u64, seed: u64, rounds: u64) {
 #[test]
 #[ignore = "slow: runs 33 pipelines"]
 fn random_pipelines_keep_exclusion_token_order_and_exit_codes() {
-    let seed = setting("OARLOCK_JOBS_SEED", 1);
     let rounds = setting("OARLOCK_JOBS_ROUNDS", 1);
+    for seed in selected_seeds().unwrap_or(1..2) {
+        run_all_teams(seed, rounds);
+    }
+}
+
+fn run_all_teams(seed: u64, rounds: u64) {
     eprintln!(
-        "to reproduce: OARLOCK_JOBS_SEED={seed} OARLOCK_JOBS_ROUNDS={rounds} cargo test --test it random_pipelines -- --include-ignored"
+        "to reproduce: OARLOCK_SEEDS={seed} OARLOCK_JOBS_ROUNDS={rounds} cargo test --test it random_pipelines -- --include-ignored"
     );
     let shell = &Shell::new();
     fs::write(shell.cluster.dir.path().join("job.sh"), JOB).expect("write the job");

@@ -6,11 +6,10 @@
 //! that the scripts have reached the combinations that matter. A mismatch prints a shortened
 //! script that still shows it, which can be saved as a golden script.
 //!
-//! The seeds are fixed, so runs are reproducible. `OARLOCK_RUNS` runs more of them, and
-//! `OARLOCK_SEED` sets the first:
+//! The seeds are fixed, so runs are reproducible. `OARLOCK_SEEDS` selects others:
 //!
 //! ```sh
-//! OARLOCK_RUNS=20000 cargo test -p oarlock-core --release --test model
+//! OARLOCK_SEEDS=1..20001 cargo test -p oarlock-core --release --test model
 //! ```
 
 mod comparison;
@@ -22,8 +21,12 @@ mod script;
 mod script_syntax {
     pub(crate) mod parse;
 }
+#[expect(unreachable_pub, reason = "`oarlock-storage` exports the function")]
+#[path = "../../../storage/testing/seeds.rs"]
+mod seeds;
 
 use std::num::NonZero;
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -41,20 +44,16 @@ use coverage::{Coverage, Observer};
 use generator::{HOLDERS, generate};
 use script::{Script, Step};
 use script_syntax::parse;
+use seeds::selected_seeds;
 
 /// The default number of scripts for the comparison, and for each of the other tests.
 const COMPARED_RUNS: u64 = 900;
 const OTHER_RUNS: u64 = 100;
 
-fn variable(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|text| parse::number(&text))
-}
-
 /// Runs a test for the script of each seed, on all cores, until it fails.
 fn for_each_script(default_runs: u64, test: impl Fn(Script) + Sync) {
-    let first = variable("OARLOCK_SEED").unwrap_or(1);
-    let end = first + variable("OARLOCK_RUNS").unwrap_or(default_runs);
-    let next_seed = AtomicU64::new(first);
+    let Range { start, end } = selected_seeds().unwrap_or(1..default_runs + 1);
+    let next_seed = AtomicU64::new(start);
 
     let run_seeds = || {
         while let seed = next_seed.fetch_add(1, Ordering::Relaxed)
@@ -62,7 +61,7 @@ fn for_each_script(default_runs: u64, test: impl Fn(Script) + Sync) {
         {
             if catch_unwind(AssertUnwindSafe(|| test(generate(seed)))).is_err() {
                 next_seed.store(end, Ordering::Relaxed);
-                panic!("to reproduce: OARLOCK_SEED={seed} OARLOCK_RUNS=1");
+                panic!("to reproduce: OARLOCK_SEEDS={seed}");
             }
         }
     };
@@ -91,8 +90,7 @@ fn state_machine_matches_reference_model() {
     });
 
     // Only a run that includes the default seeds is known to reach every situation.
-    let is_shorter = variable("OARLOCK_RUNS").is_some_and(|runs| runs < COMPARED_RUNS);
-    if !is_shorter && variable("OARLOCK_SEED").is_none() {
+    if selected_seeds().is_none_or(|seeds| seeds.start <= 1 && seeds.end > COMPARED_RUNS) {
         coverage.lock().expect("no thread panicked").assert_complete();
     }
 }

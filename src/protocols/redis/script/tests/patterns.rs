@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mlua::{Function, Lua, LuaString};
-use oarlock_storage::testing::Random;
+use oarlock_storage::testing::{Random, selected_seeds};
 
 use super::*;
 
@@ -66,20 +66,19 @@ fn joined(random: &mut Random, pieces: &[&str], count_max: usize) -> Vec<u8> {
     bytes
 }
 
-/// `OARLOCK_FUZZ_RUNS` and `OARLOCK_FUZZ_SEED` select a longer or another run.
+/// `OARLOCK_SEEDS` selects other seeds.
 #[test]
 fn random_searches_agree_with_lua() {
-    let setting = |name, default: u64| {
-        std::env::var(name).map_or(default, |text| text.parse().expect("the text is a number"))
-    };
-    let mut random = Random::new(setting("OARLOCK_FUZZ_SEED", 1));
     let oracle = Oracle::new();
-    for _ in 0..setting("OARLOCK_FUZZ_RUNS", 3_000) {
-        let text = joined(&mut random, TEXT_PIECES, 10);
-        let pattern = joined(&mut random, PATTERN_PIECES, 5);
-        let template = joined(&mut random, TEMPLATE_PIECES, 3);
-        let start = joined(&mut random, &["-", "0", "1", "2", "5"], 2);
-        oracle.assert_agrees([&text, &pattern, &template, &start]);
+    for seed in selected_seeds().unwrap_or(1..2) {
+        let mut random = Random::new(seed);
+        for _ in 0..3_000 {
+            let text = joined(&mut random, TEXT_PIECES, 10);
+            let pattern = joined(&mut random, PATTERN_PIECES, 5);
+            let template = joined(&mut random, TEMPLATE_PIECES, 3);
+            let start = joined(&mut random, &["-", "0", "1", "2", "5"], 2);
+            oracle.assert_agrees([&text, &pattern, &template, &start]);
+        }
     }
 }
 
