@@ -178,7 +178,9 @@ fn every_call() -> Vec<(&'static str, Ask)> {
         client => client.acquire("a", request(0));
         client => client.acquire("a", request(1_000));
         client => client.acquire_many(AcquireManyRequest::default());
-        client => client.acquire_many(AcquireManyRequest { wait_ms: Some(1_000), ..Default::default() });
+        client => client.acquire_many(
+            AcquireManyRequest { wait_ms: Some(1_000), ..Default::default() }
+        );
         client => client.hand_over("0", HandOverRequest::default());
         client => client.renew("0");
         client => client.release("0");

@@ -97,7 +97,7 @@ impl BitFlipTest {
         let earlier = (0..acked).filter_map(|at| trace.progress_after(at).acknowledged).max();
         let vouched = Progress { acknowledged: earlier, submitted };
         let log = Log::new(script);
-        let intact = log.read(&Recorder::new(image.clone())).expect("the audit chain is intact");
+        let intact = log.read(&Recorder::new(image.clone())).expect("the log is intact");
         Self { log, image, intact, vouched }
     }
 

@@ -366,7 +366,7 @@ async fn lock_and_session_quota_errors_state_the_limit() {
 async fn read_stream(response: Response) -> String {
     assert_eq!(response.status(), 200);
     let body = tokio::time::timeout(Duration::from_mins(5), response.into_body().collect());
-    let bytes = body.await.expect("the stream ends").expect("the audit chain is intact").to_bytes();
+    let bytes = body.await.expect("the stream ends").expect("the body is complete").to_bytes();
     String::from_utf8(bytes.to_vec()).expect("the text is UTF-8")
 }
 

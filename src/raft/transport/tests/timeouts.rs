@@ -195,7 +195,7 @@ async fn connection_attempt_outlives_its_callers() {
     };
     tokio::select! {
         () = responding => {}
-        result = network.vote(vote(), option()) => assert!(result.expect("the request is answered").vote_granted),
+        result = network.vote(vote(), option()) => assert!(result.expect("the peer votes").vote_granted),
     }
     assert!(far.try_recv().is_err(), "one connection was enough");
 }
