@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use oarlock_service::Service;
-use oarlock_service::auth::credential::hash_of;
+use oarlock_service::identity::auth::credential::hash_of;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::config::Config;

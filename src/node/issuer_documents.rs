@@ -5,7 +5,7 @@ use std::sync::Once;
 use http_body_util::{Full, LengthLimitError};
 use hyper::header::{ACCEPT, USER_AGENT};
 use hyper::{Request, StatusCode};
-use oarlock_service::workload::discovery::DocumentRequest;
+use oarlock_service::identity::workload::discovery::DocumentRequest;
 
 use crate::http_client::{
     AGENT, HttpClient, UNTRUSTED, describe_without_address, proxy_warning, read_body,

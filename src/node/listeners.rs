@@ -18,7 +18,7 @@ use oarlock_raft::transport::server;
 use oarlock_raft::transport::stream::{Acceptor, Connector, Tcp};
 use oarlock_raft::transport::tls::{PeerTls, PeerTlsListener};
 use oarlock_service::Service;
-use oarlock_service::gateway::status::NodeState;
+use oarlock_service::gateway::admin::status::NodeState;
 use oarlock_service::replicator::Replicator as _;
 use oarlock_service::rpc::messages::{NodeId, TransferResult};
 use oarlock_service::telemetry::traces::Traces;

@@ -42,9 +42,9 @@ mod tests {
     use oarlock_protocols::net::connections::ConnectionSlot;
     use oarlock_protocols::net::protocol::{Peer, Protocol as _};
     use oarlock_protocols::net::slow_reader::WriteTimeoutMode;
-    use oarlock_service::auth::credential::Quotas;
-    use oarlock_service::auth::permission::Permission;
-    use oarlock_service::gateway::tokens::{CredentialKind, NewCredential};
+    use oarlock_service::gateway::admin::tokens::{CredentialKind, NewCredential};
+    use oarlock_service::identity::auth::credential::Quotas;
+    use oarlock_service::identity::auth::permission::Permission;
     use oarlock_service::request::RequestContext;
     use oarlock_service::single_node;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};

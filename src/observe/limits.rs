@@ -6,8 +6,8 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use oarlock_service::auth::credential::is_name;
-use oarlock_service::gateway::status::NodeState;
+use oarlock_service::gateway::admin::status::NodeState;
+use oarlock_service::identity::auth::credential::is_name;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 

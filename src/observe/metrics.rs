@@ -15,7 +15,7 @@ use oarlock_core::command::LEVEL;
 use oarlock_core::event::{Event, EventKind};
 use oarlock_core::outcome::{FailedLease, Outcome};
 use oarlock_core::time::ms;
-use oarlock_service::gateway::status::NodeState;
+use oarlock_service::gateway::admin::status::NodeState;
 use oarlock_service::telemetry::labels;
 use oarlock_service::telemetry::observer::Observer;
 use prometheus_client::encoding::{EncodeLabelSet, text};

@@ -34,7 +34,7 @@
 //!
 //! Every node runs both halves, since any node can become the leader. Requests enter the leader's
 //! half only through `serve_as`, whether they are local or forwarded. The modules that both halves
-//! use, such as [`access`], [`rpc`], [`schedule`] and [`telemetry`], import neither half.
+//! use, such as [`identity`], [`rpc`], [`schedule`] and [`telemetry`], import neither half.
 
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
@@ -42,15 +42,15 @@ use futures_util::future::BoxFuture;
 use oarlock_core::ids::{LeaseId, SessionId};
 use tokio::sync::{Semaphore, watch};
 
-use crate::access::Access;
-use crate::auth::expiry_warnings::LongLivedCredentials;
-use crate::gateway::authenticate::InvalidTokenIds;
-use crate::gateway::catch_up::CatchUpRounds;
-use crate::gateway::pause_detector::ProcessPauseDetector;
-use crate::gateway::queue_positions::QueuePositions;
-use crate::gateway::recent_events::RecentEvents;
+use crate::gateway::callers::authenticate::InvalidTokenIds;
+use crate::gateway::callers::catch_up::CatchUpRounds;
+use crate::gateway::callers::workloads::NextKeyFetches;
+use crate::gateway::forwarding::pause_detector::ProcessPauseDetector;
+use crate::gateway::streams::queue_positions::QueuePositions;
+use crate::gateway::streams::recent_events::RecentEvents;
 use crate::gateway::work_pool::{Cpu, WorkPool};
-use crate::gateway::workloads::NextKeyFetches;
+use crate::identity::access::Access;
+use crate::identity::auth::expiry_warnings::LongLivedCredentials;
 use crate::leader::LeaderService;
 use crate::replicator::{Leadership, Replicator};
 use crate::rpc::messages::NodeId;
@@ -58,11 +58,9 @@ use crate::shutdown::ShutdownPhase;
 use crate::telemetry::observer::{CallListener, Observer};
 use crate::wait_estimate::HoldTimes;
 
-pub mod access;
-pub mod accounts;
-pub mod auth;
 pub mod diagnostics;
 pub mod gateway;
+pub mod identity;
 mod leader;
 pub mod members;
 mod read;
@@ -74,9 +72,7 @@ pub mod schedule;
 mod shutdown;
 pub mod single_node;
 pub mod telemetry;
-pub mod usage;
 pub mod wait_estimate;
-pub mod workload;
 
 #[cfg(test)]
 mod tests;

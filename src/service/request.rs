@@ -1,13 +1,13 @@
 //! The context of a client request: its caller, deadline and cancellation.
 //!
 //! A protocol creates one context per client request and passes it with each service call that the
-//! request needs. `gateway::cancellation` describes the effects of a cancellation.
+//! request needs. `gateway::forwarding::cancellation` describes the effects of a cancellation.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::access::caller::Caller;
+use crate::identity::access::caller::Caller;
 use crate::rpc::messages::REQUEST_DEADLINE;
 
 /// The caller, deadline and cancellation that apply to the service calls of one client request.

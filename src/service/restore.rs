@@ -7,7 +7,7 @@ use oarlock_core::ids::{RecordKey, RecordValue};
 use oarlock_core::machine::Machine;
 use oarlock_core::time::LeaseTime;
 
-use crate::auth::credential::{Credential, RECORDS};
+use crate::identity::auth::credential::{Credential, RECORDS};
 use crate::schedule;
 
 /// Whether a restore keeps the access tokens and certificate permissions of the backup.
@@ -108,9 +108,9 @@ mod tests {
     use oarlock_core::ids::Token;
 
     use super::*;
-    use crate::auth::access_token::AccessToken;
-    use crate::auth::credential::tests::credential;
-    use crate::auth::index::CredentialIndex;
+    use crate::identity::auth::access_token::AccessToken;
+    use crate::identity::auth::credential::tests::credential;
+    use crate::identity::auth::index::CredentialIndex;
 
     /// Returns a state restored at 100 s, whose credentials expire at 50 s, 110 s, 200 s and never.
     fn restored() -> Machine {

@@ -34,9 +34,9 @@ const CLOCKS: &[&str] = &[
 const TIMERS: &[&str] = &[
     "src/raft/clock.rs",
     "src/service/single_node.rs",
-    "src/service/accounts/",
+    "src/service/identity/accounts/",
     "src/service/gateway/",
-    "src/service/workload/cluster_clock.rs",
+    "src/service/identity/workload/cluster_clock.rs",
     "src/protocols/net/",
     "src/protocols/redis/connection.rs",
     "src/storage/",

@@ -42,7 +42,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use oarlock_service::accounts::MeterReading;
+use oarlock_service::identity::accounts::MeterReading;
 use oarlock_service::telemetry::observer::{AppliedEntry, AuditBudget, AuditedCall};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;

@@ -6,7 +6,8 @@ use oarlock_core::event::{Event, EventKind};
 use oarlock_core::ids::{LockName, Metadata, Owner};
 use oarlock_core::named::{EditTarget, HOLDER_KEY, NewEnd};
 use oarlock_core::outcome::{FailedLease, Grant, Outcome};
-use oarlock_service::accounts::Resource;
+use oarlock_service::identity::accounts::Resource;
+use oarlock_service::identity::workload::origin::{RUN_KEY, SUBJECT_KEY};
 use oarlock_service::rpc::command_info::CommandInfo;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::messages::{
@@ -14,7 +15,6 @@ use oarlock_service::rpc::messages::{
 };
 use oarlock_service::telemetry::labels;
 use oarlock_service::telemetry::observer::{AppliedEntry, AuditedCall, CallEnd};
-use oarlock_service::workload::origin::{RUN_KEY, SUBJECT_KEY};
 use serde::Serialize;
 
 /// The content of one audit line, without the hash chain fields. Fields that do not apply are

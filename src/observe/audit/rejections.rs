@@ -11,8 +11,8 @@
 
 use std::collections::BTreeMap;
 
-use oarlock_service::accounts::MeterReading;
-use oarlock_service::accounts::Resource;
+use oarlock_service::identity::accounts::MeterReading;
+use oarlock_service::identity::accounts::Resource;
 
 use crate::audit::record::AuditRecord;
 

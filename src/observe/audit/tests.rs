@@ -13,8 +13,8 @@ use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Reason};
 use oarlock_core::machine::{ApplyResult, Machine};
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::time::{Grace, LeaseTime, LockDelay, Ttl, Wait};
-use oarlock_service::accounts::MeterReading;
-use oarlock_service::accounts::Resource;
+use oarlock_service::identity::accounts::MeterReading;
+use oarlock_service::identity::accounts::Resource;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::telemetry::observer::{AppliedEntry, AuditBudget, AuditedCall, CallEnd};
 

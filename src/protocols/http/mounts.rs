@@ -9,10 +9,10 @@ use axum::http::Version;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse as _, Response};
 use oarlock_observe::stopwatch::Stopwatch;
-use oarlock_service::access::PresentedCredential;
-use oarlock_service::access::caller::Caller;
-use oarlock_service::auth::permission::Action;
-use oarlock_service::auth::route_actions;
+use oarlock_service::identity::access::PresentedCredential;
+use oarlock_service::identity::access::caller::Caller;
+use oarlock_service::identity::auth::permission::Action;
+use oarlock_service::identity::auth::route_actions;
 use oarlock_service::rpc::error::ServiceError;
 
 use super::app::App;

@@ -4,9 +4,9 @@
 //! fast path needs as well.
 
 use axum::http::Method;
-use oarlock_service::access::caller::Caller;
-use oarlock_service::auth::permission::Action;
-use oarlock_service::auth::route_actions;
+use oarlock_service::identity::access::caller::Caller;
+use oarlock_service::identity::auth::permission::Action;
+use oarlock_service::identity::auth::route_actions;
 
 /// `POST` acquires the lock, `GET` inspects it, and `DELETE` force-releases it.
 pub(super) static LOCK: Route = Route::new("/v1/locks/{name}", route_actions::LIST)

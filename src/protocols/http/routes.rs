@@ -16,7 +16,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, any};
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::Service;
-use oarlock_service::auth::route_actions;
+use oarlock_service::identity::auth::route_actions;
 use tower_service::Service as _;
 
 use super::app::App;

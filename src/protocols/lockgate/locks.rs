@@ -13,7 +13,7 @@ use oarlock_core::query::LeaseView;
 use oarlock_core::time::{LockDelay, Ttl};
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::Service;
-use oarlock_service::gateway::upkeep::UpkeepTarget;
+use oarlock_service::gateway::callers::upkeep::UpkeepTarget;
 use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::typed;

@@ -7,7 +7,7 @@ use axum::body::Body;
 use axum::http::Request as HttpRequest;
 use http_body_util::BodyExt as _;
 use oarlock_service::Service;
-use oarlock_service::accounts::Resource;
+use oarlock_service::identity::accounts::Resource;
 use oarlock_service::request::RequestContext;
 use oarlock_service::single_node;
 use serde_json::{Value, json};

@@ -11,9 +11,9 @@ use oarlock_core::ids::{LeaseId, LockName, Owner};
 use oarlock_core::query::KeyView;
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::Service;
-use oarlock_service::access::PresentedCredential;
-use oarlock_service::access::caller::Caller;
-use oarlock_service::auth::permission::{Action, Scope};
+use oarlock_service::identity::access::PresentedCredential;
+use oarlock_service::identity::access::caller::Caller;
+use oarlock_service::identity::auth::permission::{Action, Scope};
 use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::error::ServiceError;
 

@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use oarlock_core::ids::{HolderName, LockName, Owner, ValidationError};
 use oarlock_core::query::KeyView;
 use oarlock_service::Service;
-use oarlock_service::accounts::Resource;
+use oarlock_service::identity::accounts::Resource;
 use percent_encoding::percent_decode_str;
 
 use super::chunks::COMPRESSED_BYTES_MAX;

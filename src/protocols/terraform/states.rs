@@ -12,10 +12,10 @@ use oarlock_core::named::HolderId;
 use oarlock_core::query::KeyView;
 use oarlock_core::time::PayloadTtl;
 use oarlock_service::Service;
-use oarlock_service::auth::permission::{Action, Scope};
-use oarlock_service::gateway::continuation::KeySearch;
+use oarlock_service::gateway::callers::continuation::KeySearch;
+use oarlock_service::gateway::callers::upkeep::UpkeepTarget;
 use oarlock_service::gateway::kv::{KeySnapshot, token_of};
-use oarlock_service::gateway::upkeep::UpkeepTarget;
+use oarlock_service::identity::auth::permission::{Action, Scope};
 use oarlock_service::request::RequestContext;
 
 use super::chunks::{self, ChunkedState};

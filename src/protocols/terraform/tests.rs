@@ -9,12 +9,12 @@ use oarlock_core::command::{Acquire, AcquireExtras, Claim, Claims, LeaseLifetime
 use oarlock_core::ids::{HolderName, LockName, Metadata, Owner};
 use oarlock_core::named::{AsHolder, LeaseKind};
 use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
-use oarlock_service::access::PresentedCredential;
-use oarlock_service::access::caller::Caller;
-use oarlock_service::accounts::Resource;
-use oarlock_service::auth::credential::Quotas;
-use oarlock_service::auth::permission::Permission;
-use oarlock_service::gateway::tokens::{CredentialKind, NewCredential};
+use oarlock_service::gateway::admin::tokens::{CredentialKind, NewCredential};
+use oarlock_service::identity::access::PresentedCredential;
+use oarlock_service::identity::access::caller::Caller;
+use oarlock_service::identity::accounts::Resource;
+use oarlock_service::identity::auth::credential::Quotas;
+use oarlock_service::identity::auth::permission::Permission;
 use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::typed;
 use oarlock_service::single_node;

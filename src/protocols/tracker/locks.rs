@@ -9,7 +9,7 @@ use oarlock_core::command::{Mutation, NewTtl};
 use oarlock_core::ids::{LockName, Payload};
 use oarlock_core::query::{KeyPage, KeyView};
 use oarlock_service::Service;
-use oarlock_service::gateway::continuation::KeySearch;
+use oarlock_service::gateway::callers::continuation::KeySearch;
 use oarlock_service::gateway::kv::{KeySnapshot, ReadFreshness};
 use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::typed;

@@ -16,9 +16,10 @@ use oarlock_core::query::LeaseView;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use crate::access::required_permissions::scope_of;
-use crate::accounts::Resource;
-use crate::auth::route_actions;
+use crate::identity::access::required_permissions::scope_of;
+use crate::identity::accounts::Resource;
+use crate::identity::auth::route_actions;
+use crate::identity::usage::limits;
 use crate::leader::LeaderService;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
@@ -27,7 +28,6 @@ use crate::rpc::messages::{
 use crate::schedule::scheduled_freeze::{ScheduledFreeze, SchedulerStep};
 use crate::schedule::{is_held, key_of, read};
 use crate::telemetry::labels;
-use crate::usage::limits;
 
 /// Maximum interval between evaluations of the schedules, in case the wall clock has jumped.
 const POLL_INTERVAL: Duration = Duration::from_mins(1);

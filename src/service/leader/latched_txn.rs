@@ -1,5 +1,5 @@
-//! Executes read-modify-write transactions under latches. [`latches`](super::latches) explains why
-//! they are needed.
+//! Executes read-modify-write transactions under latches. [`latches`](crate::leader::latches)
+//! explains why they are needed.
 
 use std::collections::BTreeSet;
 

@@ -9,40 +9,33 @@
 //!  expire    runs the background tasks while this node is the leader
 //! ```
 //!
-//! A command passes through `admission`, which uses `quota` and `freeze_reserve`, to `execute`,
+//! A command passes through `admission`, which uses `quota`, to `execute`,
 //! which proposes it. If its lease is queued, the request registers in `waiters` until
 //! `wake_waiters` delivers the grant. `force_release` and `latched_txn` handle the commands that
-//! need more than a single proposal. `members`, `tokens`, `identities`, `issuers` and
+//! need more than a single proposal. `members`, `identity` and
 //! `freeze_scheduler` serve administrative requests, and store their state through
 //! `system_records`.
 //!
-//! The background tasks are `expiry`, `record_gc`, `freeze_scheduler`, `key_refresh` and the
-//! completion of member removals. They start with each term of leadership and are dropped when it
-//! ends. Everything that the next leader needs is in the replicated state, so waiters, latches and
-//! timers can be lost at any time without affecting safety.
+//! The background tasks are `expiry`, `record_gc`, `freeze_scheduler`, `identity::key_refresh` and
+//! the completion of member removals. They start with each term of leadership and are dropped when
+//! it ends. Everything that the next leader needs is in the replicated state, so waiters, latches
+//! and timers can be lost at any time without affecting safety.
 
 mod admission;
-mod chunked_writes;
 mod execute;
 mod expiry;
 mod expiry_timer;
 mod force_release;
-mod freeze_reserve;
 mod freeze_scheduler;
-mod identities;
-mod issuers;
-mod key_refresh;
+mod identity;
 mod latched_txn;
 mod latches;
 mod members;
 mod quota;
 mod record_gc;
-mod state_writes;
 mod system_records;
-mod tokens;
 mod waiters;
 mod wake_waiters;
-mod workload_rules;
 
 use std::sync::{Arc, OnceLock};
 
@@ -54,14 +47,15 @@ use oarlock_core::query::utilization::LimitUsage;
 use tokio::sync::{Mutex, watch};
 
 pub(crate) use self::force_release::with_target;
-pub(crate) use self::identities::IDENTITIES_MAX;
-pub(crate) use self::issuers::ISSUER_RECORDS_MAX;
-pub(crate) use self::tokens::CREDENTIALS_MAX;
+pub(crate) use self::identity::identities::IDENTITIES_MAX;
+pub(crate) use self::identity::issuers::ISSUER_RECORDS_MAX;
+pub(crate) use self::identity::tokens::CREDENTIALS_MAX;
 use crate::SharedIds;
-use crate::access::Access;
+use crate::identity::access::Access;
+use crate::identity::usage::report::readings;
 use crate::leader::expiry_timer::ExpiryTimer;
 use crate::leader::freeze_scheduler::ChangedSchedules;
-use crate::leader::key_refresh::KeyRefresh;
+use crate::leader::identity::key_refresh::KeyRefresh;
 use crate::leader::latches::LatchManager;
 use crate::leader::waiters::Waiters;
 use crate::read::queries::query_local;
@@ -75,7 +69,6 @@ use crate::telemetry::observer::ClientQueryFn;
 use crate::telemetry::observer::Observer;
 use crate::telemetry::span_attributes;
 use crate::telemetry::traces::{SpanAttribute, TraceStep};
-use crate::usage::report::readings;
 use crate::wait_estimate::HoldTimes;
 
 /// Executes requests on the leader. Every node has one; on a follower it serves only the requests

@@ -7,7 +7,8 @@
 //! A request that ends before its event detaches the lease, which then keeps its queue position for
 //! a grace period. The leader cannot tell why the request was dropped: its gateway may be
 //! restarting, or may have lost the peer connection. The period is therefore short only if the
-//! gateway has reported that the client closed its connection (see `gateway::closed_clients`).
+//! gateway has reported that the client closed its connection (see
+//! `gateway::forwarding::closed_clients`).
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

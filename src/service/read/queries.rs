@@ -10,7 +10,7 @@ use oarlock_core::query::listing::PageBuilder;
 use oarlock_core::system_records::Record;
 use tokio::time::{sleep, timeout};
 
-use crate::auth::identity::{self, IdentitySettings};
+use crate::identity::auth::identity::{self, IdentitySettings};
 use crate::read::chunked::{CLIENTS_PER_CHUNK, GRANTS_PER_CHUNK, read_in_chunks};
 use crate::replicator::Replicator;
 use crate::rpc::messages::{Query, ResponseBody, RpcResponse};

@@ -16,7 +16,7 @@ use oarlock_core::named::{
     Edit, EditTarget, HolderId, LeaseKind, NewHolderTtl, ReleaseHolder, RenewHolder,
 };
 
-use crate::auth::permission::Action;
+use crate::identity::auth::permission::Action;
 use crate::rpc::disconnect_policy::DisconnectPolicy;
 
 /// The properties of one command. Borrows from the command and does not allocate.

@@ -7,7 +7,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::accounts::Resource;
+use crate::identity::accounts::Resource;
 
 /// The reason why a request has no outcome.
 ///

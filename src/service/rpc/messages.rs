@@ -17,10 +17,10 @@ use oarlock_core::query::{KeyPage, KeyView, LeaseView, LockPage, LockView, Sessi
 use oarlock_core::time::LeaseTime;
 use serde::{Deserialize, Serialize};
 
-use crate::accounts::{MeterReading, Resource};
-use crate::auth::access_token::Hash;
-use crate::auth::identity::IdentityEdit;
-use crate::auth::jwt_conditions::JwtConditions;
+use crate::identity::accounts::{MeterReading, Resource};
+use crate::identity::auth::access_token::Hash;
+use crate::identity::auth::identity::IdentityEdit;
+use crate::identity::auth::jwt_conditions::JwtConditions;
 use crate::rpc::alarm::Alarm;
 use crate::rpc::error::ServiceError;
 

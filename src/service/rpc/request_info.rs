@@ -14,10 +14,10 @@ use oarlock_core::command::{
 use oarlock_core::feature_level::{LEVEL_OF_CLOSED_CONNECTIONS, LEVEL_OF_EXTENDED_JWTS};
 use oarlock_core::ids::LockName;
 
-use crate::auth::credential::{CERTIFICATE, WORKLOAD};
-use crate::auth::identity::level_of;
-use crate::auth::permission::Action;
-use crate::auth::route_actions;
+use crate::identity::auth::credential::{CERTIFICATE, WORKLOAD};
+use crate::identity::auth::identity::level_of;
+use crate::identity::auth::permission::Action;
+use crate::identity::auth::route_actions;
 use crate::rpc::command_info::{CommandInfo, RetryPolicy, checked_level};
 use crate::rpc::disconnect_policy::DisconnectPolicy;
 use crate::rpc::messages::{

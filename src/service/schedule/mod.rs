@@ -17,7 +17,8 @@
 //! - [`scheduled_freeze`]: the stored record, and the pure logic that selects the next step.
 //! - [`zone`]: time zone lookup.
 //!
-//! `leader/freeze_scheduler` executes the steps, and `gateway/schedules` serves client requests.
+//! `leader/freeze_scheduler` executes the steps, and `gateway/admin/schedules` serves client
+//! requests.
 
 use oarlock_core::ids::LeaseId;
 use oarlock_core::limits::KEPT_RECORDS;

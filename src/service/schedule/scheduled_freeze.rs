@@ -10,9 +10,9 @@ use oarlock_core::time::{LockDelay, MaxHold};
 use oarlock_crypto::sha256;
 use serde::{Deserialize, Serialize};
 
+use crate::identity::workload::origin::is_origin_key;
 use crate::rpc::messages::Secret;
 use crate::schedule::calendar::{Recurrence, Window};
-use crate::workload::origin::is_origin_key;
 
 /// Retention of a one-time schedule whose window passed without a freeze.
 const MISSED_KEPT_MS: u64 = 30 * 24 * 60 * 60 * 1000;

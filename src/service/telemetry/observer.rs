@@ -9,10 +9,10 @@ use oarlock_core::ids::LockName;
 use oarlock_core::machine::ApplyResult;
 use oarlock_core::outcome::Outcome;
 
+use crate::identity::workload::jwt::VerifiedJwt;
+use crate::identity::workload::rejection::RejectedJwt;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{NodeId, RpcResponse};
-use crate::workload::jwt::VerifiedJwt;
-use crate::workload::rejection::RejectedJwt;
 
 /// Receives events for metrics. Methods run while entries are applied, so they must not block.
 pub trait Observer: Send + Sync + 'static {

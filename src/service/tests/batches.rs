@@ -4,7 +4,7 @@ use oarlock_core::acquire_options::AcquireOptions;
 use oarlock_core::command::{Command, Operation};
 
 use super::*;
-use crate::gateway::cancellation::acquiring_commands;
+use crate::gateway::forwarding::cancellation::acquiring_commands;
 use crate::rpc::batch::split_response;
 
 #[tokio::test(start_paused = true)]

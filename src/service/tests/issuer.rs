@@ -12,8 +12,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 
-use crate::auth::jwt_conditions::JwtConditions;
-use crate::workload::keys::{PublicKey, parse_key_set};
+use crate::identity::auth::jwt_conditions::JwtConditions;
+use crate::identity::workload::keys::{PublicKey, parse_key_set};
 
 pub(crate) const URL: &str = "https://issuer.invalid";
 pub(crate) const AUDIENCE: &str = "oarlock:shop";

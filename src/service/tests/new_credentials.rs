@@ -9,14 +9,14 @@ use tokio::time::{Instant, sleep};
 
 use super::permissions::{enable_auth, new_credential};
 use super::{FollowerAndLeader, ForwardFailure, follower_of, leads};
-use crate::access::PresentedCredential;
-use crate::access::caller::Caller;
-use crate::auth::access_token::AccessToken;
-use crate::auth::credential::RECORDS;
-use crate::gateway::tokens::{CredentialKind, NewCredential};
+use crate::gateway::admin::tokens::{CredentialKind, NewCredential};
+use crate::identity::access::PresentedCredential;
+use crate::identity::access::caller::Caller;
+use crate::identity::auth::access_token::AccessToken;
+use crate::identity::auth::credential::RECORDS;
+use crate::identity::workload::issuer;
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
-use crate::workload::issuer;
 
 impl FollowerAndLeader {
     /// Copies the leader's credentials and issuers to the follower.

@@ -11,12 +11,12 @@ use oarlock_core::ids::{Payload, SessionId};
 use super::holders::{KEPT, acquire_as};
 use super::queued_failures::{Failure, ScriptedLeader};
 use super::*;
-use crate::access::PresentedCredential;
-use crate::accounts::Resource;
-use crate::auth::credential::Quotas;
-use crate::auth::identity::{IdentityEdit, JwtEdit};
-use crate::auth::permission::Permission;
-use crate::gateway::tokens::{CredentialKind, NewCredential};
+use crate::gateway::admin::tokens::{CredentialKind, NewCredential};
+use crate::identity::access::PresentedCredential;
+use crate::identity::accounts::Resource;
+use crate::identity::auth::credential::Quotas;
+use crate::identity::auth::identity::{IdentityEdit, JwtEdit};
+use crate::identity::auth::permission::Permission;
 use crate::rpc::messages::{CredentialRequest, IdentitiesRequest};
 
 fn bounded(locks: Option<u32>, sessions: Option<u32>) -> NewCredential {

@@ -6,11 +6,11 @@ use oarlock_core::limits::RECORDS_MAX;
 
 use super::permissions::{enable_auth, new_credential};
 use super::*;
-use crate::access::credential_cache::CredentialCache;
-use crate::auth::access_token::AccessToken;
-use crate::auth::credential::tests::credential;
-use crate::auth::credential::{Credential, RECORDS};
-use crate::gateway::tokens::{CredentialKind, NewCredential};
+use crate::gateway::admin::tokens::{CredentialKind, NewCredential};
+use crate::identity::access::credential_cache::CredentialCache;
+use crate::identity::auth::access_token::AccessToken;
+use crate::identity::auth::credential::tests::credential;
+use crate::identity::auth::credential::{Credential, RECORDS};
 use crate::rpc::messages::{CredentialError, MembershipRequest, MembershipResponse};
 
 const DAY: Duration = Duration::from_hours(24);

@@ -20,13 +20,15 @@ use tokio::time::{sleep, timeout};
 use super::permissions::{enable_auth, new_credential};
 use super::{ForwardFailure, acquire, follower_of, leader, leads};
 use crate::Service;
-use crate::access::PresentedCredential;
-use crate::access::caller::Caller;
-use crate::auth::identity::{IdentityEdit, JwtEdit};
-use crate::auth::jwt_conditions::JwtConditions;
-use crate::auth::permission::{Action, Scope};
-use crate::gateway::issuers::IssuerResponse;
-use crate::gateway::tokens::{CredentialKind, IdentitiesResponse, NewCredential};
+use crate::gateway::admin::issuers::IssuerResponse;
+use crate::gateway::admin::tokens::{CredentialKind, IdentitiesResponse, NewCredential};
+use crate::identity::access::PresentedCredential;
+use crate::identity::access::caller::Caller;
+use crate::identity::auth::identity::{IdentityEdit, JwtEdit};
+use crate::identity::auth::jwt_conditions::JwtConditions;
+use crate::identity::auth::permission::{Action, Scope};
+use crate::identity::workload::CONTINUATION_MS;
+use crate::identity::workload::rejection::Recovery;
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
@@ -34,8 +36,6 @@ use crate::rpc::messages::{
     RpcRequest,
 };
 use crate::tests::issuer::{TestKey, URL, claims, conditions, key_set};
-use crate::workload::CONTINUATION_MS;
-use crate::workload::rejection::Recovery;
 
 /// The behaviour of the issuer's server.
 #[derive(Default)]

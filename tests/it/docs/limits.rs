@@ -6,9 +6,10 @@ use std::path::Path;
 
 use oarlock_core::limits;
 use oarlock_node::config::Config;
-use oarlock_service::auth::{credential, jwt_conditions};
-use oarlock_service::gateway::{reads, tokens};
-use oarlock_service::workload::{issuer, jwt, keys};
+use oarlock_service::gateway::admin::tokens;
+use oarlock_service::gateway::reads;
+use oarlock_service::identity::auth::{credential, jwt_conditions};
+use oarlock_service::identity::workload::{issuer, jwt, keys};
 use oarlock_service::{Options, members};
 
 /// The first cell of a row of the page, and the figure that its second cell must have.
@@ -64,7 +65,7 @@ fn differences(page: &str, expected: &[Limit]) -> Vec<String> {
 }
 
 fn cluster_capacity() -> Vec<Limit> {
-    const USAGE: &str = "src/service/usage/limits.rs";
+    const USAGE: &str = "src/service/identity/usage/limits.rs";
     let schedules = private(USAGE, "const SCHEDULES_MAX:");
     vec![
         ("Leases, held or waiting", count(limits::LEASES_MAX)),
@@ -85,15 +86,15 @@ fn cluster_capacity() -> Vec<Limit> {
         ),
         (
             "Access tokens and other credentials",
-            count(private("src/service/leader/tokens.rs", "const CREDENTIALS_MAX:")),
+            count(private("src/service/leader/identity/tokens.rs", "const CREDENTIALS_MAX:")),
         ),
         (
             "Identities with stored permissions or quotas",
-            count(private("src/service/leader/identities.rs", "const IDENTITIES_MAX:")),
+            count(private("src/service/leader/identity/identities.rs", "const IDENTITIES_MAX:")),
         ),
         (
             "JWT issuers, their keys and their CA certificates together",
-            count(private("src/service/leader/issuers.rs", "const ISSUER_RECORDS_MAX:")),
+            count(private("src/service/leader/identity/issuers.rs", "const ISSUER_RECORDS_MAX:")),
         ),
         (
             "Unused join tokens",

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use oarlock_client::wire::{Issuer, IssuerChanged, IssuerRequest, Issuers};
-use oarlock_service::workload::keys::{PublicKey, parse_key_set};
+use oarlock_service::identity::workload::keys::{PublicKey, parse_key_set};
 use oarlock_text::{pem, text};
 use serde_json::{Map, Value};
 

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use clap::Args;
 use oarlock_client::ClientError;
 use oarlock_client::wire::{IdentityUsage, ResourceUsage, SharedLimit, Usage};
-use oarlock_service::accounts::Resource;
+use oarlock_service::identity::accounts::Resource;
 
 use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use oarlock_client::wire::{ResourceUsage, WhoAmI, Workload};
-use oarlock_service::auth::permission::{Action, Permission};
+use oarlock_service::identity::auth::permission::{Action, Permission};
 use serde::Serialize;
 
 use crate::cli::CliError;

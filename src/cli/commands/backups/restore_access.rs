@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use oarlock_service::auth::credential::AuthMethod;
+use oarlock_service::identity::auth::credential::AuthMethod;
 use oarlock_service::restore::{AccessChoice, RestoredRecords};
 use serde::Serialize;
 

@@ -6,8 +6,8 @@
 
 use oarlock_client::wire::{Usage, WhoAmI};
 use oarlock_client::{Client, ClientError};
-use oarlock_service::accounts::Resource;
-use oarlock_service::auth::permission::{Action, Permission, Scope, allow};
+use oarlock_service::identity::accounts::Resource;
+use oarlock_service::identity::auth::permission::{Action, Permission, Scope, allow};
 
 use crate::cli::CliError;
 use crate::cli::commands::freezes::file::FileEntry;

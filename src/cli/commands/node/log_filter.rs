@@ -7,7 +7,7 @@
 /// The modules of the releases that had a single crate, and the crates that they became.
 const SINGLE_CRATE: &[(&str, &str)] = &[
     ("oarlock::api", "oarlock_surfaces"),
-    ("oarlock::auth", "oarlock_service::auth"),
+    ("oarlock::auth", "oarlock_service::identity::auth"),
     ("oarlock::config", "oarlock_node::config"),
     ("oarlock::net", "oarlock_surfaces::net"),
     ("oarlock::node", "oarlock_node"),
@@ -35,10 +35,10 @@ const MOVED: &[(&str, &str)] = &[
     ("oarlock_raft::transport::contact", "oarlock_raft::transport::reachability"),
     ("oarlock_raft::transport::inbound", "oarlock_raft::transport::server"),
     ("oarlock_raft::transport::link", "oarlock_raft::transport::channel"),
-    ("oarlock_service::break_glass", "oarlock_service::access::break_glass"),
+    ("oarlock_service::break_glass", "oarlock_service::identity::access::break_glass"),
     ("oarlock_service::called", "oarlock_service::gateway"),
-    ("oarlock_service::called::addresses", "oarlock_service::gateway::advertise"),
-    ("oarlock_service::called::cancelled", "oarlock_service::gateway::cancellation"),
+    ("oarlock_service::called::addresses", "oarlock_service::gateway::admin::advertise"),
+    ("oarlock_service::called::cancelled", "oarlock_service::gateway::forwarding::cancellation"),
     (
         "oarlock_service::leader::members::moving",
         "oarlock_service::leader::members::address_change",

@@ -7,7 +7,7 @@ use axum::body::Body;
 use axum::http::Method;
 use axum::http::request::Parts;
 use oarlock_core::ids::HolderName;
-use oarlock_service::gateway::upkeep::AcquireIds;
+use oarlock_service::gateway::callers::upkeep::AcquireIds;
 use serde::Deserialize;
 
 use super::{command, hold};

@@ -15,7 +15,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::stream;
 use oarlock_client::wire::{BackupProgress, Nothing};
-use oarlock_service::gateway::backups::BackupBacklog;
+use oarlock_service::gateway::admin::backups::BackupBacklog;
 use oarlock_service::replicator::Backup;
 
 use crate::http::request::ApiRequest;

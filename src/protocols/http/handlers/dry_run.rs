@@ -11,7 +11,7 @@ use oarlock_core::ids::{LockName, Reason};
 use oarlock_core::outcome::Rejection;
 use oarlock_core::query::LockView;
 use oarlock_core::time::LeaseTime;
-use oarlock_service::auth::permission::{Action, Scope};
+use oarlock_service::identity::auth::permission::{Action, Scope};
 use oarlock_service::rpc::command_info::CommandInfo;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::typed;

@@ -6,7 +6,7 @@ use oarlock_client::wire::{self, TtlMs};
 use oarlock_core::ids::Reason;
 use oarlock_core::named::{Edit, EditTarget, NewEnd};
 use oarlock_core::outcome::{Freeze, Rejection};
-use oarlock_service::gateway::upkeep::UpkeepTarget;
+use oarlock_service::gateway::callers::upkeep::UpkeepTarget;
 use oarlock_service::rpc::messages::RpcResponse;
 use oarlock_service::rpc::typed;
 

@@ -7,7 +7,7 @@ use oarlock_core::ids::{LeaseId, Reason, RequestId};
 use oarlock_core::limits::LOCKS_PER_ACQUIRE_MAX;
 use oarlock_core::outcome::{self, Rejection};
 use oarlock_core::time::LeaseTime;
-use oarlock_service::gateway::upkeep::UpkeepTarget;
+use oarlock_service::gateway::callers::upkeep::UpkeepTarget;
 use oarlock_service::rpc::messages::RpcResponse;
 use oarlock_service::rpc::typed;
 use serde::Serialize;

@@ -14,8 +14,8 @@ use oarlock_core::ids::{LeaseId, LockName, Owner, Reason};
 use oarlock_core::limits::EXCEPTIONS_MAX;
 use oarlock_core::named::{AsHolder, LeaseKind};
 use oarlock_core::time::{LockDelay, MaxHold, Ttl};
-use oarlock_service::auth::permission::Scope;
-use oarlock_service::auth::route_actions;
+use oarlock_service::identity::auth::permission::Scope;
+use oarlock_service::identity::auth::route_actions;
 use oarlock_service::rpc::messages::RpcResponse;
 use oarlock_service::rpc::typed;
 

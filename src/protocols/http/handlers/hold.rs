@@ -31,7 +31,7 @@ use oarlock_core::ids::{LeaseId, LockName};
 use oarlock_core::limits;
 use oarlock_core::outcome::{Grant, Rejection};
 use oarlock_core::time::LeaseTime;
-use oarlock_service::auth::permission::{Action, Scope};
+use oarlock_service::identity::auth::permission::{Action, Scope};
 use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
 use oarlock_service::rpc::typed;
 use oarlock_service::telemetry::labels;

@@ -10,7 +10,7 @@ use oarlock_core::ids::RequestId;
 use oarlock_core::named::{HolderLease, HolderView, NewHolderTtl, ReleaseHolder, RenewHolder};
 use oarlock_core::outcome::{LeaseEnd, Rejection};
 use oarlock_core::time::LeaseTime;
-use oarlock_service::gateway::upkeep::UpkeepTarget;
+use oarlock_service::gateway::callers::upkeep::UpkeepTarget;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::messages::RpcResponse;
 use oarlock_service::rpc::typed;

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use axum::response::Response;
 use oarlock_client::wire;
-use oarlock_service::gateway::issuers::IssuerResponse;
+use oarlock_service::gateway::admin::issuers::IssuerResponse;
+use oarlock_service::identity::workload::issuer::validate_url;
 use oarlock_service::rpc::messages::{IssuerRequest, KeySource};
-use oarlock_service::workload::issuer::validate_url;
 
 use super::identities::action_of;
 use super::tokens::check_name;

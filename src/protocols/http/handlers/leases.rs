@@ -4,7 +4,7 @@ use axum::response::Response;
 use oarlock_client::wire;
 use oarlock_core::ids::LeaseId;
 use oarlock_core::query::LeaseView;
-use oarlock_service::gateway::upkeep::UpkeepTarget;
+use oarlock_service::gateway::callers::upkeep::UpkeepTarget;
 use oarlock_service::rpc::messages::RpcResponse;
 use oarlock_service::rpc::typed;
 use serde::Serialize;

@@ -6,7 +6,7 @@ use oarlock_core::command::OpenSession;
 use oarlock_core::ids::SessionId;
 use oarlock_core::query::SessionView;
 use oarlock_core::time::Ttl;
-use oarlock_service::gateway::upkeep::UpkeepTarget;
+use oarlock_service::gateway::callers::upkeep::UpkeepTarget;
 use oarlock_service::rpc::messages::RpcResponse;
 use oarlock_service::rpc::typed;
 

@@ -6,13 +6,15 @@ use oarlock_client::wire::{
     self, AccessToken, AccessTokenInfo, AccessTokenRevoked, CredentialInfo, CredentialList,
     CredentialRequest, FirstTokenRequest, IssuedToken,
 };
-use oarlock_service::accounts::Resource;
-use oarlock_service::auth::credential::{
+use oarlock_service::gateway::admin::tokens::{
+    CredentialKind, NewCredential, TTL_MS_MAX, TTL_MS_MIN,
+};
+use oarlock_service::identity::accounts::Resource;
+use oarlock_service::identity::auth::credential::{
     self, AuthMethod, Credential, JWT_EXTENSION_MS_MAX, Quotas, RIGHTS_MAX,
 };
-use oarlock_service::auth::jwt_conditions::JwtConditions;
-use oarlock_service::auth::permission::Permission;
-use oarlock_service::gateway::tokens::{CredentialKind, NewCredential, TTL_MS_MAX, TTL_MS_MIN};
+use oarlock_service::identity::auth::jwt_conditions::JwtConditions;
+use oarlock_service::identity::auth::permission::Permission;
 use oarlock_service::rpc::messages::CredentialError;
 
 use crate::http::app::App;

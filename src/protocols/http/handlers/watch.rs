@@ -22,7 +22,7 @@ use oarlock_core::command::{RESULT_KEY, RETAINED_KEY};
 use oarlock_core::event::{Event, EventKind, Notice, NoticeKind};
 use oarlock_core::outcome::Grant;
 use oarlock_service::gateway::reads::matches_any_prefix;
-use oarlock_service::gateway::recent_events::{
+use oarlock_service::gateway::streams::recent_events::{
     Cursor, FoundEvents, Interest, InterestKind, UnreadEvents, watched_lock,
 };
 use oarlock_service::telemetry::labels;

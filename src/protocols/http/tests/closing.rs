@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use oarlock_service::auth::credential::Quotas;
+use oarlock_service::identity::auth::credential::Quotas;
 use serde_json::Value;
 use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::net::{TcpListener, TcpStream};

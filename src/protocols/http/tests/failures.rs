@@ -1,6 +1,6 @@
 //! Failure reports, and the locks that they keep.
 
-use oarlock_service::auth::credential::Quotas;
+use oarlock_service::identity::auth::credential::Quotas;
 use serde_json::{Value, json};
 
 use super::Node;

@@ -10,7 +10,7 @@ use axum::http::{Method, Request};
 use axum::response::Response;
 use http_body_util::BodyExt;
 use oarlock_service::Options;
-use oarlock_service::auth::permission::Action;
+use oarlock_service::identity::auth::permission::Action;
 use serde_json::{Value, json};
 
 use super::{Node, PORT_OF_A_PROXY, all_operations};

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use axum::http::Method;
 use http_body_util::BodyExt as _;
-use oarlock_service::accounts::Resource;
-use oarlock_service::auth::credential::Quotas;
+use oarlock_service::identity::accounts::Resource;
+use oarlock_service::identity::auth::credential::Quotas;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 

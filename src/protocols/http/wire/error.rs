@@ -12,8 +12,8 @@ use oarlock_client::stream::Why;
 use oarlock_client::wire::{Fate, Freeze, Obstacle, Problem, ProblemExtensions};
 use oarlock_core::ids::ValidationError;
 use oarlock_service::Service;
+use oarlock_service::identity::workload::rejection::Recovery;
 use oarlock_service::rpc::error::ServiceError;
-use oarlock_service::workload::rejection::Recovery;
 use oarlock_text::escape::escape_line;
 use serde::Serialize;
 

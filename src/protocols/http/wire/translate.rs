@@ -11,7 +11,7 @@ use oarlock_core::query::{LockView, WaiterView};
 use oarlock_core::time::{LeaseTime, ms};
 use oarlock_service::Service;
 use oarlock_service::diagnostics::Link;
-use oarlock_service::gateway::status::NodeState;
+use oarlock_service::gateway::admin::status::NodeState;
 use oarlock_service::replicator::{ClusterStatus, Comparison};
 use oarlock_service::telemetry::labels;
 use serde::Serialize;

@@ -13,11 +13,11 @@ use futures_util::FutureExt as _;
 use oarlock_core::event::{Event, EventKind};
 use oarlock_core::outcome::{EndReason, LeaseEnd};
 use oarlock_service::Service;
-use oarlock_service::access::caller::Caller;
-use oarlock_service::auth::permission::Scope;
-use oarlock_service::auth::route_actions;
-use oarlock_service::gateway::recent_events::{Cursor, FoundEvents};
 use oarlock_service::gateway::streams::StreamPermit;
+use oarlock_service::gateway::streams::recent_events::{Cursor, FoundEvents};
+use oarlock_service::identity::access::caller::Caller;
+use oarlock_service::identity::auth::permission::Scope;
+use oarlock_service::identity::auth::route_actions;
 use oarlock_service::rpc::error::ServiceError;
 
 pub(crate) use super::topic::KEYS;

@@ -5,7 +5,7 @@
 //! pattern is therefore represented by its literal prefix, and the woken subscriber matches the rest.
 
 use bytes::Bytes;
-use oarlock_service::gateway::recent_events::{Interest, InterestKind};
+use oarlock_service::gateway::streams::recent_events::{Interest, InterestKind};
 
 use crate::redis::glob::is_match;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use oarlock_core::event::EventKind;
 use oarlock_core::ids::LockName;
-use oarlock_service::gateway::recent_events::{FoundEvents, Interest, InterestKind};
+use oarlock_service::gateway::streams::recent_events::{FoundEvents, Interest, InterestKind};
 use oarlock_service::rpc::error::ServiceError;
 use tokio::time::sleep;
 

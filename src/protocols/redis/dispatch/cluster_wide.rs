@@ -8,8 +8,8 @@ use std::str::from_utf8;
 use std::time::Duration;
 
 use bytes::Bytes;
-use oarlock_service::auth::permission::{Action, Scope};
-use oarlock_service::auth::route_actions;
+use oarlock_service::identity::auth::permission::{Action, Scope};
+use oarlock_service::identity::auth::route_actions;
 
 use crate::redis::arguments::is;
 use crate::redis::clients::peer_queries::{COUNT, KILL, LIST, REACH};

@@ -16,7 +16,7 @@ use oarlock_core::command::{Mutation, NewTtl, Precondition, Txn, TxnOp};
 use oarlock_core::ids::LockName;
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::query::KeyView;
-use oarlock_service::auth::permission::{Action, Scope};
+use oarlock_service::identity::auth::permission::{Action, Scope};
 use oarlock_service::rpc::error::ServiceError;
 use smallvec::smallvec;
 

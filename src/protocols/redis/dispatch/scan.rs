@@ -7,7 +7,7 @@ use oarlock_core::command::Txn;
 use oarlock_core::ids::LockName;
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::query::KeyView;
-use oarlock_service::auth::permission::{Action, Scope};
+use oarlock_service::identity::auth::permission::{Action, Scope};
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::typed::{self, TypedQuery};
 

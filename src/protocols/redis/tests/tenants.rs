@@ -1,6 +1,6 @@
 //! Tests of several teams on one node: quotas, large values and KEYS in scripts.
 
-use oarlock_service::accounts::Resource;
+use oarlock_service::identity::accounts::Resource;
 use oarlock_service::request::RequestContext;
 
 use super::large_values::{command, value};

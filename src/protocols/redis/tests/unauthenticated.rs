@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use oarlock_service::Options;
-use oarlock_service::auth::credential::Quotas;
-use oarlock_service::auth::permission::Permission;
-use oarlock_service::gateway::tokens::{CredentialKind, NewCredential};
+use oarlock_service::gateway::admin::tokens::{CredentialKind, NewCredential};
+use oarlock_service::identity::auth::credential::Quotas;
+use oarlock_service::identity::auth::permission::Permission;
 use oarlock_service::request::RequestContext;
 use oarlock_service::single_node::{self, SingleNode};
 

@@ -16,10 +16,10 @@ use oarlock_core::named::HolderId;
 use oarlock_core::outcome::{EndReason, Holder, Outcome};
 use oarlock_core::query::{KeyPage, KeyView, LeaseView, LockPage, LockView, SessionView};
 use oarlock_core::time::LeaseTime;
-use oarlock_service::accounts::MeterReading;
-use oarlock_service::accounts::Resource;
-use oarlock_service::auth::identity::{IdentityEdit, JwtEdit};
-use oarlock_service::auth::jwt_conditions::JwtConditions;
+use oarlock_service::identity::accounts::MeterReading;
+use oarlock_service::identity::accounts::Resource;
+use oarlock_service::identity::auth::identity::{IdentityEdit, JwtEdit};
+use oarlock_service::identity::auth::jwt_conditions::JwtConditions;
 use oarlock_service::rpc::alarm::Alarm;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::messages::{

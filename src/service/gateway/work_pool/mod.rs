@@ -35,8 +35,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 pub use self::cpu::{Cpu, Worker};
 pub use self::cpu_timer::{CpuTimer, thread_cpu_time};
 use self::threads::{Job, JobLength, PoolThreads};
-use crate::access::caller::Caller;
-use crate::accounts::{Account, Resource};
+use crate::identity::access::caller::Caller;
+use crate::identity::accounts::{Account, Resource};
 use crate::rpc::error::ServiceError;
 
 /// Inline work up to this time costs about as much as any other request, so it needs no budget.

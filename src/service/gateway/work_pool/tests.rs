@@ -8,9 +8,9 @@ use futures_util::future::{BoxFuture, join_all};
 
 use super::threads::QUEUED_JOBS_MAX;
 use super::*;
-use crate::access::caller::Identity;
-use crate::auth::access_token::AccessToken;
-use crate::auth::credential::tests::credential;
+use crate::identity::access::caller::Identity;
+use crate::identity::auth::access_token::AccessToken;
+use crate::identity::auth::credential::tests::credential;
 
 fn pool() -> WorkPool {
     let cpu = Cpu::default();

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 
 use super::cpu::{Cpu, Worker};
 use super::{Tenant, TenantId, lock};
-use crate::accounts::Resource;
+use crate::identity::accounts::Resource;
 use crate::rpc::error::ServiceError;
 
 /// The pool has one thread for every two cores, up to this number.

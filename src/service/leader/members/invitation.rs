@@ -4,8 +4,8 @@ use std::fmt;
 
 use oarlock_core::time::LeaseTime;
 
-use crate::auth::access_token::{Hash, same};
-use crate::auth::credential::{hash_of, hex};
+use crate::identity::auth::access_token::{Hash, same};
+use crate::identity::auth::credential::{hash_of, hex};
 use crate::rpc::messages::{JoinToken, JoinTokenError};
 
 /// An invitation, stored under the id of the new member.

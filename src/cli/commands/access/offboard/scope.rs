@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use oarlock_client::wire::WhoAmI;
 use oarlock_client::{Client, ClientError};
-use oarlock_service::auth::permission::{self, Action, Permission, SHARED_PREFIXES, allow};
+use oarlock_service::identity::auth::permission::{
+    self, Action, Permission, SHARED_PREFIXES, allow,
+};
 use oarlock_text::name_validation;
 
 use crate::cli::CliError;

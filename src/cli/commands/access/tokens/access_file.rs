@@ -22,10 +22,10 @@
 use std::collections::BTreeMap;
 
 use oarlock_client::wire::{IdentitySettings, JwtConditions};
-use oarlock_service::accounts::Resource;
-use oarlock_service::auth::credential::{NAME_BYTES_MAX, is_name};
-use oarlock_service::auth::permission::Permission;
-use oarlock_service::workload::issuer::validate_url;
+use oarlock_service::identity::accounts::Resource;
+use oarlock_service::identity::auth::credential::{NAME_BYTES_MAX, is_name};
+use oarlock_service::identity::auth::permission::Permission;
+use oarlock_service::identity::workload::issuer::validate_url;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 

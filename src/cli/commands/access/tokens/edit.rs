@@ -2,7 +2,7 @@
 
 use clap::{ArgGroup, Args};
 use oarlock_client::wire::{IdentitiesRequest, IdentitySettings};
-use oarlock_service::accounts::Resource;
+use oarlock_service::identity::accounts::Resource;
 
 use super::quota::{self, Quota};
 use super::submit::AccessChanges;

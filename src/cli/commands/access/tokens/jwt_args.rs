@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use clap::Args;
 use oarlock_client::wire::{IdentitySettings, JwtConditions};
-use oarlock_service::auth::credential::JWT_EXTENSION_MS_MAX;
-use oarlock_service::auth::jwt_conditions;
-use oarlock_service::auth::shared_issuers::open_credential_warning;
+use oarlock_service::identity::auth::credential::JWT_EXTENSION_MS_MAX;
+use oarlock_service::identity::auth::jwt_conditions;
+use oarlock_service::identity::auth::shared_issuers::open_credential_warning;
 
 use crate::cli::CliError;
 use crate::cli::commands::access::issuers::IssuerArgs;

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use oarlock_client::ClientError;
 use oarlock_client::wire::{AccessTokenInfo, CredentialInfo, IdentitySettings, JwtConditions};
-use oarlock_service::accounts::Resource;
+use oarlock_service::identity::accounts::Resource;
 use serde::Serialize;
 
 use super::jwt_args;

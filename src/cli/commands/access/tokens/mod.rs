@@ -16,10 +16,10 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use oarlock_client::wire::{AccessToken, AccessTokenRequest, CredentialRequest};
-use oarlock_service::auth::access_token;
-use oarlock_service::auth::credential::hex;
-use oarlock_service::auth::permission::{Action, Permission};
-use oarlock_service::gateway::tokens::{TTL_MS_MAX, TTL_MS_MIN};
+use oarlock_service::gateway::admin::tokens::{TTL_MS_MAX, TTL_MS_MIN};
+use oarlock_service::identity::auth::access_token;
+use oarlock_service::identity::auth::credential::hex;
+use oarlock_service::identity::auth::permission::{Action, Permission};
 
 use super::renewal_reminder::reminder;
 use crate::cli::cluster::global_args::GlobalArgs;

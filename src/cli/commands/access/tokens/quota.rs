@@ -1,6 +1,6 @@
 //! Parses the value of a quota, for `tokens edit` and the file of `tokens apply`.
 
-use oarlock_service::accounts::Resource;
+use oarlock_service::identity::accounts::Resource;
 
 const SIZE_UNITS: [(&str, u64); 7] = [
     ("b", 1),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use oarlock_client::wire::Usage;
-use oarlock_service::accounts::Resource;
+use oarlock_service::identity::accounts::Resource;
 
 use super::metrics::{NodeMetrics, labelled, series};
 use super::{Finding, abbreviate, pass, warn};

@@ -3,8 +3,8 @@
 
 use oarlock_client::wire;
 use oarlock_core::limits;
-use oarlock_service::auth::credential::{NAME_BYTES_MAX, RIGHTS_MAX};
-use oarlock_service::gateway::tokens::{TTL_MS_MAX, TTL_MS_MIN};
+use oarlock_service::gateway::admin::tokens::{TTL_MS_MAX, TTL_MS_MIN};
+use oarlock_service::identity::auth::credential::{NAME_BYTES_MAX, RIGHTS_MAX};
 use oarlock_service::members::{INVITATION_MS_MAX, INVITATION_MS_MIN};
 use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;

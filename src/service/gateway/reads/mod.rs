@@ -1,0 +1,357 @@
+//! Reads that are served from the local state and may be stale. Linearizable reads (P6) go to the
+//! leader like any other request.
+
+pub mod duplicates;
+pub(crate) mod loss_reasons;
+mod ticks;
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use oarlock_core::acquire_options::AcquireOptions;
+use oarlock_core::command::{Acquire, Command, LEVEL, RETAINED_KEY};
+use oarlock_core::history::PastGrant;
+use oarlock_core::ids::{AccountId, LeaseId, LockName, SessionId, Token};
+use oarlock_core::machine::Machine;
+use oarlock_core::outcome::{Freeze, HOLDERS_SHOWN_MAX, Rejection};
+use oarlock_core::query::last_runs::{RunSearch, RunsByLock};
+use oarlock_core::query::lock_summaries::{LockSummaries, SummarySearch};
+use oarlock_core::query::overview::{Overview, OverviewParams, OverviewSearch};
+use oarlock_core::query::recent_grants::{HistoryScope, RecentGrants, RecentSearch};
+use oarlock_core::query::{LeaseView, SessionView, WaiterView};
+
+use crate::Service;
+use crate::gateway::work_pool::Work;
+use crate::identity::access::caller::Caller;
+use crate::identity::auth::permission::{Action, Scope};
+use crate::identity::auth::route_actions;
+use crate::read::chunked::{CLIENTS_PER_CHUNK, GRANTS_PER_CHUNK, LOCKS_PER_CHUNK};
+use crate::read::queries::{query_local, wait_until_applied};
+use crate::request::RequestContext;
+use crate::rpc::error::ServiceError;
+use crate::rpc::messages::{RpcRequest, RpcResponse};
+use crate::rpc::typed::{self, TypedQuery};
+
+/// Maximum number of grants in one `recent_grants` response.
+const RECENT_MAX: usize = 10_000;
+/// Maximum total size of the strings in that response. A typical grant has about 100 bytes, so only
+/// long metadata reaches this limit first.
+const RECENT_BYTES_MAX: usize = 8 << 20;
+/// Maximum number of locks in one scrape of their metrics. Each has up to eight series.
+pub const SUMMARIZED_LOCKS_MAX: usize = 5_000;
+
+/// Merges the results for two prefixes. A freeze can cover locks under both, so duplicates are
+/// removed.
+fn merge(mut merged: RecentGrants, other: RecentGrants) -> RecentGrants {
+    let known_keys: BTreeSet<_> = merged.grants.iter().map(grant_key).collect();
+    for grant in other.grants {
+        if !known_keys.contains(&grant_key(&grant)) {
+            merged.grants.push(grant);
+        }
+    }
+
+    // Restore the order of the inputs: held grants first, then by latest end.
+    merged.grants.sort_by_key(|grant| match &grant.end {
+        None => Reverse(u64::MAX),
+        Some(end) => Reverse(end.wall_ms),
+    });
+
+    // The result is complete only where both inputs are. The earlier cursor makes the next search
+    // skip nothing under either prefix.
+    merged.complete_from_wall_ms = merged.complete_from_wall_ms.max(other.complete_from_wall_ms);
+    merged.has_more |= other.has_more;
+    merged.next = merged.next.min(other.next);
+    merged
+}
+
+/// Identifies a grant. The exceptions of a freeze share its token, so their names are part of the
+/// key.
+fn grant_key(grant: &PastGrant) -> (Token, Option<LockName>) {
+    (grant.token, grant.is_exception().then(|| grant.name.clone()))
+}
+
+/// Whether a lock is under one of the prefixes, or is a freeze that covers such a lock.
+pub fn matches_any_prefix(name: &LockName, prefixes: &[String]) -> bool {
+    prefixes.iter().any(|prefix| match name.frozen() {
+        None => name.as_str().starts_with(prefix),
+        Some(frozen) => {
+            // A freeze of `/` covers all locks, and one of `a/` covers all locks under `a/`.
+            let covers_whole_prefix =
+                frozen == "/" || (frozen.ends_with('/') && prefix.starts_with(frozen));
+            covers_whole_prefix || frozen.starts_with(prefix)
+        }
+    })
+}
+
+impl Service {
+    /// Whether a new acquire would be granted immediately, according to the local state.
+    pub fn is_grantable(&self, acquire: &Acquire) -> bool {
+        self.replicator.with_machine(|machine| machine.is_grantable(acquire))
+    }
+
+    /// Runs a query on the local state. Also returns an upper bound on the age of that state, or
+    /// `None` if it is unknown.
+    pub async fn read_stale<T>(
+        &self,
+        caller: &Caller,
+        TypedQuery { query, decoder }: TypedQuery<T>,
+    ) -> Result<(RpcResponse<T>, Option<Duration>), ServiceError> {
+        // A stale read needs the same permission as a linearizable one.
+        let request = RpcRequest::Read(query);
+        self.continue_stale_read(caller, &request)
+            .and_then(|()| self.access.authorize(caller, &request))
+            .inspect_err(|error| self.audit_denied_read(caller, &request, error))?;
+
+        // This only takes the query back out of the request, so the pattern always matches.
+        let RpcRequest::Read(query) = &request else { return Err(ServiceError::NoLeader) };
+
+        // Taken before the read, so that it is an upper bound.
+        let age = self.replicator.staleness();
+        let mut response = query_local(self.replicator.as_ref(), query).await;
+        caller.redact(&mut response);
+        Ok((decoder.of(response)?, age))
+    }
+
+    /// Reads a session in order to get its owner. The owner never changes, so the local state is
+    /// used if it has the session.
+    pub async fn session(
+        &self,
+        context: &RequestContext,
+        id: SessionId,
+    ) -> Result<SessionView, ServiceError> {
+        self.permit(&context.caller, Action::Acquire, Scope::Any)?;
+
+        let local_view = self.replicator.with_machine(|machine| machine.session(id));
+        if let SessionView::Open(_) = local_view {
+            return Ok(local_view);
+        }
+
+        // The session may be so new that this node has not applied it yet.
+        Ok(self.send(context, typed::session(id)).await?.body)
+    }
+
+    /// Lists locks for the caller that has just frozen them, after this node has applied the
+    /// freeze. The read is not authorized separately, because a rejected acquire would reveal the
+    /// same holders.
+    pub async fn frozen_locks<T>(
+        &self,
+        freeze: LeaseId,
+        read: TypedQuery<T>,
+    ) -> Result<RpcResponse<T>, ServiceError> {
+        wait_until_applied(|| {
+            let lease = self.replicator.with_machine(|machine| machine.lease(freeze));
+            !matches!(lease, LeaseView::Unknown)
+        })
+        .await;
+
+        let response = query_local(self.replicator.as_ref(), &read.query).await;
+        read.decoder.of(response)
+    }
+
+    /// Returns the prefixes under `prefix` that the caller may inspect, or `None` if it may inspect
+    /// everything there. Fails if it may inspect nothing.
+    pub fn visible_prefixes(
+        &self,
+        caller: &Caller,
+        prefix: &str,
+    ) -> Result<Option<Vec<String>>, ServiceError> {
+        if let Some(prefixes) = self.access.permitted_prefixes(caller, route_actions::LIST, prefix)
+            && !prefixes.is_empty()
+        {
+            return Ok(Some(prefixes));
+        }
+
+        // The caller may inspect either everything or nothing. The check denies and audits the
+        // second case.
+        self.permit(caller, Action::Inspect, Scope::Prefix(prefix))?;
+        Ok(None)
+    }
+
+    /// Returns the prefixes under `prefix` whose freezes the caller may see, which are those that
+    /// it may inspect or acquire. `None` means all of `prefix`, and an empty list means none.
+    pub fn visible_freeze_prefixes(&self, caller: &Caller, prefix: &str) -> Option<Vec<String>> {
+        self.access.permitted_prefixes(caller, route_actions::ASK, prefix)
+    }
+
+    /// Returns the freezes that cover a lock and the latest build number that was granted it.
+    pub fn coordination_of(&self, caller: &Caller, name: &LockName) -> (Vec<Freeze>, Option<u64>) {
+        let (mut freezes, newest_build) = self
+            .replicator
+            .with_machine(|machine| (machine.freezes_over(name), machine.newest_build(name)));
+        caller.redact_freezes(&mut freezes);
+        (freezes, newest_build)
+    }
+
+    /// Returns whether a freeze blocks a request with these options, and the newer build number
+    /// that blocks it, if any.
+    pub fn kept_out(&self, name: &LockName, options: &AcquireOptions) -> (bool, Option<u64>) {
+        self.replicator.with_machine(|machine| machine.kept_out(name, options))
+    }
+
+    /// Whether a lock is kept after a failure, or a freeze blocks a request with these options,
+    /// according to the local state.
+    pub fn is_frozen_or_kept(&self, name: &LockName, options: &AcquireOptions) -> bool {
+        let (is_frozen, _newer_build) = self.kept_out(name, options);
+        let view = self.replicator.with_machine(|machine| machine.lock(name, HOLDERS_SHOWN_MAX, 0));
+        let mut metadata = view.holders.iter().flat_map(|holder| holder.metadata.entries());
+        is_frozen || metadata.any(|(key, _)| key == RETAINED_KEY)
+    }
+
+    /// Whether an acquire would be granted immediately, according to the local state.
+    pub fn would_grant(&self, caller: &Caller, acquire: &Acquire) -> Result<bool, Rejection> {
+        let mut result = self.replicator.with_machine(|machine| machine.would_grant(acquire));
+        if let Err(rejection) = &mut result {
+            caller.redact_rejection(rejection);
+        }
+        result
+    }
+
+    /// Returns the error that a command would currently get for exceeding the caller's quota.
+    pub fn quota_error(&self, caller: &Caller, command: &Command) -> Option<ServiceError> {
+        // An anonymous caller has no quota.
+        let identity = caller.identity.as_ref()?;
+        self.leader.quota_error(&identity.credential.id, command)
+    }
+
+    /// Returns the account to which the leader charges the caller's leases, if it charges them.
+    pub fn account_of(&self, caller: &Caller) -> Option<AccountId> {
+        self.leader.account_of(caller.id().as_deref())
+    }
+
+    /// Returns the first waiter for the lock of a lease, the queue length, and the highest waiting
+    /// build of the lease's pipeline.
+    pub fn first_waiter(&self, lease_id: LeaseId) -> Option<(WaiterView, u64, Option<u64>)> {
+        self.replicator.with_machine(|machine| machine.wanted(lease_id))
+    }
+
+    /// Returns the highest waiting build that is newer than the last grant of its pipeline.
+    pub fn waiting_build(&self, name: &LockName) -> Option<u64> {
+        self.replicator.with_machine(|machine| machine.waiting_build(name))
+    }
+
+    /// Returns the cluster's feature level, according to the entries that this node has applied.
+    ///
+    /// A node that has applied nothing yet returns the highest level that it supports. A client
+    /// then does not replace its request with an older form that the cluster may not need.
+    pub fn feature_level(&self) -> u16 {
+        match self.replicator.with_machine(Machine::level) {
+            0 => LEVEL,
+            level => level,
+        }
+    }
+
+    /// Whether the log is known to be below this feature level. A node that has applied nothing yet
+    /// returns false, which leaves the decision to the leader.
+    pub fn is_below_level(&self, level: u16) -> bool {
+        (1..level).contains(&self.replicator.with_machine(Machine::level))
+    }
+
+    /// Whether the entries that this node has applied are at this feature level or higher.
+    pub fn is_at_level(&self, level: u16) -> bool {
+        self.replicator.with_machine(Machine::level) >= level
+    }
+
+    /// Returns an overview of the locks under a prefix that the caller may see, and the maximum age
+    /// of the local state, if known.
+    pub async fn overview(
+        &self,
+        caller: &Caller,
+        prefix: &str,
+        params: OverviewParams,
+    ) -> Result<(RpcResponse<Overview>, Option<Duration>), ServiceError> {
+        let prefixes =
+            self.visible_prefixes(caller, prefix)?.unwrap_or_else(|| vec![prefix.to_owned()]);
+
+        // Taken before the read, so that it is an upper bound.
+        let age = self.replicator.staleness();
+        let work = self.work.admit(caller, None)?;
+        let mut runs = RunsByLock::new();
+        if params.includes_runs {
+            runs = self.last_runs(&work, prefixes.clone()).await;
+        }
+        let search = OverviewSearch::new(prefixes, params, runs);
+        let body = self.search(&work, search, LOCKS_PER_CHUNK, Machine::search_overview).await;
+        Ok((RpcResponse { now: self.replicator.lease_now(), body }, age))
+    }
+
+    /// Summarizes the locks under a prefix, for their metrics. An alert must not be silent because
+    /// of an outdated or partial view. The node therefore catches up first, and the caller needs the
+    /// permission for the whole prefix.
+    pub async fn lock_summaries(
+        &self,
+        context: &RequestContext,
+        prefix: &str,
+    ) -> Result<LockSummaries, ServiceError> {
+        self.permit(&context.caller, Action::Inspect, Scope::Prefix(prefix))?;
+        self.catch_up_within(context).await?;
+
+        let work = self.work.admit(&context.caller, None)?;
+        let runs = self.last_runs(&work, vec![prefix.to_owned()]).await;
+        let search = SummarySearch::new(prefix.to_owned(), runs, SUMMARIZED_LOCKS_MAX);
+        Ok(self.search(&work, search, CLIENTS_PER_CHUNK, Machine::search_summaries).await)
+    }
+
+    async fn last_runs(&self, work: &Work<'_>, prefixes: Vec<String>) -> RunsByLock {
+        self.search(work, RunSearch::new(prefixes), GRANTS_PER_CHUNK, Machine::search_runs).await
+    }
+
+    /// Scans the local state in chunks. The work pool schedules each chunk, and charges it to the
+    /// caller.
+    async fn search<S: Send, T>(
+        &self,
+        work: &Work<'_>,
+        mut search: S,
+        chunk_size: usize,
+        step: fn(&Machine, &mut S, usize) -> ControlFlow<T>,
+    ) -> T {
+        loop {
+            let read_chunk =
+                || self.replicator.with_machine(|machine| step(machine, &mut search, chunk_size));
+            if let ControlFlow::Break(result) = work.search_chunk(read_chunk).await {
+                return result;
+            }
+        }
+    }
+
+    /// Returns the grants that are held or have ended since the cursor `after` of an earlier
+    /// response, and the maximum age of the local state, if known.
+    pub async fn recent_grants(
+        &self,
+        caller: &Caller,
+        scope: HistoryScope,
+        after: u64,
+    ) -> Result<(RecentGrants, Option<Duration>), ServiceError> {
+        // A caller that may inspect only parts of a prefix gets one search for each part.
+        let visible_scopes = match &scope {
+            HistoryScope::Lock(name) => {
+                self.permit(caller, Action::Inspect, Scope::Name(name.as_str()))?;
+                vec![scope]
+            }
+            HistoryScope::Prefix(prefix) => match self.visible_prefixes(caller, prefix)? {
+                Some(prefixes) => prefixes.into_iter().map(HistoryScope::Prefix).collect(),
+                None => vec![scope],
+            },
+        };
+
+        // The searches share the size limits of one response.
+        let search_count = visible_scopes.len().max(1);
+        let grants_max = RECENT_MAX / search_count;
+        let bytes_max = RECENT_BYTES_MAX / search_count;
+
+        // Taken before the read, so that it is an upper bound.
+        let age = self.replicator.staleness();
+        let work = self.work.admit(caller, None)?;
+        let mut merged: Option<RecentGrants> = None;
+        for scope in visible_scopes {
+            let search = RecentSearch::new(scope, after, grants_max, bytes_max);
+            let grants = self.search(&work, search, GRANTS_PER_CHUNK, Machine::search_recent).await;
+            merged = Some(match merged {
+                Some(merged) => merge(merged, grants),
+                None => grants,
+            });
+        }
+        Ok((merged.unwrap_or_default(), age))
+    }
+}

@@ -1,0 +1,331 @@
+//! Defines the permissions that each request requires, and redacts responses.
+//!
+//! The service checks every request here, so a protocol cannot forget to. `rpc::request_info` and
+//! `rpc::command_info` state which permission each request and command needs.
+
+use oarlock_core::command::{Command, Operation};
+use oarlock_core::ids::{LockName, Owner};
+use oarlock_core::outcome::{CycleStep, Freeze, Outcome, Rejection};
+
+use crate::identity::auth::credential::Credential;
+use crate::identity::auth::permission::{Action, SHARED_PREFIXES, Scope};
+use crate::identity::auth::route_actions;
+use crate::rpc::command_info::CommandInfo;
+use crate::rpc::error::ServiceError;
+use crate::rpc::messages::{Query, ResponseBody, RpcResponse};
+use crate::rpc::request_info::{RequestInfo, RequiredPermission};
+
+/// The lock name prefix of all Redis keys.
+const REDIS: &str = "redis/";
+
+/// Rejects a request for which the credential lacks a permission. A multi-lock request needs the
+/// permission on every lock.
+pub(crate) fn check(credential: &Credential, info: &RequestInfo<'_>) -> Result<(), ServiceError> {
+    match info.permission {
+        RequiredPermission::Nothing => Ok(()),
+        RequiredPermission::FirstCredential | RequiredPermission::ManageCredentials => {
+            require(credential, route_actions::ADMINISTER, Scope::Any)
+        }
+        RequiredPermission::AnyLock(actions) => require(credential, actions, Scope::Any),
+        RequiredPermission::Freeze(covers) => {
+            let name = covers.of_freeze();
+            require(credential, route_actions::HOLD, scope_of(&name))?;
+            check_shared_freeze(credential, &name)
+        }
+        RequiredPermission::Query(query) => check_query(credential, query),
+        RequiredPermission::Commands => {
+            info.commands.iter().try_for_each(|command| check_command(credential, command))
+        }
+    }
+}
+
+/// Requires the permissions that a command needs on each of its locks.
+fn check_command(credential: &Credential, command: &Command) -> Result<(), ServiceError> {
+    let info = CommandInfo::of(command);
+    let Some(action) = info.required_action else {
+        return Err(ServiceError::Forbidden(
+            "permission denied: this operation is internal to the cluster".to_owned(),
+        ));
+    };
+
+    // The loop below would accept a command that names no lock, such as a release by lease id.
+    if info.locks().next().is_none() {
+        return check_command_without_lock(credential, command, action);
+    }
+
+    // Overriding a freeze and taking a lock from its holders both overrule other clients.
+    let needs_force = info.overrides.is_some() || info.takes_over.is_some();
+    for name in info.locks() {
+        require(credential, &[action], scope_of(name))?;
+        if needs_force {
+            require(credential, &[Action::Force], scope_of(name))?;
+        }
+        if matches!(command.operation, Operation::Acquire(_)) {
+            check_shared_freeze(credential, name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Requires `force` for a freeze of the names that the Redis clients of all teams may acquire.
+fn check_shared_freeze(credential: &Credential, name: &LockName) -> Result<(), ServiceError> {
+    let is_shared =
+        |covered: &str| SHARED_PREFIXES.iter().any(|prefix| covered.starts_with(prefix));
+    if name.frozen().is_some_and(is_shared) {
+        return require(credential, &[Action::Force], scope_of(name));
+    }
+    Ok(())
+}
+
+fn check_command_without_lock(
+    credential: &Credential,
+    command: &Command,
+    action: Action,
+) -> Result<(), ServiceError> {
+    // Published messages go to Redis clients, so they need a permission under the Redis prefix.
+    let publishes =
+        matches!(&command.operation, Operation::Transact(txn) if !txn.messages.is_empty());
+    if publishes
+        && permitted_prefixes(credential, &[action], REDIS)
+            .is_some_and(|prefixes| prefixes.is_empty())
+    {
+        return require(credential, &[action], Scope::Prefix(REDIS));
+    }
+
+    // A command without a lock name carries either a lease or session id, which is a secret of its
+    // owner, or a holder name, whose locks the leader checks. A permission on any name is therefore
+    // sufficient.
+    require(credential, &[action], Scope::Any)
+}
+
+/// Returns the scope for a lock: its name, or for a freeze, the name or prefix that it covers.
+pub(crate) fn scope_of(name: &LockName) -> Scope<'_> {
+    match name.frozen() {
+        Some("/") => Scope::Prefix(""),
+        Some(prefix) if prefix.ends_with('/') => Scope::Prefix(prefix),
+        Some(_) | None => Scope::Name(name.shown()),
+    }
+}
+
+/// Requires the permission that a query needs. `LIST` is the `inspect` permission, `HOLD` is
+/// `acquire`, and `FORCE` is `force`. `ASK` accepts `inspect` or `acquire`, and is for what a
+/// rejected acquire would reveal anyway.
+fn check_query(credential: &Credential, query: &Query) -> Result<(), ServiceError> {
+    use route_actions::{ASK, FORCE, HOLD, LIST};
+
+    match query {
+        // A client that may acquire a lock may also read it, but not its waiters.
+        Query::Lock { name, waiters_max: 0 } | Query::Fence { name, .. } => {
+            require(credential, ASK, Scope::Name(name.as_str()))
+        }
+        Query::Keys(names) => {
+            names.iter().try_for_each(|name| require(credential, ASK, Scope::Name(name.as_str())))
+        }
+        Query::KeyPage { prefix, .. } => require(credential, ASK, Scope::Prefix(prefix)),
+        Query::Lock { name, .. }
+        | Query::LockWithWaiterIds { name, .. }
+        | Query::History { name, .. } => require(credential, LIST, Scope::Name(name.as_str())),
+        Query::Locks { prefix, .. } => require(credential, LIST, Scope::Prefix(prefix)),
+        // `redact` removes the freezes that the caller may not see from the response.
+        Query::Freezes { .. } => require(credential, ASK, Scope::Any),
+        // The lock is known only from the response, where `redact` removes it if necessary.
+        Query::Token(_) => require(credential, LIST, Scope::Any),
+        // These name no lock. A lease or session id is a secret of its owner, and `redact` filters
+        // the locks of a named holder.
+        Query::Lease(_) | Query::Session(_) | Query::Holder(_) => {
+            require(credential, HOLD, Scope::Any)
+        }
+        Query::FreezesOf(covers) => require(credential, FORCE, scope_of(&covers.of_freeze())),
+    }
+}
+
+/// Requires permission for one of `actions`. The error message names the first action.
+pub(crate) fn require(
+    credential: &Credential,
+    actions: &[Action],
+    scope: Scope<'_>,
+) -> Result<(), ServiceError> {
+    if actions.iter().any(|action| credential.may(*action, scope)) {
+        return Ok(());
+    }
+
+    let action = actions.first().copied().unwrap_or(Action::Admin);
+    let name = &credential.name;
+    let on_scope = match scope {
+        Scope::Name(lock) => format!(" on `{lock}`"),
+        Scope::Prefix("") => {
+            " on all locks; specify a prefix on which it has this permission".to_owned()
+        }
+        Scope::Prefix(prefix) => format!(" on all locks under `{prefix}`"),
+        Scope::Any => String::new(),
+    };
+    Err(ServiceError::Forbidden(format!("permission denied: `{name}` needs `{action}`{on_scope}")))
+}
+
+/// Returns the sorted prefixes under `prefix` on which the credential permits one of `actions`, or
+/// `None` if it permits an action on the whole of `prefix`.
+pub(crate) fn permitted_prefixes(
+    credential: &Credential,
+    actions: &[Action],
+    prefix: &str,
+) -> Option<Vec<String>> {
+    if actions.iter().any(|action| credential.may(*action, Scope::Prefix(prefix))) {
+        return None;
+    }
+
+    let mut prefixes = Vec::new();
+    for permission in &credential.rights {
+        if actions.contains(&permission.verb) && permission.prefix.starts_with(prefix) {
+            prefixes.push(permission.prefix.clone());
+        }
+    }
+
+    // Sorting puts a prefix before the longer prefixes that it covers.
+    prefixes.sort();
+    prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter.as_str()));
+    Some(prefixes)
+}
+
+/// Removes from a response the locks that the caller may not see.
+pub(crate) fn redact(credential: &Credential, response: &mut RpcResponse) {
+    match &mut response.body {
+        // A search by fencing token names no lock, so it could not be authorized in advance.
+        ResponseBody::Grant(grant) => {
+            if grant.as_ref().is_some_and(|grant| {
+                !credential.may(Action::Inspect, Scope::Name(grant.name.as_str()))
+            }) {
+                *grant = None;
+            }
+        }
+        ResponseBody::Outcome(Outcome::Rejected(rejection)) => {
+            redact_rejection(credential, rejection);
+        }
+        ResponseBody::Outcomes(results) => {
+            for outcome in results.iter_mut().flatten() {
+                if let Outcome::Rejected(rejection) = outcome {
+                    redact_rejection(credential, rejection);
+                }
+            }
+        }
+        ResponseBody::Freezes(freezes) => redact_freezes(credential, freezes),
+        ResponseBody::Holder(Some(holder))
+        | ResponseBody::Outcome(Outcome::HolderRenewed(holder)) => {
+            // Credentials that share a name can differ in their permissions, and a lease id is
+            // enough to release the lock.
+            holder
+                .leases
+                .retain(|lease| credential.may(Action::Acquire, scope_of(&lease.grant.name)));
+            holder.waiting.retain(|waiter| credential.may(Action::Acquire, scope_of(&waiter.name)));
+        }
+        ResponseBody::Outcome(_)
+        | ResponseBody::Holder(None)
+        | ResponseBody::FreezesOf(_)
+        | ResponseBody::Lock(_)
+        | ResponseBody::LockWithWaiterIds(..)
+        | ResponseBody::Locks(_)
+        | ResponseBody::Lease(_)
+        | ResponseBody::Session(_)
+        | ResponseBody::Fence(_)
+        | ResponseBody::History(_)
+        | ResponseBody::Position(_)
+        | ResponseBody::Alarms(_)
+        | ResponseBody::MeterReadings(_)
+        | ResponseBody::WallClock(_)
+        | ResponseBody::KeyFetch(_)
+        | ResponseBody::StateHashes(_)
+        | ResponseBody::ClientQuery(_)
+        | ResponseBody::Conflict { .. }
+        | ResponseBody::Transfer(_)
+        | ResponseBody::Members(_)
+        | ResponseBody::Tokens(_)
+        | ResponseBody::Keys(_)
+        | ResponseBody::KeyPage(_)
+        | ResponseBody::Schedules(_) => {}
+    }
+}
+
+/// Removes from a rejection the locks that the caller may not see.
+pub(crate) fn redact_rejection(credential: &Credential, rejection: &mut Rejection) {
+    match rejection {
+        Rejection::Deadlock(cycle) => {
+            for step in cycle.iter_mut() {
+                let scope = Scope::Name(step.waits_for.as_str());
+                if !credential.may(Action::Inspect, scope)
+                    && !credential.may(Action::Acquire, scope)
+                {
+                    hide(step);
+                }
+            }
+        }
+        Rejection::Frozen(frozen) => redact_freezes(credential, &mut frozen.freezes),
+        _ => {}
+    }
+}
+
+/// Retains only the freezes and exceptions that the caller may see.
+pub(crate) fn redact_freezes(credential: &Credential, freezes: &mut Vec<Freeze>) {
+    freezes.retain(|freeze| freeze_is_visible(credential, &freeze.covers));
+    for freeze in freezes {
+        freeze.except.retain(|except| freeze_is_visible(credential, except));
+    }
+}
+
+/// Whether a freeze covers any lock that the caller may acquire or inspect.
+pub(crate) fn freeze_is_visible(credential: &Credential, covers: &LockName) -> bool {
+    let covers = if covers.as_str() == "/" { "" } else { covers.as_str() };
+    let is_prefix = covers.is_empty() || covers.ends_with('/');
+
+    credential.rights.iter().any(|permission| {
+        let shows_locks =
+            matches!(permission.verb, Action::Acquire | Action::Inspect | Action::Admin);
+        let freeze_contains_permission = is_prefix && permission.prefix.starts_with(covers);
+        let permission_contains_freeze = covers.starts_with(permission.prefix.as_str());
+        shows_locks && (freeze_contains_permission || permission_contains_freeze)
+    })
+}
+
+/// Replaces the names in one step of a deadlock cycle. The caller must be told about the cycle, but
+/// not about the other clients' locks in it.
+fn hide(step: &mut CycleStep) {
+    if let (Ok(lock), Ok(owner)) = (LockName::new("another lock"), Owner::new("another client")) {
+        *step = CycleStep { owner: owner.clone(), waits_for: lock, held_by: owner };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::identity::auth::access_token::AccessToken;
+    use crate::identity::auth::credential::tests::credential;
+
+    #[test]
+    fn permitted_prefixes_do_not_overlap() {
+        let rights = ["inspect:dev/", "inspect:stage/", "inspect:dev/web", "acquire:prod/"];
+        let caller = credential(&AccessToken::new(1, 2), "ci", &rights);
+        let part = |prefix| permitted_prefixes(&caller, &[Action::Inspect], prefix);
+        assert_eq!(part(""), Some(vec!["dev/".to_owned(), "stage/".to_owned()]));
+        assert_eq!(part("st"), Some(vec!["stage/".to_owned()]));
+        assert_eq!(part("prod/"), Some(Vec::new()));
+        assert_eq!(part("dev/web"), None);
+    }
+
+    #[test]
+    fn freeze_is_visible_only_if_it_covers_permitted_locks() {
+        let sees = |right: &str, covers: &str| {
+            let caller = credential(&AccessToken::new(1, 2), "ci", &[right]);
+            freeze_is_visible(&caller, &LockName::new(covers).expect("the name is valid"))
+        };
+        for covers in ["/", "prod/", "prod/web"] {
+            assert!(sees("acquire:prod/web", covers) && sees("inspect", covers), "{covers}");
+        }
+        for (right, covers) in [
+            ("inspect:team-a/", "secret/"),
+            ("acquire:team-b/", "team"),
+            ("acquire:prod/web", "prod/mail"),
+            ("backup", "prod/"),
+            ("force:prod/", "prod/"),
+        ] {
+            assert!(!sees(right, covers), "{right} {covers}");
+        }
+    }
+}
