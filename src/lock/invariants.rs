@@ -35,8 +35,9 @@ pub(crate) fn ensure(condition: bool, violation: impl fmt::Display) -> Result<()
 fn check_lifetime(lease: &Lease, held: &GrantState) -> Result<(), String> {
     let promised = lease.own_deadline(held.renewed_at);
     let Some(payload) = lease.attached() else {
-        // The maximum hold time of the kept lease that it joined may have limited its renewal.
-        let is_limited = lease.is_inside() && held.expires_at >= Some(held.granted_at);
+        // The maximum hold time of the persistent lease that it joined may have limited its
+        // renewal.
+        let is_limited = lease.is_command_scoped() && held.expires_at >= Some(held.granted_at);
         return ensure(held.expires_at >= promised || is_limited, "expires before its TTL (P3)");
     };
 

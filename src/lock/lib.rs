@@ -133,8 +133,8 @@
 //!   its number, supersedes the older builds that still wait, and rejects further ones. Holders are
 //!   not affected. All of this applies to each pipeline separately.
 //! - **Named holders** let independent processes with the same identity and name share a lock.
-//!   *Kept* leases outlive their client and expire with the holder's TTL, *inside* leases belong to
-//!   one command, and *bound* leases have a payload. See [`named`].
+//!   *Persistent* leases outlive their client and expire with the holder's TTL, *command-scoped*
+//!   leases belong to one command, and *bound* leases have a payload. See [`named`].
 //! - **Ticks.** The first lock of a scheduled job stores when its last run started, and rejects
 //!   other starts of the same tick. It is not closed between runs.
 //! - **Edits** change the maximum hold time or the reason of a lease. The token does not change,
@@ -171,7 +171,8 @@
 //! 6. A session and its leases reference each other.
 //! 7. Each lease and session has at most one entry in the deadline index, and that entry is
 //!    current. A held lease's own deadline is never before its last renewal plus its TTL (P3),
-//!    unless it has a payload, or is an inside lease limited by the maximum hold time of its grant.
+//!    unless it has a payload, or is a command-scoped lease limited by the maximum hold time of its
+//!    grant.
 //! 8. The request id of a live lease or session, or of a tombstone, maps to that object and to
 //!    nothing else (P7).
 //! 9. No lease or session is both live and has a tombstone. Tombstones are indexed and in

@@ -66,7 +66,7 @@ impl OtherLeases {
         self.on(lock).any(|held| enclosing.contains(&held.lease.lease_id))
     }
 
-    /// Releases the kept leases on a lock. Commands that run under it keep their own leases.
+    /// Releases the persistent leases on a lock. Commands that run under it keep their own leases.
     pub(crate) async fn release_persistent(
         &self,
         client: &Client,

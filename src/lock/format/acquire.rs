@@ -69,8 +69,8 @@ pub(super) fn level_of_acquire_values(acquire: &Acquire) -> u16 {
     }
     if let Some(holder) = &extras.holder {
         level = level.max(match holder.kind {
-            LeaseKind::Kept { ttl, .. } => level_of_holder_ttl(ttl),
-            LeaseKind::Inside => LEVEL_OF_NAMED_HOLDERS,
+            LeaseKind::Persistent { ttl, .. } => level_of_holder_ttl(ttl),
+            LeaseKind::CommandScoped => LEVEL_OF_NAMED_HOLDERS,
             LeaseKind::Inherited { .. } => LEVEL_OF_HOLDER_RULES,
         });
     }
@@ -287,9 +287,9 @@ fn extended_fingerprint(acquire: &Acquire, extras: &AcquireExtras, with_options:
         hasher.bytes(&[*count]);
     }
 
-    // A request for kept leases, which outlive their client, is identified by its holder and locks
-    // only. Repeating it updates those leases, so it may change everything else.
-    if holder.as_ref().is_some_and(|holder| matches!(holder.kind, LeaseKind::Kept { .. })) {
+    // A request for persistent leases, which outlive their client, is identified by its holder and
+    // locks only. Repeating it updates those leases, so it may change everything else.
+    if holder.as_ref().is_some_and(|holder| matches!(holder.kind, LeaseKind::Persistent { .. })) {
         for claim in acquire.claims() {
             hasher.text(claim.name.as_str());
         }

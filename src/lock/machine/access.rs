@@ -107,8 +107,8 @@ impl Machine {
         self.table.leases.get(&lease_id)
     }
 
-    /// Returns the named holder of a kept or inside lease, and `None` for any other lease. The
-    /// lease may have just ended, because a holder is removed only after the command.
+    /// Returns the named holder of a persistent or command-scoped lease, and `None` for any other
+    /// lease. The lease may have just ended, because a holder is removed only after the command.
     pub(crate) fn holder_of_lease(&self, lease: &Lease) -> Option<&NamedHolder> {
         self.table.named.get(lease.holder()?).must_exist()
     }

@@ -234,10 +234,10 @@ impl Machine {
             return Ok(Decision::Grant);
         }
 
-        // A request for a kept (persistent) lease that may only join cannot wait: the queue would
+        // A request for a persistent lease that may only join cannot wait: the queue would
         // not know of that restriction, and could grant it a lock that its holder has lost.
-        let is_kept_join = request.only_if_held() && request.is_kept();
-        if !request.may_wait() || is_kept_join {
+        let is_persistent_join = request.only_if_held() && request.is_persistent();
+        if !request.may_wait() || is_persistent_join {
             return Err(Rejection::LockHeld(Box::new(self.contention(&claim.name, lock))));
         }
 

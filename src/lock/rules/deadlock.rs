@@ -13,8 +13,8 @@
 //!
 //! A named holder waits for a lock only with its first queue entry, and not at all if it holds the
 //! lock, because its other claims join that grant. Its commands are independent processes, so its
-//! waits block only its kept leases. A command with an inherited name is ignored, like an anonymous
-//! one.
+//! waits block only its persistent leases. A command with an inherited name is ignored, like an
+//! anonymous one.
 //!
 //! # The search
 //!
@@ -200,7 +200,7 @@ impl Machine {
         }
 
         // A command ends and releases its lock even while other commands of its holder wait.
-        let is_command = lease.is_inside() && self.kept_beside(lease).is_none();
+        let is_command = lease.is_command_scoped() && self.persistent_lease_beside(lease).is_none();
         if self.rules().has_independent_commands() && is_command {
             return None;
         }

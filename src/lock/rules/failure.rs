@@ -88,14 +88,15 @@ impl Machine {
     }
 
     /// Adds the result to the metadata of a lease, from which the history takes it. The history has
-    /// only the last lease of a grant, so a command also marks the kept lease that it has joined.
+    /// only the last lease of a grant, so a command also marks the persistent lease that it has
+    /// joined.
     fn record_result(&mut self, lease_id: LeaseId, failure: Failure) {
         let Some(lease) = self.live_lease(lease_id) else { return };
         let mut marked = alloc::vec![lease_id];
-        if self.kept_beside(lease).is_some()
+        if self.persistent_lease_beside(lease).is_some()
             && let Some(holder) = self.holder_of_lease(lease)
         {
-            marked.extend(self.newest_kept(holder, &lease.name));
+            marked.extend(self.newest_persistent_lease(holder, &lease.name));
         }
 
         for marked_id in marked {
@@ -138,7 +139,7 @@ impl Machine {
                 continue;
             }
 
-            if other.is_inside() && other.is_claimed() {
+            if other.is_command_scoped() && other.is_claimed() {
                 // With this role, the command no longer ties its holder to the grant or its mode.
                 let role = HolderRole::Inherited { enclosing: None };
                 self.rewrite_lease(other_id, |other| other.set_role(role));
@@ -206,9 +207,9 @@ impl Machine {
         Some(self.live_lease(lease_id)?)
     }
 
-    /// Returns the retained lease that shares the grant of an inside lease.
+    /// Returns the retained lease that shares the grant of a command-scoped lease.
     pub(crate) fn retained_beside(&self, lease: &Lease) -> Option<&Lease> {
-        if !lease.is_inside() {
+        if !lease.is_command_scoped() {
             return None;
         }
         self.retained_lease(&lease.name, lease.token()?)

@@ -20,8 +20,8 @@ impl Machine {
         hand_over: &HandOver,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        // A lease that goes to a named holder is kept: it expires with that holder, so it cannot
-        // have a lifetime of its own.
+        // A lease that goes to a named holder is persistent: it expires with that holder, so it
+        // cannot have a lifetime of its own.
         if hand_over.holder.is_some() && hand_over.lifetime != LeaseLifetime::Forever {
             return Err(Rejection::ClaimsInvalid);
         }
@@ -55,7 +55,7 @@ impl Machine {
         if let Some(holder) = &hand_over.holder {
             self.open_holder(&holder.id, holder.ttl, core::slice::from_ref(&claim));
             // The lease may be exempt from its holder's TTL. It is not a background waiter.
-            let role = HolderRole::kept(holder.ttl == NewHolderTtl::Exempt, false);
+            let role = HolderRole::persistent(holder.ttl == NewHolderTtl::Exempt, false);
             extras.link = Some(Box::new(HolderLink { holder: holder.id.clone(), role }));
         }
         let successor = Lease {

@@ -314,7 +314,7 @@ impl Machine {
         if operation.created_subjects(rules).first().is_some_and(|first| self.is_known(*first)) {
             return true;
         }
-        matches!(operation, Operation::Acquire(acquire) if self.duplicates_kept_leases(acquire))
+        matches!(operation, Operation::Acquire(acquire) if self.duplicates_persistent_leases(acquire))
     }
 
     /// Returns the account of a lease, which may be the one that the current command is creating.

@@ -199,7 +199,7 @@ impl Lease {
         self.link().map(|link| link.role)
     }
 
-    /// The named holder of a kept or inside lease.
+    /// The named holder of a persistent or command-scoped lease.
     pub(crate) fn holder(&self) -> Option<&HolderId> {
         self.link().filter(|link| !link.role.is_bound()).map(|link| &link.holder)
     }
@@ -209,17 +209,17 @@ impl Lease {
         self.role().is_some_and(HolderRole::is_background)
     }
 
-    /// Whether it is the inside lease of a named holder.
-    pub(crate) fn is_inside(&self) -> bool {
-        self.role().is_some_and(HolderRole::is_inside)
+    /// Whether it is the command-scoped lease of a named holder.
+    pub(crate) fn is_command_scoped(&self) -> bool {
+        self.role().is_some_and(HolderRole::is_command_scoped)
     }
 
     pub(crate) fn is_inherited(&self) -> bool {
         self.role().is_some_and(HolderRole::is_inherited)
     }
 
-    pub(crate) fn is_kept(&self) -> bool {
-        self.role().is_some_and(HolderRole::is_kept)
+    pub(crate) fn is_persistent(&self) -> bool {
+        self.role().is_some_and(HolderRole::is_persistent)
     }
 
     /// Returns when a held lease reaches its maximum hold time.

@@ -42,18 +42,19 @@ pub(crate) struct NamedHolder {
     pub(crate) delay_until: Option<LeaseTime>,
     /// The entry in the index of deadlines.
     pub(crate) indexed: Option<LeaseTime>,
-    /// The kept and inside leases.
+    /// The persistent and command-scoped leases.
     leases: BTreeSet<(LockName, LeaseStatus, LeaseId)>,
-    /// The held kept leases. Joins search for these, and a lock may have many inside leases.
-    kept: BTreeSet<(LockName, LeaseId)>,
+    /// The held persistent leases. Joins search for these, and a lock may have many command-scoped
+    /// leases.
+    persistent: BTreeSet<(LockName, LeaseId)>,
     pub(crate) bound: BTreeSet<LeaseId>,
-    /// The number of its kept leases, held or waiting, to which its TTL applies.
+    /// The number of its persistent leases, held or waiting, to which its TTL applies.
     pub(crate) expiring_count: usize,
     /// The number of its [pinned](HolderRole::Pinned) leases, held or waiting.
     pub(crate) pinned_count: usize,
     /// The number of its leases that [keep it alive](HolderRole::keeps_alive).
     alive_count: usize,
-    /// The number of its inside leases that hold.
+    /// The number of its command-scoped leases that hold.
     pub(crate) running_count: usize,
 }
 
@@ -62,32 +63,32 @@ impl HolderRole {
     /// waiting, and the lease would end if that client disappeared.
     pub(crate) fn keeps_alive(self, status: LeaseStatus) -> bool {
         match self {
-            Self::Kept { is_background } | Self::Pinned { is_background } => {
+            Self::Persistent { is_background } | Self::Pinned { is_background } => {
                 status == LeaseStatus::Waits && !is_background
             }
-            Self::Inside | Self::Inherited { .. } | Self::JoinOnly => true,
+            Self::CommandScoped | Self::Inherited { .. } | Self::JoinOnly => true,
             Self::Bound { .. } => false,
         }
     }
 
-    /// The role of a kept lease.
-    pub(crate) fn kept(is_pinned: bool, is_background: bool) -> Self {
-        if is_pinned { Self::Pinned { is_background } } else { Self::Kept { is_background } }
+    /// The role of a persistent lease.
+    pub(crate) fn persistent(is_pinned: bool, is_background: bool) -> Self {
+        if is_pinned { Self::Pinned { is_background } } else { Self::Persistent { is_background } }
     }
 
     /// Whether the lease outlives its client.
-    pub fn is_kept(self) -> bool {
-        matches!(self, Self::Kept { .. } | Self::Pinned { .. })
+    pub fn is_persistent(self) -> bool {
+        matches!(self, Self::Persistent { .. } | Self::Pinned { .. })
     }
 
     /// Whether the lease belongs to one command or connection, and has a TTL of its own.
-    pub fn is_inside(self) -> bool {
-        matches!(self, Self::Inside | Self::Inherited { .. } | Self::JoinOnly)
+    pub fn is_command_scoped(self) -> bool {
+        matches!(self, Self::CommandScoped | Self::Inherited { .. } | Self::JoinOnly)
     }
 
     /// Whether the TTL of the holder ends the lease.
     pub(crate) fn is_expiring(self) -> bool {
-        matches!(self, Self::Kept { .. })
+        matches!(self, Self::Persistent { .. })
     }
 
     pub(crate) fn is_pinned(self) -> bool {
@@ -95,7 +96,10 @@ impl HolderRole {
     }
 
     pub(crate) fn is_background(self) -> bool {
-        matches!(self, Self::Kept { is_background: true } | Self::Pinned { is_background: true })
+        matches!(
+            self,
+            Self::Persistent { is_background: true } | Self::Pinned { is_background: true }
+        )
     }
 
     pub(crate) fn is_inherited(self) -> bool {
@@ -113,7 +117,7 @@ impl NamedHolder {
         self.leases.len().saturating_add(self.bound.len())
     }
 
-    /// The kept and inside leases, by the names of their locks.
+    /// The persistent and command-scoped leases, by the names of their locks.
     pub(crate) fn leases(&self) -> impl Iterator<Item = LeaseId> {
         self.leases.iter().map(|(_, _, lease_id)| *lease_id)
     }
@@ -123,7 +127,8 @@ impl NamedHolder {
         self.leases().chain(self.bound.iter().copied())
     }
 
-    /// The kept and inside leases that hold a lock, or that wait for it, in the order of their ids.
+    /// The persistent and command-scoped leases that hold a lock, or that wait for it, in the order
+    /// of their ids.
     pub(crate) fn at(
         &self,
         name: &LockName,
@@ -134,19 +139,19 @@ impl NamedHolder {
         self.leases.range(first..=last).map(|(_, _, lease_id)| *lease_id)
     }
 
-    /// The kept leases that hold a lock, in the order of their ids.
+    /// The persistent leases that hold a lock, in the order of their ids.
     pub(crate) fn kept_at(&self, name: &LockName) -> impl Iterator<Item = LeaseId> + use<'_> {
         let all = (name.clone(), LeaseId(0))..=(name.clone(), LeaseId(u128::MAX));
-        self.kept.range(all).map(|(_, lease_id)| *lease_id)
+        self.persistent.range(all).map(|(_, lease_id)| *lease_id)
     }
 
-    /// Whether it holds a lock or a freeze by a kept lease.
-    pub(crate) fn keeps_any(&self) -> bool {
-        !self.kept.is_empty()
+    /// Whether it holds a lock or a freeze by a persistent lease.
+    pub(crate) fn has_persistent_grant(&self) -> bool {
+        !self.persistent.is_empty()
     }
 
-    /// Returns the time until which a client may be working under a kept lease, however long the
-    /// TTL is.
+    /// Returns the time until which a client may be working under a persistent lease, however long
+    /// the TTL is.
     pub(crate) fn active_until(&self, now: LeaseTime) -> LeaseTime {
         let last_use = if self.alive_count > 0 { now } else { self.row.renewed_at };
         last_use.plus_ms(HOLDER_ACTIVE_MS)
@@ -178,8 +183,8 @@ impl NamedHolder {
         } else {
             self.leases.insert((name.clone(), status, lease_id));
         }
-        if role.is_kept() && status == LeaseStatus::Holds {
-            self.kept.insert((name.clone(), lease_id));
+        if role.is_persistent() && status == LeaseStatus::Holds {
+            self.persistent.insert((name.clone(), lease_id));
         }
         self.count(status, role, usize::saturating_add);
     }
@@ -193,12 +198,12 @@ impl NamedHolder {
     ) {
         self.bound.remove(&lease_id);
         self.leases.remove(&(name.clone(), status, lease_id));
-        self.kept.remove(&(name.clone(), lease_id));
+        self.persistent.remove(&(name.clone(), lease_id));
         self.count(status, role, usize::saturating_sub);
     }
 
     fn count(&mut self, status: LeaseStatus, role: HolderRole, change: fn(usize, usize) -> usize) {
-        let is_running = role.is_inside() && status == LeaseStatus::Holds;
+        let is_running = role.is_command_scoped() && status == LeaseStatus::Holds;
         self.expiring_count = change(self.expiring_count, role.is_expiring().into());
         self.pinned_count = change(self.pinned_count, role.is_pinned().into());
         self.alive_count = change(self.alive_count, role.keeps_alive(status).into());

@@ -140,12 +140,12 @@ pub const LEVEL_OF_HOLDER_RULES: u16 = 7;
 /// join skips all of these.
 pub(crate) const LEVEL_OF_CHECKED_JOINS: u16 = 7;
 
-/// From this level on, a duplicate request for kept leases never shortens their wait or removes
-/// their lock-delay. Below it, the latest request replaces both.
+/// From this level on, a duplicate request for persistent leases never shortens their wait or
+/// removes their lock-delay. Below it, the latest request replaces both.
 pub(crate) const LEVEL_OF_SAFE_DUPLICATES: u16 = 7;
 
-/// From this level on, the deadlock search treats only the kept leases of a named holder as blocked
-/// by that holder's waits. Below it, it also does so for the leases of running commands.
+/// From this level on, the deadlock search treats only the persistent leases of a named holder as
+/// blocked by that holder's waits. Below it, it also does so for the leases of running commands.
 pub(crate) const LEVEL_OF_INDEPENDENT_COMMANDS: u16 = 7;
 
 /// From this level on, a lock stores its lock-delay apart from its minimum hold time, and stays

@@ -20,8 +20,8 @@ pub const HOLDER_TTL_MS_MAX: u64 = 366 * 86_400_000;
 /// TTL of a named holder whose client sets none, 15 minutes. It has to cover the time between two
 /// jobs of a pipeline.
 pub const HOLDER_TTL_MS_DEFAULT: u64 = 900_000;
-/// How long after the last use of its name a holder may still be working under a kept lease, one
-/// hour. A take-over does not wait for the rest of a longer TTL, which only covers idle time.
+/// How long after the last use of its name a holder may still be working under a persistent lease,
+/// one hour. A take-over does not wait for the rest of a longer TTL, which only covers idle time.
 pub const HOLDER_ACTIVE_MS: u64 = 3_600_000;
 /// Leases of enclosing commands that one request may name.
 pub const ENCLOSING_LEASES_MAX: usize = 256;

@@ -110,7 +110,7 @@ async fn start_run(node: &Node) {
         extras: None,
     };
     let id = Caller::default().holder(HolderName::new("run 17").expect("the name is valid"));
-    let holder = Some(AsHolder { id, kind: LeaseKind::Inside, only_if_held: false });
+    let holder = Some(AsHolder { id, kind: LeaseKind::CommandScoped, only_if_held: false });
     let acquire = request.with_extras(AcquireExtras { holder, ..AcquireExtras::default() });
     let taken = service.send(&RequestContext::default(), typed::acquire(acquire)).await;
     assert!(taken.is_ok_and(|response| response.body.is_ok()));

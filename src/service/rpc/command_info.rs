@@ -240,7 +240,7 @@ impl<'a> CommandInfo<'a> {
         let Some(holder) = &extras.holder else { return self };
         self.other_bytes += holder.enclosing().len() * LEASE_ID_BYTES;
         // A persistent lease belongs to the holder's name, and outlives the client.
-        if let LeaseKind::Kept { ttl, is_background } = holder.kind {
+        if let LeaseKind::Persistent { ttl, is_background } = holder.kind {
             // The holder's name deduplicates the command, even without a request id.
             self.retry = RetryPolicy::Idempotent;
             // A late copy could change the TTL or the lease of the next job with that name.

@@ -13,7 +13,7 @@ use super::*;
 use crate::request::Cancellation;
 
 pub(super) const KEPT: LeaseKind =
-    LeaseKind::Kept { ttl: NewHolderTtl::Never, is_background: false };
+    LeaseKind::Persistent { ttl: NewHolderTtl::Never, is_background: false };
 
 fn holder() -> HolderId {
     Caller::default().holder(HolderName::new("run 17").expect("the name is valid"))
@@ -31,7 +31,7 @@ pub(super) fn acquire_as(lease_id: u128, kind: LeaseKind) -> RpcRequest {
     let request = Acquire {
         claims: Claims::List(vec![claim]),
         owner: Owner::new("me").expect("the owner is valid"),
-        lifetime: if kind == LeaseKind::Inside { ttl } else { LeaseLifetime::Forever },
+        lifetime: if kind == LeaseKind::CommandScoped { ttl } else { LeaseLifetime::Forever },
         wait: Wait::NONE,
         grace: Grace::NONE,
         request_id: None,
@@ -71,7 +71,7 @@ async fn persistent_acquire_is_retried_and_granted_once() {
 
 #[tokio::test(start_paused = true)]
 async fn cancellation_releases_command_scoped_but_not_persistent_lease() {
-    for kind in [KEPT, LeaseKind::Inside] {
+    for kind in [KEPT, LeaseKind::CommandScoped] {
         // Also covers a second request with the same lease id, as in a retry by the gateway.
         for lease_id in if kind == KEPT { [101, 102] } else { [102, 103] } {
             let pair = follower_of(&[ForwardFailure::BrokenAfter]);

@@ -206,9 +206,9 @@ async fn join_of_expired_jwt_gets_no_grant_if_lock_is_released_after_decision() 
     };
     let context = RequestContext::new(expired.clone());
     let inherited = LeaseKind::Inherited { enclosing: vec![LeaseId(3)] };
-    for (outer, kind) in [(LeaseId(1), LeaseKind::Inside), (LeaseId(3), inherited)] {
+    for (outer, kind) in [(LeaseId(1), LeaseKind::CommandScoped), (LeaseId(3), inherited)] {
         fixture
-            .propose(&fresh, command(outer, LeaseKind::Inside))
+            .propose(&fresh, command(outer, LeaseKind::CommandScoped))
             .await
             .expect("the lock is granted");
         let join = command(LeaseId(outer.0 + 1), kind);

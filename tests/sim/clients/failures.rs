@@ -98,7 +98,7 @@ impl Client {
         }
         let mut commands = Vec::new();
         for _ in 0..self.random.within(1, 3) {
-            commands.extend(self.acquire_migration(PIPELINE, LeaseKind::Inside).await);
+            commands.extend(self.acquire_migration(PIPELINE, LeaseKind::CommandScoped).await);
         }
         commands
     }
@@ -130,9 +130,9 @@ impl Client {
                 0 => drop(self.propose(report.clone()).await),
                 1 => drop(self.propose(last_release.clone()).await),
                 2..4 => self.release_pipeline().await,
-                4 => drop(self.acquire_migration(PIPELINE, LeaseKind::Inside).await),
+                4 => drop(self.acquire_migration(PIPELINE, LeaseKind::CommandScoped).await),
                 5 => drop(self.acquire_migration(PIPELINE, kept(false)).await),
-                _ => drop(self.acquire_migration(OTHER_PIPELINE, LeaseKind::Inside).await),
+                _ => drop(self.acquire_migration(OTHER_PIPELINE, LeaseKind::CommandScoped).await),
             }
         }
         is_retained.then_some(lease_id)

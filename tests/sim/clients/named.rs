@@ -65,7 +65,7 @@ impl Client {
         let inherited = LeaseKind::Inherited { enclosing: Vec::new() };
         let acquire = match random.within(0, 26) {
             0..6 => deployment(name, kept(random.per_mille(250)), self.env.now.ms(), random),
-            6..10 => deployment(name, LeaseKind::Inside, self.env.now.ms(), random),
+            6..10 => deployment(name, LeaseKind::CommandScoped, self.env.now.ms(), random),
             10..13 => deployment(name, inherited, self.env.now.ms(), random),
             13..17 => {
                 let kind = if random.per_mille(300) { kept(false) } else { inherited };
@@ -76,7 +76,7 @@ impl Client {
             17 => {
                 let ttl =
                     NewHolderTtl::AtLeast(HolderTtl::new(BRIEF_TTL_MS).expect("the TTL is valid"));
-                let kind = LeaseKind::Kept { ttl, is_background: false };
+                let kind = LeaseKind::Persistent { ttl, is_background: false };
                 request(name, kind, &[BRIEF_LOCK], Mode::Shared, 0, random)
             }
             18..22 => {
@@ -164,7 +164,7 @@ pub(super) fn lock_name(lock: &str) -> LockName {
 
 pub(super) fn kept(is_background: bool) -> LeaseKind {
     let ttl = NewHolderTtl::Ms(HolderTtl::new(HOLDER_TTL_MS).expect("the TTL is valid"));
-    LeaseKind::Kept { ttl, is_background }
+    LeaseKind::Persistent { ttl, is_background }
 }
 
 /// A request for one or both of [`LOCKS`], sometimes with a lock-delay, a build or a take-over.
@@ -234,8 +234,8 @@ pub(super) fn request(
     });
     let ttl = LeaseLifetime::Ttl(Ttl::new(1_500).expect("the TTL is valid"));
     let (lifetime, kind_name) = match kind {
-        LeaseKind::Kept { .. } => (LeaseLifetime::Forever, "kept"),
-        LeaseKind::Inside => (ttl, "inside"),
+        LeaseKind::Persistent { .. } => (LeaseLifetime::Forever, "kept"),
+        LeaseKind::CommandScoped => (ttl, "inside"),
         LeaseKind::Inherited { .. } => (ttl, "inherited"),
     };
     let mut acquire = Acquire {
@@ -275,7 +275,7 @@ fn conclude(name: &str, reply: &RpcResponse) -> Observation {
         Some(Outcome::GrantedMany(grants)) => ByName::Granted(grants.clone()),
         Some(Outcome::HolderRenewed(view)) => {
             let kept = view.leases.iter().filter(|lease| {
-                matches!(lease.role, HolderRole::Kept { .. })
+                matches!(lease.role, HolderRole::Persistent { .. })
                     && lease.grant.deadline == view.deadline
                     && lease.grant.name != lock_name(BRIEF_LOCK)
             });

@@ -49,7 +49,8 @@ impl Client {
     /// Returns the grants of the run, or none if the start was skipped.
     async fn start_job(&mut self, job: &str, wall_ms: u64) -> Vec<Grant> {
         let locks = if self.random.per_mille(500) { vec![job, COMMON_LOCK] } else { vec![job] };
-        let acquire = request(job, LeaseKind::Inside, &locks, Mode::Exclusive, 0, &mut self.random);
+        let acquire =
+            request(job, LeaseKind::CommandScoped, &locks, Mode::Exclusive, 0, &mut self.random);
         let period = Period::new(PERIOD_MS).expect("the period is valid");
         let start = JobStart { period, wall_ms };
 

@@ -20,8 +20,8 @@ impl AsHolder {
     /// The TTL that the request gives its holder.
     pub fn ttl(&self) -> NewHolderTtl {
         match self.kind {
-            LeaseKind::Kept { ttl, .. } => ttl,
-            LeaseKind::Inside | LeaseKind::Inherited { .. } => NewHolderTtl::Keep,
+            LeaseKind::Persistent { ttl, .. } => ttl,
+            LeaseKind::CommandScoped | LeaseKind::Inherited { .. } => NewHolderTtl::Keep,
         }
     }
 
@@ -29,17 +29,17 @@ impl AsHolder {
     pub fn enclosing(&self) -> &[LeaseId] {
         match &self.kind {
             LeaseKind::Inherited { enclosing } => enclosing,
-            LeaseKind::Kept { .. } | LeaseKind::Inside => &[],
+            LeaseKind::Persistent { .. } | LeaseKind::CommandScoped => &[],
         }
     }
 
     /// The role of the requested leases, before it is adapted to each lock.
     pub(crate) fn role(&self) -> HolderRole {
         match self.kind {
-            LeaseKind::Kept { ttl, is_background } => {
-                HolderRole::kept(ttl == NewHolderTtl::Exempt, is_background)
+            LeaseKind::Persistent { ttl, is_background } => {
+                HolderRole::persistent(ttl == NewHolderTtl::Exempt, is_background)
             }
-            LeaseKind::Inside => HolderRole::Inside,
+            LeaseKind::CommandScoped => HolderRole::CommandScoped,
             LeaseKind::Inherited { .. } => HolderRole::Inherited { enclosing: None },
         }
     }
@@ -51,8 +51,8 @@ impl Acquire {
         let Some(holder) = self.holder() else { return true };
         let is_command = matches!(self.lifetime, LeaseLifetime::Ttl(_)) && !self.is_freeze();
         match &holder.kind {
-            LeaseKind::Kept { .. } => self.lifetime == LeaseLifetime::Forever,
-            LeaseKind::Inside => is_command,
+            LeaseKind::Persistent { .. } => self.lifetime == LeaseLifetime::Forever,
+            LeaseKind::CommandScoped => is_command,
             LeaseKind::Inherited { enclosing } => {
                 is_command && !holder.only_if_held && enclosing.len() <= ENCLOSING_LEASES_MAX
             }
@@ -63,8 +63,8 @@ impl Acquire {
         self.holder().is_some_and(|holder| holder.role().is_inherited())
     }
 
-    pub(crate) fn is_kept(&self) -> bool {
-        self.holder().is_some_and(|holder| holder.role().is_kept())
+    pub(crate) fn is_persistent(&self) -> bool {
+        self.holder().is_some_and(|holder| holder.role().is_persistent())
     }
 
     /// Whether the request is rejected unless its named holder already holds the locks.
@@ -91,9 +91,10 @@ impl Machine {
         let adapted = self.adapt_to_holder(request)?;
         let request = request.modified(&adapted);
 
-        // Kept leases outlive their client. A second request for them updates them, and adds none.
-        let outcome = match self.existing_kept_leases(&request) {
-            Some(existing) => self.update_kept_leases(&request, &existing, ctx)?,
+        // Persistent leases outlive their client. A second request for them updates them, and adds
+        // none.
+        let outcome = match self.existing_persistent_leases(&request) {
+            Some(existing) => self.update_persistent_leases(&request, &existing, ctx)?,
             None => self.acquire(&request, ctx)?,
         };
         if !request.is_background() {
@@ -111,7 +112,7 @@ impl Machine {
     /// Whether the request of a named holder would be granted now, without queueing.
     pub(crate) fn would_grant_to_holder(&self, request: &Acquire) -> Result<bool, Rejection> {
         let request = self.adapt_to_holder(request)?;
-        match self.existing_kept_leases(&request) {
+        match self.existing_persistent_leases(&request) {
             Some(ExistingLeases::Held(_)) => {
                 self.check_duplicate_build_order(&request)?;
                 Ok(true)
@@ -121,12 +122,12 @@ impl Machine {
         }
     }
 
-    /// Whether the request duplicates existing kept leases, and thus creates nothing.
-    pub(crate) fn duplicates_kept_leases(&self, request: &Acquire) -> bool {
+    /// Whether the request duplicates existing persistent leases, and thus creates nothing.
+    pub(crate) fn duplicates_persistent_leases(&self, request: &Acquire) -> bool {
         self.duplicated_leases(request).is_some()
     }
 
-    /// The waiting kept lease that the request duplicates, and would therefore wait with.
+    /// The waiting persistent lease that the request duplicates, and would therefore wait with.
     pub fn waiting_duplicate(&self, request: &Acquire) -> Option<LeaseId> {
         match self.duplicated_leases(request)? {
             ExistingLeases::Waiting(leases) => leases.first().copied(),
@@ -134,14 +135,15 @@ impl Machine {
         }
     }
 
-    /// The kept leases that a request would update. A request that would be rejected updates none.
+    /// The persistent leases that a request would update. A request that would be rejected updates
+    /// none.
     fn duplicated_leases(&self, request: &Acquire) -> Option<ExistingLeases> {
         // Every charged acquire gets here, and most need not be validated and adapted.
-        if !request.is_kept() {
+        if !request.is_persistent() {
             return None;
         }
         let adapted = self.adapt_to_holder(request).ok()?;
-        self.existing_kept_leases(&adapted)
+        self.existing_persistent_leases(&adapted)
     }
 
     /// Validates a request, and adapts it to the leases that its holder already has.
@@ -260,9 +262,9 @@ impl Machine {
         Ok(())
     }
 
-    /// Rejects new kept leases that would never expire although no client requested that.
+    /// Rejects new persistent leases that would never expire although no client requested that.
     pub(crate) fn check_has_expiry(&self, request: &Acquire) -> Result<(), Rejection> {
-        let is_endless = request.is_kept()
+        let is_endless = request.is_persistent()
             && request.holder_ttl() == NewHolderTtl::Keep
             && request.options().is_none_or(|options| options.max_hold.is_none())
             && self.holder_of(request).is_none_or(|holder| holder.row.ttl.is_none());

@@ -4,8 +4,8 @@
 //!
 //! | name | anchor |
 //! |---|---|
-//! | explicit | the holder's kept lease on that lock, otherwise any lease of its commands |
-//! | inherited | the holder's kept lease, otherwise the lease of an enclosing command |
+//! | explicit | the holder's persistent lease on that lock, otherwise any lease of its commands |
+//! | inherited | the holder's persistent lease, otherwise the lease of an enclosing command |
 //!
 //! A command on a [retained](crate::rules::failure) grant is an anchor only for the commands that it
 //! encloses.
@@ -44,7 +44,8 @@ impl Machine {
         self.held_by(holder, name).next()?.held().must_exist()
     }
 
-    /// The kept and inside leases with which a holder has a lock, in the order of their ids.
+    /// The persistent and command-scoped leases with which a holder has a lock, in the order of
+    /// their ids.
     fn held_by<'a>(
         &'a self,
         holder: &'a NamedHolder,
@@ -54,22 +55,27 @@ impl Machine {
         leases.filter_map(|lease_id| Some(&self.live_lease(lease_id)?.lease))
     }
 
-    /// The kept lease with which a holder has a lock.
-    pub(crate) fn newest_kept(&self, holder: &NamedHolder, name: &LockName) -> Option<LeaseId> {
+    /// The persistent lease with which a holder has a lock.
+    pub(crate) fn newest_persistent_lease(
+        &self,
+        holder: &NamedHolder,
+        name: &LockName,
+    ) -> Option<LeaseId> {
         let leases = holder.kept_at(name);
         leases.max_by_key(|lease_id| self.live_lease(*lease_id).map(|lease| lease.acquired_at))
     }
 
-    /// The kept lease that shares the grant of an inside lease.
-    pub(crate) fn kept_beside(&self, lease: &Lease) -> Option<&Lease> {
-        if !lease.is_inside() {
+    /// The persistent lease that shares the grant of a command-scoped lease.
+    pub(crate) fn persistent_lease_beside(&self, lease: &Lease) -> Option<&Lease> {
+        if !lease.is_command_scoped() {
             return None;
         }
-        let kept_id = self.newest_kept(self.holder_of_lease(lease)?, &lease.name)?;
-        let kept = self.live_lease(kept_id)?;
+        let persistent_id =
+            self.newest_persistent_lease(self.holder_of_lease(lease)?, &lease.name)?;
+        let persistent = self.live_lease(persistent_id)?;
 
         // The lease may still be waiting, or have an inherited name and a grant of its own.
-        if kept.token() == lease.token() { Some(kept) } else { None }
+        if persistent.token() == lease.token() { Some(persistent) } else { None }
     }
 
     /// The role of the lease that a request creates on one lock; `None` without a named holder.
@@ -80,7 +86,7 @@ impl Machine {
             HolderRole::Inherited { .. } if !request.is_any() => {
                 HolderRole::Inherited { enclosing: self.enclosing_lease(holder, name) }
             }
-            HolderRole::Inside if holder.only_if_held && self.rules().checks_joins() => {
+            HolderRole::CommandScoped if holder.only_if_held && self.rules().checks_joins() => {
                 HolderRole::JoinOnly
             }
             role => role,
@@ -109,9 +115,9 @@ impl Machine {
     ) -> Option<&Lease> {
         // A holder does not exist before its first request is accepted.
         let holder = self.named_holders().get(id)?;
-        // A kept lease persists between the holder's commands, and every role may join it.
-        if let Some(kept_id) = self.newest_kept(holder, name) {
-            return Some(self.live_lease(kept_id)?);
+        // A persistent lease persists between the holder's commands, and every role may join it.
+        if let Some(persistent_id) = self.newest_persistent_lease(holder, name) {
+            return Some(self.live_lease(persistent_id)?);
         }
 
         // A command that only inherited the name from its environment is independent of parallel
@@ -170,14 +176,14 @@ impl Machine {
 
     /// The anchor of a new claim, if the claim can join it now.
     pub(crate) fn joined_by(&self, request: &Acquire, claim: &Claim) -> Option<&Lease> {
-        let needs_idle = request.holder()?.role().is_inside() && request.is_any();
+        let needs_idle = request.holder()?.role().is_command_scoped() && request.is_any();
         let anchor = self.anchor_for(request, claim)?;
         if self.is_joinable(anchor, needs_idle) { Some(anchor) } else { None }
     }
 
     /// Whether a waiter can join its anchor now.
     pub(crate) fn may_join(&self, waiter: &Lease) -> bool {
-        let needs_idle = waiter.is_inside() && waiter.is_any();
+        let needs_idle = waiter.is_command_scoped() && waiter.is_any();
         self.anchor_of(waiter).is_some_and(|anchor| self.is_joinable(anchor, needs_idle))
     }
 
@@ -195,7 +201,7 @@ impl Machine {
         }
 
         if needs_idle && let Some(holder) = self.holder_of_lease(anchor) {
-            return !self.held_by(holder, &anchor.name).any(Lease::is_inside);
+            return !self.held_by(holder, &anchor.name).any(Lease::is_command_scoped);
         }
         true
     }

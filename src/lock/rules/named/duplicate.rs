@@ -1,5 +1,5 @@
-//! Duplicates by name: a request for kept leases that its holder already holds or waits for updates
-//! those leases and creates none. A pipeline job can therefore be rerun.
+//! Duplicates by name: a request for persistent leases that its holder already holds or waits for
+//! updates those leases and creates none. A pipeline job can therefore be rerun.
 //!
 //! Such a duplicate has its own request id, which is recorded like any other (P7). A delayed
 //! *retry* of it thus neither undoes a later update nor acquires the lock again after a release.
@@ -30,20 +30,21 @@ pub(super) enum ExistingLeases {
 }
 
 impl Machine {
-    /// Returns the kept leases that a request duplicates, or `None` if it needs new leases.
+    /// Returns the persistent leases that a request duplicates, or `None` if it needs new leases.
     ///
-    /// Kept leases belong to a named holder and outlive their client, so a later job may request
-    /// them again.
-    pub(super) fn existing_kept_leases(&self, request: &Acquire) -> Option<ExistingLeases> {
-        if !request.is_kept() {
+    /// Persistent leases belong to a named holder and outlive their client, so a later job may
+    /// request them again.
+    pub(super) fn existing_persistent_leases(&self, request: &Acquire) -> Option<ExistingLeases> {
+        if !request.is_persistent() {
             return None;
         }
         let holder = self.holder_of(request)?;
 
         // The request is a duplicate if its holder has as many of the locks as it needs.
         let claims = request.claims();
-        let kept = claims.iter().filter_map(|claim| self.newest_kept(holder, &claim.name));
-        let held: Vec<LeaseId> = kept.take(request.needed()).collect();
+        let persistent =
+            claims.iter().filter_map(|claim| self.newest_persistent_lease(holder, &claim.name));
+        let held: Vec<LeaseId> = persistent.take(request.needed()).collect();
         if held.len() == request.needed() {
             return Some(ExistingLeases::Held(held));
         }
@@ -61,16 +62,16 @@ impl Machine {
         Some(ExistingLeases::Waiting(waiting))
     }
 
-    /// Returns all leases of a kept waiter's request, if that request is for the same locks and has
-    /// the same queueing options.
+    /// Returns all leases of a persistent waiter's request, if that request is for the same locks
+    /// and has the same queueing options.
     ///
     /// A foreground request does not replace a background request, which would then end with the
     /// connection. It is queued separately, and joins the grant when the background request is
     /// granted.
     fn waits_for_same(&self, lease_id: LeaseId, request: &Acquire) -> Option<Vec<LeaseId>> {
         let lease = self.live_lease(lease_id)?;
-        // Only a kept lease outlives its client. Any other belongs to one command.
-        if !lease.is_kept() {
+        // Only a persistent lease outlives its client. Any other belongs to one command.
+        if !lease.is_persistent() {
             return None;
         }
 
@@ -95,11 +96,11 @@ impl Machine {
         if is_for_same_locks { Some(leases.to_vec()) } else { None }
     }
 
-    /// Applies a duplicate to the kept leases that it repeats.
+    /// Applies a duplicate to the persistent leases that it repeats.
     ///
     /// Those are persistent leases that the request's named holder already has or awaits. A
     /// duplicate is a new request for them, whereas a retry has the ids of an earlier one.
-    pub(super) fn update_kept_leases(
+    pub(super) fn update_persistent_leases(
         &mut self,
         request: &LockRequest<'_>,
         existing: &ExistingLeases,
@@ -146,10 +147,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Renews and claims held kept leases. Unless the request is a retry, also replaces their
+    /// Renews and claims held persistent leases. Unless the request is a retry, also replaces their
     /// owner, metadata and maximum hold time.
-    ///
-    /// Kept leases are the persistent leases of a named holder, which the request asks for again.
     fn update_held(
         &mut self,
         request: &Acquire,
@@ -200,10 +199,8 @@ impl Machine {
         Ok(request.granted(grants))
     }
 
-    /// Updates waiting kept leases, which keep their queue positions. Another job may still wait
-    /// for them, so they keep the later of the two deadlines.
-    ///
-    /// Kept leases are the persistent leases of a named holder, which the request asks for again.
+    /// Updates waiting persistent leases, which keep their queue positions. Another job may still
+    /// wait for them, so they keep the later of the two deadlines.
     fn update_waiting(
         &mut self,
         request: &Acquire,
@@ -321,7 +318,7 @@ impl Lease {
             }
             ttl => ttl == NewHolderTtl::Exempt,
         };
-        self.set_role(HolderRole::kept(is_pinned, request.is_background()));
+        self.set_role(HolderRole::persistent(is_pinned, request.is_background()));
     }
 
     /// Returns the metadata after a duplicate. A user who extends a reservation does not need to

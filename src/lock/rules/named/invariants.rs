@@ -69,7 +69,7 @@ impl Machine {
         // A bound lease is one with a payload that merely ends with the holder.
         let is_bound = lease.holder().is_none();
         ensure(is_bound == lease.attached().is_some(), "payload and bound role do not match")?;
-        // The rest applies only to kept (persistent) and inside (command-scoped) leases.
+        // The rest applies only to persistent and command-scoped leases.
         let Some(id) = lease.holder() else { return Ok(()) };
 
         let has_mode = lease.is_inherited() || self.mode_of(id, &lease.name) == Some(lease.mode);
@@ -89,15 +89,19 @@ impl Machine {
             lease.role() != Some(HolderRole::JoinOnly),
             "is held without having joined a grant",
         )?;
-        let token = self.own_lease(id, HolderRole::Inside, &lease.name).and_then(Lease::token);
+        let token =
+            self.own_lease(id, HolderRole::CommandScoped, &lease.name).and_then(Lease::token);
         ensure(
             lease.is_inherited() || token == Some(held.token),
             "named holder has two grants of the lock",
         )?;
 
-        // An older kept lease is replaced only once a client has claimed the newer one.
-        if lease.is_kept() && lease.is_claimed() {
-            let is_only = self.claimed_kept(id, &lease.name).iter().all(|other| *other == lease_id);
+        // An older persistent lease is replaced only once a client has claimed the newer one.
+        if lease.is_persistent() && lease.is_claimed() {
+            let is_only = self
+                .claimed_persistent_leases(id, &lease.name)
+                .iter()
+                .all(|other| *other == lease_id);
             ensure(is_only, "named holder has two persistent leases on the lock")?;
         }
         Ok(())

@@ -32,8 +32,8 @@ struct Inheritance {
     lock_delay: LockDelay,
     /// The end of the anchor's maximum hold time.
     latest_end: Option<LeaseTime>,
-    /// The end of a kept anchor can be edited later, so each renewal looks it up again.
-    is_kept: bool,
+    /// The end of a persistent anchor can be edited later, so each renewal looks it up again.
+    is_persistent: bool,
 }
 
 impl Lease {
@@ -47,26 +47,26 @@ impl Lease {
         self.mode = anchor.mode;
         // If this lease is lost, the lock must stay closed for as long as either client requested.
         self.lock_delay = self.lock_delay.max(anchor.lock_delay);
-        // `JoinOnly` only restricts a waiter. From now on, this is an ordinary `Inside` lease: one
-        // that lasts while a client runs a command, as with `oarlock run`.
+        // `JoinOnly` only restricts a waiter. From now on, this is an ordinary `CommandScoped`
+        // lease: one that lasts while a client runs a command, as with `oarlock run`.
         if self.role() == Some(HolderRole::JoinOnly) {
-            self.set_role(HolderRole::Inside);
+            self.set_role(HolderRole::CommandScoped);
         }
 
         let max_hold = self.options().and_then(|options| options.max_hold);
         self.set_latest_end(max_hold.map_or(NewEnd::Never, NewEnd::After), now);
 
-        // A command must not outlast the maximum hold time of the grant that it joins. A kept
+        // A command must not outlast the maximum hold time of the grant that it joins. A persistent
         // (persistent) lease is meant to outlive commands, and has only its own limit.
-        if self.is_inside()
+        if self.is_command_scoped()
             && let Some(end) = anchor.latest_end
         {
             if let LeaseState::Held(held) = &mut self.state {
                 held.expires_at = earlier(held.expires_at, Some(end));
             }
-            // The end of a kept anchor can be edited, so each renewal looks it up. Any other end is
-            // copied.
-            if !anchor.is_kept {
+            // The end of a persistent anchor can be edited, so each renewal looks it up. Any other
+            // end is copied.
+            if !anchor.is_persistent {
                 self.limit_hold(end);
             }
         }
@@ -93,26 +93,26 @@ impl Machine {
             mode: anchor.mode,
             lock_delay: if inherits_limits { anchor.lock_delay } else { LockDelay::NONE },
             latest_end: if inherits_limits { anchor.latest_end() } else { None },
-            is_kept: anchor.is_kept(),
+            is_persistent: anchor.is_persistent(),
         })
     }
 
-    /// The time beyond which an inside lease cannot be renewed, because the maximum hold time of
-    /// the kept lease that it joined is over.
+    /// The time beyond which a command-scoped lease cannot be renewed, because the maximum hold
+    /// time of the persistent lease that it joined is over.
     pub(crate) fn renewal_limit(&self, lease: &Lease) -> Option<LeaseTime> {
         if !self.rules().checks_joins() {
             return None;
         }
-        self.kept_beside(lease)?.latest_end()
+        self.persistent_lease_beside(lease)?.latest_end()
     }
 
     /// Returns how many other waiters may join this waiter's grant.
     pub(crate) fn follower_count(&self, waiter: &Lease) -> usize {
         let Some(holder) = self.holder_of_lease(waiter) else { return 0 };
 
-        // A waiter with an inherited name follows only a kept lease.
+        // A waiter with an inherited name follows only a persistent lease.
         let followers = holder.at(&waiter.name, LeaseStatus::Waits).filter(|lease_id| {
-            waiter.is_kept()
+            waiter.is_persistent()
                 || self.live_lease(*lease_id).is_some_and(|other| !other.is_inherited())
         });
         let counts_itself = !waiter.is_inherited();
@@ -259,8 +259,8 @@ impl Machine {
         }
     }
 
-    /// The claimed kept leases of a holder on one lock, the latest last.
-    pub(super) fn claimed_kept(&self, id: &HolderId, name: &LockName) -> Vec<LeaseId> {
+    /// The claimed persistent leases of a holder on one lock, the latest last.
+    pub(super) fn claimed_persistent_leases(&self, id: &HolderId, name: &LockName) -> Vec<LeaseId> {
         // The holder may have been removed after a change at another lock.
         let Some(holder) = self.named_holders().get(id) else { return Vec::new() };
 
@@ -275,23 +275,29 @@ impl Machine {
         by_age.into_iter().map(|(_, lease_id)| lease_id).collect()
     }
 
-    /// Ends the claimed kept leases of a holder on one lock except the latest. The grant continues.
-    pub(crate) fn keep_one(&mut self, id: &HolderId, name: &LockName, ctx: &mut ApplyContext) {
-        let mut older = self.claimed_kept(id, name);
+    /// Ends the claimed persistent leases of a holder on one lock except the latest. The grant
+    /// continues.
+    pub(crate) fn end_older_persistent_leases(
+        &mut self,
+        id: &HolderId,
+        name: &LockName,
+        ctx: &mut ApplyContext,
+    ) {
+        let mut older = self.claimed_persistent_leases(id, name);
         older.pop();
         for lease_id in older {
             self.end_lease(lease_id, EndReason::Released, None, ctx);
         }
     }
 
-    /// The lease to return for a claimed one: itself, or the newer kept lease that replaces it
-    /// after this command.
+    /// The lease to return for a claimed one: itself, or the newer persistent lease that replaces
+    /// it after this command.
     pub(crate) fn survivor(&self, lease_id: LeaseId) -> LeaseId {
         if let Some(lease) = self.live_lease(lease_id)
-            && lease.is_kept()
+            && lease.is_persistent()
             && let Some(id) = lease.holder()
         {
-            return self.claimed_kept(id, &lease.name).pop().unwrap_or(lease_id);
+            return self.claimed_persistent_leases(id, &lease.name).pop().unwrap_or(lease_id);
         }
         lease_id
     }
@@ -310,10 +316,12 @@ impl Machine {
         let Some(lock) = self.locks().at(lease.lock).must_exist() else { return };
         let Some(heir_id) = self.table().holder(lock, token).must_exist() else { return };
 
-        // The leases of running commands have read their maximum hold time from the holder's kept
-        // (persistent) lease, and now need their own copy. Older feature levels do not limit them.
-        let was_last_kept = lease.is_kept() && holder.kept_at(&lease.name).next().is_none();
-        if was_last_kept
+        // The leases of running commands have read their maximum hold time from the holder's
+        // persistent (persistent) lease, and now need their own copy. Older feature levels do not
+        // limit them.
+        let was_last_persistent =
+            lease.is_persistent() && holder.kept_at(&lease.name).next().is_none();
+        if was_last_persistent
             && self.rules().checks_joins()
             && let Some(end) = lease.latest_end()
         {
@@ -326,7 +334,7 @@ impl Machine {
         self.pass_on_min_hold(lease, heir_id);
 
         // The grant continues, so watchers get a notice only if a command has lost its lease.
-        let is_lost_command = lease.is_inside() && end_reason.is_holder_loss();
+        let is_lost_command = lease.is_command_scoped() && end_reason.is_holder_loss();
         let notice = if is_lost_command { lease.notice(NoticeKind::CommandExpired) } else { None };
         self.emit(EventKind::LeaseChanged { lease_id, name: lease.name.clone(), notice }, ctx);
     }
@@ -342,9 +350,9 @@ impl Machine {
         }
     }
 
-    /// The lease by which others see a grant: the kept or retained one if there is one, because it
-    /// outlives the inside leases.
+    /// The lease by which others see a grant: the persistent or retained one if there is one,
+    /// because it outlives the command-scoped leases.
     pub(crate) fn visible_lease<'a>(&'a self, lease: &'a Lease) -> &'a Lease {
-        self.kept_beside(lease).or_else(|| self.retained_beside(lease)).unwrap_or(lease)
+        self.persistent_lease_beside(lease).or_else(|| self.retained_beside(lease)).unwrap_or(lease)
     }
 }

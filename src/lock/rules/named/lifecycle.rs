@@ -75,7 +75,7 @@ impl Machine {
             // Let the holder's waiters join its grant, and end all but its newest persistent lease
             // on this lock.
             self.follow_grant(&id, &name, ctx);
-            self.keep_one(&id, &name, ctx);
+            self.end_older_persistent_leases(&id, &name, ctx);
             // Older feature levels skip this step. A freeze is stored as a lock, but has no queue.
             if self.rules().checks_joins() && name.frozen().is_none() {
                 // A waiter may have left this queue because of a change at another lock.
@@ -111,7 +111,7 @@ impl Machine {
         let has_only_bound_leases = holder.leases().next().is_none();
         let orphans = holder.bound.iter().copied().filter(|lease_id| {
             let role = self.live_lease(*lease_id).and_then(|lease| lease.role());
-            has_only_bound_leases || role == Some(HolderRole::Bound { ends_with_inside: true })
+            has_only_bound_leases || role == Some(HolderRole::Bound { ends_with_commands: true })
         });
         orphans.collect()
     }
@@ -197,7 +197,7 @@ impl Machine {
         // The holder has a lock if its next command could join it. That excludes a retained grant,
         // even while earlier commands still run under it.
         if let Some(name) = &renew.lock
-            && self.own_lease(&renew.holder, HolderRole::Inside, name).is_none()
+            && self.own_lease(&renew.holder, HolderRole::CommandScoped, name).is_none()
         {
             return Err(self.not_held(name));
         }
@@ -222,11 +222,12 @@ impl Machine {
     ) -> Outcome {
         let mut leases = self.leases_to_release(release, |_| true);
 
-        // Close the locks under which commands are running, which hold them with inside leases.
+        // Close the locks under which commands are running, which hold them with command-scoped
+        // leases.
         let mut running_locks = Vec::new();
         for &lease_id in &leases {
             let Some(lease) = self.group_member(lease_id) else { continue };
-            if lease.is_inside() && lease.held().is_some() {
+            if lease.is_command_scoped() && lease.held().is_some() {
                 let delay_end = self.now().plus_ms(lease.lock_delay.ms());
                 let until = self.in_use_until(lease_id, ctx.rules).max(delay_end);
                 running_locks.push(lease.name.clone());
@@ -240,9 +241,11 @@ impl Machine {
         let latest_delay = held.filter_map(|lease| self.lock_delay_until(&lease.name)).max();
         self.delay_bound(&leases, latest_delay.max(self.holder_delay_until(&release.holder)));
 
-        // The last lease of a grant enters the history, and that should be the kept (persistent)
+        // The last lease of a grant enters the history, and that should be the persistent
         // one, by which others know the grant.
-        leases.sort_by_key(|lease_id| self.group_member(*lease_id).map(|lease| lease.is_kept()));
+        leases.sort_by_key(|lease_id| {
+            self.group_member(*lease_id).map(|lease| lease.is_persistent())
+        });
         let ended = self.end_all(&leases, |_| EndReason::Released, ctx);
 
         // Older feature levels do not store the lock-delay. The lock would appear to be closed only
@@ -258,8 +261,8 @@ impl Machine {
         release_outcome(ended, running_locks.len())
     }
 
-    /// Ends the kept leases that a cancelled request has left behind, before their grace is over. A
-    /// lease that any client still waits for, or has received, stays.
+    /// Ends the persistent leases that a cancelled request has left behind, before their grace is
+    /// over. A lease that any client still waits for, or has received, stays.
     pub(super) fn release_abandoned(
         &mut self,
         release: &ReleaseHolder,
@@ -269,7 +272,7 @@ impl Machine {
         release_outcome(self.end_all(&leases, |_| EndReason::Abandoned, ctx), 0)
     }
 
-    /// Whether a lease is a kept one that waits without its client, or is held but unclaimed.
+    /// Whether a lease is a persistent one that waits without its client, or is held but unclaimed.
     fn is_abandoned(&self, lease_id: LeaseId) -> bool {
         // Only the first lease of a waiting group is attached or detached.
         let Some(lease) = self.group_member(self.representative(lease_id)) else { return false };
@@ -277,7 +280,7 @@ impl Machine {
             LeaseState::Waiting(waiting) => waiting.grace_until.is_some(),
             LeaseState::Held(held) => held.claim_until.is_some(),
         };
-        lease.is_kept() && lacks_client
+        lease.is_persistent() && lacks_client
     }
 
     /// The selected leases that a release names, with all leases that wait together with them.
@@ -328,9 +331,9 @@ impl Machine {
 
         // The request does not say which command, if any, it comes from. A holder that keeps a lock
         // may run unrelated commands, so only one that keeps none binds the grants to its commands.
-        let outlives_commands = self.rules().stores_lock_delays() && holder.keeps_any();
-        let ends_with_inside = holder.running_count > 0 && !outlives_commands;
-        Ok(Some(HolderLink { holder: id.clone(), role: HolderRole::Bound { ends_with_inside } }))
+        let outlives_commands = self.rules().stores_lock_delays() && holder.has_persistent_grant();
+        let ends_with_commands = holder.running_count > 0 && !outlives_commands;
+        Ok(Some(HolderLink { holder: id.clone(), role: HolderRole::Bound { ends_with_commands } }))
     }
 }
 

@@ -27,7 +27,7 @@ impl Machine {
         self.ttl_holder(lease)?.row.ttl
     }
 
-    /// The earliest time at which the TTL of its holder can end a kept lease.
+    /// The earliest time at which the TTL of its holder can end a persistent lease.
     pub(crate) fn kept_until(&self, lease: &Lease) -> Option<LeaseTime> {
         self.ttl_holder(lease)?.lives_until(self.now())
     }
@@ -72,7 +72,7 @@ impl Machine {
         })
     }
 
-    /// Pins or unpins all kept leases of a holder.
+    /// Pins or unpins all persistent leases of a holder.
     fn set_pinned(&mut self, id: &HolderId, is_pinned: bool) {
         let Some(holder) = self.named_holders().get(id).must_exist() else { return };
         // Usually no lease has to change, and the counters save the scan.
@@ -85,8 +85,8 @@ impl Machine {
         for lease_id in holder.leases() {
             let Some(lease) = self.live_lease(lease_id) else { continue };
             let Some(role) = lease.role().must_exist() else { continue };
-            if role.is_kept() && role.is_pinned() != is_pinned {
-                new_roles.push((lease_id, HolderRole::kept(is_pinned, role.is_background())));
+            if role.is_persistent() && role.is_pinned() != is_pinned {
+                new_roles.push((lease_id, HolderRole::persistent(is_pinned, role.is_background())));
             }
         }
         for (lease_id, role) in new_roles {
@@ -94,7 +94,8 @@ impl Machine {
         }
     }
 
-    /// Removes the TTL of a holder whose kept leases are all pinned, because it applies to nothing.
+    /// Removes the TTL of a holder whose persistent leases are all pinned, because it applies to
+    /// nothing.
     pub(super) fn drop_unused_ttl(&mut self, id: &HolderId) {
         // The holder may have been removed after a change at another lock.
         let Some(holder) = self.named_holders().get(id) else { return };

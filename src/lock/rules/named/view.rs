@@ -68,7 +68,7 @@ impl Machine {
             latest_end: lease.latest_end(),
             min_hold_ms: min_hold.map_or(0, MinHold::ms),
             lock_delay_ms: lease.lock_delay.ms(),
-            is_freeze_or_persistent: lease.name.frozen().is_some() || lease.is_kept(),
+            is_freeze_or_persistent: lease.name.frozen().is_some() || lease.is_persistent(),
         })
     }
 
@@ -99,10 +99,11 @@ impl Machine {
         entries
     }
 
-    /// The kept lease with which a holder waits for a lock.
-    pub fn kept_waiter(&self, id: &HolderId, name: &LockName) -> Option<LeaseId> {
+    /// The persistent lease with which a holder waits for a lock.
+    pub fn persistent_waiter(&self, id: &HolderId, name: &LockName) -> Option<LeaseId> {
         let mut waiters = self.named_holders().get(id)?.at(name, LeaseStatus::Waits);
-        waiters.find(|lease_id| self.live_lease(*lease_id).is_some_and(|lease| lease.is_kept()))
+        waiters
+            .find(|lease_id| self.live_lease(*lease_id).is_some_and(|lease| lease.is_persistent()))
     }
 
     /// Returns when the wait of a lease times out; `None` unless it is waiting.

@@ -45,7 +45,7 @@ const COMMANDS: &[(&str, u64, MakeCommand)] = &[
     ("many", 4, Generator::acquire_without_options),
     ("as", 7, |generator| generator.anonymous_request("as")),
     ("with", 4, |generator| generator.anonymous_request("with")),
-    ("keep", 11, Generator::persistent_request),
+    ("persist", 11, Generator::persistent_request),
     ("inside", 7, Generator::explicit_command),
     ("inherit", 5, Generator::inherited_command),
     ("join", 4, Generator::join),
@@ -85,20 +85,20 @@ const THEMES: &[(RangeInclusive<u16>, &[&str])] = &[
     (5..=5, &["as", "build", "priority"]),
     (5..=LEVEL, &["as", "build", "bypass", "freeze"]),
     (5..=LEVEL, &["transact", "freeze"]),
-    (6..=LEVEL, &["keep", "inside", "inherit", "multi", "freeze"]),
-    (6..=LEVEL, &["keep", "inside", "inherit", "pool"]),
-    (6..=LEVEL, &["keep", "inside", "held", "delay"]),
+    (6..=LEVEL, &["persist", "inside", "inherit", "multi", "freeze"]),
+    (6..=LEVEL, &["persist", "inside", "inherit", "pool"]),
+    (6..=LEVEL, &["persist", "inside", "held", "delay"]),
     (6..=LEVEL, &["transact", "bind", "by name", "force"]),
     (6..=LEVEL, &["hand-over", "account", "session"]),
     (7..=LEVEL, &["once", "multi", "release", "fail"]),
-    (7..=LEVEL, &["keep", "inside", "join", "account"]),
-    (7..=LEVEL, &["keep", "inside", "many", "detach", "release"]),
-    (8..=LEVEL, &["keep", "join", "fail", "retain", "min", "max"]),
+    (7..=LEVEL, &["persist", "inside", "join", "account"]),
+    (7..=LEVEL, &["persist", "inside", "many", "detach", "release"]),
+    (8..=LEVEL, &["persist", "join", "fail", "retain", "min", "max"]),
     (8..=LEVEL, &["inside", "join", "fail", "retain", "release-retained", "mode"]),
     (8..=LEVEL, &["inside", "join", "fail", "retain", "held", "delay", "transact", "bind"]),
     (8..=LEVEL, &["as", "build", "pipeline", "session"]),
     (8..=LEVEL, &["as", "build", "pipeline", "priority"]),
-    (8..=LEVEL, &["keep", "join", "build", "pipeline"]),
+    (8..=LEVEL, &["persist", "join", "build", "pipeline"]),
     (8..=LEVEL, &["acquire", "release", "large"]),
 ];
 
@@ -608,7 +608,7 @@ impl Generator {
         // A join that keeps the TTL is the one request that can lack an expiry.
         let ttl = if !held.is_empty() && self.one_in(2) { "keep" } else { self.holder_ttl() };
         let holder = format!("as={} ttl={ttl} {held} {background}", self.holder());
-        format!("keep {} {holder}", self.locks_and_options(true))
+        format!("persist {} {holder}", self.locks_and_options(true))
     }
 
     fn explicit_command(&mut self) -> String {
@@ -643,7 +643,7 @@ impl Generator {
         let claim = format!("{}:{NEW_ID}:{mode}:{}", grant.name.as_str(), self.lock_delay());
         let held = self.option("held", 5, &["held=yes"]);
         let request = match self.below(5) {
-            0 => format!("keep {claim} {held}"),
+            0 => format!("persist {claim} {held}"),
             1 | 2 => format!("inside {claim} {held}"),
             _ => format!("inherit {claim} in={}", { grant.lease_id.0 }),
         };
@@ -696,7 +696,7 @@ impl Generator {
             if self.one_in(20) { self.pick(&["wait=1s", "min=1s", "delay=1s"]) } else { "" };
         let options = format!("{except} {max_hold} {invalid} {}", self.client());
         if self.one_in(3) {
-            format!("keep {freeze} as={} ttl={} {options}", self.holder(), self.holder_ttl())
+            format!("persist {freeze} as={} ttl={} {options}", self.holder(), self.holder_ttl())
         } else {
             format!("as {freeze} {} {options}", self.lifetime())
         }

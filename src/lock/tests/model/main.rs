@@ -108,9 +108,9 @@ fn command_beside_retained_lease_is_in_no_deadlock() {
         "inside a:1 as=ann",
         "inside a:2 as=ann",
         "fail 2 retain=yes",
-        "keep b:3 as=bob",
-        "keep a:4 as=bob wait=1m",
-        "keep b:5 as=ann wait=1m",
+        "persist b:3 as=bob",
+        "persist a:4 as=bob wait=1m",
+        "persist b:5 as=ann wait=1m",
     ]);
 }
 

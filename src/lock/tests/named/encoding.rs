@@ -47,7 +47,7 @@ fn commands_and_rows_of_holders_have_fixed_bytes() {
         "2 inside a:3 as=7/run held=yes",
         "2 bind b:free:put/4/doc/never as=7/run",
         "3 edit 2 for=8784h reason=why",
-        "3 keep b:5 as=ann ttl=none background=yes",
+        "3 persist b:5 as=ann ttl=none background=yes",
         "3 edit freeze:a token=1 for=none",
         "4 with a:6 take-over=why",
         "4 renew-holder as=7/run ttl=2s lock=a",
@@ -82,9 +82,9 @@ fn commands_and_rows_of_holders_have_fixed_bytes() {
 #[test]
 fn commands_and_rows_of_level_7_have_fixed_bytes() {
     let lines = [
-        "1 keep a:1 as=run ttl=exempt",
-        "1 keep b:2 as=run ttl=default",
-        "1 keep c:3 as=run ttl=2s+ delay=5s",
+        "1 persist a:1 as=run ttl=exempt",
+        "1 persist b:2 as=run ttl=default",
+        "1 persist c:3 as=run ttl=2s+ delay=5s",
         "2 inherit d:4 as=run",
         "2 inherit d:5 as=run in=4",
         "2 inherit c:6 as=run ttl=1s",
@@ -184,7 +184,7 @@ fn restored_retained_lease_has_no_deadline() {
 
 #[test]
 fn holder_delay_row_has_fixed_bytes_and_requires_level_7() {
-    let lines = ["0 keep a:1 as=run", "0 inside b:2 as=run", "0 release-holder as=run lock=b"];
+    let lines = ["0 persist a:1 as=run", "0 inside b:2 as=run", "0 release-holder as=run lock=b"];
     let delays = |level| -> Vec<String> {
         let machine = after_level(level, &lines);
         let rows = machine.rows().filter(|(key, _)| matches!(key, RowKey::HolderDelay(_)));
@@ -210,7 +210,7 @@ fn archive_row_has_fixed_bytes() {
 #[test]
 fn restored_holder_keeps_leases_and_restarts_ttl() {
     let backup = after(&[
-        "0 keep a:1 as=7/run ttl=10s",
+        "0 persist a:1 as=7/run ttl=10s",
         "0 bind b:free:put/2/doc/never as=7/run",
         "9000 advance",
     ]);
@@ -224,7 +224,7 @@ fn restored_holder_keeps_leases_and_restarts_ttl() {
 
 #[test]
 fn import_rejects_holder_without_leases_and_vice_versa() {
-    let machine = after(&["0 keep a:1 as=run"]);
+    let machine = after(&["0 persist a:1 as=run"]);
     let without_holder = machine.rows().filter(|(key, _)| !matches!(key, RowKey::Holder(_)));
     let error = Machine::from_rows(without_holder).expect_err("a lease without its holder");
     assert!(error.0.contains("missing named holder"), "{error}");
@@ -235,7 +235,8 @@ fn import_rejects_holder_without_leases_and_vice_versa() {
 
 #[test]
 fn holder_at_lease_limit_expires_atomically() {
-    let mut lines: Vec<String> = (1..=1_001).map(|id| format!("0 keep {id}:{id} as=run")).collect();
+    let mut lines: Vec<String> =
+        (1..=1_001).map(|id| format!("0 persist {id}:{id} as=run")).collect();
     lines.push("10000 release 2000".to_owned());
     let mut machine = after(&lines.iter().map(String::as_str).collect::<Vec<_>>());
     assert_eq!(machine.totals().leases_held, 1_000, "a client's command does not pay for the end");
@@ -255,7 +256,7 @@ fn min_hold_over_one_day_requires_level_6() {
 /// The members have diverged, so one has leases that the other is missing.
 #[test]
 fn persistent_lease_on_diverged_member_blocks_lock_for_holder_ttl() {
-    let other = after(&["0 inside a:1 as=run ttl=5s", "0 keep a:2 as=run ttl=72h"]);
+    let other = after(&["0 inside a:1 as=run ttl=5s", "0 persist a:2 as=run ttl=72h"]);
     let mut machine = after(&["0 advance"]);
     assert_eq!(machine.protect(&other), 1);
     let closed_until = machine.lock(&parse::name("a"), 0, 0).closed_until;

@@ -138,9 +138,9 @@ impl Fields {
 
     fn lease_kind(&mut self) -> LeaseKind {
         match self.0.below(4) {
-            0 => LeaseKind::Inside,
+            0 => LeaseKind::CommandScoped,
             1 => LeaseKind::Inherited { enclosing: self.list(2, Self::lease_id) },
-            _ => LeaseKind::Kept { ttl: self.holder_ttl(), is_background: self.0.one_in(3) },
+            _ => LeaseKind::Persistent { ttl: self.holder_ttl(), is_background: self.0.one_in(3) },
         }
     }
 

@@ -227,8 +227,9 @@ fn every_released_lease_row_survives_decoding_and_encoding() {
 fn lease_row_with_misplaced_extras_is_an_error() {
     let mut fields = Fields(SplitMix64(1));
     let (holder, options) = (fields.holder(), oldest::options(&fields.options()));
-    let named =
-        |inner| Some(Box::new(LeaseExtras::Named(holder.clone(), HolderRole::Inside, inner)));
+    let named = |inner| {
+        Some(Box::new(LeaseExtras::Named(holder.clone(), HolderRole::CommandScoped, inner)))
+    };
     let with_options = |inner| Some(Box::new(LeaseExtras::Options(options.clone(), inner)));
     let tagged = |list, inner| Some(Box::new(LeaseExtras::TaggedOptions(list, inner)));
     let retained = |inner| Some(Box::new(LeaseExtras::Retained(inner)));

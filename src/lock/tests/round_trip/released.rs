@@ -231,8 +231,8 @@ impl Command {
             Self::AcquireWithOptions(acquire) => acquire.level(),
             Self::AcquireExtended(extended) => {
                 let of_holder = match extended.holder.as_ref().map(|holder| &holder.kind) {
-                    None | Some(LeaseKind::Inside) => 6,
-                    Some(LeaseKind::Kept { ttl, .. }) => level_of_ttl(*ttl),
+                    None | Some(LeaseKind::CommandScoped) => 6,
+                    Some(LeaseKind::Persistent { ttl, .. }) => level_of_ttl(*ttl),
                     Some(LeaseKind::Inherited { .. }) => 7,
                 };
                 of_holder.max(extended.acquire.level())
@@ -356,7 +356,7 @@ impl AcquireExtended {
             parts.extend([identity.to_le_bytes().to_vec(), text(id.name.as_str())]);
         }
         parts.extend(self.any_count.map(|count| vec![count]));
-        if matches!(self.holder, Some(AsHolder { kind: LeaseKind::Kept { .. }, .. })) {
+        if matches!(self.holder, Some(AsHolder { kind: LeaseKind::Persistent { .. }, .. })) {
             parts.extend(self.acquire.request.claims.iter().map(|claim| text(claim.name.as_str())));
         } else {
             parts.push(number(fnv(with_options)));

@@ -345,9 +345,9 @@ fn named_holder(view: &HolderView) -> Vec<String> {
     let mut lines = vec![format!("holder {} {}{ttl}", view.name, until(view.deadline))];
     for lease in &view.leases {
         let role = match lease.role {
-            HolderRole::Kept { .. } => "kept",
+            HolderRole::Persistent { .. } => "persistent",
             HolderRole::Pinned { .. } => "pinned",
-            HolderRole::Inside | HolderRole::JoinOnly => "inside",
+            HolderRole::CommandScoped | HolderRole::JoinOnly => "command-scoped",
             HolderRole::Inherited { .. } => "inherited",
             HolderRole::Bound { .. } => "bound",
         };

@@ -413,7 +413,7 @@ pub struct HandOver {
     pub request_id: Option<RequestId>,
     /// Displayed to other clients along with the owner.
     pub metadata: Metadata,
-    /// The named holder that gets the new lease as a kept lease. The lifetime must then be
+    /// The named holder that gets the new lease as a persistent lease. The lifetime must then be
     /// [`LeaseLifetime::Forever`].
     pub holder: Option<Box<ReceivingHolder>>,
 }

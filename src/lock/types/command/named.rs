@@ -25,31 +25,31 @@ pub struct HolderId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HolderRole {
     /// A persistent lease: it outlives its client and expires with the TTL of the holder.
-    Kept {
+    Persistent {
         /// Whether it waits without a connection and without a deadline of its own.
         is_background: bool,
     },
     /// A command-scoped lease with its own TTL. It keeps the holder alive.
-    Inside,
+    CommandScoped,
     /// A lease with a payload. It ends with the holder and does not keep it alive.
     Bound {
-        /// Whether it ends with the last inside lease that the holder holds.
-        ends_with_inside: bool,
+        /// Whether it ends with the last command-scoped lease that the holder holds.
+        ends_with_commands: bool,
     },
-    /// A kept lease to which the TTL of its holder does not apply. Since level 7.
+    /// A persistent lease to which the TTL of its holder does not apply. Since level 7.
     Pinned {
-        /// As in [`HolderRole::Kept`].
+        /// As in [`HolderRole::Persistent`].
         is_background: bool,
     },
-    /// An inside lease of a command that inherited the name from its environment. It joins only a
-    /// kept lease or the lease of an enclosing command. Since level 7.
+    /// A command-scoped lease of a command that inherited the name from its environment. It joins
+    /// only a persistent lease or the lease of an enclosing command. Since level 7.
     Inherited {
         /// The lease with which an enclosing command held this lock when the request arrived.
         enclosing: Option<LeaseId>,
     },
-    /// A waiting inside lease that may only join a grant of its holder. It becomes
-    /// [`HolderRole::Inside`] when it does, and expires if the holder loses the lock. Since level
-    /// 7.
+    /// A waiting command-scoped lease that may only join a grant of its holder. It becomes
+    /// [`HolderRole::CommandScoped`] when it does, and expires if the holder loses the lock. Since
+    /// level 7.
     JoinOnly,
 }
 
@@ -73,7 +73,7 @@ pub enum NewHolderTtl {
 }
 
 impl NewHolderTtl {
-    /// Whether the client sets the TTL of all kept leases of the holder.
+    /// Whether the client sets the TTL of all persistent leases of the holder.
     pub(crate) fn is_explicit(self) -> bool {
         matches!(self, Self::Never | Self::Ms(_))
     }
@@ -99,19 +99,20 @@ pub struct AsHolder {
 /// lease stays alive, for example until the holder's TTL expires.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseKind {
-    /// See [`HolderRole::Kept`]. The lifetime of the request must be
+    /// See [`HolderRole::Persistent`]. The lifetime of the request must be
     /// [`Forever`](crate::command::LeaseLifetime::Forever).
-    Kept {
+    Persistent {
         /// The TTL of the holder from now on.
         ttl: NewHolderTtl,
         /// Whether the request waits without a connection, in which case its maximum wait is
         /// ignored.
         is_background: bool,
     },
-    /// See [`HolderRole::Inside`]. The lifetime of the request must be a
+    /// See [`HolderRole::CommandScoped`]. The lifetime of the request must be a
     /// [`Ttl`](crate::command::LeaseLifetime::Ttl).
-    Inside,
-    /// See [`HolderRole::Inherited`]. The lifetime is as for [`LeaseKind::Inside`]. Since level 7.
+    CommandScoped,
+    /// See [`HolderRole::Inherited`]. The lifetime is as for [`LeaseKind::CommandScoped`]. Since
+    /// level 7.
     Inherited {
         /// The leases of the commands that enclose this one.
         enclosing: Vec<LeaseId>,
@@ -157,7 +158,7 @@ pub struct ReleaseHolder {
     pub holder: HolderId,
     /// Ends only the leases on this lock.
     pub lock: Option<LockName>,
-    /// Ends only the kept leases that wait without their connection or are still unclaimed.
+    /// Ends only the persistent leases that wait without their connection or are still unclaimed.
     /// Requires a request id.
     pub only_abandoned: bool,
     /// The idempotency key: a retry with the same id has no second effect (P7). Since level 7.

@@ -71,7 +71,7 @@ pub enum Outcome {
     HolderReleased {
         /// One entry for each ended grant, and one for each queue that the holder left.
         ended: Vec<LeaseEnd>,
-        /// The number of inside leases that were held. Their clients may still be working.
+        /// The number of command-scoped leases that were held. Their clients may still be working.
         running_count: u64,
     },
     /// One result for each lease of the report, in its order. Since level 8.

@@ -111,7 +111,7 @@ pub(crate) fn finish(
     // only the holder name identified it, a delayed duplicate would undo a newer request of the
     // same holder.
     let kind = acquire.holder().map(|holder| &holder.kind);
-    if matches!(kind, Some(LeaseKind::Kept { .. })) && acquire.request_id.is_none() {
+    if matches!(kind, Some(LeaseKind::Persistent { .. })) && acquire.request_id.is_none() {
         acquire.request_id = acquire.claims().first().map(|first| RequestId(first.lease_id.0));
     }
     Ok(acquire.into())

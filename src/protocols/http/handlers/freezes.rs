@@ -65,7 +65,7 @@ fn holder_and_owner(
     let id = holder_fields::holder_id(app.caller(), name)?;
     // A freeze without `ttl_ms` must not change the holder's TTL, on which its locks depend.
     let ttl = holder_fields::holder_ttl(params.ttl_ms.map_or(TtlMs::Absent, TtlMs::Ms))?;
-    let kind = LeaseKind::Kept { ttl, is_background: false };
+    let kind = LeaseKind::Persistent { ttl, is_background: false };
     let owner = if params.owner.is_empty() { name } else { &params.owner };
     Ok((Some(AsHolder { id, kind, only_if_held: false }), command::parse_owner(app, owner)?))
 }

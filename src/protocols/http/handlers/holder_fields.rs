@@ -76,7 +76,10 @@ pub(crate) fn holder(
         command_scoped_kind(options, *ttl_ms)?
     } else {
         let requested_ttl = std::mem::replace(ttl_ms, TtlMs::Forever);
-        LeaseKind::Kept { ttl: persistent_lease_ttl(app, options, requested_ttl)?, is_background }
+        LeaseKind::Persistent {
+            ttl: persistent_lease_ttl(app, options, requested_ttl)?,
+            is_background,
+        }
     };
     owner.get_or_insert_with(|| name.clone());
     Ok(Some(AsHolder { id, kind, only_if_held: options.held == Some(true) }))
@@ -149,7 +152,7 @@ fn command_scoped_kind(options: &wire::Terms, ttl_ms: TtlMs) -> Result<LeaseKind
     // With `inherited`, the holder name comes from the environment. The request then joins only a
     // lock that the holder keeps, or that the lease of an enclosing command holds.
     if options.inherited != Some(true) {
-        return Ok(LeaseKind::Inside);
+        return Ok(LeaseKind::CommandScoped);
     }
 
     let ids = options.enclosing.as_deref().unwrap_or_default();
@@ -210,7 +213,7 @@ pub(crate) fn with_holder_metadata(
     if let Some(mark) = identity_mark(&holder.id) {
         entries.insert(IDENTITY_KEY.to_owned(), mark);
     }
-    if let LeaseKind::Kept { is_background: true, .. } = holder.kind {
+    if let LeaseKind::Persistent { is_background: true, .. } = holder.kind {
         entries.insert(BACKGROUND_KEY.to_owned(), "true".to_owned());
     }
 

@@ -115,7 +115,7 @@ fn to_wire(view: &HolderView, now: LeaseTime) -> wire::NamedHolder {
     for HolderLease { grant, role } in &view.leases {
         let frozen_scope = grant.name.frozen().map(str::to_owned);
         let mut lease = wire::HolderLease::new(translate::lease(grant, now), frozen_scope);
-        lease.inside = role.is_inside();
+        lease.inside = role.is_command_scoped();
         holder.leases.push(lease);
     }
     for waiter in &view.waiting {

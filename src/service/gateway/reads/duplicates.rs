@@ -41,7 +41,7 @@ impl Service {
                 let (holder, locks) = &**holder_and_locks;
                 let mut leases = Vec::new();
                 for name in locks {
-                    if let Some(lease_id) = machine.kept_waiter(holder, name) {
+                    if let Some(lease_id) = machine.persistent_waiter(holder, name) {
                         leases.push((name.clone(), lease_id));
                     }
                 }

@@ -373,9 +373,9 @@ impl Continuation<'_> {
         let kind = match kind {
             // An inherited holder name could queue behind a parallel command, whereas `Inside`
             // joins.
-            LeaseKind::Inside | LeaseKind::Inherited { .. } => LeaseKind::Inside,
+            LeaseKind::CommandScoped | LeaseKind::Inherited { .. } => LeaseKind::CommandScoped,
             // This restates the persistent lease that the run has, and must not prolong it.
-            LeaseKind::Kept { ttl, is_background: _ } => {
+            LeaseKind::Persistent { ttl, is_background: _ } => {
                 if *ttl == NewHolderTtl::Never || !self.extends_no_ttl(holder_id, *ttl, &leases) {
                     return None;
                 }
@@ -414,10 +414,10 @@ impl Continuation<'_> {
         }
 
         // Only a persistent request restates a lease, which must then be persistent too.
-        if !matches!(kind, LeaseKind::Kept { .. }) {
+        if !matches!(kind, LeaseKind::Persistent { .. }) {
             return true;
         }
-        if !lease.role.is_kept() {
+        if !lease.role.is_persistent() {
             return false;
         }
 
@@ -440,12 +440,12 @@ impl Continuation<'_> {
     ) -> bool {
         let mut own_leases = held(leases, name).filter(|lease| self.is_own(lease));
         match kind {
-            LeaseKind::Kept { .. } => own_leases.any(|lease| lease.role.is_kept()),
-            LeaseKind::Inside => own_leases.any(|lease| allows_lifetime(lease, lifetime)),
+            LeaseKind::Persistent { .. } => own_leases.any(|lease| lease.role.is_persistent()),
+            LeaseKind::CommandScoped => own_leases.any(|lease| allows_lifetime(lease, lifetime)),
             // An inherited name does not join a parallel command, but would queue behind it.
             LeaseKind::Inherited { enclosing } => {
                 let has_lease_to_join = held(leases, name)
-                    .any(|lease| lease.role.is_kept() || enclosing.contains(&lease.lease_id));
+                    .any(|lease| lease.role.is_persistent() || enclosing.contains(&lease.lease_id));
                 has_lease_to_join && own_leases.any(|lease| allows_lifetime(lease, lifetime))
             }
         }

@@ -204,14 +204,14 @@ impl ReferenceModel {
 
 fn role_of(kind: Kind) -> HolderRole {
     match kind {
-        Kind::Persistent { is_pinned: false, is_background } => HolderRole::Kept { is_background },
+        Kind::Persistent { is_pinned: false, is_background } => {
+            HolderRole::Persistent { is_background }
+        }
         Kind::Persistent { is_pinned: true, is_background } => HolderRole::Pinned { is_background },
-        Kind::Command => HolderRole::Inside,
+        Kind::Command => HolderRole::CommandScoped,
         Kind::JoinOnly => HolderRole::JoinOnly,
         Kind::Inherited { enclosing } => HolderRole::Inherited { enclosing },
-        Kind::Bound { ends_with_commands } => {
-            HolderRole::Bound { ends_with_inside: ends_with_commands }
-        }
+        Kind::Bound { ends_with_commands } => HolderRole::Bound { ends_with_commands },
         Kind::Anonymous | Kind::Placeholder | Kind::Retained => {
             unreachable!("the lease has no named holder")
         }

@@ -147,12 +147,12 @@ impl Request {
         self.holder = Some(holder.id.clone());
         self.only_if_held = holder.only_if_held;
         match &holder.kind {
-            &LeaseKind::Kept { ttl, is_background } => {
+            &LeaseKind::Persistent { ttl, is_background } => {
                 let is_pinned = ttl == NewHolderTtl::Exempt;
                 self.kind = Kind::Persistent { is_pinned, is_background };
                 self.holder_ttl = ttl;
             }
-            LeaseKind::Inside => self.kind = Kind::Command,
+            LeaseKind::CommandScoped => self.kind = Kind::Command,
             LeaseKind::Inherited { enclosing } => {
                 self.kind = Kind::Inherited { enclosing: None };
                 self.enclosing.clone_from(enclosing);

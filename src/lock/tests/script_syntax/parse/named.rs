@@ -12,12 +12,12 @@ use super::{Words, duration_ms, hand_over, name, number, transact, with_options}
 
 /// Parses a command that the parent module does not handle.
 ///
-/// `keep db:1 as=run` requests a persistent lease, `inside db:2 as=run` a command-scoped lease, and
-/// `inherit db:3 as=run in=2` a command-scoped lease under an inherited name. `with db:4` and
+/// `persist db:1 as=run` requests a persistent lease, `inside db:2 as=run` a command-scoped lease,
+/// and `inherit db:3 as=run in=2` a command-scoped lease under an inherited name. `with db:4` and
 /// `once db:5 period=10s at=12s` have no named holder. All five accept the options of `as`.
 pub(super) fn operation(words: &mut Words) -> Operation {
     match words.plain(0) {
-        "keep" | "inside" | "inherit" | "with" => extended_acquire(words).into(),
+        "persist" | "inside" | "inherit" | "with" => extended_acquire(words).into(),
         "once" => {
             let mut ms = |name| duration_ms(words.take(name).expect("a period and a start"));
             let start = JobStart {
@@ -78,7 +78,7 @@ fn holder(words: &mut Words) -> HolderId {
 fn holder_ttl(text: &str) -> NewHolderTtl {
     let ttl = |text| HolderTtl::new(duration_ms(text)).expect("the TTL is valid");
     match (text, text.strip_suffix('+')) {
-        ("keep", _) => NewHolderTtl::Keep,
+        ("persist", _) => NewHolderTtl::Keep,
         ("none", _) => NewHolderTtl::Never,
         ("default", _) => NewHolderTtl::Default,
         ("exempt", _) => NewHolderTtl::Exempt,
@@ -95,11 +95,11 @@ fn reason(text: &str) -> Reason {
 /// count=2`.
 fn extended_acquire(words: &mut Words) -> Acquire {
     let kind = match words.plain(0) {
-        "keep" => Some(LeaseKind::Kept {
+        "persist" => Some(LeaseKind::Persistent {
             ttl: holder_ttl(words.take("ttl").unwrap_or("10s")),
             is_background: words.take("background").is_some(),
         }),
-        "inside" => Some(LeaseKind::Inside),
+        "inside" => Some(LeaseKind::CommandScoped),
         "inherit" => {
             let ids = words.take("in").into_iter().flat_map(|ids| ids.split(','));
             Some(LeaseKind::Inherited { enclosing: ids.map(|id| LeaseId(number(id))).collect() })
@@ -107,7 +107,7 @@ fn extended_acquire(words: &mut Words) -> Acquire {
         _ => None,
     };
     let mut acquire = with_options(words);
-    if matches!(kind, Some(LeaseKind::Kept { .. })) {
+    if matches!(kind, Some(LeaseKind::Persistent { .. })) {
         acquire.lifetime = LeaseLifetime::Forever;
     }
     let only_if_held = words.take("held").is_some();

@@ -51,7 +51,8 @@ fn holder_leases(machine: &Machine, holder_name: &str) -> Vec<String> {
     let holder = holder_id(holder_name);
     let mut lines = Vec::new();
     for entry in machine.holder_entries(&holder) {
-        let is_kept_waiter = machine.kept_waiter(&holder, entry.name) == Some(entry.lease_id);
+        let is_persistent_waiter =
+            machine.persistent_waiter(&holder, entry.name) == Some(entry.lease_id);
         let wait_end = machine.waits_until(entry.lease_id);
         lines.push(format!(
             "lease {} {} {}{}, ttl {}{}",
@@ -60,7 +61,7 @@ fn holder_leases(machine: &Machine, holder_name: &str) -> Vec<String> {
             entry.name,
             wait_end.map(|end| format!(" until {}", stamp(end))).unwrap_or_default(),
             or_none(entry.ttl_ms),
-            if is_kept_waiter { ", kept waiter" } else { "" },
+            if is_persistent_waiter { ", persistent waiter" } else { "" },
         ));
     }
     if lines.is_empty() { vec!["nothing".to_string()] } else { lines }
