@@ -148,15 +148,15 @@ impl Machine {
         )?;
 
         // A tick records the last run of a scheduled job, which has ended once its grant is gone or
-        // retained.
+        // kept.
         ensure(extras.tick.is_some() || !extras.is_tick_early, "a missing tick is early")?;
         if let Some(run) = &extras.tick {
             let due = DeadlineKind::Tick(name.clone());
             ensure(self.deadlines().contains(run.kept_until, due), "tick is not indexed")?;
             let is_held = lock.holders.get(run.token).is_some();
-            let is_retained = self.retained_lease(name, run.token).is_some();
+            let is_kept = self.kept_lease(name, run.token).is_some();
             ensure(
-                (is_held && !is_retained) == run.end_reason.is_none(),
+                (is_held && !is_kept) == run.end_reason.is_none(),
                 "tick does not record how its run ended",
             )?;
         }
@@ -273,7 +273,7 @@ impl Machine {
 
                 // A lease that has joined a grant is younger than that grant.
                 let may_have_joined =
-                    lease.session_id().is_some() || lease.holder().is_some() || lease.is_retained();
+                    lease.session_id().is_some() || lease.holder().is_some() || lease.is_kept();
                 let is_in_order = (may_have_joined || lease.acquired_at <= held.granted_at)
                     && held.granted_at <= held.renewed_at
                     && held.renewed_at <= self.now();
@@ -282,8 +282,8 @@ impl Machine {
             }
         }
 
-        if lease.is_retained() {
-            self.check_retained(lease_id, lease)?;
+        if lease.is_kept() {
+            self.check_kept(lease_id, lease)?;
         }
 
         let indexed_deadline = self.deadlines().of_lease(self.leases(), lease_id);
@@ -298,13 +298,13 @@ impl Machine {
     }
 
     /// Invariant 24.
-    fn check_retained(&self, lease_id: LeaseId, lease: &Lease) -> Result<(), String> {
-        let token = lease.token().ok_or_else(|| "is retained but not held".to_string())?;
-        let is_indexed = self.table().retained.contains(&(lease.name.clone(), token, lease_id));
-        ensure(is_indexed, "is retained but not indexed")?;
+    fn check_kept(&self, lease_id: LeaseId, lease: &Lease) -> Result<(), String> {
+        let token = lease.token().ok_or_else(|| "is kept but not held".to_string())?;
+        let is_indexed = self.table().kept.contains(&(lease.name.clone(), token, lease_id));
+        ensure(is_indexed, "is kept but not indexed")?;
 
         let is_independent = lease.lifetime == LeaseLifetime::Forever && lease.link().is_none();
-        ensure(is_independent, "is retained but has a TTL or a named holder")
+        ensure(is_independent, "is kept but has a TTL or a named holder")
     }
 
     /// Invariant 14: a multi-lock request waits in the queues of all its locks.
@@ -423,8 +423,8 @@ impl Machine {
         let shares: usize = self.table().shares.values().map(BTreeSet::len).sum();
         ensure(grants.saturating_add(shares) == held, "count of held leases is wrong")?;
 
-        let retained = self.count_leases(Lease::is_retained);
-        ensure(self.table().retained.len() == retained, "count of retained leases is wrong")?;
+        let kept = self.count_leases(Lease::is_kept);
+        ensure(self.table().kept.len() == kept, "count of kept leases is wrong")?;
 
         let payload_bytes: usize =
             self.leases().iter().map(|(_, lease)| lease.payload_bytes()).sum();

@@ -92,7 +92,7 @@
 //! - **Release** is keyed by lease id and is idempotent. A force release revokes grants and does
 //!   not affect waiters.
 //! - **Failure reports** release leases like a release, but apply the lock-delay if the work was
-//!   stopped. A report can instead *retain* its leases, which then have no TTL, no maximum hold time
+//!   stopped. A report can instead *keep* its leases, which then have no TTL, no maximum hold time
 //!   and no named holder. Their identity can release them by the name of the lock.
 //! - **Granting waiters.** After a lease leaves a lock, waiters are granted in order while they are
 //!   compatible with the holders: one exclusive waiter, or all shared waiters up to the next
@@ -187,7 +187,7 @@
 //!     on the value's own lock.
 //! 14. A waiting multi-lock request is in the queues of all its locks. Its first lease has the
 //!     deadline and is attached or detached.
-//! 15. A grant with multiple leases has one mode and, apart from its retained leases, belongs to one
+//! 15. A grant with multiple leases has one mode and, apart from its kept leases, belongs to one
 //!     session or named holder. Its lowest lease id is the one in the holder set.
 //! 16. No system record has a revision above the last one assigned, and no two have the same
 //!     revision.
@@ -204,7 +204,7 @@
 //! 22. No bound lease outlives what it was bound to.
 //! 23. A stored lock-delay or minimum hold ends no later than its lock reopens. The last tick of a
 //!     lock has its deadline in the index, and records whether its run still holds the lock.
-//! 24. A retained lease is held and indexed, and has neither a TTL nor a named holder.
+//! 24. A kept lease is held and indexed, and has neither a TTL nor a named holder.
 #![no_std]
 #![warn(missing_docs)]
 

@@ -352,7 +352,7 @@ impl Machine {
             Operation::ReleaseHolder(release) => self.release_holder_once(release, ctx),
             Operation::Edit(edit) => self.edit(edit, ctx),
             Operation::ReportFailure(report) => self.report_failure(report, ctx),
-            Operation::ReleaseRetained(release) => self.release_retained(release, ctx),
+            Operation::ReleaseKept(release) => self.release_kept(release, ctx),
         }
     }
 

@@ -46,7 +46,7 @@ mod tests {
     use oarlock_core::command::{
         Acquire, Claim, Claims, Failure, ForceTarget, HandOver, LeaseLifetime, Message, Mode,
         Mutation, NewTtl, OpenSession, Operation, Precondition, Put, RecordPrecondition,
-        ReleaseRetained, ReportFailure, Txn, TxnOp,
+        ReleaseKept, ReportFailure, Txn, TxnOp,
     };
     use oarlock_core::ids::{
         AccountId, LeaseId, LockName, Owner, Payload, Permits, Reason, RecordKey, RecordValue,
@@ -182,9 +182,9 @@ mod tests {
             lease_ids: vec![LeaseId(u128::MAX); LOCKS_PER_ACQUIRE_MAX],
             failure: Failure::Stopped,
             reason: Reason::new(&"r".repeat(REASON_BYTES_MAX)).expect("the reason is valid"),
-            retains: true,
+            keeps_locks: true,
         };
-        let release = ReleaseRetained {
+        let release = ReleaseKept {
             name: LockName::new(&"n".repeat(NAME_BYTES_MAX)).expect("the name is valid"),
             identity: Some(AccountId(u128::MAX)),
             request_id: RequestId(u128::MAX),

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use oarlock_core::command::{
     Account, Acquire, Claim, Claims, Command, Failure, ForceTarget, LEVEL, LeaseLifetime, Mode,
-    Operation, ReleaseRetained, ReportFailure,
+    Operation, ReleaseKept, ReportFailure,
 };
 use oarlock_core::ids::{
     AccountId, LeaseId, LockName, Metadata, Owner, Reason, RequestId, WaiterId,
@@ -210,7 +210,7 @@ fn upgrade_to_level_8(fixture: &mut Fixture) {
 }
 
 #[test]
-fn lease_from_level_7_can_be_retained_after_upgrade() {
+fn lease_from_level_7_can_be_kept_after_upgrade() {
     let mut fixture = Fixture::new(&[(3, 7)]);
     assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "no node serves");
     assert!(matches!(fixture.run(&acquire(1)), Outcome::Granted(_)));
@@ -220,15 +220,15 @@ fn lease_from_level_7_can_be_retained_after_upgrade() {
         lease_ids: vec![LeaseId(1)],
         failure: Failure::Failed,
         reason: Reason::new("exit code 1").expect("the reason is valid"),
-        retains: true,
+        keeps_locks: true,
     });
     let Outcome::FailureReported(results) = fixture.run(&report) else {
         panic!("the report is rejected")
     };
-    assert!(matches!(results[..], [FailedLease::Retained(_)]), "{results:?}");
+    assert!(matches!(results[..], [FailedLease::Kept(_)]), "{results:?}");
     assert!(matches!(fixture.run(&acquire(2)), Outcome::Rejected(Rejection::LockHeld(_))));
 
-    let release = ReleaseRetained { name: lock_name(), identity: None, request_id: RequestId(100) };
+    let release = ReleaseKept { name: lock_name(), identity: None, request_id: RequestId(100) };
     assert!(matches!(fixture.run(&release.into()), Outcome::HolderReleased { .. }));
     assert!(matches!(fixture.run(&acquire(3)), Outcome::Granted(_)));
     assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "the nodes differ");

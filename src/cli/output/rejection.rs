@@ -8,7 +8,7 @@
 use oarlock_client::wire::{
     Fate, Freeze, HOLDER_KEY, Holder, InspectedLock, Problem, ProblemExtensions, who,
 };
-use oarlock_core::command::{RESULT_KEY, RETAINED_KEY};
+use oarlock_core::command::{KEPT_KEY, RESULT_KEY};
 
 use crate::cli::flags::holder::quoted;
 use crate::cli::output::escape::escape_line;
@@ -242,9 +242,9 @@ pub(crate) fn is_kept(problem: &Problem) -> bool {
     problem.holders.as_deref().is_some_and(|holders| keeper(holders).is_some())
 }
 
-/// Returns the holder that retains a lock after a failed command.
+/// Returns the holder that keeps a lock after a failed command.
 pub(crate) fn keeper(holders: &[Holder]) -> Option<&Holder> {
-    holders.iter().find(|holder| holder.metadata.contains_key(RETAINED_KEY))
+    holders.iter().find(|holder| holder.metadata.contains_key(KEPT_KEY))
 }
 
 /// Returns `; ` and the [`release_advice`] if the lock is retained, and otherwise an empty string.

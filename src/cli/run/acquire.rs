@@ -81,7 +81,7 @@ impl RunArgs {
     ) -> Result<(LockGuard, Caller, Option<u64>), CliError> {
         let client = context.client;
         if let Some(holder_name) = &caller.holder {
-            // `--on-failure keep` cannot retain a lock that an enclosing `oarlock run` shares.
+            // `--on-failure keep` cannot keep a lock that an enclosing `oarlock run` shares.
             self.reject_nested_keep(client, holder_name).await?;
         } else if let Some(owner) = &mut caller.owner
             && !self.wait.is_zero()

@@ -11,7 +11,7 @@ use oarlock_client::wire::{
     BACKGROUND_KEY, EditLeaseRequest, HOLDER_KEY, HandOverRequest, Lease, Metadata, TtlMs,
 };
 use oarlock_client::{Client, ClientError, LockGuard, request_id};
-use oarlock_core::command::RETAINED_KEY;
+use oarlock_core::command::KEPT_KEY;
 use oarlock_core::limits::METADATA_BYTES_MAX;
 use tokio::time::{Instant, timeout};
 
@@ -213,7 +213,7 @@ fn hand_over_request(lease: &Lease, failure: &str) -> HandOverRequest {
     make_room_for_marker(&mut metadata);
     // This key tells other clients that no command runs under the lock, and that waiting will not
     // help.
-    metadata.insert(RETAINED_KEY.to_owned(), "until it is released".to_owned());
+    metadata.insert(KEPT_KEY.to_owned(), "until it is released".to_owned());
 
     HandOverRequest {
         owner: Some(lease.owner.clone()),

@@ -45,7 +45,7 @@ impl CommandEncoding {
             Operation::PutRecord { .. } => Self::PutRecord,
             Operation::Edit(_) => Self::Edit,
             Operation::ReportFailure(_) => Self::ReportFailure,
-            Operation::ReleaseRetained(_) => Self::ReleaseRetained,
+            Operation::ReleaseKept(_) => Self::ReleaseKept,
         })
     }
 }

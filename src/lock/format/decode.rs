@@ -96,7 +96,7 @@ fn read_command<'de, R: SeqAccess<'de>>(
         }
         CommandEncoding::Edit => Operation::Edit(read(reader)?),
         CommandEncoding::ReportFailure => Operation::ReportFailure(read(reader)?),
-        CommandEncoding::ReleaseRetained => Operation::ReleaseRetained(read(reader)?),
+        CommandEncoding::ReleaseKept => Operation::ReleaseKept(read(reader)?),
     };
     Ok(Command { operation, account: None })
 }

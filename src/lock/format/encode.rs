@@ -67,7 +67,7 @@ fn write_operation<W: SerializeTuple>(writer: &mut W, command: &Command) -> Resu
         Operation::ReleaseHolder(release) => write_release_holder(writer, release),
         Operation::Edit(edit) => writer.serialize_element(edit),
         Operation::ReportFailure(report) => writer.serialize_element(report),
-        Operation::ReleaseRetained(release) => writer.serialize_element(release),
+        Operation::ReleaseKept(release) => writer.serialize_element(release),
     }
 }
 

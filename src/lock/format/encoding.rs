@@ -56,7 +56,7 @@ pub(super) enum CommandEncoding {
     AcquireTagged,
     DetachClosed,
     ReportFailure,
-    ReleaseRetained,
+    ReleaseKept,
 }
 
 /// The encodings that can follow an account. There, an encoding is stored as its position in this

@@ -7,7 +7,7 @@
 //! in [`acquire`](super::acquire).
 
 use crate::types::command::named::{HolderId, ReleaseHolder, RenewHolder};
-use crate::types::command::{HandOver, LeaseLifetime, Mode, OpenSession, ReleaseRetained};
+use crate::types::command::{HandOver, LeaseLifetime, Mode, OpenSession, ReleaseKept};
 use crate::types::ids::{AccountId, LockName, Metadata};
 use crate::types::limits::count;
 
@@ -22,7 +22,7 @@ pub(super) enum RequestKind {
     RenewHolder = 6,
     ReleaseHolder = 7,
     ReleaseAbandoned = 8,
-    ReleaseRetained = 9,
+    ReleaseKept = 9,
 }
 
 impl HandOver {
@@ -69,9 +69,9 @@ impl ReleaseHolder {
     }
 }
 
-impl ReleaseRetained {
+impl ReleaseKept {
     pub(crate) fn fingerprint(&self) -> u64 {
-        let mut hasher = Fingerprint::new(RequestKind::ReleaseRetained);
+        let mut hasher = Fingerprint::new(RequestKind::ReleaseKept);
         hasher.identity(self.identity);
         hasher.text(self.name.as_str());
         hasher.finish()

@@ -7,7 +7,7 @@
 //!  [Named][link][flag]
 //!  [Options][options][flag]
 //!  [TaggedOptions][list][flag]
-//!  [Retained][flag]
+//!  [Kept][flag]
 //!  [First | Member | FirstOfAny][lease ids]  or  [Payload][payload]  or  [Placeholder]
 //! ```
 
@@ -38,17 +38,17 @@ enum ExtrasLayer {
     FirstOfAny,
     /// Since level 8, as is the next one.
     TaggedOptions,
-    Retained,
+    Kept,
 }
 
 impl Serialize for LeaseExtras {
     /// Writes the optional parts of a lease as layers. Each starts with its tag, and all but the
     /// last end with a flag that says whether another follows.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Self { link, options, membership, payload, is_placeholder, is_retained } = self;
+        let Self { link, options, membership, payload, is_placeholder, is_kept } = self;
         let tagged = options.as_deref().map_or_else(Vec::new, TaggedOption::all_of);
         let has_last_layer = membership.is_some() || payload.is_some() || *is_placeholder;
-        let has_layer_after_options = *is_retained || has_last_layer;
+        let has_layer_after_options = *is_kept || has_last_layer;
         // The format needs at least one layer. A lease without any stores no extras at all.
         if self.is_empty() {
             return Err(ser::Error::custom("a lease has extras, but all of them are absent"));
@@ -71,8 +71,8 @@ impl Serialize for LeaseExtras {
                 has_layer_after_options,
             ))?;
         }
-        if *is_retained {
-            writer.serialize_element(&(ExtrasLayer::Retained, has_last_layer))?;
+        if *is_kept {
+            writer.serialize_element(&(ExtrasLayer::Kept, has_last_layer))?;
         }
 
         // No lease has more than one of these.
@@ -138,12 +138,12 @@ impl<'de> Visitor<'de> for ExtrasVisitor {
             }
             extras.options = Some(Box::new(options));
         }
-        if layer == Some(ExtrasLayer::Retained) {
-            extras.is_retained = true;
+        if layer == Some(ExtrasLayer::Kept) {
+            extras.is_kept = true;
             layer = read(reader)?;
         }
-        // Leases with a payload and placeholders never have options, and are never retained.
-        let is_bare = extras.options.is_none() && !extras.is_retained;
+        // Leases with a payload and placeholders never have options, and are never kept.
+        let is_bare = extras.options.is_none() && !extras.is_kept;
 
         match layer {
             None => {}

@@ -60,7 +60,7 @@ impl CommandEncoding {
             Self::HolderRequest | Self::AcquireOnce => LEVEL_OF_HOLDER_RULES,
             Self::AcquireTagged => LEVEL_OF_TAGGED_OPTIONS,
             Self::DetachClosed => LEVEL_OF_CLOSED_CONNECTIONS,
-            Self::ReportFailure | Self::ReleaseRetained => LEVEL_OF_FAILURE_REPORTS,
+            Self::ReportFailure | Self::ReleaseKept => LEVEL_OF_FAILURE_REPORTS,
         }
     }
 }

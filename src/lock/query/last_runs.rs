@@ -15,7 +15,7 @@ use core::ops::ControlFlow;
 use crate::machine::Machine;
 use crate::state::history::PastGrant;
 use crate::state::lock_table::Lock;
-use crate::types::command::{Failure, RESULT_KEY, RETAINED_KEY};
+use crate::types::command::{Failure, KEPT_KEY, RESULT_KEY};
 use crate::types::ids::{LockName, Token};
 use crate::types::outcome::EndReason;
 
@@ -73,7 +73,7 @@ impl Run {
 
     /// Whether only a manual release frees the lock of this run.
     pub(super) fn keeps_lock(&self) -> bool {
-        self.0.end.is_none() && self.0.metadata.get(RETAINED_KEY).is_some()
+        self.0.end.is_none() && self.0.metadata.get(KEPT_KEY).is_some()
     }
 }
 
@@ -85,7 +85,7 @@ fn result_of(grant: &PastGrant) -> RunResult {
     }
 
     // A client of release 0.3.0 keeps a lock with this key alone.
-    let is_kept = grant.metadata.get(RETAINED_KEY).is_some();
+    let is_kept = grant.metadata.get(KEPT_KEY).is_some();
     let Some(end) = grant.end.as_ref().filter(|_| !is_kept) else { return RunResult::Failed };
     match end.end_reason {
         // A release has a reason if the result of a failure report did not fit into the metadata,
@@ -171,14 +171,14 @@ impl Machine {
     }
 
     /// Returns the run that has failed and still holds this lock, if there is one. Its lease is
-    /// retained, or is the persistent lease of a named holder whose command has failed.
+    /// kept, or is the persistent lease of a named holder whose command has failed.
     pub(super) fn failed_holder(&self, name: &LockName, lock: &Lock) -> Option<Run> {
         let (_, first_holder) = self.table().holders(lock).next()?;
-        let mut retained = self.table().retained_leases(name, Token(0)..=Token(u64::MAX));
-        let lease_id = retained.next().unwrap_or(first_holder);
+        let mut kept = self.table().kept_leases(name, Token(0)..=Token(u64::MAX));
+        let lease_id = kept.next().unwrap_or(first_holder);
 
         let metadata = &self.leases().get(&lease_id)?.metadata;
-        metadata.get(RESULT_KEY).or(metadata.get(RETAINED_KEY))?;
+        metadata.get(RESULT_KEY).or(metadata.get(KEPT_KEY))?;
         self.present_grant(lease_id).map(Run)
     }
 }

@@ -4,13 +4,13 @@
 //!
 //! - Work that was *stopped* may have left something running, such as a statement in a database.
 //!   Its lock-delay applies, as if the lease had expired.
-//! - The locks can be *retained*, to keep the next job away from a half-migrated database. A
-//!   retained lease keeps its id, its token and its account, so no quota or limit can prevent this.
+//! - The locks can be *kept*, so that the next job cannot use a half-migrated database. A
+//!   kept lease keeps its id, its token and its account, so no quota or limit can prevent this.
 //!   It loses everything that could end it: its TTL, its maximum hold time and its named holder.
 //!
-//! The named holder loses a retained lock, so that its next job cannot join the grant, and its
+//! The named holder loses a kept lock, so that its next job cannot join the grant, and its
 //! release does not free the lock. Its commands that are already running continue beside the
-//! retained lease, because stopping them could do the same damage as the failure.
+//! kept lease, because stopping them could do the same damage as the failure.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -26,7 +26,7 @@ use crate::state::quota_usage::QuotaItem;
 use crate::state::tables::LeaseEntry;
 use crate::types::command::named::{HOLDER_KEY, HolderRole};
 use crate::types::command::{
-    Failure, LeaseLifetime, RESULT_KEY, RETAINED_KEY, ReleaseRetained, ReportFailure,
+    Failure, KEPT_KEY, LeaseLifetime, RESULT_KEY, ReleaseKept, ReportFailure,
 };
 use crate::types::event::EventKind;
 use crate::types::ids::{LeaseId, LockName, Metadata, Token};
@@ -34,7 +34,7 @@ use crate::types::limits::{LOCKS_PER_ACQUIRE_MAX, METADATA_BYTES_MAX};
 use crate::types::outcome::{CommandResult, EndReason, FailedLease, Outcome, Rejection};
 
 impl Machine {
-    /// Releases or retains each lease of a report.
+    /// Releases or keeps each lease of a report.
     pub(crate) fn report_failure(
         &mut self,
         report: &ReportFailure,
@@ -67,9 +67,9 @@ impl Machine {
             }
             Err(rejection) => return Err(rejection),
         };
-        // No report releases a retained lease, and a retry does not restart its lock-delay.
-        if lease.is_retained() {
-            return self.retained_result(lease_id);
+        // No report releases a kept lease, and a retry does not restart its lock-delay.
+        if lease.is_kept() {
+            return self.kept_result(lease_id);
         }
         check_may_fail(lease, report)?;
 
@@ -77,9 +77,9 @@ impl Machine {
             self.close_behind(lease_id, self.now().plus_ms(lease.lock_delay.ms()));
         }
 
-        if report.retains {
-            self.retain(lease_id, report, ctx);
-            return self.retained_result(lease_id);
+        if report.keeps_locks {
+            self.keep_after_failure(lease_id, report, ctx);
+            return self.kept_result(lease_id);
         }
 
         self.record_result(lease_id, report.failure);
@@ -106,18 +106,23 @@ impl Machine {
         }
     }
 
-    fn retained_result(&self, lease_id: LeaseId) -> Result<FailedLease, Rejection> {
+    fn kept_result(&self, lease_id: LeaseId) -> Result<FailedLease, Rejection> {
         let grant = self.grant(lease_id).must_exist();
-        grant.map(FailedLease::Retained).ok_or(Rejection::LeaseUnknown)
+        grant.map(FailedLease::Kept).ok_or(Rejection::LeaseUnknown)
     }
 
     /// Turns a held lease into one that only a release ends.
-    fn retain(&mut self, lease_id: LeaseId, report: &ReportFailure, ctx: &mut ApplyContext) {
+    fn keep_after_failure(
+        &mut self,
+        lease_id: LeaseId,
+        report: &ReportFailure,
+        ctx: &mut ApplyContext,
+    ) {
         // This comes first, because a lease that ends passes its maximum hold time on.
         self.leave_only_running_commands(lease_id, ctx);
 
         let Some(original) = self.live_lease(lease_id).cloned() else { return };
-        self.edit_lease(lease_id, ctx, |lease| lease.retain(report));
+        self.edit_lease(lease_id, ctx, |lease| lease.keep_after_failure(report));
 
         // For its named holder and for a scheduled job, the lease has ended as by a hand-over.
         if let Some(link) = original.link() {
@@ -135,7 +140,7 @@ impl Machine {
 
         for other_id in others {
             let Some(other) = self.live_lease(other_id) else { continue };
-            if other.is_retained() {
+            if other.is_kept() {
                 continue;
             }
 
@@ -158,8 +163,8 @@ impl Machine {
         grant.into_iter().flatten()
     }
 
-    /// Follows the end of a retained lease whose grant continues under other leases.
-    pub(crate) fn leave_retained_grant(
+    /// Follows the end of a kept lease whose grant continues under other leases.
+    pub(crate) fn leave_kept_grant(
         &mut self,
         lease_id: LeaseId,
         ended: &LeaseEntry,
@@ -180,11 +185,11 @@ impl Machine {
         self.emit_for_lock(ended.lock, &ended.name, event, ctx);
     }
 
-    /// Releases the retained leases that an identity has on a lock, up to the limit of one command.
+    /// Releases the kept leases that an identity has on a lock, up to the limit of one command.
     /// A retry with the same request id ends nothing, and returns the result of the original.
-    pub(crate) fn release_retained(
+    pub(crate) fn release_kept(
         &mut self,
-        release: &ReleaseRetained,
+        release: &ReleaseKept,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
         let fingerprint = release.fingerprint();
@@ -192,8 +197,8 @@ impl Machine {
             return self.result_of_release(original);
         }
 
-        let retained = self.table().retained_leases(&release.name, Token(0)..=Token(u64::MAX));
-        let own = retained.filter(|id| self.charged_to(&QuotaItem::Lease(*id)) == release.identity);
+        let kept = self.table().kept_leases(&release.name, Token(0)..=Token(u64::MAX));
+        let own = kept.filter(|id| self.charged_to(&QuotaItem::Lease(*id)) == release.identity);
         let leases: Vec<LeaseId> = own.take(self.limits().forced_per_command_max.max(1)).collect();
 
         let outcome = release_outcome(self.end_all(&leases, |_| EndReason::Released, ctx), 0);
@@ -201,22 +206,22 @@ impl Machine {
         Ok(outcome)
     }
 
-    /// Returns a retained lease of a grant, if it has one.
-    pub(crate) fn retained_lease(&self, name: &LockName, token: Token) -> Option<&Lease> {
-        let lease_id = self.table().retained_leases(name, token..=token).next()?;
+    /// Returns a kept lease of a grant, if it has one.
+    pub(crate) fn kept_lease(&self, name: &LockName, token: Token) -> Option<&Lease> {
+        let lease_id = self.table().kept_leases(name, token..=token).next()?;
         Some(self.live_lease(lease_id)?)
     }
 
-    /// Returns the retained lease that shares the grant of a command-scoped lease.
-    pub(crate) fn retained_beside(&self, lease: &Lease) -> Option<&Lease> {
+    /// Returns the kept lease that shares the grant of a command-scoped lease.
+    pub(crate) fn kept_lease_beside(&self, lease: &Lease) -> Option<&Lease> {
         if !lease.is_command_scoped() {
             return None;
         }
-        self.retained_lease(&lease.name, lease.token()?)
+        self.kept_lease(&lease.name, lease.token()?)
     }
 }
 
-/// Rejects a report for a lease under which no client can have worked, or that cannot be retained.
+/// Rejects a report for a lease under which no client can have worked, or that cannot be kept.
 fn check_may_fail(lease: &Lease, report: &ReportFailure) -> Result<(), Rejection> {
     // Clients never get the id of a lease with a payload, or of a placeholder.
     if lease.attached().is_some() || lease.is_placeholder() {
@@ -226,9 +231,9 @@ fn check_may_fail(lease: &Lease, report: &ReportFailure) -> Result<(), Rejection
         return Err(Rejection::LeaseWaiting);
     }
 
-    // Only the lease of a running client can be retained. The others do not end with their work.
+    // Only the lease of a running client can be kept. The others do not end with their work.
     let has_own_ttl = matches!(lease.lifetime, LeaseLifetime::Ttl(_));
-    if report.retains && (!has_own_ttl || lease.name.frozen().is_some()) {
+    if report.keeps_locks && (!has_own_ttl || lease.name.frozen().is_some()) {
         return Err(Rejection::ClaimsInvalid);
     }
     Ok(())
@@ -236,23 +241,23 @@ fn check_may_fail(lease: &Lease, report: &ReportFailure) -> Result<(), Rejection
 
 impl Lease {
     /// Removes everything that could end a held lease, and shows the failure in its metadata.
-    fn retain(&mut self, report: &ReportFailure) {
-        self.metadata = self.metadata_when_retained(report);
+    fn keep_after_failure(&mut self, report: &ReportFailure) {
+        self.metadata = self.metadata_when_kept(report);
         self.lifetime = LeaseLifetime::Forever;
         if let LeaseState::Held(held) = &mut self.state {
             held.expires_at = None;
         }
 
         let extras = self.extras.get_or_insert_with(Box::default);
-        extras.is_retained = true;
+        extras.is_kept = true;
         extras.link = None;
         if let Some(options) = &mut extras.options {
             options.max_hold = None;
         }
     }
 
-    /// Returns the metadata with which other clients see a retained lease.
-    fn metadata_when_retained(&self, report: &ReportFailure) -> Metadata {
+    /// Returns the metadata with which other clients see a kept lease.
+    fn metadata_when_kept(&self, report: &ReportFailure) -> Metadata {
         let reason = match self.reason() {
             Some(original) => format!("{original}; {}", report.reason.as_str()),
             None => report.reason.as_str().into(),
@@ -263,14 +268,14 @@ impl Lease {
     }
 }
 
-/// Adds the two entries by which clients recognize a retained lease. Without them, a client would
+/// Adds the two entries by which clients recognize a kept lease. Without them, a client would
 /// skip its job in the belief that the holder is doing it. They therefore come first, and the
 /// original entries get the remaining space: those of the nodes, and then the smallest.
 fn with_markers(original: &Metadata, failure: Failure) -> Metadata {
     let bytes_of = |key: &str, value: &str| key.len().saturating_add(value.len());
-    let markers = [(RETAINED_KEY, "until it is released"), (RESULT_KEY, failure.as_str())];
+    let markers = [(KEPT_KEY, "until it is released"), (RESULT_KEY, failure.as_str())];
     let mut others: Vec<(&str, &str)> =
-        original.entries().filter(|&(key, _)| key != RETAINED_KEY && key != RESULT_KEY).collect();
+        original.entries().filter(|&(key, _)| key != KEPT_KEY && key != RESULT_KEY).collect();
     others.sort_by_key(|&(key, value)| (!key.starts_with("oarlock."), bytes_of(key, value)));
 
     let mut entries: BTreeMap<String, String> = BTreeMap::new();

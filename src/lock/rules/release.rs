@@ -310,8 +310,8 @@ impl Machine {
 
         // Other clients see grants, not leases. For them nothing ends until the last lease does.
         if grant_continues {
-            if lease.is_retained() {
-                self.leave_retained_grant(lease_id, &lease, ctx);
+            if lease.is_kept() {
+                self.leave_kept_grant(lease_id, &lease, ctx);
             } else {
                 self.leave_grant(lease_id, &lease, end_reason, ctx);
             }
@@ -337,8 +337,8 @@ impl Machine {
 
     /// Whether other leases still hold the grant of a lease that has just been removed.
     fn grant_continues(&self, ended: &LeaseEntry) -> bool {
-        // Only the leases of a session or a named holder share grants, and those that were retained.
-        if ended.session_id().is_none() && ended.holder().is_none() && !ended.is_retained() {
+        // Only the leases of a session or a named holder share grants, and those that were kept.
+        if ended.session_id().is_none() && ended.holder().is_none() && !ended.is_kept() {
             return false;
         }
         // A waiter has no grant.

@@ -253,7 +253,7 @@ impl Machine {
         let Some(lock) = self.locks().at(ended.lock).must_exist() else { return };
         let Some(run) = &lock.extras().tick else { return };
 
-        // A run whose lock was retained has ended before its grant.
+        // A run whose lock was kept has ended before its grant.
         if Some(run.token) == ended.token() && run.end_reason.is_none() {
             self.update_tick(ended.lock, &ended.name, |run| run.end_reason = Some(end_reason));
         }

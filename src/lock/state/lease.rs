@@ -55,7 +55,7 @@ pub(crate) struct LeaseExtras {
     pub(crate) is_placeholder: bool,
     /// Whether the lease holds its lock after a failure, until a client releases it. Such a lease
     /// has no TTL and no named holder.
-    pub(crate) is_retained: bool,
+    pub(crate) is_kept: bool,
 }
 
 // Every key of the Redis protocol has extras, and there may be millions of keys.
@@ -85,13 +85,13 @@ impl LeaseExtras {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        let Self { link, options, membership, payload, is_placeholder, is_retained } = self;
+        let Self { link, options, membership, payload, is_placeholder, is_kept } = self;
         link.is_none()
             && options.is_none()
             && membership.is_none()
             && payload.is_none()
             && !is_placeholder
-            && !is_retained
+            && !is_kept
     }
 
     /// Returns the extras as a lease holds them. Most leases have none, and need no allocation.
@@ -172,19 +172,19 @@ impl Lease {
     }
 
     /// Whether `other` may be another lease of the same grant: in the same mode, and from the same
-    /// named holder, or from the same session and without permits. A retained lease has left its
+    /// named holder, or from the same session and without permits. A kept lease has left its
     /// holder, but still shares the grant with that holder's running commands.
     pub(crate) fn shares(&self, other: &Self) -> bool {
         let by_session = !matches!(self.mode, Mode::Permits(_))
             && self.session_id().is_some()
             && self.session_id() == other.session_id();
         let by_name = self.holder().is_some() && self.holder() == other.holder();
-        let by_retention = self.is_retained() || other.is_retained();
-        self.mode == other.mode && (by_session || by_name || by_retention)
+        let is_either_kept = self.is_kept() || other.is_kept();
+        self.mode == other.mode && (by_session || by_name || is_either_kept)
     }
 
-    pub(crate) fn is_retained(&self) -> bool {
-        self.extras.as_ref().is_some_and(|extras| extras.is_retained)
+    pub(crate) fn is_kept(&self) -> bool {
+        self.extras.as_ref().is_some_and(|extras| extras.is_kept)
     }
 
     pub(crate) fn is_placeholder(&self) -> bool {

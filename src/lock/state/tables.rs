@@ -75,8 +75,8 @@ pub(crate) struct Tables {
     /// leases. The lease with the lowest id is in the lock's holder set instead.
     pub(crate) shares: BTreeMap<Token, BTreeSet<LeaseId>>,
     pub(crate) named: NamedHolders,
-    /// The retained leases, by their locks and grants.
-    pub(crate) retained: BTreeSet<(LockName, Token, LeaseId)>,
+    /// The kept leases, by their locks and grants.
+    pub(crate) kept: BTreeSet<(LockName, Token, LeaseId)>,
     /// The active freezes by name and prefix.
     pub(crate) freeze_index: FreezeIndex,
     pub(crate) waiting_count: usize,
@@ -160,8 +160,8 @@ impl Tables {
             }
             LeaseState::Held(held) => {
                 lock.record_token(Some(held.token));
-                if lease.is_retained() {
-                    self.retained.insert((lease.name.clone(), held.token, lease_id));
+                if lease.is_kept() {
+                    self.kept.insert((lease.name.clone(), held.token, lease_id));
                 }
                 // A freeze is a lease on a reserved name. Without any, the name need not be read.
                 if self.locks.freezes > 0
@@ -228,8 +228,8 @@ impl Tables {
                 }
             }
             LeaseState::Held(held) => {
-                if lease.is_retained() {
-                    self.retained.remove(&(lease.name.clone(), held.token, lease_id));
+                if lease.is_kept() {
+                    self.kept.remove(&(lease.name.clone(), held.token, lease_id));
                 }
                 if let Some(shares) = self.shares.get_mut(&held.token) {
                     // The grant continues under its other leases. If this lease is not among the
@@ -271,15 +271,15 @@ impl Tables {
         self.leases.id_at(lock.holders.get(token)?)
     }
 
-    /// The retained leases of a lock whose tokens are in the range, in token order.
-    pub(crate) fn retained_leases(
+    /// The kept leases of a lock whose tokens are in the range, in token order.
+    pub(crate) fn kept_leases(
         &self,
         name: &LockName,
         tokens: RangeInclusive<Token>,
     ) -> impl Iterator<Item = LeaseId> + use<'_> {
         let first = (name.clone(), *tokens.start(), LeaseId(0));
         let last = (name.clone(), *tokens.end(), LeaseId(u128::MAX));
-        self.retained.range(first..=last).map(|(_, _, lease_id)| *lease_id)
+        self.kept.range(first..=last).map(|(_, _, lease_id)| *lease_id)
     }
 
     /// All leases of the request that this lease belongs to, if it is for multiple locks and its

@@ -20,7 +20,7 @@
 /// - Level 7 lets the state machine decide which grant a named holder's request joins and which TTL
 ///   it gets. It adds ticks, waits of more than an hour, request ids for operations by name, the
 ///   removal of a waiter by force, accounts for all identities, and a larger deduplication table.
-/// - Level 8 lets a client report that its work has failed, and retain the lock. It orders builds
+/// - Level 8 lets a client report that its work has failed, and keep the lock. It orders builds
 ///   for each pipeline, runs each tick at most once, shortens the grace period of a waiter that has
 ///   exited, and bounds the bytes of the history.
 ///
@@ -176,7 +176,7 @@ pub const LEVEL_OF_COMPACT_ENTRIES: u16 = 7;
 /// of a build.
 pub const LEVEL_OF_TAGGED_OPTIONS: u16 = 8;
 
-/// The first level at which a client may report that its work has failed, and retain the lock.
+/// The first level at which a client may report that its work has failed, and keep the lock.
 pub const LEVEL_OF_FAILURE_REPORTS: u16 = 8;
 
 /// The first level at which the leader may report that a waiter has closed its connection.

@@ -259,7 +259,7 @@ impl<'a> ResultSummary<'a> {
         for lease in leases {
             let (label, name) = match lease {
                 FailedLease::Released(ended) => ("released", &ended.name),
-                FailedLease::Retained(grant) => ("kept", &grant.name),
+                FailedLease::Kept(grant) => ("kept", &grant.name),
                 FailedLease::Rejected(rejection) => {
                     if summary.locks.is_empty() {
                         summary.label = labels::rejection(rejection);
@@ -312,7 +312,7 @@ pub(super) fn of(entry: &AppliedEntry<'_>) -> (Option<u64>, Vec<AuditRecord>) {
             let mut records = Vec::new();
             for ((_, command), outcome) in entry.commands.iter().zip(&applied.outcomes) {
                 records.extend(of_command(command, outcome));
-                records.extend(of_retained(command, outcome));
+                records.extend(of_kept(command, outcome));
             }
             records.extend(applied.events.iter().filter_map(of_event));
             (Some(entry.wall_ms), records)
@@ -385,13 +385,13 @@ fn of_command(command: &Command, outcome: &Outcome) -> Option<AuditRecord> {
 
 /// Describes the locks that a failure report has kept. Their leases continue, so no event has a
 /// line for them.
-fn of_retained(command: &Command, outcome: &Outcome) -> Vec<AuditRecord> {
+fn of_kept(command: &Command, outcome: &Outcome) -> Vec<AuditRecord> {
     let Operation::ReportFailure(report) = &command.operation else { return Vec::new() };
     let Outcome::FailureReported(leases) = outcome else { return Vec::new() };
 
     let mut records = Vec::new();
     for lease in leases {
-        let FailedLease::Retained(grant) = lease else { continue };
+        let FailedLease::Kept(grant) = lease else { continue };
         let record = AuditRecord::new("kept")
             .by(&grant.owner)
             .on([&grant.name])

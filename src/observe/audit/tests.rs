@@ -109,7 +109,7 @@ async fn kept_lock_has_line_with_reason_and_without_lease_id() {
         lease_ids: vec![lease_id],
         failure: Failure::Stopped,
         reason: Reason::new("killed").expect("the reason is valid"),
-        retains: true,
+        keeps_locks: true,
     };
     let commands = vec![(LeaseTime(1), acquire.into()), (LeaseTime(2), report.into())];
     let entry = Entry { level: LEVEL, wall_ms: 7, commands };

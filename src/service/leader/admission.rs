@@ -6,7 +6,7 @@
 //!
 //! 1. Authorization. The request was authorized for the locks that it names. This step covers the
 //!    locks that only the state knows: the others of its named holder. It also checks that a
-//!    release of retained leases is for the caller's own identity.
+//!    release of kept leases is for the caller's own identity.
 //! 2. The feature level. A command with acquire options, a named holder, an edit, a failure or the
 //!    removal of a waiter fails with `NotUpgraded` if the cluster does not support it.
 //! 3. Charging. The command gets the account of its caller, and must fit into the quotas.
@@ -53,7 +53,7 @@ impl LeaderService {
             self.access.permit_all_of(credential_id, holder)?;
         }
 
-        if let Operation::ReleaseRetained(release) = &command.operation
+        if let Operation::ReleaseKept(release) = &command.operation
             && release.identity != self.account_of(credential_id)
         {
             return Err(ServiceError::Forbidden(

@@ -8,7 +8,7 @@ use std::time::Duration;
 use oarlock_core::acquire_options::FreezeBypass;
 use oarlock_core::command::{
     Acquire, AcquireExtras, Claim, Command, ForceTarget, HandOver, Message, Mutation, OpenSession,
-    Operation, Precondition, ReleaseRetained, ReportFailure, Txn, TxnOp,
+    Operation, Precondition, ReleaseKept, ReportFailure, Txn, TxnOp,
 };
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Reason, RequestId, Value};
 use oarlock_core::limits::WAIT_MS_MAX;
@@ -144,7 +144,7 @@ impl<'a> CommandInfo<'a> {
             Operation::ReleaseHolder(release) => Self::release_holder(release),
             Operation::Edit(edit) => Self::edit(edit),
             Operation::ReportFailure(report) => Self::report_failure(report),
-            Operation::ReleaseRetained(release) => Self::release_retained(release),
+            Operation::ReleaseKept(release) => Self::release_kept(release),
             Operation::Advance => Self::new("advance", None, RetryPolicy::Idempotent),
             // A late duplicate would detach connected waiters, but the gateway never sends this
             // command. Only the leader proposes it, while it accepts no client command.
@@ -296,7 +296,7 @@ impl<'a> CommandInfo<'a> {
         Self { other_bytes, ..Self::by_id("report-failure", ACQUIRE) }
     }
 
-    fn release_retained(release: &'a ReleaseRetained) -> Self {
+    fn release_kept(release: &'a ReleaseKept) -> Self {
         Self {
             rejected_action: Some("release-kept"),
             request_id: Some(release.request_id),
@@ -413,7 +413,7 @@ pub(crate) fn checked_level(command: &Command) -> Option<u16> {
         | Operation::ForceRelease { target: ForceTarget::Waiter(_), .. }
         | Operation::Edit(_)
         | Operation::ReportFailure(_)
-        | Operation::ReleaseRetained(_) => true,
+        | Operation::ReleaseKept(_) => true,
         _ => false,
     };
     is_checked.then(|| command.level())

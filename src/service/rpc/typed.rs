@@ -6,7 +6,7 @@
 //! variant is handled in one place, [`ResponseDecoder::of`].
 
 use oarlock_core::command::{
-    Command, ForceTarget, OpenSession, Operation, ReleaseRetained, ReportFailure,
+    Command, ForceTarget, OpenSession, Operation, ReleaseKept, ReportFailure,
 };
 use oarlock_core::history::{HistoryPage, PastGrant};
 use oarlock_core::ids::{LeaseId, LockName, Reason, SessionId, Token, Value, WaiterId};
@@ -211,13 +211,13 @@ pub fn release(lease_id: LeaseId) -> Proposal<LeaseEnd> {
     proposal!(Operation::Release { lease_id }, Outcome::Released(ended) => ended)
 }
 
-/// Releases or retains the leases of failed work. Yields one result for each lease.
+/// Releases or keeps the leases of failed work. Yields one result for each lease.
 pub fn report_failure(report: ReportFailure) -> Proposal<Vec<FailedLease>> {
     proposal!(report, Outcome::FailureReported(leases) => leases)
 }
 
-/// Releases the retained leases that an identity has on a lock. Yields the ended leases.
-pub fn release_retained(release: ReleaseRetained) -> Proposal<Vec<LeaseEnd>> {
+/// Releases the kept leases that an identity has on a lock. Yields the ended leases.
+pub fn release_kept(release: ReleaseKept) -> Proposal<Vec<LeaseEnd>> {
     proposal!(release, Outcome::HolderReleased { ended, .. } => ended)
 }
 

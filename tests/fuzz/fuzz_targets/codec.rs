@@ -5,7 +5,7 @@
 use oarlock_core::acquire_options::AcquireOptions;
 use oarlock_core::command::{
     Acquire, Claim, Claims, Command, Entry, Failure, LEVEL, LeaseLifetime, Mode, Operation,
-    ReleaseRetained, ReportFailure,
+    ReleaseKept, ReportFailure,
 };
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Pipeline, Reason, RequestId};
 use oarlock_core::machine::Machine;
@@ -58,9 +58,9 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         lease_ids: vec![LeaseId(3)],
         failure: Failure::Stopped,
         reason: Reason::new("exit code 3").expect("the reason is valid"),
-        retains: true,
+        keeps_locks: true,
     };
-    let release = ReleaseRetained { name: name.clone(), identity: None, request_id: RequestId(1) };
+    let release = ReleaseKept { name: name.clone(), identity: None, request_id: RequestId(1) };
     let commands = vec![
         (LeaseTime(1), Command::from(acquire(1))),
         (LeaseTime(2), Command::from(acquire(2))),

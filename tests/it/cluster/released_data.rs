@@ -15,7 +15,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use oarlock_core::acquire_options::AcquireOptions;
 use oarlock_core::command::{
     Acquire, Claim, Claims, Command, Entry, JobStart, LEVEL, LeaseLifetime, Mode, Operation,
-    ReleaseRetained,
+    ReleaseKept,
 };
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Pipeline, RequestId, SessionId};
@@ -637,11 +637,11 @@ async fn released_kept_lock_is_freed_only_by_new_release() {
         let data = NodeData::open(&recording, "node1").await;
         let mut machine = data.latest_state();
         let logged = data.commands().find_map(|command| match &command.operation {
-            Operation::ReleaseRetained(release) => Some(ReleaseRetained::clone(release)),
+            Operation::ReleaseKept(release) => Some(ReleaseKept::clone(release)),
             _ => None,
         });
         let retry = logged.expect("a release of a kept lock");
-        let new_release = ReleaseRetained { request_id: RequestId(1), ..retry.clone() };
+        let new_release = ReleaseKept { request_id: RequestId(1), ..retry.clone() };
 
         // A later failure has kept the lock again, so the retry must leave it held.
         for (release, holder_count) in [(retry, 1), (new_release, 0)] {

@@ -1,11 +1,11 @@
 //! Work that fails. Any client may report a failure instead of releasing its leases. One pipeline
-//! also retains its lock, and then does everything that must not free it.
+//! also keeps its lock, and then does everything that must not free it.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use oarlock_core::command::{
-    Claims, Command, Failure, ForceTarget, Mode, Operation, ReleaseRetained, ReportFailure,
+    Claims, Command, Failure, ForceTarget, Mode, Operation, ReleaseKept, ReportFailure,
 };
 use oarlock_core::ids::{LeaseId, Reason, RequestId};
 use oarlock_core::named::{LeaseKind, ReleaseHolder};
@@ -53,14 +53,14 @@ impl Client {
         !is_refused
     }
 
-    fn failure_report(&mut self, lease_ids: Vec<LeaseId>, retains: bool) -> Command {
+    fn failure_report(&mut self, lease_ids: Vec<LeaseId>, keeps_locks: bool) -> Command {
         let (failure, reason) = if self.random.per_mille(500) {
             (Failure::Stopped, STOPPED_REASON)
         } else {
             (Failure::Failed, "exit code 1")
         };
         let reason = Reason::new(reason).expect("the reason is valid");
-        ReportFailure { lease_ids, failure, reason, retains }.into()
+        ReportFailure { lease_ids, failure, reason, keeps }.into()
     }
 
     /// Runs migrations that fail.
@@ -69,14 +69,14 @@ impl Client {
         while !self.stop.load(Ordering::Relaxed) {
             sleep(Duration::from_millis(self.random.within(50, 300))).await;
             let mut commands = self.start_migration().await;
-            let mut retained_id = None;
+            let mut kept_id = None;
             if !commands.is_empty() {
                 let failed = commands.remove(self.random.within(0, commands.len() as u64) as usize);
-                retained_id = self.fail_migration(failed.lease_id, &last_release).await;
+                kept_id = self.fail_migration(failed.lease_id, &last_release).await;
             }
 
-            // Without a confirmed lease id, the lock may still be retained from an earlier report.
-            let release = match (self.random.within(0, 4), retained_id) {
+            // Without a confirmed lease id, the lock may still be kept from an earlier report.
+            let release = match (self.random.within(0, 4), kept_id) {
                 (0, Some(lease_id)) => Operation::Release { lease_id }.into(),
                 (1, _) => force_release(),
                 _ => {
@@ -104,17 +104,17 @@ impl Client {
     }
 
     /// Reports the failure of a command, and continues the pipeline for a while. Returns the lease
-    /// if it is known to be retained.
+    /// if it is known to be kept.
     async fn fail_migration(
         &mut self,
         lease_id: LeaseId,
         last_release: &Command,
     ) -> Option<LeaseId> {
-        let retains = self.random.per_mille(800);
-        let report = self.failure_report(vec![lease_id], retains);
-        let is_retained = match self.propose(report.clone()).await {
+        let keeps = self.random.per_mille(800);
+        let report = self.failure_report(vec![lease_id], keeps);
+        let is_kept = match self.propose(report.clone()).await {
             Some(Outcome::FailureReported(results)) => {
-                matches!(results[0], FailedLease::Retained(_))
+                matches!(results[0], FailedLease::Kept(_))
             }
             _ => false,
         };
@@ -125,7 +125,7 @@ impl Client {
                 break;
             }
             sleep(Duration::from_millis(self.random.within(0, 500))).await;
-            // If the lock is not retained, a request may be granted. Its lease expires.
+            // If the lock is not kept, a request may be granted. Its lease expires.
             match self.random.within(0, 7) {
                 0 => drop(self.propose(report.clone()).await),
                 1 => drop(self.propose(last_release.clone()).await),
@@ -135,7 +135,7 @@ impl Client {
                 _ => drop(self.acquire_migration(OTHER_PIPELINE, LeaseKind::CommandScoped).await),
             }
         }
-        is_retained.then_some(lease_id)
+        is_kept.then_some(lease_id)
     }
 
     async fn acquire_migration(&mut self, name: &str, kind: LeaseKind) -> Vec<Grant> {
@@ -161,7 +161,7 @@ impl Client {
 
     fn new_release_by_name(&mut self) -> Command {
         let request_id = RequestId(self.random.next_u128());
-        ReleaseRetained { name: lock_name(MIGRATION_LOCK), identity: None, request_id }.into()
+        ReleaseKept { name: lock_name(MIGRATION_LOCK), identity: None, request_id }.into()
     }
 }
 
@@ -181,6 +181,6 @@ fn conclude_failed(lease_id: LeaseId, result: &FailedLease) -> Observation {
         FailedLease::Rejected(rejection) => {
             conclude_rejection(lease_id, Some(&Outcome::Rejected(rejection.clone())))
         }
-        FailedLease::Retained(_) => Observation::Unknown("the log shows the lease".to_owned()),
+        FailedLease::Kept(_) => Observation::Unknown("the log shows the lease".to_owned()),
     }
 }

@@ -36,8 +36,8 @@ impl Invariant for Dedup {
             let claim = (grant.owner.as_str().to_owned(), grant.name.clone());
             let Some(first) = self.granted.insert(claim.clone(), grant.token) else { continue };
             let ended_at = self.ended_at.get(&(grant.name.clone(), first));
-            let is_retained = ended_at.is_none_or(|at| grant.granted_at < at.plus_ms(RETENTION_MS));
-            if is_retained {
+            let is_kept = ended_at.is_none_or(|at| grant.granted_at < at.plus_ms(RETENTION_MS));
+            if is_kept {
                 return Err(format!("{claim:?} has {} and {}", first.0, grant.token.0));
             }
             self.observed.remove(grant.owner.as_str());

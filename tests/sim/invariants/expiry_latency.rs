@@ -116,8 +116,8 @@ impl Invariant for ExpiryLatency {
                 | EventKind::Published(_) => {}
             }
         }
-        // A retained lease has no TTL.
-        for grant in entry.retained() {
+        // A kept lease has no TTL.
+        for grant in entry.kept() {
             self.due.remove(&What::Lease(grant.lease_id));
         }
         Ok(())

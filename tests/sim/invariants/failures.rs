@@ -1,18 +1,18 @@
 //! Failure reports:
 //!
-//! - A retained lease ends only by a release with its id, by the name of its lock, or by force.
+//! - A kept lease ends only by a release with its id, by the name of its lock, or by force.
 //!   Its TTL, its maximum hold time and the release of its named holder do not end it.
 //! - Until then, no other client is granted the lock, and no new lease joins the grant.
 //! - After stopped work, the lock is not granted for its lock-delay. `delay.rs` checks that for the
 //!   locks without named holders.
 //! - The retry of a report, or of a release by name, has no second effect.
 //!
-//! The commands show in which order leases were retained and released. The events of an entry are
-//! checked afterwards, against the leases that are still retained.
+//! The commands show in which order leases were kept and released. The events of an entry are
+//! checked afterwards, against the leases that are still kept.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use oarlock_core::command::{Failure, Operation, ReleaseRetained, ReportFailure};
+use oarlock_core::command::{Failure, Operation, ReleaseKept, ReportFailure};
 use oarlock_core::ids::{LeaseId, LockName, RequestId, Token};
 use oarlock_core::outcome::{FailedLease, Grant, LeaseEnd, Outcome};
 use oarlock_core::time::LeaseTime;
@@ -21,7 +21,7 @@ use super::dedup::RETENTION_MS;
 use super::{Entry, Invariant, NAMED, grants_in};
 use crate::fault_coverage::FaultCoverage;
 
-/// The lock that the clients retain. It is always exclusive.
+/// The lock that the clients keep. It is always exclusive.
 pub(crate) const MIGRATION_LOCK: &str = "migration";
 /// The lock-delay of every command on [`MIGRATION_LOCK`].
 pub(crate) const MIGRATION_DELAY_MS: u64 = 500;
@@ -29,7 +29,7 @@ pub(crate) const MIGRATION_DELAY_MS: u64 = 500;
 #[derive(Default)]
 pub(super) struct Failures {
     coverage: FaultCoverage,
-    retained: BTreeMap<LeaseId, Grant>,
+    kept: BTreeMap<LeaseId, Grant>,
     /// The leases that are known to hold, or to have held, their lock.
     holders: BTreeSet<LeaseId>,
     /// The latest result of each lease that was reported.
@@ -61,18 +61,18 @@ impl Failures {
             }
             (Operation::Release { lease_id }, Outcome::Released(ended)) => {
                 self.released.extend(ended.token);
-                if self.retained.remove(lease_id).is_some() {
-                    self.coverage.reach("a retained lock released by its id");
+                if self.kept.remove(lease_id).is_some() {
+                    self.coverage.reach("a kept lock released by its id");
                 }
             }
-            (Operation::ReleaseRetained(release), Outcome::HolderReleased { ended, .. }) => {
+            (Operation::ReleaseKept(release), Outcome::HolderReleased { ended, .. }) => {
                 self.released_by_name(now, release, ended)?;
             }
             (Operation::ReleaseHolder(_), Outcome::HolderReleased { ended, .. }) => {
                 self.released.extend(ended.iter().filter_map(|ended| ended.token));
             }
             (_, Outcome::ForceReleased(ended)) => {
-                self.end_retention(ended, "a retained lock released by force");
+                self.end_kept(ended, "a kept lock released by force");
             }
             _ => grants_in(outcome).iter().try_for_each(|grant| self.received(grant))?,
         }
@@ -88,14 +88,15 @@ impl Failures {
     ) -> Result<(), String> {
         let earlier = self.results.insert(lease_id, result.clone());
         let is_valid = match (&earlier, result) {
-            // A lease can be retained only once, and no report releases it.
-            (Some(_), FailedLease::Retained(_)) => self.retained.contains_key(&lease_id),
-            _ if self.retained.contains_key(&lease_id) => false,
-            (None, FailedLease::Retained(_)) => report.retains,
+            // A lease can be kept only once, and no report releases it.
+            (Some(_), FailedLease::Kept(_)) => self.kept.contains_key(&lease_id),
+            _ if self.kept.contains_key(&lease_id) => false,
+            (None, FailedLease::Kept(_)) => report.keeps_locks,
             (Some(FailedLease::Released(first)), FailedLease::Released(ended)) => first == ended,
-            // A report that is to retain the lock finds it released only after a release.
+            // A report that is to keep the lock finds it released only after a release.
             (_, FailedLease::Released(ended)) => {
-                !report.retains || ended.token.is_some_and(|token| self.released.contains(&token))
+                !report.keeps_locks
+                    || ended.token.is_some_and(|token| self.released.contains(&token))
             }
             (_, FailedLease::Rejected(_)) => true,
         };
@@ -108,8 +109,8 @@ impl Failures {
         }
 
         let (name, token, stopped_at) = match result {
-            FailedLease::Retained(grant) => {
-                self.retained.insert(lease_id, grant.as_ref().clone());
+            FailedLease::Kept(grant) => {
+                self.kept.insert(lease_id, grant.as_ref().clone());
                 (&grant.name, Some(grant.token), now)
             }
             FailedLease::Released(ended) => (&ended.name, ended.token, ended.ended_at),
@@ -125,14 +126,14 @@ impl Failures {
     fn released_by_name(
         &mut self,
         now: LeaseTime,
-        release: &ReleaseRetained,
+        release: &ReleaseKept,
         ended: &[LeaseEnd],
     ) -> Result<(), String> {
-        let has_retained = |failures: &Self| failures.retained_on(&release.name).next().is_some();
+        let has_kept = |failures: &Self| failures.kept_on(&release.name).next().is_some();
         if let Some((first_at, first)) = self.releases_by_name.get(&release.request_id) {
             // If the retry has released a lease nevertheless, the end of its grant shows that.
             if first == ended {
-                if has_retained(self) {
+                if has_kept(self) {
                     self.coverage.reach("a release by name repeated after a later failure");
                 }
                 return Ok(());
@@ -144,18 +145,18 @@ impl Failures {
 
         self.releases_by_name.insert(release.request_id, (now, ended.to_vec()));
         self.released.extend(ended.iter().filter_map(|ended| ended.token));
-        self.end_retention(ended, "a retained lock released by its name");
-        if has_retained(self) {
+        self.end_kept(ended, "a kept lock released by its name");
+        if has_kept(self) {
             return Err(format!("{release:?} has ended only {ended:?}"));
         }
         Ok(())
     }
 
-    /// Forgets the retained leases of the ended grants. `how` is the event for the coverage.
-    fn end_retention(&mut self, ended: &[LeaseEnd], how: &'static str) {
-        let count_before = self.retained.len();
-        self.retained.retain(|_, grant| ended.iter().all(|end| end.token != Some(grant.token)));
-        if self.retained.len() < count_before {
+    /// Forgets the kept leases of the ended grants. `how` is the event for the coverage.
+    fn end_kept(&mut self, ended: &[LeaseEnd], how: &'static str) {
+        let count_before = self.kept.len();
+        self.kept.retain(|_, grant| ended.iter().all(|end| end.token != Some(grant.token)));
+        if self.kept.len() < count_before {
             self.coverage.reach(how);
         }
     }
@@ -163,17 +164,15 @@ impl Failures {
     /// Checks a grant in an outcome. No event describes a lease that joins a grant.
     fn received(&mut self, grant: &Grant) -> Result<(), String> {
         let is_new = self.holders.insert(grant.lease_id);
-        if is_new && self.retained_on(&grant.name).any(|retained| retained.token == grant.token) {
-            return Err(format!("a lease joined a retained grant: {grant:?}"));
+        if is_new && self.kept_on(&grant.name).any(|kept| kept.token == grant.token) {
+            return Err(format!("a lease joined a kept grant: {grant:?}"));
         }
         Ok(())
     }
 
     fn check_new_grant(&self, grant: &Grant) -> Result<(), String> {
-        if let Some(retained) =
-            self.retained_on(&grant.name).find(|earlier| earlier.token < grant.token)
-        {
-            return Err(format!("{retained:?} is retained, and followed by {grant:?}"));
+        if let Some(kept) = self.kept_on(&grant.name).find(|earlier| earlier.token < grant.token) {
+            return Err(format!("{kept:?} is kept, and followed by {grant:?}"));
         }
 
         let closed_until = self.closed_until.range(..grant.token).map(|(_, until)| *until).max();
@@ -183,8 +182,8 @@ impl Failures {
         Ok(())
     }
 
-    fn retained_on(&self, name: &LockName) -> impl Iterator<Item = &Grant> {
-        self.retained.values().filter(move |grant| grant.name == *name)
+    fn kept_on(&self, name: &LockName) -> impl Iterator<Item = &Grant> {
+        self.kept.values().filter(move |grant| grant.name == *name)
     }
 }
 
@@ -208,8 +207,8 @@ impl Invariant for Failures {
         }
 
         for ended in entry.ends() {
-            if self.retained_on(&ended.name).any(|grant| Some(grant.token) == ended.token) {
-                return Err(format!("a retained grant has ended without a release: {ended:?}"));
+            if self.kept_on(&ended.name).any(|grant| Some(grant.token) == ended.token) {
+                return Err(format!("a kept grant has ended without a release: {ended:?}"));
             }
         }
         entry.grants().try_for_each(|grant| self.check_new_grant(grant))

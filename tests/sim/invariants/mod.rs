@@ -75,14 +75,14 @@ impl<'a> Entry<'a> {
         })
     }
 
-    /// Returns the leases that the entry has retained after a failure, or found retained.
-    pub(crate) fn retained(&self) -> impl Iterator<Item = &'a Grant> {
+    /// Returns the leases that the entry has kept after a failure, or found kept.
+    pub(crate) fn kept(&self) -> impl Iterator<Item = &'a Grant> {
         let results = self.outcomes.iter().flat_map(|outcome| match outcome {
             Outcome::FailureReported(results) => results.as_slice(),
             _ => &[],
         });
         results.filter_map(|result| match result {
-            FailedLease::Retained(grant) => Some(grant.as_ref()),
+            FailedLease::Kept(grant) => Some(grant.as_ref()),
             FailedLease::Released(_) | FailedLease::Rejected(_) => None,
         })
     }
@@ -141,7 +141,7 @@ impl Effect {
             Operation::Acquire(acquire) => vec![claim(&acquire.owner)],
             Operation::HandOver(hand_over) => vec![claim(&hand_over.owner)],
             Operation::Release { lease_id } => vec![Self::Release(*lease_id)],
-            Operation::ReportFailure(report) if !report.retains => {
+            Operation::ReportFailure(report) if !report.keeps_locks => {
                 report.lease_ids.iter().copied().map(Self::Release).collect()
             }
             Operation::OpenSession(open) => vec![Self::Open(open.session_id)],

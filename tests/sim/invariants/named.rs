@@ -127,8 +127,8 @@ impl Invariant for Named {
                 }
             }
         }
-        // A retained grant has left its holder, whose name no longer has to find it.
-        for grant in entry.retained() {
+        // A kept grant has left its holder, whose name no longer has to find it.
+        for grant in entry.kept() {
             self.held.remove(&grant.token);
         }
         Ok(())

@@ -82,7 +82,7 @@ mod tests {
             lease_ids: lease_ids.to_vec(),
             failure: Failure::Failed,
             reason: Reason::new("exit code 1").expect("the reason is valid"),
-            retains: false,
+            keeps_locks: false,
         };
         let effects = Effect::of(&RpcRequest::Propose(report.into()));
         assert_eq!(effects, lease_ids.map(Effect::Release));

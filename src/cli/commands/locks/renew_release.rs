@@ -341,7 +341,7 @@ fn describe_other_clients(lock: &Lock, holder_name: &str) -> Vec<String> {
         && let Some(held) = held_by(&lock.holders)
     {
         lines.push(format!("{name} is {held}"));
-        // A lock that `run --on-failure keep` has retained comes with its own way to release it.
+        // A lock that `run --on-failure keep` has left held comes with its own way to release it.
         match release_advice(name, &lock.holders) {
             Some(advice_for_kept_lock) => lines.push(advice_for_kept_lock),
             None => lines.push(format!(

@@ -7,7 +7,7 @@ use oarlock_client::stream::Cause;
 use oarlock_client::wire::{
     HOLDER_KEY, Holder, InspectedLock, Lock, Metadata, Mode, Staleness, Value, Waiter, who,
 };
-use oarlock_core::command::{RESULT_KEY, RETAINED_KEY};
+use oarlock_core::command::{KEPT_KEY, RESULT_KEY};
 
 use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
@@ -193,7 +193,7 @@ fn permits_suffix(count: Option<u32>) -> String {
 fn write_metadata(text: &mut String, metadata: &Metadata) {
     for (key, value) in metadata {
         // Other lines show the holder name, and that the lock is kept after a failure.
-        if ![HOLDER_KEY, RETAINED_KEY, RESULT_KEY].contains(&key.as_str()) {
+        if ![HOLDER_KEY, KEPT_KEY, RESULT_KEY].contains(&key.as_str()) {
             let _ = writeln!(text, "          {}: {}", escape_line(key), escape_line(value));
         }
     }

@@ -7,7 +7,7 @@
 //! | explicit | the holder's persistent lease on that lock, otherwise any lease of its commands |
 //! | inherited | the holder's persistent lease, otherwise the lease of an enclosing command |
 //!
-//! A command on a [retained](crate::rules::failure) grant is an anchor only for the commands that it
+//! A command on a [kept](crate::rules::failure) grant is an anchor only for the commands that it
 //! encloses.
 //!
 //! With an anchor, a request skips the queue and freezes. It still waits while the lock is in a
@@ -124,13 +124,13 @@ impl Machine {
         // ones. It joins only the command that encloses it, which may have ended or failed.
         if let HolderRole::Inherited { enclosing } = role {
             let lease = self.leases().get(&enclosing?)?;
-            return if lease.is_retained() { None } else { Some(lease) };
+            return if lease.is_kept() { None } else { Some(lease) };
         }
 
         // The leases with an explicit name share one grant, so prefer that.
         let explicit = self.held_by(holder, name).find(|lease| !lease.is_inherited());
         explicit.or_else(|| {
-            self.held_by(holder, name).find(|lease| self.retained_beside(lease).is_none())
+            self.held_by(holder, name).find(|lease| self.kept_lease_beside(lease).is_none())
         })
     }
 

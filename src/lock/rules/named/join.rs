@@ -350,9 +350,11 @@ impl Machine {
         }
     }
 
-    /// The lease by which others see a grant: the persistent or retained one if there is one,
+    /// The lease by which others see a grant: the persistent or kept one if there is one,
     /// because it outlives the command-scoped leases.
     pub(crate) fn visible_lease<'a>(&'a self, lease: &'a Lease) -> &'a Lease {
-        self.persistent_lease_beside(lease).or_else(|| self.retained_beside(lease)).unwrap_or(lease)
+        self.persistent_lease_beside(lease)
+            .or_else(|| self.kept_lease_beside(lease))
+            .unwrap_or(lease)
     }
 }

@@ -194,7 +194,7 @@ impl Machine {
 
     /// Restarts the TTL of a holder. If the request names a lock, the holder must still have it.
     pub(super) fn renew_holder(&mut self, renew: &RenewHolder) -> CommandResult {
-        // The holder has a lock if its next command could join it. That excludes a retained grant,
+        // The holder has a lock if its next command could join it. That excludes a kept grant,
         // even while earlier commands still run under it.
         if let Some(name) = &renew.lock
             && self.own_lease(&renew.holder, HolderRole::CommandScoped, name).is_none()

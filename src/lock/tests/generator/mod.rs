@@ -11,7 +11,7 @@ use oarlock_core::acquire_options::{AcquireOptions, FreezeBypass};
 use oarlock_core::command::{
     Account, Acquire, Claim, Claims, Command, Failure, ForceTarget, HandOver,
     LEVEL_OF_WAITER_REMOVAL, LeaseLifetime, Mode, Mutation, NewTtl, OpenSession, Operation,
-    Precondition, Put, ReleaseRetained, ReportFailure, Txn, TxnOp,
+    Precondition, Put, ReleaseKept, ReportFailure, Txn, TxnOp,
 };
 use oarlock_core::feature_level::LEVEL_OF_FAILURE_REPORTS;
 use oarlock_core::ids::{
@@ -141,7 +141,7 @@ impl CommandGenerator {
             }
             Operation::Release { .. } => match self.rng.below(8) {
                 0..3 => *operation = self.report_failure(),
-                3 => *operation = self.release_retained(),
+                3 => *operation = self.release_kept(),
                 _ => {}
             },
             _ => {}
@@ -153,12 +153,12 @@ impl CommandGenerator {
             lease_ids: (0..=self.rng.below(8)).map(|_| self.known_lease()).collect(),
             failure: self.rng.pick(&[Failure::Failed, Failure::Stopped]),
             reason: Reason::new("exit code 3").expect("the reason is valid"),
-            retains: self.rng.one_in(2),
+            keeps_locks: self.rng.one_in(2),
         })
     }
 
-    fn release_retained(&mut self) -> Operation {
-        Operation::from(ReleaseRetained {
+    fn release_kept(&mut self) -> Operation {
+        Operation::from(ReleaseKept {
             name: name(self.rng.pick(&NAMES)),
             identity: self.rng.one_in(3).then(|| AccountId(self.rng.below(3).into())),
             request_id: RequestId(self.number()),

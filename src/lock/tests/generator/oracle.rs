@@ -41,7 +41,7 @@ struct HeldLease {
     /// received a deadline.
     promised: Option<LeaseTime>,
     is_claimed: bool,
-    is_retained: bool,
+    is_kept: bool,
 }
 
 /// Tracks grants as clients observe them, and checks each event against the guarantees.
@@ -222,7 +222,7 @@ impl Oracle {
             granted_at: grant.granted_at,
             promised: grant.deadline.filter(|_| is_claimed),
             is_claimed,
-            is_retained: false,
+            is_kept: false,
         };
         assert!(self.held.insert(grant.lease_id, hold).is_none(), "the lease is granted twice");
     }
@@ -245,7 +245,7 @@ impl Oracle {
             ended.end_reason,
             EndReason::Released | EndReason::Forced | EndReason::HandedOver
         );
-        assert!(is_requested || !hold.is_retained, "the retained {} ends by itself", hold.name);
+        assert!(is_requested || !hold.is_kept, "the kept {} ends by itself", hold.name);
 
         if ended.end_reason == EndReason::Released
             && self.stopped.contains(&ended.lease_id)
@@ -281,11 +281,11 @@ impl Oracle {
         assert!(is_of_pipeline && *newer > build, "build {newer} supersedes {acquire:?}");
     }
 
-    fn record_retained(&mut self, grant: &Grant) {
-        assert_eq!(grant.deadline, None, "the retained {} has a deadline", grant.name);
-        let hold = self.held.get_mut(&grant.lease_id).expect("a retained lease is held");
-        assert_eq!(hold.token, grant.token, "the retained {} has a new token", grant.name);
-        hold.is_retained = true;
+    fn record_kept(&mut self, grant: &Grant) {
+        assert_eq!(grant.deadline, None, "the kept {} has a deadline", grant.name);
+        let hold = self.held.get_mut(&grant.lease_id).expect("a kept lease is held");
+        assert_eq!(hold.token, grant.token, "the kept {} has a new token", grant.name);
+        hold.is_kept = true;
 
         // A hand-over no longer passes the maximum hold time on.
         let params = self.params.get_mut(&grant.lease_id).expect("a requested lease");
@@ -299,8 +299,8 @@ impl Oracle {
             Outcome::GrantedMany(grants) => grants.iter().collect(),
             Outcome::FailureReported(leases) => {
                 for lease in leases {
-                    if let FailedLease::Retained(grant) = lease {
-                        self.record_retained(grant);
+                    if let FailedLease::Kept(grant) = lease {
+                        self.record_kept(grant);
                     }
                 }
                 return;

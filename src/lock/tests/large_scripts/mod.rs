@@ -94,19 +94,19 @@ fn failure_report_succeeds_for_lease_with_full_metadata() {
     };
 
     assert!(after_acquire(&["fail 1"]).starts_with("failed [released lease 1"));
-    assert!(after_acquire(&["fail 1 retain=yes"]).starts_with("failed [retained lease 1"));
-    let released = after_acquire(&["fail 1 retain=yes", "release-retained db request=101"]);
+    assert!(after_acquire(&["fail 1 keep=yes"]).starts_with("failed [kept lease 1"));
+    let released = after_acquire(&["fail 1 keep=yes", "release-kept db request=101"]);
     assert!(released.starts_with("released [lease 1"), "{released}");
 }
 
 #[test]
-fn retained_lease_is_marked_whatever_the_size_of_its_metadata() {
+fn kept_lease_is_marked_whatever_the_size_of_its_metadata() {
     // The two markers need 52 bytes.
     for key in ["k", "oarlock.k", "oarlock.kept"] {
         for free_bytes in 0..=60 {
             let value = "x".repeat(METADATA_BYTES_MAX - key.len() - free_bytes);
             let acquire = format!("acquire db id=1 metadata={key}:{value}");
-            let outcome = last_outcome(8, &[acquire, "fail 1 retain=yes".to_string()]);
+            let outcome = last_outcome(8, &[acquire, "fail 1 keep=yes".to_string()]);
 
             assert!(outcome.contains("oarlock.kept:until it is released"), "{outcome}");
             assert!(outcome.contains("oarlock.result:failed"), "{outcome}");

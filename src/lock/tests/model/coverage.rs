@@ -14,7 +14,7 @@
 //!
 //! A result is the name of an outcome or a rejection, or what later happens to one of the
 //! command's leases, such as `granted from queue` or `holder Expired`. A failure report has one
-//! result for each of its leases, such as `lease Retained`. Where the output does not show that a
+//! result for each of its leases, such as `lease Kept`. Where the output does not show that a
 //! rule has applied, the reference model names it, such as `started early`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -111,23 +111,23 @@ const SITUATIONS: &[(&str, &[&str])] = &[
     ("fail", &["lease Released", "lease LeaseGone", "lease LeaseUnknown", "lease LeaseWaiting"]),
     ("fail", &["ClaimsInvalid"]),
     ("fail stopped", &["lease Released", "delayed the lock"]),
-    ("fail stopped retain", &["lease Retained", "delayed the lock"]),
-    ("fail retain", &["lease Retained", "lease ClaimsInvalid", "removed a maximum hold"]),
-    ("fail retain", &["ended a persistent lease", "ended an unclaimed lease", "ended a run"]),
-    ("fail retain", &["ended a stranded join", "ended a bound lease"]),
-    ("fail retain", &["left a command running", "retained a grant twice"]),
-    // Retained leases.
+    ("fail stopped keep", &["lease Kept", "delayed the lock"]),
+    ("fail keep", &["lease Kept", "lease ClaimsInvalid", "removed a maximum hold"]),
+    ("fail keep", &["ended a persistent lease", "ended an unclaimed lease", "ended a run"]),
+    ("fail keep", &["ended a stranded join", "ended a bound lease"]),
+    ("fail keep", &["left a command running", "kept a grant twice"]),
+    // Kept leases.
     ("persist", &["waits beside its own command"]),
     ("inside", &["waits beside its own command"]),
-    ("inherit", &["waits beside its own command", "joined a retained grant"]),
-    ("release-retained", &["released a retained lease", "retained lease left its grant"]),
-    ("release-retained", &["released only some", "repeated its result", "RequestIdReused"]),
-    ("release-retained identity", &["released a retained lease", "spared another identity"]),
-    ("release", &["ended a retained lease", "retained lease left its grant"]),
+    ("inherit", &["waits beside its own command", "joined a kept grant"]),
+    ("release-kept", &["released a kept lease", "kept lease left its grant"]),
+    ("release-kept", &["released only some", "repeated its result", "RequestIdReused"]),
+    ("release-kept identity", &["released a kept lease", "spared another identity"]),
+    ("release", &["ended a kept lease", "kept lease left its grant"]),
     ("level=8", &["passed on a minimum hold"]),
-    ("force", &["ended a retained lease"]),
-    ("take-over", &["ended a retained lease"]),
-    ("hand-over", &["ended a retained lease"]),
+    ("force", &["ended a kept lease"]),
+    ("take-over", &["ended a kept lease"]),
+    ("hand-over", &["ended a kept lease"]),
     // Pipelines.
     ("pipeline", &["Superseded", "waiter Superseded", "granted from queue", "ClaimsInvalid"]),
     ("pipeline", &["spared a build of another pipeline", "QueueFull", "RequestIdReused"]),

@@ -10,7 +10,7 @@
 
 use std::ops::RangeInclusive;
 
-use oarlock_core::command::{LEVEL, Mode, RETAINED_KEY};
+use oarlock_core::command::{KEPT_KEY, LEVEL, Mode};
 use oarlock_core::ids::{LeaseId, LockName, SessionId};
 use oarlock_core::machine::Machine;
 use oarlock_core::outcome::Grant;
@@ -53,7 +53,7 @@ const COMMANDS: &[(&str, u64, MakeCommand)] = &[
     ("freeze", 3, Generator::freeze),
     ("release", 12, |generator| format!("release {}", generator.lease())),
     ("fail", 6, Generator::failure_report),
-    ("release-retained", 3, Generator::release_retained),
+    ("release-kept", 3, Generator::release_kept),
     ("renew", 4, |generator| format!("renew {}", generator.lease())),
     ("attach", 4, |generator| format!("attach {}", generator.lease())),
     ("detach", 3, Generator::detach),
@@ -72,7 +72,7 @@ const COMMANDS: &[(&str, u64, MakeCommand)] = &[
 #[rustfmt::skip]
 const OPTIONS: &[&str] = &[
     "multi", "pool", "mode", "delay", "min", "max", "build", "priority", "bypass", "take-over",
-    "held", "background", "account", "request", "retry", "bind", "metadata", "pipeline", "retain",
+    "held", "background", "account", "request", "retry", "bind", "metadata", "pipeline", "keep",
     "large",
 ];
 
@@ -93,9 +93,9 @@ const THEMES: &[(RangeInclusive<u16>, &[&str])] = &[
     (7..=LEVEL, &["once", "multi", "release", "fail"]),
     (7..=LEVEL, &["persist", "inside", "join", "account"]),
     (7..=LEVEL, &["persist", "inside", "many", "detach", "release"]),
-    (8..=LEVEL, &["persist", "join", "fail", "retain", "min", "max"]),
-    (8..=LEVEL, &["inside", "join", "fail", "retain", "release-retained", "mode"]),
-    (8..=LEVEL, &["inside", "join", "fail", "retain", "held", "delay", "transact", "bind"]),
+    (8..=LEVEL, &["persist", "join", "fail", "keep", "min", "max"]),
+    (8..=LEVEL, &["inside", "join", "fail", "keep", "release-kept", "mode"]),
+    (8..=LEVEL, &["inside", "join", "fail", "keep", "held", "delay", "transact", "bind"]),
     (8..=LEVEL, &["as", "build", "pipeline", "session"]),
     (8..=LEVEL, &["as", "build", "pipeline", "priority"]),
     (8..=LEVEL, &["persist", "join", "build", "pipeline"]),
@@ -343,11 +343,11 @@ impl Generator {
             return Some(self.job_start());
         }
 
-        let (holder, grant) = self.named_grant(is_retained)?;
+        let (holder, grant) = self.named_grant(is_kept)?;
         match self.below(8) {
             0..3 => Some(self.join_grant(holder, &grant)),
             3 => Some(self.failure_report()),
-            4 => Some(self.release_retained()),
+            4 => Some(self.release_kept()),
             _ => None,
         }
     }
@@ -713,11 +713,11 @@ impl Generator {
         let count = if self.one_in(50) { self.pick(&[0, 65]) } else { self.pick(&[1, 1, 1, 2, 3]) };
         let leases: Vec<String> = (0..count).map(|_| self.working_lease().to_string()).collect();
         let stopped = self.pick(&["", "stopped=yes"]);
-        let retain = self.option("retain", 2, &["retain=yes"]);
-        format!("fail {} {stopped} {retain}", leases.join(" "))
+        let keep = self.option("keep", 2, &["keep=yes"]);
+        format!("fail {} {stopped} {keep}", leases.join(" "))
     }
 
-    /// Returns a lease that is usually held and has a TTL of its own, so that it can be retained.
+    /// Returns a lease that is usually held and has a TTL of its own, so that it can be kept.
     fn working_lease(&mut self) -> u128 {
         let mut leases = self.live_leases.clone();
         leases.retain(|id| {
@@ -741,14 +741,14 @@ impl Generator {
         if leases.is_empty() || self.one_in(5) { self.lease() } else { self.pick(&leases).0 }
     }
 
-    fn release_retained(&mut self) -> String {
+    fn release_kept(&mut self) -> String {
         let identity = if self.uses("account", 4) {
             format!("identity={}", self.pick(&ACCOUNTS))
         } else {
             String::new()
         };
-        let lock = self.lock_where(is_retained);
-        format!("release-retained {lock} {identity} {}", self.request_id())
+        let lock = self.lock_where(is_kept);
+        format!("release-kept {lock} {identity} {}", self.request_id())
     }
 
     fn force_release(&mut self) -> String {
@@ -885,9 +885,9 @@ fn has_no_holder(machine: &Machine, name: &LockName) -> bool {
     machine.lock(name, 0, 0).holder_count == 0
 }
 
-fn is_retained(machine: &Machine, name: &LockName) -> bool {
+fn is_kept(machine: &Machine, name: &LockName) -> bool {
     let holders = machine.lock(name, 9, 0).holders;
-    holders.iter().any(|holder| holder.metadata.entries().any(|(key, _)| key == RETAINED_KEY))
+    holders.iter().any(|holder| holder.metadata.entries().any(|(key, _)| key == KEPT_KEY))
 }
 
 fn is_key(machine: &Machine, name: &LockName) -> bool {

@@ -103,11 +103,11 @@ fn assert_matches_model(commands: &[&str]) {
 }
 
 #[test]
-fn command_beside_retained_lease_is_in_no_deadlock() {
+fn command_beside_kept_lease_is_in_no_deadlock() {
     assert_matches_model(&[
         "inside a:1 as=ann",
         "inside a:2 as=ann",
-        "fail 2 retain=yes",
+        "fail 2 keep=yes",
         "persist b:3 as=bob",
         "persist a:4 as=bob wait=1m",
         "persist b:5 as=ann wait=1m",
@@ -115,22 +115,22 @@ fn command_beside_retained_lease_is_in_no_deadlock() {
 }
 
 #[test]
-fn minimum_hold_outlasts_retained_lease_that_leaves_its_grant() {
+fn minimum_hold_outlasts_kept_lease_that_leaves_its_grant() {
     assert_matches_model(&[
         "inside a:1 as=ann min=1m",
         "inside a:2 as=ann",
-        "fail 1 retain=yes",
-        "release-retained a request=9",
+        "fail 1 keep=yes",
+        "release-kept a request=9",
         "release 2",
     ]);
 }
 
 #[test]
-fn renewal_by_name_fails_for_retained_lock() {
+fn renewal_by_name_fails_for_kept_lock() {
     assert_matches_model(&[
         "inside a:1 as=ann",
         "inside a:2 as=ann",
-        "fail 1 retain=yes",
+        "fail 1 keep=yes",
         "renew-holder as=ann lock=a",
     ]);
 }
@@ -243,8 +243,8 @@ fn maximum_timestamp_preserves_invariants() {
         (u64::MAX, "renew 4"),
         (u64::MAX, "release 4"),
         (u64::MAX, "acquire c id=5 ttl=200ms delay=1s"),
-        (u64::MAX, "fail 5 stopped=yes retain=yes"),
-        (u64::MAX, "release-retained c request=6"),
+        (u64::MAX, "fail 5 stopped=yes keep=yes"),
+        (u64::MAX, "release-kept c request=6"),
     ];
     for (at, line) in steps {
         let (_, command) = parse::command(&format!("0 {line}"));

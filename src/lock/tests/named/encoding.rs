@@ -123,8 +123,8 @@ fn commands_outcomes_and_rows_of_level_8_have_fixed_bytes() {
         "1 inside b:2 as=run build=8 pipeline=p",
         "1 once job:6 period=10s at=19s build=9 pipeline=p",
         "2 detach-closed 9",
-        "3 fail 1 3 retain=yes reason=why",
-        "3 release-retained e identity=3 request=101",
+        "3 fail 1 3 keep=yes reason=why",
+        "3 release-kept e identity=3 request=101",
         "3 fail 4 1 9 stopped=yes reason=why",
     ];
     let commands = lines.map(parse::command);
@@ -170,14 +170,14 @@ fn import_rejects_rows_of_level_8_without_their_subject() {
 }
 
 #[test]
-fn restored_retained_lease_has_no_deadline() {
-    let backup = after(&["0 as db:1 max=5s", "0 fail 1 retain=yes"]);
+fn restored_kept_lease_has_no_deadline() {
+    let backup = after(&["0 as db:1 max=5s", "0 fail 1 keep=yes"]);
     let mut machine = Machine::from_rows(backup.rows()).expect("the rows are valid");
     machine.restored(Token(0)).expect("tokens are left");
     machine.check().expect("every invariant holds");
     assert_eq!(machine.lock(&parse::name("db"), 1, 0).holders[0].deadline, None);
 
-    let commands = vec![parse::command("1 release-retained db request=101")];
+    let commands = vec![parse::command("1 release-kept db request=101")];
     machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("the level is known");
     assert_eq!(machine.totals().leases_held, 0);
 }

@@ -5,7 +5,7 @@ use oarlock_core::acquire_options::{AcquireOptions, FreezeBypass};
 use oarlock_core::command::{
     Account, Acquire, AcquireExtras, Claim, Claims, Command, EncodingChoice, Failure, ForceTarget,
     HandOver, JobStart, LeaseLifetime, Message, Mode, Mutation, NewTtl, OpenSession, Operation,
-    Precondition, Put, RecordPrecondition, ReleaseRetained, ReportFailure, Txn, TxnOp,
+    Precondition, Put, RecordPrecondition, ReleaseKept, ReportFailure, Txn, TxnOp,
 };
 use oarlock_core::ids::{
     AccountId, HolderName, LeaseId, LockName, Metadata, Owner, Payload, Permits, Pipeline, Reason,
@@ -284,9 +284,9 @@ impl Fields {
                 lease_ids: self.list(8, Self::lease_id),
                 failure: self.0.pick(&[Failure::Failed, Failure::Stopped]),
                 reason: self.reason(),
-                retains: self.0.one_in(2),
+                keeps_locks: self.0.one_in(2),
             }),
-            23 => Operation::from(ReleaseRetained {
+            23 => Operation::from(ReleaseKept {
                 name: self.lock(),
                 identity: self.one_in(2, |fields| AccountId(fields.id())),
                 request_id: RequestId(self.id() ^ 1),

@@ -232,7 +232,7 @@ fn lease_row_with_misplaced_extras_is_an_error() {
     };
     let with_options = |inner| Some(Box::new(LeaseExtras::Options(options.clone(), inner)));
     let tagged = |list, inner| Some(Box::new(LeaseExtras::TaggedOptions(list, inner)));
-    let retained = |inner| Some(Box::new(LeaseExtras::Retained(inner)));
+    let kept = |inner| Some(Box::new(LeaseExtras::Kept(inner)));
     let (pipeline, content) = (TaggedOption::Pipeline(fields.pipeline()), fields.payload());
     let payload = || Some(Box::new(LeaseExtras::Payload(content.clone(), 1, None)));
 
@@ -245,11 +245,11 @@ fn lease_row_with_misplaced_extras_is_an_error() {
         tagged(vec![pipeline.clone()], None),
         with_options(tagged(Vec::new(), None)),
         with_options(tagged(vec![pipeline.clone(), pipeline.clone()], None)),
-        with_options(retained(tagged(vec![pipeline], None))),
-        retained(with_options(None)),
-        retained(retained(None)),
-        retained(payload()),
-        retained(Some(Box::new(LeaseExtras::Placeholder))),
+        with_options(kept(tagged(vec![pipeline], None))),
+        kept(with_options(None)),
+        kept(kept(None)),
+        kept(payload()),
+        kept(Some(Box::new(LeaseExtras::Placeholder))),
     ] {
         let row = lease_row(&mut fields, extras);
         assert_eq!(try_decode::<Row>(&encode(&row)), None, "{row:?}");
@@ -270,9 +270,9 @@ fn released_extras(fields: &mut Fields) -> Option<Box<LeaseExtras>> {
     let has_payload = matches!(innermost, Some(LeaseExtras::Payload(..)));
 
     let mut extras = innermost.map(Box::new);
-    let is_retained = !has_payload && fields.0.one_in(4);
-    if is_retained {
-        extras = Some(Box::new(LeaseExtras::Retained(extras)));
+    let is_kept = !has_payload && fields.0.one_in(4);
+    if is_kept {
+        extras = Some(Box::new(LeaseExtras::Kept(extras)));
     }
     if !has_payload && fields.0.one_in(2) {
         if fields.0.one_in(3) {
@@ -282,7 +282,7 @@ fn released_extras(fields: &mut Fields) -> Option<Box<LeaseExtras>> {
         let options = oldest::options(&fields.options());
         extras = Some(Box::new(LeaseExtras::Options(options, extras)));
     }
-    if !is_retained && fields.0.one_in(2) {
+    if !is_kept && fields.0.one_in(2) {
         let role = HolderRole::Inherited { enclosing: fields.one_in(2, Fields::lease_id) };
         extras = Some(Box::new(LeaseExtras::Named(fields.holder(), role, extras)));
     }

@@ -69,10 +69,10 @@ pub(super) fn operation(operation: Operation) -> Option<Released> {
             lease_ids: report.lease_ids,
             is_stopped: report.failure == Failure::Stopped,
             reason: report.reason,
-            retains: report.retains,
+            keeps_locks: report.keeps_locks,
         },
-        Operation::ReleaseRetained(release) => {
-            Released::ReleaseRetained(release.name, release.identity, release.request_id)
+        Operation::ReleaseKept(release) => {
+            Released::ReleaseKept(release.name, release.identity, release.request_id)
         }
     })
 }

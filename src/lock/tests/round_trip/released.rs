@@ -50,8 +50,8 @@ pub(super) enum Command {
     AcquireOnce(AcquireWithOptions, JobStart),
     AcquireTagged(AcquireTagged),
     DetachClosed(LeaseId),
-    ReportFailure { lease_ids: Vec<LeaseId>, is_stopped: bool, reason: Reason, retains: bool },
-    ReleaseRetained(LockName, Option<AccountId>, RequestId),
+    ReportFailure { lease_ids: Vec<LeaseId>, is_stopped: bool, reason: Reason, keeps_locks: bool },
+    ReleaseKept(LockName, Option<AccountId>, RequestId),
 }
 
 #[derive(Debug, Serialize)]
@@ -191,7 +191,7 @@ pub(super) enum LeaseExtras {
     Named(HolderId, HolderRole, Option<Box<LeaseExtras>>),
     FirstOfAny(Vec<LeaseId>, u8),
     TaggedOptions(Vec<TaggedOption>, Option<Box<LeaseExtras>>),
-    Retained(Option<Box<LeaseExtras>>),
+    Kept(Option<Box<LeaseExtras>>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -247,7 +247,7 @@ impl Command {
             Self::AcquireTagged(_)
             | Self::DetachClosed(_)
             | Self::ReportFailure { .. }
-            | Self::ReleaseRetained(..) => 8,
+            | Self::ReleaseKept(..) => 8,
             _ => 1,
         }
     }

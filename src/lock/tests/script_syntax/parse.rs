@@ -112,7 +112,7 @@ pub(crate) fn command(line: &str) -> (LeaseTime, Command) {
         "renew" => Operation::Renew { lease_id: lease_id(&words) },
         "release" => Operation::Release { lease_id: lease_id(&words) },
         "fail" => failure::report(&mut words).into(),
-        "release-retained" => failure::release_retained(&mut words).into(),
+        "release-kept" => failure::release_kept(&mut words).into(),
         "force" => Operation::ForceRelease {
             name: name(words.plain(1)),
             target: match (words.take("token"), words.take("waiter")) {

@@ -364,7 +364,7 @@ fn named_holder(view: &HolderView) -> Vec<String> {
 fn failed_lease(lease: &FailedLease) -> String {
     match lease {
         FailedLease::Released(end) => format!("released {}", ended(end)),
-        FailedLease::Retained(held) => format!("retained {}", grant(held)),
+        FailedLease::Kept(held) => format!("kept {}", grant(held)),
         FailedLease::Rejected(cause) => rejected(cause),
     }
 }

@@ -9,10 +9,10 @@ use crate::types::ids::{AccountId, LeaseId, LockName, Reason, RequestId};
 /// The metadata key under which a lease and the history show its [`Failure`]. No rule reads it.
 pub const RESULT_KEY: &str = "oarlock.result";
 
-/// The metadata key that tells other clients that a lock is retained. No rule reads it.
-pub const RETAINED_KEY: &str = "oarlock.kept";
+/// The metadata key that tells other clients that a lock is kept. No rule reads it.
+pub const KEPT_KEY: &str = "oarlock.kept";
 
-/// Reports that the work under some held leases has failed, and releases or retains them. This is
+/// Reports that the work under some held leases has failed, and releases or keeps them. This is
 /// idempotent without a request id, like a release.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportFailure {
@@ -23,7 +23,7 @@ pub struct ReportFailure {
     /// Describes the failure to people, for example "the command failed with exit code 3".
     pub reason: Reason,
     /// Keeps the locks held until a client releases them.
-    pub retains: bool,
+    pub keeps_locks: bool,
 }
 
 /// How failed work has ended.
@@ -45,9 +45,9 @@ impl Failure {
     }
 }
 
-/// A request to release the retained leases that an identity has on one lock.
+/// A request to release the kept leases that an identity has on one lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReleaseRetained {
+pub struct ReleaseKept {
     /// The lock.
     pub name: LockName,
     /// The account to which the leases are charged; `None` for leases without one. Set by the node,

@@ -23,7 +23,7 @@ use crate::types::ids::{
 use crate::types::time::{LeaseTime, LockDelay, PayloadTtl, Ttl};
 
 pub use self::acquire::{Acquire, AcquireExtras, Claim, Claims, EncodingChoice, JobStart};
-pub use self::failure::{Failure, RESULT_KEY, RETAINED_KEY, ReleaseRetained, ReportFailure};
+pub use self::failure::{Failure, KEPT_KEY, RESULT_KEY, ReleaseKept, ReportFailure};
 pub use crate::types::feature_level::{
     LEVEL, LEVEL_OF_ACCOUNTS, LEVEL_OF_COMPACT_ENTRIES, LEVEL_OF_HOLDER_RULES,
     LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_NAMED_OPENING, LEVEL_OF_OPTIONS, LEVEL_OF_QUOTAS,
@@ -152,10 +152,10 @@ pub enum Operation {
     ReleaseHolder(Box<ReleaseHolder>),
     /// Changes the maximum hold time or the reason of a held lease.
     Edit(Box<Edit>),
-    /// Releases or retains the leases of work that has failed.
+    /// Releases or keeps the leases of work that has failed.
     ReportFailure(Box<ReportFailure>),
-    /// Releases a retained lock by its name.
-    ReleaseRetained(Box<ReleaseRetained>),
+    /// Releases a kept lock by its name.
+    ReleaseKept(Box<ReleaseKept>),
 }
 
 impl Command {
@@ -197,7 +197,7 @@ impl Operation {
             Self::OpenSession(open) => open.request_id,
             Self::RenewHolder(renew) => renew.request_id,
             Self::ReleaseHolder(release) => release.request_id,
-            Self::ReleaseRetained(release) => Some(release.request_id),
+            Self::ReleaseKept(release) => Some(release.request_id),
             _ => None,
         }
     }
@@ -255,9 +255,9 @@ impl From<ReportFailure> for Operation {
     }
 }
 
-impl From<ReleaseRetained> for Operation {
-    fn from(release: ReleaseRetained) -> Self {
-        Self::ReleaseRetained(Box::new(release))
+impl From<ReleaseKept> for Operation {
+    fn from(release: ReleaseKept) -> Self {
+        Self::ReleaseKept(Box::new(release))
     }
 }
 

@@ -67,7 +67,7 @@ pub enum Outcome {
     /// The named holder was renewed; this is its current state.
     HolderRenewed(Box<HolderView>),
     /// The leases that a release by name has selected have ended: those of a named holder, or the
-    /// retained ones of a lock.
+    /// kept ones of a lock.
     HolderReleased {
         /// One entry for each ended grant, and one for each queue that the holder left.
         ended: Vec<LeaseEnd>,
@@ -79,13 +79,13 @@ pub enum Outcome {
 }
 
 /// What the report of a failure did with one of its leases. The leases are independent: a lock is
-/// retained even if another one has been lost.
+/// kept even if another one has been lost.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailedLease {
     /// The lease ended by this report, or by an earlier report or release.
     Released(LeaseEnd),
     /// The lease is held until a client releases it.
-    Retained(Box<Grant>),
+    Kept(Box<Grant>),
     /// Nothing changed, usually because the lease had been lost.
     Rejected(Rejection),
 }
@@ -290,7 +290,7 @@ pub enum Rejection {
         limit: u64,
     },
     /// The request has no locks, too many locks, a duplicate lock or lease id, or options that do
-    /// not suit its locks. Also returned for an attempt to retain a freeze, or a lease without a TTL
+    /// not suit its locks. Also returned for an attempt to keep a freeze, or a lease without a TTL
     /// of its own.
     ClaimsInvalid,
     /// The hand-over is impossible: the grant is held through multiple leases, or the receiving
@@ -383,7 +383,7 @@ pub struct TickRun {
     pub granted_at: LeaseTime,
     /// The end of the record's retention.
     pub kept_until: LeaseTime,
-    /// The cause of the grant's end; `None` while it is held. A retained grant counts as handed
+    /// The cause of the grant's end; `None` while it is held. A kept grant counts as handed
     /// over.
     pub end_reason: Option<EndReason>,
 }

@@ -28,7 +28,7 @@ use crate::http::wire::translate::IDENTITY_KEY;
 pub(crate) const OVERRIDE: &str = "oarlock.override";
 
 /// The metadata keys that only nodes may set, apart from those for the origin of a workload.
-/// `RETAINED_KEY` is not among them, because earlier clients set it when they keep a lock.
+/// `KEPT_KEY` is not among them, because earlier clients set it when they keep a lock.
 const RESERVED_KEYS: [&str; 8] = [
     OVERRIDE,
     HOLDER_KEY,

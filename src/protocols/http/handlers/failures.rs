@@ -2,7 +2,7 @@
 
 use axum::response::Response;
 use oarlock_client::wire::{self, FailedLeaseStatus};
-use oarlock_core::command::{ReleaseRetained, ReportFailure};
+use oarlock_core::command::{ReleaseKept, ReportFailure};
 use oarlock_core::ids::{LeaseId, Reason, RequestId};
 use oarlock_core::limits::LOCKS_PER_ACQUIRE_MAX;
 use oarlock_core::outcome::{self, Rejection};
@@ -54,8 +54,12 @@ pub(crate) async fn report(mut request: ApiRequest) -> Result<Response, ApiError
 
     let app = &request.app;
     app.count_upkeep(UpkeepTarget::Leases(&lease_ids)).await?;
-    let report =
-        ReportFailure { lease_ids, failure: params.result.into(), reason, retains: params.keep };
+    let report = ReportFailure {
+        lease_ids,
+        failure: params.result.into(),
+        reason,
+        keeps_locks: params.keep,
+    };
     let RpcResponse { now, body: results } = app.propose(typed::report_failure(report)).await?;
 
     let mut leases = Vec::with_capacity(results.len());
@@ -81,7 +85,7 @@ async fn describe(app: &App, result: &outcome::FailedLease, now: LeaseTime) -> F
         outcome::FailedLease::Released(ended) => {
             (FailedLeaseStatus::Released, Some(&ended.name), ended.token)
         }
-        outcome::FailedLease::Retained(grant) => {
+        outcome::FailedLease::Kept(grant) => {
             (FailedLeaseStatus::Kept, Some(&grant.name), Some(grant.token))
         }
         outcome::FailedLease::Rejected(Rejection::LeaseGone(ended)) => {
@@ -98,7 +102,7 @@ async fn describe(app: &App, result: &outcome::FailedLease, now: LeaseTime) -> F
         outcome::FailedLease::Rejected(rejection) => {
             Some(app.rejection_error(rejection, now).await)
         }
-        outcome::FailedLease::Released(_) | outcome::FailedLease::Retained(_) => None,
+        outcome::FailedLease::Released(_) | outcome::FailedLease::Kept(_) => None,
     };
     FailedLease {
         status,
@@ -120,13 +124,13 @@ pub(crate) async fn release_kept(mut request: ApiRequest) -> Result<Response, Ap
     let app = &request.app;
     app.caller().count_upkeep(|| false)?;
 
-    let release = ReleaseRetained {
+    let release = ReleaseKept {
         name: lock,
         identity: app.service.account_of(app.caller()),
         // With an id of its own, the node can retry the request after a change of leader.
         request_id: sent_id.unwrap_or_else(|| RequestId(app.service.mint_lease_id().0)),
     };
-    let ended = app.propose(typed::release_retained(release)).await?.body;
+    let ended = app.propose(typed::release_kept(release)).await?.body;
 
     // A kept lease holds its lock, so each has a token.
     let released = ended

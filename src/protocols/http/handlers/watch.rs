@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use oarlock_client::stream::{End, Gap, Only, WatchEvent};
 use oarlock_client::wire::{BACKGROUND_KEY, HOLDER_KEY};
-use oarlock_core::command::{RESULT_KEY, RETAINED_KEY};
+use oarlock_core::command::{KEPT_KEY, RESULT_KEY};
 use oarlock_core::event::{Event, EventKind, Notice, NoticeKind};
 use oarlock_core::outcome::Grant;
 use oarlock_service::gateway::reads::matches_any_prefix;
@@ -89,7 +89,7 @@ impl<'a> TimedEvent<'a> {
 
             // The lease of a pipeline has the result of a failed command, but still works.
             let has_ended = matches!(event.kind, EventKind::Ended { .. });
-            if has_ended || translate::metadata_value(metadata, RETAINED_KEY).is_some() {
+            if has_ended || translate::metadata_value(metadata, KEPT_KEY).is_some() {
                 result = translate::metadata_value(metadata, RESULT_KEY);
             }
         }

@@ -3,7 +3,7 @@
 
 use oarlock_client::stream::{Cause, Why};
 use oarlock_client::wire::{self, Freeze};
-use oarlock_core::command::{RESULT_KEY, RETAINED_KEY};
+use oarlock_core::command::{KEPT_KEY, RESULT_KEY};
 use oarlock_core::history::{PastEnd, PastGrant};
 use oarlock_core::ids::{LockName, Reason};
 use oarlock_core::outcome::{Contention, EndReason, HOLDERS_SHOWN_MAX, Holder};
@@ -136,11 +136,11 @@ fn describe_obstacles(
     parts.join(", ")
 }
 
-/// Whether a failure report has kept this grant. Earlier clients set [`RETAINED_KEY`] themselves,
+/// Whether a failure report has kept this grant. Earlier clients set [`KEPT_KEY`] themselves,
 /// and need the name of a holder to release the lock.
 pub(crate) fn is_kept(holder: &Holder) -> bool {
     let has_key = |wanted| holder.metadata.entries().any(|(key, _)| key == wanted);
-    has_key(RETAINED_KEY) && has_key(RESULT_KEY)
+    has_key(KEPT_KEY) && has_key(RESULT_KEY)
 }
 
 /// Says that a lock was kept after a failure and how to release it, as a sentence fragment.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use oarlock_client::wire;
-use oarlock_core::command::{Mode, RESULT_KEY, RETAINED_KEY};
+use oarlock_core::command::{KEPT_KEY, Mode, RESULT_KEY};
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{Metadata, Owner};
 use oarlock_core::outcome::{Freeze, Grant, Holder, SessionInfo, TickRun, ValueInfo};
@@ -46,7 +46,7 @@ pub(crate) fn metadata(metadata: &Metadata) -> wire::Metadata {
     let mut entries = wire::Metadata::from(metadata.clone());
     entries.remove(IDENTITY_KEY);
     // Clients skip a start that meets a scheduled run, but nothing runs under a kept lock.
-    if entries.contains_key(RETAINED_KEY) {
+    if entries.contains_key(KEPT_KEY) {
         entries.remove(wire::ONCE_KEY);
     }
     entries
@@ -280,7 +280,7 @@ fn reason_of(grant: &PastGrant) -> Option<String> {
 
     // A report that keeps the lock does not end the grant, and has its reason in the metadata.
     metadata_value(&grant.metadata, RESULT_KEY)?;
-    metadata_value(&grant.metadata, RETAINED_KEY)?;
+    metadata_value(&grant.metadata, KEPT_KEY)?;
     metadata_value(&grant.metadata, "reason")
 }
 

@@ -11,7 +11,7 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use oarlock_core::acquire_options::AcquireOptions;
-use oarlock_core::command::{Acquire, Command, LEVEL, RETAINED_KEY};
+use oarlock_core::command::{Acquire, Command, KEPT_KEY, LEVEL};
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{AccountId, LeaseId, LockName, SessionId, Token};
 use oarlock_core::machine::Machine;
@@ -196,7 +196,7 @@ impl Service {
         let (is_frozen, _newer_build) = self.kept_out(name, options);
         let view = self.replicator.with_machine(|machine| machine.lock(name, HOLDERS_SHOWN_MAX, 0));
         let mut metadata = view.holders.iter().flat_map(|holder| holder.metadata.entries());
-        is_frozen || metadata.any(|(key, _)| key == RETAINED_KEY)
+        is_frozen || metadata.any(|(key, _)| key == KEPT_KEY)
     }
 
     /// Whether an acquire would be granted immediately, according to the local state.

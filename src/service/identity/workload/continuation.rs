@@ -29,8 +29,8 @@
 
 use oarlock_core::acquire_options::{AcquireOptions, FreezeBypass};
 use oarlock_core::command::{
-    Acquire, AcquireExtras, Claim, Command, HandOver, LeaseLifetime, Mutation, Operation,
-    Precondition, RETAINED_KEY, Txn, TxnOp,
+    Acquire, AcquireExtras, Claim, Command, HandOver, KEPT_KEY, LeaseLifetime, Mutation, Operation,
+    Precondition, Txn, TxnOp,
 };
 use oarlock_core::ids::{LeaseId, LockName, Token};
 use oarlock_core::limits::HOLDER_TTL_MS_DEFAULT;
@@ -231,9 +231,9 @@ impl Continuation<'_> {
             }
             Operation::RenewHolder(renewal) => Verdict::allow_now_if(self.may_renew(renewal)),
             Operation::ReleaseHolder(release) => Verdict::allow_now_if(self.may_release(release)),
-            // A retained lock belongs to an identity and not to a run, so its release by name has
+            // A kept lock belongs to an identity and not to a run, so its release by name has
             // no second proof.
-            Operation::ReleaseRetained(_)
+            Operation::ReleaseKept(_)
             | Operation::ForceRelease { .. }
             | Operation::DeleteValue { .. }
             | Operation::PutRecord { .. }
@@ -478,7 +478,7 @@ impl Continuation<'_> {
 
         // `oarlock run --on-failure keep` may lift all limits, because a half-migrated database
         // must stay locked.
-        let is_keep = request.metadata.entries().any(|(key, _)| key == RETAINED_KEY);
+        let is_keep = request.metadata.entries().any(|(key, _)| key == KEPT_KEY);
         if is_keep && !limits.is_freeze_or_persistent {
             return true;
         }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use oarlock_client::wire::{Freeze, Metadata, who};
 use oarlock_client::{Client, ClientError};
-use oarlock_core::command::RETAINED_KEY;
+use oarlock_core::command::KEPT_KEY;
 
 use crate::cli::output::escape::escape_line;
 
@@ -78,7 +78,7 @@ impl GateState {
 /// Returns false for a grant that `--on-failure keep` has kept. Its deployment is over, but its
 /// token is still on the workloads, and would weaken every freeze until somebody releases the lock.
 fn may_deploy(metadata: &Metadata) -> bool {
-    !metadata.contains_key(RETAINED_KEY)
+    !metadata.contains_key(KEPT_KEY)
 }
 
 /// Returns the message with which the policy rejects a deployment, or `None` without freezes.

@@ -10,7 +10,7 @@ use oarlock_client::wire::{
     Freeze, Freezes, Holder, Lock, Mode, Overview, OverviewLock, Plan, PlanState, Staleness,
 };
 use oarlock_client::{Client, ClientError};
-use oarlock_core::command::RETAINED_KEY;
+use oarlock_core::command::KEPT_KEY;
 use tokio::time::timeout;
 
 use crate::cli::CliError;
@@ -256,7 +256,7 @@ impl Board {
         // last run.
         let (reason, owner, age) = if let Some(holder) = lock.holders.first() {
             // This key marks a lock that stays held after its job has failed.
-            let reason = if holder.metadata.contains_key(RETAINED_KEY) {
+            let reason = if holder.metadata.contains_key(KEPT_KEY) {
                 Some("job failed; needs a manual release".to_owned())
             } else {
                 holder.metadata.get("reason").cloned()
@@ -597,16 +597,14 @@ Explain a blocked lock: oarlock why LOCK. Show your permissions: oarlock whoami
     }
 
     #[test]
-    fn narrow_board_uses_paragraphs_and_retained_lock_is_flagged() {
+    fn narrow_board_uses_paragraphs_and_kept_lock_is_flagged() {
         let mut board = busy_day();
         let text = board.draw(&plain(59), &berlin(), usize::MAX);
         assert!(
             text.contains("prod/status held by acme/shop #41 for 3 min: Fix the cart\n"),
             "{text}"
         );
-        board.overview.locks[2].lock.holders[0]
-            .metadata
-            .insert(RETAINED_KEY.to_owned(), String::new());
+        board.overview.locks[2].lock.holders[0].metadata.insert(KEPT_KEY.to_owned(), String::new());
         let text = board.draw(&plain(100), &berlin(), usize::MAX);
         assert!(text.contains("kept     prod/status  job failed; needs"), "{text}");
     }

@@ -186,7 +186,7 @@ impl ReferenceModel {
 
     fn enqueue(&mut self, request: &Request) -> Outcome {
         let rank = self.rank(request);
-        self.reach_if(self.is_shut_out_by_retention(request), "waits beside its own command");
+        self.reach_if(self.is_shut_out_is_either_kept(request), "waits beside its own command");
         let mut has_new_limit = false;
         let mut positions = Vec::new();
         for claim in &request.claims {

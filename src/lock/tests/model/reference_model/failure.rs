@@ -1,6 +1,6 @@
-//! Failure reports, and the retained leases that they leave behind.
+//! Failure reports, and the kept leases that they leave behind.
 
-use oarlock_core::command::{Failure, LeaseLifetime, ReleaseRetained, ReportFailure};
+use oarlock_core::command::{Failure, LeaseLifetime, ReleaseKept, ReportFailure};
 use oarlock_core::event::EventKind;
 use oarlock_core::ids::{LeaseId, Metadata};
 use oarlock_core::outcome::{EndReason, FailedLease, Outcome, Rejection};
@@ -31,10 +31,10 @@ impl ReferenceModel {
             self.start_lock_delay(&lease.name, until, lease.account);
         }
 
-        if report.retains {
+        if report.keeps_locks {
             self.end_or_disown_other_leases(&lease);
-            self.retain(id, report);
-            return FailedLease::Retained(Box::new(self.grant(id)));
+            self.keep_after_failure(id, report);
+            return FailedLease::Kept(Box::new(self.grant(id)));
         }
 
         let joined = self.persistent_lease_beside(&lease).map(|persistent| persistent.id);
@@ -58,8 +58,8 @@ impl ReferenceModel {
                 _ => FailedLease::Rejected(self.lease_gone(id)),
             });
         };
-        if lease.kind == Kind::Retained {
-            return Some(FailedLease::Retained(Box::new(self.grant(id))));
+        if lease.kind == Kind::Kept {
+            return Some(FailedLease::Kept(Box::new(self.grant(id))));
         }
 
         let has_running_client = lease.ttl_ms().is_some() && lease.name.frozen().is_none();
@@ -67,7 +67,7 @@ impl ReferenceModel {
             Rejection::LeaseUnknown
         } else if !lease.holds() || lease.is_unclaimed() {
             Rejection::LeaseWaiting
-        } else if report.retains && !has_running_client {
+        } else if report.keeps_locks && !has_running_client {
             Rejection::ClaimsInvalid
         } else {
             return None;
@@ -84,8 +84,8 @@ impl ReferenceModel {
                 continue;
             }
 
-            if other.kind == Kind::Retained {
-                self.reach("retained a grant twice");
+            if other.kind == Kind::Kept {
+                self.reach("kept a grant twice");
             } else if other.kind.is_command() && !other.is_unclaimed() {
                 self.reach("left a command running");
                 self.lease_mut(id).kind = Kind::Inherited { enclosing: None };
@@ -97,15 +97,15 @@ impl ReferenceModel {
         }
     }
 
-    fn retain(&mut self, id: LeaseId, report: &ReportFailure) {
+    fn keep_after_failure(&mut self, id: LeaseId, report: &ReportFailure) {
         let before = self.lease(id).clone();
         self.reach_if(before.latest_end().is_some(), "removed a maximum hold");
 
         let mut lease = Lease {
-            kind: Kind::Retained,
+            kind: Kind::Kept,
             holder: None,
             lifetime: LeaseLifetime::Forever,
-            metadata: metadata_when_retained(&before, report),
+            metadata: metadata_when_kept(&before, report),
             ..before.clone()
         };
         lease.set_latest_end(None);
@@ -117,26 +117,25 @@ impl ReferenceModel {
         self.record_end_of_tick(&before, EndReason::HandedOver);
     }
 
-    /// Returns a retained lease that shares the grant of a command.
-    pub(super) fn retained_lease_beside(&self, lease: &Lease) -> Option<&Lease> {
-        let retained = self.leases.iter().filter(|other| other.kind == Kind::Retained);
-        retained
-            .filter(|other| lease.kind.is_command() && other.token() == lease.token())
+    /// Returns a kept lease that shares the grant of a command.
+    pub(super) fn kept_lease_beside(&self, lease: &Lease) -> Option<&Lease> {
+        let kept = self.leases.iter().filter(|other| other.kind == Kind::Kept);
+        kept.filter(|other| lease.kind.is_command() && other.token() == lease.token())
             .min_by_key(|other| other.id)
     }
 
-    /// Whether the request's named holder runs a command on a retained grant of one of its locks.
-    pub(super) fn is_shut_out_by_retention(&self, request: &Request) -> bool {
+    /// Whether the request's named holder runs a command on a kept grant of one of its locks.
+    pub(super) fn is_shut_out_is_either_kept(&self, request: &Request) -> bool {
         let Some(id) = &request.holder else { return false };
         self.leases_of_holder(id)
             .into_iter()
-            .any(|own| request.claims_lock(&own.name) && self.retained_lease_beside(own).is_some())
+            .any(|own| request.claims_lock(&own.name) && self.kept_lease_beside(own).is_some())
     }
 
-    /// Follows the end of a retained lease whose grant continues. Without a retained lease, the
+    /// Follows the end of a kept lease whose grant continues. Without a kept lease, the
     /// grant belongs to the named holder of its commands again.
-    pub(super) fn leave_retained_grant(&mut self, ended: &Lease) {
-        self.reach("retained lease left its grant");
+    pub(super) fn leave_kept_grant(&mut self, ended: &Lease) {
+        self.reach("kept lease left its grant");
         self.reach_if(ended.options.min_hold_ms.is_some(), "passed on a minimum hold");
         for id in self.leases_of_grant(ended.held().token) {
             if let Some(holder) = self.lease(id).holder.clone() {
@@ -150,10 +149,10 @@ impl ReferenceModel {
         self.emit_for_lock(&ended.name, event);
     }
 
-    pub(super) fn release_retained(&mut self, release: &ReleaseRetained) -> Outcome {
+    pub(super) fn release_kept(&mut self, release: &ReleaseKept) -> Outcome {
         let (mut own, foreign): (Vec<&Lease>, Vec<&Lease>) = self
             .leases_at(&release.name)
-            .filter(|lease| lease.kind == Kind::Retained)
+            .filter(|lease| lease.kind == Kind::Kept)
             .partition(|lease| lease.account == release.identity);
         own.sort_by_key(|lease| (lease.token(), lease.id));
 
@@ -161,7 +160,7 @@ impl ReferenceModel {
         let mut own = ids_of(own);
         let limit = self.limits.forced_per_command_max;
         self.reach_if(has_foreign, "spared another identity");
-        self.reach_if(!own.is_empty(), "released a retained lease");
+        self.reach_if(!own.is_empty(), "released a kept lease");
         self.reach_if(own.len() > limit, "released only some");
 
         own.truncate(limit);
@@ -174,7 +173,7 @@ fn result_of(report: &ReportFailure) -> &'static str {
 }
 
 /// The metadata no longer names the holder, and tells other clients why the lock is held.
-fn metadata_when_retained(lease: &Lease, report: &ReportFailure) -> Metadata {
+fn metadata_when_kept(lease: &Lease, report: &ReportFailure) -> Metadata {
     let mut metadata = Metadata::default();
     add_if_it_fits(&mut metadata, "oarlock.kept", "until it is released");
     add_if_it_fits(&mut metadata, "oarlock.result", result_of(report));

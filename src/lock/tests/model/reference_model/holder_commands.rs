@@ -44,7 +44,7 @@ impl ReferenceModel {
                 Ok(self.release_abandoned(release))
             }
             Operation::ReleaseHolder(release) => Ok(self.release_holder(release)),
-            Operation::ReleaseRetained(release) => Ok(self.release_retained(release)),
+            Operation::ReleaseKept(release) => Ok(self.release_kept(release)),
             other => unreachable!("not an operation by name: {other:?}"),
         }
     }
@@ -67,9 +67,9 @@ impl ReferenceModel {
     fn renew_holder(&mut self, renew: &RenewHolder, ttl: NewHolderTtl) -> CommandResult {
         let id = &renew.holder;
         if let Some(name) = &renew.lock {
-            // The holder has lost a retained grant, even while its commands still run under it.
+            // The holder has lost a kept grant, even while its commands still run under it.
             let mut leases = self.own_leases(id, name).into_iter();
-            if !leases.any(|own| own.holds() && self.retained_lease_beside(own).is_none()) {
+            if !leases.any(|own| own.holds() && self.kept_lease_beside(own).is_none()) {
                 return Err(Rejection::NotHeld(Box::new(self.contention(name))));
             }
         }

@@ -2,7 +2,7 @@
 //!
 //! The *anchor* of a lease is the held lease whose grant it would join. That is the holder's
 //! persistent lease if it has one. Otherwise an explicit name joins any command of the holder, and
-//! an inherited name only the enclosing command. A command on a retained grant is an anchor only
+//! an inherited name only the enclosing command. A command on a kept grant is an anchor only
 //! for the commands that it encloses.
 
 use oarlock_core::command::{Claim, Mode};
@@ -144,7 +144,7 @@ impl ReferenceModel {
         match lease.kind {
             Kind::Inherited { enclosing } => commands.find(|own| Some(own.id) == enclosing),
             _ => commands
-                .filter(|own| self.retained_lease_beside(own).is_none())
+                .filter(|own| self.kept_lease_beside(own).is_none())
                 .min_by_key(|own| (own.kind.is_inherited(), own.id)),
         }
     }
@@ -173,9 +173,9 @@ impl ReferenceModel {
     /// from now.
     fn joined(&self, mut lease: Lease, claim_until: Option<LeaseTime>) -> Lease {
         let anchor = self.anchor_of(&lease).expect("the lease has an anchor");
-        if self.retained_lease_beside(anchor).is_some() {
+        if self.kept_lease_beside(anchor).is_some() {
             let is_nested = lease.kind == Kind::Inherited { enclosing: Some(anchor.id) };
-            assert!(is_nested, "the next job of a pipeline joins a retained grant");
+            assert!(is_nested, "the next job of a pipeline joins a kept grant");
         }
 
         lease.state = State::Held(Held { renewed_at: self.clock, claim_until, ..*anchor.held() });
@@ -210,8 +210,8 @@ impl ReferenceModel {
     pub(super) fn join_immediately(&mut self, request: &Request, lease: Lease) -> Grant {
         let id = lease.id;
         self.insert_lease(request, self.joined(lease, None));
-        let is_retained = self.retained_lease_beside(self.lease(id)).is_some();
-        self.reach_if(is_retained, "joined a retained grant");
+        let is_kept = self.kept_lease_beside(self.lease(id)).is_some();
+        self.reach_if(is_kept, "joined a kept grant");
 
         self.announce_change(id, None);
         self.record_build(id);

@@ -47,7 +47,7 @@ pub(super) enum Kind {
     /// Occupies part of a lock for the rest of a minimum hold time.
     Placeholder,
     /// Holds its lock after a failure, without a TTL.
-    Retained,
+    Kept,
     /// Outlives its client. It expires with the TTL of the holder, unless it is pinned.
     Persistent {
         is_pinned: bool,

@@ -23,7 +23,7 @@
 //! | `release`, `lock_delay` | the end of a lease; force release; lock-delay and minimum hold |
 //! | `holders`, `joins` | named holders: their TTL, what ends with them, and joins |
 //! | `holder_duplicates`, `holder_commands` | a second acquire, a renewal and a release by name |
-//! | `failure` | failure reports; retained leases and their release by name |
+//! | `failure` | failure reports; kept leases and their release by name |
 //! | `expiry`, `dedup` | deadlines; request ids and tombstones |
 //! | `history`, `archive`, `queries` | read-only views |
 //! | the others | as named |
@@ -220,9 +220,9 @@ impl ReferenceModel {
             Operation::OpenSession(open) => self.open_session(open),
             Operation::RenewSession { session_id } => self.renew_session(*session_id),
             Operation::CloseSession { session_id } => self.close_session(*session_id),
-            Operation::RenewHolder(_)
-            | Operation::ReleaseHolder(_)
-            | Operation::ReleaseRetained(_) => self.run_by_name(operation),
+            Operation::RenewHolder(_) | Operation::ReleaseHolder(_) | Operation::ReleaseKept(_) => {
+                self.run_by_name(operation)
+            }
             Operation::ReportFailure(report) => self.report_failure(report),
             Operation::SetValue { name, lease_id, value } => {
                 self.set_value(name, *lease_id, value.as_ref())

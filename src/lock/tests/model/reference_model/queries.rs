@@ -42,10 +42,10 @@ impl ReferenceModel {
         }
     }
 
-    /// Returns the lease by which others see a grant. A persistent or retained lease outlives the
+    /// Returns the lease by which others see a grant. A persistent or kept lease outlives the
     /// commands.
     fn visible_lease<'a>(&'a self, lease: &'a Lease) -> &'a Lease {
-        self.persistent_lease_beside(lease).or(self.retained_lease_beside(lease)).unwrap_or(lease)
+        self.persistent_lease_beside(lease).or(self.kept_lease_beside(lease)).unwrap_or(lease)
     }
 
     /// Describes a grant to other clients.
@@ -212,7 +212,7 @@ fn role_of(kind: Kind) -> HolderRole {
         Kind::JoinOnly => HolderRole::JoinOnly,
         Kind::Inherited { enclosing } => HolderRole::Inherited { enclosing },
         Kind::Bound { ends_with_commands } => HolderRole::Bound { ends_with_commands },
-        Kind::Anonymous | Kind::Placeholder | Kind::Retained => {
+        Kind::Anonymous | Kind::Placeholder | Kind::Kept => {
             unreachable!("the lease has no named holder")
         }
     }

@@ -158,7 +158,7 @@ impl ReferenceModel {
         let lease = self.lease(id).clone();
         self.leases.retain(|other| other.id != id);
         self.record_end_for_holder(&lease, end_reason);
-        self.reach_if(lease.kind == Kind::Retained, "ended a retained lease");
+        self.reach_if(lease.kind == Kind::Kept, "ended a kept lease");
 
         let token = lease.token();
         let grant_continues = token.is_some_and(|token| !self.leases_of_grant(token).is_empty());
@@ -178,8 +178,8 @@ impl ReferenceModel {
             ended_at: self.clock,
         });
 
-        if grant_continues && lease.kind == Kind::Retained {
-            self.leave_retained_grant(&lease);
+        if grant_continues && lease.kind == Kind::Kept {
+            self.leave_kept_grant(&lease);
             return ended;
         }
         if grant_continues {

@@ -168,7 +168,7 @@ impl ReferenceModel {
         Ok(())
     }
 
-    /// A run whose lease is retained ends before its grant does.
+    /// A run whose lease is kept ends before its grant does.
     pub(super) fn record_end_of_tick(&mut self, ended: &Lease, how: EndReason) {
         if let Some(tick) = &mut self.lock_mut(&ended.name).tick
             && Some(tick.item.run.token) == ended.token()
