@@ -434,7 +434,8 @@ impl Machine {
         let of_leases = self.count_leases(|lease| lease.request_id.is_some());
         let sessions = self.sessions().open.values();
         let of_sessions = sessions.filter(|opened| opened.session.request_id.is_some()).count();
-        let request_ids: usize = [of_leases, of_sessions, self.dedup().answers.len].iter().sum();
+        let request_ids: usize =
+            [of_leases, of_sessions, self.dedup().with_request_id.len].iter().sum();
         ensure(self.request_count() == request_ids, "a request ID refers to no lease or session")
     }
 
@@ -469,7 +470,7 @@ impl Machine {
 
         ensure(self.request_count() <= self.request_ids_max(), "too many request IDs")?;
         let recent_max = limits.tombstones_without_request_id_max.max(1);
-        ensure(self.dedup().recent.len <= recent_max, "too many recent tombstones")?;
+        ensure(self.dedup().without_request_id.len <= recent_max, "too many recent tombstones")?;
         ensure(self.token_ceiling().0 <= limits.token_max, "a fencing token exceeds the maximum")
     }
 
@@ -521,10 +522,10 @@ impl Machine {
     /// Invariants 9 and 10.
     fn check_dedup(&self) -> Result<(), String> {
         let dedup = self.dedup();
-        self.check_log(LogKind::Answers, &dedup.answers)?;
-        self.check_log(LogKind::Recent, &dedup.recent)?;
+        self.check_log(LogKind::RequestTombstones, &dedup.with_request_id)?;
+        self.check_log(LogKind::PlainTombstones, &dedup.without_request_id)?;
 
-        let tombstones = dedup.answers.len.saturating_add(dedup.recent.len);
+        let tombstones = dedup.with_request_id.len.saturating_add(dedup.without_request_id.len);
         ensure(dedup.indexed_count() == tombstones, "tombstone index is inconsistent")
     }
 
@@ -585,7 +586,8 @@ impl Machine {
 
         ensure(tombstone.ended_at() <= self.now(), "timestamp is ahead of the lease clock")?;
         // Tombstones with a request id have their own log, because they must not be evicted early.
-        let is_in_right_log = tombstone.request_id().is_some() == (kind == LogKind::Answers);
+        let is_in_right_log =
+            tombstone.request_id().is_some() == (kind == LogKind::RequestTombstones);
         ensure(is_in_right_log, "stored in the wrong log")?;
         self.check_request(tombstone.request_id(), effect)
     }

@@ -146,7 +146,7 @@ pub(crate) struct ApplyContext {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct GrantBudget {
     remaining: usize,
-    /// Admits the next request even if it exceeds the budget. This guarantees that every `Advance`
+    /// Allows the next request even if it exceeds the budget. This guarantees that every `Advance`
     /// makes progress.
     allows_oversized: bool,
     /// Set once a waiter has been deferred.

@@ -273,7 +273,7 @@ fn spawn_service_tasks(
     let task_service = Arc::clone(service);
     tasks.spawn(async move { task_service.watch_credential_expiry().await });
     let task_service = Arc::clone(service);
-    tasks.spawn(async move { task_service.expire().await });
+    tasks.spawn(async move { task_service.run_leader_tasks().await });
     let task_service = Arc::clone(service);
     tasks.spawn(async move { task_service.watch_credentials().await });
     let pauses = Arc::clone(&service.pauses);

@@ -23,7 +23,7 @@ pub enum Mode {
 
 /// One lock in an acquire request, with the requested mode.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LockRequest {
+pub struct LockClaim {
     pub lock: String,
     pub mode: Mode,
 }
@@ -37,7 +37,7 @@ pub enum Call {
     /// Acquires all of these locks atomically.
     Acquire {
         request: u64,
-        lock_requests: Vec<LockRequest>,
+        lock_requests: Vec<LockClaim>,
         wait_ms: u64,
         /// `None` if the leases belong to a session.
         ttl_ms: Option<u64>,

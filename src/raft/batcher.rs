@@ -434,14 +434,14 @@ impl Batcher {
         // Raise the log's level now, not when the entry is written. A member may restart with an
         // older release in between, and must not receive an entry that it cannot decode.
         if is_newer && needed_level > pending.raise_level(common_level) {
-            return Err(ProposeError::NotDone(feature_levels::LEVEL_NOT_RAISED));
+            return Err(ProposeError::NotApplied(feature_levels::LEVEL_NOT_RAISED));
         }
         // Rejecting a command is better than queueing it past its deadline. Detaches and clock
         // advances are exempt, because they are bounded in number and free resources.
         if is_limited
             && capacity::is_exceeded(pending.items.len(), pending.bytes.saturating_add(total_bytes))
         {
-            return Err(ProposeError::NotDone(Alarm::LogBehind.detail()));
+            return Err(ProposeError::NotApplied(Alarm::LogBehind.detail()));
         }
 
         for ((command, reply), bytes) in commands.into_iter().zip(sizes) {
@@ -600,7 +600,7 @@ fn propose_error(error: &ClientWriteError<TypeConfig>) -> ProposeError {
         // Raft rejected the proposal before appending it.
         ClientWriteError::ForwardToLeader(forward) => ProposeError::NotLeader(forward.leader_id),
         ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_) => {
-            ProposeError::NotDone("the proposal was rejected because of a membership change")
+            ProposeError::NotApplied("the proposal was rejected because of a membership change")
         }
         ClientWriteError::LogEntryDiscarded(_) => {
             ProposeError::Unknown("the leader changed before the entry was committed")

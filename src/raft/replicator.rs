@@ -340,7 +340,7 @@ impl RaftReplicator {
         if let Some(alarm) = self.growth_alarms().next()
             && CommandInfo::of(command).needs_disk_space(is_known)
         {
-            return Err(ProposeError::NotDone(alarm.detail()));
+            return Err(ProposeError::NotApplied(alarm.detail()));
         }
         Ok(())
     }
@@ -546,7 +546,7 @@ impl Replicator for RaftReplicator {
                 Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
                     Err(ProposeError::NotLeader(None))
                 }
-                Err(RaftError::Fatal(_)) => Err(ProposeError::NotDone(STOPPING)),
+                Err(RaftError::Fatal(_)) => Err(ProposeError::NotApplied(STOPPING)),
             }
         })
     }
@@ -576,7 +576,7 @@ impl Replicator for RaftReplicator {
             // A snapshot can contain only the entries that this node has applied.
             let mut applied = self.machine.applied();
             if applied.wait_for(|last| has_reached(*last, applied_index)).await.is_err() {
-                return Err(ProposeError::NotDone(STOPPING));
+                return Err(ProposeError::NotApplied(STOPPING));
             }
 
             // A snapshot waits for the flusher, which is not throttled while this guard exists.
@@ -592,7 +592,7 @@ impl Replicator for RaftReplicator {
 
                 // openraft ignores the request while it is building another snapshot, so retry.
                 if self.raft.trigger().snapshot().await.is_err() {
-                    return Err(ProposeError::NotDone(STOPPING));
+                    return Err(ProposeError::NotApplied(STOPPING));
                 }
                 tokio::time::sleep(BACKUP_RETRY).await;
             }
@@ -701,7 +701,7 @@ impl Replicator for RaftReplicator {
         lock(&self.stall_detector).stalled_for().is_some()
     }
 
-    fn state_sums(&self) -> Vec<(u64, u64)> {
+    fn state_hashes(&self) -> Vec<(u64, u64)> {
         self.machine.sums()
     }
 

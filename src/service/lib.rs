@@ -149,7 +149,8 @@ pub struct Service {
 
 impl Service {
     /// Creates the service. The caller must register it with the replicator as its
-    /// [`ReplicationCallbacks`](replicator::ReplicationCallbacks), and run [`Service::expire`].
+    /// [`ReplicationCallbacks`](replicator::ReplicationCallbacks), and run
+    /// [`Service::run_leader_tasks`].
     pub fn new(
         replicator: Arc<dyn Replicator>,
         observer: Arc<dyn Observer>,
@@ -239,9 +240,9 @@ impl Service {
     /// Runs the leader's background tasks whenever this node is the leader: lease expiry,
     /// unfinished member removals, record garbage collection, scheduled freezes and the refresh of
     /// issuers' keys. Returns only when replication stops.
-    pub fn expire(&self) -> BoxFuture<'_, ()> {
+    pub fn run_leader_tasks(&self) -> BoxFuture<'_, ()> {
         // The future is boxed, so that it is compiled only in this crate.
-        Box::pin(self.leader.expire())
+        Box::pin(self.leader.run_tasks())
     }
 
     /// Whether [`Service::drain`] was called.

@@ -151,7 +151,7 @@ pub enum MemberChange {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProposeError {
     /// Not applied: this node did not propose the command.
-    NotDone(&'static str),
+    NotApplied(&'static str),
     /// Not applied: this node is not the leader. Contains the leader's id, if known.
     NotLeader(Option<NodeId>),
     /// Raft accepted the command, which may or may not be applied.
@@ -161,7 +161,7 @@ pub enum ProposeError {
 impl From<ProposeError> for ServiceError {
     fn from(error: ProposeError) -> Self {
         match error {
-            ProposeError::NotDone(reason) => Self::Overloaded(reason.to_owned()),
+            ProposeError::NotApplied(reason) => Self::Overloaded(reason.to_owned()),
             ProposeError::NotLeader(leader) => Self::NotLeader(leader),
             ProposeError::Unknown(reason) => Self::Unknown(reason.to_owned()),
         }
@@ -316,7 +316,7 @@ pub trait Replicator: Send + Sync + 'static {
 
     /// Returns pairs of log index and state hash, oldest first. Members that have applied the same
     /// entries have the same hash.
-    fn state_sums(&self) -> Vec<(u64, u64)> {
+    fn state_hashes(&self) -> Vec<(u64, u64)> {
         Vec::new()
     }
 

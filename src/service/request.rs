@@ -100,7 +100,7 @@ pub struct Cancellation(Arc<CancellationFlags>);
 #[derive(Debug, Default)]
 struct CancellationFlags {
     is_cancelled: AtomicBool,
-    may_hold: AtomicBool,
+    has_possible_grant: AtomicBool,
 }
 
 impl Cancellation {
@@ -113,15 +113,16 @@ impl Cancellation {
         self.0.is_cancelled.load(Ordering::Acquire)
     }
 
-    /// Records that a response may contain a new grant.
-    pub(crate) fn set_may_hold(&self) {
-        self.0.may_hold.store(true, Ordering::Relaxed);
+    /// Records that a response may contain a new grant. If the connection breaks before the client
+    /// has read it, the protocol finds that with [`Self::take_possible_grant`], and reports it.
+    pub(crate) fn record_possible_grant(&self) {
+        self.0.has_possible_grant.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether a response since the previous call may have contained a new grant, and
     /// resets the flag. A client that did not read that response may hold a lock without knowing
     /// it.
-    pub fn take_may_hold(&self) -> bool {
-        self.0.may_hold.swap(false, Ordering::Relaxed)
+    pub fn take_possible_grant(&self) -> bool {
+        self.0.has_possible_grant.swap(false, Ordering::Relaxed)
     }
 }

@@ -113,7 +113,7 @@ impl SingleNode {
         let level = self.level.load(Ordering::Relaxed);
         let entry = Entry { level, wall_ms, commands: vec![(at, command)] };
         let applied = machine.apply(&entry).map_err(|_| {
-            ProposeError::NotDone("the state machine does not support its own feature level")
+            ProposeError::NotApplied("the state machine does not support its own feature level")
         })?;
 
         if let Some(callbacks) = self.callbacks.get().and_then(Weak::upgrade) {

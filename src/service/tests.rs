@@ -207,8 +207,8 @@ fn leader_with(options: Options) -> (Arc<SingleNode>, Arc<Service>) {
     let as_upcalls: Arc<dyn ReplicationCallbacks> = service.clone();
     let upcalls: Weak<dyn ReplicationCallbacks> = Arc::downgrade(&as_upcalls);
     node.attach(upcalls);
-    let expiring = Arc::clone(&service);
-    tokio::spawn(async move { expiring.expire().await });
+    let leader = Arc::clone(&service);
+    tokio::spawn(async move { leader.run_leader_tasks().await });
     (node, service)
 }
 
@@ -432,7 +432,7 @@ async fn waiter_over_limit_is_rejected_as_not_applied() {
     let _waiter = start(&service, acquire(102, 60_000, None));
     settle().await;
     match submit(&service, acquire(103, 60_000, None)).await {
-        Err(error @ ServiceError::Overloaded(_)) => assert!(error.is_not_done()),
+        Err(error @ ServiceError::Overloaded(_)) => assert!(error.is_not_applied()),
         other => panic!("{other:?}"),
     }
     assert_eq!(queue_length(&node), 1);

@@ -17,7 +17,7 @@ struct Ban {
     instead: &'static str,
 }
 
-// `solo` replaces `raft`, including its clock, for a node without a cluster.
+// `single_node` replaces `raft`, including its clock, for a node without a cluster.
 const CLOCKS: &[&str] = &[
     "src/raft/clock.rs",
     "src/service/single_node.rs",

@@ -113,7 +113,7 @@ impl Machine {
         let LeaseState::Held(held) = &mut lease.state else { return None };
 
         if ttl != NewTtl::Keep {
-            stored.ttl = ttl.after(stored.ttl, |new_ttl| new_ttl);
+            stored.ttl = ttl.replacing(stored.ttl);
             held.expires_at = stored.ttl.map(|ttl| self.clock.plus_ms(ttl.ms()));
             held.renewed_at = self.clock;
         }

@@ -143,7 +143,7 @@ impl Machine {
         let Some(lock) = self.lock_mut(lock_slot) else { return };
         if Some(until) > lock.extras().minimum_until {
             lock.update_extras(|extras| extras.minimum_until = Some(until));
-            self.dirty.changed(RowKey::Minimum(name.clone()));
+            self.dirty.changed(RowKey::MinHold(name.clone()));
         }
     }
 
@@ -151,7 +151,7 @@ impl Machine {
     pub(crate) fn clear_min_hold(&mut self, lock_slot: SlotId, name: &LockName) {
         let Some(lock) = self.lock_mut(lock_slot) else { return };
         if lock.update_extras(|extras| extras.minimum_until.take()).is_some() {
-            self.dirty.deleted(RowKey::Minimum(name.clone()));
+            self.dirty.deleted(RowKey::MinHold(name.clone()));
         }
     }
 
@@ -165,7 +165,7 @@ impl Machine {
 
         lock.update_extras(|extras| extras.deferred_at = Some(since));
         self.deadlines.deferred.insert((since, name.clone()));
-        self.dirty.created(RowKey::PutOff(name.clone()));
+        self.dirty.created(RowKey::DeferredGrants(name.clone()));
     }
 
     /// Removes the mark of [`Self::defer_grants`], if the lock has one.
@@ -176,7 +176,7 @@ impl Machine {
 
         lock.update_extras(|extras| extras.deferred_at = None);
         self.deadlines.deferred.remove(&(since, name.clone()));
-        self.dirty.deleted(RowKey::PutOff(name.clone()));
+        self.dirty.deleted(RowKey::DeferredGrants(name.clone()));
     }
 
     /// Stores a permit limit that replaces those of the lock's claims.

@@ -454,7 +454,7 @@ impl Machine {
             leases_held: count(self.leases().len().saturating_sub(waiting)),
             leases_waiting: count(waiting),
             sessions: count(self.session_count()),
-            request_ids: count(self.dedup().answers.len),
+            request_ids: count(self.dedup().with_request_id.len),
         }
     }
 

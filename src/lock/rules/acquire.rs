@@ -1,13 +1,13 @@
 //! Acquiring locks: deduplication, immediate grants, queueing and attach.
 //!
-//! [`super::admission`] decides what happens to a request, and this module executes the decision.
+//! [`super::decision`] decides what happens to a request, and this module executes the decision.
 
 use alloc::boxed::Box;
 
 use crate::machine::{ApplyContext, Machine};
 use crate::must_exist::MustExist;
-use crate::rules::admission::Decision;
-use crate::rules::lock_request::LockRequest;
+use crate::rules::acquire_request::FingerprintedAcquire;
+use crate::rules::decision::Decision;
 use crate::state::lease::{
     GrantState, Lease, LeaseExtras, LeaseState, WaitState, earlier, own_deadline,
 };
@@ -46,7 +46,7 @@ impl Machine {
         acquire: &Acquire,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let request = LockRequest::new(acquire);
+        let request = FingerprintedAcquire::new(acquire);
         if let Some(start) = acquire.job_start() {
             self.acquire_once(&request, start, ctx)
         } else if acquire.holder().is_some() {
@@ -60,7 +60,7 @@ impl Machine {
     /// original request.
     pub(crate) fn acquire(
         &mut self,
-        request: &LockRequest<'_>,
+        request: &FingerprintedAcquire<'_>,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
         let [first, others @ ..] = request.claims() else { return Err(Rejection::ClaimsInvalid) };
@@ -123,7 +123,7 @@ impl Machine {
     /// looked it up.
     pub(crate) fn grant_immediately(
         &mut self,
-        request: &LockRequest<'_>,
+        request: &FingerprintedAcquire<'_>,
         mut only_lock: Option<LockLookup>,
         ctx: &mut ApplyContext,
     ) -> Outcome {
@@ -134,11 +134,11 @@ impl Machine {
         request.granted(grants)
     }
 
-    /// Grants one lock of an admitted request. Returns `None` if no token is left for it.
+    /// Grants one lock of a granted request. Returns `None` if no token is left for it.
     #[inline]
     fn grant_claim(
         &mut self,
-        request: &LockRequest<'_>,
+        request: &FingerprintedAcquire<'_>,
         claim: &Claim,
         lookup: &LockLookup,
         ctx: &mut ApplyContext,
@@ -154,9 +154,9 @@ impl Machine {
         self.adopt_permit_limit(lookup.lock, claim);
 
         let Some(token) = self.next_token() else {
-            // Admission has counted the tokens. Only a freeze among the earlier claims can have
+            // `decide` has counted the tokens. Only a freeze among the earlier claims can have
             // used up more, by unblocking waiters.
-            debug_assert!(request.is_freeze(), "an admitted request has no fencing token");
+            debug_assert!(request.is_freeze(), "a granted request has no fencing token");
             return None;
         };
         let held = self.new_grant_state(token, request.lifetime, request.options(), ctx);
@@ -176,7 +176,7 @@ impl Machine {
     /// has already looked it up.
     pub(crate) fn enqueue(
         &mut self,
-        request: &LockRequest<'_>,
+        request: &FingerprintedAcquire<'_>,
         mut only_lock: Option<LockLookup>,
         ctx: &mut ApplyContext,
     ) -> Outcome {
@@ -211,7 +211,7 @@ impl Machine {
     /// the best of their positions instead.
     fn join_queue(
         &mut self,
-        request: &LockRequest<'_>,
+        request: &FingerprintedAcquire<'_>,
         claim: &Claim,
         lookup: &LockLookup,
         rank: Option<Rank>,
@@ -359,7 +359,7 @@ impl Machine {
     /// lease id.
     pub(crate) fn record_without_lease(
         &mut self,
-        request: &LockRequest<'_>,
+        request: &FingerprintedAcquire<'_>,
         first: &Claim,
         end_reason: EndReason,
     ) {
@@ -440,7 +440,7 @@ impl Machine {
     /// revision.
     pub(crate) fn insert_claim(
         &mut self,
-        request: &LockRequest<'_>,
+        request: &FingerprintedAcquire<'_>,
         claim: &Claim,
         lookup: &LockLookup,
         extras: LeaseExtras,
@@ -454,7 +454,7 @@ impl Machine {
     /// Builds the lease for a claim.
     pub(crate) fn new_lease(
         &self,
-        request: &LockRequest<'_>,
+        request: &FingerprintedAcquire<'_>,
         claim: &Claim,
         lookup: &LockLookup,
         mut extras: LeaseExtras,

@@ -4,15 +4,15 @@
 //! # The life of a lease
 //!
 //! ```text
-//! command -> lock_request -> acquire -> admission -+-> granted -> release (renew, end)
-//!                                                  |      ^             |
-//!                                                  |      |             v
-//!                                                  +-> queued <--- grant_waiters, next_waiter
-//!                                                  +-> rejected
+//! command -> acquire_request -> acquire -> decision -+-> granted -> release (renew, end)
+//!                                                    |      ^             |
+//!                                                    |      |             v
+//!                                                    +-> queued <--- grant_waiters, next_waiter
+//!                                                    +-> rejected
 //! ```
 //!
-//! [`lock_request`] validates an acquire. [`acquire`] deduplicates the request and
-//! executes the decision of [`admission`]. [`release`] ends a lease for any cause, after which
+//! [`acquire_request`] validates an acquire. [`acquire`] deduplicates the request and
+//! executes the [`decision`]. [`release`] ends a lease for any cause, after which
 //! [`grant_waiters`] grants the lock to the waiter that [`next_waiter`] selects. Read these six
 //! modules first.
 //!
@@ -39,9 +39,10 @@
 //!   `live_lease`. Any other lookup may fail.
 
 pub(crate) mod acquire;
-pub(crate) mod admission;
+pub(crate) mod acquire_request;
 pub(crate) mod build_order;
 pub(crate) mod deadlock;
+pub(crate) mod decision;
 pub(crate) mod detach;
 pub(crate) mod edit;
 pub(crate) mod failure;
@@ -49,7 +50,6 @@ pub(crate) mod freezes;
 pub(crate) mod grant_waiters;
 pub(crate) mod handover;
 pub(crate) mod lock_delay;
-pub(crate) mod lock_request;
 pub(crate) mod min_hold;
 pub(crate) mod multi_lock;
 pub mod named;

@@ -9,7 +9,7 @@
 
 use crate::machine::{ApplyContext, Machine};
 use crate::must_exist::MustExist;
-use crate::rules::lock_request::LockRequest;
+use crate::rules::acquire_request::FingerprintedAcquire;
 use crate::state::lease::{GrantState, LeaseExtras, LeaseState};
 use crate::state::lock_table::{Lock, LockLookup};
 use crate::types::command::{Claim, Mode};
@@ -54,7 +54,7 @@ impl Machine {
     /// This is how a session acquires a lock that it already holds.
     pub(crate) fn share_grant(
         &mut self,
-        request: &LockRequest<'_>,
+        request: &FingerprintedAcquire<'_>,
         claim: &Claim,
         lookup: &LockLookup,
         holder_id: LeaseId,

@@ -7,8 +7,8 @@ use alloc::boxed::Box;
 
 use crate::machine::{ApplyContext, Machine};
 use crate::must_exist::MustExist;
-use crate::rules::admission::Decision;
-use crate::rules::lock_request::LockRequest;
+use crate::rules::acquire_request::FingerprintedAcquire;
+use crate::rules::decision::Decision;
 use crate::state::lock_table::{Lock, LockLookup};
 use crate::types::command::named::TakeOver;
 use crate::types::command::{Acquire, Claim, ForceTarget};
@@ -64,12 +64,12 @@ impl Machine {
     /// `is_open` is false if the request must wait, because the old holders may still be working.
     pub(crate) fn take_over(
         &mut self,
-        request: &LockRequest<'_>,
+        request: &FingerprintedAcquire<'_>,
         only_lock: Option<LockLookup>,
         is_open: bool,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        // Admission has checked that this is a take-over of exactly one lock.
+        // `decide` has checked that this is a take-over of exactly one lock.
         let take_over = request.take_over().must_exist().ok_or(Rejection::ClaimsInvalid)?;
         let claim = request.single().must_exist().ok_or(Rejection::ClaimsInvalid)?;
 

@@ -18,7 +18,7 @@ use core::cmp::Ordering;
 
 use crate::machine::{ApplyContext, Machine};
 use crate::must_exist::MustExist;
-use crate::rules::lock_request::LockRequest;
+use crate::rules::acquire_request::FingerprintedAcquire;
 use crate::state::lock_table::Lock;
 use crate::state::tables::LeaseEntry;
 use crate::types::command::{Acquire, Claim, JobStart, Mode};
@@ -99,7 +99,7 @@ impl Machine {
     /// it.
     pub(crate) fn acquire_once(
         &mut self,
-        request: &LockRequest<'_>,
+        request: &FingerprintedAcquire<'_>,
         start: JobStart,
         ctx: &mut ApplyContext,
     ) -> CommandResult {

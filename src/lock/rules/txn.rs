@@ -431,8 +431,11 @@ impl Machine {
             self.end_lease(old_id, EndReason::Overwritten, None, ctx);
         }
         let now = self.now();
-        let (ttl, expires_at) =
-            put.ttl.after(old_expiry, |ttl| (ttl, ttl.map(|ttl| now.plus_ms(ttl.ms()))));
+        let (ttl, expires_at) = match put.ttl {
+            NewTtl::Keep => old_expiry,
+            NewTtl::Never => (None, None),
+            NewTtl::Ms(ttl) => (Some(ttl), Some(now.plus_ms(ttl.ms()))),
+        };
 
         // Other clients see the name of the holder in the metadata.
         let metadata = match link {

@@ -49,7 +49,7 @@ pub enum RowValue {
     Lease(Box<Lease>),
     /// Of [`RowKey::Session`].
     Session(Session),
-    /// Of [`RowKey::Answers`] and [`RowKey::Recent`].
+    /// Of [`RowKey::RequestTombstones`] and [`RowKey::PlainTombstones`].
     Chunk(TombstoneChunk),
     /// Of [`RowKey::Value`].
     Value(Box<ValueInfo>),
@@ -63,8 +63,8 @@ pub enum RowValue {
     /// [`RowKey::ValueAccount`], [`RowKey::HolderAccount`], [`RowKey::TickAccount`],
     /// [`RowKey::BuildAccount`] and [`RowKey::PipelineBuildAccount`].
     Account(AccountId),
-    /// Of [`RowKey::PutOff`]: the time at which the grants were deferred.
-    PutOff(LeaseTime),
+    /// Of [`RowKey::DeferredGrants`]: the time at which the grants were deferred.
+    DeferredGrants(LeaseTime),
     /// Of [`RowKey::Build`] and [`RowKey::PipelineBuild`].
     Build(LatestBuild),
     /// Of [`RowKey::Thaw`].
@@ -73,8 +73,8 @@ pub enum RowValue {
     Holder(HolderRow),
     /// Of [`RowKey::PermitLimit`].
     PermitLimit(u32),
-    /// Of [`RowKey::Minimum`]: when that hold is over.
-    Minimum(LeaseTime),
+    /// Of [`RowKey::MinHold`]: when that hold is over.
+    MinHold(LeaseTime),
     /// Of [`RowKey::Archive`].
     Archive(ArchiveRow),
     /// Of [`RowKey::LockDelay`] and [`RowKey::HolderDelay`]: when that delay is over.
@@ -181,8 +181,8 @@ impl Machine {
         // a chain of this length again for every caller.
         let groups: [Box<dyn Iterator<Item = RowKey> + Send>; _] = [
             Box::new(self.sessions().open.keys().copied().map(RowKey::Session)),
-            Box::new(self.chunk_keys(LogKind::Answers)),
-            Box::new(self.chunk_keys(LogKind::Recent)),
+            Box::new(self.chunk_keys(LogKind::RequestTombstones)),
+            Box::new(self.chunk_keys(LogKind::PlainTombstones)),
             Box::new(self.names_with(|lock| lock.extras().value.is_some()).map(RowKey::Value)),
             Box::new(self.history().ring.numbered().map(|(number, _)| RowKey::History(number))),
             Box::new(has_record_revision.then_some(RowKey::RecordRevision).into_iter()),
@@ -190,7 +190,7 @@ impl Machine {
             Box::new(self.account_keys(|item| {
                 !matches!(item, QuotaItem::Holder(_) | QuotaItem::Tick(_) | QuotaItem::Build(_))
             })),
-            Box::new(deferred.into_iter().map(RowKey::PutOff)),
+            Box::new(deferred.into_iter().map(RowKey::DeferredGrants)),
             Box::new(self.names_with(|lock| lock.newest_build(None).is_some()).map(RowKey::Build)),
             Box::new(self.thaws().kept.keys().cloned().map(RowKey::Thaw)),
             Box::new(holders.keys().map(|id| RowKey::Holder(id.clone().into()))),
@@ -199,7 +199,7 @@ impl Machine {
                 self.names_with(|lock| lock.extras().new_limit.is_some()).map(RowKey::PermitLimit),
             ),
             Box::new(
-                self.names_with(|lock| lock.extras().minimum_until.is_some()).map(RowKey::Minimum),
+                self.names_with(|lock| lock.extras().minimum_until.is_some()).map(RowKey::MinHold),
             ),
             Box::new(self.history().archive.all().map(|(name, _)| RowKey::Archive(name.clone()))),
             Box::new(
@@ -265,16 +265,18 @@ impl Machine {
             }
             RowKey::Tick(name) => self.extras_of(name)?.tick.clone().map(RowValue::Tick),
             RowKey::PermitLimit(name) => self.extras_of(name)?.new_limit.map(RowValue::PermitLimit),
-            RowKey::Minimum(name) => self.extras_of(name)?.minimum_until.map(RowValue::Minimum),
+            RowKey::MinHold(name) => self.extras_of(name)?.minimum_until.map(RowValue::MinHold),
             RowKey::LockDelay(name) => self.extras_of(name)?.delay_until.map(RowValue::LockDelay),
-            RowKey::PutOff(name) => self.extras_of(name)?.deferred_at.map(RowValue::PutOff),
+            RowKey::DeferredGrants(name) => {
+                self.extras_of(name)?.deferred_at.map(RowValue::DeferredGrants)
+            }
 
             // Tombstones, the history and system records.
-            RowKey::Answers(number) => {
-                self.dedup().answers.chunk(*number).cloned().map(RowValue::Chunk)
+            RowKey::RequestTombstones(number) => {
+                self.dedup().with_request_id.chunk(*number).cloned().map(RowValue::Chunk)
             }
-            RowKey::Recent(number) => {
-                self.dedup().recent.chunk(*number).cloned().map(RowValue::Chunk)
+            RowKey::PlainTombstones(number) => {
+                self.dedup().without_request_id.chunk(*number).cloned().map(RowValue::Chunk)
             }
             RowKey::History(number) => {
                 self.history().ring.chunk(*number).cloned().map(RowValue::History)

@@ -58,8 +58,8 @@ struct RowsByKind {
     locks: BTreeMap<LockName, LockRow>,
     leases: BTreeMap<LeaseId, Box<Lease>>,
     sessions: BTreeMap<SessionId, Session>,
-    answers: BTreeMap<u64, TombstoneChunk>,
-    recent: BTreeMap<u64, TombstoneChunk>,
+    with_request_id: BTreeMap<u64, TombstoneChunk>,
+    without_request_id: BTreeMap<u64, TombstoneChunk>,
     values: BTreeMap<LockName, Box<ValueInfo>>,
     history: BTreeMap<u64, Vec<PastGrant>>,
     archive: BTreeMap<LockName, ArchiveRow>,
@@ -104,11 +104,11 @@ impl RowsByKind {
             (RowKey::Session(id), RowValue::Session(row)) => {
                 self.sessions.insert(id, row).is_some()
             }
-            (RowKey::Answers(number), RowValue::Chunk(row)) => {
-                self.answers.insert(number, row).is_some()
+            (RowKey::RequestTombstones(number), RowValue::Chunk(row)) => {
+                self.with_request_id.insert(number, row).is_some()
             }
-            (RowKey::Recent(number), RowValue::Chunk(row)) => {
-                self.recent.insert(number, row).is_some()
+            (RowKey::PlainTombstones(number), RowValue::Chunk(row)) => {
+                self.without_request_id.insert(number, row).is_some()
             }
             (RowKey::Value(name), RowValue::Value(row)) => self.values.insert(name, row).is_some(),
             (RowKey::History(number), RowValue::History(row)) => {
@@ -125,7 +125,7 @@ impl RowsByKind {
                 let item = key.counted().ok_or_else(|| wrong_kind(&key))?;
                 self.accounts.insert(item, row).is_some()
             }
-            (RowKey::PutOff(name), RowValue::PutOff(row)) => {
+            (RowKey::DeferredGrants(name), RowValue::DeferredGrants(row)) => {
                 self.deferred.insert(name, row).is_some()
             }
             (RowKey::Build(name), RowValue::Build(row)) => {
@@ -144,7 +144,7 @@ impl RowsByKind {
             (RowKey::PermitLimit(name), RowValue::PermitLimit(row)) => {
                 self.permit_limits.insert(name, row).is_some()
             }
-            (RowKey::Minimum(name), RowValue::Minimum(row)) => {
+            (RowKey::MinHold(name), RowValue::MinHold(row)) => {
                 self.minimums.insert(name, row).is_some()
             }
             (RowKey::Archive(name), RowValue::Archive(row)) => {
@@ -210,8 +210,8 @@ impl RowsByKind {
         }
 
         // Tombstones come last, because they must not have the id of anything that is live.
-        machine.import_tombstones(LogKind::Answers, self.answers)?;
-        machine.import_tombstones(LogKind::Recent, self.recent)?;
+        machine.import_tombstones(LogKind::RequestTombstones, self.with_request_id)?;
+        machine.import_tombstones(LogKind::PlainTombstones, self.without_request_id)?;
 
         // The operations above have marked their rows as changed, but they equal the imported rows.
         machine.mark_all_clean();
@@ -392,7 +392,7 @@ impl Machine {
             // An offset fits into 8 bits, because `from_rows` rejects a larger chunk.
             for (tombstone, offset) in chunk.iter().zip(0..=u8::MAX) {
                 // `Answers` has exactly the tombstones with a request id.
-                if tombstone.request_id().is_some() != (kind == LogKind::Answers) {
+                if tombstone.request_id().is_some() != (kind == LogKind::RequestTombstones) {
                     return Err(wrong_kind(&kind.row_key(number)));
                 }
                 self.check_new_request(tombstone.request_id())?;

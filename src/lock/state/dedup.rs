@@ -8,10 +8,10 @@
 //! When a lease or session ends, it leaves a *tombstone* that records how it ended. Tombstones are
 //! kept in two chunked logs:
 //!
-//! - Tombstones with a request id (`answers`) are retained for at least 60 s of lease time and are
-//!   never evicted early. When the table is full, new request ids are rejected.
-//! - Tombstones without a request id (`recent`) only let a late renewal report how its lease ended,
-//!   so the oldest are evicted when that log is full.
+//! - Tombstones with a request id (`with_request_id`) are retained for at least 60 s of lease time
+//!   and are never evicted early. When the table is full, new request ids are rejected.
+//! - Tombstones without a request id (`without_request_id`) only let a late renewal report how its
+//!   lease ended, so the oldest are evicted when that log is full.
 //!
 //! The logs are the only copy of a tombstone's ids. The two indexes, by request id and by lease or
 //! session id, store only positions in the logs. For the same reason, the request ids of live
@@ -40,8 +40,8 @@ use crate::types::time::LeaseTime;
 impl LogKind {
     pub(crate) fn row_key(self, chunk: u64) -> RowKey {
         match self {
-            Self::Answers => RowKey::Answers(chunk),
-            Self::Recent => RowKey::Recent(chunk),
+            Self::RequestTombstones => RowKey::RequestTombstones(chunk),
+            Self::PlainTombstones => RowKey::PlainTombstones(chunk),
         }
     }
 }
@@ -72,11 +72,11 @@ impl TombstoneLog {
 /// retry does not create a second one, and keeps tombstones of ended leases and sessions.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DedupTable {
-    pub(crate) answers: TombstoneLog,
-    pub(crate) recent: TombstoneLog,
+    pub(crate) with_request_id: TombstoneLog,
+    pub(crate) without_request_id: TombstoneLog,
     /// The request ids of open sessions.
     session_requests: BTreeMap<RequestId, SessionId>,
-    /// The tombstones of `answers` by request id.
+    /// The tombstones of `with_request_id` by request id.
     ended_requests: SortedIndex<RequestId, TombstonePos>,
     /// The tombstones of leases and sessions in both logs, by lease or session id.
     ended: TombstoneIndex,
@@ -88,20 +88,20 @@ pub(crate) struct DedupTable {
 impl DedupTable {
     pub(crate) fn log(&self, kind: LogKind) -> &TombstoneLog {
         match kind {
-            LogKind::Answers => &self.answers,
-            LogKind::Recent => &self.recent,
+            LogKind::RequestTombstones => &self.with_request_id,
+            LogKind::PlainTombstones => &self.without_request_id,
         }
     }
 
     pub(crate) fn log_mut(&mut self, kind: LogKind) -> &mut TombstoneLog {
         match kind {
-            LogKind::Answers => &mut self.answers,
-            LogKind::Recent => &mut self.recent,
+            LogKind::RequestTombstones => &mut self.with_request_id,
+            LogKind::PlainTombstones => &mut self.without_request_id,
         }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.answers.len == 0 && self.recent.len == 0
+        self.with_request_id.len == 0 && self.without_request_id.len == 0
     }
 
     /// Returns the number of request ids of open sessions and tombstones.
@@ -123,8 +123,9 @@ impl DedupTable {
     }
 
     fn tombstone_of_request(&self, request_id: RequestId) -> Option<TombstoneRef<'_>> {
-        let pos = self.ended_requests.get(request_id, |pos| self.answers.request_id_at(pos))?;
-        self.answers.at(pos)
+        let pos =
+            self.ended_requests.get(request_id, |pos| self.with_request_id.request_id_at(pos))?;
+        self.with_request_id.at(pos)
     }
 
     /// Records the request id of a new session.
@@ -190,11 +191,15 @@ impl DedupTable {
         limits: &Limits,
         dirty: &mut DirtyRows,
     ) {
-        let kind = if tombstone.request_id.is_some() { LogKind::Answers } else { LogKind::Recent };
+        let kind = if tombstone.request_id.is_some() {
+            LogKind::RequestTombstones
+        } else {
+            LogKind::PlainTombstones
+        };
 
         // Only tombstones without a request id may be evicted early: no retry depends on them.
-        while kind == LogKind::Recent
-            && self.recent.len >= limits.tombstones_without_request_id_max.max(1)
+        while kind == LogKind::PlainTombstones
+            && self.without_request_id.len >= limits.tombstones_without_request_id_max.max(1)
         {
             self.evict_chunk(kind, dirty);
         }
@@ -222,16 +227,18 @@ impl DedupTable {
                 self.holder_requests.insert(request_id);
             }
         }
-        if pos.kind() == LogKind::Answers {
-            self.ended_requests.insert(pos, |pos| self.answers.request_id_at(pos));
+        if pos.kind() == LogKind::RequestTombstones {
+            self.ended_requests.insert(pos, |pos| self.with_request_id.request_id_at(pos));
         }
     }
 
     /// Returns the earliest time at which [`Self::forget`] can evict a chunk.
     pub(crate) fn next_eviction_at(&self, limits: &Limits) -> Option<LeaseTime> {
         let retention_ms = limits.tombstone_retention_ms;
-        let LeaseTime(kept_until) =
-            earlier(self.answers.kept_until(retention_ms), self.recent.kept_until(retention_ms))?;
+        let LeaseTime(kept_until) = earlier(
+            self.with_request_id.kept_until(retention_ms),
+            self.without_request_id.kept_until(retention_ms),
+        )?;
 
         // A chunk is still retained at that very microsecond.
         Some(LeaseTime(kept_until.saturating_add(1)))
@@ -246,7 +253,7 @@ impl DedupTable {
         dirty: &mut DirtyRows,
     ) {
         let mut budget = chunks;
-        for kind in [LogKind::Answers, LogKind::Recent] {
+        for kind in [LogKind::RequestTombstones, LogKind::PlainTombstones] {
             while budget > 0
                 && let Some(kept_until) = self.log(kind).kept_until(limits.tombstone_retention_ms)
                 && kept_until < clock

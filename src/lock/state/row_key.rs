@@ -23,9 +23,9 @@ pub enum RowKey {
     /// An open session.
     Session(SessionId),
     /// A chunk of tombstones that have a request id. Lower numbers are older.
-    Answers(u64),
+    RequestTombstones(u64),
     /// A chunk of tombstones without a request id. Lower numbers are older.
-    Recent(u64),
+    PlainTombstones(u64),
     /// The value of a lock.
     Value(LockName),
     /// Grants that ended, oldest chunk first.
@@ -43,7 +43,7 @@ pub enum RowKey {
     /// The account that the value of a lock is charged to.
     ValueAccount(LockName),
     /// A lock whose grants are deferred to an `Advance`.
-    PutOff(LockName),
+    DeferredGrants(LockName),
     /// The latest build without a pipeline that was granted a lock.
     Build(LockName),
     /// A prefix whose freeze has ended, and whose waiters have yet to be granted by an `Advance`.
@@ -55,7 +55,7 @@ pub enum RowKey {
     /// The limit of permits of a lock, if a request has changed it.
     PermitLimit(LockName),
     /// A lock that a minimum hold time has closed.
-    Minimum(LockName),
+    MinHold(LockName),
     /// The last grants of a lock that are older than the chunks of the history.
     Archive(LockName),
     /// A lock that a lock-delay has closed.

@@ -26,8 +26,8 @@ const TABLES: usize = 1 << u8::BITS;
 /// those without.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LogKind {
-    Answers,
-    Recent,
+    RequestTombstones,
+    PlainTombstones,
 }
 
 /// The position of a tombstone in 32 bits. From the highest to the lowest, they hold its log, the
@@ -41,13 +41,17 @@ const CHUNK_MASK: u64 = (1 << CHUNK_BITS) - 1;
 
 impl TombstonePos {
     pub(crate) fn new(kind: LogKind, chunk: u64, offset: u8) -> Self {
-        let log = u32::from(kind == LogKind::Recent);
+        let log = u32::from(kind == LogKind::PlainTombstones);
         let chunk = u32::try_from(chunk & CHUNK_MASK).unwrap_or_default();
         Self((log << CHUNK_BITS | chunk) << u8::BITS | u32::from(offset))
     }
 
     pub(crate) fn kind(self) -> LogKind {
-        if self.0 >> (CHUNK_BITS + u8::BITS) == 0 { LogKind::Answers } else { LogKind::Recent }
+        if self.0 >> (CHUNK_BITS + u8::BITS) == 0 {
+            LogKind::RequestTombstones
+        } else {
+            LogKind::PlainTombstones
+        }
     }
 
     /// Returns the chunk number, given that of the oldest chunk in the log.
@@ -165,7 +169,7 @@ mod tests {
     use crate::types::ids::{LeaseId, SessionId};
 
     fn tombstone_pos(chunk: u64) -> TombstonePos {
-        TombstonePos::new(LogKind::Answers, chunk, 0)
+        TombstonePos::new(LogKind::RequestTombstones, chunk, 0)
     }
 
     fn subject(number: u64) -> Subject {
@@ -179,7 +183,7 @@ mod tests {
     #[test]
     fn position_survives_wraparound_of_chunk_bits() {
         let first = (5 << CHUNK_BITS) - 2;
-        for kind in [LogKind::Answers, LogKind::Recent] {
+        for kind in [LogKind::RequestTombstones, LogKind::PlainTombstones] {
             for chunk in first..first + 4 {
                 let pos = TombstonePos::new(kind, chunk, u8::MAX);
                 assert_eq!((pos.kind(), pos.chunk(first), pos.offset()), (kind, chunk, 255));

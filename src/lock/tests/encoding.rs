@@ -196,10 +196,10 @@ fn commands_and_rows_of_level_5_have_fixed_bytes() {
     assert_eq!(decode::<Command>(&encode(&command)), command);
     assert_eq!(hex(&encode(&command)), "110501fb2c0100050161010178");
 
-    let keys = [RowKey::ClosedAccount, RowKey::ValueAccount, RowKey::PutOff];
+    let keys = [RowKey::ClosedAccount, RowKey::ValueAccount, RowKey::DeferredGrants];
     let keys = keys.map(|key| hex(&encode(&key(name("a")))));
     assert_eq!(keys, ["0c0161", "0d0161", "0e0161"]);
-    let row = Row { version: ROW_VERSION, value: RowValue::PutOff(LeaseTime(310)) };
+    let row = Row { version: ROW_VERSION, value: RowValue::DeferredGrants(LeaseTime(310)) };
     assert_eq!(decode::<Row>(&encode(&row)), row);
     assert_eq!(hex(&encode(&row)), "010afb3601");
     assert_eq!(hex(&encode(&Outcome::DetachedSome)), "10");

@@ -198,9 +198,11 @@ fn import_rejects_duplicate_tombstone_or_tombstone_of_live_lease() {
     let before = rows(&machine);
     apply(&mut machine, 1, Command::from(Operation::Release { lease_id: LeaseId(1) }));
     let after = rows(&machine);
-    let ends = after.iter().find(|(key, _)| *key == RowKey::Recent(0)).expect("a chunk of ends");
-    let with =
-        |rows: Vec<_>, number| [rows, vec![(RowKey::Recent(number), ends.1.clone())]].concat();
+    let ends =
+        after.iter().find(|(key, _)| *key == RowKey::PlainTombstones(0)).expect("a chunk of ends");
+    let with = |rows: Vec<_>, number| {
+        [rows, vec![(RowKey::PlainTombstones(number), ends.1.clone())]].concat()
+    };
     assert!(Machine::from_rows(after.clone()).is_ok());
     assert!(Machine::from_rows(with(before, 0)).is_err(), "the lease is still held");
     assert!(Machine::from_rows(with(after.clone(), 1)).is_err(), "a grant cannot end twice");

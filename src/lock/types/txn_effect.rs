@@ -61,13 +61,12 @@ impl Mutation {
 }
 
 impl NewTtl {
-    /// Returns `before` if the TTL is kept. Otherwise calls `new` with the new TTL, which is `None`
-    /// for no expiry.
-    pub fn after<T>(self, before: T, new: impl FnOnce(Option<PayloadTtl>) -> T) -> T {
+    /// Returns the TTL that a key with the `current` TTL has afterwards. `None` means no expiry.
+    pub fn replacing(self, current: Option<PayloadTtl>) -> Option<PayloadTtl> {
         match self {
-            Self::Keep => before,
-            Self::Never => new(None),
-            Self::Ms(ttl) => new(Some(ttl)),
+            Self::Keep => current,
+            Self::Never => None,
+            Self::Ms(ttl) => Some(ttl),
         }
     }
 }

@@ -162,7 +162,7 @@ fn data_routes() -> Vec<(Route, Methods, Summaries)> {
             &[("GET", "Get the usage and quotas of identities")],
         ),
         (
-            Route::new("/v1/freezes", route_actions::ASK).except(&[("POST", route_actions::HOLD)]),
+            Route::new("/v1/freezes", route_actions::PROBE).except(&[("POST", route_actions::HOLD)]),
             get(freezes::list).post(freezes::freeze),
             &[("GET", "List active and scheduled freezes"), ("POST", "Freeze a lock or prefix, or schedule a freeze")],
         ),
@@ -177,17 +177,17 @@ fn data_routes() -> Vec<(Route, Methods, Summaries)> {
             &[("POST", "Change the end time or reason of any freeze")],
         ),
         (
-            Route::new("/v1/freezes/{id}", route_actions::UNPLAN),
+            Route::new("/v1/freezes/{id}", route_actions::REMOVE_SCHEDULE),
             delete(scheduled_freezes::remove),
             &[("DELETE", "Delete a scheduled freeze, and lift it if it is active")],
         ),
         (
-            Route::new("/v1/fence", route_actions::ASK),
+            Route::new("/v1/fence", route_actions::PROBE),
             post(locks::fence),
             &[("POST", "Check that a fencing token belongs to a current holder")],
         ),
         (
-            Route::new("/v1/values/{name}", route_actions::ASK).except(&[("PUT", route_actions::HOLD), ("DELETE", route_actions::HOLD)]),
+            Route::new("/v1/values/{name}", route_actions::PROBE).except(&[("PUT", route_actions::HOLD), ("DELETE", route_actions::HOLD)]),
             get(values_history::value).put(values_history::set_value).delete(values_history::delete_value),
             &[("GET", "Read the value of a lock"), ("PUT", "Write or delete the value of a lock as its holder"), ("DELETE", "Delete the value of a lock that is not held")],
         ),

@@ -105,7 +105,7 @@ impl App {
                         return Err(error.into());
                     }
                     retry = Some(self.request.clone().within(remaining));
-                    is_ambiguous = !error.is_not_done();
+                    is_ambiguous = !error.is_not_applied();
                 }
                 // If another request got the lock first, the acquire now waits after all.
                 Some(Ok(_)) | None => {}
@@ -134,7 +134,7 @@ impl App {
             error = abandoned => return Err(error),
         };
         Ok(result.map_err(|error| {
-            if is_ambiguous && error.is_not_done() {
+            if is_ambiguous && error.is_not_applied() {
                 return ServiceError::unknown(&error.to_string());
             }
             error

@@ -113,8 +113,8 @@ impl Node {
         let as_upcalls: Arc<dyn ReplicationCallbacks> = service.clone();
         let upcalls: Weak<dyn ReplicationCallbacks> = Arc::downgrade(&as_upcalls);
         solo.attach(upcalls);
-        let expiring = Arc::clone(&service);
-        tokio::spawn(async move { expiring.expire().await });
+        let leader = Arc::clone(&service);
+        tokio::spawn(async move { leader.run_leader_tasks().await });
         let page = Arc::new(move |state: &_| metrics.render(state));
         let mut app = App::new(Arc::clone(&service), page);
         app.is_own_user = |from, _| from.port() != PORT_OF_A_PROXY;

@@ -89,7 +89,7 @@ impl LockgateLocks<'_> {
             Err(error) if error.is_denial() => Err(error.into()),
             // Applications that use lockgate give up on any other message, so a transient failure
             // is reported as contention.
-            Err(error) if error.is_not_done() => Err(should_wait()),
+            Err(error) if error.is_not_applied() => Err(should_wait()),
             Err(_unknown_outcome) => {
                 // The outcome is unknown. If the lock was granted, the client would not know, and
                 // it would stay held until its TTL expires. Try to release it.

@@ -22,8 +22,8 @@ struct Node(Lockgate);
 /// Must be called in a runtime with paused time.
 fn node(open: fn(Arc<Service>) -> Lockgate) -> Node {
     let service = single_node::service();
-    let expiring = Arc::clone(&service);
-    tokio::spawn(async move { expiring.expire().await });
+    let leader = Arc::clone(&service);
+    tokio::spawn(async move { leader.run_leader_tasks().await });
     Node(open(service))
 }
 

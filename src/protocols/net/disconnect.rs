@@ -88,7 +88,7 @@ impl Client {
     /// Marks the start of a request, or of a batch of pipelined requests. All earlier responses are
     /// treated as delivered from here on.
     pub(crate) fn start_request(&self) {
-        self.0.cancellation.take_may_hold();
+        self.0.cancellation.take_possible_grant();
         self.0.phase.fetch_add(1, Ordering::AcqRel);
         self.0.slot.start_activity();
     }
@@ -169,7 +169,7 @@ impl Client {
     /// may have carried a grant, this is counted and logged: the client may hold a lock without
     /// knowing.
     pub(crate) fn report_unread_responses(&self, peer: SocketAddr, observer: &dyn Observer) {
-        if self.0.cancellation.take_may_hold() {
+        if self.0.cancellation.take_possible_grant() {
             observer.grant_unread();
             tracing::info!(
                 %peer,

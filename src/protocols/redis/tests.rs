@@ -35,8 +35,8 @@ struct Node {
 fn node() -> Node {
     let solo = SingleNode::new();
     let service = single_node::serve(&solo);
-    let expiring = Arc::clone(&service);
-    tokio::spawn(async move { expiring.expire().await });
+    let leader = Arc::clone(&service);
+    tokio::spawn(async move { leader.run_leader_tasks().await });
     let redis = Redis::new(Arc::clone(&service));
     Node { solo, service, redis }
 }

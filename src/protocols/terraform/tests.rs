@@ -120,7 +120,7 @@ async fn start_run(node: &Node) {
 async fn bound_lock_expires_with_run_and_late_write_is_rejected() {
     let node = node();
     let service = std::sync::Arc::clone(&node.0.0);
-    tokio::spawn(async move { service.expire().await });
+    tokio::spawn(async move { service.run_leader_tasks().await });
     let address = format!("{NAME}?as=run%2017");
     let (status, rejection) = node.send("LOCK", &address, info("one")).await;
     assert!(status == 409 && rejection.contains("oarlock run"), "{status} {rejection}");

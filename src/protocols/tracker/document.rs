@@ -30,7 +30,7 @@ pub(super) struct LockDocument {
 /// The fields of a create or update request. A missing field is an empty string.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub(super) struct LockRequest {
+pub(super) struct LockFields {
     #[serde(deserialize_with = "text")]
     pub(super) service: String,
     #[serde(deserialize_with = "text")]
@@ -48,7 +48,7 @@ fn text<'de, D: serde::Deserializer<'de>>(value: D) -> Result<String, D::Error> 
     Option::<String>::deserialize(value).map(Option::unwrap_or_default)
 }
 
-impl LockRequest {
+impl LockFields {
     /// Parses a request body. An empty body is a request with all fields empty.
     pub(super) fn read(body: &[u8]) -> Result<Self, String> {
         if body.trim_ascii().is_empty() {
@@ -85,7 +85,7 @@ impl LockDocument {
     }
 
     /// Returns a copy with the non-empty fields of `fields` applied.
-    pub(super) fn updated(&self, fields: &LockRequest) -> Self {
+    pub(super) fn updated(&self, fields: &LockFields) -> Self {
         let or = |new: &String, old: &String| if new.is_empty() { old } else { new }.clone();
         Self {
             id: self.id.clone(),
@@ -132,7 +132,7 @@ mod tests {
     #[test]
     fn lock_name_combines_service_environment_and_resource() {
         let name = |body: &str| {
-            let document = LockRequest::read(body.as_bytes()).expect(body).document(0, 0);
+            let document = LockFields::read(body.as_bytes()).expect(body).document(0, 0);
             document.lock().expect(body).as_str().to_owned()
         };
         assert_eq!(name(r#"{"service":"api"}"#), "tracker/api");
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn request_accepts_camel_and_snake_case() {
-        let event = |body: &str| LockRequest::read(body.as_bytes()).map(|fields| fields.event_id);
+        let event = |body: &str| LockFields::read(body.as_bytes()).map(|fields| fields.event_id);
         assert_eq!(event(r#"{"event_id":"7"}"#), Ok("7".to_owned()));
         assert_eq!(event(r#"{"eventId":"7"}"#), Ok("7".to_owned()));
         for wrong in [r#"{"event_id":7}"#, "[]", "{", "lock"] {

@@ -14,7 +14,7 @@ use http_body_util::StreamBody;
 use hyper::body::Frame;
 use percent_encoding::{CONTROLS, utf8_percent_encode};
 
-use super::document::{LockDocument, LockRequest, page_of};
+use super::document::{LockDocument, LockFields, page_of};
 use super::error::{Code, TrackerError};
 use super::locks::TrackerLocks;
 use super::protobuf::{Message, Value, fields};
@@ -94,8 +94,8 @@ impl RequestFields<'_> {
         usize::try_from(number).ok()
     }
 
-    fn lock_request(&self) -> Result<LockRequest, TrackerError> {
-        Ok(LockRequest {
+    fn lock_request(&self) -> Result<LockFields, TrackerError> {
+        Ok(LockFields {
             service: self.text(2)?,
             who: self.text(3)?,
             environment: self.text(4)?,

@@ -14,7 +14,7 @@ use oarlock_service::gateway::kv::{KeySnapshot, ReadFreshness};
 use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::typed;
 
-use super::document::{LockDocument, LockRequest, PREFIX};
+use super::document::{LockDocument, LockFields, PREFIX};
 use super::error::{Code, TrackerError};
 use crate::net::owner::{owner, with_subject};
 
@@ -31,7 +31,7 @@ pub(super) struct TrackerLocks<'a> {
 }
 
 impl TrackerLocks<'_> {
-    pub(super) async fn create(&self, fields: LockRequest) -> Result<LockDocument, TrackerError> {
+    pub(super) async fn create(&self, fields: LockFields) -> Result<LockDocument, TrackerError> {
         let Self { service, request, .. } = self;
         let document = fields.document(self.service.mint_lease_id().0, self.wall_ms);
         let name = document.lock()?;
@@ -86,7 +86,7 @@ impl TrackerLocks<'_> {
     pub(super) async fn update(
         &self,
         id: &str,
-        fields: &LockRequest,
+        fields: &LockFields,
     ) -> Result<LockDocument, TrackerError> {
         let Self { service, request, .. } = self;
         let unknown =

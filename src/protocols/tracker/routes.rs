@@ -14,7 +14,7 @@ use oarlock_service::Service;
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 
-use super::document::{LockDocument, LockRequest, page_of};
+use super::document::{LockDocument, LockFields, page_of};
 use super::error::{Code, TrackerError};
 use super::locks::TrackerLocks;
 use super::protobuf::Message;
@@ -179,9 +179,9 @@ impl HttpProtocol for Tracker {
     }
 }
 
-async fn read_lock_request(body: Body) -> Result<LockRequest, TrackerError> {
+async fn read_lock_request(body: Body) -> Result<LockFields, TrackerError> {
     let body = http::read(body, BodyLimits::SMALL).await?;
-    LockRequest::read(&body).map_err(|error| TrackerError::new(Code::INVALID_ARGUMENT, error))
+    LockFields::read(&body).map_err(|error| TrackerError::new(Code::INVALID_ARGUMENT, error))
 }
 
 fn parse_route(method: &Method, path: &str) -> Result<TrackerRoute, TrackerError> {

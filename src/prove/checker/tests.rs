@@ -8,7 +8,7 @@ mod speed;
 use std::time::Duration;
 
 use super::*;
-use crate::history::{Call, LockRequest, LockState, Operation, Outcome, Rejection, Response};
+use crate::history::{Call, LockClaim, LockState, Operation, Outcome, Rejection, Response};
 
 /// A valid history with many kinds of operations, for tests of the output formats.
 pub(crate) fn legal_history() -> Records {
@@ -45,13 +45,13 @@ impl HistoryBuilder {
         token: u64,
         (called, returned): (u64, u64),
     ) -> Self {
-        let lock_request = LockRequest { lock: "a".to_owned(), mode };
+        let lock_request = LockClaim { lock: "a".to_owned(), mode };
         self.acquire_all(vec![lock_request], request, vec![token], (called, returned))
     }
 
     fn acquire_all(
         self,
-        lock_requests: Vec<LockRequest>,
+        lock_requests: Vec<LockClaim>,
         request: u64,
         tokens: Vec<u64>,
         (called, returned): (u64, u64),
@@ -115,12 +115,12 @@ impl HistoryBuilder {
     }
 }
 
-fn acquire(request: u64, lock_requests: Vec<LockRequest>, wait_ms: u64) -> Call {
+fn acquire(request: u64, lock_requests: Vec<LockClaim>, wait_ms: u64) -> Call {
     Call::Acquire { request, lock_requests, wait_ms, ttl_ms: Some(1_000), session: None }
 }
 
-fn exclusive(lock: &str) -> LockRequest {
-    LockRequest { lock: lock.to_owned(), mode: Mode::Exclusive }
+fn exclusive(lock: &str) -> LockClaim {
+    LockClaim { lock: lock.to_owned(), mode: Mode::Exclusive }
 }
 
 fn permits(count: u32) -> Mode {

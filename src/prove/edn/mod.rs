@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
 
-use crate::history::{Call, LockRequest, Mode, Operation, Outcome, Records, Response};
+use crate::history::{Call, LockClaim, Mode, Operation, Outcome, Records, Response};
 
 /// One line of the EDN history, before sorting assigns its `:index` and `:process`.
 struct Line {
@@ -138,7 +138,7 @@ fn value_field(call: &Call, response: Option<&Response>) -> String {
 
 /// Pairs each lock of an acquire with its token, or with `nil` if `tokens` has none. A multi-lock
 /// request has a list of such pairs.
-fn locks_with_tokens(lock_requests: &[LockRequest], tokens: &[u64]) -> String {
+fn locks_with_tokens(lock_requests: &[LockClaim], tokens: &[u64]) -> String {
     let mut pairs = Vec::new();
     for (index, lock_request) in lock_requests.iter().enumerate() {
         pairs.push(pair(&lock_request.lock, tokens.get(index).copied()));

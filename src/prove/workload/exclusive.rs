@@ -3,7 +3,7 @@
 
 use super::operations::{AcquireSpec, HeldLeases, Lifetime};
 use super::{WAIT_MS, Worker};
-use crate::history::LockRequest;
+use crate::history::LockClaim;
 
 pub(super) async fn run(mut worker: Worker) {
     while worker.is_running() {
@@ -27,7 +27,7 @@ pub(super) async fn run(mut worker: Worker) {
 
 impl Worker {
     /// A request for these locks with a random TTL. Three of four requests wait.
-    pub(super) fn acquire_spec(&mut self, lock_requests: Vec<LockRequest>) -> AcquireSpec {
+    pub(super) fn acquire_spec(&mut self, lock_requests: Vec<LockClaim>) -> AcquireSpec {
         let wait_ms = if self.once_in(4) { 0 } else { WAIT_MS };
         AcquireSpec {
             request: self.next_number(),

@@ -1,6 +1,6 @@
 //! The set of locks for which the workers compete.
 
-use crate::history::{LockRequest, Mode};
+use crate::history::{LockClaim, Mode};
 use crate::random::Rng;
 
 /// Number of permits of each semaphore.
@@ -47,22 +47,22 @@ impl Locks {
         format!("{}{kind}-{number}", self.prefix)
     }
 
-    pub(super) fn exclusive(&self, rng: &mut Rng) -> LockRequest {
-        LockRequest { lock: self.name("lock", rng.below(self.plain)), mode: Mode::Exclusive }
+    pub(super) fn exclusive(&self, rng: &mut Rng) -> LockClaim {
+        LockClaim { lock: self.name("lock", rng.below(self.plain)), mode: Mode::Exclusive }
     }
 
-    pub(super) fn shared(&self, rng: &mut Rng) -> LockRequest {
-        LockRequest { mode: Mode::Shared, ..self.exclusive(rng) }
+    pub(super) fn shared(&self, rng: &mut Rng) -> LockClaim {
+        LockClaim { mode: Mode::Shared, ..self.exclusive(rng) }
     }
 
-    pub(super) fn permits(&self, rng: &mut Rng) -> LockRequest {
+    pub(super) fn permits(&self, rng: &mut Rng) -> LockClaim {
         let count = u32::try_from(1 + rng.below(u64::from(PERMITS))).unwrap_or(1);
         let mode = Mode::Permits { count, limit: PERMITS };
-        LockRequest { lock: self.name("permits", rng.below(self.permits)), mode }
+        LockClaim { lock: self.name("permits", rng.below(self.permits)), mode }
     }
 
-    pub(super) fn queue(&self, rng: &mut Rng) -> LockRequest {
-        LockRequest { lock: self.name("queue", rng.below(self.queues)), mode: Mode::Exclusive }
+    pub(super) fn queue(&self, rng: &mut Rng) -> LockClaim {
+        LockClaim { lock: self.name("queue", rng.below(self.queues)), mode: Mode::Exclusive }
     }
 
     pub(super) fn any(&self, rng: &mut Rng) -> String {

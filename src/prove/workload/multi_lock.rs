@@ -2,7 +2,7 @@
 //! none, so these requests cannot deadlock by holding one lock while waiting for another (P1, P8).
 
 use super::Worker;
-use crate::history::LockRequest;
+use crate::history::LockClaim;
 
 pub(super) async fn run(mut worker: Worker) {
     while worker.is_running() {
@@ -19,8 +19,8 @@ pub(super) async fn run(mut worker: Worker) {
 }
 
 /// Chooses up to three different locks, in random modes.
-fn choose_locks(worker: &mut Worker) -> Vec<LockRequest> {
-    let mut lock_requests: Vec<LockRequest> = Vec::new();
+fn choose_locks(worker: &mut Worker) -> Vec<LockClaim> {
+    let mut lock_requests: Vec<LockClaim> = Vec::new();
     for _ in 0..2 + worker.rng.below(2) {
         let lock_request = match worker.rng.below(4) {
             0 => worker.locks.permits(&mut worker.rng),

@@ -8,7 +8,7 @@ use oarlock_client::{Client, ClientError, Trust};
 
 use super::Worker;
 use crate::history::{
-    Call, FencedWrite, LockRequest, LockState, Mode, Operation, Outcome, Rejection, Response,
+    Call, FencedWrite, LockClaim, LockState, Mode, Operation, Outcome, Rejection, Response,
     UNPARSABLE_RESPONSE,
 };
 
@@ -16,7 +16,7 @@ use crate::history::{
 #[derive(Debug, Clone)]
 pub(super) struct AcquireSpec {
     pub(super) request: u64,
-    pub(super) lock_requests: Vec<LockRequest>,
+    pub(super) lock_requests: Vec<LockClaim>,
     pub(super) wait_ms: u64,
     pub(super) lifetime: Lifetime,
     /// Whether the worker sets the request id instead of the client library, so that it can send
@@ -111,11 +111,7 @@ impl Worker {
         local_deadline(returned_at, self.now(), deadline.left())
     }
 
-    fn single_lock_request(
-        &self,
-        spec: &AcquireSpec,
-        lock_request: &LockRequest,
-    ) -> AcquireRequest {
+    fn single_lock_request(&self, spec: &AcquireSpec, lock_request: &LockClaim) -> AcquireRequest {
         let (mode, permits, limit) = wire_mode(lock_request.mode);
         AcquireRequest {
             owner: Some(owner(spec.request)),
@@ -341,7 +337,7 @@ fn request_of(owner: &str) -> u64 {
     u64::from_str_radix(hex, 16).unwrap_or(0)
 }
 
-fn claim_request(lock_request: &LockRequest) -> ClaimRequest {
+fn claim_request(lock_request: &LockClaim) -> ClaimRequest {
     let (mode, permits, limit) = wire_mode(lock_request.mode);
     let name = lock_request.lock.clone();
     ClaimRequest { name, mode: Some(mode), permits, limit, ..ClaimRequest::default() }

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::Worker;
 use super::operations::owner;
-use crate::history::{Call, LockRequest, Outcome, Rejection, Response};
+use crate::history::{Call, LockClaim, Outcome, Rejection, Response};
 
 /// Locks with this prefix are the keys of database 0.
 pub(super) const PREFIX: &str = "redis/0/";
@@ -149,7 +149,7 @@ pub(super) async fn run(mut worker: Worker, mut addresses: Vec<String>) {
 async fn acquire(
     worker: &mut Worker,
     connection: &mut Connection,
-    lock_request: LockRequest,
+    lock_request: LockClaim,
     key: &str,
 ) -> Option<HeldKey> {
     let request = worker.next_number();

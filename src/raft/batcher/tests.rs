@@ -310,7 +310,7 @@ async fn command_above_common_feature_level_is_rejected() {
     fixture.level.store(needed - 1, Ordering::Relaxed);
     fixture.lead(1).await;
     let rejected = fixture.batcher.submit(transact.clone(), None);
-    assert!(matches!(rejected, Err(ProposeError::NotDone(_))), "{rejected:?}");
+    assert!(matches!(rejected, Err(ProposeError::NotApplied(_))), "{rejected:?}");
     fixture.assert_no_entry().await;
 
     fixture.level.store(needed, Ordering::Relaxed);
@@ -549,7 +549,7 @@ async fn full_queue_rejects_all_but_detach_and_advance() {
     let _queued = fixture.submit_many(0..QUEUED_COMMANDS_MAX as u128);
     let rejects = |fixture: &Fixture| {
         let (reply, _outcome) = oneshot::channel();
-        matches!(fixture.batcher.submit(release(0), Some(reply)), Err(ProposeError::NotDone(_)))
+        matches!(fixture.batcher.submit(release(0), Some(reply)), Err(ProposeError::NotApplied(_)))
     };
     assert!(rejects(&fixture));
     assert_accepts_internal_commands(&fixture);
@@ -569,7 +569,7 @@ async fn full_queue_rejects_all_but_detach_and_advance() {
     let _queued: Vec<_> = (0..fit).map(|_| fixture.submit(large.clone())).collect();
     let (reply, _outcome) = oneshot::channel();
     let result = fixture.batcher.submit(large, Some(reply));
-    assert!(matches!(result, Err(ProposeError::NotDone(_))), "{result:?}");
+    assert!(matches!(result, Err(ProposeError::NotApplied(_))), "{result:?}");
     // Fill the remaining bytes with the smallest client command.
     let mut outcome = Vec::new();
     let full = loop {
@@ -579,7 +579,7 @@ async fn full_queue_rejects_all_but_detach_and_advance() {
             break rejected;
         }
     };
-    assert!(matches!(full, ProposeError::NotDone(_)), "{full:?}");
+    assert!(matches!(full, ProposeError::NotApplied(_)), "{full:?}");
     assert_accepts_internal_commands(&fixture);
 }
 

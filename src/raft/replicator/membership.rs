@@ -232,7 +232,11 @@ impl RaftReplicator {
         // Only the leader sees a member's progress, so the next leader has to continue the wait.
         let caught_up = async {
             // The heartbeat interval may be longer than this wait.
-            self.raft.trigger().heartbeat().await.map_err(|_| ProposeError::NotDone(STOPPING))?;
+            self.raft
+                .trigger()
+                .heartbeat()
+                .await
+                .map_err(|_| ProposeError::NotApplied(STOPPING))?;
 
             while live_matched_index(&metrics.borrow_watched(), id, started_at) < Some(target_index)
             {
@@ -301,7 +305,7 @@ impl RaftReplicator {
             // There is no other voter, or none took over.
             TransferResult::NoSuchVoter
             | TransferResult::NotInTime
-            | TransferResult::Unresponsive => Err(ProposeError::NotDone(
+            | TransferResult::Unresponsive => Err(ProposeError::NotApplied(
                 "the leader cannot remove itself, and the leadership transfer to another voter \
                  timed out",
             )),

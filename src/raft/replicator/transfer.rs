@@ -96,7 +96,7 @@ impl RaftReplicator {
         send_if_changed(&self.transferring, own_leader_id(&vote, self.node_id));
 
         let result = self.raft.trigger().transfer_leader(to).await;
-        result.map_err(|_| ProposeError::NotDone(STOPPING))
+        result.map_err(|_| ProposeError::NotApplied(STOPPING))
     }
 }
 

@@ -450,7 +450,7 @@ fn settle_if_registered(waiter: Option<Waiter<'_>>) {
 /// granted.
 fn as_unknown(error: &ProposeError) -> ServiceError {
     ServiceError::unknown(match error {
-        ProposeError::NotDone(reason) | ProposeError::Unknown(reason) => reason,
+        ProposeError::NotApplied(reason) | ProposeError::Unknown(reason) => reason,
         ProposeError::NotLeader(_) => LEADER_LOST,
     })
 }

@@ -69,7 +69,7 @@ impl PendingWork {
 impl LeaderService {
     /// Runs the leader's background tasks during each term in which this node is the leader.
     /// Returns only when replication stops.
-    pub(crate) async fn expire(&self) {
+    pub(crate) async fn run_tasks(&self) {
         let mut leadership = self.replicator.leadership();
         loop {
             let term = match leadership.wait_for(|state| state.serving_here).await {

@@ -4,9 +4,9 @@
 //! It has three entry points:
 //!
 //! ```text
-//!  serve_as  executes a request from the local gateway or from a peer
-//!  applied   wakes the requests and timers that wait for an applied entry
-//!  expire    runs the background tasks while this node is the leader
+//!  serve_as   executes a request from the local gateway or from a peer
+//!  applied    wakes the requests and timers that wait for an applied entry
+//!  run_tasks  runs the background tasks while this node is the leader
 //! ```
 //!
 //! A command passes through `admission`, which uses `quota`, to `execute`,
@@ -206,7 +206,7 @@ impl LeaderService {
             }
             RpcRequest::Alarms => Ok(self.response(ResponseBody::Alarms(self.alarms()))),
             RpcRequest::StateHashes => {
-                Ok(self.response(ResponseBody::StateHashes(self.replicator.state_sums())))
+                Ok(self.response(ResponseBody::StateHashes(self.replicator.state_hashes())))
             }
             RpcRequest::ClientQuery(query) => {
                 Ok(self.response(ResponseBody::ClientQuery(self.query_local_clients(query))))

@@ -52,7 +52,7 @@ impl ServiceError {
     }
 
     /// Whether the request was definitely not applied.
-    pub fn is_not_done(&self) -> bool {
+    pub fn is_not_applied(&self) -> bool {
         match self {
             Self::NoLeader
             | Self::Overloaded(_)

@@ -315,11 +315,13 @@ impl<'a> RequestInfo<'a> {
             }
             // The request has only an id. The leader checks the scope after it has loaded the
             // schedule.
-            ScheduleRequest::Remove { .. } => {
-                Self::new("remove-plan", AnyLock(route_actions::UNPLAN), Effect::IdempotentWrite)
-                    .since_cluster_level(LEVEL_OF_OPTIONS)
-                    .outliving_client()
-            }
+            ScheduleRequest::Remove { .. } => Self::new(
+                "remove-plan",
+                AnyLock(route_actions::REMOVE_SCHEDULE),
+                Effect::IdempotentWrite,
+            )
+            .since_cluster_level(LEVEL_OF_OPTIONS)
+            .outliving_client(),
         };
         info.audited()
     }

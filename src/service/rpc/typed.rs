@@ -393,7 +393,7 @@ mod tests {
         let rejected = read(ResponseBody::Outcome(Outcome::Rejected(Rejection::SessionUnknown)));
         assert_eq!(rejected.map(|response| response.body), Ok(Err(Rejection::SessionUnknown)));
         for other in [ResponseBody::Outcome(Outcome::Done), ResponseBody::Position(3)] {
-            assert!(read(other).is_err_and(|error| !error.is_not_done()));
+            assert!(read(other).is_err_and(|error| !error.is_not_applied()));
         }
     }
 }

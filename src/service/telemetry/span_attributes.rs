@@ -70,7 +70,7 @@ pub(crate) fn of_proposal(
 ) {
     match result {
         Ok(outcome) => of_outcome(outcome, has_lock_name, record),
-        Err(ProposeError::NotDone(_)) => record(SpanAttribute::Outcome("not-done")),
+        Err(ProposeError::NotApplied(_)) => record(SpanAttribute::Outcome("not-done")),
         Err(ProposeError::NotLeader(_)) => record(SpanAttribute::Outcome("not-leader")),
         Err(ProposeError::Unknown(_)) => record(SpanAttribute::Outcome("unknown")),
     }

@@ -130,7 +130,7 @@ async fn undelivered_grant_is_released_or_counted() {
         let (result, ()) = tokio::join!(local.call_as(&context, request), async {
             cancellation.cancel();
         });
-        assert_eq!(result.is_err_and(|error| error.is_not_done()), is_released);
+        assert_eq!(result.is_err_and(|error| error.is_not_applied()), is_released);
         assert_eq!(is_held(&pair.leader_node), !is_released);
         assert_eq!(unread.0.load(Ordering::Relaxed), usize::from(!is_released));
     }

@@ -49,8 +49,8 @@ impl ScriptedLeader {
 
     fn with(script: Vec<Option<Failure>>, options: Options) -> (Arc<Self>, Arc<Service>) {
         let (replicator, service) = Self::without_expiry(script, options);
-        let expiring = Arc::clone(&service);
-        tokio::spawn(async move { expiring.expire().await });
+        let leader = Arc::clone(&service);
+        tokio::spawn(async move { leader.run_leader_tasks().await });
         (replicator, service)
     }
 
@@ -200,7 +200,7 @@ impl Replicator for ScriptedLeader {
 
 #[tokio::test(start_paused = true)]
 async fn queued_request_is_never_reported_as_not_applied() {
-    let rejected = Failure::Fails(ProposeError::NotDone("too many commands wait"));
+    let rejected = Failure::Fails(ProposeError::NotApplied("too many commands wait"));
     // The proposals: the holder, the waiter, its retry, and the retry's attach, which fails.
     let (replicator, service) = ScriptedLeader::new(vec![None, None, None, Some(rejected)]);
     granted(&service, acquire(101, 0, None)).await;

@@ -97,7 +97,7 @@ async fn quota_limits_locks_and_sessions() {
     let rejected = by(take(3, None)).await;
     assert!(is_over(&rejected), "{rejected:?}");
     let reported = rejected.expect_err("the request is rejected");
-    assert!(reported.is_not_done() && reported.to_string().contains("2 locks"), "{reported}");
+    assert!(reported.is_not_applied() && reported.to_string().contains("2 locks"), "{reported}");
     // A retry creates nothing, and must not be reported as not applied.
     let retry = on("lock-1", take(8, Some(91)));
     let retry = by(retry).await.expect("the retry gets the first lease");
@@ -219,7 +219,7 @@ async fn retry_that_overtakes_original_is_charged_once() {
     assert!(is_over(&by(take(7, None)).await));
     // A request is not charged if all of its attempts fail.
     assert!(by(RpcRequest::Propose(release(6))).await.is_ok());
-    let busy = || Failure::Fails(ProposeError::NotDone("busy"));
+    let busy = || Failure::Fails(ProposeError::NotApplied("busy"));
     replicator.then(busy());
     replicator.then(busy());
     let (first, retried) = tokio::join!(by(take(8, Some(93))), by(on("lock-8", take(9, Some(93)))));

@@ -148,7 +148,11 @@ impl ClientEnv {
         sleep(Duration::from_millis(random.within(0, 3))).await;
         answer.map_err(|error| {
             let why = error.to_string();
-            if error.is_not_done() { Observation::Refused(why) } else { Observation::Unknown(why) }
+            if error.is_not_applied() {
+                Observation::Refused(why)
+            } else {
+                Observation::Unknown(why)
+            }
         })
     }
 

@@ -14,7 +14,7 @@ use oarlock_core::time::{LockDelay, MaxHold};
 use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
 use tokio::time::sleep;
 
-use super::named::{holder_id, kept, lock_name, note, request};
+use super::named::{holder_id, lock_name, note, persistent, request};
 use super::outcome::{conclude_rejection, outcome};
 use super::work::{Client, REQUEST_TIMEOUT};
 use crate::invariants::failures::{MIGRATION_DELAY_MS, MIGRATION_LOCK};
@@ -94,7 +94,7 @@ impl Client {
     /// Starts one or two commands, in some cases under a lock that the pipeline keeps.
     async fn start_migration(&mut self) -> Vec<Grant> {
         if self.random.per_mille(500) {
-            self.acquire_migration(PIPELINE, kept(false)).await;
+            self.acquire_migration(PIPELINE, persistent(false)).await;
         }
         let mut commands = Vec::new();
         for _ in 0..self.random.within(1, 3) {
@@ -131,7 +131,7 @@ impl Client {
                 1 => drop(self.propose(last_release.clone()).await),
                 2..4 => self.release_pipeline().await,
                 4 => drop(self.acquire_migration(PIPELINE, LeaseKind::CommandScoped).await),
-                5 => drop(self.acquire_migration(PIPELINE, kept(false)).await),
+                5 => drop(self.acquire_migration(PIPELINE, persistent(false)).await),
                 _ => drop(self.acquire_migration(OTHER_PIPELINE, LeaseKind::CommandScoped).await),
             }
         }

@@ -68,7 +68,7 @@ impl Client {
             6..10 => deployment(name, LeaseKind::CommandScoped, self.env.now.ms(), random),
             10..13 => deployment(name, inherited, self.env.now.ms(), random),
             13..17 => {
-                let kind = if random.per_mille(300) { kept(false) } else { inherited };
+                let kind = if random.per_mille(300) { persistent(false) } else { inherited };
                 let mut acquire = request(name, kind, &POOL, Mode::Exclusive, 1_500, random);
                 acquire.extras_mut().options.is_any = true;
                 acquire
@@ -144,7 +144,7 @@ impl Client {
 /// holder expires.
 pub(crate) async fn probe_by_name(env: ClientEnv, mut random: Random) {
     let locks = [LOCKS[0], LOCKS[1], POOL[0], POOL[1], JOB_LOCK, BRIEF_LOCK, "state"];
-    let acquire = request("probe", kept(false), &locks, Mode::Exclusive, 20_000, &mut random);
+    let acquire = request("probe", persistent(false), &locks, Mode::Exclusive, 20_000, &mut random);
     let node = *random.pick(&env.nodes);
     let call = RpcRequest::Propose(acquire.into());
     let answer = env.call(node, call, REQUEST_TIMEOUT, &mut random).await;
@@ -162,7 +162,7 @@ pub(super) fn lock_name(lock: &str) -> LockName {
     LockName::new(&format!("{NAMED}{lock}")).expect("the name is valid")
 }
 
-pub(super) fn kept(is_background: bool) -> LeaseKind {
+pub(super) fn persistent(is_background: bool) -> LeaseKind {
     let ttl = NewHolderTtl::Ms(HolderTtl::new(HOLDER_TTL_MS).expect("the TTL is valid"));
     LeaseKind::Persistent { ttl, is_background }
 }

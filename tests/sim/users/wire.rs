@@ -30,8 +30,8 @@ impl Response {
 
     /// Whether the request may have been applied, or may still be, although it has not succeeded.
     pub(super) fn is_unknown(&self) -> bool {
-        let is_not_done = self.body.starts_with("LOADING") || self.body.contains("not_done");
-        self.status >= 500 && !is_not_done && !self.is_decided()
+        let is_not_applied = self.body.starts_with("LOADING") || self.body.contains("not_done");
+        self.status >= 500 && !is_not_applied && !self.is_decided()
     }
 
     /// Whether a retry would not change the result.

@@ -38,7 +38,7 @@ pub(crate) fn report(per_second: u64, is_random: bool) {
     }
     let memory = resident_bytes() - empty;
     let retained = machine.fills().request_ids.used;
-    let chunks = machine.rows().filter(|(key, _)| matches!(key, RowKey::Answers(_)));
+    let chunks = machine.rows().filter(|(key, _)| matches!(key, RowKey::RequestTombstones(_)));
     let stored: u64 = chunks.map(|row| codec::encode(&row).len() as u64).sum();
     println!("retained request IDs                    {retained:>8}");
     println!("memory of the core for each             {:>8} bytes", memory / retained);

@@ -7,7 +7,7 @@ use alloc::borrow::Cow;
 use alloc::vec::Vec;
 
 use crate::machine::{ApplyContext, Machine};
-use crate::rules::lock_request::{LockRequest, with_first_lease_ids};
+use crate::rules::acquire_request::{FingerprintedAcquire, with_first_lease_ids};
 use crate::rules::named::duplicate::ExistingLeases;
 use crate::state::named_holder_table::{LeaseStatus, NamedHolder};
 use crate::types::command::named::{AsHolder, HolderId, HolderRole, LeaseKind, NewHolderTtl};
@@ -83,7 +83,7 @@ impl Machine {
     /// A named holder is all clients with one identity and name, which share their locks.
     pub(crate) fn acquire_as_holder(
         &mut self,
-        request: &LockRequest<'_>,
+        request: &FingerprintedAcquire<'_>,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
         // The request takes the modes in which the holder already has its locks, so that it does
@@ -186,7 +186,7 @@ impl Machine {
             return Ok(claims);
         }
 
-        // If the holder has too few of the locks, all claims stay, so that admission can report a
+        // If the holder has too few of the locks, all claims stay, so that `decide` can report a
         // missing one.
         let held = claims.iter().filter(|claim| self.anchor_for(request, claim).is_some());
         // The client identifies its grants by the first lease ids of the request.

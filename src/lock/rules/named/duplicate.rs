@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 
 use crate::machine::{ApplyContext, Machine};
 use crate::must_exist::MustExist;
-use crate::rules::lock_request::LockRequest;
+use crate::rules::acquire_request::FingerprintedAcquire;
 use crate::state::lease::{Lease, LeaseState};
 use crate::state::named_holder_table::LeaseStatus;
 use crate::types::acquire_options::AcquireOptions;
@@ -102,7 +102,7 @@ impl Machine {
     /// duplicate is a new request for them, whereas a retry has the ids of an earlier one.
     pub(super) fn update_persistent_leases(
         &mut self,
-        request: &LockRequest<'_>,
+        request: &FingerprintedAcquire<'_>,
         existing: &ExistingLeases,
         ctx: &mut ApplyContext,
     ) -> CommandResult {

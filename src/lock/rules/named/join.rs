@@ -12,7 +12,7 @@ use alloc::vec::Vec;
 use crate::collections::slab::SlotId;
 use crate::machine::{ApplyContext, Machine};
 use crate::must_exist::MustExist;
-use crate::rules::lock_request::LockRequest;
+use crate::rules::acquire_request::FingerprintedAcquire;
 use crate::state::lease::{GrantState, Lease, LeaseExtras, LeaseState, earlier};
 use crate::state::lock_table::LockLookup;
 use crate::state::named_holder_table::LeaseStatus;
@@ -124,7 +124,7 @@ impl Machine {
     /// The anchor is the lease with which the request's named holder already has the lock.
     pub(crate) fn join_immediately(
         &mut self,
-        request: &LockRequest<'_>,
+        request: &FingerprintedAcquire<'_>,
         claim: &Claim,
         lookup: &LockLookup,
         ctx: &mut ApplyContext,

@@ -84,7 +84,7 @@ impl Archive {
     ) {
         // The first archived grant of a lock needs a new row.
         let Some(ArchivedLock { row, in_ring }) = self.locks.get_mut(&grant.name) else {
-            return self.admit(grant, token_last, limits, dirty);
+            return self.add_lock(grant, token_last, limits, dirty);
         };
 
         // `in_ring` counts only the grants since the lock entered the archive, whose tokens are
@@ -118,7 +118,7 @@ impl Archive {
     }
 
     /// Creates the row for a lock, if the archive has capacity or another lock can be evicted.
-    fn admit(&mut self, grant: PastGrant, since: Token, limits: &Limits, dirty: &mut DirtyRows) {
+    fn add_lock(&mut self, grant: PastGrant, since: Token, limits: &Limits, dirty: &mut DirtyRows) {
         if self.locks.entries().len() >= limits.archived_locks_max {
             // If the new lock would itself be evicted first, its grant is dropped.
             let Some(evicted) = self.locks.evict_for(&grant.name) else { return };

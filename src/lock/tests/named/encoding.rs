@@ -68,7 +68,7 @@ fn commands_and_rows_of_holders_have_fixed_bytes() {
                 | RowKey::Holder(_)
                 | RowKey::HolderAccount(_)
                 | RowKey::PermitLimit(_)
-                | RowKey::Minimum(_)
+                | RowKey::MinHold(_)
         )
     };
     let machine = after_level(6, &lines);
@@ -102,7 +102,7 @@ fn commands_and_rows_of_level_7_have_fixed_bytes() {
         matches!(
             key,
             RowKey::Lease(_)
-                | RowKey::Answers(_)
+                | RowKey::RequestTombstones(_)
                 | RowKey::LockDelay(_)
                 | RowKey::Tick(_)
                 | RowKey::TickAccount(_)
@@ -140,7 +140,7 @@ fn commands_outcomes_and_rows_of_level_8_have_fixed_bytes() {
         matches!(
             key,
             RowKey::Lease(_)
-                | RowKey::Answers(_)
+                | RowKey::RequestTombstones(_)
                 | RowKey::PipelineBuild(_)
                 | RowKey::PipelineBuildAccount(_)
                 | RowKey::EarlyTick(_)

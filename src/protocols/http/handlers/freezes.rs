@@ -215,7 +215,7 @@ pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
         Some(lock) => Scope::Name(lock.as_str()),
         None => Scope::Prefix(&prefix),
     };
-    service.permit_partial(caller, route_actions::ASK, scope, format_args!("GET /v1/freezes"))?;
+    service.permit_partial(caller, route_actions::PROBE, scope, format_args!("GET /v1/freezes"))?;
     // A caller that may see only part of a prefix is told which part the list covers.
     let visible_prefixes =
         if lock.is_none() { service.visible_freeze_prefixes(caller, &prefix) } else { None };

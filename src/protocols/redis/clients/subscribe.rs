@@ -139,7 +139,7 @@ impl Subscription {
         // towards the caller's limit of open streams.
         service.permit_partial(
             caller,
-            route_actions::ASK,
+            route_actions::PROBE,
             Scope::Prefix(KEYS),
             format_args!("SUBSCRIBE"),
         )?;

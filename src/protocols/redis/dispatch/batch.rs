@@ -17,13 +17,13 @@ use oarlock_core::time::LeaseTime;
 use oarlock_service::gateway::kv::{KeySnapshot, OneOrMany, ReadFreshness, TxnDecision};
 use oarlock_service::rpc::error::ServiceError;
 
-use super::admission;
 use super::cluster_wide;
 use super::compare_scripts;
 use super::connection_commands;
 use super::eval;
 use super::large_values;
 use super::program::{self, Attempt, ProgramKind};
+use super::rate_quota;
 use super::scan;
 use super::transaction;
 use crate::redis::arguments::is;
@@ -285,7 +285,7 @@ impl Session {
         };
 
         let quota = match &plan {
-            Plan::Write(ops, _) => admission::count_write(self, ops),
+            Plan::Write(ops, _) => rate_quota::count_write(self, ops),
             Plan::Read(..) => self.request.caller.count_request(),
             // A renewal or release is exempt from the quota, and whether this command is one is
             // known only when it runs.
@@ -332,7 +332,7 @@ impl Session {
         // Scripts and transactions are counted when they run, because the quota must not reject one
         // that only renews or releases a lock. Commands that set up a connection are free.
         let is_program = eval::handles(request) || is(&request[0], "EXEC");
-        if !is_program && !admission::is_free(request) {
+        if !is_program && !rate_quota::is_free(request) {
             self.request.caller.count_request()?;
         }
 

@@ -45,7 +45,7 @@ async fn pubsub(session: &Session, name: &[u8], arguments: &[Bytes]) -> CommandR
     let caller = &session.request.caller;
     service.permit_partial(
         caller,
-        route_actions::ASK,
+        route_actions::PROBE,
         Scope::Prefix(KEYS),
         format_args!("PUBSUB"),
     )?;

@@ -21,9 +21,9 @@ use oarlock_core::limits::STEPS_PER_TRANSACT_MAX_AT_LEVEL_5;
 use oarlock_service::gateway::kv::KeySnapshot;
 use oarlock_service::rpc::error::ServiceError;
 
-use super::admission;
 use super::connection_commands;
 use super::program::{self, Attempt, Interruption, ProgramKind, SCRIPT_KEYS_MAX};
+use super::rate_quota;
 use super::scan;
 use crate::redis::arguments::{integer, is, ttl, wrong_arity};
 use crate::redis::error;
@@ -82,7 +82,7 @@ pub(crate) async fn handle(session: &Session, request: &[Bytes]) -> Option<Comma
     if is(name, "SCRIPT") {
         return Some(script(session, name, arguments).await);
     }
-    call(session, request, || admission::count_program(session)).await
+    call(session, request, || rate_quota::count_program(session)).await
 }
 
 /// Runs an EVAL variant. `check_quota` applies the caller's quotas. Returns `None` for other

@@ -176,7 +176,7 @@ impl Upload {
         // be deleted.
         let is_rejected = match &result {
             Ok(outcome) => matches!(outcome, Outcome::Rejected(_)),
-            Err(error) => error.is_not_done() && *error != ServiceError::NoLeader,
+            Err(error) => error.is_not_applied() && *error != ServiceError::NoLeader,
         };
         if is_rejected && !stored.is_empty() {
             // Best effort, also after a disconnect. If it fails, the chunks expire.

@@ -13,10 +13,9 @@
 //!         └─> eval                 any other EVAL
 //! ```
 //!
-//! `admission` applies the rate quotas. `program` runs scripts and transactions through the work
+//! `rate_quota` applies the rate quotas. `program` runs scripts and transactions through the work
 //! pool, and `script_search` serves their KEYS calls.
 
-pub(super) mod admission;
 pub(super) mod batch;
 pub(super) mod blocking_pop;
 pub(super) mod cluster_wide;
@@ -25,6 +24,7 @@ pub(super) mod connection_commands;
 pub(super) mod eval;
 pub(super) mod large_values;
 pub(super) mod program;
+pub(super) mod rate_quota;
 pub(super) mod scan;
 pub(super) mod script_search;
 pub(super) mod transaction;

@@ -26,7 +26,7 @@ use oarlock_service::gateway::kv::{
 use oarlock_service::gateway::work_pool::{Work, thread_cpu_time};
 use oarlock_service::rpc::error::ServiceError;
 
-use super::admission;
+use super::rate_quota;
 use super::script_search::Searches;
 use crate::redis::error;
 use crate::redis::keys::overlay::{KeyNotLoaded, KeyOverlay, KeyState};
@@ -218,7 +218,7 @@ impl OverQuota {
         let live_keys = names
             .iter()
             .take(TXN_KEYS_MAX)
-            .filter(|name| admission::is_live(session, name, &Precondition::Held))
+            .filter(|name| rate_quota::is_live(session, name, &Precondition::Held))
             .take(Limits::UPKEEP_KEYS_MAX)
             .count();
 

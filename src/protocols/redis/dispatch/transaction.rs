@@ -14,10 +14,10 @@ use oarlock_core::limits::STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 as TXN_KEYS_MAX;
 use oarlock_core::query::KeyView;
 use oarlock_service::gateway::work_pool::CpuTimer;
 
-use super::admission;
 use super::connection_commands;
 use super::eval::{self, Eval};
 use super::program::{self, Attempt, Interruption, ProgramKind};
+use super::rate_quota;
 use crate::redis::arguments::{is, wrong_arity};
 use crate::redis::error;
 use crate::redis::plans::commands::Context;
@@ -177,7 +177,7 @@ async fn exec(session: &mut Session) -> CommandResult {
         return Ok(Reply::NilArray);
     }
     // An exceeded quota is no error yet, because the transaction may only renew or release locks.
-    let quota = admission::count_program(session);
+    let quota = rate_quota::count_program(session);
 
     // The watched keys are read with the others, so that the commit checks them too.
     let mut names: BTreeSet<LockName> = watched.keys().cloned().collect();

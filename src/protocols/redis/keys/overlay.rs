@@ -267,7 +267,11 @@ fn held<'a>(
     remaining_ms: Option<u64>,
     token: Option<Token>,
 ) -> KeyState<'a> {
-    let remaining_ms = ttl.after(remaining_ms, |ttl| ttl.map(PayloadTtl::ms));
+    let remaining_ms = match ttl {
+        NewTtl::Keep => remaining_ms,
+        NewTtl::Never => None,
+        NewTtl::Ms(ttl) => Some(ttl.ms()),
+    };
     KeyState::Held { payload: payload.clone(), remaining_ms, token }
 }
 

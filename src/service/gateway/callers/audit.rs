@@ -318,7 +318,7 @@ fn changed_nothing(end: CallEnd<'_>) -> bool {
     match end {
         // The request may still be applied after its client has disconnected.
         CallEnd::Abandoned => false,
-        CallEnd::Failed(error) => error.is_not_done(),
+        CallEnd::Failed(error) => error.is_not_applied(),
         CallEnd::Answered(response) => match &response.body {
             ResponseBody::Outcome(Outcome::FailureReported(leases)) => {
                 leases.iter().all(|lease| matches!(lease, FailedLease::Rejected(_)))
@@ -326,7 +326,7 @@ fn changed_nothing(end: CallEnd<'_>) -> bool {
             ResponseBody::Outcome(outcome) => matches!(outcome, Outcome::Rejected(_)),
             ResponseBody::Outcomes(results) => results.iter().all(|result| match result {
                 Ok(outcome) => matches!(outcome, Outcome::Rejected(_)),
-                Err(error) => error.is_not_done(),
+                Err(error) => error.is_not_applied(),
             }),
             ResponseBody::Members(MembershipResponse::Rejected(_))
             | ResponseBody::Tokens(CredentialResponse::Rejected(_))

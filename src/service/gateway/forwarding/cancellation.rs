@@ -58,7 +58,7 @@ impl<'a> Cancellable<'a> {
         // The client is still connected, but it may disconnect before it reads the response. The
         // flag lets the protocol report the grant in that case.
         if !self.is_cancelled() {
-            self.cancellation.set_may_hold();
+            self.cancellation.record_possible_grant();
             return Vec::new();
         }
 
@@ -137,7 +137,7 @@ fn may_hold(response: &Result<RpcResponse, ServiceError>) -> bool {
             _ => false,
         },
         // If the outcome is unknown, the lock may have been granted.
-        Err(error) => !error.is_not_done(),
+        Err(error) => !error.is_not_applied(),
     }
 }
 
@@ -145,7 +145,7 @@ fn may_hold(response: &Result<RpcResponse, ServiceError>) -> bool {
 fn may_grant(result: &Result<Outcome, ServiceError>) -> bool {
     match result {
         Ok(outcome) => is_grant(outcome),
-        Err(error) => !error.is_not_done(),
+        Err(error) => !error.is_not_applied(),
     }
 }
 

@@ -189,7 +189,7 @@ fn is_txn_conflict(txn: &Txn, received: &RpcResponse) -> bool {
 fn merge_force_releases(received: RpcResponse) -> Result<Option<RpcResponse>, ServiceError> {
     let RpcResponse { now, body: results } = split_response(Ok(received), 1);
     let is_not_applied =
-        |result: &BatchedResult| result.as_ref().is_err_and(ServiceError::is_not_done);
+        |result: &BatchedResult| result.as_ref().is_err_and(ServiceError::is_not_applied);
     let is_none_applied = results.iter().all(is_not_applied);
 
     let mut ended = Vec::new();

@@ -233,7 +233,7 @@ impl PendingRequest<'_> {
     /// Returns the error to report for the last attempt. "Not applied" becomes "unknown" if an
     /// earlier attempt of a write was ambiguous.
     fn final_error(&self, error: ServiceError) -> ServiceError {
-        if self.ambiguous.is_some() && self.changes_state() && error.is_not_done() {
+        if self.ambiguous.is_some() && self.changes_state() && error.is_not_applied() {
             return ServiceError::unknown(&error.to_string());
         }
         error

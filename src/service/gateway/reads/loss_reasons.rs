@@ -253,7 +253,7 @@ impl Service {
         // The client has not requested this read, so a missing permission is not audited as a
         // denial, as it would be by `send`.
         let scope = Scope::Name(name.as_str());
-        self.access.check_permission(&context.caller, route_actions::ASK, scope).ok()?;
+        self.access.check_permission(&context.caller, route_actions::PROBE, scope).ok()?;
 
         let context = context.clone().within(READ_DEADLINE);
         self.send(&context, typed::lock(name.clone(), 0)).await.ok()

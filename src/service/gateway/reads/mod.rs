@@ -172,7 +172,7 @@ impl Service {
     /// Returns the prefixes under `prefix` whose freezes the caller may see, which are those that
     /// it may inspect or acquire. `None` means all of `prefix`, and an empty list means none.
     pub fn visible_freeze_prefixes(&self, caller: &Caller, prefix: &str) -> Option<Vec<String>> {
-        self.access.permitted_prefixes(caller, route_actions::ASK, prefix)
+        self.access.permitted_prefixes(caller, route_actions::PROBE, prefix)
     }
 
     /// Returns the freezes that cover a lock and the latest build number that was granted it.

@@ -185,7 +185,7 @@ impl Access {
     ) -> Result<(), ServiceError> {
         // An expired JWT passes only these two checks. They guard no data themselves, but precede a
         // request, for which `workload::continuation` decides whether it continues running work.
-        if ![route_actions::HOLD, route_actions::ASK].contains(&actions) {
+        if ![route_actions::HOLD, route_actions::PROBE].contains(&actions) {
             caller.require_current()?;
         }
 
@@ -259,7 +259,7 @@ impl Access {
         let name = self.name_of(id);
         // Compare names, not ids: a rotated token has a new id and the same name.
         let is_own = name.is_some() && schedule.maker == name;
-        let actions = if is_own { route_actions::UNPLAN } else { route_actions::FORCE };
+        let actions = if is_own { route_actions::REMOVE_SCHEDULE } else { route_actions::FORCE };
         self.check_permission_by_id(id, actions, scope_of(&frozen))?;
         Ok(if is_own { None } else { name })
     }

@@ -108,26 +108,26 @@ pub(crate) fn scope_of(name: &LockName) -> Scope<'_> {
 }
 
 /// Requires the permission that a query needs. `LIST` is the `inspect` permission, `HOLD` is
-/// `acquire`, and `FORCE` is `force`. `ASK` accepts `inspect` or `acquire`, and is for what a
+/// `acquire`, and `FORCE` is `force`. `PROBE` accepts `inspect` or `acquire`, and is for what a
 /// rejected acquire would reveal anyway.
 fn check_query(credential: &Credential, query: &Query) -> Result<(), ServiceError> {
-    use route_actions::{ASK, FORCE, HOLD, LIST};
+    use route_actions::{FORCE, HOLD, LIST, PROBE};
 
     match query {
         // A client that may acquire a lock may also read it, but not its waiters.
         Query::Lock { name, waiters_max: 0 } | Query::Fence { name, .. } => {
-            require(credential, ASK, Scope::Name(name.as_str()))
+            require(credential, PROBE, Scope::Name(name.as_str()))
         }
         Query::Keys(names) => {
-            names.iter().try_for_each(|name| require(credential, ASK, Scope::Name(name.as_str())))
+            names.iter().try_for_each(|name| require(credential, PROBE, Scope::Name(name.as_str())))
         }
-        Query::KeyPage { prefix, .. } => require(credential, ASK, Scope::Prefix(prefix)),
+        Query::KeyPage { prefix, .. } => require(credential, PROBE, Scope::Prefix(prefix)),
         Query::Lock { name, .. }
         | Query::LockWithWaiterIds { name, .. }
         | Query::History { name, .. } => require(credential, LIST, Scope::Name(name.as_str())),
         Query::Locks { prefix, .. } => require(credential, LIST, Scope::Prefix(prefix)),
         // `redact` removes the freezes that the caller may not see from the response.
-        Query::Freezes { .. } => require(credential, ASK, Scope::Any),
+        Query::Freezes { .. } => require(credential, PROBE, Scope::Any),
         // The lock is known only from the response, where `redact` removes it if necessary.
         Query::Token(_) => require(credential, LIST, Scope::Any),
         // These name no lock. A lease or session id is a secret of its owner, and `redact` filters

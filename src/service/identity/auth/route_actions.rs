@@ -10,11 +10,11 @@ pub const HOLD: &[Action] = &[Acquire];
 /// Read everything about locks.
 pub const LIST: &[Action] = &[Inspect];
 /// Read only what a rejected acquire would also reveal about a lock.
-pub const ASK: &[Action] = &[Inspect, Acquire];
+pub const PROBE: &[Action] = &[Inspect, Acquire];
 /// Force-release the locks of other clients.
 pub const FORCE: &[Action] = &[Force];
 /// Remove a scheduled freeze, whether the caller's own or another identity's.
-pub const UNPLAN: &[Action] = &[Acquire, Force];
+pub const REMOVE_SCHEDULE: &[Action] = &[Acquire, Force];
 /// Read the caller's own identity, which every credential may do.
 pub const ANY: &[Action] = &Action::ALL;
 /// Manage members, leadership and credentials.

@@ -222,12 +222,12 @@ impl Continuation<'_> {
             },
             // These three could start new work. They pass only as a retry, or in a form that
             // continues what the run has.
-            Operation::OpenSession(_) => self.retry_or(operation, || None),
-            Operation::Acquire(acquire) => self.retry_or(operation, || {
+            Operation::OpenSession(_) => self.decide_new_work(operation, || None),
+            Operation::Acquire(acquire) => self.decide_new_work(operation, || {
                 self.attach_to_duplicate(acquire).or_else(|| self.join(acquire))
             }),
             Operation::HandOver(hand_over) => {
-                self.retry_or(operation, || self.hand_over(hand_over))
+                self.decide_new_work(operation, || self.hand_over(hand_over))
             }
             Operation::RenewHolder(renewal) => Verdict::allow_now_if(self.may_renew(renewal)),
             Operation::ReleaseHolder(release) => Verdict::allow_now_if(self.may_release(release)),
@@ -243,9 +243,12 @@ impl Continuation<'_> {
     }
 
     /// Decides whether an expired JWT, which must not start new work, may send a command that
-    /// creates a lease or a session. A retry is allowed. Otherwise `by_name` may return a form of
-    /// the command that only continues what the JWT's run already has.
-    fn retry_or(
+    /// creates a lease or a session.
+    ///
+    /// A retry is allowed. Otherwise `by_name` may return a replacement that only continues what
+    /// the JWT's run (the CI job or pod to which it was issued) already holds or waits for. The
+    /// state machine rejects that replacement if the run has lost the lock in the meantime.
+    fn decide_new_work(
         &self,
         operation: &Operation,
         by_name: impl FnOnce() -> Option<Operation>,

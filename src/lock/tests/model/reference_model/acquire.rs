@@ -5,7 +5,7 @@ use oarlock_core::event::EventKind;
 use oarlock_core::ids::{LeaseId, Token};
 use oarlock_core::outcome::{EndReason, Grant, Outcome, QueuePosition, Rejection};
 
-use super::admission::Decision;
+use super::decision::Decision;
 use super::dedup::Subject;
 use super::lease::{Held, Lease, State, Waiting};
 use super::queue::Ticket;

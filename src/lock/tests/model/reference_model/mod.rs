@@ -18,7 +18,7 @@
 //! | module | rules |
 //! |---|---|
 //! | `request`, `lease` | the one form of all acquire commands, and the leases that it creates |
-//! | `admission`, `acquire` | whether a request is granted, queued or rejected; attach and detach |
+//! | `decision`, `acquire` | whether a request is granted, queued or rejected; attach and detach |
 //! | `queue`, `grant_waiters` | the order of waiters; multi-lock and pool grants; the budget |
 //! | `release`, `lock_delay` | the end of a lease; force release; lock-delay and minimum hold |
 //! | `holders`, `joins` | named holders: their TTL, what ends with them, and joins |
@@ -29,10 +29,10 @@
 //! | the others | as named |
 
 mod acquire;
-mod admission;
 mod archive;
 mod builds;
 mod deadlock;
+mod decision;
 mod dedup;
 mod edit;
 mod expiry;

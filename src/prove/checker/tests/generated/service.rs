@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::checker::is_compatible;
 use crate::history::{
-    Call, LockRequest, LockState, Mode, Operation, Outcome, Records, Rejection, Response,
+    Call, LockClaim, LockState, Mode, Operation, Outcome, Records, Rejection, Response,
 };
 use crate::random::Rng;
 
@@ -59,7 +59,7 @@ struct Service {
     token: u64,
     next_number: u64,
     /// For each client, the request and locks that it assumes to hold.
-    held: BTreeMap<u64, (u64, Vec<LockRequest>)>,
+    held: BTreeMap<u64, (u64, Vec<LockClaim>)>,
     /// Sorted by time. The second number keeps the order of events at the same time.
     events: BTreeMap<(u64, u64), Event>,
     events_made: u64,
@@ -139,10 +139,10 @@ impl Service {
             None if choice == 0 => Call::Read { lock },
             None if choice == 1 => Call::GetValue { lock },
             None => {
-                let mut lock_requests = vec![LockRequest { lock, mode: self.some_mode() }];
+                let mut lock_requests = vec![LockClaim { lock, mode: self.some_mode() }];
                 let other = self.some_lock();
                 if (2..=3).contains(&choice) && other != lock_requests[0].lock {
-                    lock_requests.push(LockRequest { lock: other, mode: Mode::Exclusive });
+                    lock_requests.push(LockClaim { lock: other, mode: Mode::Exclusive });
                 }
                 let wait_ms = if choice.is_multiple_of(3) { 0 } else { 300 };
                 let request = self.next_number;

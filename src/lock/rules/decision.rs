@@ -1,4 +1,4 @@
-//! Admission: decides whether a new request is granted, queued or rejected.
+//! Decides whether a new request is granted, queued or rejected.
 //!
 //! Nothing here modifies the state, so a rejection has no side effects and read-only queries can
 //! use the same logic. A request is granted immediately only if it overtakes no waiter (P8); a
@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 use crate::collections::slab::SlotId;
 use crate::machine::Machine;
 use crate::must_exist::MustExist;
-use crate::rules::lock_request::with_first_lease_ids;
+use crate::rules::acquire_request::with_first_lease_ids;
 use crate::rules::next_waiter::NextWaiter;
 use crate::state::lock_table::Lock;
 use crate::types::acquire_options::AcquireOptions;
@@ -45,7 +45,7 @@ impl Decision {
 }
 
 impl Machine {
-    /// Makes the admission decision for a new request. `lock_slot` is the slot of its only lock, if
+    /// Makes the decision for a new request. `lock_slot` is the slot of its only lock, if
     /// the caller knows it.
     pub(crate) fn decide(
         &self,

@@ -17,23 +17,23 @@ use crate::types::time::LeaseTime;
 ///
 /// A rule may continue with a modified acquire, for example with only the chosen locks of a pool.
 /// The leases must still get the original fingerprint, so that a retry is recognized.
-pub(crate) struct LockRequest<'a> {
+pub(crate) struct FingerprintedAcquire<'a> {
     acquire: &'a Acquire,
     pub(crate) fingerprint: u64,
 }
 
-impl<'a> LockRequest<'a> {
+impl<'a> FingerprintedAcquire<'a> {
     pub(crate) fn new(acquire: &'a Acquire) -> Self {
         Self { acquire, fingerprint: acquire.fingerprint() }
     }
 
     /// Returns the request that continues this one with a modified acquire.
-    pub(crate) fn modified<'b>(&self, acquire: &'b Acquire) -> LockRequest<'b> {
-        LockRequest { acquire, fingerprint: self.fingerprint }
+    pub(crate) fn modified<'b>(&self, acquire: &'b Acquire) -> FingerprintedAcquire<'b> {
+        FingerprintedAcquire { acquire, fingerprint: self.fingerprint }
     }
 }
 
-impl Deref for LockRequest<'_> {
+impl Deref for FingerprintedAcquire<'_> {
     type Target = Acquire;
 
     fn deref(&self) -> &Acquire {
