@@ -289,7 +289,7 @@ async fn submit(service: &Service, request: RpcRequest) -> Result<Outcome, Servi
 
 async fn granted(service: &Service, request: RpcRequest) -> Grant {
     match submit(service, request).await {
-        Ok(Outcome::Granted(grant)) => *grant,
+        Ok(Outcome::Granted(grants)) => grants[0].clone(),
         other => panic!("not granted: {other:?}"),
     }
 }
@@ -310,7 +310,7 @@ fn queue_length(node: &SingleNode) -> u64 {
 
 fn token(outcome: &Result<Outcome, ServiceError>) -> u64 {
     match outcome {
-        Ok(Outcome::Granted(grant)) => grant.token.0,
+        Ok(Outcome::Granted(grants)) => grants[0].token.0,
         other => panic!("not granted: {other:?}"),
     }
 }
@@ -417,8 +417,9 @@ async fn detached_but_connected_waiter_gets_full_ttl() {
     node.apply(Operation::DetachAll.into()).expect("the waiters are detached");
     node.apply(release(101)).expect("the release succeeds");
     match waiter.await.expect("the task succeeds") {
-        Ok(Outcome::Granted(grant)) => {
-            let left = grant.deadline.expect("the grant has a deadline").ms_since(node.lease_now());
+        Ok(Outcome::Granted(grants)) => {
+            let left =
+                grants[0].deadline.expect("the grant has a deadline").ms_since(node.lease_now());
             assert!(left > 29_000, "the lease lasts for its TTL, not for its grace: {left}");
         }
         other => panic!("{other:?}"),

@@ -86,6 +86,8 @@ const STORED_FORMS: &[&str] = &[
     "CommandEncoding",
     "EncodingChoice::",
     "ExtrasLayer",
+    "GrantedMany",
+    "QueuedMany",
     "AcquireMany",
     "AcquireWithOptions",
     "AcquireExtended",

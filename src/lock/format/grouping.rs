@@ -7,7 +7,7 @@
 use alloc::boxed::Box;
 
 use crate::types::command::{Acquire, Claim};
-use crate::types::outcome::{Grant, Outcome};
+use crate::types::outcome::{Grant, Outcome, PerLock};
 
 impl Acquire {
     /// Returns the claim of a request that results in a single lease, or `None` if its leases form
@@ -23,8 +23,8 @@ impl Acquire {
     pub(crate) fn granted(&self, mut grants: impl Iterator<Item = Box<Grant>>) -> Outcome {
         let needs_any_one = self.is_any() && self.any_count().is_none();
         if self.single().is_some() || needs_any_one {
-            return grants.next().map_or(Outcome::Done, Outcome::Granted);
+            return grants.next().map_or(Outcome::Done, Outcome::granted);
         }
-        Outcome::GrantedMany(grants.map(|grant| *grant).collect())
+        Outcome::Granted(PerLock::list(grants.map(|grant| *grant).collect()))
     }
 }

@@ -33,6 +33,7 @@
 //! | `level` | the feature level that a command needs, [`Command::level`] |
 //! | `fingerprint` | the hash that tells a retry from another request with the same id |
 //! | `grouping` | whether an acquire results in one grant or in a list of grants |
+//! | `outcome` | the form in which peers exchange outcomes |
 //! | `lease` | the stored form of a lease's extras |
 //!
 //! # Guarantees
@@ -76,4 +77,5 @@ mod fingerprint;
 mod grouping;
 mod lease;
 mod level;
+mod outcome;
 mod tagged;

@@ -23,7 +23,7 @@ use crate::types::ids::{LeaseId, RequestId, Subject, Token};
 use crate::types::level_rules::Rules;
 use crate::types::limits::count;
 use crate::types::outcome::{
-    CommandResult, EndReason, Grant, LeaseEnd, Outcome, QueuePosition, Rejection,
+    CommandResult, EndReason, Grant, LeaseEnd, Outcome, PerLock, QueuePosition, Rejection,
 };
 
 /// The circumstances of a grant, such as whether the client had to wait, which the state machine
@@ -192,9 +192,9 @@ impl Machine {
             }
             self.join_queue(request, claim, &lookup, rank, ctx)
         };
-        let outcome = match request.single() {
-            Some(claim) => Outcome::Queued(queue_claim(claim)),
-            None => Outcome::QueuedMany(request.claims().iter().map(queue_claim).collect()),
+        let positions = match request.single() {
+            Some(claim) => PerLock::one(queue_claim(claim)),
+            None => PerLock::list(request.claims().iter().map(queue_claim).collect()),
         };
 
         // A higher priority or an override can put the request at the front, and a raised permit
@@ -204,7 +204,7 @@ impl Machine {
                 self.grant_waiters(&claim.name, ctx);
             }
         }
-        outcome
+        Outcome::Queued(positions)
     }
 
     /// Queues one claim behind all waiters of its rank. If it supersedes older builds, it inherits
@@ -551,7 +551,7 @@ impl Machine {
                 }
                 let lock = self.locks().at(lock_slot).must_exist();
                 let position = lock.map_or(0, |lock| self.position(lock, ticket));
-                Ok(Outcome::Queued(QueuePosition { lease_id, position }))
+                Ok(Outcome::Queued(PerLock::one(QueuePosition { lease_id, position })))
             }
             // The client did not know of this grant yet. Now that it does, the grant no longer ends
             // with its grace period, its build counts, and its named holder's TTL restarts.
@@ -561,9 +561,9 @@ impl Machine {
                 self.record_holder_use(lease_id);
                 // A named holder keeps only its newest persistent lease on a lock, so the client
                 // gets that one.
-                Ok(self.report_grant(self.survivor(lease_id), Outcome::Granted))
+                Ok(self.report_grant(self.survivor(lease_id), Outcome::granted))
             }
-            LeaseState::Held(_) => Ok(self.report_grant(lease_id, Outcome::Granted)),
+            LeaseState::Held(_) => Ok(self.report_grant(lease_id, Outcome::granted)),
         }
     }
 

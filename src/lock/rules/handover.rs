@@ -68,7 +68,7 @@ impl Machine {
             ..Lease::granted(&claim, &hand_over.owner, held)
         };
         let grant = self.start_grant(successor_id, successor, false, ctx);
-        Ok(grant.map_or(Outcome::Done, Outcome::Granted))
+        Ok(grant.map_or(Outcome::Done, Outcome::granted))
     }
 
     /// Rejects a hand-over unless `lease` holds its grant alone and the successor may receive it.

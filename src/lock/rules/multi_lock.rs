@@ -18,7 +18,7 @@ use crate::must_exist::MustExist;
 use crate::state::lease::Membership;
 use crate::state::tables::LeaseEntry;
 use crate::types::ids::{LeaseId, LockName};
-use crate::types::outcome::{CommandResult, EndReason, Outcome};
+use crate::types::outcome::{CommandResult, EndReason, Outcome, PerLock};
 use crate::types::time::LeaseTime;
 
 impl Machine {
@@ -155,17 +155,17 @@ impl Machine {
         let mut positions = Vec::new();
         for member_id in group {
             match self.resume_one(member_id, attaches, ctx)? {
-                Outcome::Granted(grant) => grants.push(*grant),
-                Outcome::Queued(position) => positions.push(position),
+                Outcome::Granted(grant) => grants.extend(grant.into_vec()),
+                Outcome::Queued(position) => positions.extend(position.into_vec()),
                 outcome => return Ok(outcome),
             }
         }
 
         // The locks are granted atomically, so the leases are either all held or all waiting.
         if positions.is_empty() {
-            Ok(Outcome::GrantedMany(grants))
+            Ok(Outcome::Granted(PerLock::list(grants)))
         } else {
-            Ok(Outcome::QueuedMany(positions))
+            Ok(Outcome::Queued(PerLock::list(positions)))
         }
     }
 }

@@ -77,7 +77,7 @@ impl Machine {
         }
         // The session may have come back with a newer build than that of its first lease.
         self.raise_build(request, lookup, claim.lease_id, ctx);
-        Ok(self.report_grant(claim.lease_id, Outcome::Granted))
+        Ok(self.report_grant(claim.lease_id, Outcome::granted))
     }
 
     /// Returns all leases of a grant. `first` is the lease stored in the holder set.

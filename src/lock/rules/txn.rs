@@ -23,7 +23,7 @@ use crate::state::lock_table::Lock;
 use crate::state::named_holder_table::HolderLink;
 use crate::types::command::named::HOLDER_KEY;
 use crate::types::command::{
-    Claim, LeaseLifetime, Message, Mode, Mutation, Precondition, Put, Txn, TxnOp,
+    Claim, LeaseLifetime, Message, Mode, Mutation, NewTtl, Precondition, Put, Txn, TxnOp,
 };
 use crate::types::event::EventKind;
 use crate::types::ids::{LeaseId, LockName, Metadata, Payload, Subject, Token};

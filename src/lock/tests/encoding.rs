@@ -205,6 +205,21 @@ fn commands_and_rows_of_level_5_have_fixed_bytes() {
     assert_eq!(hex(&encode(&Outcome::DetachedSome)), "10");
 }
 
+/// The checksums in `random_runs.rs` cover the outcomes up to level 5.
+#[test]
+fn outcomes_since_level_6_keep_their_bytes() {
+    let released = Outcome::HolderReleased { ended: Vec::new(), running_count: 2 };
+    let recorded = [
+        (Outcome::QueuedInBackground(Vec::new()), "1100"),
+        (released, "130002"),
+        (Outcome::FailureReported(Vec::new()), "1400"),
+    ];
+    for (outcome, bytes) in recorded {
+        assert_eq!(hex(&encode(&outcome)), bytes, "{outcome:?}");
+        assert_eq!(decode::<Outcome>(&encode(&outcome)), outcome);
+    }
+}
+
 /// Covers a request with acquire options, a freeze, and the build and thaw rows that they leave.
 #[test]
 fn acquire_options_and_freezes_have_fixed_bytes() {

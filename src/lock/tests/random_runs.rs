@@ -194,6 +194,13 @@ fn random_runs_preserve_guarantees() {
     }
 }
 
+/// Returns the outcomes as a peer would decode them.
+fn after_round_trip(outcomes: &[Outcome]) -> Vec<Outcome> {
+    let config = bincode::config::standard();
+    let bytes = bincode::serde::encode_to_vec(outcomes, config).expect("the outcomes encode");
+    bincode::serde::decode_from_slice(&bytes, config).expect("the outcomes decode").0
+}
+
 /// Checksums of the outcomes, events and rows that the generated commands produced at feature
 /// levels 1 to 5, as released. Never update them: a mismatch means that an existing log would
 /// replay to a different state.
@@ -212,6 +219,7 @@ fn released_feature_levels_replay_unchanged() {
                 let entry = Entry { level, wall_ms: 7, commands: clients.commands(level) };
                 let applied = machine.apply(&entry).expect("the level is known");
                 let rows: Vec<(RowKey, Option<Row>)> = machine.take_changes();
+                assert_eq!(after_round_trip(&applied.outcomes), applied.outcomes);
                 let done = (applied.outcomes, applied.events, rows);
                 let bytes = bincode::serde::encode_to_vec(done, bincode::config::standard());
                 sum = crc32c::crc32c_append(sum, &bytes.expect("the value encodes"));

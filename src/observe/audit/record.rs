@@ -228,9 +228,8 @@ impl<'a> ResultSummary<'a> {
     /// Summarizes the outcome of a command as a label, the affected locks and a fencing token.
     fn of_outcome(outcome: &'a Outcome) -> Self {
         match outcome {
-            Outcome::Granted(grant) => Self::of_grant("granted", grant),
             Outcome::Renewed(grant) => Self::of_grant("done", grant),
-            Outcome::GrantedMany(grants) => Self {
+            Outcome::Granted(grants) => Self {
                 label: "granted",
                 locks: grants.iter().map(|grant| &grant.name).collect(),
                 token: grants.first().map(|grant| grant.token.0),
@@ -244,9 +243,7 @@ impl<'a> ResultSummary<'a> {
                 token: None,
             },
             Outcome::FailureReported(leases) => Self::of_failure(leases),
-            Outcome::Queued(_) | Outcome::QueuedMany(_) | Outcome::QueuedInBackground(_) => {
-                Self::without_locks("queued")
-            }
+            Outcome::Queued(_) | Outcome::QueuedInBackground(_) => Self::without_locks("queued"),
             Outcome::Rejected(rejection) => Self::without_locks(labels::rejection(rejection)),
             _ => Self::without_locks("done"),
         }

@@ -59,7 +59,7 @@ fn duplicate_key(command: &Command) -> Option<DedupKey> {
 }
 
 fn is_grant(response: &RpcResponse) -> bool {
-    matches!(response.body, ResponseBody::Outcome(Outcome::Granted(_) | Outcome::GrantedMany(_)))
+    matches!(response.body, ResponseBody::Outcome(Outcome::Granted(_)))
 }
 
 impl App {

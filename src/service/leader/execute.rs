@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use oarlock_core::command::{Command, Operation};
 use oarlock_core::ids::{LeaseId, LockName};
-use oarlock_core::outcome::{EndReason, Grant, LeaseEnd, Outcome, Rejection};
+use oarlock_core::outcome::{EndReason, Grant, LeaseEnd, Outcome, PerLock, Rejection};
 use oarlock_core::query::LeaseView;
 use oarlock_core::time::{LeaseTime, ms};
 use tokio::sync::watch;
@@ -88,10 +88,9 @@ impl LeaderService {
                 Err(error) => return Err(error.into()),
             };
             let queued = match outcome {
-                Outcome::Queued(queued) => queued,
                 // All leases of an acquire are granted atomically, so waiting for the first is
                 // sufficient.
-                Outcome::QueuedMany(mut queued) if !queued.is_empty() => queued.swap_remove(0),
+                Outcome::Queued(positions) if !positions.is_empty() => positions[0].clone(),
                 outcome => {
                     settle_if_registered(registered);
                     return self.respond(outcome).await;
@@ -124,7 +123,7 @@ impl LeaderService {
                     if let Some(estimate_ms) = estimate_ms {
                         self.observer.estimated(estimate_ms, grant.waited_ms);
                     }
-                    return self.respond(Outcome::Granted(grant)).await;
+                    return self.respond(Outcome::granted(grant)).await;
                 }
                 WaitEnd::Woken(Wake::Ended(ended)) => {
                     waiter.settle();
@@ -346,46 +345,34 @@ impl LeaderService {
     /// Builds the response for an outcome. A grant that has expired in the meantime is reported as
     /// `LeaseGone`.
     async fn respond(&self, outcome: Outcome) -> Result<RpcResponse, ServiceError> {
-        // The refreshes are boxed, because few responses need them.
         let now = self.replicator.lease_now();
-        let refreshed = match outcome {
-            Outcome::Granted(grant) if is_expired(&grant, now) => {
-                match Box::pin(self.refresh_grant(*grant)).await? {
-                    GrantStatus::Held(grant) => Outcome::Granted(Box::new(grant)),
-                    GrantStatus::Ended(ended) => lease_gone(ended),
-                }
+        match outcome {
+            Outcome::Granted(grants) if grants.iter().any(|grant| is_expired(grant, now)) => {
+                // The refresh is boxed, because few responses need it.
+                let refreshed = Box::pin(self.refresh_grants(grants)).await?;
+                Ok(self.response(ResponseBody::Outcome(refreshed)))
             }
-            Outcome::GrantedMany(grants) if grants.iter().any(|grant| is_expired(grant, now)) => {
-                match Box::pin(self.refresh_grants(grants)).await? {
-                    GrantStatus::Held(grants) => Outcome::GrantedMany(grants),
-                    GrantStatus::Ended(ended) => lease_gone(ended),
-                }
-            }
-            outcome => return Ok(RpcResponse { now, body: ResponseBody::Outcome(outcome) }),
-        };
-        Ok(self.response(ResponseBody::Outcome(refreshed)))
+            outcome => Ok(RpcResponse { now, body: ResponseBody::Outcome(outcome) }),
+        }
     }
 
     /// Applies [`Self::refresh_grant`] to all grants of a request. If any has ended, the request
     /// has.
-    async fn refresh_grants(
-        &self,
-        mut grants: Vec<Grant>,
-    ) -> Result<GrantStatus<Vec<Grant>>, ServiceError> {
-        for grant in &mut grants {
+    async fn refresh_grants(&self, mut grants: PerLock<Grant>) -> Result<Outcome, ServiceError> {
+        for grant in grants.iter_mut() {
             match self.refresh_grant(grant.clone()).await? {
                 GrantStatus::Held(current) => *grant = current,
-                GrantStatus::Ended(ended) => return Ok(GrantStatus::Ended(ended)),
+                GrantStatus::Ended(ended) => return Ok(lease_gone(ended)),
             }
         }
-        Ok(GrantStatus::Held(grants))
+        Ok(Outcome::Granted(grants))
     }
 
     /// Determines the current status of a grant whose deadline has passed.
     ///
     /// The client may have renewed the lease in the meantime. Otherwise the expiry must be
     /// committed before the caller is told, because other clients see the lock as held until then.
-    async fn refresh_grant(&self, grant: Grant) -> Result<GrantStatus<Grant>, ServiceError> {
+    async fn refresh_grant(&self, grant: Grant) -> Result<GrantStatus, ServiceError> {
         let mut advance_guard = None;
         loop {
             let now = self.replicator.lease_now();
@@ -428,8 +415,8 @@ impl LeaderService {
 /// A response can be built long after the grant, for example for a deduplicated retry. The lease
 /// has then either been renewed or ended, and the client must not be told that it holds a lock
 /// that it has lost.
-enum GrantStatus<T> {
-    Held(T),
+enum GrantStatus {
+    Held(Grant),
     Ended(LeaseEnd),
 }
 

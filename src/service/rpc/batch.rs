@@ -63,7 +63,7 @@ pub fn split_response(
 pub fn needs_own_rpc(result: &BatchedResult) -> bool {
     match result {
         // The command is the retry of a request that is queued, and a batch does not wait.
-        Ok(outcome) => matches!(outcome, Outcome::Queued(_) | Outcome::QueuedMany(_)),
+        Ok(outcome) => matches!(outcome, Outcome::Queued(_)),
         // A batch is denied as a whole, even if the caller may send some of its commands.
         Err(error) => error.is_denial(),
     }
@@ -78,8 +78,7 @@ pub fn single_response(now: LeaseTime, result: BatchedResult) -> Result<RpcRespo
 /// which would work under a lock that it may have lost.
 fn has_expired_grant(outcome: &Outcome, now: LeaseTime) -> bool {
     match outcome {
-        Outcome::Granted(grant) => is_expired(grant, now),
-        Outcome::GrantedMany(grants) => grants.iter().any(|grant| is_expired(grant, now)),
+        Outcome::Granted(grants) => grants.iter().any(|grant| is_expired(grant, now)),
         _ => false,
     }
 }

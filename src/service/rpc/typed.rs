@@ -200,7 +200,7 @@ pub fn outcome(command: Command) -> TypedRequest<Outcome> {
 
 /// Proposes a command that yields a single grant without waiting: an acquire, freeze or hand-over.
 pub fn acquire(acquire: impl Into<Command>) -> Proposal<Box<Grant>> {
-    proposal!(acquire, Outcome::Granted(grant) => grant)
+    proposal!(acquire, Outcome::Granted(grants) => grants.into_only()?)
 }
 
 pub fn renew(lease_id: LeaseId) -> Proposal<Box<Grant>> {

@@ -9,8 +9,8 @@ use oarlock_core::outcome::{EndReason, Outcome, Rejection};
 pub(crate) fn outcome(outcome: &Outcome) -> &'static str {
     match outcome {
         Outcome::Done | Outcome::DetachedSome => "done",
-        Outcome::Granted(_) | Outcome::GrantedMany(_) => "granted",
-        Outcome::Queued(_) | Outcome::QueuedMany(_) | Outcome::QueuedInBackground(_) => "queued",
+        Outcome::Granted(_) => "granted",
+        Outcome::Queued(_) | Outcome::QueuedInBackground(_) => "queued",
         Outcome::Renewed(_) => "renewed",
         Outcome::Released(_) => "released",
         Outcome::ForceReleased(_) => "force-released",

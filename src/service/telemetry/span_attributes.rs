@@ -100,7 +100,8 @@ fn of_outcome(outcome: &Outcome, has_lock_name: bool, record: impl Fn(SpanAttrib
 
 fn lock_in(outcome: &Outcome) -> Option<&LockName> {
     match outcome {
-        Outcome::Granted(grant) | Outcome::Renewed(grant) => Some(&grant.name),
+        Outcome::Granted(grants) if grants.len() == 1 => Some(&grants[0].name),
+        Outcome::Renewed(grant) => Some(&grant.name),
         Outcome::Released(ended) | Outcome::Rejected(Rejection::LeaseGone(ended)) => {
             Some(&ended.name)
         }

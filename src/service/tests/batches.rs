@@ -2,6 +2,7 @@
 
 use oarlock_core::acquire_options::AcquireOptions;
 use oarlock_core::command::{Command, Operation};
+use oarlock_core::outcome::PerLock;
 
 use super::*;
 use crate::gateway::forwarding::cancellation::acquiring_commands;
@@ -17,7 +18,7 @@ async fn idempotent_batch_is_retried_after_lost_response() {
     ]);
     let response = pair.local.call(request, REQUEST_DEADLINE).await.expect("the call succeeds");
     let ResponseBody::Outcomes(all) = response.body else { panic!("{response:?}") };
-    assert!(matches!(&all[0], Ok(Outcome::Granted(grant)) if grant.lease_id == LeaseId(101)));
+    assert!(matches!(&all[0], Ok(Outcome::Granted(grants)) if grants[0].lease_id == LeaseId(101)));
 }
 
 #[test]
@@ -64,7 +65,9 @@ async fn expired_grant_in_batch_has_unknown_outcome() {
     let grant = granted(&service, acquire(101, 0, None)).await;
     let deadline = grant.deadline.expect("the lease has a TTL");
 
-    for outcome in [Outcome::Granted(Box::new(grant.clone())), Outcome::GrantedMany(vec![grant])] {
+    for outcome in
+        [Outcome::granted(Box::new(grant.clone())), Outcome::Granted(PerLock::list(vec![grant]))]
+    {
         let body = ResponseBody::Outcomes(vec![Ok(outcome.clone())]);
         let in_time = RpcResponse { now: LeaseTime::default(), body: body.clone() };
         assert_eq!(split_response(Ok(in_time), 1).body, [Ok(outcome)]);

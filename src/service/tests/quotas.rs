@@ -101,8 +101,8 @@ async fn quota_limits_locks_and_sessions() {
     // A retry creates nothing, and must not be reported as not applied.
     let retry = on("lock-1", take(8, Some(91)));
     let retry = by(retry).await.expect("the retry gets the first lease");
-    let ResponseBody::Outcome(Outcome::Granted(grant)) = retry.body else { panic!("{retry:?}") };
-    assert_eq!(grant.lease_id, LeaseId(1));
+    let ResponseBody::Outcome(Outcome::Granted(grants)) = retry.body else { panic!("{retry:?}") };
+    assert_eq!(grants[0].lease_id, LeaseId(1));
     // The quota of one identity does not limit another one.
     assert!(service.call_of_peer(None, take(9, None)).await.is_err(), "nobody is asked for");
     assert!(by(RpcRequest::Propose(release(2))).await.is_ok());

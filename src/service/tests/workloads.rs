@@ -156,13 +156,13 @@ async fn expired_jwt_continues_its_lease_but_starts_nothing() {
     let fixture = Fixture::new().await;
     let fresh = fixture.jwt(&fixture.key, 10);
     let expired = fixture.jwt(&fixture.key, -3_600);
-    let Ok(Outcome::Granted(grant)) = fixture.propose(&fresh, acquire(1, 0, Some(1))).await else {
+    let Ok(Outcome::Granted(grants)) = fixture.propose(&fresh, acquire(1, 0, Some(1))).await else {
         panic!("expected a grant")
     };
-    let renew = RpcRequest::Propose(Operation::Renew { lease_id: grant.lease_id }.into());
+    let renew = RpcRequest::Propose(Operation::Renew { lease_id: grants[0].lease_id }.into());
     assert!(matches!(fixture.propose(&expired, renew.clone()).await, Ok(Outcome::Renewed(_))));
     let retry = fixture.propose(&expired, acquire(2, 0, Some(1))).await;
-    assert!(matches!(retry, Ok(Outcome::Granted(same)) if same.token == grant.token));
+    assert!(matches!(retry, Ok(Outcome::Granted(same)) if same[0].token == grants[0].token));
     assert!(is_denied(fixture.propose(&expired, acquire(3, 0, Some(2))).await, "expired"));
     let caller = fixture.caller(&expired).await.expect("a restricted caller");
     assert!(is_denied(fixture.service.permit(&caller, Action::Inspect, Scope::Any), "expired"));
@@ -226,10 +226,10 @@ async fn retry_of_expired_jwt_does_not_depend_on_tombstone() {
     let fixture = Fixture::new().await;
     let expired = fixture.jwt(&fixture.key, -3_600);
     let fresh = fixture.jwt(&fixture.key, 10);
-    let Ok(Outcome::Granted(grant)) = fixture.propose(&fresh, acquire(1, 0, Some(1))).await else {
+    let Ok(Outcome::Granted(grants)) = fixture.propose(&fresh, acquire(1, 0, Some(1))).await else {
         panic!("expected a grant")
     };
-    let lease_id = grant.lease_id;
+    let lease_id = grants[0].lease_id;
     let release = RpcRequest::Propose(Operation::Release { lease_id }.into());
     fixture.propose(&expired, release).await.expect("the lock is released");
     let context =

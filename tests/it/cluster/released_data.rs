@@ -536,7 +536,7 @@ async fn released_data_directory_opens_with_recorded_state() {
             let ceiling = machine.token_ceiling();
             let applied = machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands });
             let outcomes = applied.expect("the level is known").outcomes;
-            assert!(matches!(&outcomes[0], Outcome::Granted(new) if new.token > ceiling));
+            assert!(matches!(&outcomes[0], Outcome::Granted(new) if new[0].token > ceiling));
             assert!(matches!(&outcomes[1], Outcome::Rejected(_)), "the lock is held: {outcomes:?}");
         }
     }

@@ -148,7 +148,7 @@ pub(crate) async fn probe_by_name(env: ClientEnv, mut random: Random) {
     let node = *random.pick(&env.nodes);
     let call = RpcRequest::Propose(acquire.into());
     let answer = env.call(node, call, REQUEST_TIMEOUT, &mut random).await;
-    if !matches!(answer.as_ref().map(outcome), Ok(Some(Outcome::GrantedMany(_)))) {
+    if !matches!(answer.as_ref().map(outcome), Ok(Some(Outcome::Granted(_)))) {
         let why = format!("progress: the locks of holders could not be taken: {answer:?}");
         lock(&env.oracle).report_violation(why);
     }
@@ -271,8 +271,7 @@ fn bind(holder: HolderId, random: &mut Random) -> Command {
 
 fn conclude(name: &str, reply: &RpcResponse) -> Observation {
     let what = match outcome(reply) {
-        Some(Outcome::Granted(grant)) => ByName::Granted(vec![*grant.clone()]),
-        Some(Outcome::GrantedMany(grants)) => ByName::Granted(grants.clone()),
+        Some(Outcome::Granted(grants)) => ByName::Granted(grants.to_vec()),
         Some(Outcome::HolderRenewed(view)) => {
             let kept = view.leases.iter().filter(|lease| {
                 matches!(lease.role, HolderRole::Persistent { .. })

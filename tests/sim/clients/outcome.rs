@@ -16,8 +16,7 @@ pub(super) fn outcome(reply: &RpcResponse) -> Option<&Outcome> {
 
 pub(super) fn conclude_claim(request: &Request, reply: &RpcResponse) -> Observation {
     let grants = match outcome(reply) {
-        Some(Outcome::Granted(grant)) => vec![grant.as_ref().clone()],
-        Some(Outcome::GrantedMany(grants)) => grants.clone(),
+        Some(Outcome::Granted(grants)) => grants.to_vec(),
         Some(Outcome::Rejected(Rejection::LeaseGone(ended))) => {
             return Observation::Gone { lease_id: ended.lease_id };
         }

@@ -34,7 +34,7 @@ pub(crate) async fn probe(env: ClientEnv, number: u64, mut random: Random) {
     let sent_at = env.now.ms();
     let answer = env.call(node, RpcRequest::Propose(command), REQUEST_TIMEOUT, &mut random).await;
     let grant = match answer.as_ref().map(outcome) {
-        Ok(Some(Outcome::Granted(grant))) => grant.clone(),
+        Ok(Some(Outcome::Granted(grants))) => grants[0].clone(),
         other => {
             let why = format!("progress: {} could not be taken: {other:?}", name_of(number));
             return crate::trace::lock(&env.oracle).report_violation(why);

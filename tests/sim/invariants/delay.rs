@@ -125,8 +125,8 @@ impl Invariant for Delay {
         self.note_replaced_delays(entry);
         for outcome in entry.outcomes {
             let claimed = match outcome {
-                Outcome::Granted(grant) | Outcome::Renewed(grant) => std::slice::from_ref(&**grant),
-                Outcome::GrantedMany(grants) => grants,
+                Outcome::Renewed(grant) => std::slice::from_ref(&**grant),
+                Outcome::Granted(grants) => grants,
                 _ => &[],
             };
             for grant in claimed {

@@ -65,11 +65,13 @@ impl Grace {
         match (operation, outcome) {
             // A retry with another lease id does not attach the waiter.
             (Operation::Acquire(acquire), Outcome::Queued(queued))
-                if acquire.claims()[0].lease_id == queued.lease_id =>
+                if !queued.is_list() && acquire.claims()[0].lease_id == queued[0].lease_id =>
             {
-                self.queued(queued.lease_id, acquire);
+                self.queued(queued[0].lease_id, acquire);
             }
-            (Operation::Attach { lease_id }, Outcome::Queued(_)) => self.attached(*lease_id),
+            (Operation::Attach { lease_id }, Outcome::Queued(queued)) if !queued.is_list() => {
+                self.attached(*lease_id)
+            }
             (Operation::Detach { lease_id }, _) => {
                 self.waiters.entry(*lease_id).and_modify(|waiter| waiter.detach(now, u64::MAX));
             }
@@ -80,7 +82,7 @@ impl Grace {
                     waiter.detach(now, u64::MAX);
                 }
             }
-            (_, Outcome::Granted(grant)) => drop(self.waiters.remove(&grant.lease_id)),
+            (_, Outcome::Granted(grants)) => drop(self.waiters.remove(&grants[0].lease_id)),
             _ => {}
         }
         Ok(())

@@ -255,8 +255,7 @@ fn noted_in<'a>(metadata: &'a Metadata, key: &str) -> Option<&'a str> {
 /// Returns the grants that an outcome delivers to the client of an acquire.
 pub(crate) fn grants_in(outcome: &Outcome) -> &[Grant] {
     match outcome {
-        Outcome::Granted(grant) => std::slice::from_ref(grant),
-        Outcome::GrantedMany(grants) => grants,
+        Outcome::Granted(grants) => grants,
         _ => &[],
     }
 }

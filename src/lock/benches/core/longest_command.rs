@@ -213,7 +213,7 @@ impl Bench {
                     extras: None,
                 }),
             );
-            assert!(matches!(outcome, Outcome::QueuedMany(_)), "{outcome:?}");
+            assert!(matches!(outcome, Outcome::Queued(_)), "{outcome:?}");
         }
         while self.apply("detach all waiters", Command::from(Operation::DetachAll))
             == Outcome::DetachedSome

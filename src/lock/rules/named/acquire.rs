@@ -103,8 +103,7 @@ impl Machine {
 
         // A separate outcome tells the leader to respond now, instead of waiting for the grant.
         Ok(match outcome {
-            Outcome::Queued(position) => Outcome::QueuedInBackground(alloc::vec![position]),
-            Outcome::QueuedMany(positions) => Outcome::QueuedInBackground(positions),
+            Outcome::Queued(positions) => Outcome::QueuedInBackground(positions.into_vec()),
             outcome => outcome,
         })
     }

@@ -295,8 +295,8 @@ impl Oracle {
     /// Records the deadlines that an outcome reports to its client.
     pub(crate) fn record_outcome(&mut self, outcome: &Outcome) {
         let grants: Vec<&Grant> = match outcome {
-            Outcome::Granted(grant) | Outcome::Renewed(grant) => vec![grant],
-            Outcome::GrantedMany(grants) => grants.iter().collect(),
+            Outcome::Renewed(grant) => vec![grant],
+            Outcome::Granted(grants) => grants.iter().collect(),
             Outcome::FailureReported(leases) => {
                 for lease in leases {
                     if let FailedLease::Kept(grant) = lease {

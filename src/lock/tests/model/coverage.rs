@@ -39,7 +39,7 @@ const END_REASON_COUNT: usize = 10;
 /// The words of a command, and the results that such commands must have.
 const SITUATIONS: &[(&str, &[&str])] = &[
     // Named holders with several locks.
-    ("persist multi", &["GrantedMany", "QueuedInBackground", "granted from queue", "joined"]),
+    ("persist multi", &["Granted", "QueuedInBackground", "granted from queue", "joined"]),
     ("persist multi", &["joined from queue", "updated", "holder Expired", "holder Abandoned"]),
     ("persist multi", &["HeldInOtherMode", "Deadlock", "SessionLeasesFull", "waiter Abandoned"]),
     ("persist multi level=6", &["granted from queue", "joined", "joined from queue", "updated"]),
@@ -49,13 +49,13 @@ const SITUATIONS: &[(&str, &[&str])] = &[
     ("multi frozen", &["joined", "joined from queue", "granted from queue"]),
     // Named holders with pools.
     ("persist any", &["Granted", "granted from queue", "joined", "updated", "QueuedInBackground"]),
-    ("persist any count", &["GrantedMany", "granted from queue", "joined", "joined from queue"]),
+    ("persist any count", &["Granted", "granted from queue", "joined", "joined from queue"]),
     ("persist any level=6", &["granted from queue", "joined", "updated"]),
     ("inside any", &["granted from queue", "joined", "joined from queue"]),
     ("inside any count", &["granted from queue", "joined"]),
     ("inside any held", &["NotHeld", "joined", "waiter Expired"]),
     ("inherit any", &["granted from queue", "joined", "joined from queue"]),
-    ("with any count", &["GrantedMany", "granted from queue", "waiter WaitTimeout"]),
+    ("with any count", &["Granted", "granted from queue", "waiter WaitTimeout"]),
     // Joins under the other rules.
     ("persist", &["TtlNeeded", "SessionsFull", "left grant", "waiter Forced"]),
     ("persist ttl=exempt", &["updated", "granted from queue"]),
@@ -88,12 +88,12 @@ const SITUATIONS: &[(&str, &[&str])] = &[
     ("renew-holder", &["HolderRenewed", "NotHeld", "HolderUnknown"]),
     // Ticks.
     ("once", &["Granted", "TickTaken", "LockHeld", "Frozen", "holder Expired"]),
-    ("once multi", &["GrantedMany", "TickTaken"]),
+    ("once multi", &["Granted", "TickTaken"]),
     ("once session", &["Granted"]),
     ("once period=4h", &["Granted", "TickTaken"]),
     ("once level=7", &["started early"]),
     ("once level=8", &["started early", "early run took its tick", "followed an early run"]),
-    ("once multi level=7", &["GrantedMany", "TickTaken"]),
+    ("once multi level=7", &["Granted", "TickTaken"]),
     ("once multi level=8", &["ignored the tick of another job"]),
     // Quotas.
     ("inside level=7", &["join exceeded a quota"]),

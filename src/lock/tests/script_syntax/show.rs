@@ -378,9 +378,17 @@ pub(crate) fn outcome(outcome: &Outcome) -> String {
     match outcome {
         Outcome::Done => "done".to_string(),
         Outcome::DetachedSome => "done in part".to_string(),
-        Outcome::Granted(held) => format!("granted {}", grant(held)),
-        Outcome::Queued(queued) => {
-            format!("queued lease {} at position {}", { queued.lease_id.0 }, queued.position)
+        Outcome::Granted(grants) => {
+            let all = grants.iter().map(grant).collect::<Vec<_>>().join("; ");
+            if grants.is_list() {
+                format!("granted together [{all}]")
+            } else {
+                format!("granted {all}")
+            }
+        }
+        Outcome::Queued(all) if all.is_list() => format!("queued [{}]", places(all)),
+        Outcome::Queued(only) => {
+            format!("queued lease {} at position {}", { only[0].lease_id.0 }, only[0].position)
         }
         Outcome::Renewed(held) => format!("renewed {}", grant(held)),
         Outcome::Released(end) => format!("released {}", ended(end)),
@@ -393,13 +401,6 @@ pub(crate) fn outcome(outcome: &Outcome) -> String {
         Outcome::SessionClosed { session_id, leases_ended } => {
             format!("closed session {} with {leases_ended} leases", { session_id.0 })
         }
-        Outcome::GrantedMany(grants) => {
-            format!(
-                "granted together [{}]",
-                grants.iter().map(grant).collect::<Vec<_>>().join("; ")
-            )
-        }
-        Outcome::QueuedMany(all) => format!("queued [{}]", places(all)),
         Outcome::QueuedInBackground(all) => format!("queued in the background [{}]", places(all)),
         Outcome::HolderRenewed(view) => format!("renewed {}", named_holder(view).join("; ")),
         Outcome::HolderReleased { ended: ends, running_count } => {

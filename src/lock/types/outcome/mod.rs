@@ -1,15 +1,18 @@
 //! The results of commands. Every node computes the same outcomes from the same log.
 //!
-//! Outcomes are sent between nodes, and encoded by position. A new variant goes at the end of its
-//! enum. Fields can be neither added nor reordered: nodes of other releases could not decode them.
+//! Outcomes are sent between nodes. `format::outcome` encodes [`Outcome`] itself, and its parts are
+//! encoded by position: a new variant goes at the end of its enum, and fields can be neither added
+//! nor reordered, because nodes of other releases could not decode them.
 
 pub(crate) mod named;
+pub(crate) mod per_lock;
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::per_lock::PerLock;
 use crate::types::command::Mode;
 use crate::types::ids::{LeaseId, LockName, Metadata, Owner, Revision, SessionId, Token, Value};
 use crate::types::outcome::named::HolderView;
@@ -17,14 +20,15 @@ use crate::types::time::LeaseTime;
 
 /// The result of applying one replicated command to the lock state machine, such as a grant or a
 /// queue position. The client's response is built from it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// The clock moved, or waiters were detached. There is nothing else to report.
     Done,
-    /// The lock is held. Also returned for a duplicate of a granted request, and for an attach.
-    Granted(Box<Grant>),
-    /// The request waits in the queue. An event will report its end.
-    Queued(QueuePosition),
+    /// All locks of the request are held. Also returned for a duplicate of a granted request, and
+    /// for an attach.
+    Granted(PerLock<Grant>),
+    /// The request waits in the queues of all its locks. An event will report its end.
+    Queued(PerLock<QueuePosition>),
     /// The lease was renewed; the grant has the new deadline.
     Renewed(Box<Grant>),
     /// The lease ended by this release or by an earlier one.
@@ -51,10 +55,6 @@ pub enum Outcome {
         /// Whether it carried one before.
         existed: bool,
     },
-    /// All locks of the request are held, in its order.
-    GrantedMany(Vec<Grant>),
-    /// The request waits in all queues. An event will report its end.
-    QueuedMany(Vec<QueuePosition>),
     /// The record was written at this revision, or deleted if `None`.
     RecordPut(Option<Revision>),
     /// All preconditions held. Contains one result per operation, in order.
@@ -76,6 +76,13 @@ pub enum Outcome {
     },
     /// One result for each lease of the report, in its order. Since level 8.
     FailureReported(Vec<FailedLease>),
+}
+
+impl Outcome {
+    /// Reports the grant of a single lease.
+    pub fn granted(grant: Box<Grant>) -> Self {
+        Self::Granted(PerLock::one(grant))
+    }
 }
 
 /// What the report of a failure did with one of its leases. The leases are independent: a lock is

@@ -82,7 +82,7 @@ pub(crate) async fn granted(
     context: &AcquireContext,
 ) -> Result<(Box<Grant>, LeaseTime), ApiError> {
     match body {
-        Outcome::Granted(grant) => Ok((grant, now)),
+        Outcome::Granted(grants) => Ok((grants.into_only().ok_or_else(unexpected)?, now)),
         other => Err(Box::pin(acquire_error(app, other, now, context)).await),
     }
 }
@@ -94,8 +94,7 @@ pub(crate) async fn granted_many(
     context: &AcquireContext,
 ) -> Result<(Vec<Grant>, LeaseTime), ApiError> {
     match body {
-        Outcome::GrantedMany(grants) => Ok((grants, now)),
-        Outcome::Granted(grant) => Ok((vec![*grant], now)),
+        Outcome::Granted(grants) => Ok((grants.into_vec(), now)),
         other => Err(acquire_error(app, other, now, context).await),
     }
 }

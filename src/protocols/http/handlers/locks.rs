@@ -81,7 +81,7 @@ pub(crate) async fn acquire(
     }
     // The request is a duplicate of a queued one that this node had not applied yet when it checked
     // above.
-    if let Outcome::Queued(_) | Outcome::QueuedMany(_) = &response.body {
+    if let Outcome::Queued(_) = &response.body {
         return Err(ApiError::already_queued());
     }
 

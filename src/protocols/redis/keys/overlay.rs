@@ -11,7 +11,7 @@ use oarlock_core::command::{Message, Mutation, NewTtl, Put, TxnOp};
 use oarlock_core::ids::{LockName, Payload, Token};
 use oarlock_core::outcome::Contention;
 use oarlock_core::query::KeyView;
-use oarlock_core::time::{LeaseTime, PayloadTtl};
+use oarlock_core::time::LeaseTime;
 use oarlock_core::txn_effect::TxnEffect;
 use oarlock_service::gateway::kv::{KeySnapshot, ReadFreshness, WriteSet};
 
@@ -302,6 +302,8 @@ impl<'a> KeyState<'a> {
 
 #[cfg(test)]
 mod tests {
+    use oarlock_core::time::PayloadTtl;
+
     use oarlock_core::command::{Command, Entry, LEVEL, Precondition, Txn};
     use oarlock_core::ids::{LeaseId, Owner};
     use oarlock_core::machine::Machine;

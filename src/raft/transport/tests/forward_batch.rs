@@ -7,7 +7,7 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use oarlock_core::command::{Acquire, Claim, Claims, Command, LeaseLifetime, Mode, Operation};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Token};
-use oarlock_core::outcome::{Grant, Outcome};
+use oarlock_core::outcome::{Grant, Outcome, PerLock};
 use oarlock_core::time::{Grace, LeaseTime, LockDelay, Wait};
 use oarlock_service::replicator::ForwardError;
 use oarlock_service::rpc::error::ServiceError;
@@ -24,7 +24,7 @@ const QUEUED: u128 = 10_001;
 const EXPIRED: u128 = 10_002;
 
 fn expired() -> Outcome {
-    Outcome::Granted(Box::new(Grant {
+    Outcome::granted(Box::new(Grant {
         lease_id: LeaseId(EXPIRED),
         name: LockName::new("a").expect("the name is valid"),
         mode: Mode::Exclusive,
@@ -72,7 +72,7 @@ fn respond(by: Option<&str>, request: RpcRequest) -> Result<RpcResponse, Service
             let outcome = |command: &Command| match command.operation {
                 Operation::Release { lease_id: LeaseId(REJECTED) } => Err(ServiceError::NoLeader),
                 Operation::Release { lease_id: LeaseId(QUEUED) } => {
-                    Ok(Outcome::QueuedMany(Vec::new()))
+                    Ok(Outcome::Queued(PerLock::list(Vec::new())))
                 }
                 Operation::Release { lease_id: LeaseId(EXPIRED) } => Ok(expired()),
                 _ => Ok(Outcome::Done),

@@ -151,7 +151,7 @@ fn may_grant(result: &Result<Outcome, ServiceError>) -> bool {
 
 fn is_grant(outcome: &Outcome) -> bool {
     match outcome {
-        Outcome::Granted(_) | Outcome::GrantedMany(_) => true,
+        Outcome::Granted(_) => true,
         Outcome::Transacted(results) => {
             results.iter().any(|result| matches!(result, TxnOpResult::Granted(_)))
         }

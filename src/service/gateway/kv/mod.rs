@@ -541,7 +541,7 @@ pub fn token_of(view: &KeyView) -> Option<Token> {
 fn as_transacted(outcome: Outcome) -> Outcome {
     let token = match outcome {
         // The lease exists, so the put was applied.
-        Outcome::Granted(grant) => grant.token,
+        Outcome::Granted(grants) if !grants.is_empty() => grants[0].token,
         // The put was applied, and another client has since force-released or overwritten the
         // grant.
         Outcome::Rejected(Rejection::LeaseGone(LeaseEnd { token: Some(token), .. })) => token,

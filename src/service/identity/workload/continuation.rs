@@ -655,13 +655,8 @@ pub(crate) fn redact(origin: &Origin, body: &mut ResponseBody) {
 /// Reports the grants after an attach as if the request had not waited. A client adds the wait to
 /// its local lease deadline (P3), and a shared waiter may be older than the client's request.
 pub(crate) fn clear_waits(body: &mut ResponseBody) {
-    match body {
-        ResponseBody::Outcome(Outcome::Granted(grant)) => grant.waited_ms = 0,
-        ResponseBody::Outcome(Outcome::GrantedMany(grants)) => {
-            for grant in grants {
-                grant.waited_ms = 0;
-            }
-        }
-        _ => {}
+    let ResponseBody::Outcome(Outcome::Granted(grants)) = body else { return };
+    for grant in grants.iter_mut() {
+        grant.waited_ms = 0;
     }
 }

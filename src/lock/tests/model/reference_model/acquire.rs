@@ -3,7 +3,7 @@
 use oarlock_core::command::{Claim, Mode};
 use oarlock_core::event::EventKind;
 use oarlock_core::ids::{LeaseId, Token};
-use oarlock_core::outcome::{EndReason, Grant, Outcome, QueuePosition, Rejection};
+use oarlock_core::outcome::{EndReason, Grant, Outcome, PerLock, QueuePosition, Rejection};
 
 use super::decision::Decision;
 use super::dedup::Subject;
@@ -28,11 +28,8 @@ impl ReferenceModel {
         };
 
         Ok(match outcome {
-            Outcome::Queued(position) if request.kind.is_background() => {
-                Outcome::QueuedInBackground(vec![position])
-            }
-            Outcome::QueuedMany(positions) if request.kind.is_background() => {
-                Outcome::QueuedInBackground(positions)
+            Outcome::Queued(positions) if request.kind.is_background() => {
+                Outcome::QueuedInBackground(positions.into_vec())
             }
             outcome => outcome,
         })
@@ -223,9 +220,9 @@ impl ReferenceModel {
         }
 
         if request.is_group() {
-            Outcome::QueuedMany(positions)
+            Outcome::Queued(PerLock::list(positions))
         } else {
-            Outcome::Queued(positions.remove(0))
+            Outcome::Queued(PerLock::one(positions.remove(0)))
         }
     }
 
@@ -257,7 +254,7 @@ impl ReferenceModel {
             self.reach("raised the build of a session");
             self.store_build(claim.lease_id, &request.options);
         }
-        Outcome::Granted(Box::new(self.grant(claim.lease_id)))
+        Outcome::granted(Box::new(self.grant(claim.lease_id)))
     }
 
     fn take_over_now(&mut self, request: &Request) -> Outcome {
@@ -299,15 +296,15 @@ impl ReferenceModel {
         let mut positions = Vec::new();
         for id in group {
             match self.resume_lease(id, attaches)? {
-                Outcome::Granted(grant) => grants.push(*grant),
-                Outcome::Queued(position) => positions.push(position),
+                Outcome::Granted(grant) => grants.extend(grant.into_vec()),
+                Outcome::Queued(position) => positions.extend(position.into_vec()),
                 other => unreachable!("a lease is granted or queued, not {other:?}"),
             }
         }
         Ok(if positions.is_empty() {
-            Outcome::GrantedMany(grants)
+            Outcome::Granted(PerLock::list(grants))
         } else {
-            Outcome::QueuedMany(positions)
+            Outcome::Queued(PerLock::list(positions))
         })
     }
 
@@ -317,15 +314,15 @@ impl ReferenceModel {
             if attaches {
                 self.lease_mut(id).waiting_mut().grace_until = None;
             }
-            return Ok(Outcome::Queued(self.queue_position(id)));
+            return Ok(Outcome::Queued(PerLock::one(self.queue_position(id))));
         }
         if !lease.is_unclaimed() {
-            return Ok(Outcome::Granted(Box::new(self.grant(id))));
+            return Ok(Outcome::granted(Box::new(self.grant(id))));
         }
 
         self.claim_grant(id);
         self.record_use_of_name(id);
-        Ok(Outcome::Granted(Box::new(self.grant(self.surviving_lease(id)))))
+        Ok(Outcome::granted(Box::new(self.grant(self.surviving_lease(id)))))
     }
 
     /// Records that the client has received its grant.
@@ -386,7 +383,7 @@ impl ReferenceModel {
 pub(super) fn granted(request: &Request, mut grants: Vec<Grant>) -> Outcome {
     let is_one_of_pool = request.options.is_pool && request.pool_count.is_none();
     if request.is_group() && !is_one_of_pool {
-        return Outcome::GrantedMany(grants);
+        return Outcome::Granted(PerLock::list(grants));
     }
-    Outcome::Granted(Box::new(grants.remove(0)))
+    Outcome::granted(Box::new(grants.remove(0)))
 }

@@ -47,7 +47,7 @@ impl ReferenceModel {
         let token = self.next_token();
         self.end_lease(old.id, EndReason::HandedOver, None);
         let successor = self.with_new_grant(self.new_lease(&request, &request.claims[0]), token);
-        Ok(Outcome::Granted(Box::new(self.insert_grant(&request, successor, false))))
+        Ok(Outcome::granted(Box::new(self.insert_grant(&request, successor, false))))
     }
 
     fn check_hand_over(
