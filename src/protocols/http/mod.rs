@@ -15,7 +15,7 @@
 //!
 //! 1. `connection` reads requests. Acquire, release, renew and inspect make up most of the
 //!    traffic and have a fast path that bypasses hyper and axum. Clients can also upgrade to a
-//!    multiplexed connection, whose commands are proposed in batches (`batch`).
+//!    multiplexed connection, whose commands are proposed in batches.
 //! 2. `routes` maps each path to its handler and to the actions that the caller needs.
 //! 3. `auth` authenticates the caller and checks those actions before the body is read.
 //! 4. `handlers` has one file per resource. Each handler gets an [`App`], which holds the service
@@ -38,7 +38,6 @@
 
 mod app;
 mod auth;
-mod batch;
 mod connection;
 mod error_context;
 mod handlers;

@@ -6,25 +6,19 @@
 
 use std::time::Duration;
 
-use oarlock_client::wire::{self};
-use oarlock_core::command::{Acquire, Command, Operation};
+use oarlock_client::wire;
+use oarlock_core::command::Command;
 use oarlock_core::ids::LeaseId;
-use oarlock_core::outcome::Outcome;
 use oarlock_core::query::LeaseView;
-use oarlock_core::time::Wait;
-use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::gateway::callers::upkeep::UpkeepTarget;
 use oarlock_service::gateway::reads::duplicates::DedupKey;
-use oarlock_service::rpc::batch::is_checked_in_batch;
 use oarlock_service::rpc::command_info::CommandInfo;
-use oarlock_service::rpc::error::ServiceError;
-use oarlock_service::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
-
-use super::wire::error::ApiError;
-use super::wire::translate;
+use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
+use oarlock_service::rpc::typed::{self, Proposal, TypedQuery, TypedRequest};
 
 use super::app::App;
-use oarlock_service::rpc::typed::{self, Proposal, TypedQuery, TypedRequest};
+use super::wire::error::ApiError;
+use super::wire::translate;
 
 /// Interval at which this node's state is polled to find out whether a request has been queued.
 const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -58,10 +52,6 @@ fn duplicate_key(command: &Command) -> Option<DedupKey> {
     DedupKey::of(command).filter(|key| matches!(key, DedupKey::Request(_)))
 }
 
-fn is_grant(response: &RpcResponse) -> bool {
-    matches!(response.body, ResponseBody::Outcome(Outcome::Granted(_)))
-}
-
 impl App {
     /// Applies the rate quota to a request on a route that is marked with `Route::upkeep`.
     pub(super) async fn count_upkeep(&self, target: UpkeepTarget<'_>) -> Result<(), ApiError> {
@@ -79,39 +69,8 @@ impl App {
     }
 
     /// Sends a request to the leader, as part of the connection's batch if there is one.
-    ///
-    /// If the batch fails, the command is retried individually within what remains of its deadline.
-    /// The batch may have been applied despite the error. In that case a retry that fails as "not
-    /// applied" proves nothing, so the outcome is reported as unknown.
     async fn call(&self, request: RpcRequest) -> Result<RpcResponse, ApiError> {
-        // An acquire that may wait would delay the whole batch. It is batched only as a copy
-        // without the wait, and only if its lock looks free.
         let waiter = WaiterKey::of(&request);
-        let immediate = waiter.as_ref().and_then(|_| self.without_needless_wait(&request));
-        let batchable = if waiter.is_some() { immediate.as_ref() } else { Some(&request) };
-        let mut retry = None;
-        let mut is_ambiguous = false;
-        if let (Some(batch), Some(batchable)) = (&self.batch, batchable)
-            && is_checked_in_batch(batchable, |level| self.service.is_at_level(level))
-        {
-            let stopwatch = Stopwatch::start();
-            match batch.propose(&self.request, batchable).await {
-                Some(Ok(response)) if waiter.is_none() || is_grant(&response) => {
-                    return Ok(response);
-                }
-                Some(Err(error)) => {
-                    let remaining = self.request.deadline().saturating_sub(stopwatch.time());
-                    if remaining.is_zero() {
-                        return Err(error.into());
-                    }
-                    retry = Some(self.request.clone().within(remaining));
-                    is_ambiguous = !error.is_not_applied();
-                }
-                // If another request got the lock first, the acquire now waits after all.
-                Some(Ok(_)) | None => {}
-            }
-        }
-        let context = retry.as_ref().unwrap_or(&self.request);
         // The leader makes a duplicate of a queued request wait with its original. On a multiplexed
         // connection that would block other responses, so the duplicate is abandoned.
         let key = match &request {
@@ -128,33 +87,8 @@ impl App {
             self.until_queued(key).await;
             ApiError::already_queued()
         };
-        let result = tokio::select! {
-            biased;
-            result = Box::pin(self.service.call_as(context, request)) => result,
-            error = abandoned => return Err(error),
-        };
-        Ok(result.map_err(|error| {
-            if is_ambiguous && error.is_not_applied() {
-                return ServiceError::unknown(&error.to_string());
-            }
-            error
-        })?)
-    }
 
-    /// Returns a copy of an acquire without its wait, if the connection has a batch and this
-    /// node's state shows that the lock is available.
-    ///
-    /// A batch cannot contain an acquire that may wait, because its response would delay all
-    /// others. Most such acquires find their lock free, and would each cost an RPC. The copy has
-    /// the same request id and lease id, so the original cannot take effect in addition to it.
-    fn without_needless_wait(&self, request: &RpcRequest) -> Option<RpcRequest> {
-        self.batch.as_ref()?;
-        let RpcRequest::Propose(command) = request else { return None };
-        let Operation::Acquire(acquire) = &command.operation else { return None };
-
-        let immediate = Acquire { wait: Wait::NONE, ..acquire.clone() };
-        let is_available = self.service.is_grantable(&immediate);
-        is_available.then_some(RpcRequest::Propose(immediate.into()))
+        self.service.call_in_batch(&self.request, self.batch.as_deref(), request, abandoned).await
     }
 
     /// Whether the command is a duplicate of a queued request, according to this node's state.

@@ -68,6 +68,12 @@ impl ServiceError {
         }
     }
 
+    /// Returns the error to report if an earlier attempt of the same write may have been applied.
+    /// That the last attempt was not applied then proves nothing.
+    pub(crate) fn after_ambiguous_attempt(self) -> Self {
+        if self.is_not_applied() { Self::Unknown(self.to_string()) } else { self }
+    }
+
     /// For a rejection by the quota on the request rate, returns the time in which that quota
     /// provides the next request. Waiting does not lift any other quota.
     pub fn retry_after_ms(&self) -> Option<u64> {

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!  GET /v1/calls, Upgrade: oarlock-calls -> 101
-//!  requests  -> run concurrently; commands that arrive together share one RPC (`batch`)
+//!  requests  -> run concurrently; commands that arrive together share one RPC
 //!  responses -> all that are ready share one write
 //! ```
 //!
@@ -32,13 +32,13 @@ use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesOrdered, FuturesUnordered};
 use oarlock_service::Service;
+use oarlock_service::gateway::forwarding::batching::CommandBatch;
 use tokio::io::{AsyncRead as _, AsyncReadExt as _, AsyncWriteExt as _, ReadBuf};
 use tokio::time::timeout;
 
 use super::fast_parser::{FastPathMiss, OwnedRequest};
 use super::fast_path::{handle_request, send, write_error, write_number_header};
 use crate::http::app::App;
-use crate::http::batch::{CommandBatch, propose_batch};
 use crate::http::wire::error::ApiError;
 use crate::http::wire::json_response::JsonResponse;
 use crate::net::protocol::Peer;
@@ -229,7 +229,7 @@ impl<'a> InflightRequests<'a> {
                 if commands.is_empty() {
                     break;
                 }
-                self.proposals.push(Box::pin(propose_batch(self.service, commands)));
+                self.proposals.push(Box::pin(self.service.propose_batch(commands)));
             }
 
             // A completed batch has woken its requests, so they must be polled again.

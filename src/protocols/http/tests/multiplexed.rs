@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use oarlock_core::ids::LeaseId;
+use oarlock_service::gateway::forwarding::batching::CommandBatch;
 use oarlock_service::replicator::Leadership;
 use oarlock_service::rpc::messages::REQUEST_DEADLINE;
 use serde_json::{Value, json};
@@ -15,7 +16,6 @@ use super::Node;
 use super::connections::{closed, post, read_response, start_server};
 use super::half_closed::{TAKE, WAIT};
 use crate::http::App;
-use crate::http::batch::CommandBatch;
 use crate::net::listener::Limits;
 
 const UPGRADE: &str =

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use oarlock_core::ids::LockName;
+use oarlock_service::gateway::forwarding::batching::CommandBatch;
 use oarlock_service::replicator::Leadership;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
@@ -15,7 +16,6 @@ use super::connections::{post, read_response};
 use super::half_closed::WAIT;
 use super::multiplexed::{acquire_request, read_responses, upgrade};
 use crate::http::App;
-use crate::http::batch::CommandBatch;
 use crate::http::handlers::locks;
 
 /// A numbered acquire of the lock `a`, with a request id and a wait of 60 s.

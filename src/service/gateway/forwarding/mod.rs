@@ -18,8 +18,9 @@
 //!
 //! Every request ends by its deadline. If the leader may have received a write by then, the error
 //! is `ServiceError::Unknown`. The `cancellation` and `conditions` modules cover clients that
-//! disconnect.
+//! disconnect, and [`batching`] combines the commands of one connection.
 
+pub mod batching;
 pub(crate) mod cancellation;
 mod closed_clients;
 mod conditions;
@@ -233,8 +234,8 @@ impl PendingRequest<'_> {
     /// Returns the error to report for the last attempt. "Not applied" becomes "unknown" if an
     /// earlier attempt of a write was ambiguous.
     fn final_error(&self, error: ServiceError) -> ServiceError {
-        if self.ambiguous.is_some() && self.changes_state() && error.is_not_applied() {
-            return ServiceError::unknown(&error.to_string());
+        if self.ambiguous.is_some() && self.changes_state() {
+            return error.after_ambiguous_attempt();
         }
         error
     }

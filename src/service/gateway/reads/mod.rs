@@ -86,11 +86,6 @@ pub fn matches_any_prefix(name: &LockName, prefixes: &[String]) -> bool {
 }
 
 impl Service {
-    /// Whether a new acquire would be granted immediately, according to the local state.
-    pub fn is_grantable(&self, acquire: &Acquire) -> bool {
-        self.replicator.with_machine(|machine| machine.is_grantable(acquire))
-    }
-
     /// Runs a query on the local state. Also returns an upper bound on the age of that state, or
     /// `None` if it is unknown.
     pub async fn read_stale<T>(
