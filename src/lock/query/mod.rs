@@ -18,7 +18,8 @@
 //! - [`lock_summaries`] provides the data for the metrics of individual locks.
 //! - [`recent_grants`] provides the data for timelines.
 //!
-//! [`utilization`] reports the usage of the cluster-wide limits.
+//! [`obstacles`] evaluates an acquire for a dry run, and [`utilization`] reports the usage of the
+//! cluster-wide limits.
 
 pub mod account_usage;
 pub mod exceeded_resource;
@@ -26,6 +27,7 @@ pub mod history_search;
 pub mod last_runs;
 pub mod listing;
 pub mod lock_summaries;
+pub mod obstacles;
 pub mod overview;
 pub mod overview_order;
 pub mod recent_grants;

@@ -93,11 +93,7 @@ impl Machine {
     }
 
     /// Returns the newer build because of which a request with these options would be rejected.
-    pub(crate) fn superseding_build(
-        &self,
-        name: &LockName,
-        options: &AcquireOptions,
-    ) -> Option<u64> {
+    pub fn superseding_build(&self, name: &LockName, options: &AcquireOptions) -> Option<u64> {
         // A lock that is not in the table knows no builds.
         let lock = self.locks().get(name)?;
         match self.check_no_newer_build(name, lock, options) {

@@ -337,9 +337,8 @@ impl Machine {
         Some(self.locks().at(lock_slot).must_exist()?.queue.len())
     }
 
-    /// Returns whether a freeze blocks a request with these options, and the newer build that
-    /// supersedes it, if any.
-    pub fn kept_out(&self, name: &LockName, options: &AcquireOptions) -> (bool, Option<u64>) {
-        (self.table().is_frozen(name, Some(options)), self.superseding_build(name, options))
+    /// Whether a freeze blocks a request with these options.
+    pub fn is_frozen(&self, name: &LockName, options: &AcquireOptions) -> bool {
+        self.table().is_frozen(name, Some(options))
     }
 }

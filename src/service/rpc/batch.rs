@@ -5,7 +5,7 @@
 //!
 //! | sender | combines | sends them when |
 //! |---|---|---|
-//! | `gateway::forwarding::batching` | the requests of a multiplexed connection | all have been polled |
+//! | `forwarding::batching` | the requests of a multiplexed connection | all have been polled |
 //! | `gateway::kv` | the transactions of a Redis pipeline | it is called |
 //! | a follower's transport | the commands of all its clients | other tasks have had a turn |
 //!

@@ -53,7 +53,8 @@ pub(crate) async fn one(
 
     // Boxed to keep this future small: most requests have no options.
     let once = params.terms.once;
-    finish(app, Box::pin(one_with_extras(app, lock, params, idempotency_key)).await?, once)
+    let acquire = Box::pin(one_with_extras(app, lock, params, idempotency_key)).await?;
+    Ok(finish(app, acquire, once)?.into())
 }
 
 /// Builds an acquire of one lock that has extras, even if the client sent no options. It still has
@@ -94,15 +95,15 @@ pub(crate) async fn many(
     if options == wire::Terms::default() {
         return Ok(acquire.into());
     }
-    finish(app, with_extras(acquire, &options, holder)?, options.once)
+    Ok(finish(app, with_extras(acquire, &options, holder)?, options.once)?.into())
 }
 
-/// Turns an acquire with extras into its command. `once` makes it the start of a scheduled job.
+/// Completes an acquire with extras. `once` makes it the start of a scheduled job.
 pub(crate) fn finish(
     app: &App,
     mut acquire: Acquire,
     once: Option<wire::Once>,
-) -> Result<Command, ApiError> {
+) -> Result<Acquire, ApiError> {
     if let Some(once) = once {
         ticks::schedule(app, &mut acquire, once)?;
     }
@@ -114,7 +115,7 @@ pub(crate) fn finish(
     if matches!(kind, Some(LeaseKind::Persistent { .. })) && acquire.request_id.is_none() {
         acquire.request_id = acquire.claims().first().map(|first| RequestId(first.lease_id.0));
     }
-    Ok(acquire.into())
+    Ok(acquire)
 }
 
 async fn acquire(

@@ -8,7 +8,7 @@ use axum::response::Response;
 use oarlock_client::wire::{self, TtlMs};
 use oarlock_core::acquire_options::AcquireOptions;
 use oarlock_core::command::{
-    Acquire, AcquireExtras, Claim, Claims, ForceTarget, LeaseLifetime, Mode,
+    Acquire, AcquireExtras, Claim, Claims, Command, ForceTarget, LeaseLifetime, Mode,
 };
 use oarlock_core::ids::{LeaseId, LockName, Owner, Reason};
 use oarlock_core::limits::EXCEPTIONS_MAX;
@@ -135,7 +135,7 @@ pub(crate) async fn freeze(mut request: ApiRequest) -> Result<Response, ApiError
         Acquire { request_id, metadata, ..Acquire::new(Claims::One(claim), owner, lifetime) };
     let options = AcquireOptions { max_hold, except, ..AcquireOptions::default() };
     let extras = AcquireExtras { options, holder, ..AcquireExtras::default() };
-    let command = command::finish(app, freeze.with_extras(extras), None)?;
+    let command = Command::from(command::finish(app, freeze.with_extras(extras), None)?);
 
     let RpcResponse { now, body: grant } = app.propose(typed::acquire(command)).await?;
     let ends_in_ms = translate::remaining(grant.deadline, now);

@@ -1,6 +1,7 @@
 //! Reads that are served from the local state and may be stale. Linearizable reads (P6) go to the
 //! leader like any other request.
 
+pub mod dry_run;
 pub mod duplicates;
 pub(crate) mod loss_reasons;
 mod ticks;
@@ -11,11 +12,11 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use oarlock_core::acquire_options::AcquireOptions;
-use oarlock_core::command::{Acquire, Command, KEPT_KEY, LEVEL};
+use oarlock_core::command::{KEPT_KEY, LEVEL};
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{AccountId, LeaseId, LockName, SessionId, Token};
 use oarlock_core::machine::Machine;
-use oarlock_core::outcome::{Freeze, HOLDERS_SHOWN_MAX, Rejection};
+use oarlock_core::outcome::{Freeze, HOLDERS_SHOWN_MAX};
 use oarlock_core::query::last_runs::{RunSearch, RunsByLock};
 use oarlock_core::query::lock_summaries::{LockSummaries, SummarySearch};
 use oarlock_core::query::overview::{Overview, OverviewParams, OverviewSearch};
@@ -179,35 +180,13 @@ impl Service {
         (freezes, newest_build)
     }
 
-    /// Returns whether a freeze blocks a request with these options, and the newer build number
-    /// that blocks it, if any.
-    pub fn kept_out(&self, name: &LockName, options: &AcquireOptions) -> (bool, Option<u64>) {
-        self.replicator.with_machine(|machine| machine.kept_out(name, options))
-    }
-
     /// Whether a lock is kept after a failure, or a freeze blocks a request with these options,
     /// according to the local state.
     pub fn is_frozen_or_kept(&self, name: &LockName, options: &AcquireOptions) -> bool {
-        let (is_frozen, _newer_build) = self.kept_out(name, options);
+        let is_frozen = self.replicator.with_machine(|machine| machine.is_frozen(name, options));
         let view = self.replicator.with_machine(|machine| machine.lock(name, HOLDERS_SHOWN_MAX, 0));
         let mut metadata = view.holders.iter().flat_map(|holder| holder.metadata.entries());
         is_frozen || metadata.any(|(key, _)| key == KEPT_KEY)
-    }
-
-    /// Whether an acquire would be granted immediately, according to the local state.
-    pub fn would_grant(&self, caller: &Caller, acquire: &Acquire) -> Result<bool, Rejection> {
-        let mut result = self.replicator.with_machine(|machine| machine.would_grant(acquire));
-        if let Err(rejection) = &mut result {
-            caller.redact_rejection(rejection);
-        }
-        result
-    }
-
-    /// Returns the error that a command would currently get for exceeding the caller's quota.
-    pub fn quota_error(&self, caller: &Caller, command: &Command) -> Option<ServiceError> {
-        // An anonymous caller has no quota.
-        let identity = caller.identity.as_ref()?;
-        self.leader.quota_error(&identity.credential.id, command)
     }
 
     /// Returns the account to which the leader charges the caller's leases, if it charges them.

@@ -1,10 +1,9 @@
 //! Reads the ticks of scheduled jobs from the state of this node, to explain a rejection.
 
-use oarlock_core::command::JobStart;
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::LockName;
 use oarlock_core::machine::Machine;
-use oarlock_core::outcome::{Rejection, TickRun};
+use oarlock_core::outcome::TickRun;
 use oarlock_core::query::history_search::HistorySearch;
 
 use crate::Service;
@@ -14,11 +13,6 @@ impl Service {
     /// Returns the run of the lock's last tick.
     pub fn last_tick(&self, name: &LockName) -> Option<TickRun> {
         self.replicator.with_machine(|machine| machine.last_tick(name).cloned())
-    }
-
-    /// Rejects a start whose tick another start has taken.
-    pub fn tick_is_new(&self, name: &LockName, start: JobStart) -> Result<(), Rejection> {
-        self.replicator.with_machine(|machine| machine.tick_is_new(name, start))
     }
 
     /// Returns the latest grant of a lock, if it is held or still in the history.

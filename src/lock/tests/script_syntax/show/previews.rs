@@ -47,8 +47,8 @@ fn with_options(machine: &Machine, acquire: &Acquire) -> String {
 
     let options = acquire.options().expect("an acquire with options");
     for claim in acquire.claims() {
-        let (is_frozen, newer_build) = machine.kept_out(&claim.name, options);
-        if is_frozen {
+        let newer_build = machine.superseding_build(&claim.name, options);
+        if machine.is_frozen(&claim.name, options) {
             parts.push(format!("{} is frozen", claim.name));
         }
         parts.extend(newer_build.map(|build| format!("{} has build {build}", claim.name)));

@@ -1,0 +1,66 @@
+//! Lists everything that keeps an acquire from being granted now, for a dry run.
+
+use alloc::boxed::Box;
+use alloc::vec::Vec;
+
+use crate::machine::Machine;
+use crate::types::acquire_options::FreezeBypass;
+use crate::types::command::Acquire;
+use crate::types::ids::{LockName, Reason};
+use crate::types::outcome::Rejection;
+
+/// One reason why an acquire would not be granted now.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Obstacle {
+    /// The request would be rejected even if the lock were free.
+    Rejected(Rejection),
+    /// The lock is held, has waiters or is closed.
+    Unavailable,
+    /// A freeze covers the lock.
+    Frozen,
+    /// This newer build has been granted the lock, or is waiting for it.
+    NewerBuild(u64),
+}
+
+impl Machine {
+    /// Returns all obstacles to an acquire of the lock `name`, which is empty if the acquire would
+    /// be granted now. A real acquire reports only the first one.
+    pub fn obstacles_to(&self, name: &LockName, acquire: &Acquire) -> Vec<Obstacle> {
+        let mut obstacles = Vec::new();
+
+        // A scheduled job runs once per tick, whether or not its lock is available.
+        if let Some(start) = acquire.job_start()
+            && let Err(rejection) = self.tick_is_new(name, start)
+        {
+            obstacles.push(Obstacle::Rejected(rejection));
+        }
+        if self.would_grant(acquire) == Ok(true) {
+            return obstacles;
+        }
+
+        obstacles.extend(self.obstacle_despite_override(acquire));
+
+        let options = acquire.options().cloned().unwrap_or_default();
+        if self.is_frozen(name, &options) {
+            obstacles.push(Obstacle::Frozen);
+        }
+        obstacles.extend(self.superseding_build(name, &options).map(Obstacle::NewerBuild));
+        obstacles
+    }
+
+    /// Returns the obstacle that would remain if the acquire overrode all freezes and newer builds,
+    /// which would otherwise hide it.
+    fn obstacle_despite_override(&self, acquire: &Acquire) -> Option<Obstacle> {
+        let mut overriding = acquire.clone();
+        let reason = Reason::new("dry run").ok()?;
+        overriding.extras_mut().options.bypass = Some(Box::new(FreezeBypass::All(reason)));
+
+        match self.would_grant(&overriding) {
+            Ok(true) => None,
+            Ok(false) | Err(Rejection::LockHeld(_) | Rejection::HoldersFull { .. }) => {
+                Some(Obstacle::Unavailable)
+            }
+            Err(rejection) => Some(Obstacle::Rejected(rejection)),
+        }
+    }
+}
