@@ -178,7 +178,7 @@ async fn retry_loop_exceeds_audit_budget_but_changes_keep_their_lines() {
     let budgets = Arc::new(Mutex::new(Vec::new()));
     let reported = Arc::clone(&budgets);
     service.on_call(Box::new(move |called| {
-        reported.lock().expect("no thread panicked").push(called.budget)
+        reported.lock().expect("no thread panicked").push(called.budget);
     }));
     let request = RequestContext::new(root.clone());
     for id in 1..=51 {

@@ -121,7 +121,7 @@ fn try_open(dir: &Path, first: u64, last: u64) -> io::Result<Node> {
     let failures = Arc::new(Mutex::new(Vec::new()));
     let received = Arc::clone(&failures);
     let fatal = Arc::new(move |why: &str| {
-        received.lock().expect("no thread panicked").push(why.to_owned())
+        received.lock().expect("no thread panicked").push(why.to_owned());
     });
     let options = Options {
         batch_interval: Duration::from_millis(1),

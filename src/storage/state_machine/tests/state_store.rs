@@ -326,7 +326,7 @@ fn persistent_store_creation_failure_is_fatal() {
     let failures = Arc::new(Mutex::new(Vec::new()));
     let received = Arc::clone(&failures);
     let fatal = Arc::new(move |why: &str| {
-        received.lock().expect("no thread panicked").push(why.to_owned())
+        received.lock().expect("no thread panicked").push(why.to_owned());
     });
     let options = Options::new(dir.path().to_owned(), CLUSTER);
     let snapshots = recovery::open_snapshots(&options, None).expect("the snapshot store opens");
