@@ -65,10 +65,18 @@ fn follower_behind_purged_log_catches_up_by_snapshot() {
 #[test]
 #[ignore = "slow: restarts a node and transfers snapshots"]
 fn leader_reports_and_replaces_corrupt_snapshot() {
-    let mut cluster = Cluster::with(&format!("{STABLE_LEADER}\nsnapshot_log_entries = 100000"));
+    let settings = "snapshot_log_entries = 100000\nlog_segment_bytes = 65536";
+    let mut cluster = Cluster::with(&format!("{STABLE_LEADER}\n{settings}"));
     let leader = cluster.leader(None);
     let follower = leader % 3 + 1;
     cluster.kill(follower);
+
+    // These entries fill the last segment from which the follower could catch up.
+    let needed_segment = newest_segment(&cluster, leader);
+    let request = format!(r#"{{"ttl_ms":600000,"metadata":{{"a":"{}"}}}}"#, "x".repeat(4_000));
+    for n in 0..40 {
+        assert_eq!(cluster.acquire(&format!("large/{n}"), &request).status, 200);
+    }
 
     // Each backup writes a snapshot, and the log is purged up to the previous one.
     for round in 0..2 {
@@ -79,6 +87,9 @@ fn leader_reports_and_replaces_corrupt_snapshot() {
             backup.args(["--endpoint", cluster.api(leader)]).output().expect("the command starts");
         assert!(output.status.success(), "{output:?}");
     }
+    // openraft postpones the purge until its next attempt to reach the follower has failed.
+    eventually("the leader purges its log", || (!needed_segment.exists()).then_some(()));
+
     let snapshots =
         fs::read_dir(cluster.data(leader).join("snapshots")).expect("the directory is listed");
     let paths = snapshots.map(|entry| entry.expect("the entry is readable").path());
