@@ -47,6 +47,7 @@ pub(super) async fn authorize(
 ) -> Result<Option<Caller>, ApiError> {
     let actions = route.actions(method);
     let operation = Operation(method, route.pattern);
+
     // A route without actions is public.
     let caller = if actions.is_empty() {
         Caller::default()
@@ -69,9 +70,10 @@ pub(super) async fn authorize(
         caller.count_upkeep(|| false)?;
     } else if route.is_acquire(method) {
         // A waiter that reconnects would lose its queue position during a pause for the rate.
-        let is_admitted = caller.try_count_request()
+        let may_proceed = caller.try_count_request()
             || acquire_ids.await.is_some_and(|ids| app.service.admits_retry(&caller, ids));
-        if !is_admitted {
+        if !may_proceed {
+            // Unlike `try_count_request`, this records the rejection and returns its error.
             caller.count_request()?;
         }
     } else if !route.is_upkeep(method) {

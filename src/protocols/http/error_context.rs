@@ -49,7 +49,9 @@ impl App {
     }
 
     fn last_loss(&self, contention: &Contention) -> Option<PastGrant> {
-        contention.closed_until.and_then(|_| self.service.last_loss(&contention.name))
+        // A loss explains only a lock that is still closed.
+        contention.closed_until?;
+        self.service.last_loss(&contention.name)
     }
 
     fn contention_context(
@@ -83,6 +85,7 @@ impl App {
     ) -> Why {
         let context = self.contention_context(contention, now, loss);
         let explanation = Why { ahead, ..contention::why_with(contention, now, &context) };
+
         let freezes = self.freezes_covering(&contention.name, now);
         // A freeze blocks grants however soon the holders finish, so hold times predict nothing.
         if !freezes.is_empty() {
@@ -157,10 +160,12 @@ impl App {
         if ended.end_reason == EndReason::Superseded {
             return error.superseded_by(self.service.superseding_build_in_event(ended).await);
         }
+
         if ended.end_reason == EndReason::Expired {
             let Some(grant) = self.service.expired_grant(ended).await else { return error };
             return error.with_reason(contention::expiry(&grant));
         }
+
         match self.service.force_reason(ended).await.filter(contention::is_specified) {
             Some(reason) => error.with_force_reason(reason.as_str()),
             None => error,

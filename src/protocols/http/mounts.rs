@@ -62,6 +62,7 @@ pub(super) async fn serve(
         if let Err(error) = auth::reject_cross_site(app, &request) {
             return error.into_response();
         }
+
         // Renewals and releases are upkeep, which the limits treat more leniently.
         let is_upkeep = protocol.is_upkeep(&request);
         let (parts, body) = request.into_parts();
@@ -95,9 +96,9 @@ async fn authorize(
 
     // A renewal or release is served even on a connection that is over the limit, and its protocol
     // applies the rate quota itself.
-    let admission = app.client.slot().admit(&caller);
+    let connection_check = app.client.slot().admit(&caller);
     if !is_upkeep {
-        admission?;
+        connection_check?;
         caller.count_request()?;
     }
 

@@ -62,6 +62,11 @@ impl ApiRequest {
         Parameters::read(self.parts.uri.query(), allowed)
     }
 
+    pub(super) fn expect_no_query(&self) -> Result<(), ApiError> {
+        self.query(&[])?;
+        Ok(())
+    }
+
     /// Returns the `Idempotency-Key` header. A request with more than one is rejected.
     pub(super) fn idempotency_key(&self) -> Result<Option<&str>, ApiError> {
         let mut values = self.headers().get_all("idempotency-key").iter();
@@ -70,8 +75,10 @@ impl ApiRequest {
             let detail = "the request has multiple Idempotency-Key headers; send only one";
             return Err(ApiError::bad_request(detail));
         }
-        let text = value.to_str().map(Some);
-        text.map_err(|_| ApiError::bad_request("Idempotency-Key must be a UUID"))
+
+        let key =
+            value.to_str().map_err(|_| ApiError::bad_request("Idempotency-Key must be a UUID"))?;
+        Ok(Some(key))
     }
 
     /// Reads the whole body, subject to the size and time limits.
@@ -89,13 +96,13 @@ impl ApiRequest {
         &mut self,
         limits: BodyLimits,
     ) -> Result<T, ApiError> {
-        self.query(&[])?;
+        self.expect_no_query()?;
         body::parse(&body::read(std::mem::take(&mut self.body), limits).await?)
     }
 
     /// Checks that the request has no query parameter, and that its body is empty or `{}`.
     pub(super) async fn expect_empty(&mut self) -> Result<(), ApiError> {
-        self.query(&[])?;
+        self.expect_no_query()?;
         body::expect_nothing(&self.bytes().await?)
     }
 }

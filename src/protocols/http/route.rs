@@ -76,7 +76,8 @@ impl Route {
         Self { upkeep_methods, ..self }
     }
 
-    /// Marks the method that acquires locks. The rate quota admits the retry of a running acquire.
+    /// Marks the method that acquires locks. The retry of a running acquire is exempt from the
+    /// rate quota.
     pub(super) const fn acquire(self, method: &'static str) -> Self {
         Self { acquire_method: Some(method), ..self }
     }

@@ -1,7 +1,7 @@
 //! The route table of the native API, and the middleware that runs around every handler.
 //!
-//! axum selects the handler. [`admit`] authorizes the request first, and records metrics and the
-//! trace afterwards.
+//! axum selects the handler. [`run_route`] authorizes the request first, and records metrics and
+//! the trace afterwards.
 
 use std::fmt::Write as _;
 use std::future::{Ready, ready};
@@ -370,10 +370,11 @@ fn sync_handler<A: IntoResponse>(handler: fn(&ApiRequest) -> A) -> impl Fn(ApiRe
 
 fn router() -> Router {
     let with_middleware = |route, methods: MethodRouter| {
-        methods.layer(from_fn_with_state::<_, _, (State<Route>, HttpRequest)>(route, admit))
+        methods.layer(from_fn_with_state::<_, _, (State<Route>, HttpRequest)>(route, run_route))
     };
     let unknown = any(|| ready(ApiError::not_found()));
     let mut router = Router::new().fallback_service(with_middleware(UNKNOWN, unknown));
+
     for (route, Methods(methods), _) in routes() {
         let methods = with_middleware(route, methods);
         for path in route.paths() {
@@ -441,13 +442,14 @@ impl Api {
 
 /// The middleware of every route. Runs the handler if the request is authorized, adds the
 /// `Oarlock-Leader` header and an error's feature level, and records metrics and the trace.
-async fn admit(State(route): State<Route>, mut request: HttpRequest, next: Next) -> Response {
+async fn run_route(State(route): State<Route>, mut request: HttpRequest, next: Next) -> Response {
     let stopwatch = Stopwatch::start();
     // `Api::handle` adds this extension to every request.
     let Some(app) = request.extensions_mut().remove::<App>() else {
         return unexpected().into_response();
     };
     let service = Arc::clone(&app.service);
+
     // A request that matched no route has no path template for its trace.
     let template = (route != UNKNOWN).then_some(route.pattern);
     let span = app.tracer.request(request.method(), template, request.headers());
@@ -456,6 +458,7 @@ async fn admit(State(route): State<Route>, mut request: HttpRequest, next: Next)
         if let Err(error) = check_origin_and_listener(&app, &route, &request) {
             return error.into_response();
         }
+
         let (parts, mut body) = request.into_parts();
         let peer = parts.extensions.get::<Peer>();
         let credentials = credentials::credentials_of(&parts.headers, peer);

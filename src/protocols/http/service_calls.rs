@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use oarlock_client::wire;
 use oarlock_core::command::Command;
-use oarlock_core::ids::LeaseId;
-use oarlock_core::query::LeaseView;
+use oarlock_core::ids::{LeaseId, LockName};
+use oarlock_core::query::{LeaseView, LockView};
 use oarlock_service::gateway::callers::upkeep::UpkeepTarget;
 use oarlock_service::gateway::reads::duplicates::DedupKey;
 use oarlock_service::rpc::command_info::CommandInfo;
@@ -71,12 +71,14 @@ impl App {
     /// Sends a request to the leader, as part of the connection's batch if there is one.
     async fn call(&self, request: RpcRequest) -> Result<RpcResponse, ApiError> {
         let waiter = WaiterKey::of(&request);
+
         // The leader makes a duplicate of a queued request wait with its original. On a multiplexed
         // connection that would block other responses, so the duplicate is abandoned.
         let key = match &request {
             RpcRequest::Propose(command) if self.is_multiplexed => duplicate_key(command),
             _ => None,
         };
+
         let abandoned = async {
             // A queued acquire is abandoned when its client closes, or after a short time on a
             // multiplexed connection.
@@ -154,12 +156,23 @@ impl App {
 
     /// Whether the request is queued in this node's state, which may lag behind the leader.
     async fn is_queued(&self, waiter: &WaiterKey) -> bool {
-        if waiter.dedup_key.as_ref().is_some_and(|key| !self.service.queued_leases(key).is_empty())
+        // A retry is queued under the lease id of its original request.
+        if let Some(key) = &waiter.dedup_key
+            && !self.service.queued_leases(key).is_empty()
         {
             return true;
         }
+
         let local = self.service.read_stale(self.caller(), typed::lease(waiter.lease_id)).await;
         local.is_ok_and(|(response, _)| matches!(response.body, LeaseView::Waiting { .. }))
+    }
+
+    /// Reads a lock, without its waiters, from this node's state. Returns `None` if the read fails,
+    /// for example because the caller may not inspect the lock.
+    pub(super) async fn local_lock(&self, name: &LockName) -> Option<RpcResponse<LockView>> {
+        let query = typed::lock(name.clone(), 0);
+        let (response, _age) = self.service.read_stale(self.caller(), query).await.ok()?;
+        Some(response)
     }
 
     /// Proposes a command. A rejection by the state machine is returned as an error.

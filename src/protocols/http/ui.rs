@@ -75,11 +75,16 @@ pub(super) fn asset(request: &ApiRequest) -> Result<Response, ApiError> {
 
 /// Whether `Accept` lists `text/html` explicitly. `*/*`, which `curl` sends, does not qualify.
 fn wants_html(headers: &HeaderMap) -> bool {
-    let accepted = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
-    accepted
-        .flat_map(|value| value.split(','))
-        .filter_map(|range| range.split(';').next())
-        .any(|media_type| media_type.trim().eq_ignore_ascii_case("text/html"))
+    for value in headers.get_all(ACCEPT) {
+        let Ok(ranges) = value.to_str() else { continue };
+        for range in ranges.split(',') {
+            let (media_type, _parameters) = range.split_once(';').unwrap_or((range, ""));
+            if media_type.trim().eq_ignore_ascii_case("text/html") {
+                return true;
+            }
+        }
+    }
+    false
 }
 
 fn file(content_type: &'static str, text: &'static str) -> Response {

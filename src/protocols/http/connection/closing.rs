@@ -39,16 +39,15 @@ pub(super) fn is_last_response(app: &App, is_error: bool) -> bool {
     app.service.is_stopping() || slot.is_over_limit() || is_revoked()
 }
 
-/// Closes the sending side. Fails if the client has disconnected without reading everything.
+/// Closes the sending side, and drains the remaining input for up to [`LINGER`]. Fails if the
+/// client has disconnected without reading everything.
 ///
-/// With `lingers`, the remaining input is drained for up to [`LINGER`]. Closing a socket with
-/// unread input makes the kernel send a reset, and the client would lose the response.
-pub(super) async fn close(stream: &mut TimeoutStream, lingers: bool) -> io::Result<()> {
+/// Closing a socket with unread input makes the kernel send a reset, and the client would lose the
+/// response.
+pub(super) async fn close_and_drain(stream: &mut TimeoutStream) -> io::Result<()> {
     protocol::close(stream).await?;
-    if lingers {
-        let rest = async { tokio::io::copy(stream, &mut tokio::io::sink()).await };
-        let _ = tokio::time::timeout(LINGER, rest).await;
-    }
+    let rest = async { tokio::io::copy(stream, &mut tokio::io::sink()).await };
+    let _ = tokio::time::timeout(LINGER, rest).await;
     Ok(())
 }
 
@@ -79,6 +78,7 @@ impl SharedBody {
         }
 
         let is_broken = matches!(*self.state(), BodyState::Broken);
+        // The handler has returned, so only its response can still have a copy of the body.
         let is_read_by_response = Arc::strong_count(&self.0) > 1;
         if is_broken || is_read_by_response || expects_continue {
             return false;

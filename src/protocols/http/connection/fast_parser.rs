@@ -79,6 +79,7 @@ impl<'a> RawRequest<'a> {
         if request.version != Some(1) || !path.bytes().all(|byte| IS_PATH_BYTE[usize::from(byte)]) {
             return None;
         }
+
         let method = Method::from_bytes(request.method?.as_bytes()).ok()?;
         let (kind, argument) = FastPathOp::of(&method, path)?;
 
@@ -120,6 +121,7 @@ impl<'a> RawRequest<'a> {
         if length > BYTES_MAX {
             return None;
         }
+
         // The body is empty if it is incomplete, which the caller detects by the length.
         let body = buffer.get(head_length..length).unwrap_or_default();
         Some(Self { kind, method, argument, authorization, idempotency_key, number, body, length })

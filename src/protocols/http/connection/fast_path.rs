@@ -24,7 +24,7 @@ use oarlock_observe::date;
 use oarlock_observe::stopwatch::Stopwatch;
 use tokio::io::{AsyncRead as _, AsyncWriteExt as _, ReadBuf};
 
-use super::closing::{close, is_last_response};
+use super::closing::{close_and_drain, is_last_response};
 use super::fast_parser::RawRequest;
 use super::upgrade::Upgrade;
 use crate::http::app::App;
@@ -80,6 +80,7 @@ impl FastPath<'_> {
                     return Ok(NextMode::Closed);
                 }
             }
+
             // Another mode takes over the connection, with the input that has been read.
             let Some(request) = RawRequest::read(&input) else {
                 return Ok(self.leave(&mut input));
@@ -88,9 +89,10 @@ impl FastPath<'_> {
 
             // Keep reading while the request runs, to detect that its client has disconnected.
             self.app.client.start_request();
-            // The `true` allows an acquire to wait, because no other request shares the connection.
             let result = {
-                let handler = pin!(handle_request(self.app, self.peer, &request, true));
+                // No other request shares the connection, so a waiting acquire blocks nothing.
+                let may_wait = true;
+                let handler = pin!(handle_request(self.app, self.peer, &request, may_wait));
                 unless_abandoned(handler, |context| self.stream.poll_abandoned(context)).await
             };
             // The client has disconnected, so nobody would read a response.
@@ -101,8 +103,7 @@ impl FastPath<'_> {
             let must_close = self.write(result, &mut output).await;
             send(self.stream, &output).await?;
             if must_close {
-                // The `true` drains unread input, which would cause a reset and lose the response.
-                Box::pin(close(self.stream, true)).await?;
+                Box::pin(close_and_drain(self.stream)).await?;
                 return Ok(NextMode::Closed);
             }
 
@@ -225,6 +226,7 @@ pub(crate) async fn handle_request(
     let route = request.kind.route();
     let credentials = credentials::credentials(request.authorization, Some(peer));
     let ids = async { acquire_ids::of_body(request.body, request.idempotency_key) };
+
     let result = match auth::authorize(app, route, &request.method, credentials, ids).await {
         Err(error) => Err(error),
         // The cluster requires no credentials.

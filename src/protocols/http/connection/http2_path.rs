@@ -87,6 +87,7 @@ async fn handle(
     // If the client cancels this request, hyper drops this future. The connection's other requests
     // continue.
     let response = api.handle(request.map(Body::new)).await;
+
     // A body of known size is already complete, so the request ends here.
     if response.body().size_hint().exact().is_some() {
         return Ok(response);

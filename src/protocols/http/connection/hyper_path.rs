@@ -22,7 +22,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::io::AsyncWriteExt as _;
 
-use super::closing::{SharedBody, close, is_last_response};
+use super::closing::{SharedBody, close_and_drain, is_last_response};
 use super::fast_path::{unless_abandoned, write_error};
 use super::hyper_stream::HyperStream;
 use crate::http::app::App;
@@ -31,7 +31,7 @@ use crate::http::routes::Api;
 use crate::http::wire::error::ApiError;
 use crate::http::wire::problems;
 use crate::net::disconnect::Client;
-use crate::net::protocol::{CloseReason, Peer};
+use crate::net::protocol::{self, CloseReason, Peer};
 use crate::net::slow_reader::SlowReaderAllowed;
 use crate::net::timeouts::TimeoutStream;
 
@@ -57,6 +57,7 @@ pub(crate) async fn serve(
     let connection = Arc::new(HyperConnection { api, peer, is_sending: AtomicBool::new(false) });
     let HyperConnection { api: Api { app, .. }, peer, is_sending } = &*connection;
     let address = peer.address;
+
     let stream = HyperStream::new(stream);
     let Some(result) = run_hyper(&stream, Arc::clone(&connection), end).await else { return };
     // Nothing more can be sent unless hyper has given up its handle of the socket.
@@ -74,11 +75,19 @@ pub(crate) async fn serve(
         }
     };
 
-    // Closing fails if the client has disconnected without reading its responses. That is reported,
-    // because one of them may have carried a grant.
     if let Some(error) = final_error {
         send_final_error(app, stream, error).await;
-    } else if close(&mut stream, is_sending.load(Ordering::Acquire)).await.is_err() {
+        return;
+    }
+
+    let closed = if is_sending.load(Ordering::Acquire) {
+        close_and_drain(&mut stream).await
+    } else {
+        protocol::close(&mut stream).await
+    };
+    // Closing fails if the client has disconnected without reading its responses. That is reported,
+    // because one of them may have carried a grant.
+    if closed.is_err() {
         app.client.report_unread_responses(address, app.service.observer());
     }
 }
@@ -86,9 +95,10 @@ pub(crate) async fn serve(
 /// Sends an error as the final response of a connection, and closes the connection.
 pub(crate) async fn send_final_error(app: &App, mut stream: TimeoutStream, error: ApiError) {
     let mut text = Vec::new();
-    write_error(app, error, true, &mut text).await;
+    let must_close = true;
+    write_error(app, error, must_close, &mut text).await;
     if stream.write_all(&text).await.is_ok() {
-        let _ = close(&mut stream, true).await;
+        let _ = close_and_drain(&mut stream).await;
     }
 }
 
@@ -130,6 +140,7 @@ async fn run_hyper(
     let is_over_limit = connection.peer.slot.is_over_limit();
     let service =
         service_fn(move |request: Request<Incoming>| handle(Arc::clone(&connection), request));
+
     // The stream has its own read timeouts, and decides itself whether EOF is a disconnect. A
     // connection over the connection limit serves only one request.
     let serving = http1::Builder::new()
@@ -172,8 +183,10 @@ async fn handle(
     if is_last_response(&api.app, !response.status().is_success()) {
         announce_close(&mut response);
     }
+
     let allows_slow_reader = response.extensions().get::<SlowReaderAllowed>().is_some();
     peer.write_timeout.allow_slow_reader(allows_slow_reader);
+
     // The node closes the connection while the client may still be sending. That input must be
     // drained, or a reset could discard the response.
     if response.headers().contains_key(CONNECTION) {

@@ -94,6 +94,7 @@ pub(crate) async fn serve(
                         is_first && inflight.ordered.is_empty() && input.bytes.is_empty();
                     is_first = false;
                     let app = contexts.for_request(is_only_request);
+
                     let is_numbered =
                         request.as_ref().is_ok_and(|request| request.number.is_some());
                     // Unlike `Box::pin`, this builds the large future in its box, without copies.
@@ -101,6 +102,7 @@ pub(crate) async fn serve(
                         Box::write(Box::new_uninit(), handle(app, peer, authorization, request));
                     inflight.push(is_numbered, Box::into_pin(response));
                 }
+
                 let may_read = inflight.has_capacity() && !input.has_ended;
                 if !may_read || input.poll_more(stream, context).is_pending() {
                     break;
@@ -114,6 +116,7 @@ pub(crate) async fn serve(
             if input.is_disconnected {
                 app.client.cancel();
             }
+
             let was_busy = !inflight.is_empty();
             inflight.poll(context, &mut output);
             if was_busy && inflight.is_empty() {
@@ -132,6 +135,7 @@ pub(crate) async fn serve(
             // All responses have been sent, and no more requests will be read.
             break;
         }
+
         if !input.is_disconnected
             && let Err(error) = send(stream, &output).await
         {
@@ -170,6 +174,7 @@ impl RequestContexts {
             // waiting. After a short pause, most of them are.
             return &self.cancelled;
         }
+
         // The audit log records one line per RPC, so auditing disables batching.
         if is_only_request || self.individual.service.is_audited() {
             &self.individual
@@ -316,9 +321,11 @@ async fn handle(
             number = request.number;
             // The credential of the upgrade request applies unless this request has its own.
             request.authorization = request.authorization.or(authorization);
+
             // Only a numbered request may wait for a lock. Other responses are sent in order, so a
             // wait would block all those behind it.
-            handle_request(app, peer, &request, number.is_some()).await
+            let may_wait = number.is_some();
+            handle_request(app, peer, &request, may_wait).await
         }
         Err(UnsupportedRequest) => Err(ApiError::bad_request(
             "a multiplexed connection accepts only acquire, inspect, renew and release requests \
@@ -331,8 +338,10 @@ async fn handle(
         Ok(response) => Response { number, result: Ok(response) },
         Err(error) => {
             let mut encoded = Vec::new();
+            // Other requests share the connection, so only the error itself may announce a close.
+            let must_close = false;
             // Boxed to keep this future small: most requests succeed.
-            Box::pin(write_error(app, error, false, &mut encoded)).await;
+            Box::pin(write_error(app, error, must_close, &mut encoded)).await;
             Response { number, result: Err(encoded) }
         }
     }

@@ -63,9 +63,7 @@ impl Api {
         // over the limit goes straight to hyper, which closes it after one request.
         if !self.app.tracer.is_open() && !peer.slot.is_over_limit() {
             let closing = AtomicBool::new(false);
-            let app = &self.app;
-            let peer = &peer;
-            let mut fast_path = pin!(serve_fast_path(app, peer, &mut stream, &closing));
+            let mut fast_path = pin!(serve_fast_path(&self.app, &peer, &mut stream, &closing));
             let next_mode = tokio::select! {
                 biased;
                 next_mode = fast_path.as_mut() => next_mode,

@@ -38,8 +38,12 @@ pub(crate) struct AcquireContext {
 impl AcquireContext {
     pub(crate) fn of(command: &Command) -> Self {
         let CommandInfo { claims, holder, takes_over, .. } = CommandInfo::of(command);
-        let multiple = if claims.len() > 1 { claims } else { &[] };
-        let locks = multiple.iter().map(|claim| claim.name.clone()).collect();
+        let locks = if claims.len() > 1 {
+            claims.iter().map(|claim| claim.name.clone()).collect()
+        } else {
+            Vec::new()
+        };
+
         let acquire = match &command.operation {
             Operation::Acquire(acquire) => Some(acquire),
             _ => None,
@@ -162,8 +166,8 @@ async fn acquire_error(
 /// state machine reports when the lock would open, although the lock may not be closed now.
 async fn wait_too_short(app: &App, reported: &Contention, now: LeaseTime) -> ApiError {
     let opens_in_ms = reported.closed_until.map_or(0, |until| until.ms_since(now));
-    let local = app.service.read_stale(app.caller(), typed::lock(reported.name.clone(), 0)).await;
-    let closed_until = local.ok().and_then(|(response, _)| response.body.closed_until);
+    let local = app.local_lock(&reported.name).await;
+    let closed_until = local.and_then(|response| response.body.closed_until);
     let actual = Contention { closed_until, ..reported.clone() };
     ApiError::take_over_too_short(&actual, opens_in_ms, now)
         .with_explanation(app.explain(&actual, now).await)
@@ -176,12 +180,15 @@ async fn is_in_min_hold(app: &App, contention: &Contention) -> bool {
         return false;
     }
 
-    let local = app.service.read_stale(app.caller(), typed::lock(contention.name.clone(), 0)).await;
-    let Ok((RpcResponse { body: view, .. }, _)) = local else { return false };
+    let Some(RpcResponse { body: view, .. }) = app.local_lock(&contention.name).await else {
+        return false;
+    };
     if view.closed_until.is_none() {
         // The lock is closed only for this request, because a tick ran within its minimum hold.
         return app.service.last_tick(&view.name).is_some_and(|run| !run.has_failed());
     }
+
+    // If the times differ, this node's state is older or newer than the rejection.
     view.closed_until == contention.closed_until && app.service.is_in_min_hold(&view).await
 }
 
@@ -191,8 +198,7 @@ async fn is_in_min_hold(app: &App, contention: &Contention) -> bool {
 /// along and would mislead the client.
 async fn first_unavailable(app: &App, locks: &[LockName]) -> Option<LockName> {
     for name in locks {
-        let local = app.service.read_stale(app.caller(), typed::lock(name.clone(), 0)).await;
-        let Ok((RpcResponse { now, body: view }, _)) = local else { continue };
+        let Some(RpcResponse { now, body: view }) = app.local_lock(name).await else { continue };
         let explanation = app.explain_locally(&contention::of_view(&view), 0, now);
         if matches!(explanation.cause, Cause::Held | Cause::LockDelay) {
             return Some(name.clone());

@@ -48,9 +48,11 @@ pub(crate) async fn download(mut request: ApiRequest) -> Result<Response, ApiErr
         async move {
             let chunk = tokio::select! {
                 biased;
-                () = service.revoked(&caller) => Err(io::Error::other("credential expired or revoked")),
-                chunk = read(backup, offset) => chunk,
-            }?;
+                () = service.revoked(&caller) => {
+                    return Err(io::Error::other("credential expired or revoked"));
+                }
+                chunk = read(backup, offset) => chunk?,
+            };
             let Some(chunk) = chunk else { return Ok(None) };
             let next_offset = offset + chunk.len() as u64;
             Ok::<_, io::Error>(Some((chunk, next_offset)))
@@ -70,7 +72,7 @@ pub(crate) async fn download(mut request: ApiRequest) -> Result<Response, ApiErr
 }
 
 pub(crate) fn progress(request: &ApiRequest) -> Result<Response, ApiError> {
-    request.query(&[])?;
+    request.expect_no_query()?;
     let BackupBacklog { entries, rows } = request.app.service.backup_backlog();
     Ok(json_response(&BackupProgress { rows_left: rows, entries_left: entries }))
 }

@@ -73,7 +73,9 @@ pub(crate) async fn one_with_extras(
         wait_ms: request.wait_ms,
     };
     let holder = holder_fields::holder(app, &options, fields)?;
-    with_extras(acquire(app, lock, request, idempotency_key).await?, &options, holder)
+
+    let acquire = acquire(app, lock, request, idempotency_key).await?;
+    with_extras(acquire, &options, holder)
 }
 
 /// Builds the command for a multi-lock acquire.
@@ -95,7 +97,9 @@ pub(crate) async fn many(
     if options == wire::Terms::default() {
         return Ok(acquire.into());
     }
-    Ok(finish(app, with_extras(acquire, &options, holder)?, options.once)?.into())
+
+    let acquire = with_extras(acquire, &options, holder)?;
+    Ok(finish(app, acquire, options.once)?.into())
 }
 
 /// Completes an acquire with extras. `once` makes it the start of a scheduled job.
@@ -304,6 +308,7 @@ pub(crate) async fn owner(
             "`owner` is required: a name that identifies you to other users",
         ));
     };
+
     match Box::pin(app.service.session(&app.request, session_id)).await? {
         SessionView::Open(session) => Ok(session.owner),
         SessionView::Ended { end_reason } => Err(ApiError::session_gone(end_reason)),

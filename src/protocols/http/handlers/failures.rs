@@ -133,8 +133,10 @@ pub(crate) async fn release_kept(mut request: ApiRequest) -> Result<Response, Ap
     let ended = app.propose(typed::release_kept(release)).await?.body;
 
     // A kept lease holds its lock, so each has a token.
-    let released = ended
-        .iter()
-        .filter_map(|lease| Some(wire::KeptLock::new(lease.name.to_string(), lease.token?.0)));
-    Ok(json_response(&wire::KeptReleased::new(released.collect())))
+    let mut released = Vec::new();
+    for lease in &ended {
+        let Some(token) = lease.token else { continue };
+        released.push(wire::KeptLock::new(lease.name.to_string(), token.0));
+    }
+    Ok(json_response(&wire::KeptReleased::new(released)))
 }

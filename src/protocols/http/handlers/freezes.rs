@@ -85,6 +85,7 @@ fn exceptions(covers: &LockName, names: &[String]) -> Result<Vec<LockName>, ApiE
 pub(crate) async fn freeze(mut request: ApiRequest) -> Result<Response, ApiError> {
     let mut params: wire::FreezeRequest = request.json().await?;
     let schedule = scheduled_freezes::parse_schedule(&mut params, request.app.service.wall_ms())?;
+
     // The duration of a freeze is the maximum hold time of its lease. A freeze without an end must
     // be requested explicitly, unless a schedule defines the end.
     let max_hold = match params.for_ms {
@@ -97,6 +98,7 @@ pub(crate) async fn freeze(mut request: ApiRequest) -> Result<Response, ApiError
         }
         TtlMs::Forever | TtlMs::Absent => None,
     };
+
     let (covers, except) = scope_and_exceptions(&params)?;
     let app = &request.app;
     let (holder, owner) = holder_and_owner(app, &params)?;
@@ -154,6 +156,7 @@ fn scope_and_exceptions(
         return Err(ApiError::bad_request(detail));
     }
 
+    // `/` stands for all locks, so it contains no name to check.
     for name in params.except.iter().chain([&params.name]).filter(|name| *name != "/") {
         name::check_new(name.strip_suffix('/').unwrap_or(name))?;
     }
@@ -216,6 +219,7 @@ pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
         None => Scope::Prefix(&prefix),
     };
     service.permit_partial(caller, route_actions::PROBE, scope, format_args!("GET /v1/freezes"))?;
+
     // A caller that may see only part of a prefix is told which part the list covers.
     let visible_prefixes =
         if lock.is_none() { service.visible_freeze_prefixes(caller, &prefix) } else { None };
@@ -223,6 +227,7 @@ pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
     let query = typed::freezes(lock, prefix);
     let (RpcResponse { now, body: freezes }, staleness_ms) =
         request.app.read(query, parameters.stale()?).await?;
+
     let freezes = freezes.iter().map(|freeze| translate::freeze(freeze, now)).collect();
     let mut body = wire::Freezes::new(freezes, plans);
     body.only = visible_prefixes.unwrap_or_default();

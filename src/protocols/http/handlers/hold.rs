@@ -120,9 +120,8 @@ pub(crate) async fn open(request: ApiRequest) -> Result<Response, ApiError> {
     let lock = request.lock()?;
     name::check_new(lock.as_str())?;
     let parameters = request.query(QUERY_PARAMETERS)?;
+
     let grace_ms = parameters.number("grace_ms", limits::GRACE_MS_MAX)?.unwrap_or(GRACE_MS);
-    // `grace_ms` is the lease's TTL. The node renews three times per TTL, so a shorter one would
-    // cause too much load.
     if grace_ms < GRACE_MS_MIN {
         return Err(ApiError::bad_request("`grace_ms` must be at least 1000"));
     }
@@ -135,6 +134,7 @@ pub(crate) async fn open(request: ApiRequest) -> Result<Response, ApiError> {
             "`request_id` is required: a UUID that lets you resume the hold after a reconnect",
         ));
     }
+
     let app = &request.app;
     let params = acquire_request(&parameters, grace_ms)?;
     let acquire = command::one(app, lock.clone(), params, idempotency_key).await?;
@@ -172,6 +172,7 @@ fn acquire_request(
         options.holder = Some(holder_name.to_owned());
         options.inside = Some(true);
     }
+
     // With `held`, the request fails unless that holder already has the lock.
     if parameters.is_set("held")? {
         options.held = Some(true);
@@ -346,6 +347,7 @@ impl Hold {
             // No other rejection proves that the lease is gone.
             Err(_) => return Ok(false),
         };
+
         let lost = LostEvent { lock: lock.to_string(), how: end_label, reason: force_reason };
         Err(HoldEvent::Lost(lost))
     }

@@ -90,6 +90,7 @@ fn check_prerequisites(options: &wire::Terms) -> Result<(), ApiError> {
     let is_inside = options.inside == Some(true);
     let only_if_held = options.held == Some(true);
     let is_inherited = options.inherited == Some(true);
+
     // `inherited` marks a command (`inside`) whose holder name comes from the environment, and
     // `enclosing` lists the leases of the commands around it. It competes for a lock that it cannot
     // join, whereas `held` demands a failure in that case.
@@ -149,6 +150,7 @@ fn command_scoped_kind(options: &wire::Terms, ttl_ms: TtlMs) -> Result<LeaseKind
             "`inside` requires a number of milliseconds in `ttl_ms`",
         ));
     }
+
     // With `inherited`, the holder name comes from the environment. The request then joins only a
     // lock that the holder keeps, or that the lease of an enclosing command holds.
     if options.inherited != Some(true) {

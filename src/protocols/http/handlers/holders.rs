@@ -26,6 +26,7 @@ pub(crate) async fn renew(mut request: ApiRequest) -> Result<Response, ApiError>
     let app = &request.app;
     let holder = holder_fields::holder_id(app.caller(), &params.holder)?;
     app.count_upkeep(UpkeepTarget::Holder(&holder)).await?;
+
     let ttl = holder_fields::holder_ttl(params.ttl_ms)?;
     let lock = params.lock.as_deref().map(name::checked).transpose()?;
     let request_id = request_id(&request, params.request_id.as_deref())?;
@@ -33,6 +34,7 @@ pub(crate) async fn renew(mut request: ApiRequest) -> Result<Response, ApiError>
     // A renewal that sets no TTL is idempotent by itself.
     let request_id = if ttl == NewHolderTtl::Keep { None } else { request_id };
     let renew = RenewHolder { holder: holder.clone(), ttl, lock, request_id };
+
     let RpcResponse { now, body } = app.call_leader(typed::renew_holder(renew)).await?;
     match body {
         Ok(view) => Ok(json_response(&to_wire(&view, now))),
@@ -65,6 +67,7 @@ pub(crate) async fn release(mut request: ApiRequest) -> Result<Response, ApiErro
         (None, Some(frozen)) => Some(freezes::covered(frozen)?.of_freeze()),
         (None, None) => None,
     };
+
     // Apply the rate quota, which never rejects the release of a holder that exists.
     request.app.count_upkeep(UpkeepTarget::Holder(&holder)).await?;
 
@@ -77,6 +80,7 @@ pub(crate) async fn release(mut request: ApiRequest) -> Result<Response, ApiErro
 
     let release = ReleaseHolder { holder, lock, only_abandoned: params.abandoned, request_id };
     let (ended, running) = request.app.propose(typed::release_holder(release)).await?.body;
+
     let mut released = wire::HolderReleased::default();
     released.holder = params.holder;
     released.released = ended.iter().map(released_lock).collect();

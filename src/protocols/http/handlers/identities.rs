@@ -31,7 +31,7 @@ const ACCESS_FILE_LIMITS: BodyLimits = BodyLimits {
 const WARNINGS_MAX: usize = 2_000;
 
 pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
-    request.query(&[])?;
+    request.expect_no_query()?;
     request.app.service.catch_up_if_possible().await;
 
     let mut response = wire::Identities::default();
@@ -83,6 +83,7 @@ pub(crate) async fn change(mut request: ApiRequest) -> Result<Response, ApiError
         response.warnings.push(format!("{omitted_warnings} more warnings are omitted"));
     }
 
+    // The request consumes the edits, so copy the one that could lock the caller out.
     let own_name = request.app.caller().credential_name();
     let own_edit = edits.iter().find(|edit| Some(edit.name.as_str()) == own_name).cloned();
 
@@ -188,7 +189,7 @@ pub(super) fn action_of(kind: ChangeKind) -> &'static str {
 }
 
 pub(crate) async fn usage(request: ApiRequest) -> Result<Response, ApiError> {
-    request.query(&[])?;
+    request.expect_no_query()?;
     let (report, unreachable) = request.app.service.usage(request.app.caller()).await;
     let mut response = wire::Usage::default();
     response.unreachable = unreachable;
@@ -199,6 +200,7 @@ pub(crate) async fn usage(request: ApiRequest) -> Result<Response, ApiError> {
         identity.usage = wire_usage(&usage);
         response.identities.push(identity);
     }
+
     for (resource, shared) in report.limits {
         let mut limit = wire::SharedLimit::default();
         limit.used = shared.used;
@@ -210,12 +212,12 @@ pub(crate) async fn usage(request: ApiRequest) -> Result<Response, ApiError> {
 
 /// `GET /v1/whoami` reports the caller's identity, permissions and usage.
 pub(crate) fn whoami(request: &ApiRequest) -> Result<Response, ApiError> {
-    // Reject any query parameter.
-    request.query(&[])?;
+    request.expect_no_query()?;
     let caller = request.app.caller();
     let mut response = wire::WhoAmI::default();
     response.name = caller.credential_name().map(str::to_owned);
     response.rights = caller.rights().iter().map(ToString::to_string).collect();
+
     // An anonymous caller has no identity, and therefore no usage.
     if let Some(name) = caller.credential_name() {
         let report = request.app.service.local_usage(Some(name));

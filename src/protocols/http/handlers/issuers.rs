@@ -19,7 +19,7 @@ use crate::net::http::json_response;
 const AUTHORITIES_MAX: usize = 16;
 
 pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
-    request.query(&[])?;
+    request.expect_no_query()?;
     request.app.service.catch_up_if_possible().await;
 
     let now_ms = request.app.service.cluster_wall_ms();
@@ -41,10 +41,9 @@ pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
 
 /// `POST /v1/issuers` adds or changes an issuer of JWTs.
 pub(crate) async fn put(mut request: ApiRequest) -> Result<Response, ApiError> {
-    // Reject any query parameter.
-    request.query(&[])?;
     let wire::IssuerRequest { name, url, keys, ca, dry_run, .. } = request.json().await?;
     check_name(&name)?;
+
     // Without `keys`, the node fetches them from the URL, which must then use HTTPS.
     validate_url(&url, keys.is_none()).map_err(ApiError::bad_request)?;
 
@@ -85,6 +84,7 @@ fn respond(
             "cannot refresh the keys of `{name}`, so the stored keys stay in use: {error}"
         ));
     }
+
     response.name = name;
     Ok(json_response(&response))
 }

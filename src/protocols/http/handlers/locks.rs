@@ -79,6 +79,7 @@ pub(crate) async fn acquire(
     if let Some(queued) = context.in_background(&response.body, &lock) {
         return Ok(JsonResponse { status: StatusCode::ACCEPTED, json: encode(&queued) });
     }
+
     // The request is a duplicate of a queued one that this node had not applied yet when it checked
     // above.
     if let Outcome::Queued(_) = &response.body {
@@ -115,8 +116,11 @@ pub(crate) async fn acquire_with_events(
 ) -> Result<Response, ApiError> {
     let params: WithTerms<wire::AcquireRequest> = body::parse(body)?;
     if params.terms.background == Some(true) {
-        return Ok(acquire(app, lock, true, idempotency_key, body).await?.into_response());
+        // An event stream has its own connection.
+        let may_wait = true;
+        return Ok(acquire(app, lock, may_wait, idempotency_key, body).await?.into_response());
     }
+
     let acquire = command::one(app, lock, params, idempotency_key).await?;
     wait::respond(Wait::one(app, acquire), |grant, now| translate::named_lease(grant, now))
 }
@@ -168,6 +172,7 @@ pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
     } else {
         visible_prefixes.clone()
     };
+
     let mut listed = next_page(&request.app, prefixes, after, limit, parameters.stale()?).await?;
     listed.only = visible_prefixes;
     Ok(json_response(&listed))
@@ -268,6 +273,7 @@ pub(crate) async fn force_release(mut request: ApiRequest) -> Result<Response, A
              lock-delay",
         ));
     }
+
     let lock_delay = delay_ms.map(LockDelay::new).transpose()?;
     let reason = Reason::new(parameters.text("reason").unwrap_or(contention::UNSPECIFIED))?;
 
@@ -282,6 +288,7 @@ pub(crate) async fn force_release(mut request: ApiRequest) -> Result<Response, A
         peer = request.peer().map(|peer| tracing::field::display(peer.address)),
         "force release"
     );
+
     let force = typed::force_release(lock.clone(), target, reason, lock_delay);
     let ended = request.app.propose(force).await?.body;
     let released =

@@ -31,14 +31,11 @@ pub(crate) struct MembersResponse {
 }
 
 pub(crate) fn list(request: &ApiRequest) -> Result<Response, ApiError> {
-    request.query(&[])?;
+    request.expect_no_query()?;
     let state = request.app.service.node_state();
     let cluster = translate::cluster(&state);
     let members = Members { leader_id: cluster.leader_id, members: cluster.members };
-    let silent = state.status.answering.as_ref().map(|reachable| {
-        let ids = members.members.iter().map(|member| member.id);
-        ids.filter(|id| *id != state.status.node_id && !reachable.contains(id)).collect()
-    });
+    let silent = translate::unreachable_members(&state.status);
     Ok(json_response(&MembersResponse { members, silent }))
 }
 

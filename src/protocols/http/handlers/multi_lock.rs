@@ -24,8 +24,7 @@ use crate::net::http::{JSON, encode, json_response, typed_response};
 
 /// `POST /v1/locks` acquires several locks atomically.
 pub(crate) async fn acquire(mut request: ApiRequest) -> Result<Response, ApiError> {
-    // Reject any query parameter.
-    request.query(&[])?;
+    request.expect_no_query()?;
     let body = request.bytes().await?;
     let params: WithTerms<wire::AcquireManyRequest> = body::parse(&body)?;
     let is_background = params.terms.background == Some(true);
@@ -40,6 +39,7 @@ pub(crate) async fn acquire(mut request: ApiRequest) -> Result<Response, ApiErro
     let context = AcquireContext::of(&acquire);
     let first_lock = CommandInfo::of(&acquire).locks().next().cloned();
     let response = request.app.call_leader(typed::outcome(acquire)).await?;
+
     // A background request stays queued without its connection. The response reports its position
     // in the queue of the first lock.
     if let Some(first_lock) = first_lock

@@ -50,6 +50,7 @@ pub(crate) fn live() -> impl IntoResponse {
 pub(crate) fn ready(request: &ApiRequest) -> Result<Response, ApiError> {
     let accept = request.headers().get(ACCEPT).and_then(|value| value.to_str().ok());
     let is_scraped = accept.is_some_and(|accept| accept.contains("application/openmetrics-text"));
+
     match request.app.service.readiness() {
         // Respond to a scrape with an empty metrics document. Prometheus can then track readiness
         // even if its access token is rejected at `/metrics`.
@@ -66,22 +67,18 @@ pub(crate) fn metrics(request: &ApiRequest) -> Response {
 }
 
 pub(crate) fn cluster(request: &ApiRequest) -> Result<Response, ApiError> {
-    request.query(&[])?;
+    request.expect_no_query()?;
     let state = request.app.service.node_state();
     let status = &state.status;
-    let unreachable = status.answering.as_ref().map(|reachable| {
-        let members = status.members.iter().map(|member| member.id);
-        members.filter(|id| *id != status.node_id && !reachable.contains(id)).collect()
-    });
     Ok(json_response(&ClusterResponse {
         cluster: translate::cluster(&state),
-        silent: unreachable,
+        silent: translate::unreachable_members(status),
         diagnostics: Some(translate::diagnostics(&request.app.service, status)),
     }))
 }
 
 pub(crate) fn level(request: &ApiRequest) -> Result<Response, ApiError> {
-    request.query(&[])?;
+    request.expect_no_query()?;
     let status = request.app.service.status().level;
 
     let mut level = Level::default();
@@ -94,7 +91,7 @@ pub(crate) fn level(request: &ApiRequest) -> Result<Response, ApiError> {
 }
 
 pub(crate) async fn stoppages(request: ApiRequest) -> Result<Response, ApiError> {
-    request.query(&[])?;
+    request.expect_no_query()?;
     let alarms = request.app.call_leader(typed::alarms()).await?.body;
     let stoppages = alarms.into_iter().map(|alarm| Stoppage {
         reason: alarm.label().to_owned(),

@@ -30,8 +30,10 @@ pub(crate) async fn get(request: ApiRequest) -> Result<Response, ApiError> {
             format!("`find` must have at most {WORDS_MAX} words and {NAME_BYTES_MAX} bytes");
         return Err(ApiError::bad_request(detail));
     }
+
     let state = parameters.text("state").map(parse_state).transpose()?;
     let order = parameters.text("sort").map(parse_order).transpose()?.unwrap_or_default();
+    // This filter and this order use the last runs, so they imply `runs`.
     let needs_runs = state == Some(StateFilter::Failed) || order.column == SortColumn::LastRun;
     let skip = parameters.number("skip", SKIP_MAX)?.unwrap_or(0);
     let params = OverviewParams {

@@ -28,6 +28,7 @@ pub(crate) fn parse_schedule(
 ) -> Result<Option<Schedule>, ApiError> {
     let until_ms = parse_timestamp("until", params.until.as_deref())?;
     let has_window = until_ms.is_some() || params.from.is_some();
+
     // `for_ms` is a duration that starts now, whereas the other fields define their own times.
     if params.for_ms != TtlMs::Absent && (has_window || params.every.is_some()) {
         return Err(ApiError::bad_request(
@@ -47,10 +48,12 @@ pub(crate) fn parse_schedule(
                 "`zone` is required with `every`: a time zone such as `Europe/Berlin`",
             ));
         };
+
         // The schedule is stored as text. It is parsed here only to validate it.
         Recurrence::parse(every, zone).map_err(ApiError::bad_request)?;
         return Ok(Some(Schedule::Weekly { every: every.clone(), zone: zone.clone() }));
     }
+
     if params.zone.is_some() {
         return Err(ApiError::bad_request(
             "`zone` requires `every`; in `from` and `until`, use an offset such as `+01:00`",
@@ -78,6 +81,7 @@ pub(crate) fn parse_schedule(
     if let Some(from_ms) = from_ms {
         return Ok(Some(Schedule::Once(Window { from_ms, until_ms })));
     }
+
     params.for_ms = TtlMs::Ms(duration_ms);
     Ok(None)
 }

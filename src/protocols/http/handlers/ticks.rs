@@ -5,7 +5,6 @@ use oarlock_core::command::{Acquire, JobStart, LEVEL_OF_HOLDER_RULES, Mode};
 use oarlock_core::ids::LockName;
 use oarlock_core::outcome::{Contention, EndReason, TickRun};
 use oarlock_core::time::{LeaseTime, MinHold, Period};
-use oarlock_service::rpc::typed;
 
 use crate::http::app::App;
 use crate::http::wire::error::ApiError;
@@ -52,7 +51,10 @@ fn cooldown_ms(period: Period) -> u64 {
 /// When the job started. The scheduler fires by the client's clock, so that clock identifies the
 /// tick even if it is a little off. One that is far off would block the ticks of other machines.
 fn start_time(once: wire::Once, node_ms: u64) -> u64 {
-    once.started_ms.filter(|ms| ms.abs_diff(node_ms) <= once.period_ms / 2).unwrap_or(node_ms)
+    match once.started_ms {
+        Some(client_ms) if client_ms.abs_diff(node_ms) <= once.period_ms / 2 => client_ms,
+        Some(_) | None => node_ms,
+    }
 }
 
 /// The job of a start that records a tick.
@@ -84,6 +86,8 @@ impl ScheduledJob {
         {
             return error.with_tick(&run);
         }
+
+        // Other jobs may share the remaining locks, and nothing runs under a kept lock.
         if contention.name != self.name || contention.holders.iter().any(contention::is_kept) {
             return error;
         }
@@ -107,6 +111,7 @@ impl ScheduledJob {
             return true;
         }
 
+        // Earlier releases leave no mark, so only the length of the minimum hold time remains.
         let elapsed_ms = app.service.wall_ms().saturating_sub(grant.granted_wall_ms);
         self.is_cooldown(elapsed_ms.saturating_add(remaining_ms))
     }
@@ -130,8 +135,8 @@ pub(crate) async fn explain_taken_tick(
         return error;
     }
 
-    let local = app.service.read_stale(app.caller(), typed::lock(name.clone(), 0)).await;
-    if local.is_ok_and(|(response, _)| response.body.holders.iter().any(contention::is_kept)) {
+    let Some(local) = app.local_lock(name).await else { return error };
+    if local.body.holders.iter().any(contention::is_kept) {
         return error.with_reason(&format!("it is {}", contention::describe_kept(name)));
     }
     error

@@ -26,7 +26,7 @@ use crate::net::http::json_response;
 use crate::net::protocol::Peer;
 
 pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
-    request.query(&[])?;
+    request.expect_no_query()?;
     request.app.service.catch_up_if_possible().await;
 
     let mut response = CredentialList::default();
@@ -36,6 +36,7 @@ pub(crate) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
         let jwt = conditions.cloned().map(wire_conditions);
         let mut entry = CredentialInfo::new(info(&credential, expires_in_ms), jwt);
         entry.jwt_extension_ms = Some(credential.jwt_extension_ms).filter(|ms| *ms > 0);
+        // A credential is open if any user of a public issuer can meet its conditions.
         entry.open = conditions
             .is_some_and(|conditions| service.warn_if_open(&credential.name, conditions).is_some());
         response.tokens.push(entry);
@@ -113,6 +114,7 @@ pub(crate) async fn create(mut request: ApiRequest) -> Result<Response, ApiError
     let CredentialRequest { settings: params, jwt, jwt_extension_ms, .. } = request.json().await?;
     let kind = kind_of(params.certificate == Some(true), jwt, jwt_extension_ms)
         .map_err(ApiError::bad_request)?;
+
     let (rights, mut warnings) = if params.rights.is_empty() {
         (Vec::new(), Vec::new())
     } else {
@@ -142,8 +144,8 @@ pub(crate) async fn create(mut request: ApiRequest) -> Result<Response, ApiError
     check_quota(Resource::Requests, quotas.requests_per_second).map_err(ApiError::bad_request)?;
 
     let params = NewCredential { name: params.name, kind, rights, ttl_ms: params.ttl_ms, quotas };
-    // The `false` says that this is not the creation of the first administrator.
-    create_credential(&request.app, params, false, warnings).await
+    let is_first = false;
+    create_credential(&request.app, params, is_first, warnings).await
 }
 
 /// Parses the permissions of a new credential or of an identity. Also returns warnings.
@@ -195,13 +197,14 @@ pub(super) fn check_name(name: &str) -> Result<(), ApiError> {
 /// `POST /v1/tokens/init` creates the first access token, which has all permissions. No credential
 /// exists yet, so the caller must prove that it is root or the node's user on the node's host.
 pub(crate) async fn init(mut request: ApiRequest) -> Result<Response, ApiError> {
-    request.query(&[])?;
+    request.expect_no_query()?;
     if !is_local(request.peer(), request.headers()) {
         return Err(problems::FORBIDDEN.error(
             "the first access token can be created only on a node's host; run `oarlock tokens \
              init --config FILE` there, with the node's configuration file",
         ));
     }
+
     if !is_of_own_user(&request.app, request.peer().cloned()).await {
         return Err(problems::FORBIDDEN.error(
             "only root and the user that runs this node can create the first access token; run \
@@ -217,7 +220,8 @@ pub(crate) async fn init(mut request: ApiRequest) -> Result<Response, ApiError> 
         ttl_ms: None,
         quotas: Quotas::default(),
     };
-    create_credential(&request.app, params, true, Vec::new()).await
+    let is_first = true;
+    create_credential(&request.app, params, is_first, Vec::new()).await
 }
 
 /// Whether the client process runs as a user that can read the node's files anyway. This also

@@ -23,6 +23,7 @@ pub(crate) async fn value(request: ApiRequest) -> Result<Response, ApiError> {
     let parameters = request.query(&["consistency"])?;
     let query = typed::lock(lock, 0);
     let (response, staleness_ms) = request.app.read(query, parameters.stale()?).await?;
+
     let view = &response.body;
     match translate::lock(view, response.now).value {
         Some(body) => Ok(json_response(&wire::Aged { body, staleness_ms })),
@@ -38,21 +39,21 @@ pub(crate) async fn set_value(mut request: ApiRequest) -> Result<Response, ApiEr
 
     let written = request.app.propose(typed::set_value(lock.clone(), lease_id, value)).await?.body;
     let lock = lock.as_str();
-    Ok(match written {
-        Some(info) => json_response(&translate::value(lock, &info, true)),
-        None => deleted(lock, true),
-    })
+    let Some(info) = written else {
+        // A request without a value deletes the stored one.
+        return Ok(json_response(&wire::ValueDeleted { lock: lock.to_owned(), deleted: true }));
+    };
+
+    // Only a current holder can write a value.
+    let is_current = true;
+    Ok(json_response(&translate::value(lock, &info, is_current)))
 }
 
 pub(crate) async fn delete_value(mut request: ApiRequest) -> Result<Response, ApiError> {
     let lock = request.lock()?;
     request.expect_empty().await?;
     let existed = request.app.propose(typed::delete_value(lock.clone())).await?.body;
-    Ok(deleted(lock.as_str(), existed))
-}
-
-fn deleted(lock: &str, deleted: bool) -> Response {
-    json_response(&wire::ValueDeleted { lock: lock.to_owned(), deleted })
+    Ok(json_response(&wire::ValueDeleted { lock: lock.as_str().to_owned(), deleted: existed }))
 }
 
 /// `GET /v1/history/{name}` lists the grants of a lock, or with `as` those of one named holder.
@@ -77,6 +78,7 @@ pub(crate) async fn history(request: ApiRequest) -> Result<Response, ApiError> {
             grants.push(translate::past_grant(grant));
         }
     }
+
     let body = wire::History {
         lock: lock.to_string(),
         grants,
@@ -100,6 +102,7 @@ pub(crate) async fn find_grants(request: ApiRequest) -> Result<Response, ApiErro
              `/v1/history/{name}`",
         ));
     };
+
     let (response, staleness_ms) =
         request.app.read(typed::grant(Token(token)), parameters.stale()?).await?;
     let Some(grant) = &response.body else {
@@ -122,6 +125,7 @@ async fn recent(app: &App, parameters: &Parameters) -> Result<Response, ApiError
             return Err(ApiError::bad_request("send exactly one of `token`, `prefix` and `lock`"));
         }
     };
+
     // Unlike elsewhere, a request without `consistency` accepts a stale read.
     if !parameters.stale()? && parameters.text("consistency").is_some() {
         return Err(ApiError::bad_request(
@@ -153,6 +157,7 @@ async fn recent(app: &App, parameters: &Parameters) -> Result<Response, ApiError
             body.freezes.push(wire_grant);
         }
     }
+
     // An exception has the fencing token of its freeze.
     for exception in exceptions.into_iter().rev() {
         body.except.entry(exception.token.to_string()).or_default().push(exception.lock);

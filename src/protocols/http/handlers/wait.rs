@@ -199,6 +199,7 @@ impl<T> Wait<T> {
         self.adopt_original_lease_ids();
         for tracker in &mut self.trackers {
             let mut snapshots = self.app.service.queue_positions.watch(&tracker.name);
+            // The current snapshot yields the first event.
             snapshots.mark_changed();
             tracker.snapshots = Some(snapshots);
         }

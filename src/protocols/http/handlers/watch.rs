@@ -122,6 +122,7 @@ pub(crate) fn open(request: &ApiRequest) -> Result<Response, ApiError> {
     let parameters = request.query(&["prefix", "from_revision"])?;
     let prefix = parameters.prefix()?.to_owned();
     let visible_prefixes = app.service.visible_prefixes(app.caller(), &prefix)?;
+
     let next_revision = app.service.recent().next_revision();
     // A reconnecting client repeats its original URL, so the id of its last event takes precedence.
     // Without either, the stream has only future events.
@@ -174,8 +175,12 @@ fn open_cursor(app: &App, prefixes: &[String], from: u64) -> Cursor {
 /// sends the header together with its original query string.
 fn last_event_id(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
     let Some(value) = headers.get("last-event-id") else { return Ok(None) };
-    let number = value.to_str().ok().and_then(|text| text.trim().parse().ok());
-    number.map(Some).ok_or_else(|| ApiError::bad_request("Last-Event-ID must be a revision number"))
+    if let Ok(text) = value.to_str()
+        && let Ok(revision) = text.trim().parse::<u64>()
+    {
+        return Ok(Some(revision));
+    }
+    Err(ApiError::bad_request("Last-Event-ID must be a revision number"))
 }
 
 impl Watch {
@@ -195,6 +200,7 @@ impl Watch {
                 self.end(reason);
                 continue;
             }
+
             // The same applies to the keep-alive.
             if self.ping.as_mut().now_or_never().is_some() {
                 self.ping = Box::pin(sleep(sse::PING_INTERVAL));

@@ -64,6 +64,7 @@ impl ProblemKind {
         let detail = escape_line(&detail.into());
         let problem = Problem::new(self.name, self.title, self.status, detail);
         let mut body = ProblemBody { problem, extensions: ProblemExtensions::default() };
+
         // Without the field, a client would assume an older node, and search `detail` for phrases.
         if [problems::UNAUTHENTICATED, problems::JWT_UNDECIDED].contains(&self) {
             body.extensions.auth_error = Some("other".to_owned());

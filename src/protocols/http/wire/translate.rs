@@ -208,6 +208,13 @@ pub(crate) fn cluster(state: &NodeState) -> wire::Cluster {
     }
 }
 
+/// Returns the other members that this node cannot reach, or `None` if it does not know.
+pub(crate) fn unreachable_members(status: &ClusterStatus) -> Option<Vec<u64>> {
+    let reachable = status.answering.as_ref()?;
+    let ids = status.members.iter().map(|member| member.id);
+    Some(ids.filter(|id| *id != status.node_id && !reachable.contains(id)).collect())
+}
+
 pub(crate) fn diagnostics(service: &Service, status: &ClusterStatus) -> wire::Diagnostics {
     let raft = service.raft_diagnostics();
     let mut diagnostics = wire::Diagnostics::default();
@@ -230,14 +237,15 @@ fn link(observed: Link) -> wire::Link {
 }
 
 fn comparisons(voters: &[Comparison]) -> Vec<wire::Comparison> {
-    let translate = |voter: &Comparison| {
+    let mut comparisons = Vec::with_capacity(voters.len());
+    for voter in voters {
         let mut comparison = wire::Comparison::default();
         comparison.node_id = voter.node_id;
         comparison.age_ms = voter.age.map(ms);
         comparison.differs = voter.differs;
-        comparison
-    };
-    voters.iter().map(translate).collect()
+        comparisons.push(comparison);
+    }
+    comparisons
 }
 
 pub(crate) fn value(lock: &str, info: &ValueInfo, is_current: bool) -> wire::Value {
@@ -274,7 +282,9 @@ pub(crate) fn past_grant(grant: &PastGrant) -> wire::PastGrant {
 
 /// Returns the reason of a force release or of a failure.
 fn reason_of(grant: &PastGrant) -> Option<String> {
-    if let Some(reason) = grant.end.as_ref().and_then(|end| end.reason.as_ref()) {
+    if let Some(end) = &grant.end
+        && let Some(reason) = &end.reason
+    {
         return Some(reason.to_string());
     }
 
