@@ -62,10 +62,7 @@ pub(crate) struct Disk {
 
 impl Disk {
     pub(crate) fn new() -> Self {
-        Self {
-            log: MemoryFiles::new(),
-            dir: tempfile::tempdir().expect("a temp directory is created"),
-        }
+        Self { log: MemoryFiles::new(), dir: tempfile::tempdir().expect("a temp directory") }
     }
 }
 
@@ -90,8 +87,7 @@ impl Node {
         .expect("the log opens");
         let options = options::Options::new(disk.dir.path().to_owned(), CLUSTER);
         let last_purged = log.bounds().1;
-        let snapshots =
-            recovery::open_snapshots(&options, last_purged).expect("the snapshot store opens");
+        let snapshots = recovery::open_snapshots(&options, last_purged).expect("the store opens");
         let facts = LogFacts { has: &|id| log.has(id), last_purged };
         let fatal = Arc::new(|why: &str| panic!("{why}"));
         let (state, machine) =
@@ -358,11 +354,8 @@ async fn backup_replaces_truncated_snapshot() {
     let node = Node::alone(&disk).await;
     let applied_index = node.replicator.status().applied_index;
     node.replicator.backup(applied_index).await.expect("a first backup");
-    for entry in
-        std::fs::read_dir(disk.dir.path().join("snapshots")).expect("the directory is listed")
-    {
-        std::fs::write(entry.expect("a snapshot exists").path(), b"short")
-            .expect("the file is written");
+    for entry in std::fs::read_dir(disk.dir.path().join("snapshots")).expect("a listing") {
+        std::fs::write(entry.expect("a snapshot exists").path(), b"short").expect("no I/O error");
     }
 
     let backup = node.replicator.backup(applied_index).await.expect("a second backup");

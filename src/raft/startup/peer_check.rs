@@ -1,6 +1,6 @@
 //! Verifies a starting node against its peers, and stops a node that its cluster rejects.
 //!
-//! A node is rejected permanently if its disk was reverted (`transport::admission`), if it was
+//! A node is rejected permanently if its disk was reverted (`transport::verification`), if it was
 //! removed, if a restore replaced its cluster, or if its newly bootstrapped cluster is contacted by
 //! an older one.
 
@@ -23,10 +23,10 @@ use oarlock_storage::types::LogId;
 use tokio_util::sync::CancellationToken;
 
 use crate::transport::Peers;
-use crate::transport::admission::OwnDisk;
 use crate::transport::foreign_cluster::ForeignCluster;
 use crate::transport::local_node::LocalNode;
 use crate::transport::rejection::{OLDER_CLUSTER, REPLACED, is_removal};
+use crate::transport::verification::OwnDisk;
 
 /// The part of an error message that tells the operator how to join a running cluster.
 pub(crate) const JOIN_HINT: &str =

@@ -23,7 +23,7 @@ use oarlock_storage::mutex::lock;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::transport::connection::{
-    AdmittedStream, PeerConnection, PendingResponse, TaskGuard, silence_max,
+    AcceptedStream, PeerConnection, PendingResponse, TaskGuard, silence_max,
 };
 use crate::transport::frame::{self, FramedStream};
 use crate::transport::handshake::{self, HandshakeResult};
@@ -284,7 +284,7 @@ impl PeerChannel {
     }
 
     /// Opens a reverse connection to the peer, which the caller then serves.
-    pub(super) async fn open_reverse(&self) -> io::Result<AdmittedStream> {
+    pub(super) async fn open_reverse(&self) -> io::Result<AcceptedStream> {
         self.remote.open(Purpose::Reverse).await
     }
 
@@ -356,7 +356,7 @@ impl RemoteEnd {
 
     /// Connects to the address in the membership, or to the announced or configured address if that
     /// differs.
-    async fn open(&self, purpose: Purpose) -> io::Result<AdmittedStream> {
+    async fn open(&self, purpose: Purpose) -> io::Result<AcceptedStream> {
         let (member_address, announced_address, has_moved) = {
             let location = lock(&self.location);
             (location.address.clone(), location.announced.clone(), location.has_moved)
@@ -396,7 +396,7 @@ impl RemoteEnd {
     }
 
     /// Connects to one address, and performs the handshake.
-    async fn open_at(&self, address: &str, purpose: Purpose) -> io::Result<AdmittedStream> {
+    async fn open_at(&self, address: &str, purpose: Purpose) -> io::Result<AcceptedStream> {
         let connecting = self.connector.connect(self.peer, address.to_owned());
         let stream = match timeout(STEP_DEADLINE, connecting).await {
             Ok(Ok(stream)) => stream,

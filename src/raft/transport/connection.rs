@@ -23,10 +23,10 @@ use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
 use crate::clock;
-use crate::transport::admission::{ConnectionGuard, displaced};
 use crate::transport::frame::{self, FrameReader, FramedStream};
 use crate::transport::late_requests::TimedIds;
 use crate::transport::reachability::Reachability;
+use crate::transport::verification::{ConnectionGuard, displaced};
 use crate::transport::wire::{self, KIND_RESPONSE, Purpose, Request, Response};
 
 /// Capacity of the outgoing frame queue. Callers wait when it is full.
@@ -52,7 +52,7 @@ pub(super) const fn silence_max(purpose: Purpose) -> Duration {
 }
 
 /// A stream whose handshake is complete. There is no guard if the peer is not a member yet.
-pub(super) type AdmittedStream = (FramedStream, Option<ConnectionGuard>);
+pub(super) type AcceptedStream = (FramedStream, Option<ConnectionGuard>);
 
 /// The response channels of in-flight requests by request id, or `None` once the connection has
 /// closed. The map is ordered, so callers are notified of a failure in request order.
@@ -83,7 +83,7 @@ impl PeerConnection {
     /// `on_failure` receives the reason if the connection fails.
     pub(super) fn spawn(
         peer: NodeId,
-        (stream, guard): AdmittedStream,
+        (stream, guard): AcceptedStream,
         timed_ids: Arc<TimedIds>,
         reachability: Arc<Reachability>,
         on_failure: impl FnOnce(io::Error) + Send + 'static,

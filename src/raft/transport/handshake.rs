@@ -1,5 +1,5 @@
 //! The second half of the handshake, in which two nodes apply the [admission
-//! rule](super::admission) to each other.
+//! rule](super::verification) to each other.
 //!
 //! ```text
 //!  dialer                          listener
@@ -22,12 +22,12 @@ use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::incarnation::Incarnation;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::transport::admission::{
-    ConnectionGuard, Contradiction, DurableMark, HelloState, PeerReport,
-};
 use crate::transport::feature_levels::{LEVEL_OF_INCUMBENTS, LEVEL_OF_REPORTS, supported_level};
 use crate::transport::frame::{self, FrameReader};
 use crate::transport::local_node::{LocalNode, REJECTED_BY_PEER, STARTING};
+use crate::transport::verification::{
+    ConnectionGuard, Contradiction, DurableMark, HelloState, PeerReport,
+};
 use crate::transport::wire::{
     self, Hello, KIND_REQUEST, KIND_RESPONSE, Request, Response, Welcome,
 };

@@ -12,13 +12,13 @@ use oarlock_storage::mutex::lock;
 use oarlock_storage::types::Member;
 use tokio::sync::watch;
 
-use crate::transport::admission::Admission;
-use crate::transport::connection::{AdmittedStream, PeerConnection, ReverseConnections};
+use crate::transport::connection::{AcceptedStream, PeerConnection, ReverseConnections};
 use crate::transport::feature_levels::FeatureLevels;
 use crate::transport::foreign_cluster::{ForeignCluster, ForeignClusterSlot};
 use crate::transport::late_requests::TimedIds;
 use crate::transport::reachability::Reachability;
 use crate::transport::rejection::{REMOVED, REPLACED, Rejection};
+use crate::transport::verification::Admission;
 use crate::transport::wire::{Hello, PROTOCOL, ProbeReply, Purpose, Welcome};
 
 /// Suffix of a transient rejection: one of the two nodes has no identity yet. Part of the peer
@@ -249,7 +249,7 @@ impl LocalNode {
     pub(super) fn spawn_connection(
         &self,
         peer: NodeId,
-        stream: AdmittedStream,
+        stream: AcceptedStream,
         on_failure: impl FnOnce(io::Error) + Send + 'static,
     ) -> PeerConnection {
         let timed_ids = Arc::clone(&self.timed_ids);

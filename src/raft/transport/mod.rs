@@ -23,13 +23,12 @@
 //!
 //! The dialer sends a *hello*, and the listener responds with a *welcome*. [`local_node`] rejects a
 //! peer of another cluster, with an unexpected node id or instance id, or with an outdated [feature
-//! level](feature_levels), before any request is read. [`admission`] then checks that neither side
+//! level](feature_levels), before any request is read. [`verification`] then checks that neither side
 //! runs on a cloned or reverted disk. A rejection is sent as text, and peers match parts of that
 //! text, so those parts are protocol constants.
 //!
 //! Frames are not encrypted, and a hello is not authenticated. [`tls`] adds both.
 
-pub mod admission;
 mod append_pacing;
 mod append_timeout;
 mod channel;
@@ -59,6 +58,7 @@ pub mod stream;
 #[cfg(test)]
 mod tests;
 pub mod tls;
+pub mod verification;
 pub mod wire;
 
 pub use network::NetworkFactory;

@@ -32,13 +32,13 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::clock;
-use crate::transport::admission::AppendAck;
 use crate::transport::append_pacing::AppendPacer;
 use crate::transport::channel::PeerChannel;
 use crate::transport::connection::PendingResponse;
 use crate::transport::local_node::LocalNode;
 use crate::transport::peers::{PeerChannels, Peers};
 use crate::transport::raft_messages::AppendResponse;
+use crate::transport::verification::AppendAck;
 use crate::transport::wire::{Bytes, CHUNK_BYTES, Request, Response};
 
 /// Maximum number of appends in flight to one follower. Further entries wait in openraft, which may

@@ -27,7 +27,6 @@ use oarlock_service::rpc::messages::NodeId;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 
-use crate::transport::admission::ConnectionGuard;
 use crate::transport::channel::PeerChannel;
 use crate::transport::connection::silence_max;
 use crate::transport::frame::FramedStream;
@@ -36,6 +35,7 @@ use crate::transport::handshake::InboundPeer;
 use crate::transport::local_node::LocalNode;
 use crate::transport::peers::Peers;
 use crate::transport::session::{self, ConnectionEnd};
+use crate::transport::verification::ConnectionGuard;
 use crate::transport::wire::Purpose;
 
 /// Interval at which missing reverse connections are opened. It is far below the 3 s after which a

@@ -24,7 +24,6 @@ use tokio::io::AsyncRead;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
-use crate::transport::admission::displaced;
 use crate::transport::frame::{self, FrameReader, FramedStream};
 use crate::transport::handlers::Handlers;
 use crate::transport::handshake::{DIVERGED, InboundPeer};
@@ -32,6 +31,7 @@ use crate::transport::heartbeat;
 use crate::transport::late_requests::TransitTracker;
 use crate::transport::local_node::LocalNode;
 use crate::transport::snapshot_receiver::SnapshotAssembler;
+use crate::transport::verification::displaced;
 use crate::transport::wire::{
     self, JoinReply, KIND_REQUEST, Purpose, Request, Response, misplaced,
 };

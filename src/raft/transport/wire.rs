@@ -21,8 +21,8 @@ use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::entry_size::ENTRY_BYTES_MAX;
-use crate::transport::admission::{HelloState, PeerReport};
 use crate::transport::raft_messages::{AppendRequest, AppendResponse, VoteRequest, VoteResponse};
+use crate::transport::verification::{HelloState, PeerReport};
 
 /// Version of the peer protocol. Both sides must use the same version.
 pub const PROTOCOL: u16 = 6;

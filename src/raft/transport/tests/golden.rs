@@ -38,8 +38,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::fake::{append, identity, log_id, vote};
-use crate::transport::admission::{DurableMark, HelloState, PeerReport};
 use crate::transport::raft_messages::{AppendResponse, VoteRequest, VoteResponse};
+use crate::transport::verification::{DurableMark, HelloState, PeerReport};
 use crate::transport::wire::{
     self, Beacon, Bytes, Hello, HelloReply, KIND_HELLO, KIND_WELCOME, PROTOCOL, ProbeReply,
     Purpose, Request, Response, Welcome,

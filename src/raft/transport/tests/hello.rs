@@ -19,12 +19,12 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::fake::{CLUSTER, Node, identity, log_id, member, peers, peers_as};
-use crate::transport::admission::OwnDisk;
 use crate::transport::frame::FrameReader;
 use crate::transport::local_node::LocalNode;
 use crate::transport::peers::Peers;
 use crate::transport::rejection::is_removal;
 use crate::transport::stream::Tcp;
+use crate::transport::verification::OwnDisk;
 use crate::transport::wire::{
     self, Hello, HelloReply, KIND_HELLO, KIND_WELCOME, PROTOCOL, Purpose, Welcome,
 };

@@ -47,7 +47,7 @@ async fn follower() -> (TestRaft, LocalRaft) {
     let mut node = TestRaft::start(3).await;
     let peer = LocalRaft::new(node.raft.clone(), node.machine.snapshots(), node.log.observer());
     let first = tokio::spawn(peer.respond(append(0..1, None)));
-    node.drive(first).await.expect("the entry is written");
+    node.drive(first).await.expect("the append is answered");
     (node, peer)
 }
 
@@ -121,7 +121,7 @@ async fn heartbeat_does_not_wait_for_a_slow_disk_which_counts_as_hung_after_ten_
 
     // `drive` never lets the runtime idle, so a paused clock would not reach openraft's timers.
     tokio::time::resume();
-    node.drive(entries).await.expect("the entry is written");
+    node.drive(entries).await.expect("the append is answered");
     tokio::time::pause();
     send_heartbeat().await.expect("the disk works again");
 }
