@@ -56,7 +56,7 @@ pub(super) async fn authorize(
     };
 
     // A connection that is over the limit still serves urgent requests, such as renewals.
-    if let Err(error) = app.client.slot().admit(&caller)
+    if let Err(error) = app.client.slot().charge_to(&caller)
         && !route.is_urgent(method, &caller)
     {
         return Err(ApiError::from(error).and_close());
@@ -71,7 +71,7 @@ pub(super) async fn authorize(
     } else if route.is_acquire(method) {
         // A waiter that reconnects would lose its queue position during a pause for the rate.
         let may_proceed = caller.try_count_request()
-            || acquire_ids.await.is_some_and(|ids| app.service.admits_retry(&caller, ids));
+            || acquire_ids.await.is_some_and(|ids| app.service.allows_retry(&caller, ids));
         if !may_proceed {
             // Unlike `try_count_request`, this records the rejection and returns its error.
             caller.count_request()?;

@@ -96,7 +96,7 @@ async fn authorize(
 
     // A renewal or release is served even on a connection that is over the limit, and its protocol
     // applies the rate quota itself.
-    let connection_check = app.client.slot().admit(&caller);
+    let connection_check = app.client.slot().charge_to(&caller);
     if !is_upkeep {
         connection_check?;
         caller.count_request()?;

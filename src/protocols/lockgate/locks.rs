@@ -76,7 +76,6 @@ impl LockgateLocks<'_> {
             acquire.metadata = jwt.origin.metadata();
         }
 
-        let should_wait = || LockgateError::Message(SHOULD_WAIT.to_owned());
         match self.propose(typed::acquire(acquire)).await {
             Ok(Ok(grant)) => Ok((grant.lease_id, grant.token)),
             Ok(Err(
@@ -111,6 +110,8 @@ impl LockgateLocks<'_> {
     /// the first.
     pub(super) async fn release(&self, uuid: &str, name: &LockName) -> Result<(), LockgateError> {
         self.count_upkeep(uuid).await?;
+
+        // A client sends its release only once, so the node retries for it.
         let stopwatch = Stopwatch::start();
         loop {
             match self.propose_for(uuid, name, typed::release).await {
@@ -155,6 +156,7 @@ impl LockgateLocks<'_> {
             lease = self.service.send(self.request, typed::lease(lease_id)).await?;
         }
 
+        // A handle names both a lease and its lock, and is invalid if they do not match.
         if matches!(&lease.body, LeaseView::Held(grant) if grant.name != *name) {
             return Ok(Err(Rejection::LeaseUnknown));
         }
@@ -172,6 +174,11 @@ impl LockgateLocks<'_> {
         let is_held = lock.is_ok_and(|lock| lock.body.holder_count > 0);
         LockgateError::Message(if is_held { LOST_TO_OTHER_HOLDER } else { LOST }.to_owned())
     }
+}
+
+/// The error after which a client repeats its acquire.
+fn should_wait() -> LockgateError {
+    LockgateError::Message(SHOULD_WAIT.to_owned())
 }
 
 fn rejection_message(rejection: &Rejection) -> String {

@@ -151,6 +151,7 @@ impl Lockgate {
             Ok(name) => locks.acquire(name, owner, is_shared).await,
             Err(error) => Err(error),
         };
+
         Ok(match result {
             Ok((lease_id, token)) => {
                 let uuid = uuid::Uuid::from_u128(lease_id.0).to_string();
@@ -235,7 +236,7 @@ fn prefixed_name(prefix: &str, name: &str) -> Result<LockName, LockgateError> {
     names::from_key(prefix, name.as_bytes()).map_err(|invalid| LockgateError::Message(invalid.0))
 }
 
-/// Builds the response to a lock operation whose caller could not be authenticated or admitted.
+/// Builds the response to a lock operation that failed authentication or exceeded a quota.
 fn auth_failure(action: LockAction, error: ServiceError) -> Response {
     // Clients give up on any other message, so a transient failure is reported as contention. The
     // only quotas that the listener checks are those on the request rate and on connections.

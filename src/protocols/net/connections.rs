@@ -15,8 +15,8 @@
 //! evicted, but the share keeps one identity's waits and streams from filling the listener.
 //!
 //! A connection that is *over the limit* no longer counts, and is closed within a second. Until
-//! then, `ConnectionSlot::admit` fails, and the protocol serves only the requests that must never
-//! be locked out: health probes, renewals, releases and administration.
+//! then, `ConnectionSlot::charge_to` fails, and the protocol serves only the requests that must
+//! never be locked out: health probes, renewals, releases and administration.
 //!
 //! A request touches only its own [`ConnectionSlot`]. The table is locked when a connection opens,
 //! closes or changes its credential, and by the periodic `ConnectionLimit::sweep`.
@@ -89,7 +89,7 @@ enum User {
 }
 
 /// One connection's entry in the [`ConnectionTable`]. Clones share the state. The default belongs
-/// to no table, and admits every request.
+/// to no table, and rejects no request.
 #[derive(Clone)]
 pub struct ConnectionSlot(Arc<SlotState>);
 
@@ -247,15 +247,16 @@ impl ConnectionLimit {
             let own_connections = listener.users.get(&user).map_or(0, BTreeMap::len);
             listener.evict_from_largest_user(own_connections)
         };
+
         // An eviction has made room, so the limits are not checked again.
-        let admission = if has_evicted {
+        let charge_result = if has_evicted {
             Ok(account.hold(Resource::Connections, 1).0)
         } else {
-            caller.admit(Resource::Connections, usage_of_others)
+            caller.charge(Resource::Connections, usage_of_others)
         };
 
         let listener = &mut listeners[self.index];
-        let charge = match admission {
+        let charge = match charge_result {
             Ok(charge) => charge,
             Err(error) => {
                 // A connection that no identity has used yet is closed soon. One that a proxy
@@ -334,19 +335,27 @@ impl ListenerConnections {
     fn evict_from_largest_user(&mut self, size_min: usize) -> bool {
         // The selected connection may start a request before it is evicted.
         for _ in 0..EVICTION_ATTEMPTS {
-            let selected = self
-                .users
-                .values()
-                .filter(|connections| connections.len() >= size_min)
-                .filter_map(|connections| Some((connections.len(), longest_idle(connections)?)))
-                .min_by_key(|(size, (idle_since, _))| (Reverse(*size), *idle_since))
-                .map(|(_, (_, slot))| slot.clone());
-
-            if selected.is_some_and(|slot| self.evict(&slot)) {
+            if let Some(slot) = self.eviction_candidate(size_min)
+                && self.evict(&slot)
+            {
                 return true;
             }
         }
         false
+    }
+
+    /// Selects the connection for [`Self::evict_from_largest_user`].
+    fn eviction_candidate(&self, size_min: usize) -> Option<ConnectionSlot> {
+        let large_users = self.users.values().filter(|connections| connections.len() >= size_min);
+        let candidates = large_users.filter_map(|connections| {
+            let (idle_since, slot) = longest_idle(connections)?;
+            Some((connections.len(), idle_since, slot))
+        });
+
+        // The largest user loses a connection. Among users of one size, the idle time decides.
+        let (_, _, slot) =
+            candidates.min_by_key(|(size, idle_since, _)| (Reverse(*size), *idle_since))?;
+        Some(slot.clone())
     }
 
     /// Closes a connection to make room, and records that in its user's account. Returns false if
@@ -440,7 +449,7 @@ impl ConnectionSlot {
 
     /// Charges the connection to the caller of a request, unless the caller is anonymous. Fails if
     /// the connection is over the limit, or if the caller may not have another one.
-    pub(crate) fn admit(&self, caller: &Caller) -> Result<(), ServiceError> {
+    pub(crate) fn charge_to(&self, caller: &Caller) -> Result<(), ServiceError> {
         self.check_limit()?;
 
         // Most requests have the same caller as the previous one, and need not lock the table.
@@ -496,6 +505,7 @@ impl ConnectionSlot {
     pub(super) fn end_activity(&self) {
         let age = Instant::now().saturating_duration_since(self.0.accepted_at);
         let age_ns = u64::try_from(age.as_nanos()).unwrap_or(u64::MAX);
+        // The value 0 is reserved for a connection that has had no request.
         self.0.last_used_ns.store(age_ns.max(1), Ordering::Relaxed);
         self.0.activity.fetch_sub(1, Ordering::AcqRel);
     }

@@ -183,6 +183,7 @@ impl Client {
         if self.is_eof() {
             return;
         }
+
         // After a process pause, the request may have been in the socket long before its EOF.
         if is_disconnect || self.0.pauses.is_catching_up() {
             self.cancel();
@@ -241,7 +242,8 @@ impl AsyncRead for WatchedStream {
                 if error.kind() != io::ErrorKind::ConnectionReset {
                     self.client.0.is_lost.store(true, Ordering::Release);
                 }
-                self.client.record_eof(true);
+                let is_disconnect = true;
+                self.client.record_eof(is_disconnect);
                 return Poll::Ready(Err(error));
             }
             // A TLS client may close without `close_notify`, which is reported as `UnexpectedEof`.

@@ -103,22 +103,6 @@ async fn accept_connections(
     let mut sweeps = tokio::time::interval(SWEEP_INTERVAL);
     sweeps.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
-    let spawn_connection = |tasks: &mut JoinSet<()>, accepted: Box<dyn NewConnection>| {
-        let address = accepted.address();
-        let guard = limits.connections.accept(address.ip());
-        let slot = guard.0.clone();
-        let peer = Peer {
-            address: canonical(address),
-            local_address: accepted.local_address().map(canonical),
-            certificate: None,
-            slot: slot.clone(),
-            write_timeout: WriteTimeoutMode::default(),
-        };
-        let stopping = stopping.subscribe();
-        let serving = connection(accepted, Arc::clone(&protocol), peer, stopping, guard);
-        slot.set_task(tasks.spawn(serving));
-    };
-
     // Accepting comes last, so that a flood of connections cannot starve the other branches.
     loop {
         let accepted = tokio::select! {
@@ -133,7 +117,7 @@ async fn accept_connections(
             accepted = poll_fn(|context| acceptor.poll_accept(context)) => accepted,
         };
         match accepted {
-            Ok(accepted) => spawn_connection(&mut tasks, accepted),
+            Ok(accepted) => spawn_connection(&mut tasks, accepted, &protocol, &limits, &stopping),
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
@@ -143,9 +127,10 @@ async fn accept_connections(
 
     // The clients in the backlog are already connected, and would not retry at another node.
     for accepted in acceptor.close() {
-        spawn_connection(&mut tasks, accepted);
+        spawn_connection(&mut tasks, accepted, &protocol, &limits, &stopping);
     }
 
+    // Ask every connection to finish its current response and close.
     stopping.send_replace(true);
     let all_finished = async { while tasks.join_next().await.is_some() {} };
     if tokio::time::timeout(limits.stop_grace, all_finished).await.is_err() {
@@ -155,6 +140,30 @@ async fn accept_connections(
         );
     }
     tasks.shutdown().await;
+}
+
+/// Adds a connection to the node's table, and starts the task that serves it.
+fn spawn_connection(
+    tasks: &mut JoinSet<()>,
+    accepted: Box<dyn NewConnection>,
+    protocol: &Arc<dyn Protocol>,
+    limits: &Limits,
+    stopping: &watch::Sender<bool>,
+) {
+    let address = accepted.address();
+    let guard = limits.connections.accept(address.ip());
+    let slot = guard.0.clone();
+    let peer = Peer {
+        address: canonical(address),
+        local_address: accepted.local_address().map(canonical),
+        certificate: None,
+        slot: slot.clone(),
+        write_timeout: WriteTimeoutMode::default(),
+    };
+
+    // The table aborts the task if the connection is over the limit and too slow to close.
+    let serving = connection(accepted, Arc::clone(protocol), peer, stopping.subscribe(), guard);
+    slot.set_task(tasks.spawn(serving));
 }
 
 /// Converts `[::ffff:10.0.0.1]`, which a listener on `[::]` reports for an IPv4 connection, to

@@ -47,9 +47,10 @@ fn survives_normalization(name: &str) -> bool {
 }
 
 fn has_valid_escapes(raw: &str) -> bool {
-    raw.split('%').skip(1).all(|rest| {
-        let mut digits = rest.bytes();
-        (0..2).all(|_| digits.next().is_some_and(|b| b.is_ascii_hexdigit()))
+    // Every piece but the first follows a `%`.
+    raw.split('%').skip(1).all(|rest| match rest.as_bytes() {
+        [high, low, ..] => high.is_ascii_hexdigit() && low.is_ascii_hexdigit(),
+        _ => false,
     })
 }
 
@@ -75,6 +76,8 @@ pub(crate) fn from_key(prefix: &str, key: &[u8]) -> Result<LockName, ValidationE
             return Ok(name);
         }
     }
+
+    // The key needs escapes, or is too long, which `LockName::new` then reports.
     let segments: Vec<String> = key.split(|byte| *byte == b'/').map(escape_segment).collect();
     LockName::new(&[prefix, &segments.join("/")].concat())
 }

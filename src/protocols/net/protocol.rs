@@ -35,7 +35,7 @@ pub struct Peer {
     /// The client name in the TLS client certificate, if one was presented.
     pub certificate: Option<Arc<str>>,
     /// The connection's entry in the node's table. The protocol must call
-    /// `ConnectionSlot::admit` for each caller.
+    /// `ConnectionSlot::charge_to` for each caller.
     pub slot: ConnectionSlot,
     pub write_timeout: WriteTimeoutMode,
 }

@@ -113,12 +113,15 @@ impl NewConnection for TcpConnection {
         peer: &'a mut Peer,
     ) -> BoxFuture<'a, Option<OpenStream>> {
         let Self { stream, address, tls } = *self;
+
+        // The connection works without these options, so a failure is only logged.
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(peer = %address, %error, "failed to set TCP_NODELAY");
         }
         if let Err(error) = keep_alive(&stream) {
             tracing::debug!(peer = %address, %error, "failed to enable TCP keepalive");
         }
+
         let stream = WriteTimeoutSocket::new(stream, peer.write_timeout.clone());
 
         let Some(tls) = tls else {

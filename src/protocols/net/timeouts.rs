@@ -144,6 +144,8 @@ impl TimeoutStream {
     /// Reads ahead while a request is being served, in order to detect EOF. Returns `Ready` if the
     /// request must be dropped (see [`Client::is_abandoned`]).
     pub(crate) fn poll_abandoned(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        // EOF shows only after all earlier input, so pipelined requests are buffered. A read error
+        // needs no handling here, because the stream records it as EOF.
         while self.client().has_active_request()
             && !self.client().is_eof()
             && self.read_ahead.len() < READ_AHEAD_BYTES_MAX
@@ -155,6 +157,7 @@ impl TimeoutStream {
             }
             self.read_ahead.extend_from_slice(buffer.filled());
         }
+
         if self.client().is_abandoned() { Poll::Ready(()) } else { Poll::Pending }
     }
 }

@@ -77,6 +77,7 @@ impl Redis {
         let mut session = Box::pin(Session::new(self.0, peer)).await;
         let mut stream = WatchedStream::new(stream, session.client.clone());
         let registration = Arc::clone(session.registration());
+
         // `end_or_kill` also completes on CLIENT KILL. At shutdown it sets the flag first, so that
         // the connection can close between commands.
         let is_stopping = AtomicBool::new(false);
@@ -332,6 +333,7 @@ fn poll_read_ahead<S: AsyncRead + Unpin>(
     if input.bytes.len() >= bytes_max {
         return Poll::Pending;
     }
+
     // Most clients send nothing while they wait, so read onto the stack instead of reserving heap.
     let mut buffer = [const { MaybeUninit::uninit() }; READ_BYTES];
     let mut read = ReadBuf::uninit(&mut buffer);
@@ -369,6 +371,7 @@ async fn next_batch<S: AsyncRead + Unpin>(
     let mut requests = OneOrMany::new();
     let mut command_deadline: Option<Instant> = None;
     loop {
+        // Parse the input that has arrived, and read more only if it has no complete command.
         while requests.len() < BATCH_MAX {
             match parser.next(&mut input.bytes) {
                 // A web page can make a browser send an HTTP request to this port, whose body would

@@ -275,7 +275,7 @@ impl Session {
         // If the identity has too many connections, this one is normally marked as over the limit,
         // and may be used until it closes. If it is not marked, it stays open and charged to an
         // identity that authenticated earlier, so this caller cannot use it.
-        if let Err(error) = self.peer.slot.admit(&caller)
+        if let Err(error) = self.peer.slot.charge_to(&caller)
             && !self.peer.slot.is_over_limit()
         {
             return Err(error);

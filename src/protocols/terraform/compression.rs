@@ -32,6 +32,7 @@ pub(super) async fn compress(
     work: &Work<'_>,
     mut state: Bytes,
 ) -> Result<Option<Vec<u8>>, ServiceError> {
+    // The first step creates the compressor, so that this work also runs on the pool.
     let mut compressor = None;
     let mut compressed = Vec::new();
     let step = move || {
@@ -78,6 +79,7 @@ pub(super) async fn decompress(
         // Truncated input stops making progress without reaching the end of the stream.
         let has_progressed = result.bytes_consumed + result.bytes_written > 0;
         match result.status {
+            // A small input can expand to any size, but no stored state is this large.
             _ if state.len() > STATE_BYTES_MAX => ControlFlow::Break(None),
             Ok(MZStatus::StreamEnd) => ControlFlow::Break(Some(take(&mut state))),
             Ok(MZStatus::Ok) if has_progressed => ControlFlow::Continue(()),

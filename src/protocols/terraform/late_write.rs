@@ -42,6 +42,7 @@ impl LateWrite<'_> {
         backend: &Backend<'_>,
         work: &Work<'_>,
     ) -> Result<(), TerraformError> {
+        // The disconnect has cancelled the original request.
         let request = backend.request.detached();
         let backend = backend.with_request(&request);
         let serial = serial_of(work, self.state.clone()).await?;
@@ -64,6 +65,7 @@ impl LateWrite<'_> {
 
             let replaces = Replaces::Version(state_token);
             match backend.write(Some(self.lock_id), self.compressed, self.writer, replaces).await {
+                // Another late write may have replaced the state since the comparison.
                 Err(_) if attempts < ATTEMPTS_MAX => attempts += 1,
                 result => return result,
             }

@@ -74,6 +74,7 @@ impl Terraform {
         let Some(action) = action_of(prefix, parts.method.as_str()) else {
             return Err(method_not_allowed(prefix));
         };
+
         // Terraform's lock and its state are stored under two separate lock names.
         let lock = lock_name("terraform/", name)?;
         let state = lock_name("terraform-state/", name)?;
@@ -92,13 +93,13 @@ impl Terraform {
             StateAction::Write => {
                 // A write under a lock continues running work, which even an expired JWT may do. If
                 // its lock is free, it gets the error for a lost lock.
-                let admitted = match lock_id(&parts.uri) {
-                    Some(id) => backend.admit_upkeep(&id).await?.ok_or(&KeyView::Free)?,
+                let context = match lock_id(&parts.uri) {
+                    Some(id) => backend.upkeep_context(&id).await?.ok_or(&KeyView::Free)?,
                     None => request.clone(),
                 };
                 let address = parts.extensions.get::<Peer>().map(|peer| peer.address);
                 let writer = default_owner(&request.caller, "terraform client", address);
-                write(&backend.with_request(&admitted), &parts.uri, &writer, body).await?;
+                write(&backend.with_request(&context), &parts.uri, &writer, body).await?;
             }
             StateAction::Delete => backend.delete().await?,
         }
@@ -176,27 +177,27 @@ async fn unlock(backend: &Backend<'_>, body: Body) -> Result<(), TerraformError>
     }
 
     let id = LockInfo::read(&body)?.id;
-    // An expired JWT is not admitted if the lock is free, but then there is nothing to release.
-    let Some(admitted) = backend.admit_upkeep(&id).await? else { return Ok(()) };
+    // An expired JWT gets no context if the lock is free, but then there is nothing to release.
+    let Some(context) = backend.upkeep_context(&id).await? else { return Ok(()) };
     // The request names its lock by id, so it continues after a disconnect.
-    backend.with_request(&admitted.detached()).unlock(Some(&id)).await
+    backend.with_request(&context.detached()).unlock(Some(&id)).await
 }
 
 async fn read(backend: &Backend<'_>) -> Result<Response, TerraformError> {
-    let work = backend.service.work.admit(&backend.request.caller, None)?;
+    let work = backend.service.work.start(&backend.request.caller, None)?;
 
     // Before Terraform saves its first state, it checks again that none exists. An expired JWT may
     // learn that, but never gets a state, which can contain secrets.
-    let admitted = backend.admit_read().await?;
-    let Some(compressed) = backend.with_request(&admitted).read().await? else {
+    let context = backend.read_context().await?;
+    let Some(compressed) = backend.with_request(&context).read().await? else {
         return Ok(StatusCode::NO_CONTENT.into_response());
     };
     backend.request.caller.require_current()?;
 
-    let state = compression::decompress(&work, compressed.into()).await?.ok_or_else(|| {
+    let Some(state) = compression::decompress(&work, compressed.into()).await? else {
         let message = "this key was written through another protocol and is not a Terraform state";
-        TerraformError::new(StatusCode::INTERNAL_SERVER_ERROR, message)
-    })?;
+        return Err(TerraformError::new(StatusCode::INTERNAL_SERVER_ERROR, message));
+    };
     Ok(typed_response(StatusCode::OK, JSON, state))
 }
 
@@ -210,9 +211,10 @@ async fn write(
     let state = http::read(body, STATE_LIMITS).await?;
     let id = lock_id(uri);
     let caller = &backend.request.caller;
+
     // Check first, so that a write that would be rejected is not compressed.
     if let Err(error) = backend.check_write(id.as_deref(), writer).await {
-        // A write with a lock id was admitted like a renewal, without a charge to the rate quota.
+        // A write with a lock id was counted like a renewal, without a charge to the rate quota.
         // Without this charge, a retry loop would not appear in the usage.
         if id.is_some()
             && let Some(account) = caller.account()
@@ -225,19 +227,20 @@ async fn write(
     // The lock's holder has already changed the infrastructure, and must be able to record that.
     let pool = &backend.service.work;
     let work = match id {
-        Some(_) => pool.admit_over_quota(caller, None),
-        None => pool.admit(caller, None)?,
+        Some(_) => pool.start_over_quota(caller, None),
+        None => pool.start(caller, None)?,
     };
-    let compressed = compression::compress(&work, state.clone()).await?.ok_or_else(|| {
+    let Some(compressed) = compression::compress(&work, state.clone()).await? else {
         let message = format!(
             "the compressed state exceeds {COMPRESSED_BYTES_MAX} bytes; store it elsewhere, and \
              use this address only as lock_address"
         );
-        TerraformError::new(StatusCode::PAYLOAD_TOO_LARGE, &message)
-    })?;
+        return Err(TerraformError::new(StatusCode::PAYLOAD_TOO_LARGE, &message));
+    };
 
     let result = backend.write(id.as_deref(), &compressed, writer, Replaces::Any).await;
     match &id {
+        // The client has disconnected, but this may be the only record of its changes.
         Some(lock_id) if result.is_err() && backend.request.is_cancelled() => {
             let late_write = LateWrite { lock_id, state, compressed: &compressed, writer };
             late_write.store(backend, &work).await

@@ -77,9 +77,10 @@ impl Backend<'_> {
         result.await
     }
 
-    /// Admits an unlock or a state write under the lock with this id, and returns its context. Returns
-    /// `None` if the caller's JWT has expired and the lock is free.
-    pub(super) async fn admit_upkeep(
+    /// Counts an unlock or a state write under the lock with this id as upkeep, and returns the
+    /// context in which it runs. Returns `None` if the caller's JWT has expired and the lock is
+    /// free.
+    pub(super) async fn upkeep_context(
         &self,
         id: &str,
     ) -> Result<Option<RequestContext>, TerraformError> {
@@ -89,8 +90,8 @@ impl Backend<'_> {
         self.continue_apply(is_own).await
     }
 
-    /// Admits a read of the state, and returns its context. The request has no lock id.
-    pub(super) async fn admit_read(&self) -> Result<RequestContext, TerraformError> {
+    /// Returns the context in which a read of the state runs. The request has no lock id.
+    pub(super) async fn read_context(&self) -> Result<RequestContext, TerraformError> {
         let credential = self.request.caller.id();
         let is_own = |payload: &Payload| {
             LockInfo::read(payload.as_bytes())
@@ -131,22 +132,20 @@ impl Backend<'_> {
     /// requires `force` even if the id matches.
     pub(super) async fn unlock(&self, id: Option<&str>) -> Result<(), TerraformError> {
         let Self { service, request, lock, .. } = self;
-        let require_force =
-            || service.permit(&request.caller, Action::Force, Scope::Name(lock.as_str()));
         if id.is_none() {
-            require_force()?;
+            self.require_force()?;
         }
 
-        let matches_id = |payload: &Payload| {
-            id.is_none_or(|id| LockInfo::read(payload.as_bytes()).is_ok_and(|info| info.id == id))
-        };
         let result = service.change(request, [lock.clone()], |keys, changes| {
             match view(keys, lock) {
                 // An unlock is idempotent, so that a retry succeeds.
                 KeyView::Free => {}
-                KeyView::Held { payload, .. } if matches_id(payload) => {
-                    if id.is_some_and(|id| !self.is_own_lock(payload, id)) {
-                        require_force()?;
+                KeyView::Held { payload, .. } if id.is_none_or(|id| has_id(payload, id)) => {
+                    // The id matches, but another credential has acquired the lock.
+                    if let Some(id) = id
+                        && !self.is_own_lock(payload, id)
+                    {
+                        self.require_force()?;
                     }
                     changes.insert(lock.clone(), Mutation::Release);
                 }
@@ -155,6 +154,11 @@ impl Backend<'_> {
             Ok(())
         });
         result.await
+    }
+
+    fn require_force(&self) -> Result<(), TerraformError> {
+        let scope = Scope::Name(self.lock.as_str());
+        Ok(self.service.permit(&self.request.caller, Action::Force, scope)?)
     }
 
     /// Reads the compressed state, reassembling its chunks. Returns `None` if no state is stored.
@@ -196,11 +200,14 @@ impl Backend<'_> {
     async fn payloads(&self, names: &[LockName]) -> Result<Vec<Payload>, TerraformError> {
         let requested = names.iter().cloned().collect::<BTreeSet<_>>();
         let keys = self.service.read_keys(self.request, requested).await?;
-        let payload = |name| match view(&keys, name) {
-            KeyView::Held { payload, .. } => Some(payload.clone()),
-            KeyView::Free | KeyView::Other(_) => None,
-        };
-        Ok(names.iter().filter_map(payload).collect())
+
+        let mut payloads = Vec::new();
+        for name in names {
+            if let KeyView::Held { payload, .. } = view(&keys, name) {
+                payloads.push(payload.clone());
+            }
+        }
+        Ok(payloads)
     }
 
     /// Stores one chunk of an uncommitted state, with a TTL.
@@ -246,6 +253,7 @@ impl Backend<'_> {
             (held, _) => return Err(held.into()),
         };
 
+        // The state cannot be replaced while another protocol holds the lock that stores it.
         match view(keys, &self.state) {
             held @ KeyView::Other(_) => Err(held.into()),
             KeyView::Free | KeyView::Held { .. } => Ok(writer),
@@ -281,11 +289,13 @@ impl Backend<'_> {
         // One transaction replaces the state, makes its chunks permanent, and deletes the old ones.
         let commit = |keys: &KeySnapshot, changes: &mut BTreeMap<LockName, Mutation>| {
             let writer = self.writer(keys, id, anonymous)?;
+            // A late write may replace only the version that it was compared with.
             if let Replaces::Version(token) = replaces
                 && token != token_of(view(keys, state))
             {
                 return Err(TerraformError::being_written());
             }
+
             changes.extend(release_chunks(keys, state));
             let persist = Mutation::Write { payload: None, ttl: NewTtl::Never };
             changes.extend(chunks.iter().map(|(name, _)| (name.clone(), persist.clone())));
@@ -293,6 +303,7 @@ impl Backend<'_> {
             Ok(())
         };
 
+        // The chunks are uploaded first. Their names are recorded, to discard them after a failure.
         let mut uploaded = Vec::new();
         let upload = async {
             for (name, chunk) in &chunks {
@@ -321,6 +332,9 @@ impl Backend<'_> {
                 mutation: Mutation::Release,
             });
         }
+
+        // This operation changes nothing, but fails the transaction if the state refers to the
+        // chunks.
         ops.push(TxnOp {
             name: self.state.clone(),
             precondition: Precondition::IsNot(manifest),
@@ -339,12 +353,18 @@ impl Backend<'_> {
                     changes.extend(release_chunks(keys, state));
                     changes.insert(state.clone(), Mutation::Release);
                 }
+                // The lock is held, or else another protocol holds the lock that stores the state.
                 (KeyView::Free, held) | (held, _) => return Err(held.into()),
             }
             Ok(())
         });
         result.await
     }
+}
+
+/// Whether the stored lock info has this id.
+fn has_id(payload: &Payload, id: &str) -> bool {
+    LockInfo::read(payload.as_bytes()).is_ok_and(|info| info.id == id)
 }
 
 /// Returns the changes that delete the chunks of the currently stored state.

@@ -86,15 +86,14 @@ impl LockDocument {
 
     /// Returns a copy with the non-empty fields of `fields` applied.
     pub(super) fn updated(&self, fields: &LockFields) -> Self {
-        let or = |new: &String, old: &String| if new.is_empty() { old } else { new }.clone();
         Self {
             id: self.id.clone(),
-            service: or(&fields.service, &self.service),
-            who: or(&fields.who, &self.who),
+            service: new_or_old(&fields.service, &self.service),
+            who: new_or_old(&fields.who, &self.who),
             created_at: self.created_at.clone(),
-            environment: or(&fields.environment, &self.environment),
-            resource: or(&fields.resource, &self.resource),
-            event_id: or(&fields.event_id, &self.event_id),
+            environment: new_or_old(&fields.environment, &self.environment),
+            resource: new_or_old(&fields.resource, &self.resource),
+            event_id: new_or_old(&fields.event_id, &self.event_id),
         }
     }
 
@@ -109,6 +108,11 @@ impl LockDocument {
         };
         names::from_parts(PREFIX, &parts)
     }
+}
+
+fn new_or_old(new: &str, old: &str) -> String {
+    let value = if new.is_empty() { old } else { new };
+    value.to_owned()
 }
 
 /// Returns the page with this 1-based number, and the effective page size.

@@ -51,6 +51,7 @@ pub(super) async fn call(
 
     match method {
         "CreateLock" => Ok(lock_response(&locks.create(request.lock_request()?).await?)),
+        // In this request and the next two, field 1 is the id of the lock.
         "GetLock" => Ok(lock_response(&locks.get(&request.text(1)?).await?)),
         "UpdateLock" => {
             let id = request.text(1)?;
@@ -90,6 +91,7 @@ impl RequestFields<'_> {
     /// Returns the number in a wrapper message such as `UInt32Value`, if there is a valid one.
     fn wrapped_number(&self, field: u64) -> Option<usize> {
         let (_, wrapper) = self.0.iter().find(|(number, _)| *number == field)?;
+        // A wrapper has its value in field 1.
         let (1, Value::Number(number)) = *fields(wrapper.bytes())?.first()? else { return None };
         usize::try_from(number).ok()
     }
@@ -148,6 +150,7 @@ pub(super) fn trailers(failure: Option<&TrackerError>) -> HeaderMap {
     let code = failure.map_or(0, |failure| u16::from(failure.code.0));
     trailers.insert("grpc-status", code.into());
     if let Some(failure) = failure {
+        // gRPC percent-encodes this header. The encoder would leave `%` itself unchanged.
         let escaped = failure.message.replace('%', "%25");
         let encoded = utf8_percent_encode(&escaped, CONTROLS).to_string();
         if let Ok(message) = HeaderValue::try_from(encoded) {

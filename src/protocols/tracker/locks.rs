@@ -62,7 +62,7 @@ impl TrackerLocks<'_> {
         let request = &self.continue_with(id).await?.detached();
         let locks = TrackerLocks { service, request, wall_ms: self.wall_ms };
 
-        // The rate quota always admits the unlock if this node's state has the lock. That state may
+        // The rate quota always allows the unlock if this node's state has the lock. That state may
         // lag, so the result is then confirmed with the leader.
         let local = locks.scan_for_id(id, ReadFreshness::Any).await?;
         request.caller.count_upkeep(|| local.is_some())?;
@@ -89,23 +89,25 @@ impl TrackerLocks<'_> {
         fields: &LockFields,
     ) -> Result<LockDocument, TrackerError> {
         let Self { service, request, .. } = self;
-        let unknown =
-            || TrackerError::new(Code::UNKNOWN, format!("no lock found in tracker for id {id}"));
-        let Some((name, document)) = self.find(id).await? else { return Err(unknown()) };
+        let Some((name, document)) = self.find(id).await? else {
+            return Err(no_lock_to_update(id));
+        };
         let new_name = document.updated(fields).lock()?;
 
         let result = service.change(request, [name.clone(), new_name.clone()], |keys, changes| {
             // The lock may have changed since it was found, so use its current document.
-            let before = holder_with_id(keys, &name, id).ok_or_else(unknown)?;
+            let before = holder_with_id(keys, &name, id).ok_or_else(|| no_lock_to_update(id))?;
             let after = before.updated(fields);
             let payload = Payload::new(&after.write())?;
 
+            // The lock keeps its grant, and with it its fencing token.
             if name == new_name {
                 let write = Mutation::Write { payload: Some(payload), ttl: NewTtl::Keep };
                 changes.insert(name.clone(), write);
                 return Ok(before);
             }
 
+            // The name derives from the fields, so the document moves to another lock.
             if let Some(holder) = holder(keys, &new_name) {
                 return Err(TrackerError::already_locked(holder));
             }
@@ -209,6 +211,11 @@ impl TrackerLocks<'_> {
         let owner = with_subject(owner(&document.who, None), &self.request.caller);
         self.service.put_payload(owner, payload)
     }
+}
+
+/// Tracker words this error differently from [`TrackerError::unknown_id`].
+fn no_lock_to_update(id: &str) -> TrackerError {
+    TrackerError::new(Code::UNKNOWN, format!("no lock found in tracker for id {id}"))
 }
 
 fn document(view: &KeyView) -> Option<LockDocument> {

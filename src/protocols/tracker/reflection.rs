@@ -106,16 +106,22 @@ impl ProtoFile {
     fn defines(&self, symbol: &str) -> bool {
         let Some(symbol) = symbol.strip_prefix(self.package) else { return false };
         let symbol = symbol.trim_start_matches('.');
-        let is_method = |method: &str| self.methods.iter().any(|(name, ..)| *name == method);
+
+        // The symbol is the service, one of its methods, or a message.
         match symbol.strip_prefix("LockService") {
             Some("") => !self.methods.is_empty(),
-            Some(method) => method.strip_prefix('.').is_some_and(is_method),
+            Some(rest) => {
+                let method = rest.strip_prefix('.');
+                self.methods.iter().any(|(name, ..)| Some(*name) == method)
+            }
             None => self.messages.iter().any(|(name, _)| *name == symbol),
         }
     }
 
     /// Encodes the file as a `FileDescriptorProto`.
     fn descriptor(&self) -> Message {
+        // The fields are 1 `name`, 2 `package`, 3 `dependency`, 4 `message_type`, 6 `service` and
+        // 12 `syntax`.
         let mut file = Message::default().text(1, self.name).text(2, self.package);
         for import in self.imports {
             file = file.text(3, import);

@@ -187,7 +187,7 @@ async fn read_lock_request(body: Body) -> Result<LockFields, TrackerError> {
 fn parse_route(method: &Method, path: &str) -> Result<TrackerRoute, TrackerError> {
     let path = path.strip_prefix(PREFIX).unwrap_or_default().trim_matches('/');
     let segments: Vec<&str> = path.split('/').collect();
-    let decoded = |id: &str| percent_decode_str(id).decode_utf8_lossy().into_owned();
+
     let (route, allowed_method) = match segments.as_slice() {
         ["lock"] => (TrackerRoute::Create, Method::POST),
         ["lock", id] if method == Method::PUT => (TrackerRoute::Update(decoded(id)), Method::PUT),
@@ -197,6 +197,7 @@ fn parse_route(method: &Method, path: &str) -> Result<TrackerRoute, TrackerError
         _ => return Err(TrackerError::new(Code::NOT_FOUND, "Not Found")),
     };
 
+    // Tracker reports a wrong method with the gRPC code `UNIMPLEMENTED`, not with a 405.
     if *method == allowed_method {
         Ok(route)
     } else {
@@ -204,23 +205,28 @@ fn parse_route(method: &Method, path: &str) -> Result<TrackerRoute, TrackerError
     }
 }
 
+fn decoded(id: &str) -> String {
+    percent_decode_str(id).decode_utf8_lossy().into_owned()
+}
+
 /// Parses the 1-based page number and the page size from a query string.
 fn parse_pagination(query: &str) -> Result<(usize, Option<usize>), TrackerError> {
     let mut page = 1;
     let mut per_page = None;
     for (name, value) in query.split('&').filter_map(|pair| pair.split_once('=')) {
-        let number = || {
-            value.parse::<usize>().map_err(|_| {
-                TrackerError::new(Code::INVALID_ARGUMENT, format!("{name} must be an integer"))
-            })
-        };
         match name {
-            "page" => page = number()?.max(1),
-            "perPage" | "per_page" => per_page = Some(number()?),
+            "page" => page = parse_integer(name, value)?.max(1),
+            "perPage" | "per_page" => per_page = Some(parse_integer(name, value)?),
             _ => {}
         }
     }
     Ok((page, per_page))
+}
+
+fn parse_integer(name: &str, value: &str) -> Result<usize, TrackerError> {
+    value.parse().map_err(|_| {
+        TrackerError::new(Code::INVALID_ARGUMENT, format!("{name} must be an integer"))
+    })
 }
 
 fn lock(document: &LockDocument) -> Response {

@@ -87,6 +87,8 @@ impl ClientRegistry {
     /// keyword followed by a value.
     fn find(&self, filters: &[Bytes]) -> Result<Vec<Arc<RegisteredClient>>, Reply> {
         let mut clients: Vec<Arc<RegisteredClient>> = self.all().values().cloned().collect();
+
+        // Each filter narrows the list. As in Redis, an unknown one is a syntax error.
         for filter in filters.chunks(2) {
             let [keyword, value] = filter else { return Err(syntax()) };
             if is(keyword, "ID") {
@@ -150,6 +152,7 @@ struct KillFilter {
 
 impl KillFilter {
     fn new(arguments: &[Bytes]) -> Self {
+        // In the old form, a client can close its own connection.
         if let [address] = arguments {
             let filters = vec![Bytes::from_static(b"ADDR"), address.clone()];
             return Self { filters, skips_self: false };

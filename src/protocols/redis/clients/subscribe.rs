@@ -87,6 +87,7 @@ pub(crate) fn local_pubsub(
 
     let topics = subscribers.topics();
     if is(subcommand, "CHANNELS") && arguments.len() <= 1 {
+        // The optional argument is a pattern that selects among the channels.
         let pattern = arguments.first();
         let mut channels = Vec::new();
         for topic in topics.keys() {
@@ -332,6 +333,7 @@ fn subscribe(
     if arguments.is_empty() {
         return Err(wrong_arity(command.as_bytes()));
     }
+    // The limits are checked first, so that a rejected command adds no topic.
     if topic_count(subscription.as_ref()) + arguments.len() > TOPICS_MAX {
         return Err(Reply::Error(format!(
             "ERR a client can subscribe to at most {TOPICS_MAX} channels and patterns"

@@ -168,6 +168,9 @@ impl Session {
 
         let mut batch = Batch::default();
         let request_count = requests.len();
+
+        // A blocking command must not delay the replies before it, so it runs only as the first
+        // command of a call.
         while out.len() <= SEND_AFTER_BYTES
             && (requests.len() == request_count || !may_block(requests.as_slice()))
             && let Some(request) = requests.next()
@@ -196,6 +199,8 @@ impl Session {
                 Route::Unplanned => {
                     self.flush(&mut batch, out).await;
                     let replies = self.execute_unplanned(&request).await;
+                    // A failed WATCH must cancel the next transaction, even if the client ignores
+                    // the error.
                     if replies.is_err() {
                         self.transaction.record_failure(&request);
                     }
@@ -310,6 +315,7 @@ impl Session {
             return Box::pin(self.compute_blocking(&plan, timeout)).await;
         }
 
+        // Most commands are cheap enough to run on the current thread.
         if quota.is_ok() && !plan.decodes_many_values() {
             return self.compute(&plan).await;
         }
@@ -318,9 +324,9 @@ impl Session {
         // over its quota, but the command may release a lock, as ZREM and GETDEL do.
         let names = plan.names();
         let run = move |attempt: &mut Attempt<'_>| attempt.run_plan(&plan);
-        let result =
-            Box::pin(program::run(self, ProgramKind::Transaction, names, quota, run)).await;
-        result.unwrap_or_else(|error_reply| error_reply)
+        match Box::pin(program::run(self, ProgramKind::Transaction, names, quota, run)).await {
+            Ok(reply) | Err(reply) => reply,
+        }
     }
 
     /// Executes a command that has no plan. Only the subscription commands have multiple replies.

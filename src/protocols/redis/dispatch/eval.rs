@@ -53,18 +53,16 @@ pub(crate) struct Eval {
     is_read_only: bool,
 }
 
-/// The EVAL variants: name, whether it takes a digest, and whether it is read-only.
-const EVAL_COMMANDS: [(&str, bool, bool); 4] = [
-    ("EVAL", false, false),
-    ("EVAL_RO", false, true),
-    ("EVALSHA", true, false),
-    ("EVALSHA_RO", true, true),
-];
+const EVAL_COMMANDS: [&str; 4] = ["EVAL", "EVAL_RO", "EVALSHA", "EVALSHA_RO"];
+
+fn is_eval(name: &Bytes) -> bool {
+    EVAL_COMMANDS.iter().any(|command| is(name, command))
+}
 
 /// Validates the argument count of an EVAL variant. Returns `None` for other commands.
 pub(crate) fn check(request: &[Bytes]) -> Option<Result<(), Reply>> {
     let name = request.first()?;
-    if !EVAL_COMMANDS.iter().any(|(command, ..)| is(name, command)) {
+    if !is_eval(name) {
         return None;
     }
     // The script and the number of keys are required.
@@ -93,6 +91,7 @@ pub(crate) async fn call(
     check_quota: impl FnOnce() -> Result<(), ServiceError>,
 ) -> Option<CommandResult> {
     let prepared = prepare(session, request).await?;
+    // An exceeded quota is no error yet, because the script may only renew or release locks.
     let quota = check_quota();
 
     let eval = match prepared {
@@ -112,7 +111,7 @@ pub(crate) async fn call(
 fn reject(session: &Session, error_reply: Reply, quota: &Result<(), ServiceError>) -> Reply {
     // The client may need NOSCRIPT to load its renewal script, so the separate budget applies.
     if quota.is_err()
-        && let Err(over_quota) = session.request.caller.count_upkeep(|| false)
+        && let Err(over_quota) = rate_quota::count_script_load(session)
     {
         return over_quota.into();
     }
@@ -122,10 +121,13 @@ fn reject(session: &Session, error_reply: Reply, quota: &Result<(), ServiceError
 /// Parses an EVAL variant and resolves its source. Returns `None` for other commands.
 pub(crate) async fn prepare(session: &Session, request: &[Bytes]) -> Option<Result<Eval, Reply>> {
     let (name, arguments) = request.split_first()?;
-    let &(_, takes_digest, is_read_only) =
-        EVAL_COMMANDS.iter().find(|(command, ..)| is(name, command))?;
+    if !is_eval(name) {
+        return None;
+    }
     let [script, key_count, rest @ ..] = arguments else { return Some(Err(wrong_arity(name))) };
 
+    let takes_digest = is(name, "EVALSHA") || is(name, "EVALSHA_RO");
+    let is_read_only = is(name, "EVAL_RO") || is(name, "EVALSHA_RO");
     Some(match resolve_source(session, script, takes_digest).await {
         Ok(source) => Eval::new(source, key_count, rest, is_read_only),
         Err(error_reply) => Err(error_reply),
@@ -346,15 +348,12 @@ fn unknown_in_script(request: &[Bytes]) -> Reply {
 /// Handles the subcommands of SCRIPT.
 async fn script(session: &Session, name: &[u8], arguments: &[Bytes]) -> CommandResult {
     // A client that gets NOSCRIPT for its renewal script must be able to load it.
-    let caller = &session.request.caller;
-    if let Err(over_quota) = caller.count_request() {
+    if let Err(over_quota) = session.request.caller.count_request() {
         let is_load = arguments.first().is_some_and(|subcommand| is(subcommand, "LOAD"));
         if !is_load {
             return Err(over_quota.into());
         }
-        // No held lock vouches for the load, so it uses the separate, limited budget for renewals
-        // and releases of unknown leases.
-        caller.count_upkeep(|| false)?;
+        rate_quota::count_script_load(session)?;
     }
 
     let Some((subcommand, arguments)) = arguments.split_first() else {
@@ -405,9 +404,9 @@ async fn compile(session: &Session, source: &Bytes) -> Result<(), Reply> {
 
     // A short script may be the one that renews a lock, so the CPU quota does not reject it.
     if is_short {
-        return pool.admit_over_quota(caller, Some(session.id)).run_short(job).await?;
+        return pool.start_over_quota(caller, Some(session.id)).run_short(job).await?;
     }
-    pool.admit(caller, Some(session.id))?.run(job).await?
+    pool.start(caller, Some(session.id))?.run(job).await?
 }
 
 /// Stores a script for the other nodes. This is best effort: if it fails, their clients get

@@ -220,7 +220,9 @@ fn is_out_of_space(result: &Result<Outcome, ServiceError>) -> bool {
 async fn delete_orphans(session: &Session) -> Result<bool, ServiceError> {
     let service = &session.shared.service;
     let request = &session.request;
-    let work = service.work.admit_over_quota(&request.caller, None);
+
+    // An identity runs one search at a time, because a search reads the slots of all teams.
+    let work = service.work.start_over_quota(&request.caller, None);
     let _search_guard = work.search_turn(request.deadline()).await?;
     let deletes = orphans::find(service).await;
     Ok(!service.propose_all(request, deletes.into()).await.is_empty())

@@ -203,7 +203,7 @@ impl OverQuota {
     /// Returns that error if the program may not even be tried.
     ///
     /// A quota must not keep a client from renewing or releasing its locks, which is called upkeep.
-    fn admit(
+    fn allow_upkeep(
         session: &Session,
         names: &BTreeSet<LockName>,
         error: ServiceError,
@@ -255,7 +255,7 @@ pub(crate) async fn run(
     // Over a quota, a script or transaction may still do upkeep: renew or release its locks.
     let over_quota = match quota {
         Ok(()) => None,
-        Err(error) => Some(OverQuota::admit(session, &names, error)?),
+        Err(error) => Some(OverQuota::allow_upkeep(session, &names, error)?),
     };
 
     let service = &session.shared.service;
@@ -271,7 +271,7 @@ pub(crate) async fn run(
         session,
         program: Arc::new(program),
         // The quotas have been applied above, and must not reject upkeep here.
-        work: service.work.admit_over_quota(&session.request.caller, Some(session.id)),
+        work: service.work.start_over_quota(&session.request.caller, Some(session.id)),
         over_quota,
         is_long: AtomicBool::new(false),
         restarts_cpu_time: Mutex::default(),
@@ -318,7 +318,9 @@ impl Execution<'_> {
                 // A program that exceeds a limit writes nothing, so it is not upkeep.
                 Err(Interruption::Aborted(Abort::OverLimit(reply) | Abort::Rejected(reply))) => {
                     self.check_quota()?;
-                    let unused = self.program.unused(&keys, |_| false);
+                    // Its reply depends on no key, so none counts as accessed.
+                    let is_accessed = false;
+                    let unused = self.program.unused(&keys, |_| is_accessed);
                     let writes = WriteSet { unused, ..WriteSet::default() };
                     break Completed { reply, writes, has_read_ttl: false };
                 }
@@ -390,6 +392,7 @@ impl Execution<'_> {
             return Ok(result);
         }
 
+        // Without a limit on the sum, a script could spend its budget once for each restart.
         let mut total = self.restarts_cpu_time.lock().unwrap_or_else(PoisonError::into_inner);
         *total += cpu_time + read_time(keys);
         if *total <= RESTARTS_CPU_TIME_MAX {

@@ -38,6 +38,7 @@ pub(crate) fn count_write(session: &Session, ops: &[TxnOp]) -> Result<(), Servic
         return if is_renewal { Ok(()) } else { Err(over_quota) };
     }
 
+    // Commands such as DEL and PEXPIRE are upkeep, which is not limited for a live key.
     if ops.iter().all(only_releases_or_renews) {
         return caller
             .count_upkeep(|| ops.iter().any(|op| is_live(session, &op.name, &op.precondition)));
@@ -54,6 +55,15 @@ pub(crate) fn count_program(session: &Session) -> Result<(), ServiceError> {
     let caller = &session.request.caller;
     caller.count_request()?;
     caller.check_cpu()
+}
+
+/// Counts a step in loading a script, for a caller that has used up a quota. The script may be the
+/// one that renews a lock.
+pub(crate) fn count_script_load(session: &Session) -> Result<(), ServiceError> {
+    // No held lock vouches for the load, so it uses the separate, limited budget for renewals and
+    // releases of unknown leases.
+    let names_live_lock = false;
+    session.request.caller.count_upkeep(|| names_live_lock)
 }
 
 /// Whether a command is free of charge. A client may have to open or check a connection before it

@@ -102,7 +102,7 @@ pub(crate) async fn read_page<T>(
 ) -> Result<T, ServiceError> {
     let service = &session.shared.service;
     let request = &session.request;
-    let work = service.work.admit_over_quota(&request.caller, None);
+    let work = service.work.start_over_quota(&request.caller, None);
     let _search_guard = work.search_turn(request.deadline()).await?;
     Ok(service.send(request, query).await?.body)
 }
@@ -148,7 +148,7 @@ pub(crate) async fn matching<T: Send + 'static>(
 
     // The CPU quota is checked once for a whole search, and not for each page.
     let pool = &session.shared.service.work;
-    pool.admit_over_quota(&session.request.caller, Some(session.id)).run_in_steps(step).await
+    pool.start_over_quota(&session.request.caller, Some(session.id)).run_in_steps(step).await
 }
 
 async fn matching_keys(
@@ -156,7 +156,9 @@ async fn matching_keys(
     names: Vec<LockName>,
     pattern: &Bytes,
 ) -> Result<Vec<Reply>, ServiceError> {
-    let names = matching(session, names, pattern, |name| name).await?;
+    // The items to filter are the lock names themselves.
+    let name_of: fn(&LockName) -> &LockName = |name| name;
+    let names = matching(session, names, pattern, name_of).await?;
     Ok(names.iter().filter_map(|name| key_of(name, prefix(session.info.database))).collect())
 }
 

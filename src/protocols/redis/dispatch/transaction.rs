@@ -173,9 +173,13 @@ pub(crate) async fn handle(session: &mut Session, request: &[Bytes]) -> Option<C
 /// Runs the queued commands, and ends the transaction whatever their result is.
 async fn exec(session: &mut Session) -> CommandResult {
     let Transaction { queue, watched, has_failed_watch } = std::mem::take(&mut session.transaction);
+
+    // Without its WATCH, the transaction could overwrite a change. The nil reply makes the client
+    // try again.
     if has_failed_watch {
         return Ok(Reply::NilArray);
     }
+
     // An exceeded quota is no error yet, because the transaction may only renew or release locks.
     let quota = rate_quota::count_program(session);
 
@@ -221,9 +225,12 @@ fn run_all(commands: &[QueuedCommand], attempt: &mut Attempt<'_>) -> Result<Repl
 
         // As in Redis, an error reply of one command does not stop the others.
         let reply = command.run(attempt)?;
+        // Redis would have accepted this command, so the client expects no partial result.
         if matches!(reply, Reply::Rejected(_)) {
             return Err(Interruption::Aborted(Abort::Rejected(reply)));
         }
+
+        // All replies are buffered until the commit, so their total size is limited.
         reply_bytes += reply.size_bytes();
         if let Err(too_large) = check_size(reply_bytes) {
             return Err(Interruption::Aborted(Abort::OverLimit(too_large)));
@@ -284,7 +291,7 @@ async fn prepare_command(session: &Session, request: &[Bytes]) -> QueuedCommand 
         return eval.map_or_else(QueuedCommand::Reply, QueuedCommand::Script);
     }
 
-    // `check` has admitted only PING, ECHO, TIME and UNWATCH. The last has no effect here.
+    // `check` has allowed only PING, ECHO, TIME and UNWATCH. The last has no effect here.
     let reply = connection_commands::echo(request, session.context().wall_ms);
     QueuedCommand::Reply(reply.unwrap_or_else(Reply::ok))
 }

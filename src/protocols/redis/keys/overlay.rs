@@ -76,6 +76,8 @@ impl<'a> KeyOverlay<'a> {
     /// Returns the merged changes and the messages to commit.
     pub(crate) fn changes(self) -> WriteSet {
         assert!(self.assumed.is_empty(), "changes that rest on a guess must not be committed");
+
+        // A key that was created and deleted again has nothing to commit.
         let by_name = self
             .changed
             .into_iter()

@@ -60,6 +60,7 @@ fn classify_write(old: &Payload, new: &Payload, ttl: NewTtl) -> LockChange {
     // not their number.
     let has_same_holders = new == old || (type_name == "zset" && new.len() == old.len());
     if has_same_holders {
+        // Only a new TTL extends the lock.
         return if ttl == NewTtl::Keep { LockChange::Other } else { LockChange::Renewal };
     }
 

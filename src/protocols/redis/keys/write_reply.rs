@@ -26,10 +26,11 @@ impl WriteReply {
     /// Builds the reply from the state machine's outcome. See [`wants_free_key`] for `wants_free`.
     pub(crate) fn of_outcome(self, wants_free: bool, outcome: Outcome) -> Reply {
         let result = match outcome {
-            Outcome::Transacted(results) => Ok(results
-                .iter()
-                .filter(|result| matches!(result, TxnOpResult::Released(_)))
-                .count()),
+            Outcome::Transacted(results) => {
+                let deleted =
+                    results.iter().filter(|result| matches!(result, TxnOpResult::Released(_)));
+                Ok(deleted.count())
+            }
             Outcome::Rejected(Rejection::Unexpected { actual, .. }) => Err(match actual {
                 ActualKeyState::Other(contention) => PreconditionError::Other(contention),
                 ActualKeyState::Free | ActualKeyState::Held { .. } => PreconditionError::Unexpected,

@@ -219,6 +219,8 @@ pub(crate) fn set(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Re
     let name = context.name(&arguments[0])?;
     let mutation = context.put(&arguments[1], ttl)?;
     let op = txn_op(name, options.precondition.unwrap_or(Precondition::Anything), mutation);
+
+    // A plain write does not return the old value, so GET needs a prior read.
     if options.returns_old_value {
         return Ok(get_and(op));
     }
@@ -490,6 +492,7 @@ pub(crate) fn intersect(context: &Context<'_>, arguments: &[Bytes]) -> Result<Pl
     }
     let (keys, mut options) = arguments[2..].split_at_checked(key_count).ok_or_else(syntax)?;
 
+    // By default, the scores are added without weights.
     let mut weights = vec![1.0; key_count];
     let mut aggregate: AggregateFn = |one, other| one + other;
     while let [keyword, rest @ ..] = options {

@@ -160,6 +160,8 @@ fn move_item(
     overlay: &mut KeyOverlay<'_>,
 ) -> Result<Reply, KeyNotLoaded> {
     let pop = StructureOp::ListEnd(lists::pop, from_side);
+
+    // The item is first only read, as by LINDEX, so that a failed push leaves it in its list.
     let index = Bytes::from_static(if from_side == ListSide::Left { b"0" } else { b"-1" });
     let Reply::Bulk(item) =
         StructureOp::List(lists::item).run_on(source, &[index], None, overlay)?
@@ -203,15 +205,19 @@ fn intersect(
         // As in Redis, a score that is not a number, such as infinity times 0, becomes 0.
         let weighted =
             scores.into_iter().map(|(member, score)| (member, zero_if_nan(score * weight)));
-        intersection = Some(match intersection {
-            None => weighted.collect(),
-            Some(so_far) => weighted
-                .filter_map(|(member, score)| {
-                    let earlier_score = *so_far.get(&member)?;
-                    Some((member, zero_if_nan(aggregate(earlier_score, score))))
-                })
-                .collect(),
-        });
+
+        // The first input supplies the members, and each further one can only remove some.
+        let Some(so_far) = intersection else {
+            intersection = Some(weighted.collect());
+            continue;
+        };
+        let mut common = Scores::new();
+        for (member, score) in weighted {
+            if let Some(&earlier_score) = so_far.get(&member) {
+                common.insert(member, zero_if_nan(aggregate(earlier_score, score)));
+            }
+        }
+        intersection = Some(common);
     }
     let intersection = intersection.unwrap_or_default();
     let reply = Reply::count(intersection.len());

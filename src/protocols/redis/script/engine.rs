@@ -60,6 +60,17 @@ impl From<Error> for ScriptError {
     }
 }
 
+/// The value with which a script is resumed, and whether it must raise that value as an error.
+type ScriptInput = (Value, bool);
+
+fn returned(value: Value) -> ScriptInput {
+    (value, false)
+}
+
+fn raised(error: Value) -> ScriptInput {
+    (error, true)
+}
+
 /// A sandboxed Lua interpreter that is reused for the scripts of one thread.
 pub(super) struct Engine {
     lua: Lua,
@@ -186,9 +197,8 @@ impl Engine {
         let budget = &*self.budget;
         let thread = self.lua.create_thread(self.start.clone())?;
 
-        // The first input is the script to start. Each later one is the result of its request, and
-        // whether that result must be raised as an error.
-        let mut input = (Value::Function(script), false);
+        // The first input is the script to start. Each later one is the result of its request.
+        let mut input = returned(Value::Function(script));
         loop {
             let mut output: MultiValue =
                 self.with_memory_limit(memory_max, || thread.resume(input))?;
@@ -203,13 +213,13 @@ impl Engine {
                 b"call" => budget.off_the_clock(|| self.call(&output, command))?,
                 b"sha1hex" => {
                     let hex = output[0].as_string().map(|text| digest(&text.as_bytes()));
-                    (Value::String(self.lua.create_string(hex.unwrap_or_default())?), false)
+                    returned(Value::String(self.lua.create_string(hex.unwrap_or_default())?))
                 }
                 b"cjson.decode" => self.host_result(self.decode_json(&output[0]))?,
                 b"cjson.encode" => self.host_result(self.encode_json(&output[0]))?,
                 // The script's `pcall` has caught an error. Under the small limits of a first,
                 // short run, that may be a failed allocation, so the run ends and is repeated.
-                b"caught" if budget.limits() != Limits::SHORT => (Value::Nil, false),
+                b"caught" if budget.limits() != Limits::SHORT => returned(Value::Nil),
                 b"return" => {
                     let reply = convert::to_reply(&output[0], budget)?;
                     return reply.ok_or_else(result_too_large);
@@ -234,32 +244,29 @@ impl Engine {
         self.lua.create_string(text).map(Value::String)
     }
 
-    /// Converts a host function's result to the value for the script, and a flag that is true if
-    /// the value must be raised as an error.
-    fn host_result(&self, result: mlua::Result<Value>) -> Result<(Value, bool), ScriptError> {
+    /// Converts a host function's result for the script, which can catch a runtime error.
+    fn host_result(&self, result: mlua::Result<Value>) -> Result<ScriptInput, ScriptError> {
         match result {
-            Ok(value) => Ok((value, false)),
+            Ok(value) => Ok(returned(value)),
             Err(Error::RuntimeError(message)) => {
-                Ok((Value::String(self.lua.create_string(message)?), true))
+                Ok(raised(Value::String(self.lua.create_string(message)?)))
             }
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Executes a command. Returns the reply as a Lua value, and true if `redis.call` must raise
-    /// it.
-    fn call(
-        &self,
-        values: &MultiValue,
-        command: Command<'_>,
-    ) -> Result<(Value, bool), ScriptError> {
+    /// Executes a command. `redis.call` raises an error reply, and returns any other.
+    fn call(&self, values: &MultiValue, command: Command<'_>) -> Result<ScriptInput, ScriptError> {
         let reply = match convert::command(&self.lua, values, &self.budget)? {
             Ok(arguments) => command(arguments, &self.budget)?,
             Err(error_reply) => error_reply,
         };
+
+        // Redis would have accepted the command, so the script is not prepared for this error.
         if matches!(reply, Reply::Rejected(_)) {
             return Err(Abort::Rejected(reply).into());
         }
+
         let is_error = reply.is_error();
         Ok((convert::to_lua(&self.lua, reply, &self.budget)?, is_error))
     }

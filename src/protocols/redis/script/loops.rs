@@ -24,14 +24,14 @@ pub(super) fn with_integer_counters(source: &[u8]) -> Vec<u8> {
             continue;
         }
 
-        // The start, the limit and the step. The type of the limit has no effect.
+        // The type of the limit has no effect on that of the counter.
         let mut rest = header;
-        for needs_integer in [true, false, true] {
+        for part in ["start", "limit", "step"] {
             // A malformed header is left for the compiler to reject.
             let Some(length) = expression_length(rest) else { break };
             let terminator = &rest[length];
 
-            if needs_integer && !is_integer_literal(&rest[..length]) {
+            if part != "limit" && !is_integer_literal(&rest[..length]) {
                 let expression_start = rest[0].offset;
                 output.extend_from_slice(&source[copied_until..expression_start]);
                 output.extend_from_slice(b"_FOR(");

@@ -81,12 +81,19 @@ pub(crate) fn set_new(fields: &mut Fields, arguments: &[Bytes]) -> CommandResult
     Ok(Reply::Integer(i64::from(is_new)))
 }
 
+fn value_or_zero<'a>(fields: &'a Fields, field: &Bytes) -> &'a [u8] {
+    match fields.get(field) {
+        Some(value) => value.as_ref(),
+        None => b"0".as_slice(),
+    }
+}
+
 /// HINCRBY. An absent field counts as 0.
 pub(crate) fn add(fields: &mut Fields, arguments: &[Bytes]) -> CommandResult {
     let field = &arguments[0];
     let increment = integer(&arguments[1])?;
 
-    let old_text = fields.get(field).map_or(&b"0"[..], |text| text);
+    let old_text = value_or_zero(fields, field);
     let Ok(old_value) = integer(old_text) else {
         return Err(Reply::error("ERR hash value is not an integer"));
     };
@@ -109,7 +116,7 @@ pub(crate) fn add_decimal(fields: &mut Fields, arguments: &[Bytes]) -> CommandRe
         return Err(Reply::error("ERR value is NaN or Infinity"));
     }
 
-    let old_text = fields.get(field).map_or(&b"0"[..], |text| text);
+    let old_text = value_or_zero(fields, field);
     let Some(old_value) = float(old_text) else {
         return Err(Reply::error("ERR hash value is not a float"));
     };

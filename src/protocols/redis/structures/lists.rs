@@ -134,6 +134,7 @@ pub(crate) fn position(items: &mut Items, arguments: &[Bytes]) -> CommandResult 
     let [item, options @ ..] = arguments else { return Err(syntax()) };
     let PositionOptions { rank, count, compared_max } = PositionOptions::parse(options)?;
 
+    // The rank 1 or -1 is the first match from its end. Indexes always count from the left.
     let skipped = usize::try_from(rank.unsigned_abs()).unwrap_or(usize::MAX).saturating_sub(1);
     let mut matches = (0..items.len().min(compared_max))
         .map(|distance| if rank > 0 { distance } else { items.len() - 1 - distance })

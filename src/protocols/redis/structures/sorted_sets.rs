@@ -296,18 +296,18 @@ impl RangeOptions {
         let (offset, count) = self.limit.unwrap_or((0, -1));
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         let count = usize::try_from(count).unwrap_or(usize::MAX);
-        Ok(members_reply(selected.into_iter().skip(offset).take(count), self.with_scores))
+        let members = selected.into_iter().skip(offset).take(count);
+
+        if self.with_scores {
+            return Ok(pairs_reply(members));
+        }
+        Ok(Reply::Array(members.map(|(member, _)| Reply::Bulk(member)).collect()))
     }
 }
 
-fn members_reply(members: impl Iterator<Item = ScoredMember>, with_scores: bool) -> Reply {
-    if with_scores {
-        Reply::Pairs(
-            members.map(|(member, score)| (Reply::Bulk(member), score_reply(score))).collect(),
-        )
-    } else {
-        Reply::Array(members.map(|(member, _)| Reply::Bulk(member)).collect())
-    }
+/// Builds a reply with each member and its score.
+fn pairs_reply(members: impl Iterator<Item = ScoredMember>) -> Reply {
+    Reply::Pairs(members.map(|(member, score)| (Reply::Bulk(member), score_reply(score))).collect())
 }
 
 pub(crate) fn range(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
@@ -349,7 +349,7 @@ fn pop(
     {
         return Ok(Reply::Array(vec![Reply::Bulk(member.clone()), score_reply(*score)]));
     }
-    Ok(members_reply(removed.into_iter(), true))
+    Ok(pairs_reply(removed.into_iter()))
 }
 
 pub(crate) fn pop_least(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
