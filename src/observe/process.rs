@@ -66,8 +66,7 @@ mod tests {
         ProcessMetrics::started_now().write_to(&mut page);
         let samples =
             page.lines().filter_map(|line| line.strip_prefix("process_")?.split_once(' '));
-        let values: Vec<f64> =
-            samples.map(|(_, value)| value.parse().expect("the text is a number")).collect();
+        let values: Vec<f64> = samples.map(|(_, value)| value.parse().expect("a number")).collect();
         assert!(values.len() == 7 && values.iter().all(|value| *value > 0.0), "{page}");
     }
 }

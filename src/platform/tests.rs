@@ -15,8 +15,7 @@ use super::*;
 fn process_list_describes_child() {
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", "echo started; read line"]).process_group(0);
-    let mut child =
-        shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("the command starts");
+    let mut child = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("a process");
     let mut output = BufReader::new(child.stdout.take().expect("stdout is piped"));
     output.read_line(&mut String::new()).expect("a line arrives");
 

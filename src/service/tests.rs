@@ -544,11 +544,7 @@ async fn rejection_after_ambiguous_attempt_is_unknown() {
     let result = submit(&pair.local, acquire(102, 0, Some(8))).await;
     assert!(matches!(result, Ok(Outcome::Rejected(Rejection::LockHeld(_)))), "{result:?}");
     // In a batch, each command is judged separately.
-    pair.follower
-        .failures
-        .lock()
-        .expect("no thread panicked")
-        .push_back(ForwardFailure::BrokenBefore);
+    pair.follower.failures.lock().expect("not poisoned").push_back(ForwardFailure::BrokenBefore);
     let RpcRequest::Propose(held) = acquire(103, 0, Some(9)) else { panic!("expected a command") };
     let request = RpcRequest::ProposeAll(vec![held, release(100)]);
     let response = pair.local.call(request, REQUEST_DEADLINE).await.expect("the call succeeds");
@@ -604,19 +600,11 @@ async fn force_release_of_all_holders_is_not_retried() {
 async fn follower_retries_renew_and_release_after_lost_response() {
     let pair = follower_of(&[]);
     granted(&pair.local, acquire(101, 0, None)).await;
-    pair.follower
-        .failures
-        .lock()
-        .expect("no thread panicked")
-        .push_back(ForwardFailure::BrokenAfter);
+    pair.follower.failures.lock().expect("not poisoned").push_back(ForwardFailure::BrokenAfter);
     let renew = Command::from(Operation::Renew { lease_id: LeaseId(101) });
     let renewed = submit(&pair.local, RpcRequest::Propose(renew)).await;
     assert!(matches!(renewed, Ok(Outcome::Renewed(_))), "{renewed:?}");
-    pair.follower
-        .failures
-        .lock()
-        .expect("no thread panicked")
-        .push_back(ForwardFailure::BrokenAfter);
+    pair.follower.failures.lock().expect("not poisoned").push_back(ForwardFailure::BrokenAfter);
     let released = submit(&pair.local, RpcRequest::Propose(release(101))).await;
     assert!(matches!(released, Ok(Outcome::Released(_))), "{released:?}");
 }

@@ -26,8 +26,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Bui
             LogStore::open(files, options, Box::new(|_, _| {}), fatal).expect("the log opens");
         let options = Options::new(dir.path().to_owned(), 1);
         let last_purged = log.bounds().1;
-        let snapshots =
-            recovery::open_snapshots(&options, last_purged).expect("the snapshot store opens");
+        let snapshots = recovery::open_snapshots(&options, last_purged).expect("the store opens");
         let facts = LogFacts { has: &|id| log.has(id), last_purged };
         let fatal = Arc::new(|why: &str| panic!("{why}"));
         let (machine, _handle) =

@@ -149,8 +149,7 @@ mod tests {
     #[test]
     fn log_contains_own_incarnations_but_not_those_of_copy() {
         let (original, copy) = (MemoryFiles::new(), MemoryFiles::new());
-        let first =
-            IncarnationLog::begin(&original, 11).expect("the incarnation is saved").current();
+        let first = IncarnationLog::begin(&original, 11).expect("no I/O error").current();
         // This incarnation precedes the copy, so both directories have it.
         IncarnationLog::begin(&copy, 11).expect("the incarnation is saved");
         let original = IncarnationLog::begin(&original, 12).expect("the incarnation is saved");
@@ -165,8 +164,7 @@ mod tests {
     #[test]
     fn incarnation_older_than_retained_log_is_accepted() {
         let files = MemoryFiles::new();
-        let recorded =
-            IncarnationLog::begin(&files, u64::MAX).expect("the incarnation is saved").current();
+        let recorded = IncarnationLog::begin(&files, u64::MAX).expect("no I/O error").current();
         for process in 2..INCARNATIONS_MAX as u64 + 10 {
             let incarnations = IncarnationLog::begin(&files, u64::MAX - process)
                 .expect("the incarnation is saved");

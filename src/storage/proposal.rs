@@ -194,9 +194,7 @@ mod tests {
             let metadata = match character {
                 '.' => return Command::from(Operation::Advance),
                 '-' => Metadata::default(),
-                _ => Metadata::default()
-                    .with("k", &character.to_string())
-                    .expect("the metadata is valid"),
+                _ => Metadata::default().with("k", &character.to_string()).expect("valid metadata"),
             };
             let open = OpenSession {
                 session_id: SessionId(1),

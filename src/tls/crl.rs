@@ -74,9 +74,8 @@ mod tests {
             revoked_certs: Vec::new(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        let list = list
-            .signed_by(&Issuer::new(CertificateParams::default(), key))
-            .expect("the certificate is signed");
+        let list =
+            list.signed_by(&Issuer::new(CertificateParams::default(), key)).expect("a signature");
         let dates = current(list.der()).expect("the list has dates");
         assert_eq!((dates.from_s, dates.to_s), (1_704_067_200, 2_840_140_800));
         assert_eq!(current(&CertificateRevocationListDer::from(&list.der()[..40])), None);

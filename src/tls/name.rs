@@ -107,8 +107,7 @@ mod tests {
         let params = CertificateParams::new(hosts.map(str::to_owned)).expect("the names are valid");
         let signed = params.self_signed(&key).expect("the certificate is signed");
         assert_eq!(hosts_in(signed.der()), hosts);
-        let nameless =
-            CertificateParams::default().self_signed(&key).expect("the certificate is signed");
+        let nameless = CertificateParams::default().self_signed(&key).expect("a signature");
         assert_eq!(hosts_in(nameless.der()), [""; 0]);
         let der: &CertificateDer<'_> = signed.der();
         assert_eq!(hosts_in(&CertificateDer::from(&der[..60])), [""; 0]);

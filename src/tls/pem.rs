@@ -75,12 +75,8 @@ mod tests {
     #[test]
     fn certificate_bundle_is_parsed_despite_byte_order_marks() {
         let self_signed_cert = |name: &str| {
-            let params =
-                CertificateParams::new(vec![name.to_owned()]).expect("the names are valid");
-            params
-                .self_signed(&KeyPair::generate().expect("a key is generated"))
-                .expect("the certificate is signed")
-                .pem()
+            let params = CertificateParams::new(vec![name.to_owned()]).expect("valid names");
+            params.self_signed(&KeyPair::generate().expect("a new key")).expect("a signature").pem()
         };
         let joined = format!(
             "\u{feff}{}\u{feff}{}",

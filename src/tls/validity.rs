@@ -150,8 +150,7 @@ pub(crate) mod tests {
         let at = |year| rcgen::date_time_ymd(year, 2, 28) + Duration::from_secs(3_661);
         // Years up to 2049 are encoded with two digits, later years with four.
         for (from, to) in [(1999, 2024), (2049, 2050), (1950, 4000)] {
-            let mut params =
-                CertificateParams::new(vec!["a".to_owned()]).expect("the names are valid");
+            let mut params = CertificateParams::new(vec!["a".to_owned()]).expect("valid names");
             (params.not_before, params.not_after) = (at(from), at(to));
             let signed = params.self_signed(&key).expect("the certificate is signed");
             let der: &CertificateDer<'_> = signed.der();

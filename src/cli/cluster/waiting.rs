@@ -672,8 +672,7 @@ mod tests {
         let rejected = || {
             let problem = serde_json::json!({ "type": "wait-timeout", "title": "", "status": 409, "detail": "",
                 "outcome": "not_done", "lock": "a" });
-            ClientError::Refused(serde_json::from_value(problem).expect("the JSON fits the type"))
-                .into()
+            ClientError::Refused(serde_json::from_value(problem).expect("the JSON fits")).into()
         };
         let names = vec!["a".to_owned(), "b".to_owned()];
         let mut request = LockRequest { names, ..LockRequest::default() };

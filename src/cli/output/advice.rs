@@ -192,18 +192,14 @@ mod tests {
             "type": kind, "title": "t", "status": 409, "detail": "busy", "outcome": "not_done",
             "lock": "a", "why": why,
         });
-        ClientError::Refused(serde_json::from_value(problem).expect("the JSON fits the type"))
-            .into()
+        ClientError::Refused(serde_json::from_value(problem).expect("the JSON fits")).into()
     }
 
     fn frozen(ends_in_ms: Option<u64>) -> CliError {
         let freeze =
             json!({ "name": "a", "owner": "o", "token": 1, "since": "", "ends_in_ms": ends_in_ms });
         let mut failure = rejection("frozen", None);
-        failure
-            .extensions
-            .freezes
-            .push(serde_json::from_value(freeze).expect("the JSON fits the type"));
+        failure.extensions.freezes.push(serde_json::from_value(freeze).expect("the JSON fits"));
         failure
     }
 

@@ -516,8 +516,7 @@ mod tests {
         let problem = serde_json::json!({
             "type": "wait-timeout", "title": "", "status": 409, "detail": "", "outcome": "not_done",
         });
-        let timeout =
-            ClientError::Refused(serde_json::from_value(problem).expect("the JSON fits the type"));
+        let timeout = ClientError::Refused(serde_json::from_value(problem).expect("the JSON fits"));
         assert!(should_requeue(&timeout, 2 * WAIT_MS_MAX, WAIT_MS_MAX));
         assert!(!should_requeue(&timeout, 2 * WAIT_MS_MAX, 0));
         assert!(!should_requeue(&timeout, WAIT_MS_MAX, 5));

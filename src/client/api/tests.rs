@@ -106,8 +106,7 @@ fn request_id(text: &str) -> String {
 #[tokio::test]
 async fn lost_response_is_retried_with_same_request_id() {
     let (address, node) = node(vec![(0, String::new()), (200, GRANT.to_owned())]).await;
-    let (lease, _) =
-        client(vec![address]).acquire("a", request()).await.expect("the lock is granted");
+    let (lease, _) = client(vec![address]).acquire("a", request()).await.expect("a grant");
     assert_eq!(lease.token, 7);
     let received = node.await.expect("the task succeeds");
     assert_eq!(request_id(&received[0]), request_id(&received[1]));
@@ -407,8 +406,7 @@ fn result_of_past_grant_follows_its_metadata() {
             json["metadata"]["oarlock.result"] = result.as_str().into();
             json["result"] = result.as_str().into();
         }
-        let grant: PastGrant =
-            serde_json::from_value(json.clone()).expect("the JSON fits the type");
+        let grant: PastGrant = serde_json::from_value(json.clone()).expect("the JSON fits");
         assert_eq!(grant.result(), result);
         assert_eq!(serde_json::json!(grant), json);
     }
@@ -630,10 +628,7 @@ async fn token_is_not_sent_in_plaintext_to_remote_host() {
     }
     let released = r#"{"released":true,"lease_id":"0","lock":"a","token":7}"#;
     let (address, node) = node(vec![(200, released.to_owned())]).await;
-    with_token(vec![address], |config| config)
-        .release("0")
-        .await
-        .expect("the loopback is no network");
+    with_token(vec![address], |config| config).release("0").await.expect("loopback is allowed");
     assert!(node.await.expect("the task succeeds")[0].contains("Bearer oarkey1-secret"));
     // `insecure` allows it.
     assert!(!with_token(Vec::new(), Identity::insecure).options.identity.would_leak());

@@ -319,10 +319,7 @@ mod tests {
 
         async fn wait_for(&mut self, count: usize) {
             let arrived = self.requests.wait_for(|requests| requests.len() >= count);
-            timeout(TIMEOUT, arrived)
-                .await
-                .expect("the wait ends in time")
-                .expect("the server runs");
+            timeout(TIMEOUT, arrived).await.expect("no timeout").expect("the server runs");
         }
 
         async fn identity(&self) -> Result<Identity, IdTokenError> {

@@ -77,8 +77,7 @@ mod tests {
     #[tokio::test]
     async fn host_name_is_dialed_repeatedly() {
         let listener = TcpListener::bind("localhost:0").await.expect("a port is free");
-        let name =
-            format!("localhost:{}", listener.local_addr().expect("the socket is bound").port());
+        let name = format!("localhost:{}", listener.local_addr().expect("a bound socket").port());
         for _ in 0..2 {
             dial(&name).await.expect("the connection opens");
         }
@@ -93,9 +92,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
         let listening = listener.local_addr().expect("the socket is bound");
 
-        let stream = connect_any(&[refusing, listening], TcpStream::connect)
-            .await
-            .expect("the connection opens");
+        let stream =
+            connect_any(&[refusing, listening], TcpStream::connect).await.expect("a connection");
         assert_eq!(stream.peer_addr().expect("the socket is connected"), listening);
     }
 }

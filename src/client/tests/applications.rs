@@ -118,10 +118,9 @@ async fn rejected_proxy_login_is_reported_without_password() {
 
 #[tokio::test]
 async fn tls_is_tunneled_through_proxy() {
-    let issued = rcgen::generate_simple_self_signed(["node.invalid".to_owned()])
-        .expect("the certificate is signed");
-    let key =
-        PrivateKeyDer::try_from(issued.signing_key.serialize_der()).expect("the key is valid");
+    let issued =
+        rcgen::generate_simple_self_signed(["node.invalid".to_owned()]).expect("a signature");
+    let key = PrivateKeyDer::try_from(issued.signing_key.serialize_der()).expect("a valid key");
     let builder = rustls::ServerConfig::builder_with_provider(oarlock_crypto::provider())
         .with_safe_default_protocol_versions()
         .expect("the provider supports TLS 1.3")
@@ -176,9 +175,7 @@ async fn one_stalled_request_discards_all_pooled_connections() {
     let client = client(&balancer.await, Identity::default());
     let mut reads = JoinSet::new();
     for client in vec![client.clone(); 20] {
-        reads.spawn(
-            async move { client.inspect("a", false).await.expect("the request is answered") },
-        );
+        reads.spawn(async move { client.inspect("a", false).await.expect("a response") });
     }
     reads.join_all().await;
     forget.send_replace(());
@@ -367,8 +364,7 @@ async fn requests_that_are_not_hedged_are_retried_after_rate_rejection() {
 async fn fake_runs_tick_once() {
     let client = TestCluster::in_memory().client();
     let day = Duration::from_hours(24);
-    let first =
-        client.once("job", day).await.expect("the request is answered").expect("the first start");
+    let first = client.once("job", day).await.expect("a response").expect("a first run");
     first.release().await.expect("the lock is released");
     assert!(client.once("job", day).await.expect("the request is answered").is_none());
 }
@@ -409,9 +405,7 @@ fn lock_names_match_shared_vectors() {
     let path =
         concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/clients/conformance/lock-names.json");
     let vectors = std::fs::read(path).expect("the vectors");
-    for vector in
-        serde_json::from_slice::<Vec<serde_json::Value>>(&vectors).expect("the JSON parses")
-    {
+    for vector in serde_json::from_slice::<Vec<serde_json::Value>>(&vectors).expect("valid JSON") {
         let field = |name: &str| vector[name].as_str().expect("the value is a string");
         assert_eq!(lock_name(field("prefix"), field("text")), field("name"));
     }

@@ -167,8 +167,7 @@ const LATE_MS: u64 = 10;
 #[tokio::test]
 async fn locks_are_renewed_until_they_are_released() {
     let (node, client) = Node::start().await;
-    let lock =
-        client.locks(["lock0", "lock1"]).ttl(TTL).acquire().await.expect("the lock is granted");
+    let lock = client.locks(["lock0", "lock1"]).ttl(TTL).acquire().await.expect("a grant");
     assert_eq!((lock.token(), lock.leases().len()), (7, 2));
     let lost = lock.lost();
     let mut renewals = lock.renewals();
@@ -234,8 +233,7 @@ async fn grant_with_enough_time_left_survives_failed_initial_renewal() {
     let (node, client) = Node::start_with(TTL).await;
     node.is_silent.store(true, Relaxed);
     let request = AcquireRequest { ttl_ms: TtlMs::Ms(480_000), ..AcquireRequest::default() };
-    let (mut granted, deadline) =
-        client.acquire("lock0", request).await.expect("the lock is granted");
+    let (mut granted, deadline) = client.acquire("lock0", request).await.expect("a grant");
 
     // The deadline covers only four fifths of the lease, so the client renews it first.
     granted.remaining_ms = Some(600_000);
@@ -256,9 +254,7 @@ async fn campaign_continues_after_lost_grants() {
     })
     .await;
     node.late_grants.store(0, Relaxed);
-    assert!(
-        campaign.await.expect("the task succeeds").expect("the campaign wins").lock().is_held()
-    );
+    assert!(campaign.await.expect("no panic").expect("the campaign wins").lock().is_held());
 }
 
 #[tokio::test]
@@ -266,8 +262,7 @@ async fn lost_grant_of_named_holder_is_acquired_again_without_release() {
     let (node, client) = Node::start_with(TIMEOUT).await;
     node.late_grants.store(1, Relaxed);
     let holder = client.holder("run 17");
-    let lease =
-        holder.acquire("lock0", 60 * TTL, Duration::ZERO).await.expect("the lock is granted");
+    let lease = holder.acquire("lock0", 60 * TTL, Duration::ZERO).await.expect("a grant");
     assert_eq!((lease.remaining_ms, node.released()), (Some(60_000), Vec::new()));
 }
 
@@ -305,16 +300,13 @@ async fn lost_completes_while_the_runtime_that_renews_is_busy() {
     let (pass, passed) = oneshot::channel();
     let (go_on, busy) = std::sync::mpsc::sync_channel::<()>(1);
     let holder = std::thread::spawn(move || {
-        Builder::new_current_thread().enable_all().build().expect("the runtime starts").block_on(
-            async {
-                let lock =
-                    client.lock("lock0").ttl(2 * TTL).acquire().await.expect("the lock is granted");
-                pass.send((lock.lost(), lock.renewals())).expect("the test waits");
-                // Blocks the only thread of this runtime.
-                busy.recv().expect("the test goes on");
-                assert!(!lock.is_held());
-            },
-        );
+        Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(async {
+            let lock = client.lock("lock0").ttl(2 * TTL).acquire().await.expect("a grant");
+            pass.send((lock.lost(), lock.renewals())).expect("the test waits");
+            // Blocks the only thread of this runtime.
+            busy.recv().expect("the test goes on");
+            assert!(!lock.is_held());
+        });
     });
     let (lost, _renewals) = passed.await.expect("the lock is granted");
     let (tell, told) = oneshot::channel();
@@ -323,8 +315,7 @@ async fn lost_completes_while_the_runtime_that_renews_is_busy() {
         let executor = Builder::new_current_thread().build().expect("the runtime starts");
         let _given_up = tell.send(executor.block_on(lost));
     });
-    let lost =
-        timeout(TIMEOUT, told).await.expect("the wait ends in time").expect("the task succeeds");
+    let lost = timeout(TIMEOUT, told).await.expect("no timeout").expect("no panic");
     assert!(lost.to_string().contains("busy"), "{lost}");
     go_on.send(()).expect("the receiver waits");
     holder.join().expect("the thread succeeds");
@@ -392,8 +383,7 @@ fn given_back_waits_for_background_releases() {
 async fn acquire_cancelled_before_response_is_released() {
     let (node, client) = Node::start().await;
     node.is_slow.store(true, Relaxed);
-    let request =
-        serde_json::from_str(r#"{"owner":"me","ttl_ms":30000}"#).expect("the JSON parses");
+    let request = serde_json::from_str(r#"{"owner":"me","ttl_ms":30000}"#).expect("valid JSON");
     let dropped = timeout(Duration::from_millis(1), client.acquire("lock0", request)).await;
     assert!(dropped.is_err(), "the node answers later");
     timeout(TIMEOUT, client.given_back()).await.expect("the wait ends in time");

@@ -271,9 +271,8 @@ fn bodies_that_programs_build_are_written_as_before() {
         serde_json::json!({ "owner": "ann", "ttl_ms": 1000, "wait_ms": 0, "mode": "exclusive" });
     assert_eq!(written, expected);
     let place = Place { lock: text("a"), position: 1, estimate_ms: None, why: why() };
-    let read: Place =
-        serde_json::from_value(serde_json::to_value(&place).expect("the value serializes"))
-            .expect("the JSON fits the type");
+    let read: Place = serde_json::from_value(serde_json::to_value(&place).expect("valid JSON"))
+        .expect("the JSON fits");
     assert_eq!(read, place);
     let event = WatchEvent {
         kind: text("granted"),

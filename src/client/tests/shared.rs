@@ -98,12 +98,7 @@ impl Node {
                 assert!(!head.contains("upgrade"), "{head}");
                 let mut was_asked = self.was_asked.subscribe();
                 drop(was_asked.wait_for(|asked| *asked).await);
-                *self
-                    .received
-                    .lock()
-                    .expect("no thread panicked")
-                    .entry(connection)
-                    .or_default() += 1;
+                *self.received.lock().expect("not poisoned").entry(connection).or_default() += 1;
                 let lock = path.rsplit('/').next().expect("the path has a name");
                 let lease = format!(
                     r#"{{"lease_id":"0","lock":"{lock}","mode":"exclusive","owner":"me","token":7,"ttl_ms":9000,"remaining_ms":9000,"waited_ms":0}}"#
@@ -176,8 +171,7 @@ async fn take(client: &Client, count: usize) {
         tasks.spawn(async move {
             let request: AcquireRequest =
                 serde_json::from_str(r#"{"owner":"me","ttl_ms":9000}"#).expect("the JSON parses");
-            let (lease, _) =
-                client.acquire(&format!("n{number}"), request).await.expect("the lock is granted");
+            let (lease, _) = client.acquire(&format!("n{number}"), request).await.expect("a grant");
             assert_eq!(lease.lock, format!("n{number}"));
         });
     }

@@ -64,7 +64,7 @@ fn churn_with(
 /// Runs an incremental search. Returns its result and the number of slices that it took.
 fn complete<T>(mut part: impl FnMut() -> ControlFlow<T>) -> (T, usize) {
     let mut slices = (1..).map(|slices| Some((part().break_value()?, slices)));
-    slices.find_map(|found| found).expect("the request is answered")
+    slices.find_map(|found| found).expect("the search completes")
 }
 
 fn history(machine: &Machine, lock: &str) -> (usize, usize) {
@@ -100,8 +100,7 @@ fn history_flood_keeps_last_grants_of_other_locks() {
         churn(&mut machine, (0..20 * 14).map(|number| format!("teams/b/{}", number % 20)));
         churn(&mut machine, (2 * RING..4 * RING).map(flood));
         let rows: Vec<_> = machine.rows().collect();
-        let mut restarted =
-            Machine::from_rows_with_limits(rows, limits()).expect("the rows are valid");
+        let mut restarted = Machine::from_rows_with_limits(rows, limits()).expect("valid rows");
         for machine in [&mut machine, &mut restarted] {
             churn(machine, (4 * RING..6 * RING).map(flood));
         }
@@ -167,8 +166,7 @@ fn large_history_of_level_7_shrinks_by_one_chunk_per_grant() {
     churn_with(&mut old, 7, &large_metadata(), (0..160).map(random));
     assert_eq!(grants_in_ring(&old), 160);
 
-    let mut machine =
-        Machine::from_rows_with_limits(old.rows(), limits).expect("the rows are valid");
+    let mut machine = Machine::from_rows_with_limits(old.rows(), limits).expect("valid rows");
     churn_with(&mut machine, 8, &large_metadata(), (160..161).map(random));
     assert_eq!(grants_in_ring(&machine), 160 - 8 + 1);
 

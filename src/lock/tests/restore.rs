@@ -20,8 +20,7 @@ fn restore_raises_tokens_above_backup_and_given_floor() {
     assert_eq!(machine.restored(Token(9)), Some(Token(9)));
     assert_eq!(machine.restored(Token(7)), Some(Token(9)), "tokens never decrease");
     assert_eq!(machine.token_ceiling(), Token(9));
-    let from_rows =
-        Machine::from_rows(machine.rows().collect::<Vec<_>>()).expect("the rows are valid");
+    let from_rows = Machine::from_rows(machine.rows().collect::<Vec<_>>()).expect("valid rows");
     assert_eq!(
         from_rows.token_ceiling(),
         machine.token_ceiling(),
@@ -181,8 +180,7 @@ fn record_changes_are_listed_or_require_full_reload() {
     let seen = machine.record_revision();
     put(&mut machine, "a", None);
     assert_eq!(changed(&machine, seen).expect("the changes are known"), ["a", "c"]);
-    let from_rows =
-        Machine::from_rows(machine.rows().collect::<Vec<_>>()).expect("the rows are valid");
+    let from_rows = Machine::from_rows(machine.rows().collect::<Vec<_>>()).expect("valid rows");
     assert_eq!(changed(&from_rows, seen), None, "no row tells of a deletion");
     for _ in 0..255 {
         put(&mut machine, "d", Some(b"1"));

@@ -127,8 +127,7 @@ impl Run {
             return None;
         }
         let rows = self.stored.clone().into_iter().rev();
-        let replica =
-            Machine::from_rows_with_limits(rows, self.limits).expect("the rows are valid");
+        let replica = Machine::from_rows_with_limits(rows, self.limits).expect("valid rows");
         replica.check().unwrap_or_else(|broken| panic!("broken after a rebuild: {broken}"));
         Some(replica)
     }
@@ -208,10 +207,8 @@ fn difference(recorded: &str, actual: &str) -> String {
 
 #[test]
 fn scripts_cover_every_rejection_and_end_reason() {
-    let texts: Vec<String> = scripts()
-        .iter()
-        .map(|path| fs::read_to_string(path).expect("the file is readable"))
-        .collect();
+    let texts: Vec<String> =
+        scripts().iter().map(|path| fs::read_to_string(path).expect("a readable file")).collect();
     let output_lines: Vec<&str> =
         texts.iter().flat_map(|text| text.lines()).filter(|line| line.starts_with("  ")).collect();
     for name in show::REJECTIONS {

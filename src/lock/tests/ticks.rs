@@ -52,8 +52,7 @@ fn runs_at_level(level: u16, period_ms: u64, starts: &[u64]) -> Vec<u64> {
         let operations = [Operation::Advance, start, Operation::Release { lease_id }];
         let commands = operations.map(|operation| (now, operation.into())).into();
 
-        let applied =
-            machine.apply(&Entry { level, wall_ms, commands }).expect("the level is known");
+        let applied = machine.apply(&Entry { level, wall_ms, commands }).expect("a known level");
         match &applied.outcomes[1] {
             Outcome::Granted(_) => ran.push(wall_ms),
             Outcome::Rejected(Rejection::TickTaken { .. }) => {}

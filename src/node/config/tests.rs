@@ -64,8 +64,7 @@ fn config_errors_do_not_quote_secrets() {
 fn variable_overrides_config_file() {
     let variable = ("OARLOCK_LOG_LEVEL".to_owned(), "debug".to_owned());
     let number = ("OARLOCK_SNAPSHOT_LOG_ENTRIES".to_owned(), "77".to_owned());
-    let config =
-        Config::parse("log_level = \"warn\"", [variable, number]).expect("the config is valid");
+    let config = Config::parse("log_level = \"warn\"", [variable, number]).expect("a valid config");
     assert_eq!((config.log_level.as_str(), config.snapshot_log_entries), ("debug", 77));
 }
 
@@ -94,9 +93,7 @@ fn variables_are_trimmed_and_coerced() {
     }
     assert_eq!(parse("LOG_FORMAT", "JSON").expect("the format parses").log_format, LogFormat::Json);
     assert_eq!(
-        parse("SNAPSHOT_LOG_ENTRIES", "1_000")
-            .expect("the padded address parses")
-            .snapshot_log_entries,
+        parse("SNAPSHOT_LOG_ENTRIES", "1_000").expect("a valid address").snapshot_log_entries,
         1_000
     );
     let members = "[{ id = 1, peer_address = \"a:1\", api_address = \" a:2\" }]";
@@ -146,10 +143,7 @@ fn advertised_address_defaults_and_wildcards() {
     let config = Config::parse(text, []).expect("the config is valid");
     assert_eq!(config.advertised().0, "127.0.0.1:7431");
     let text = format!("{text}\nadvertise_peer_address = \"node-4:7401\"");
-    assert_eq!(
-        Config::parse(&text, []).expect("the config is valid").advertised().0,
-        "node-4:7401"
-    );
+    assert_eq!(Config::parse(&text, []).expect("a valid config").advertised().0, "node-4:7401");
     let first = Config::parse("advertise_peer_address = \"node-4:7401\"", []);
     let errors = first.expect_err("the config contradicts the members");
     assert!(errors.to_string().contains("this node's address in `members`"), "{errors}");
@@ -214,8 +208,7 @@ fn auth_required_rejects_public_plaintext_peer_listener() {
 
 #[test]
 fn public_listener_is_open_unless_auth_required() {
-    let open =
-        |text: &str| Config::parse(text, []).expect("the config is valid").is_open_to_anybody();
+    let open = |text: &str| Config::parse(text, []).expect("a valid config").is_open_to_anybody();
     let wide = "api_address = \"0.0.0.0:7400\"\ntls_cert = \"a\"\ntls_key = \"b\"";
     assert!(open(wide) && !open(&format!("{wide}\nauth_required = true")) && !open(""));
 }

@@ -30,8 +30,7 @@ async fn single_node(dir: &tempfile::TempDir, stop: &CancellationToken) -> Node 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_node_drops_service_and_replicator() {
-    let (dir, stop) =
-        (tempfile::tempdir().expect("a temp directory is created"), CancellationToken::new());
+    let (dir, stop) = (tempfile::tempdir().expect("a temp directory"), CancellationToken::new());
     let node = single_node(&dir, &stop).await;
     let service = Arc::downgrade(&node.parts.service);
     let replicator = Arc::downgrade(&node.parts.replicator);
@@ -43,8 +42,7 @@ async fn stopped_node_drops_service_and_replicator() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_node_closes_log_that_still_has_a_reader() {
-    let (dir, stop) =
-        (tempfile::tempdir().expect("a temp directory is created"), CancellationToken::new());
+    let (dir, stop) = (tempfile::tempdir().expect("a temp directory"), CancellationToken::new());
     let node = single_node(&dir, &stop).await;
     let progress = node.parts.replicator.raft().wait(Some(Duration::from_mins(2)));
     progress
@@ -88,8 +86,7 @@ async fn replicator_panic_stops_node_with_error() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unexpected_raft_shutdown_stops_node_with_error() {
-    let (dir, stop) =
-        (tempfile::tempdir().expect("a temp directory is created"), CancellationToken::new());
+    let (dir, stop) = (tempfile::tempdir().expect("a temp directory"), CancellationToken::new());
     let node = single_node(&dir, &stop).await;
     node.parts.replicator.raft().shutdown().await.expect("Raft stops");
     let ended = node.serve(stop.cancelled()).await.expect_err("nobody asked for it");

@@ -121,10 +121,8 @@ async fn kept_lock_has_line_with_reason_and_without_lease_id() {
     audit.record_entry(1, &AppliedEntry::Commands(&entry, &applied));
     audit.finish().await;
 
-    let kept = lines(&path)
-        .into_iter()
-        .find(|line| line["action"] == "kept")
-        .expect("the line is present");
+    let kept =
+        lines(&path).into_iter().find(|line| line["action"] == "kept").expect("the line exists");
     assert_eq!([&kept["lock"], &kept["detail"], &kept["reason"]], ["db", "stopped", "killed"]);
     assert!(!kept.to_string().contains(&lease_id.to_string()), "{kept}");
 }
@@ -496,9 +494,8 @@ async fn requests_beyond_budget_are_counted_in_bounded_lines_per_identity() {
     audit.finish().await;
     assert_eq!(lines_and_requests(&path, "called"), (32 + 1 + 1, 1_001));
     let all = lines(&path);
-    let of = |identity| {
-        all.iter().find(|line| line["identity"] == identity).expect("the line is present")
-    };
+    let of =
+        |identity| all.iter().find(|line| line["identity"] == identity).expect("the line exists");
     assert_eq!(
         (&of("ci")["detail"], &of("ci")["count"]),
         (&"various requests".into(), &968.into())

@@ -164,8 +164,7 @@ mod tests {
             request = request.header(*name, *value);
         }
         let names = TrustedHosts::new(["Locks.Example".to_owned()]);
-        rejection_reason(&request.body(()).expect("the request is valid"), &names, || true)
-            .is_none()
+        rejection_reason(&request.body(()).expect("a valid request"), &names, || true).is_none()
     }
 
     const LANGUAGES: (&str, &str) = ("accept-language", "");

@@ -154,13 +154,7 @@ async fn key_is_visible_as_native_lock() {
     client.assert_replies("client setname me\r\nset a/b 1 nx ex 9\r\n", "+OK\r\n+OK\r\n").await;
     let name = oarlock_core::ids::LockName::new("redis/0/a/b").expect("the name is valid");
     let read = oarlock_service::rpc::typed::lock(name, 0);
-    let lock = node
-        .service
-        .read_stale(&Caller::default(), read)
-        .await
-        .expect("the caller is allowed")
-        .0
-        .body;
+    let lock = node.service.read_stale(&Caller::default(), read).await.expect("permission").0.body;
     assert_eq!(lock.holders[0].owner.as_str(), "me 127.0.0.1:5");
     let token = lock.holders[0].token.0;
     client.assert_replies("oarlock.token a/b\r\n", &format!(":{token}\r\n")).await;

@@ -210,8 +210,7 @@ impl Node {
         let created =
             world.administer(r#"POST /v1/tokens {"name":"old","rights":["force"]}"#).await;
         let created: Value = serde_json::from_str(&created).expect("the JSON parses");
-        let access_token_id =
-            created["token_id"].as_str().expect("`token_id` is a string").to_owned();
+        let access_token_id = created["token_id"].as_str().expect("a string").to_owned();
         let jwt = world.jwt(&github("17"), 300);
         let node = Self { world, jwt, access_token_id, audited_writes };
         for request in MORE_WORK {

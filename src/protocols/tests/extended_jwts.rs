@@ -59,10 +59,7 @@ async fn jwt_continues_for_a_day_after_its_extension() {
     let world = extended_world().await;
     let lease = world.must(&world.jwt(&github("17"), -HOUR_S), ACQUIRE).await;
     let lease: Value = serde_json::from_str(&lease).expect("the JSON parses");
-    let renew = format!(
-        "POST /v1/leases/{}/renew",
-        lease["lease_id"].as_str().expect("`lease_id` is a string")
-    );
+    let renew = format!("POST /v1/leases/{}/renew", lease["lease_id"].as_str().expect("a string"));
     for (left_s, expected) in [(-DAY_S - HOUR_S, 200), (-DAY_S - 3 * HOUR_S, 401)] {
         assert_eq!(status(&world, &world.jwt(&github("17"), left_s), &renew).await, expected);
     }

@@ -396,17 +396,15 @@ async fn expired_jwt_makes_joined_lease_permanent_only_as_kept() {
     let world = World::with_work_of(&github("17")).await;
     let expired = world.jwt(&github("17"), -3_600);
     let join = r#"POST /v1/locks/kept {"as":"job","inside":true,"ttl_ms":9000}"#;
-    let lease: Value =
-        serde_json::from_str(&world.must(&expired, join).await).expect("the JSON parses");
+    let lease: Value = serde_json::from_str(&world.must(&expired, join).await).expect("valid JSON");
     let id = lease["lease_id"].as_str().expect("`lease_id` is a string");
     let holder = world.must(&expired, "GET /v1/holders?as=job").await;
     assert!(holder.contains(id), "{holder}");
     let holder: Value = serde_json::from_str(&holder).expect("the JSON parses");
     let mut leases = holder["leases"].as_array().expect("`leases` is an array").iter();
     let persistent = leases.find(|other| other["lock"] == "kept" && other["lease_id"] != id);
-    let persistent_id = persistent.expect("the lease is granted")["lease_id"]
-        .as_str()
-        .expect("`lease_id` is a string");
+    let persistent_id =
+        persistent.expect("the lease is listed")["lease_id"].as_str().expect("a string");
     world.must(&expired, &format!("DELETE /v1/leases/{persistent_id}")).await;
 
     for (key, expected) in [("reason", 401), ("oarlock.kept", 200)] {

@@ -369,8 +369,7 @@ async fn read_status(stream: &mut DuplexStream) -> u16 {
         head.push(stream.read_u8().await.expect("a byte arrives").into());
     }
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
-    let mut body =
-        vec![0; length.map_or(0, |length| length.parse().expect("the text is a number"))];
+    let mut body = vec![0; length.map_or(0, |length| length.parse().expect("a number"))];
     stream.read_exact(&mut body).await.expect("the body");
     head[9..12].parse().expect("the status parses")
 }

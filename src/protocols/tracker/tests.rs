@@ -91,12 +91,8 @@ async fn list_is_paginated() {
     let all = node.send("GET", "/locks/list", "").await.1;
     assert_eq!((all["locks"].as_array().map(Vec::len), &all["totalCount"]), (Some(5), &json!(5)));
     let page = node.send("GET", "/locks/list?per_page=2&page=2&other=x", "").await.1;
-    let services: Vec<&Value> = page["locks"]
-        .as_array()
-        .expect("`locks` is an array")
-        .iter()
-        .map(|lock| &lock["service"])
-        .collect();
+    let services: Vec<&Value> =
+        page["locks"].as_array().expect("an array").iter().map(|lock| &lock["service"]).collect();
     assert_eq!(services, ["a", "b"]);
     assert_eq!(
         (&page["total"], &page["page"], &page["perPage"]),
@@ -150,10 +146,8 @@ async fn grpc_and_rest_share_the_same_locks() {
         let body = [&[0, 0, 0, 0, length], message].concat();
         let path = format!("/tracker.lock.v1alpha1.LockService/{method}");
         let request = HttpRequest::builder().method("POST").uri(path).body(Body::from(body));
-        let response = node
-            .0
-            .handle(Ok(RequestContext::default()), request.expect("the request is valid"))
-            .await;
+        let response =
+            node.0.handle(Ok(RequestContext::default()), request.expect("a valid request")).await;
         assert_eq!(response.status(), 200);
         let (head, body) = response.into_parts();
         let body = body.collect().await.expect("the body arrives");

@@ -73,10 +73,7 @@ async fn audit_reports_writes_with_identity_but_not_renewals() {
     let lines_seen = record_audit(&service);
     service.call(take_any(1), REQUEST_DEADLINE).await.expect("the call needs no token");
     assert_eq!(taken(&lines_seen), [] as [&str; 0], "nobody is asked who they are");
-    service
-        .call(RpcRequest::Propose(release(1)), REQUEST_DEADLINE)
-        .await
-        .expect("the lock is released");
+    service.call(RpcRequest::Propose(release(1)), REQUEST_DEADLINE).await.expect("a release");
 
     let (id, key) = first_of(&service).await;
     assert_eq!(taken(&lines_seen), [format!("anonymous create-token {id} [] answered")]);
@@ -155,10 +152,7 @@ async fn audit_reports_denied_and_abandoned_requests() {
         .expect_err("an anonymous call is rejected");
     assert!(taken(&lines_seen)[0].starts_with("anonymous acquire [deploy] "));
 
-    service
-        .call_as(&RequestContext::new(root.clone()), take_any(2))
-        .await
-        .expect("the lock is granted");
+    service.call_as(&RequestContext::new(root.clone()), take_any(2)).await.expect("a grant");
     let waits = acquire(4, 60_000, None);
     let request = RequestContext::new(root.clone());
     let waiting = service.call_as(&request, waits);

@@ -52,10 +52,8 @@ async fn scan_of_all_locks_yields_between_chunks() {
     node.apply(release(0)).expect("the entry is applied");
     let started = Instant::now();
     let submit = async |query| {
-        let response = service
-            .call(RpcRequest::Read(query), REQUEST_DEADLINE)
-            .await
-            .expect("the request is answered");
+        let response =
+            service.call(RpcRequest::Read(query), REQUEST_DEADLINE).await.expect("a response");
         response.body
     };
     let ResponseBody::Grant(Some(grant)) = submit(Query::Token(Token(39_000))).await else {

@@ -26,11 +26,7 @@ fn release_kept(identity: Option<AccountId>) -> RpcRequest {
 async fn follower_retries_failure_report_and_its_release_after_lost_response() {
     let pair = follower_of(&[]);
     let lose_response = || {
-        pair.follower
-            .failures
-            .lock()
-            .expect("no thread panicked")
-            .push_back(ForwardFailure::BrokenAfter);
+        pair.follower.failures.lock().expect("not poisoned").push_back(ForwardFailure::BrokenAfter);
     };
     granted(&pair.local, acquire(101, 0, None)).await;
 

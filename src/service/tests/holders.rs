@@ -61,10 +61,8 @@ async fn persistent_acquire_is_retried_and_granted_once() {
     let pair = follower_of(&[ForwardFailure::BrokenAfter]);
     let follower = Arc::clone(&pair.follower);
     let local = Service::new(follower, Arc::new(NoopObserver), counting_ids(), Options::default());
-    let response = local
-        .call_as(&RequestContext::default(), acquire_as(101, KEPT))
-        .await
-        .expect("the request is answered");
+    let response =
+        local.call_as(&RequestContext::default(), acquire_as(101, KEPT)).await.expect("a response");
     assert!(matches!(response.body, ResponseBody::Outcome(Outcome::Granted(_))), "{response:?}");
     assert_eq!(lease_count(&pair.leader_node), 1);
 }
@@ -97,8 +95,7 @@ async fn release_by_name_with_request_id_is_retried_after_lost_response() {
     let follower = Arc::clone(&pair.follower);
     let local = Service::new(follower, Arc::new(NoopObserver), counting_ids(), Options::default());
     let request = release_by_name(Some(RequestId(7)));
-    let response =
-        local.call_as(&RequestContext::default(), request).await.expect("the request is answered");
+    let response = local.call_as(&RequestContext::default(), request).await.expect("a response");
     let ResponseBody::Outcome(Outcome::HolderReleased { ended, .. }) = response.body else {
         panic!("{response:?}")
     };
@@ -118,10 +115,7 @@ async fn release_by_name_without_request_id_is_not_retried() {
 #[tokio::test(start_paused = true)]
 async fn release_by_name_is_not_sent_after_cancellation() {
     let (node, service) = leader();
-    service
-        .call_as(&RequestContext::default(), acquire_as(101, KEPT))
-        .await
-        .expect("the lock is granted");
+    service.call_as(&RequestContext::default(), acquire_as(101, KEPT)).await.expect("a grant");
     assert_eq!(
         cancel_during_election(&node, &service, release_all()).await,
         Err(ServiceError::NoLeader)
@@ -149,15 +143,11 @@ async fn narrow_credential_cannot_end_other_locks_of_its_holder_in_batch() {
     let narrow = new_credential(&["acquire:other/"], None);
     let created = service.create_credential(&RequestContext::new(admin), narrow, false).await;
     let (narrow, _) = created.expect("the request is answered").expect("the token is created");
-    service
-        .call_of_peer(Some(broad.clone()), acquire_as(101, KEPT))
-        .await
-        .expect("the lock is granted");
+    service.call_of_peer(Some(broad.clone()), acquire_as(101, KEPT)).await.expect("a grant");
 
     let RpcRequest::Propose(release_holder) = release_all() else { unreachable!() };
     let batch = RpcRequest::ProposeAll(vec![release_holder, release(7)]);
-    let response =
-        service.call_of_peer(Some(narrow), batch.clone()).await.expect("the request is answered");
+    let response = service.call_of_peer(Some(narrow), batch.clone()).await.expect("a response");
     let ResponseBody::Outcomes(results) = response.body else { panic!("{response:?}") };
     assert!(matches!(results[..], [Err(ServiceError::Forbidden(_)), Ok(_)]), "{results:?}");
     assert_eq!(lease_count(&node), 1);

@@ -36,8 +36,7 @@ impl TestKey {
     }
 
     pub(crate) fn ec(kid: &str) -> Self {
-        let pair =
-            EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).expect("a key is generated");
+        let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).expect("a new key");
         Self { kid: kid.to_owned(), pair: TestKeyPair::Ec(pair) }
     }
 

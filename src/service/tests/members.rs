@@ -49,10 +49,8 @@ async fn leaving_record_is_written_before_membership_change() {
         MembershipRequest::Replace { old: 1, new: 2 },
     ] {
         let (_solo, service) = leader();
-        let response = service
-            .call(RpcRequest::Members(request), REQUEST_DEADLINE)
-            .await
-            .expect("the request is answered");
+        let response =
+            service.call(RpcRequest::Members(request), REQUEST_DEADLINE).await.expect("a response");
         // The change is rejected, but the record stays, because another removal may be in progress.
         let rejected =
             matches!(response.body, ResponseBody::Members(MembershipResponse::Rejected(_)));
@@ -70,8 +68,7 @@ async fn unused_node_id_is_neither_removed_nor_replaced() {
             MembershipRequest::Replace { old: node_id, new: 1 },
         ] {
             let request = RpcRequest::Members(request);
-            let response =
-                service.call(request, REQUEST_DEADLINE).await.expect("the request is answered");
+            let response = service.call(request, REQUEST_DEADLINE).await.expect("a response");
             let ResponseBody::Members(response) = response.body else { panic!("{response:?}") };
             let unknown = MembershipError::NoSuchMember(node_id);
             assert_eq!(response, MembershipResponse::Rejected(unknown));
@@ -85,10 +82,8 @@ async fn unused_node_id_is_neither_removed_nor_replaced() {
 async fn join_with_unsafe_address_is_rejected_and_can_be_retried() {
     let (_solo, service) = leader();
     let submit = async |request| {
-        let response = service
-            .call(RpcRequest::Members(request), REQUEST_DEADLINE)
-            .await
-            .expect("the request is answered");
+        let response =
+            service.call(RpcRequest::Members(request), REQUEST_DEADLINE).await.expect("a response");
         let ResponseBody::Members(response) = response.body else { panic!("{response:?}") };
         response
     };
@@ -125,7 +120,6 @@ async fn rejected_retry_of_membership_change_has_unknown_outcome() {
     let retried = pair.local.call(remove(), REQUEST_DEADLINE).await;
     assert!(matches!(retried, Err(ServiceError::Unknown(_))), "{retried:?}");
 
-    let first =
-        pair.local.call(remove(), REQUEST_DEADLINE).await.expect("the request is answered").body;
+    let first = pair.local.call(remove(), REQUEST_DEADLINE).await.expect("a response").body;
     assert!(matches!(first, ResponseBody::Members(MembershipResponse::Rejected(_))), "{first:?}");
 }

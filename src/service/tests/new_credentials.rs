@@ -75,11 +75,7 @@ async fn follower_waits_for_new_token_and_certificate() {
         let wanted =
             NewCredential { name: name.clone(), kind, ..new_credential(&["inspect"], None) };
         let created = pair.leader.create_credential(&admin, wanted, false).await;
-        let token = created
-            .expect("the request is answered")
-            .expect("the token is created")
-            .1
-            .map(|key| key.to_text());
+        let token = created.expect("a response").expect("a new token").1.map(|key| key.to_text());
         let by_name = PresentedCredential::Certificate(&name);
         let presented = token.as_deref().map_or(by_name, PresentedCredential::Token);
         assert_eq!(pair.authenticate_early(presented).await.name(), name);

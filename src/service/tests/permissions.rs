@@ -250,8 +250,7 @@ async fn idle_leader_advances_clock_while_token_can_expire() {
     let created = |ttl_ms| {
         service.create_credential(&admin, new_credential(&["inspect"], Some(ttl_ms)), false)
     };
-    let (_, key) =
-        created(3_600_000).await.expect("the request is answered").expect("the token is created");
+    let (_, key) = created(3_600_000).await.expect("a response").expect("a new token");
     let token_text = key.expect("the token has a key").to_text();
     let started = applied();
     // A leader change loses the time since the last log entry.

@@ -312,11 +312,7 @@ async fn late_grant_is_expired_in_log_before_response() {
     let late = Failure::Late(Duration::from_mins(2));
     let (replicator, service) =
         ScriptedLeader::without_expiry(vec![Some(late)], Options::default());
-    let response = service
-        .leader
-        .serve_as(None, &acquire(101, 0, None))
-        .await
-        .expect("the request is answered");
+    let response = service.leader.serve_as(None, &acquire(101, 0, None)).await.expect("a response");
     let ResponseBody::Outcome(Outcome::Rejected(Rejection::LeaseGone(ended))) = response.body
     else {
         panic!("{response:?}");
@@ -335,8 +331,7 @@ async fn late_grants_share_sequential_advance_proposals() {
     let acquire_own = |id: usize| {
         // The response arrives after the lease's TTL, but before the request's deadline.
         let mut acquire = acquire_in(acquire_for(100, id as u128, 0, None));
-        claim_of(&mut acquire).name =
-            LockName::new(&format!("own/{id}")).expect("the name is valid");
+        claim_of(&mut acquire).name = LockName::new(&format!("own/{id}")).expect("a valid name");
         start(&service, RpcRequest::Propose(acquire.into()))
     };
     let calls: Vec<_> = (1..=count).map(acquire_own).collect();

@@ -39,11 +39,7 @@ async fn credential(service: &Service, wanted: NewCredential) -> String {
         ..bounded(None, None)
     };
     let created = service.create_credential(&RequestContext::default(), first, true).await;
-    let key = created
-        .expect("the request is answered")
-        .expect("the token is created")
-        .1
-        .expect("the token has a key");
+    let key = created.expect("a response").expect("a new token").1.expect("the token has a key");
     let admin = service
         .identify(PresentedCredential::Token(&key.to_text()), format_args!("a test"))
         .expect("the caller is known");
@@ -175,9 +171,8 @@ async fn request_over_quota_creates_no_log_entry() {
     assert!(is_over(&by(take(2, None)).await));
     let command =
         |id| if let RpcRequest::Propose(command) = take(id, None) { Some(command) } else { None };
-    let response = by(RpcRequest::ProposeAll((3..6).filter_map(command).collect()))
-        .await
-        .expect("the request is answered");
+    let response =
+        by(RpcRequest::ProposeAll((3..6).filter_map(command).collect())).await.expect("a response");
     let ResponseBody::Outcomes(results) = response.body else { panic!("{response:?}") };
     let is_over = |result: &Result<_, _>| matches!(result, Err(ServiceError::OverQuota { .. }));
     assert!(results.len() == 3 && results.iter().all(is_over), "{results:?}");
@@ -207,7 +202,7 @@ async fn retry_that_overtakes_original_is_charged_once() {
     let second = Duration::from_secs(1);
     replicator.then(Failure::Delayed(second));
     let (first, retried) = tokio::join!(by(take(1, Some(91))), by(retry()));
-    assert_eq!(first.expect("the lock is granted").body, retried.expect("the same").body);
+    assert_eq!(first.expect("the lock is granted").body, retried.expect("the retry succeeds").body);
     assert!(is_over(&by(take(3, None)).await), "one lock is held");
     assert!(by(RpcRequest::Propose(release(2))).await.is_ok());
 
@@ -284,8 +279,7 @@ async fn payload_quota_counts_net_growth_and_commands_in_flight() {
     service.call_of_peer(admin, mutation).await.expect("the request is answered");
 
     let set = |key: &str, id: u128, bytes: usize| {
-        let payload =
-            Payload::new(&vec![id.to_le_bytes()[0]; bytes]).expect("the payload is valid");
+        let payload = Payload::new(&vec![id.to_le_bytes()[0]; bytes]).expect("a valid payload");
         let owner = Owner::new("me").expect("the owner is valid");
         let mutation =
             Mutation::Put(Put { lease_id: LeaseId(id), owner, payload, ttl: NewTtl::Never });

@@ -83,10 +83,7 @@ impl Fixture {
             Self { service, admin: RequestContext::new(admin), issuer, key: TestKey::ec("first") };
         fixture.publish(Some(&fixture.key));
         fixture.put_issuer().await;
-        fixture
-            .create("shop", &["acquire", "inspect"], production())
-            .await
-            .expect("the token is created");
+        fixture.create("shop", &["acquire", "inspect"], production()).await.expect("a new token");
         fixture
     }
 
@@ -180,8 +177,7 @@ async fn expired_jwt_continues_its_lease_but_starts_nothing() {
 async fn join_of_expired_jwt_gets_no_grant_if_lock_is_released_after_decision() {
     let fixture = Fixture::new().await;
     let fresh = fixture.jwt(&fixture.key, 10);
-    let expired =
-        fixture.caller(&fixture.jwt(&fixture.key, -3_600)).await.expect("the caller is accepted");
+    let expired = fixture.caller(&fixture.jwt(&fixture.key, -3_600)).await.expect("a valid caller");
     let command = |lease_id, kind| {
         let name = LockName::new("a").expect("the name is valid");
         let request = Acquire {
@@ -207,13 +203,9 @@ async fn join_of_expired_jwt_gets_no_grant_if_lock_is_released_after_decision() 
     let context = RequestContext::new(expired.clone());
     let inherited = LeaseKind::Inherited { enclosing: vec![LeaseId(3)] };
     for (outer, kind) in [(LeaseId(1), LeaseKind::CommandScoped), (LeaseId(3), inherited)] {
-        fixture
-            .propose(&fresh, command(outer, LeaseKind::CommandScoped))
-            .await
-            .expect("the lock is granted");
+        fixture.propose(&fresh, command(outer, LeaseKind::CommandScoped)).await.expect("a grant");
         let join = command(LeaseId(outer.0 + 1), kind);
-        let decided =
-            fixture.service.continue_work(&context, join).await.expect("the caller is allowed");
+        let decided = fixture.service.continue_work(&context, join).await.expect("permission");
         let release = RpcRequest::Propose(Operation::Release { lease_id: outer }.into());
         fixture.propose(&fresh, release).await.expect("the lock is released");
         let outcome = fixture.propose(&fresh, decided).await;
@@ -232,8 +224,7 @@ async fn retry_of_expired_jwt_does_not_depend_on_tombstone() {
     let lease_id = grants[0].lease_id;
     let release = RpcRequest::Propose(Operation::Release { lease_id }.into());
     fixture.propose(&expired, release).await.expect("the lock is released");
-    let context =
-        RequestContext::new(fixture.caller(&expired).await.expect("the caller is accepted"));
+    let context = RequestContext::new(fixture.caller(&expired).await.expect("a valid caller"));
     let decided = fixture.service.continue_work(&context, acquire(2, 0, Some(1))).await;
     assert_eq!(decided, Ok(RpcRequest::Propose(Operation::Attach { lease_id }.into())));
 }
@@ -258,8 +249,7 @@ async fn node_judges_no_jwt_before_a_majority_has_reported_its_clocks() {
 #[tokio::test(start_paused = true)]
 async fn connection_ends_a_day_after_its_jwt() {
     let fixture = Fixture::new().await;
-    let caller =
-        fixture.caller(&fixture.jwt(&fixture.key, 10)).await.expect("the caller is accepted");
+    let caller = fixture.caller(&fixture.jwt(&fixture.key, 10)).await.expect("a valid caller");
     sleep(Duration::from_millis(CONTINUATION_MS)).await;
     assert!(fixture.service.is_valid(&caller));
     assert!(fixture.service.streams_end(&caller).await.contains("expired"));
@@ -291,16 +281,14 @@ async fn unknown_key_causes_one_fetch_in_thirty_seconds() {
             .expect("the caller is accepted")
             .can_only_continue()
     );
-    let retired =
-        fixture.caller(&fixture.jwt(&fixture.key, 600)).await.expect("the caller is accepted");
+    let retired = fixture.caller(&fixture.jwt(&fixture.key, 600)).await.expect("a valid caller");
     assert!(is_denied(retired.require_current(), "retired"));
     assert_eq!(recovery(retired.require_current()), Some(Recovery::NewJwt));
 
     // The issuer rolls its rotation back.
     fixture.publish(Some(&fixture.key));
     sleep(Duration::from_secs(61)).await;
-    let restored =
-        fixture.caller(&fixture.jwt(&fixture.key, 600)).await.expect("the caller is accepted");
+    let restored = fixture.caller(&fixture.jwt(&fixture.key, 600)).await.expect("a valid caller");
     assert!(!restored.can_only_continue());
 }
 
@@ -388,8 +376,7 @@ async fn extension_applies_only_to_credential_that_jwt_proves() {
     ] {
         let mut payload = claims(fixture.service.wall_ms() / 1_000 - 3_600);
         payload["aud"] = json!(audiences);
-        let caller =
-            fixture.caller(&fixture.key.sign(&payload)).await.expect("the caller is accepted");
+        let caller = fixture.caller(&fixture.key.sign(&payload)).await.expect("a valid caller");
         assert_eq!((caller.name(), caller.can_only_continue()), (name, is_expired));
     }
 }
@@ -400,8 +387,7 @@ async fn withdrawn_extension_ends_only_connections_that_needed_it() {
     fixture.edit("shop", "acquire", JwtEdit::define(production(), 7_200_000)).await;
     let expired = fixture.jwt(&fixture.key, -3_600);
     let late = fixture.caller(&expired).await.expect("the caller is accepted");
-    let punctual =
-        fixture.caller(&fixture.jwt(&fixture.key, 10)).await.expect("the caller is accepted");
+    let punctual = fixture.caller(&fixture.jwt(&fixture.key, 10)).await.expect("a valid caller");
     sleep(Duration::from_mins(10)).await;
     assert!(fixture.service.is_valid(&late) && !late.can_only_continue());
 

@@ -304,9 +304,9 @@ async fn truncate_completes_only_after_fsync() {
     store
         .shared
         .submit(LogRecord::vote(vote(1)), Completion::Unawaited)
-        .expect("the request is queued");
+        .expect("the write is queued");
     let entries = (0..=5).map(|index| blank(1, index)).collect();
-    store.shared.submit_entries(entries, Completion::Unawaited).expect("the request is queued");
+    store.shared.submit_entries(entries, Completion::Unawaited).expect("the write is queued");
     assert!(disk.begin());
     disk.finish();
     let last = blank(1, 3).log_id;
@@ -314,6 +314,6 @@ async fn truncate_completes_only_after_fsync() {
     assert!(cut.as_mut().now_or_never().is_none(), "nothing is on the disk yet");
     assert!(disk.begin(), "the cut waits for the disk");
     disk.finish();
-    cut.await.expect("the request is answered");
+    cut.await.expect("the log is truncated");
     assert_eq!(ids(&open(&files.crash(Survival::Synced))).len(), 4);
 }

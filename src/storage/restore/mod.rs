@@ -393,8 +393,7 @@ mod tests {
         let meta = SnapshotMeta { last_log_id: Some(at), ..SnapshotMeta::default() };
         let files: Arc<dyn Files> = Arc::new(Disk::open(dir).expect("the directory opens"));
         let header = Header::new(99, meta, machine.rows().count() as u64);
-        let writer = SnapshotWriter::create(&files, "part".to_owned(), header)
-            .expect("the snapshot file is created");
+        let writer = SnapshotWriter::create(&files, "part".to_owned(), header).expect("a new file");
         writer
             .write_all(machine.rows())
             .expect("the write succeeds")
@@ -456,7 +455,7 @@ mod tests {
         }
         let waits = check(dir, true, 1, &BTreeMap::new()).expect("a running cluster may start");
         assert!(!waits, "once the identity is written");
-        assert!(!is_prepared(dir).expect("the check fails"));
+        assert!(!is_prepared(dir).expect("the directory is readable"));
     }
 
     #[tokio::test]

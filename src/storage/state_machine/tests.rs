@@ -193,9 +193,8 @@ fn store_dir(dir: &Path) -> PathBuf {
 
 fn names(dir: &Path, prefix: &str) -> Vec<String> {
     let entries = std::fs::read_dir(dir).expect("the directory is listed");
-    let all = entries.map(|entry| {
-        entry.expect("the entry is readable").file_name().to_string_lossy().into_owned()
-    });
+    let all =
+        entries.map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned());
     let mut names: Vec<_> = all.filter(|name| name.starts_with(prefix)).collect();
     names.sort();
     names
@@ -273,10 +272,7 @@ async fn event_sink_receives_events_in_order() {
     let received = Arc::clone(&revisions);
     node.handle.on_events(Box::new(move |events, outcomes| {
         assert_eq!(outcomes.len(), 3);
-        received
-            .lock()
-            .expect("no thread panicked")
-            .extend(events.iter().map(|event| event.revision));
+        received.lock().expect("not poisoned").extend(events.iter().map(|event| event.revision));
     }));
     node.apply(1..=50).await;
     let revisions = revisions.lock().expect("no thread panicked");

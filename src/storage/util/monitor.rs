@@ -89,9 +89,7 @@ mod switched {
         pub(crate) fn lock(&self) -> Guard<'_, T> {
             match self {
                 Self::Standard(monitor) => Guard::Standard(monitor.lock()),
-                Self::Scheduled(parts) => {
-                    Guard::Scheduled(parts.0.lock().expect("no thread panicked"))
-                }
+                Self::Scheduled(parts) => Guard::Scheduled(parts.0.lock().expect("not poisoned")),
             }
         }
 

@@ -39,8 +39,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let files: Arc<dyn Files> = Arc::new(memory.clone());
     let rows = rows();
     let header = Header::new(CLUSTER, openraft::SnapshotMeta::default(), rows.len() as u64);
-    let writer = SnapshotWriter::create(&files, NAME.to_owned(), header)
-        .expect("the snapshot file is created");
+    let writer = SnapshotWriter::create(&files, NAME.to_owned(), header).expect("a new file");
     let finished = writer.write_all(rows.into_iter()).expect("the write succeeds");
     let bytes = memory.image()[NAME].clone();
     drop(finished);

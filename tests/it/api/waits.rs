@@ -138,8 +138,7 @@ fn waiter_that_closes_its_connection_leaves_queue_before_its_grace_ends() {
     let request =
         format!("POST {path} HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len());
     let connections = [1, 2, 3].map(|node_id| {
-        let mut connection =
-            TcpStream::connect(cluster.api(node_id)).expect("the connection opens");
+        let mut connection = TcpStream::connect(cluster.api(node_id)).expect("a connection");
         connection.write_all(request.as_bytes()).expect("the write succeeds");
         connection
     });
@@ -221,8 +220,7 @@ fn renew_succeeds_while_first_endpoint_is_paused() {
         let (lease, _) = client.acquire("a", request).await.expect("the lock is granted");
         cluster.pause(follower);
         for _ in 0..10 {
-            let (renewed, trust) =
-                client.renew(&lease.lease_id).await.expect("the lease is renewed");
+            let (renewed, trust) = client.renew(&lease.lease_id).await.expect("a renewal");
             assert_eq!(renewed.token, lease.token);
             assert!(trust.left().is_some_and(|left| left > Duration::from_secs(1)), "{trust:?}");
         }

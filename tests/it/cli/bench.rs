@@ -192,8 +192,7 @@ fn invalid_bench_arguments_are_rejected() {
     let assert_fails = |arguments: &[&str], code: i32, word: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
         command.arg("bench").args(arguments).args(["--timeout", "1s"]);
-        let output =
-            command.env("OARLOCK_ENDPOINTS", free_address()).output().expect("the command starts");
+        let output = command.env("OARLOCK_ENDPOINTS", free_address()).output().expect("a process");
         let why = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {why}");
         assert!(why.contains(word), "{word} is not in: {why}");

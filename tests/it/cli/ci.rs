@@ -32,8 +32,7 @@ fn job(cluster: &Cluster, branch: &str, number: u64, line: &str) -> Command {
 /// Returns the exit code and the combined output.
 fn code_and_output(output: std::io::Result<Output>) -> (i32, String) {
     let output = output.expect("the command starts");
-    let text =
-        String::from_utf8([output.stdout, output.stderr].concat()).expect("the text is UTF-8");
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("valid UTF-8");
     (output.status.code().expect("an exit code"), text)
 }
 

@@ -64,10 +64,8 @@ async fn only_explicit_proxy_is_used() {
 
 #[tokio::test]
 async fn https_endpoint_without_ca_uses_system_trust_store() {
-    let issue = || {
-        rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])
-            .expect("the certificate is signed")
-    };
+    let issue =
+        || rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a signature");
     let [own, other] = [issue(), issue()];
     let key = PrivateKeyDer::try_from(own.signing_key.serialize_der()).expect("the key is valid");
     let builder = rustls::ServerConfig::builder_with_provider(oarlock_crypto::provider())
@@ -131,8 +129,7 @@ async fn test_cluster_fixture_runs_and_stops_a_real_node() {
 
 #[tokio::test]
 async fn tls_listener_without_http_is_reported_as_peer_port() {
-    let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])
-        .expect("the certificate is signed");
+    let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a signature");
     let key = PrivateKeyDer::try_from(own.signing_key.serialize_der()).expect("the key is valid");
     let builder = rustls::ServerConfig::builder_with_provider(oarlock_crypto::provider())
         .with_safe_default_protocol_versions()
@@ -163,8 +160,7 @@ async fn run_command(name: &str, variables: &[(&str, &str)]) -> (Option<i32>, St
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
     command.arg(name).env_clear().envs(variables.iter().copied());
     let output = command.output().await.expect("run oarlock");
-    let text =
-        String::from_utf8([output.stdout, output.stderr].concat()).expect("the text is UTF-8");
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("valid UTF-8");
     (output.status.code(), text)
 }
 
@@ -225,8 +221,7 @@ async fn status_and_doctor_report_a_host_name_that_does_not_resolve() {
         let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
         command.args([name, "--endpoint", &endpoint]).env_clear();
         let output = command.output().await.expect("run oarlock");
-        let text =
-            String::from_utf8([output.stdout, output.stderr].concat()).expect("the text is UTF-8");
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("valid UTF-8");
         assert!(!output.status.success(), "{text}");
         assert!(text.contains(&format!("the DNS lookup of {host} failed")), "{text}");
         assert!(text.contains("the name servers of this host"), "{text}");
@@ -244,8 +239,7 @@ fn rate_limit_changes_no_result_of_a_run() {
         let output =
             shell.command(&format!("{} -o json tokens {arguments}", oarlock(creator))).output();
         let created: serde_json::Value =
-            serde_json::from_slice(&output.expect("the command starts").stdout)
-                .expect("the JSON parses");
+            serde_json::from_slice(&output.expect("a process").stdout).expect("valid JSON");
         created["access_token"].as_str().expect("`access_token` is a string").to_owned()
     };
     let admin = create_token("", "init");

@@ -252,8 +252,7 @@ fn drain_waits_until_frozen_locks_are_released() {
     let program = env!("CARGO_BIN_EXE_oarlock");
     let migrate = ["run", "migration", "--freeze", "prod/", "--drain", "--wait", "1m", "--"];
     let mut drain = team.command(&[&migrate[..], &[program, "list", "prod/"]].concat());
-    let mut drain =
-        drain.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the command starts");
+    let mut drain = drain.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("a process");
     let mut lines = BufReader::new(drain.stderr.take().expect("stderr is piped")).lines();
     let mut messages = String::new();
     while !messages.contains("waiting for prod/api (build 41)") {

@@ -190,11 +190,6 @@ fn unreachable_node_and_bad_config_have_distinct_exit_codes() {
         .expect("the CLI starts");
     assert_eq!(child.wait().expect("the process exits").code(), Some(2));
     let mut text = String::new();
-    child
-        .stderr
-        .take()
-        .expect("stderr is piped")
-        .read_to_string(&mut text)
-        .expect("the read succeeds");
+    child.stderr.take().expect("stderr is piped").read_to_string(&mut text).expect("no read error");
     assert!(text.contains("nonexistent.toml"), "{text}");
 }

@@ -197,8 +197,7 @@ fn host_check_reports_a_stale_member_list_and_a_lost_disk() {
 
     let settings = fs::read_to_string(&path).expect("the configuration of node 3");
     let status = cluster.retry_request("GET", "/v1/cluster", "").body;
-    let first_peer =
-        status["members"][0]["peer_address"].as_str().expect("`peer_address` is a string");
+    let first_peer = status["members"][0]["peer_address"].as_str().expect("a string");
     let former = free_address();
     fs::write(&path, settings.replace(first_peer, &former)).expect("the file is writable");
     let (warned, found) = eventually("the lists are compared", || {
@@ -224,9 +223,8 @@ fn public_listener_fails_unless_authentication_is_required() {
         cluster.data(1).display()
     );
     fs::write(&config, text).expect("the file is written");
-    let access = || {
-        verdict(&doctor(&["--config", config.to_str().expect("the path is UTF-8")]).1, "access").0
-    };
+    let access =
+        || verdict(&doctor(&["--config", config.to_str().expect("a UTF-8 path")]).1, "access").0;
     assert_eq!(access(), "fail", "anybody is let in");
     let made = Command::new(env!("CARGO_BIN_EXE_oarlock"))
         .args(["tokens", "init", "--endpoint", cluster.api(1)])

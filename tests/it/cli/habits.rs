@@ -84,8 +84,7 @@ fn run_logs_a_failed_renewal_before_it_stops_the_command() {
     let file = cluster.dir.path().join("began");
     let script = format!("echo $$ > {}; exec sleep 600", file.display());
     let arguments = ["outage", "--ttl", "12s", "--stop-before", "500ms"];
-    let mut wrapper =
-        oarlock_run(cluster.api(1), &arguments, &script).spawn().expect("the CLI starts");
+    let mut wrapper = oarlock_run(cluster.api(1), &arguments, &script).spawn().expect("a process");
     pid(&file);
     cluster.kill(1);
     let mut log = BufReader::new(wrapper.stderr.take().expect("stderr is piped")).lines();

@@ -26,10 +26,8 @@ fn commands_name_lost_quorum_and_keep_their_exit_codes() {
 
     let log = cluster.dir.path().join("waiter.log");
     let mut waiter = oarlock(&cluster, "run job --wait 2m -- true");
-    let mut waiter = waiter
-        .stderr(File::create(&log).expect("the file is created"))
-        .spawn()
-        .expect("the command starts");
+    let mut waiter =
+        waiter.stderr(File::create(&log).expect("a new file")).spawn().expect("a process");
 
     // The node responds after 10 s, so only some of these commands get its response.
     std::thread::scope(|scope| {

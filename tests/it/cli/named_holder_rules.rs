@@ -258,10 +258,7 @@ fn release_by_name_is_retried_while_leader_hangs() {
     cluster.pause(leader);
     let mut release = std::process::Command::new(env!("CARGO_BIN_EXE_oarlock"));
     release.args(["release", "--as", "pipeline", "--timeout", "1m", "--endpoint", &followers]);
-    assert_contains(
-        &output_expecting(0, release.output().expect("the command starts")),
-        "env is released",
-    );
+    assert_contains(&output_expecting(0, release.output().expect("a process")), "env is released");
 }
 
 #[test]
@@ -384,14 +381,10 @@ fn same_name_of_other_identity_is_explained() {
     };
     let token = |of: &Value, arguments: &str| {
         let output = by(of, &format!("-o json tokens {arguments}"));
-        output
-            .status
-            .success()
-            .then(|| serde_json::from_slice(&output.stdout).expect("the JSON parses"))
+        output.status.success().then(|| serde_json::from_slice(&output.stdout).expect("valid JSON"))
     };
     let admin: Value = eventually("the first token", || token(&Value::Null, "init"));
-    let team =
-        token(&admin, "create team --right acquire --right inspect").expect("the token is created");
+    let team = token(&admin, "create team --right acquire --right inspect").expect("a new token");
     assert_granted_briefly(&by(&admin, "acquire env --as run --ttl 100ms"));
     assert!(
         !output_expecting(0, by(&team, "run env --as run --wait 1m -- true")).contains("had lost")

@@ -122,8 +122,7 @@ impl Instance {
     fn start(cluster: &Cluster, webhook: &Webhook, name: &str, more: &[&str]) -> Self {
         let dir = cluster.dir.path();
         let (file, log) = (dir.join(format!("{name}.url")), dir.join(format!("{name}.log")));
-        fs::write(&file, format!("http://{}/{SECRET}\n", webhook.address))
-            .expect("the file is written");
+        fs::write(&file, format!("http://{}/{SECRET}\n", webhook.address)).expect("no I/O error");
         let endpoints = cluster.endpoints();
         let child = Command::new(env!("CARGO_BIN_EXE_oarlock"))
             .args(["notify", "prod/", "--to-file"])
@@ -287,8 +286,7 @@ fn notify_needs_permissions_only_for_its_prefix() {
     let save_token = |name: &str, arguments: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
         command.args(["--output", "json", "tokens"]).args(arguments);
-        let output =
-            command.env("OARLOCK_ENDPOINTS", cluster.api(1)).output().expect("the command starts");
+        let output = command.env("OARLOCK_ENDPOINTS", cluster.api(1)).output().expect("a process");
         let made: Value = serde_json::from_slice(&output.stdout).expect("the JSON parses");
         let token = made["access_token"].as_str().unwrap_or_else(|| panic!("{made}"));
         fs::write(path(name), token).expect("the file is written");

@@ -74,8 +74,7 @@ fn prove_passes_during_failover_and_cleans_up() {
     let report = fs::read_to_string(out.path().join("report/report.html")).expect("the report");
     assert!(report.contains("No violation found") && report.contains("scratch/lock-"));
     let history = fs::read_to_string(out.path().join("report/history.edn")).expect("the history");
-    let calls = usize::try_from(summary["calls"].as_u64().expect("`calls` is a number"))
-        .expect("the number fits");
+    let calls = usize::try_from(summary["calls"].as_u64().expect("a number")).expect("no overflow");
     assert_eq!(history.lines().count(), 2 * calls, "a call and its completion each");
     assert_eq!(names_below(&cluster, "scratch/"), 0, "something is left behind");
 }

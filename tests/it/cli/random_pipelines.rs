@@ -333,10 +333,7 @@ fn json(shell: &Shell, env: &str, arguments: &str) -> Value {
 /// Creates an access token, and returns the start of a command line that uses it.
 fn create_token(shell: &Shell, env: &str, arguments: &str) -> String {
     let created = json(shell, env, &format!("tokens {arguments}"));
-    format!(
-        "{env} OARLOCK_ACCESS_TOKEN={}",
-        created["access_token"].as_str().expect("`access_token` is a string")
-    )
+    format!("{env} OARLOCK_ACCESS_TOKEN={}", created["access_token"].as_str().expect("a string"))
 }
 
 /// Runs every scenario once per round, in a random order.

@@ -106,8 +106,7 @@ fn command_gets_lock_variables_and_exit_status_is_propagated() {
     let node = cluster.api(1);
     let script =
         "echo $OARLOCK_LOCK $OARLOCK_TOKEN ${#OARLOCK_LEASE}; echo \"$OARLOCK_LOCKS\"; exit 7";
-    let output =
-        oarlock_run(node, &["run/prod", "run/db"], script).output().expect("the CLI starts");
+    let output = oarlock_run(node, &["run/prod", "run/db"], script).output().expect("a process");
     assert_eq!(output.status.code(), Some(7), "{output:?}");
     let past = cluster.retry_request("GET", "/v1/history/run/prod", "");
     let token = &past.body["grants"][0]["token"];
@@ -130,8 +129,7 @@ fn second_command_waits_fails_or_skips_while_lock_is_held() {
     let note = |what: &str| format!("echo {what} >> {}", record.display());
     let wait = format!("until [ -e {} ]; do sleep 0.05; done", go.display());
     let first = format!("{}; {wait}; {}", note("first-begins"), note("first-ends"));
-    let mut first =
-        oarlock_run(cluster.api(1), &["run/turns"], &first).spawn().expect("the CLI starts");
+    let mut first = oarlock_run(cluster.api(1), &["run/turns"], &first).spawn().expect("a process");
     eventually("the first runs", || record.exists().then_some(()));
     let mut second = oarlock_run(cluster.api(2), &["run/turns", "--wait", "2h"], &note("second"));
     let mut second = second.spawn().expect("the command starts");
@@ -149,7 +147,7 @@ fn second_command_waits_fails_or_skips_while_lock_is_held() {
             && second.wait().expect("the process exits").success()
     );
     assert_eq!(
-        fs::read_to_string(&record).expect("the record is readable"),
+        fs::read_to_string(&record).expect("the file is readable"),
         "first-begins\nfirst-ends\nsecond\n"
     );
 }
@@ -213,8 +211,7 @@ fn force_release_terminates_command_or_warns() {
             go.display()
         );
         let arguments = [lock, "--ttl", "3s", "--on-lost", on_lost];
-        let wrapper =
-            oarlock_run(cluster.api(1), &arguments, &script).spawn().expect("the CLI starts");
+        let wrapper = oarlock_run(cluster.api(1), &arguments, &script).spawn().expect("a process");
         // A lock that is lost any earlier keeps the command from starting.
         pid(&began);
         let path = format!("/v1/locks/{lock}?all=true&reason=test");
@@ -402,8 +399,7 @@ fn lock_lost_before_command_exits_is_reported() {
         // With this TTL, no renewal detects the loss during the test.
         let lock = format!("run/taken-{on_lost}");
         let arguments = [&lock, "--ttl", "1h", "--on-lost", on_lost];
-        let wrapper =
-            oarlock_run(cluster.api(1), &arguments, &script).spawn().expect("the CLI starts");
+        let wrapper = oarlock_run(cluster.api(1), &arguments, &script).spawn().expect("a process");
         pid(&file("pid"));
         let path = format!("/v1/locks/{lock}?all=true&lock_delay_ms=0&reason=maintenance");
         assert_eq!(cluster.retry_request("DELETE", &path, "").status, 200);
@@ -464,8 +460,7 @@ fn long_wait_logs_each_holder() {
     let go = cluster.dir.path().join("go");
     let second = format!("until [ -e {} ]; do sleep 0.05; done", go.display());
     let arguments = ["run/long-wait", "--wait", "1h", "--owner", "bob"];
-    let mut second =
-        oarlock_run(cluster.api(1), &arguments, &second).spawn().expect("the CLI starts");
+    let mut second = oarlock_run(cluster.api(1), &arguments, &second).spawn().expect("a process");
     eventually("bob waits", || (queue_length(&cluster, "run/long-wait") == 1).then_some(()));
     let mut third = oarlock_run(cluster.api(1), &["run/long-wait", "--wait", "1h"], "true");
     let mut third = third.spawn().expect("the command starts");

@@ -37,12 +37,7 @@ impl Operator {
     }
 
     fn save_token(&self, file: &str, arguments: &str) {
-        self.write(
-            file,
-            self.json("admin", arguments)["access_token"]
-                .as_str()
-                .expect("`access_token` is a string"),
-        );
+        self.write(file, self.json("admin", arguments)["access_token"].as_str().expect("a string"));
     }
 
     fn command(&self, identity: &str, arguments: &str) -> Command {
@@ -54,10 +49,7 @@ impl Operator {
 
     #[track_caller]
     fn run(&self, code: i32, identity: &str, arguments: &str) -> String {
-        output_expecting(
-            code,
-            self.command(identity, arguments).output().expect("the command starts"),
-        )
+        output_expecting(code, self.command(identity, arguments).output().expect("a process"))
     }
 
     fn json(&self, identity: &str, arguments: &str) -> Value {
@@ -197,8 +189,7 @@ fn offboard_removes_everything_under_prefix_and_grants_no_waiter() {
     operator.run(0, "shop", "freeze shop/eu/ --for 1h --reason x");
     operator.run(0, "shop", "freeze shop/ --from 2127-01-01T00:00Z --until 2127-01-02T00:00Z");
     let mut waiter = operator.command("ci", "acquire shop/eu/web --wait 1h");
-    let waiter =
-        waiter.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the command starts");
+    let waiter = waiter.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("a process");
     eventually("the request waits", || {
         (operator.json("admin", "inspect shop/eu/web")["queue_length"] == 1).then_some(())
     });
@@ -230,8 +221,7 @@ fn offboard_removes_everything_under_prefix_and_grants_no_waiter() {
     assert_contains(&operator.run(0, "admin", "offboard shop/ --yes"), "Nothing to remove");
 
     operator.run(0, "ci", "acquire shop/web --build 7");
-    let output =
-        operator.command("admin", "offboard shop/ --yes").output().expect("the command starts");
+    let output = operator.command("admin", "offboard shop/ --yes").output().expect("a process");
     assert_contains(&String::from_utf8_lossy(&output.stderr), "cleared 1 of 1 locks");
     assert_contains(&output_expecting(1, output), "which expire 7 days");
 }

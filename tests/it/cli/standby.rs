@@ -24,10 +24,7 @@ impl Instance {
         let sidecar = others.find(|container| container["restartPolicy"] == "Always");
         let container = sidecar.unwrap_or(&pod["containers"][0]);
         let words = container["command"].as_array().expect("`command` is an array").iter();
-        let line = words
-            .map(|word| word.as_str().expect("the value is a string"))
-            .collect::<Vec<_>>()
-            .join(" ");
+        let line = words.map(|word| word.as_str().expect("a string")).collect::<Vec<_>>().join(" ");
         assert!(line.contains(&format!("[::]:{}", container["livenessProbe"]["httpGet"]["port"])));
         let address = free_address();
         let on_loopback = line.replace("[::]:8081", &address);
@@ -161,14 +158,7 @@ fn sidecar_recipe_holds_lock_for_the_whole_grace_period() {
     let mut words = sidecar["command"].as_array().expect("`command` is an array").iter();
     words.find(|word| *word == "--release-after").expect("the flag");
     let seconds = words.next().and_then(|word| word.as_str()?.strip_suffix('s')?.parse().ok());
-    assert!(
-        seconds
-            > Some(
-                pod["terminationGracePeriodSeconds"]
-                    .as_u64()
-                    .expect("`terminationGracePeriodSeconds` is a number")
-            )
-    );
+    assert!(seconds > Some(pod["terminationGracePeriodSeconds"].as_u64().expect("a number")));
 }
 
 #[test]

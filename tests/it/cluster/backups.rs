@@ -245,8 +245,7 @@ fn corrupt_or_truncated_backup_is_rejected() {
 fn backup_with_unknown_row(dir: &Path, level: u16) -> Vec<u8> {
     let files: Arc<dyn Files> = Arc::new(Disk::open(dir).expect("the directory opens"));
     let header = Header::new(7, SnapshotMeta::default(), 2);
-    let writer = SnapshotWriter::create(&files, "made".to_owned(), header)
-        .expect("the snapshot file is created");
+    let writer = SnapshotWriter::create(&files, "made".to_owned(), header).expect("a new file");
     // A key is a variant number. A row is a version, a variant number and the fields of `Meta`.
     let row = |variant: u8| (variant, (1_u8, variant, level, 0_u8, 0_u8, 0_u8));
     let _file = writer.write_all([row(200), row(0)].into_iter()).expect("the rows");

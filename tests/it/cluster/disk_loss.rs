@@ -17,14 +17,12 @@ const HUGE_RESERVE: &str = "reserve_bytes = 1000000000000000";
 
 fn newest_segment(cluster: &Cluster, id: u64) -> PathBuf {
     let dir = fs::read_dir(cluster.data(id).join("log")).expect("the directory is listed");
-    let mut paths: Vec<PathBuf> =
-        dir.map(|entry| entry.expect("the entry is readable").path()).collect();
+    let mut paths: Vec<PathBuf> = dir.map(|entry| entry.expect("an entry").path()).collect();
     paths.retain(|path| path.extension().is_some_and(|end| end == "seg"));
     paths.sort();
     // The last segment may be prepared but still empty.
-    let used = |path: &PathBuf| {
-        fs::read(path).expect("the file is readable").iter().any(|byte| *byte != 0)
-    };
+    let used =
+        |path: &PathBuf| fs::read(path).expect("a readable file").iter().any(|byte| *byte != 0);
     paths.into_iter().rfind(used).expect("a segment in use")
 }
 
@@ -83,15 +81,13 @@ fn leader_reports_and_replaces_corrupt_snapshot() {
         fill(&cluster, round * 10..round * 10 + 10);
         let mut backup = Command::new(env!("CARGO_BIN_EXE_oarlock"));
         backup.arg("backup").arg(cluster.dir.path().join(format!("{round}.backup")));
-        let output =
-            backup.args(["--endpoint", cluster.api(leader)]).output().expect("the command starts");
+        let output = backup.args(["--endpoint", cluster.api(leader)]).output().expect("a process");
         assert!(output.status.success(), "{output:?}");
     }
     // openraft postpones the purge until its next attempt to reach the follower has failed.
     eventually("the leader purges its log", || (!needed_segment.exists()).then_some(()));
 
-    let snapshots =
-        fs::read_dir(cluster.data(leader).join("snapshots")).expect("the directory is listed");
+    let snapshots = fs::read_dir(cluster.data(leader).join("snapshots")).expect("a listing");
     let paths = snapshots.map(|entry| entry.expect("the entry is readable").path());
     let latest =
         paths.max_by_key(|path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok());
@@ -379,8 +375,7 @@ fn hang_and_stop(settings: &str) {
     fill(&cluster, 0..3);
     fs::write(dir.path().join("sync_ms"), "1000000000").expect("the file is written");
     fill(&cluster, 3..6);
-    let read =
-        cluster.get(3, "/v1/locks/filled/0?consistency=stale").expect("the request is answered");
+    let read = cluster.get(3, "/v1/locks/filled/0?consistency=stale").expect("a response");
     assert_eq!(read.status, 200, "{read:?}");
     cluster.signal(3, "-TERM");
     assert_eq!(cluster.wait_exit(3), 70, "{}", cluster.log(3));

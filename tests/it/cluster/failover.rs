@@ -54,8 +54,7 @@ fn resumed_old_leader_serves_no_stale_read() {
         });
         cluster.resume(leader);
         for read in reads {
-            let response =
-                read.join().expect("the thread succeeds").expect("the request is answered");
+            let response = read.join().expect("no panic").expect("a response");
             if response.status == 200 {
                 assert_eq!(response.body["holders"][0]["owner"], "new", "a stale answer");
             }

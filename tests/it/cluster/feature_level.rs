@@ -13,8 +13,7 @@ use crate::support::http::send_request;
 fn status(cluster: &Cluster) -> String {
     let endpoints = [1, 2, 3].map(|id| cluster.api(id)).join(",");
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
-    let output =
-        command.args(["status", "--endpoint", &endpoints]).output().expect("the command starts");
+    let output = command.args(["status", "--endpoint", &endpoints]).output().expect("a process");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
@@ -54,9 +53,7 @@ fn pin_holds_feature_level_but_never_lowers_it() {
     eventually("status shows it", || status(&cluster).contains(&line).then_some(()));
     let rejected =
         send_request(cluster.api(1), "POST", "/v1/locks/new", named, Duration::from_secs(30));
-    assert!(
-        rejected.expect("the request is answered").text("detail").contains("behaviour_level_max")
-    );
+    assert!(rejected.expect("a response").text("detail").contains("behaviour_level_max"));
 
     for variables in [Vec::new(), holding] {
         cluster.kill(3);

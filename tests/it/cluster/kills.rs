@@ -36,7 +36,7 @@ fn leader_kills_under_load_never_duplicate_a_token() {
                     let from = Instant::now();
                     let token = response.number("token");
                     let to = Instant::now();
-                    let twice = grants.lock().expect("nobody panicked").insert(token, (from, to));
+                    let twice = grants.lock().expect("not poisoned").insert(token, (from, to));
                     assert!(twice.is_none(), "token {token} was granted twice");
                     let lease = format!("/v1/leases/{}", response.text("lease_id"));
                     eventually("the lock is released", || {

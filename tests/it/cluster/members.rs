@@ -272,10 +272,7 @@ fn replacement_by_voter_must_leave_three_voters() {
 fn oarlock(cluster: &Cluster, arguments: &str) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
     command.args(arguments.split(' ')).current_dir(&cluster.dir);
-    command
-        .env("OARLOCK_ENDPOINTS", cluster.endpoints().join(","))
-        .output()
-        .expect("the command starts")
+    command.env("OARLOCK_ENDPOINTS", cluster.endpoints().join(",")).output().expect("a process")
 }
 
 #[test]
@@ -579,12 +576,8 @@ fn list_members(cluster: &Cluster, of: &[u64]) {
         Member { id, peer_address: text("peer_address"), api_address: text("api_address") }
             .to_string()
     };
-    let members: Vec<String> = members.body["members"]
-        .as_array()
-        .expect("`members` is an array")
-        .iter()
-        .map(member)
-        .collect();
+    let members: Vec<String> =
+        members.body["members"].as_array().expect("an array").iter().map(member).collect();
     for id in of {
         let text = std::fs::read_to_string(cluster.config(*id)).expect("the config is readable");
         let list = format!("members = [{}]", members.join(", "));
@@ -640,8 +633,7 @@ fn assign_peer_ports(cluster: &Cluster, moved: &[u64], updated: &[u64]) {
         .map(|(id, port)| (peer(*id), format!("127.0.0.1:{port}")))
         .collect();
     for id in updated {
-        let mut text =
-            std::fs::read_to_string(cluster.config(*id)).expect("the config is readable");
+        let mut text = std::fs::read_to_string(cluster.config(*id)).expect("a readable file");
         for (from, to) in &changes {
             text = text.replace(from, to);
         }

@@ -61,9 +61,8 @@ fn take_locks(
         let body = r#"{"owner":"me","ttl_ms":3600000}"#;
         let Some(grant) = call("POST", &format!("/v1/locks/{name}"), body) else { continue };
         let (token, lease) = (grant.number("token"), grant.text("lease_id"));
-        let note = |observed| {
-            drop(outcomes.lock().expect("no thread panicked").insert(name.clone(), observed))
-        };
+        let note =
+            |observed| drop(outcomes.lock().expect("not poisoned").insert(name.clone(), observed));
         if round % 3 == 0 {
             let released = call("DELETE", &format!("/v1/leases/{lease}"), "").is_some();
             note(if released { Outcome::Released { token } } else { Outcome::Unknown { token } });

@@ -337,8 +337,7 @@ fn assert_matches_recording(machine: &Machine, recording: &Recording) {
     assert_eq!(locks.iter().map(lock_json).collect::<Value>(), recording.locks(), "{commit}");
 
     let value = recording.response("value.json");
-    let name = LockName::new(value["lock"].as_str().expect("`lock` is a string"))
-        .expect("the name is valid");
+    let name = LockName::new(value["lock"].as_str().expect("a string")).expect("a valid name");
     let info = machine.value(&name).expect("the value of the lock");
     let is_current = machine.fence(&name, info.token).is_ok();
     let actual = json!({
@@ -349,8 +348,7 @@ fn assert_matches_recording(machine: &Machine, recording: &Recording) {
     assert_eq!(actual, value, "{commit}");
 
     let history = recording.response("history.json");
-    let name = LockName::new(history["lock"].as_str().expect("`lock` is a string"))
-        .expect("the name is valid");
+    let name = LockName::new(history["lock"].as_str().expect("a string")).expect("a valid name");
     let page = machine.search_history(&mut HistorySearch::new(name, None, 1_000), usize::MAX);
     let grants = page.break_value().expect("a complete page").grants;
     let grants: Value = grants.iter().map(past_grant_json).collect();
@@ -429,11 +427,8 @@ fn assert_account_usage(machine: &Machine, recording: &Recording) {
     }
 
     let mut recorded = BTreeSet::new();
-    for identity in
-        recording.response("usage.json")["identities"].as_array().expect("`identities` is an array")
-    {
-        let used =
-            |resource| identity["usage"][resource]["used"].as_u64().expect("`used` is a number");
+    for identity in recording.response("usage.json")["identities"].as_array().expect("an array") {
+        let used = |resource| identity["usage"][resource]["used"].as_u64().expect("a number");
         recorded.insert(["locks", "sessions", "values", "builds"].map(used));
     }
     // The state machine has no account for an identity that uses nothing.
@@ -599,8 +594,7 @@ async fn released_builds_and_ticks_apply_at_latest_level() {
             acquire(lease_id, "ci/deploy").with_options(options)
         };
         let period = Period::new(86_400_000).expect("the period is valid");
-        let last_run =
-            machine.last_tick(&LockName::new("cron/nightly").expect("the name is valid"));
+        let last_run = machine.last_tick(&LockName::new("cron/nightly").expect("a valid name"));
         let last_ms = last_run.expect("a tick has run").started_wall_ms;
         let start = |lease_id, wall_ms| {
             let mut start = acquire(lease_id, "cron/nightly");
@@ -738,12 +732,7 @@ fn released_data_directory_restores_recorded_state() {
 #[ignore = "slow: restores a cluster of each release"]
 fn released_backup_keeps_access_tokens_with_keep_access() {
     let ids = |tokens: &Value| -> Vec<Value> {
-        tokens
-            .as_array()
-            .expect("the value is an array")
-            .iter()
-            .map(|token| token["token_id"].clone())
-            .collect()
+        tokens.as_array().expect("an array").iter().map(|token| token["token_id"].clone()).collect()
     };
     for recording in Recording::all() {
         let backup = recording.path("backup.oarlock").display().to_string();

@@ -105,10 +105,8 @@ fn watch_command_reports_gap_and_continues_after_restart() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
     command.args(["watch", "quiet/", "--from-revision", "1", "--timeout", "10m"]);
     command.args(["--endpoint", cluster.api(1)]).stdin(Stdio::null());
-    let mut watch = command
-        .stdout(File::create(&output).expect("the file is created"))
-        .spawn()
-        .expect("the command starts");
+    let mut watch =
+        command.stdout(File::create(&output).expect("a new file")).spawn().expect("a process");
     let pid = watch.id();
     let mut wait_for = |text: &str| {
         eventually(&format!("the watch prints {text}"), || {

@@ -70,8 +70,7 @@ fn runtime_stage() -> String {
 fn fill(image: &Path, program: &Path) {
     let put = |from: &Path, to: &Path| {
         let to = image.join(to.strip_prefix("/").expect("an absolute path"));
-        fs::create_dir_all(to.parent().expect("the path has a parent"))
-            .expect("the directory is created");
+        fs::create_dir_all(to.parent().expect("the path has a parent")).expect("a new directory");
         fs::copy(from, to).unwrap_or_else(|error| panic!("copy {}: {error}", from.display()));
     };
     put(program, Path::new("/usr/bin/oarlock"));

@@ -77,8 +77,7 @@ fn systemd_unit_is_valid_and_hardened() {
     // The program accepts the command line, and fails only because the configuration file is
     // missing.
     let started = line("ExecStart=/usr/bin/oarlock ").expect("the unit has ExecStart");
-    let output =
-        Command::new(program).args(started.split(' ')).output().expect("the command starts");
+    let output = Command::new(program).args(started.split(' ')).output().expect("a process");
     let printed = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.code() == Some(2) && printed.contains("cannot read /etc/"), "{printed}");
     assert_eq!((line("StateDirectory="), line("Environment=")), (Some("oarlock"), None));
@@ -196,11 +195,7 @@ fn manifests_are_consistent_with_configuration() {
     for selector in selectors {
         assert_eq!((selector[APP].as_str(), selector), (Some("oarlock"), labels));
     }
-    let service = of_kind(
-        &all,
-        "Service",
-        set["spec"]["serviceName"].as_str().expect("`serviceName` is a string"),
-    );
+    let service = of_kind(&all, "Service", set["spec"]["serviceName"].as_str().expect("a string"));
     assert_eq!(service["spec"]["clusterIP"], "None", "each pod has a name of its own");
     assert_eq!(service["spec"]["publishNotReadyAddresses"], true, "also before they are ready");
 
@@ -217,9 +212,7 @@ fn manifests_are_consistent_with_configuration() {
     assert_eq!(number("peers"), bound(&config.peer_address));
     assert_eq!(number("redis"), bound(&config.redis_address));
     for name in ["oarlock", "oarlock-peers"] {
-        for port in
-            of_kind(&all, "Service", name)["spec"]["ports"].as_array().expect("`ports` is an array")
-        {
+        for port in of_kind(&all, "Service", name)["spec"]["ports"].as_array().expect("an array") {
             assert_eq!(
                 number(port["targetPort"].as_str().expect("`targetPort` is a string")),
                 port["port"].as_u64()
@@ -350,9 +343,8 @@ fn network_policy_admits_example_and_backup_jobs() {
         let labels = &job["spec"]["jobTemplate"]["spec"]["template"]["metadata"]["labels"];
         assert_ne!(labels[APP], "oarlock", "{file} would count as a node");
         let admits = |rule: &Value| {
-            let wanted = rule["from"][0]["podSelector"]["matchLabels"]
-                .as_object()
-                .expect("`matchLabels` is an object");
+            let wanted =
+                rule["from"][0]["podSelector"]["matchLabels"].as_object().expect("an object");
             let is_open = rule["ports"]
                 .as_array()
                 .expect("`ports` is an array")
@@ -377,8 +369,7 @@ fn network_policy_admits_peers_clients_and_prometheus() {
         .iter()
         .map(|rule| {
             let ports = rule["ports"].as_array().expect("`ports` is an array").iter();
-            let ports =
-                ports.map(|port| port["port"].as_str().expect("`port` is a string")).collect();
+            let ports = ports.map(|port| port["port"].as_str().expect("a string")).collect();
             (rule["from"].clone(), ports)
         })
         .collect();

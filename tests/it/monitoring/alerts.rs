@@ -97,8 +97,7 @@ fn isolate(cluster: &mut Cluster, id: u64) {
     let pki = cluster.dir.path().join("pki").display().to_string();
     for arguments in [&["pki", "init"][..], &["pki", "node", "3"]] {
         let mut program = Command::new(env!("CARGO_BIN_EXE_oarlock"));
-        let made =
-            program.args(arguments).args(["--dir", &pki]).output().expect("the command starts");
+        let made = program.args(arguments).args(["--dir", &pki]).output().expect("a process");
         assert!(made.status.success(), "{made:?}");
     }
     let config = fs::read_to_string(cluster.config(id)).expect("the config is readable");
@@ -267,11 +266,7 @@ fn every_alert_fires_only_in_its_scenario() {
     let mut fired = prometheus::check(&scenarios);
     fired.extend(soak::ALERTS);
     let rules = &yaml::read("cluster/alerts.yml")[0]["groups"][0]["rules"];
-    let all = rules
-        .as_array()
-        .expect("the value is an array")
-        .iter()
-        .filter_map(|rule| rule["alert"].as_str());
+    let all = rules.as_array().expect("an array").iter().filter_map(|rule| rule["alert"].as_str());
     assert_eq!(fired, all.collect::<BTreeSet<_>>(), "each alert has a state");
 }
 

@@ -80,9 +80,8 @@ fn client(
 #[test]
 #[ignore = "slow: kills two leaders under load"]
 fn compatibility_clients_exclude_each_other_during_failover() {
-    let kills = std::env::var("OARLOCK_SURFACE_KILLS")
-        .ok()
-        .map(|text| text.parse().expect("the text is a number"));
+    let kills =
+        std::env::var("OARLOCK_SURFACE_KILLS").ok().map(|text| text.parse().expect("a number"));
     let clients = if kills.is_some() { LONG_RUN_CLIENTS } else { CLIENTS };
     let mut cluster = Cluster::with(ALL_PROTOCOLS);
     let nodes = cluster.endpoints();

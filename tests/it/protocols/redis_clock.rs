@@ -16,8 +16,7 @@ const ACQUIRE: &str = "local now = tonumber(redis.call('time')[1]) \
 /// Redis addresses too.
 fn cluster_with_wrong_clock(offset: &str) -> (Cluster, [String; 3]) {
     let preload = Command::new("faketime").args(["-m", "now", "printenv", "LD_PRELOAD"]).output();
-    let preload =
-        String::from_utf8(preload.expect("the command starts").stdout).expect("the text is UTF-8");
+    let preload = String::from_utf8(preload.expect("a process").stdout).expect("valid UTF-8");
     let variables =
         [("LD_PRELOAD", preload.trim()), ("FAKETIME", offset), ("DONT_FAKE_MONOTONIC", "1")];
 

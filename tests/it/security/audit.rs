@@ -149,11 +149,8 @@ fn gateway_node_records_caller_identity_and_denials() {
         let made = serde_json::from_slice::<Value>(&output.stdout).ok();
         made.filter(|_| output.status.success())
     };
-    let secret_of = |made: &Value| {
-        made["access_token"].as_str().expect("`access_token` is a string").to_owned()
-    };
-    let id_of =
-        |made: &Value| made["token_id"].as_str().expect("`token_id` is a string").to_owned();
+    let secret_of = |made: &Value| made["access_token"].as_str().expect("a string").to_owned();
+    let id_of = |made: &Value| made["token_id"].as_str().expect("a string").to_owned();
     let root = eventually("a first token", || at(1, "", &["tokens", "init"]));
     let create = ["tokens", "create", "ci", "--right", "acquire:ci/"];
     let ci = eventually("a second token is created", || at(1, &secret_of(&root), &create));
@@ -236,9 +233,7 @@ fn secrets_appear_in_no_output_or_auxiliary_file() {
         r#"{"owner":"cid","ttl_ms":60000,"locks":[{"name":"secret/x"},{"name":"secret/y"}]}"#;
     let many = cluster.retry_request("POST", "/v1/locks", many);
     let leases = many.body["leases"].as_array().expect("`leases` is an array").iter();
-    secrets.extend(
-        leases.map(|lease| lease["lease_id"].as_str().expect("`lease_id` is a string").to_owned()),
-    );
+    secrets.extend(leases.map(|lease| lease["lease_id"].as_str().expect("a string").to_owned()));
     let invited = cluster.retry_request("POST", "/v1/members", r#"{"ttl_ms":60000}"#);
     secrets.push(invited.text("join_token"));
     // Rejections, renewals, a release, an expiry, a force release, and the loss of a leader.

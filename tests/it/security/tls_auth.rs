@@ -151,8 +151,7 @@ fn certificates_authenticate_and_rotate_while_locks_are_held() {
     assert_eq!((plaintext.status, plaintext.text("type")), (400, "tls-required".to_owned()));
     let init = secured.retry_command(1, &[], &["tokens", "init"]);
     let admin = secured.pki.file("admin.token");
-    fs::write(&admin, init["access_token"].as_str().expect("`access_token` is a string"))
-        .expect("the file is written");
+    fs::write(&admin, init["access_token"].as_str().expect("a string")).expect("no I/O error");
     let admin = ["--token-file", admin.as_str()];
     // The token works at every node as soon as the node has applied its entry.
     (1..=3).for_each(|id| drop(secured.retry_command(id, &admin, &["tokens", "list"])));
@@ -209,8 +208,7 @@ fn revoked_certificate_is_rejected_and_disconnected() {
     let secured = SecuredCluster::start_with_crl();
     let init = secured.retry_command(1, &[], &["tokens", "init"]);
     let admin = secured.pki.file("admin.token");
-    fs::write(&admin, init["access_token"].as_str().expect("`access_token` is a string"))
-        .expect("the file is written");
+    fs::write(&admin, init["access_token"].as_str().expect("a string")).expect("no I/O error");
     let create = ["tokens", "create", "ci", "--certificate", "--right", "inspect"];
     secured.retry_command(1, &["--token-file", &admin], &create);
     secured.pki.make(&["client", "ci"]);
@@ -222,8 +220,7 @@ fn revoked_certificate_is_rejected_and_disconnected() {
     let endpoint = format!("https://{}", secured.cluster.api(1));
     command.args(["--endpoint", &endpoint, "--ca", &secured.pki.file("ca.crt")]);
     let seen = fs::File::create(secured.pki.file("seen")).expect("the file is created");
-    let mut watch =
-        command.args(stolen).arg("watch").stdout(seen).spawn().expect("the command starts");
+    let mut watch = command.args(stolen).arg("watch").stdout(seen).spawn().expect("a process");
     let ca = secured.pki.file("ca.crt");
     let inspect = |certified: &[&str]| {
         oarlock(&[&["--endpoint", &endpoint, "--ca", &ca], certified, &["inspect", "a"]].concat())
@@ -334,8 +331,7 @@ fn foreign(pki: &Pki, seconds: std::ops::Range<i64>, own: bool, name: &str, file
         None => SanType::DnsName(name.try_into().expect("the name is valid")),
     });
     in_seconds(&mut params, seconds);
-    let signed =
-        params.signed_by(&key, &Issuer::new(authority, ca_key)).expect("the certificate is signed");
+    let signed = params.signed_by(&key, &Issuer::new(authority, ca_key)).expect("a signature");
     fs::write(pki.file(&format!("{file}.crt")), signed.pem()).expect("the file is written");
     fs::write(pki.file(&format!("{file}.key")), key.serialize_pem()).expect("the file is written");
 }
@@ -431,8 +427,7 @@ fn run_with_expired_certificate_does_not_start_command() {
     run.env("OARLOCK_ENDPOINTS", secured.cluster.api(1))
         .env("OARLOCK_CA", secured.pki.file("ca.crt"));
     run.env("OARLOCK_CERT", secured.pki.file("old.crt"));
-    let output =
-        run.env("OARLOCK_KEY", secured.pki.file("old.key")).output().expect("the command starts");
+    let output = run.env("OARLOCK_KEY", secured.pki.file("old.key")).output().expect("a process");
     let printed = String::from_utf8_lossy(&output.stderr);
     assert!(output.stdout.is_empty() && output.status.code() == Some(2), "{output:?}");
     assert!(printed.lines().count() == 1 && printed.contains("certificate"), "{printed}");
@@ -444,8 +439,7 @@ fn client_connection_closes_when_certificate_expires() {
     let secured = SecuredCluster::start();
     let init = secured.retry_command(1, &[], &["tokens", "init"]);
     let admin = secured.pki.file("admin.token");
-    fs::write(&admin, init["access_token"].as_str().expect("`access_token` is a string"))
-        .expect("the file is written");
+    fs::write(&admin, init["access_token"].as_str().expect("a string")).expect("no I/O error");
     let create = ["tokens", "create", "ci", "--certificate", "--right", "inspect"];
     secured.retry_command(1, &["--token-file", &admin], &create);
     // The handshake may take longer than a short validity, so the test tries longer ones.
@@ -523,10 +517,8 @@ fn break_glass_token_restores_access_and_is_audited() {
     let made = made.expect("the command starts");
     let access_token = String::from_utf8(made.stdout).expect("the text is UTF-8");
     let printed = String::from_utf8(made.stderr).expect("the text is UTF-8");
-    let line = printed
-        .lines()
-        .find(|line| line.starts_with("break_glass_hash"))
-        .expect("the line is present");
+    let line =
+        printed.lines().find(|line| line.starts_with("break_glass_hash")).expect("the line exists");
     eventually("the cluster requires a token", || at(2, &access_token, &["tokens", "list"]).err());
 
     let path = cluster.config(2);
@@ -567,9 +559,7 @@ fn access_token_expires_at_every_node_of_idle_cluster() {
         let made = oarlock(&[&target, command].concat())?;
         serde_json::from_str::<Value>(&made).map_err(|error| format!("{error}: {made}"))
     };
-    let secret = |made: &Value| {
-        made["access_token"].as_str().expect("`access_token` is a string").to_owned()
-    };
+    let secret = |made: &Value| made["access_token"].as_str().expect("a string").to_owned();
     let admin = eventually("a first token", || at(1, "", &["tokens", "init"]).ok());
     let admin = secret(&admin);
     let create = ["tokens", "create", "short", "--right", "inspect", "--ttl", "3s"];
@@ -591,8 +581,7 @@ fn bench_and_prove_support_tls_and_tokens() {
     let secured = SecuredCluster::start();
     let init = secured.retry_command(1, &[], &["tokens", "init"]);
     let admin = secured.pki.file("admin.token");
-    fs::write(&admin, init["access_token"].as_str().expect("`access_token` is a string"))
-        .expect("the file is written");
+    fs::write(&admin, init["access_token"].as_str().expect("a string")).expect("no I/O error");
     let endpoints: Vec<String> =
         (1..=3).map(|id| format!("https://{}", secured.cluster.api(id))).collect();
     let ca = secured.pki.file("ca.crt");
@@ -631,7 +620,7 @@ fn admin_api_can_use_dedicated_listener() {
         at(cluster.api(1), &["tokens", "init"]).expect_err("the API address rejects `init`");
     assert!(rejected.contains("admin_address"), "{rejected}");
     at(&admin, &["inspect", "a"]).expect("the admin address serves locks");
-    at(&admin, &["tokens", "init"]).expect("the first token");
+    at(&admin, &["tokens", "init"]).expect("the first token is created");
     assert_eq!(
         cluster.get(1, "/metrics").expect("the request is answered").status,
         421,

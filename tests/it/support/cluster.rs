@@ -177,7 +177,7 @@ impl Cluster {
     /// Appends lines to the configuration file of one node.
     pub(crate) fn add_settings(&self, id: u64, settings: &str) {
         let file = fs::File::options().append(true).open(self.config(id));
-        writeln!(file.expect("the config opens"), "{settings}").expect("append the settings");
+        writeln!(file.expect("the config opens"), "{settings}").expect("the write succeeds");
     }
 
     /// Enables the Redis protocol in the configuration of one node, and returns its address.
@@ -296,11 +296,7 @@ impl Cluster {
             return process;
         }
         let children = fs::read_to_string(format!("/proc/{process}/task/{process}/children"));
-        children
-            .expect("the children of `unshare`")
-            .trim()
-            .parse()
-            .expect("`unshare` has one child")
+        children.expect("the children are listed").trim().parse().expect("`unshare` has one child")
     }
 
     /// Sends a signal, such as `-TERM`, to the node process.

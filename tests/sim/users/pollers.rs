@@ -138,7 +138,7 @@ impl Poller {
             (Some(by_handle), _) => {
                 self.connection.send_until(&by_handle, Response::is_decided).await;
             }
-            (None, by_name) => self.release_by_name(&by_name.expect("the release succeeds")).await,
+            (None, by_name) => self.release_by_name(&by_name.expect("a release by name")).await,
         }
     }
 

@@ -140,8 +140,7 @@ mod tests {
                 serde_json::json!({ "issuer": "k8s", "expires_in_ms": days * 86_400_000 });
             let mut credential = WhoAmI::default();
             credential.name = Some("shop".to_owned());
-            credential.workload =
-                Some(serde_json::from_value(workload).expect("the JSON fits the type"));
+            credential.workload = Some(serde_json::from_value(workload).expect("the JSON fits"));
             text(&WhoAmIReport { credential, holder: "shop".to_owned() }).contains("Warning")
         };
         assert_eq!([1, 366, 3_650].map(warns), [false, false, true]);

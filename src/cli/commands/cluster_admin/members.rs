@@ -383,8 +383,7 @@ mod tests {
         let fields = serde_json::json!({
             "node_id": 4, "join_token": "secret", "expires_in_ms": 900_000,
         });
-        let text =
-            describe_join_token(&serde_json::from_value(fields).expect("the JSON fits the type"));
+        let text = describe_join_token(&serde_json::from_value(fields).expect("the JSON fits"));
         let command =
             "OARLOCK_JOIN_TOKEN=secret oarlock serve --config /etc/oarlock/oarlock.toml\n";
         assert!(text.contains(command), "{text}");

@@ -123,8 +123,7 @@ mod tests {
     use super::*;
 
     fn shop(rights: &[&str]) -> WhoAmI {
-        serde_json::from_value(json!({ "name": "shop", "rights": rights }))
-            .expect("the JSON fits the type")
+        serde_json::from_value(json!({ "name": "shop", "rights": rights })).expect("the JSON fits")
     }
 
     #[test]

@@ -187,9 +187,7 @@ impl CommandGenerator {
                 LeaseLifetime::Session(self.rng.pick(&self.sessions))
             }
             2 => LeaseLifetime::Forever,
-            step => {
-                LeaseLifetime::Ttl(Ttl::new(100 + 300 * step * step).expect("the TTL is valid"))
-            }
+            step => LeaseLifetime::Ttl(Ttl::new(100 + 300 * step * step).expect("a valid TTL")),
         }
     }
 

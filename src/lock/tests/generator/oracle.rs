@@ -329,7 +329,7 @@ impl Oracle {
         }
         let lock_of = |id: &LeaseId| {
             let found = queues.iter().find(|(_, queue)| queue.contains(id));
-            found.expect("the requests wait together").0
+            found.expect("the request is queued").0
         };
         let needed = |id: &LeaseId| {
             let RequestParams { options, group, .. } = &self.params[id];

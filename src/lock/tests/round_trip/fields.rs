@@ -73,11 +73,7 @@ impl Fields {
 
     fn metadata(&mut self) -> Metadata {
         let empty = Metadata::default();
-        if self.0.one_in(2) {
-            empty
-        } else {
-            empty.with("job", "17").expect("the metadata is valid")
-        }
+        if self.0.one_in(2) { empty } else { empty.with("job", "17").expect("valid metadata") }
     }
 
     fn lock_delay(&mut self) -> LockDelay {
@@ -88,9 +84,7 @@ impl Fields {
         match self.0.below(7) {
             0 => LeaseLifetime::Session(SessionId(self.id())),
             1..4 => LeaseLifetime::Forever,
-            _ => {
-                LeaseLifetime::Ttl(Ttl::new(1_000 + self.0.below(9_000)).expect("the TTL is valid"))
-            }
+            _ => LeaseLifetime::Ttl(Ttl::new(1_000 + self.0.below(9_000)).expect("a valid TTL")),
         }
     }
 
@@ -256,8 +250,7 @@ impl Fields {
             11 => Operation::DeleteValue { name: self.lock() },
             12 => Operation::PutRecord {
                 key: RecordKey::new("a/1").expect("the key is valid"),
-                value: self
-                    .one_in(2, |_| RecordValue::new(&[1, 0xff]).expect("the value is valid")),
+                value: self.one_in(2, |_| RecordValue::new(&[1, 0xff]).expect("a valid value")),
                 precondition: RecordPrecondition::At(Revision(self.0.below(300))),
             },
             13 => Operation::Edit(Box::new(Edit {

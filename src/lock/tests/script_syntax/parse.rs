@@ -120,8 +120,7 @@ pub(crate) fn command(line: &str) -> (LeaseTime, Command) {
                 (None, Some(lease)) => ForceTarget::Waiter(WaiterId::of(LeaseId(number(lease)))),
                 (None, None) => ForceTarget::All,
             },
-            reason: Reason::new(words.take("reason").unwrap_or("because"))
-                .expect("the reason is valid"),
+            reason: Reason::new(words.take("reason").unwrap_or("because")).expect("a valid reason"),
             // Scripts default to no lock-delay, because most of them test something else.
             // `delay=remaining` selects the server's default.
             lock_delay: match words.take("delay") {

@@ -203,10 +203,7 @@ async fn busy_connections_beyond_share_are_rejected_but_renewals_are_served() {
     let (status, problem) = send(&mut rejected, &hog, "POST /v1/locks/busy", WAIT).await;
     assert_eq!((status, problem["type"].as_str()), (429, Some("quota-exceeded")), "{problem}");
     closed(&mut rejected).await;
-    let renew = format!(
-        "POST /v1/leases/{}/renew",
-        lease["lease_id"].as_str().expect("`lease_id` is a string")
-    );
+    let renew = format!("POST /v1/leases/{}/renew", lease["lease_id"].as_str().expect("a string"));
     assert_eq!(server.status_on_new_connection(&hog, &renew, "").await, 200);
     assert_eq!(server.status_on_new_connection(&other, "POST /v1/locks/b", ACQUIRE).await, 200);
 }
@@ -238,8 +235,7 @@ async fn revocation_closes_connections_but_not_the_request_of_another_identity()
     server.waiters(1).await;
     server.node.send_json("DELETE", &format!("/v1/tokens/{id}"), Value::Null, &admin).await;
     assert_eq!(closed(&mut own).await, "");
-    let release =
-        format!("/v1/leases/{}", lease["lease_id"].as_str().expect("`lease_id` is a string"));
+    let release = format!("/v1/leases/{}", lease["lease_id"].as_str().expect("a string"));
     server.node.send_json("DELETE", &release, Value::Null, &admin).await;
     let (head, _) = read_response(&mut proxy).await;
     assert!(head.starts_with("http/1.1 200 ") && !head.contains("connection: close"), "{head}");
@@ -350,7 +346,6 @@ async fn node_with_only_busy_connections_serves_probes() {
 async fn idle_connection_above_limit_gets_503() {
     let (server, _busy) = full_server(None).await;
     let second = server.connect().await;
-    let received =
-        timeout(TEST_TIMEOUT, read_to_close(second)).await.expect("the wait ends in time");
+    let received = timeout(TEST_TIMEOUT, read_to_close(second)).await.expect("no timeout");
     assert!(received.starts_with("HTTP/1.1 503 ") && received.contains("overloaded"), "{received}");
 }

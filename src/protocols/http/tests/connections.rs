@@ -75,10 +75,7 @@ impl TestServer {
 
     /// Waits until the listener has shut down.
     pub(super) async fn ended(self) {
-        timeout(TEST_TIMEOUT, self.serving)
-            .await
-            .expect("the wait ends in time")
-            .expect("the task succeeds");
+        timeout(TEST_TIMEOUT, self.serving).await.expect("no timeout").expect("no panic");
     }
 
     pub(super) async fn waiters(&self, count: u64) {
@@ -116,8 +113,7 @@ pub(super) async fn read_response<S: AsyncRead + Unpin>(stream: &mut S) -> (Stri
 
 pub(super) async fn closed(stream: &mut TcpStream) -> String {
     let mut rest = Vec::new();
-    let end =
-        timeout(TEST_TIMEOUT, stream.read_to_end(&mut rest)).await.expect("the wait ends in time");
+    let end = timeout(TEST_TIMEOUT, stream.read_to_end(&mut rest)).await.expect("no timeout");
     // A reset also counts as a close.
     drop(end);
     String::from_utf8_lossy(&rest).into_owned()
@@ -274,10 +270,7 @@ async fn shutdown_responds_to_waiters_and_closes_idle_connections() {
 async fn stream_outlives_idle_timeout_and_stops_on_disconnect() {
     let server = start_server(Limits::default()).await;
     let mut stream = server.connect().await;
-    stream
-        .write_all(b"GET /v1/watch HTTP/1.1\r\nhost: x\r\n\r\n")
-        .await
-        .expect("the write succeeds");
+    stream.write_all(b"GET /v1/watch HTTP/1.1\r\nhost: x\r\n\r\n").await.expect("no I/O error");
     read_until(&mut stream, ": ping").await;
     tokio::time::pause();
     for _ in 0..20 {

@@ -120,9 +120,8 @@ async fn cancelled_http2_request_after_process_pause_gets_no_lock() {
         let mut watch = Box::pin(node.service.pauses.watch());
         assert!(watch.as_mut().now_or_never().is_none(), "the watch is still pending");
         sleep(Duration::from_secs(1)).await;
-        let take = Request::post("http://x/v1/locks/a")
-            .body(Body::from(TAKE))
-            .expect("the request is valid");
+        let take =
+            Request::post("http://x/v1/locks/a").body(Body::from(TAKE)).expect("a valid request");
         // A client that times out resets its stream but keeps the connection open.
         let _ = timeout(Duration::from_millis(timeout_ms), client.send_request(take)).await;
         sleep(Duration::from_secs(1)).await;

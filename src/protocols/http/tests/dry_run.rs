@@ -34,9 +34,7 @@ async fn dry_run_lists_all_obstacles_without_acquiring() {
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
     let found = dry_run(CI).await;
     assert_eq!(kinds(&found), ["frozen"]);
-    assert!(
-        found["obstacles"][0]["text"].as_str().expect("`text` is a string").contains("migration")
-    );
+    assert!(found["obstacles"][0]["text"].as_str().expect("a string").contains("migration"));
     let under = json!({ "owner": "anna", "ttl_ms": 60_000, "under": freeze["lease_id"] });
     assert_eq!(dry_run(&under.to_string()).await, free);
     node.post("/v1/locks/a?dry_run=maybe", CI).await.expect_error(400, "bad-request");
@@ -46,8 +44,7 @@ async fn dry_run_lists_all_obstacles_without_acquiring() {
 async fn renewal_response_reports_waiters() {
     let node = Node::new();
     let lease = node.post("/v1/locks/web", CI).await.ok();
-    let renew =
-        format!("/v1/leases/{}/renew", lease["lease_id"].as_str().expect("`lease_id` is a string"));
+    let renew = format!("/v1/leases/{}/renew", lease["lease_id"].as_str().expect("a string"));
     assert_eq!(node.post(&renew, "").await.ok()["waiting"], Value::Null);
     let waits =
         r#"{"owner":"ben","ttl_ms":60000,"wait_ms":5000,"build":7,"metadata":{"reason":"demo"}}"#;

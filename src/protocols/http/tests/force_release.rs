@@ -26,10 +26,7 @@ async fn lock_delay_is_explained_and_can_be_shortened_by_operator() {
     assert_eq!(stale["why"]["text"], text);
     let rejected = node.post("/v1/locks/a", DAY).await.expect_error(409, "lock-held");
     assert_eq!(rejected["why"]["text"], text);
-    assert!(
-        rejected["detail"].as_str().expect("`detail` is a string").contains(text),
-        "{rejected}"
-    );
+    assert!(rejected["detail"].as_str().expect("a string").contains(text), "{rejected}");
 
     // Nothing changes without `lock_delay_ms`, or with a token that the lock never had.
     for target in ["all=true", "token=1", "token=2&lock_delay_ms=0"] {

@@ -101,10 +101,7 @@ async fn expired_lease_error_distinguishes_ttl_from_max_hold() {
             .await
             .ok();
         tokio::time::sleep(std::time::Duration::from_secs(3)).await;
-        let renew = format!(
-            "/v1/leases/{}/renew",
-            lease["lease_id"].as_str().expect("`lease_id` is a string")
-        );
+        let renew = format!("/v1/leases/{}/renew", lease["lease_id"].as_str().expect("a string"));
         let gone = node.post(&renew, "").await.expect_error(410, "lease-gone");
         assert!(gone["detail"].as_str().expect("`detail` is a string").ends_with(reason), "{gone}");
     }
@@ -115,12 +112,9 @@ async fn minimum_hold_is_not_reported_as_loss() {
     let node = Node::new();
     let lease =
         node.post("/v1/locks/a", r#"{"owner":"ci","ttl_ms":60000,"min_hold_ms":30000}"#).await.ok();
-    node.delete(&format!(
-        "/v1/leases/{}",
-        lease["lease_id"].as_str().expect("`lease_id` is a string")
-    ))
-    .await
-    .ok();
+    node.delete(&format!("/v1/leases/{}", lease["lease_id"].as_str().expect("a string")))
+        .await
+        .ok();
     let text = "in its minimum hold time for 30 s more";
     assert_eq!(node.get("/v1/locks/a").await.ok()["why"]["text"], text);
     assert_eq!(node.post("/v1/locks/a?dry_run=true", CI).await.ok()["obstacles"][0]["text"], text);

@@ -340,8 +340,7 @@ async fn watch_reports_holder_name_edits_and_lost_commands() {
         let lines =
             String::from_utf8_lossy(frame.data_ref().expect("the frame has data")).into_owned();
         let data = lines.lines().filter_map(|line| line.strip_prefix("data: "));
-        events
-            .extend(data.map(|json| serde_json::from_str::<Value>(json).expect("the JSON parses")));
+        events.extend(data.map(|json| serde_json::from_str::<Value>(json).expect("valid JSON")));
     }
     let kinds: Vec<&str> = events.iter().map(|event| text(&event["type"])).collect();
     assert_eq!(kinds, ["granted", "changed", "command-expired"]);

@@ -250,11 +250,8 @@ async fn change_of_identities_does_not_leave_only_administrator_that_expires_soo
 
     // A revocation by id is deliberate, and needs only another valid administrator.
     let list = shared.get("/v1/tokens", &hour).await;
-    let days = list["tokens"]
-        .as_array()
-        .expect("`tokens` is an array")
-        .iter()
-        .find(|token| token["name"] == "days");
+    let days =
+        list["tokens"].as_array().expect("an array").iter().find(|token| token["name"] == "days");
     let path = format!(
         "/v1/tokens/{}",
         days.expect("the token is listed")["token_id"].as_str().expect("`token_id` is a string")

@@ -77,8 +77,7 @@ async fn mounted_protocol_receives_authenticated_caller() {
         (String::new(), "Bearer"),
     ] {
         let request = Request::builder().uri("/mirror/a/b").header("authorization", &header);
-        let response =
-            node.request(request.body(Body::empty()).expect("the request is valid")).await;
+        let response = node.request(request.body(Body::empty()).expect("a valid request")).await;
         assert!(response.text.contains(expected), "{header}: {}", response.text);
     }
     assert_eq!(node.get("/mirrors").await.status, StatusCode::NOT_FOUND);

@@ -14,10 +14,7 @@ fn id(lease: &Value) -> String {
 
 async fn session(node: &Node, owner: &str) -> String {
     let body = json!({"owner": owner, "ttl_ms": 30_000}).to_string();
-    node.post("/v1/sessions", &body).await.ok()["session_id"]
-        .as_str()
-        .expect("`session_id` is a string")
-        .to_owned()
+    node.post("/v1/sessions", &body).await.ok()["session_id"].as_str().expect("a string").to_owned()
 }
 
 #[tokio::test(start_paused = true)]

@@ -65,8 +65,7 @@ async fn multiplexed_responses_keep_request_order() {
     });
     let requests: String = requests.collect();
     let (mut reader, mut writer) = stream.split();
-    let writing =
-        async { writer.write_all(requests.as_bytes()).await.expect("the write succeeds") };
+    let writing = async { writer.write_all(requests.as_bytes()).await.expect("no I/O error") };
     let ((), responses) = tokio::join!(writing, read_responses(&mut reader, names.len()));
     for (name, (status, body)) in names.iter().zip(responses) {
         assert!(status == 200 && body.contains(&format!("\"lock\":\"{name}\"")), "{name}: {body}");
@@ -184,9 +183,8 @@ async fn batched_requests_wait_for_leader() {
         .await
         .expect("the write succeeds");
     sleep(REQUEST_DEADLINE).await;
-    let responses = timeout(Duration::from_secs(1), read_responses(&mut client, 2))
-        .await
-        .expect("the wait ends in time");
+    let responses =
+        timeout(Duration::from_secs(1), read_responses(&mut client, 2)).await.expect("no timeout");
     assert!(
         responses.iter().all(|response| response.0 == 503 && response.1.contains("not_done")),
         "{responses:?}"

@@ -114,10 +114,7 @@ async fn numbered_request_with_idempotency_key_waits() {
     upgrade(&mut client).await;
     let request = with_number(1, r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000}"#);
     let key = "\r\nIdempotency-Key: 8a4f31b4-5a5c-4a3a-9d50-000000000001\r\n";
-    client
-        .write_all(request.replacen("\r\n", key, 1).as_bytes())
-        .await
-        .expect("the write succeeds");
+    client.write_all(request.replacen("\r\n", key, 1).as_bytes()).await.expect("no I/O error");
     let responses = read_responses(&mut client, 1).await;
     assert!(responses[0].1.contains("is already queued"), "{responses:?}");
 }

@@ -21,9 +21,7 @@ fn numbers(overview: &Value) -> [u64; 4] {
 async fn acquire_or_queue(node: &Node, lock: &str, name: &str, more: Value) {
     sleep(Duration::from_secs(1)).await;
     let mut body = json!({ "as": name, "ttl_ms": null, "background": true });
-    body.as_object_mut()
-        .expect("the value is an object")
-        .extend(more.as_object().expect("the value is an object").clone());
+    body.as_object_mut().expect("an object").extend(more.as_object().expect("an object").clone());
     let response = node.post(&format!("/v1/locks/{lock}"), &body.to_string()).await;
     assert!(response.status.is_success(), "{}", response.text);
 }
@@ -33,11 +31,8 @@ async fn acquire_or_queue(node: &Node, lock: &str, name: &str, more: Value) {
 async fn node() -> Node {
     let node = Node::new();
     let built = node.post("/v1/locks/a/free", r#"{"owner":"ci","ttl_ms":5000,"build":7}"#).await;
-    node.delete(&format!(
-        "/v1/leases/{}",
-        built.ok()["lease_id"].as_str().expect("`lease_id` is a string")
-    ))
-    .await;
+    node.delete(&format!("/v1/leases/{}", built.ok()["lease_id"].as_str().expect("a string")))
+        .await;
     acquire_or_queue(
         &node,
         "b/held",
@@ -129,12 +124,9 @@ async fn overview_distinguishes_minimum_hold_from_lock_delay() {
     let node = node().await;
     let body = r#"{"owner":"cron","ttl_ms":5000,"min_hold_ms":60000}"#;
     let lease = node.post("/v1/locks/f/done", body).await.ok();
-    node.delete(&format!(
-        "/v1/leases/{}",
-        lease["lease_id"].as_str().expect("`lease_id` is a string")
-    ))
-    .await
-    .ok();
+    node.delete(&format!("/v1/leases/{}", lease["lease_id"].as_str().expect("a string")))
+        .await
+        .ok();
     let overview = node.get("/v1/overview?state=delayed").await.ok();
     assert_eq!(names(&overview), ["c/closed", "f/done"]);
     assert_eq!(overview["locks"][0]["in_shortest_hold"], Value::Null);

@@ -59,12 +59,8 @@ async fn lists_are_filtered_by_permission_and_report_their_scope() {
         sleep(Duration::from_secs(1)).await;
     }
     let past = get(&node, "/v1/history?prefix=", &few).await;
-    let ended: Vec<_> = past["grants"]
-        .as_array()
-        .expect("`grants` is an array")
-        .iter()
-        .map(|grant| &grant["lock"])
-        .collect();
+    let ended: Vec<_> =
+        past["grants"].as_array().expect("an array").iter().map(|grant| &grant["lock"]).collect();
     assert_eq!(ended, ["dev/a", "dev/b", "stage/a"], "the newest end first");
     assert_eq!(past["only"], json!(["dev/", "stage/"]));
     let (status, rejected) =
@@ -130,8 +126,7 @@ async fn freeze_history_lists_only_visible_exceptions() {
     let except = json!(["dev/a", "secret/", "stage/"]);
     let freeze = json!({ "name": "/", "owner": "op", "for_ms": null, "except": except });
     let (_, frozen) = node.send_json("POST", "/v1/freezes", freeze, &admin).await;
-    let thaw =
-        format!("/v1/leases/{}", frozen["lease_id"].as_str().expect("`lease_id` is a string"));
+    let thaw = format!("/v1/leases/{}", frozen["lease_id"].as_str().expect("a string"));
     assert_eq!(node.send_json("DELETE", &thaw, Value::Null, &admin).await.0, 200);
     let token = frozen["token"].to_string();
     let all = get(&node, "/v1/history?prefix=", &admin).await;
@@ -154,8 +149,7 @@ async fn inspection_flags_minimum_hold_unless_lease_expired() {
         if is_lost {
             sleep(Duration::from_secs(3)).await;
         }
-        let release =
-            format!("/v1/leases/{}", lease["lease_id"].as_str().expect("`lease_id` is a string"));
+        let release = format!("/v1/leases/{}", lease["lease_id"].as_str().expect("a string"));
         node.send_json("DELETE", &release, Value::Null, &admin).await;
         let inspected = get(&node, &path, &admin).await;
         assert_eq!(inspected["held"], false, "{inspected}");

@@ -120,8 +120,7 @@ impl Node {
         if is_proxied {
             request = request.header("x-forwarded-for", "203.0.113.9");
         }
-        let mut request =
-            request.body(Body::from(r#"{"name":"root"}"#)).expect("the request is valid");
+        let mut request = request.body(Body::from(r#"{"name":"root"}"#)).expect("a valid request");
         let address = |text: &str| text.parse::<SocketAddr>().expect("the address parses");
         request.extensions_mut().insert(Peer {
             write_timeout: crate::net::slow_reader::WriteTimeoutMode::default(),
@@ -253,8 +252,7 @@ async fn first_token_is_created_only_locally_and_only_once() {
     let (status, all) = node.send_json("GET", "/v1/tokens", Value::Null, admin).await;
     assert_eq!((status, all["tokens"].as_array().map(Vec::len)), (200, Some(1)));
     assert!(!all.to_string().contains(admin), "{all}");
-    let last =
-        format!("/v1/tokens/{}", first["token_id"].as_str().expect("`token_id` is a string"));
+    let last = format!("/v1/tokens/{}", first["token_id"].as_str().expect("a string"));
     let (status, rejected) = node.send_json("DELETE", &last, Value::Null, admin).await;
     assert_eq!((status, rejected["type"].as_str()), (409, Some("last-admin")), "{rejected}");
 }

@@ -52,10 +52,7 @@ async fn force_released_lock_reports_remaining_lock_delay() {
     assert_eq!(problem["why"]["cause"], "lock-delay");
     assert_eq!(problem["why"]["reopens_in_ms"], 30_000);
     assert!(
-        problem["detail"]
-            .as_str()
-            .expect("`detail` is a string")
-            .contains("in lock-delay for 30 s"),
+        problem["detail"].as_str().expect("a string").contains("in lock-delay for 30 s"),
         "{problem}"
     );
     let lease =

@@ -96,12 +96,7 @@ async fn error_flags_minimum_hold_after_release_but_not_after_loss() {
     let done = node.post("/v1/locks/done", once).await.ok();
     node.post("/v1/locks/lost", once).await.ok();
     assert!(!in_shortest_hold("/v1/locks/done").await);
-    node.delete(&format!(
-        "/v1/leases/{}",
-        done["lease_id"].as_str().expect("`lease_id` is a string")
-    ))
-    .await
-    .ok();
+    node.delete(&format!("/v1/leases/{}", done["lease_id"].as_str().expect("a string"))).await.ok();
     tokio::time::sleep(Duration::from_secs(6)).await;
     assert!(in_shortest_hold("/v1/locks/done").await);
     assert!(!in_shortest_hold("/v1/locks/lost").await);

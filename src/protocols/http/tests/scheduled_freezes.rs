@@ -91,10 +91,7 @@ async fn invalid_schedule_error_specifies_field() {
     ] {
         let body = format!(r#"{{"name":"prod/","owner":"anna",{fields}}}"#);
         let rejected = node.post("/v1/freezes", &body).await.expect_error(400, "bad-request");
-        assert!(
-            rejected["detail"].as_str().expect("`detail` is a string").contains(field),
-            "{rejected}"
-        );
+        assert!(rejected["detail"].as_str().expect("a string").contains(field), "{rejected}");
     }
 }
 

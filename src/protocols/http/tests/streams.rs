@@ -343,9 +343,7 @@ async fn lagging_watcher_gets_every_gap_and_stops_on_revocation() {
         let event = loop {
             let event = events.next().await.expect("the stream continues");
             if event.kind == "gap" {
-                break event.data["oldest_revision"]
-                    .as_u64()
-                    .expect("`oldest_revision` is a number");
+                break event.data["oldest_revision"].as_u64().expect("a number");
             }
             overtake().await;
         };
@@ -422,12 +420,7 @@ async fn hold_is_renewed_while_connected_and_expires_after_disconnect() {
     let node = Node::new();
     let mut events = node.hold("a").await;
     let granted = events.expect("`granted` arrives").await.data;
-    assert!(
-        granted["note"]
-            .as_str()
-            .expect("`note` is a string")
-            .contains("reject older fencing tokens")
-    );
+    assert!(granted["note"].as_str().expect("a string").contains("reject older fencing tokens"));
     for _ in 0..20 {
         assert_eq!(events.frame().await.as_deref(), Some(": ping\n\n"));
     }
@@ -478,14 +471,12 @@ async fn wait_estimate_is_within_factor_two_for_steady_hold_times() {
     let (lease, _) = node.acquire("/v1/locks/a").await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     let mut events = node.wait("a").await;
-    let estimate = events.expect("`queued` arrives").await.data["estimate_ms"]
-        .as_u64()
-        .expect("`estimate_ms` is a number");
+    let estimate =
+        events.expect("`queued` arrives").await.data["estimate_ms"].as_u64().expect("a number");
     tokio::time::sleep(Duration::from_millis(2_950)).await;
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
-    let waited = events.expect("`granted` arrives").await.data["waited_ms"]
-        .as_u64()
-        .expect("`waited_ms` is a number");
+    let waited =
+        events.expect("`granted` arrives").await.data["waited_ms"].as_u64().expect("a number");
     assert!(estimate <= waited * 2 && waited <= estimate * 2, "{estimate} for {waited}");
     assert!(node.get("/metrics").await.text.contains("oarlock_wait_estimate_ratio_count 1"));
 }
@@ -514,10 +505,8 @@ async fn multi_lock_stream_reports_position_in_each_queue() {
     retry.expect("the request is queued").await;
     node.delete(&format!("/v1/leases/{first}")).await.ok();
     node.delete(&format!("/v1/leases/{second}")).await.ok();
-    let lease = before.expect("the lock is granted").await.data["lease_id"]
-        .as_str()
-        .expect("`lease_id` is a string")
-        .to_owned();
+    let lease =
+        before.expect("a grant").await.data["lease_id"].as_str().expect("a string").to_owned();
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
     for mut stream in [events, retry] {
         let granted = loop {
@@ -565,10 +554,7 @@ async fn release_wakes_one_of_5000_waiting_streams() {
                 loop {
                     let event = events.next().await.expect("an event arrives");
                     if event.kind == "granted" {
-                        return event.data["lease_id"]
-                            .as_str()
-                            .expect("`lease_id` is a string")
-                            .to_owned();
+                        return event.data["lease_id"].as_str().expect("a string").to_owned();
                     }
                 }
             });

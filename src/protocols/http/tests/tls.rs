@@ -26,8 +26,7 @@ impl TlsFixture {
         let root = authority.self_signed(&key).expect("the certificate is signed");
         let issuer = Issuer::new(authority, key);
         let key = KeyPair::generate().expect("a key is generated");
-        let leaf =
-            CertificateParams::new(vec!["localhost".to_owned()]).expect("the names are valid");
+        let leaf = CertificateParams::new(vec!["localhost".to_owned()]).expect("valid names");
         let leaf = leaf.signed_by(&key, &issuer).expect("the certificate is signed");
         for (name, text) in [("ca", root.pem()), ("crt", leaf.pem()), ("key", key.serialize_pem())]
         {

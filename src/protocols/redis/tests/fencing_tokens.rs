@@ -14,13 +14,7 @@ const NIL: &str = "$-1\r\n";
 /// Returns the reply that carries the fencing token of the key `job`.
 async fn current_token(node: &Node) -> String {
     let read = typed::lock(LockName::new("redis/0/job").expect("the name is valid"), 0);
-    let lock = node
-        .service
-        .read_stale(&Caller::default(), read)
-        .await
-        .expect("the caller is allowed")
-        .0
-        .body;
+    let lock = node.service.read_stale(&Caller::default(), read).await.expect("permission").0.body;
     format!(":{}\r\n", lock.holders[0].token.0)
 }
 

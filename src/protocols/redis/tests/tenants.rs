@@ -203,9 +203,7 @@ async fn subscription_ends_with_permission_that_was_added_after_auth() {
     identities.edit("team", &[shop.clone(), redis], &[]).await;
     client.assert_replies("subscribe c\r\n", SUBSCRIBED).await;
     identities.edit("team", &[shop], &[]).await;
-    timeout(Duration::from_secs(1), client.read_until_closed())
-        .await
-        .expect("the wait ends in time");
+    timeout(Duration::from_secs(1), client.read_until_closed()).await.expect("no timeout");
 }
 
 #[tokio::test(start_paused = true)]

@@ -26,8 +26,8 @@ async fn unauthenticated_client_has_small_input_limit() {
         quotas: Quotas::default(),
     };
     let made = node.service.create_credential(&RequestContext::default(), admin, true).await;
-    let (_, key) = made.expect("the request is answered").expect("the first token");
-    let login = format!("auth {}\r\n", key.expect("the key is readable").to_text());
+    let (_, key) = made.expect("the request is answered").expect("the token is created");
+    let login = format!("auth {}\r\n", key.expect("the token has a key").to_text());
     let long = format!("exists {}\r\n", ["a-key-that-nobody-has"; 1_000].join(" "));
 
     let mut unauthenticated = node.connect();

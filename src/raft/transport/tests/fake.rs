@@ -87,8 +87,7 @@ pub(super) struct FakeRaft {
 impl FakeRaft {
     pub(super) fn new(members: BTreeMap<NodeId, Member>) -> Arc<Self> {
         let dir = tempfile::tempdir().expect("a temp directory is created");
-        let snapshots =
-            Snapshots::open(dir.path(), CLUSTER, None).expect("the snapshot store opens");
+        let snapshots = Snapshots::open(dir.path(), CLUSTER, None).expect("the store opens");
         Arc::new(Self {
             did: Mutex::default(),
             disk: Semaphore::new(0),

@@ -134,8 +134,7 @@ async fn peer_crash_makes_forwarded_request_ambiguous() {
     assert_eq!(seeing.recv().await, Some(Seen::Begun(1)));
     let address = node.address.clone();
     node.kill().await;
-    let result =
-        timeout(LONG, waiting).await.expect("the wait ends in time").expect("the task succeeds");
+    let result = timeout(LONG, waiting).await.expect("no timeout").expect("no panic");
     assert!(matches!(result, Err(ForwardError::Broken(_))), "{result:?}");
 
     let result = peers.forward(2, None, call(2)).await;
@@ -153,9 +152,8 @@ async fn peer_crash_makes_forwarded_request_ambiguous() {
 async fn handler_panic_makes_forwarded_request_ambiguous() {
     let node = Node::start(2).await;
     let (_permits, _seeing) = serve_calls(&node);
-    let result = timeout(LONG, peers(&node).forward(2, None, call(u32::MAX)))
-        .await
-        .expect("the wait ends in time");
+    let result =
+        timeout(LONG, peers(&node).forward(2, None, call(u32::MAX))).await.expect("no timeout");
     assert!(matches!(result, Err(ForwardError::Broken(_))), "{result:?}");
 }
 

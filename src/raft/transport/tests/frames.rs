@@ -119,8 +119,7 @@ async fn greeted(node: &Node, purpose: Purpose) -> TcpStream {
     let hello = wire::frame(KIND_HELLO, 0, &local.hello(node.id, purpose));
     stream.write_all(&hello).await.expect("the write succeeds");
     let mut reader = FrameReader::new(&mut stream, 1024, LONG);
-    let (_, reply) =
-        reader.next::<HelloReply>(KIND_WELCOME).await.expect("the request is answered");
+    let (_, reply) = reader.next::<HelloReply>(KIND_WELCOME).await.expect("a response");
     reply.expect("the peer is welcomed");
     stream
 }
@@ -169,8 +168,7 @@ async fn request_must_match_connection_purpose() {
     let vote = openraft::raft::VoteRequest::new(super::fake::vote(), None).into();
     stream.write_all(&wire::request(1, &Request::Vote(vote))).await.expect("the write succeeds");
     let mut reader = FrameReader::new(&mut stream, 1024, LONG);
-    let (_, response) =
-        reader.next::<Response>(KIND_RESPONSE).await.expect("the request is answered");
+    let (_, response) = reader.next::<Response>(KIND_RESPONSE).await.expect("a response");
     assert!(matches!(response, Response::Failed(_)), "{response:?}");
     assert!(node.raft.did.lock().expect("no thread panicked").is_empty());
 }

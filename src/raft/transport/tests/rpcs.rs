@@ -45,17 +45,11 @@ async fn every_raft_rpc_gets_response() {
     let mut network = client(Arc::clone(&peers), &node).await;
     let request = || VoteRequest::new(vote(), None);
     assert!(network.vote(request(), option()).await.expect("the request is answered").vote_granted);
-    assert!(
-        !network.pre_vote(request(), option()).await.expect("the request is answered").vote_granted
-    );
+    assert!(!network.pre_vote(request(), option()).await.expect("a response").vote_granted);
     let transfer = TransferLeaderRequest::new(vote(), 2, None);
-    assert_eq!(
-        network.transfer_leader(transfer, option()).await.expect("the request is answered"),
-        Ok(())
-    );
+    assert_eq!(network.transfer_leader(transfer, option()).await.expect("a response"), Ok(()));
     node.raft.flow();
-    let response =
-        network.append_entries(append(1), option()).await.expect("the request is answered");
+    let response = network.append_entries(append(1), option()).await.expect("a response");
     assert!(response.is_ok());
     let mut beats = factory(peers).new_heartbeat_client(2, &place(&node)).await;
     let input = stream::iter([heartbeat()]);
@@ -94,8 +88,7 @@ async fn pipelined_appends_keep_their_order() {
 
     node.raft.flow();
     drop(sent);
-    let responses: Vec<_> =
-        responses.map(|response| response.expect("the request is answered")).collect().await;
+    let responses: Vec<_> = responses.map(|response| response.expect("a response")).collect().await;
     let expected: Vec<_> = (0..200).map(|index| Ok(Some(log_id(index)))).collect();
     assert_eq!(responses, expected);
     let expected: Vec<_> = (0..200).map(Some).collect();
@@ -168,13 +161,8 @@ async fn snapshot_is_transferred_intact() {
     let mut network = client(peers(&node), &node).await;
     let sent = network.full_snapshot(vote(), of(file.clone()), std::future::pending(), option());
     assert_eq!(sent.await.expect("the snapshot is installed").vote, vote());
-    let installed = node
-        .raft
-        .installed
-        .lock()
-        .expect("no thread panicked")
-        .take()
-        .expect("a snapshot was installed");
+    let installed =
+        node.raft.installed.lock().expect("not poisoned").take().expect("a snapshot was installed");
     assert_eq!((installed.bytes(), installed.row_count()), (file.bytes(), 5000));
     let (mut sent, mut received) = (vec![0; 5_000_000], vec![0; 5_000_000]);
     file.read_at(&mut sent, 0).expect("the read succeeds");

@@ -336,11 +336,7 @@ async fn receive_slowly(reader: &mut FrameReader<DuplexStream>, works_for: Durat
             Ok((_, other)) => panic!("{other:?}"),
             Err(error) => return error,
         };
-        reader
-            .stream_mut()
-            .write_all(&wire::response(id, &response))
-            .await
-            .expect("the write succeeds");
+        reader.stream_mut().write_all(&wire::response(id, &response)).await.expect("no I/O error");
     }
 }
 
@@ -461,8 +457,7 @@ async fn peer_stalling_inside_or_between_frames_is_disconnected() {
         let hello = wire::frame(KIND_HELLO, 0, &local.hello(2, Purpose::Control));
         near.write_all(&hello).await.expect("the write succeeds");
         let mut reader = FrameReader::new(near, 1024, Duration::from_hours(1));
-        let (_, reply) =
-            reader.next::<HelloReply>(KIND_WELCOME).await.expect("the request is answered");
+        let (_, reply) = reader.next::<HelloReply>(KIND_WELCOME).await.expect("a response");
         reply.expect("the peer is welcomed");
         let half = &wire::request(1, &Request::Ping)[..bytes];
         reader.stream_mut().write_all(half).await.expect("the write succeeds");

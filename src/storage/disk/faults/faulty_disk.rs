@@ -369,11 +369,8 @@ mod tests {
 
     fn read(disk: &FaultyDisk, name: &str) -> Vec<u8> {
         let file = disk.open(name).expect("the file opens");
-        let mut bytes = vec![
-            0;
-            usize::try_from(file.size().expect("the size is known"))
-                .expect("the number fits")
-        ];
+        let mut bytes =
+            vec![0; usize::try_from(file.size().expect("the size is known")).expect("no overflow")];
         file.read_at(&mut bytes, 0).expect("the read succeeds");
         bytes
     }
@@ -385,10 +382,7 @@ mod tests {
         let file = disk.create("a").expect("the file is created");
         file.write_at(b"kept", 0).expect("the write succeeds");
         file.sync().expect("the sync succeeds");
-        assert!(
-            host.start().list().expect("the directory is listed").is_empty(),
-            "the file name is not synced"
-        );
+        assert!(host.start().list().expect("a listing").is_empty(), "the file name is not synced");
 
         let disk = host.start();
         let file = disk.create("a").expect("the file is created");

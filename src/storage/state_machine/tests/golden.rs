@@ -248,8 +248,7 @@ fn state_store_encoding_is_stable() {
     let changes: Vec<_> = rows.iter().cloned().map(|(key, row)| (key, Some(row))).collect();
     write(&mut create_store(&backend(dir.path())), changes, Some(&position()));
     let db = open_unlocked(&sled::Config::new().path(dir.path().join("view"))).expect("sled opens");
-    let get =
-        |key: &[u8]| db.get(key).expect("the read succeeds").expect("the key exists").to_vec();
+    let get = |key: &[u8]| db.get(key).expect("no read error").expect("the key exists").to_vec();
     assert_eq!(hex(&get(b"meta/checkpoint")), RECORD);
     let stored = get(FIRST_BLOCK);
     let block = decompress(&stored).expect("the block decompresses");
@@ -279,8 +278,7 @@ fn snapshot_encoding_is_stable() {
     let dir = directory();
     let files: Arc<dyn Files> = Arc::new(Disk::open(dir.path()).expect("the directory opens"));
     let header = Header::new(CLUSTER, position(), 2);
-    let mut writer = SnapshotWriter::create(&files, "file".to_owned(), header)
-        .expect("the snapshot file is created");
+    let mut writer = SnapshotWriter::create(&files, "file".to_owned(), header).expect("a new file");
     let mut sum = 0_u64;
     for (key, value) in [(&b"k"[..], &b"value"[..]), (b"l", b"")] {
         writer.push(key, value).expect("the row is written");
@@ -321,9 +319,7 @@ fn current_and_identity_file_encodings_are_stable() {
         position().last_membership.nodes().map(|(id, node)| (*id, node.clone())).collect();
     let identity =
         Identity { cluster_id: CLUSTER, node_id: 2, members, joined: true, invited: false };
-    identity
-        .save(&Disk::open(dir.path()).expect("the directory opens"))
-        .expect("the save succeeds");
+    identity.save(&Disk::open(dir.path()).expect("a directory")).expect("the save succeeds");
     let written = std::fs::read(dir.path().join("identity")).expect("the file is readable");
     assert_eq!(
         hex(&written),

@@ -117,14 +117,11 @@ impl ManualNode {
         let index = self.applied + 3;
         let rows = rows_at(index);
         let snapshots = self.handle.snapshots();
-        let file =
-            snapshots.begin(at(index), rows.len() as u64).expect("the snapshot file is created");
-        let file =
-            file.write_all(rows.iter().map(|(key, row)| (key, row))).expect("the write succeeds");
+        let file = snapshots.begin(at(index), rows.len() as u64).expect("a new file");
+        let file = file.write_all(rows.iter().map(|(key, row)| (key, row))).expect("no I/O error");
         let position = at(index);
         let installed = self.machine.install_snapshot(&position, file);
-        let runtime =
-            tokio::runtime::Builder::new_current_thread().build().expect("the runtime starts");
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         runtime.block_on(installed).expect("the snapshot is installed");
         self.applied = index;
     }

@@ -179,8 +179,7 @@ fn watchdog_does_not_fire_while_disk_hangs() {
     let ((requested, is_requested), (resume, resumes)) = (sync_channel(1), sync_channel::<()>(1));
     let disk = MemoryFiles::new()
         .with_hooks(Arc::new(BlockingDisk { requested, resumes: Mutex::new(resumes) }));
-    let snapshots =
-        Snapshots::open_in(Arc::new(disk), CLUSTER, None).expect("the snapshot store opens");
+    let snapshots = Snapshots::open_in(Arc::new(disk), CLUSTER, None).expect("the store opens");
     let (gate, hang) = CallGate::new();
     let backend = Arc::new(HangingBackend(backend(dir.path()), gate));
     let backend = WatchdogBackend::new(backend, Arc::new(snapshots), Duration::from_secs(1));

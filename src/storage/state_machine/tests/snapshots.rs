@@ -138,8 +138,7 @@ async fn snapshot_during_applies_matches_its_position() {
         for index in cut + 1..=cut + 300 {
             node.apply(index..=index).await;
         }
-        let file =
-            building.await.expect("the task succeeds").expect("the snapshot is built").snapshot;
+        let file = building.await.expect("no panic").expect("the snapshot is built").snapshot;
         let index = file.meta().last_log_id.expect("the snapshot has a log ID").index;
         assert!((cut..=cut + 300).contains(&index), "{index}");
         assert_eq!(image(&file.machine().expect("the rows are valid")), image(&model(index)));
@@ -160,10 +159,8 @@ fn inconsistent_snapshot_falls_back_to_previous() {
     let of_lock = |row: &&(RowKey, Row)| !matches!(row.0, RowKey::Lock(_));
     let bad: Vec<_> = image(&model(80)).iter().filter(of_lock).cloned().collect();
     for (rows, index) in [(good, 40), (bad, 80)] {
-        let file =
-            snapshots.begin(at(index), rows.len() as u64).expect("the snapshot file is created");
-        let file =
-            file.write_all(rows.iter().map(|(key, row)| (key, row))).expect("the write succeeds");
+        let file = snapshots.begin(at(index), rows.len() as u64).expect("a new file");
+        let file = file.write_all(rows.iter().map(|(key, row)| (key, row))).expect("no I/O error");
         assert_eq!(file.load().is_ok(), index == 40);
         snapshots.put(&file).expect("the snapshot is stored");
     }

@@ -194,8 +194,7 @@ async fn corrupt_row_is_detected() {
     node.snapshot().await;
     node.close();
     let db = open_unlocked(&sled::Config::new().path(store_dir(dir.path()))).expect("sled opens");
-    let (key, value) =
-        db.scan_prefix(b"b").next().expect("a block exists").expect("the read succeeds");
+    let (key, value) = db.scan_prefix(b"b").next().expect("a block exists").expect("no read error");
     let mut value = value.to_vec();
     *value.last_mut().expect("the block is not empty") ^= 1;
     db.insert(key, value).expect("the insert succeeds");

@@ -69,8 +69,7 @@ async fn write_object(
     headers: HeaderMap,
     text: String,
 ) -> StatusCode {
-    let is_delayed =
-        std::mem::take(&mut *store.delays_next_write.lock().expect("no thread panicked"));
+    let is_delayed = std::mem::take(&mut *store.delays_next_write.lock().expect("not poisoned"));
     if is_delayed {
         store.write_arrived.notify_one();
         store.resume.notified().await;
@@ -127,8 +126,7 @@ fn google_claim_records_token_and_keeps_content() {
     assert!(run(&claim(&url, "2")).status.success(), "there is no object yet");
     assert_eq!(store.object.lock().expect("no thread panicked").text, "");
     assert!(run(&fenced_write(&url, "3")).status.success());
-    store.object.lock().expect("no thread panicked").content_type =
-        Some(HeaderValue::from_static("a/b"));
+    store.object.lock().expect("not poisoned").content_type = Some(HeaderValue::from_static("a/b"));
     for _ in 0..2 {
         let claimed = run(&claim(&url, "5"));
         assert!(claimed.status.success(), "{}", combined_output(&claimed));

@@ -46,9 +46,7 @@ impl SecuredCluster {
         let admin = oarlock(&["tokens", "init", "--endpoint", dates.cluster.api(1)]);
         fs::write(dates.file("admin.txt"), admin.stdout).expect("the file is written");
         let made = dates.create("prometheus", &[]);
-        dates
-            .prometheus_token
-            .push_str(made["access_token"].as_str().expect("`access_token` is a string"));
+        dates.prometheus_token.push_str(made["access_token"].as_str().expect("a string"));
         dates
     }
 

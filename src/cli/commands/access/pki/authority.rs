@@ -94,7 +94,7 @@ mod tests {
         let [old, new] = ["old", "new"].map(|name| dir.path().join(name));
         for authority in [&old, &new] {
             init(authority, "locks", 9).expect("the CA is created");
-            node(authority, 1, &[], 9).expect("the signing succeeds");
+            node(authority, 1, &[], 9).expect("the certificate is issued");
         }
         assert_ne!(issuer_of_node(&old), issuer_of_node(&new));
     }
@@ -108,7 +108,7 @@ mod tests {
         let key = key_pair(Path::new("ca.key"), &text).expect("the key parses");
         let earlier = params("oarlock locks").self_signed(&key).expect("the certificate is signed");
         write_file(&dir.join("ca.crt"), &earlier.pem(), 0o644).expect("the file is written");
-        node(dir, 1, &[], 9).expect("the signing succeeds");
+        node(dir, 1, &[], 9).expect("the certificate is issued");
         assert_eq!(issuer_of_node(dir).as_deref(), Some("oarlock locks"));
         fs::remove_file(dir.join("ca.crt")).expect("the file is removed");
         issuer(dir).expect_err("the CA's name is unknown without its certificate");

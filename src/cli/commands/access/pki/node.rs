@@ -310,9 +310,9 @@ mod tests {
         };
         let both = hosts(&["10.0.0.1", "locks-1.example.com"]);
         node(dir, 1, &both, 9).expect("the certificate is issued");
-        node(dir, 1, &[], 9).expect("the lease is renewed");
+        node(dir, 1, &[], 9).expect("the certificate is renewed");
         assert_eq!(present(), both);
-        node(dir, 1, &hosts(&["10.0.0.9"]), 9).expect("the lease is renewed");
+        node(dir, 1, &hosts(&["10.0.0.9"]), 9).expect("the certificate is renewed");
         assert_eq!(present(), ["10.0.0.9"]);
         let next_steps = next_steps(dir, 1, &present(), Some(&both), &[1]);
         assert!(
@@ -330,10 +330,9 @@ mod tests {
             node(dir, id, &[format!("10.0.0.{id}")], 9).expect("the certificate is issued");
         }
         for id in 1..=3 {
-            let text = fs::read_to_string(dir.join(format!("node-{id}.toml")))
-                .expect("the file is readable");
-            let config =
-                oarlock_node::config::Config::parse(&text, []).expect("the config is valid");
+            let text =
+                fs::read_to_string(dir.join(format!("node-{id}.toml"))).expect("a readable file");
+            let config = oarlock_node::config::Config::parse(&text, []).expect("a valid config");
             assert_eq!((config.node_id, config.members.len()), (id, 3));
         }
         assert!(dir.join(CRL_FILE).exists(), "the configurations name the CRL");
@@ -391,10 +390,9 @@ mod tests {
         for ((id, hosts), address) in (1..).zip(hosts).zip(expected) {
             let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
             node(dir, id, &hosts, 9).expect("the certificate is issued");
-            let text = fs::read_to_string(dir.join(format!("node-{id}.toml")))
-                .expect("the file is readable");
-            let config =
-                oarlock_node::config::Config::parse(&text, []).expect("the config is valid");
+            let text =
+                fs::read_to_string(dir.join(format!("node-{id}.toml"))).expect("a readable file");
+            let config = oarlock_node::config::Config::parse(&text, []).expect("a valid config");
             assert_eq!(config.api_address, address);
         }
         assert_eq!(

@@ -210,9 +210,8 @@ impl ReferenceModel {
                 && lease.mode == Mode::Exclusive
                 && self.lock_delay_until(&lease.name) > Some(self.clock)
             {
-                reason = Some(
-                    Reason::new("a command may still be running").expect("the reason is valid"),
-                );
+                reason =
+                    Some(Reason::new("a command may still be running").expect("a valid reason"));
             }
             held_ms = self.clock.ms_since(lease.held().granted_at);
             self.add_to_history(lease, ended.end_reason, reason.clone());

@@ -139,9 +139,7 @@ fn edit(words: &mut Words) -> Edit {
         end: match words.take("for") {
             None => NewEnd::Keep,
             Some("none") => NewEnd::Never,
-            Some(time) => {
-                NewEnd::After(MaxHold::new(duration_ms(time)).expect("the hold is valid"))
-            }
+            Some(time) => NewEnd::After(MaxHold::new(duration_ms(time)).expect("a valid hold")),
         },
         reason: words.take("reason").map(reason),
     }

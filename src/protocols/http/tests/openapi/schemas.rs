@@ -69,10 +69,7 @@ pub(super) fn schemas() -> Map<String, Value> {
     let terms = all.remove("Terms").expect("the schema was added");
     for request in ["AcquireRequest", "AcquireManyRequest"] {
         let terms = terms["properties"].as_object().expect("`properties` is an object").clone();
-        all[request]["properties"]
-            .as_object_mut()
-            .expect("`properties` is an object")
-            .extend(terms);
+        all[request]["properties"].as_object_mut().expect("an object").extend(terms);
     }
     add_holders(&mut all, &terms["properties"]["as"]);
     all.values_mut().for_each(use_json_terms);
@@ -289,8 +286,7 @@ fn bounds_of_failures() -> [(&'static str, &'static str, Value); 2] {
 fn bounds_of_terms() -> Vec<(&'static str, &'static str, Value)> {
     let covered = || {
         let name = name();
-        let pattern =
-            name["pattern"].as_str().expect("`pattern` is a string").trim_start_matches('^');
+        let pattern = name["pattern"].as_str().expect("a string").trim_start_matches('^');
         let pattern = pattern.trim_end_matches('$');
         json!({ "minLength": 1, "maxLength": limits::NAME_BYTES_MAX, "pattern": format!("^(/|{pattern}/?)$") })
     };
