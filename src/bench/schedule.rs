@@ -6,7 +6,7 @@
 //! at `k / rate` seconds regardless of earlier operations, and its latency is measured from that
 //! time. A stall then shows in every operation that it delayed.
 //!
-//! A dedicated thread admits operations as they become due, and any idle client takes the next one.
+//! A dedicated thread issues operations as they become due, and any idle client takes the next one.
 //! The thread has its own timer, because tokio's timers have a resolution of 1 ms. Operations that
 //! no client has taken when the run finishes are reported as missed.
 
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use oarlock_platform::{Timer, platform};
 use tokio::sync::Semaphore;
 
-/// Minimum sleep of the pacer. Operations that become due meanwhile are admitted as a batch.
+/// Minimum sleep of the pacer. Operations that become due meanwhile are issued as a batch.
 /// Without a minimum, wake-ups would cost more than requests at high rates.
 const SLEEP_MIN: Duration = Duration::from_micros(50);
 /// Maximum sleep of the pacer, so that it checks the stop flag regularly.
@@ -51,8 +51,8 @@ impl Schedule {
 /// per due operation.
 pub(crate) struct Pacer {
     pub(crate) schedule: Schedule,
-    admitted: Semaphore,
-    /// Number of admitted operations that clients have taken.
+    issued: Semaphore,
+    /// Number of issued operations that clients have taken.
     taken: AtomicU64,
     /// Operations of the whole run, if their number is bounded.
     total: Option<u64>,
@@ -61,14 +61,14 @@ pub(crate) struct Pacer {
 
 impl Pacer {
     pub(crate) fn new(schedule: Schedule, total: Option<u64>, end: Option<Instant>) -> Self {
-        Self { schedule, admitted: Semaphore::new(0), taken: AtomicU64::new(0), total, end }
+        Self { schedule, issued: Semaphore::new(0), taken: AtomicU64::new(0), total, end }
     }
 
     /// Waits until the next operation is due, and returns its scheduled time. Returns `None` when
     /// the run is finished.
     pub(crate) async fn next_start(&self) -> Option<Instant> {
         // `run` closes the semaphore when the run is finished.
-        let permit = self.admitted.acquire().await.ok()?;
+        let permit = self.issued.acquire().await.ok()?;
         // A permit stands for one operation, so it must not return to the semaphore.
         permit.forget();
 
@@ -79,37 +79,37 @@ impl Pacer {
         Some(self.schedule.scheduled_at(number))
     }
 
-    /// Admits due operations until the run is finished. Blocks the calling thread.
+    /// Issues due operations until the run is finished. Blocks the calling thread.
     pub(crate) fn run(&self, stop: &AtomicBool) -> io::Result<()> {
         self.run_with_timer(platform().precise_timer(), stop)
     }
 
     fn run_with_timer(&self, timer: io::Result<Timer>, stop: &AtomicBool) -> io::Result<()> {
-        let result = timer.and_then(|sleep| self.admit_until_finished(sleep, stop));
+        let result = timer.and_then(|sleep| self.issue_until_finished(sleep, stop));
 
         // Wake all waiting clients, even after an error: they would otherwise wait forever.
-        // Operations that were admitted but not taken never start.
-        self.admitted.close();
+        // Operations that were issued but not taken never start.
+        self.issued.close();
         result
     }
 
     /// Paces a run with a fixed rate: adds one semaphore permit for each operation that becomes
     /// due, until the run is stopped, reaches its end time, or has started all its operations.
-    fn admit_until_finished(&self, mut sleep: Timer, stop: &AtomicBool) -> io::Result<()> {
-        let mut admitted_count = 0;
+    fn issue_until_finished(&self, mut sleep: Timer, stop: &AtomicBool) -> io::Result<()> {
+        let mut issued_count = 0;
         while !stop.load(Relaxed) {
             let now = Instant::now();
             if self.end.is_some_and(|end| now >= end) {
                 break;
             }
 
-            // Admit the operations that have become due. The semaphore panics above `MAX_PERMITS`.
+            // Issue the operations that have become due. The semaphore panics above `MAX_PERMITS`.
             let due_count = self.due_by(now);
-            let newly_due = usize::try_from(due_count - admitted_count).unwrap_or(usize::MAX);
-            self.admitted.add_permits(newly_due.min(Semaphore::MAX_PERMITS / 2));
-            admitted_count = due_count;
+            let newly_due = usize::try_from(due_count - issued_count).unwrap_or(usize::MAX);
+            self.issued.add_permits(newly_due.min(Semaphore::MAX_PERMITS / 2));
+            issued_count = due_count;
 
-            // Admitting the last operation is not enough: closing the semaphore would discard those
+            // Issuing the last operation is not enough: closing the semaphore would discard those
             // that no client has taken yet.
             if self.total.is_some_and(|total| self.taken.load(Relaxed) >= total) {
                 break;
@@ -172,7 +172,7 @@ mod tests {
     #[tokio::test]
     async fn stall_does_not_shift_scheduled_times() {
         let pacer = Pacer::new(schedule(1_000), None, None);
-        pacer.admitted.add_permits(3);
+        pacer.issued.add_permits(3);
         let starts = [pacer.next_start().await, pacer.next_start().await, pacer.next_start().await];
         let scheduled_at = starts
             .map(|next_start| next_start.expect("the operation is due") - pacer.schedule.origin);
@@ -186,7 +186,7 @@ mod tests {
     #[tokio::test]
     async fn untaken_operations_are_reported_as_missed() {
         let pacer = Pacer::new(schedule(10), None, None);
-        pacer.admitted.add_permits(1);
+        pacer.issued.add_permits(1);
         assert!(pacer.next_start().await.is_some());
         let end = pacer.schedule.origin + Duration::from_millis(350);
         let missed: Vec<Instant> = pacer.missed(end).collect();
@@ -199,12 +199,12 @@ mod tests {
         for timer in [Err(io::Error::other("too many open files")), Ok(failing_sleep)] {
             let pacer = Pacer::new(schedule(10), None, None);
             assert!(pacer.run_with_timer(timer, &AtomicBool::default()).is_err());
-            assert!(pacer.admitted.is_closed(), "clients would wait forever");
+            assert!(pacer.issued.is_closed(), "clients would wait forever");
         }
     }
 
     #[tokio::test]
-    async fn bounded_pacer_admits_exact_count_and_stops_clients() {
+    async fn bounded_pacer_issues_exact_count_and_stops_clients() {
         let pacer = Arc::new(Pacer::new(schedule(100_000), Some(50), None));
         let clients: Vec<_> = (0..4)
             .map(|_| {

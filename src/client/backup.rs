@@ -69,7 +69,8 @@ impl Client {
 
         // As for any request, the client's deadline limits the retries after rate rejections.
         let rate_deadline = deadline_after(self.options.deadline);
-        let hedge_config = self.hedge_config(rate_deadline, HEDGE_DELAY, IDLE_TIMEOUT, true);
+        let is_write = true;
+        let hedge_config = self.hedge_config(rate_deadline, HEDGE_DELAY, IDLE_TIMEOUT, is_write);
 
         // Allow one attempt for each node, and one more, such as a retry with another identity.
         let mut attempts = 0;

@@ -152,7 +152,7 @@ impl Machine {
         ensure(extras.tick.is_some() || !extras.is_tick_early, "a missing tick is early")?;
         if let Some(run) = &extras.tick {
             let due = DeadlineKind::Tick(name.clone());
-            ensure(self.deadlines().contains(run.kept_until, due), "tick is not indexed")?;
+            ensure(self.deadlines().contains(run.retained_until, due), "tick is not indexed")?;
             let is_held = lock.holders.get(run.token).is_some();
             let is_kept = self.kept_lease(name, run.token).is_some();
             ensure(
@@ -164,7 +164,7 @@ impl Machine {
         for (pipeline, latest) in lock.stored_builds() {
             let due = DeadlineKind::Build(BuildSequence::new(name, pipeline).into());
             ensure(
-                self.deadlines().contains(latest.kept_until, due),
+                self.deadlines().contains(latest.retained_until, due),
                 "build number is not indexed",
             )?;
         }
@@ -489,7 +489,7 @@ impl Machine {
 
     /// Invariants 10 and 16.
     fn check_records(&self) -> Result<(), String> {
-        let records = &self.records().kept;
+        let records = &self.records().by_key;
         ensure(records.len() <= self.limits().records_max, "too many records")?;
 
         let mut revisions = BTreeSet::new();
@@ -532,7 +532,7 @@ impl Machine {
     /// Invariant 10, for the history.
     fn check_history(&self) -> Result<(), String> {
         let history = self.history();
-        let grants: usize = history.ring.kept.iter().map(Vec::len).sum();
+        let grants: usize = history.ring.chunks.iter().map(Vec::len).sum();
         ensure(grants == history.ring.len, "history count is wrong")?;
         ensure(history.has_counted_bytes(), "history byte count is wrong")?;
         ensure(grants <= self.limits().history_max.max(1), "history exceeds its limit")?;
@@ -543,19 +543,19 @@ impl Machine {
     fn check_log(&self, kind: LogKind, log: &TombstoneLog) -> Result<(), String> {
         // Only the last chunk may have room, and no chunk is empty.
         let full_size = self.limits().tombstones_per_chunk.max(1);
-        let mut sizes = log.kept.iter().map(Chunk::len);
+        let mut sizes = log.chunks.iter().map(Chunk::len);
         let is_last_valid = sizes.next_back().is_none_or(|size| (1..=full_size).contains(&size));
         let are_others_full = sizes.all(|size| size == full_size);
         ensure(is_last_valid && are_others_full, format_args!("{kind:?} has an incomplete chunk"))?;
 
-        let total: usize = log.kept.iter().map(Chunk::len).sum();
+        let total: usize = log.chunks.iter().map(Chunk::len).sum();
         ensure(total == log.len, format_args!("{kind:?} has a wrong count"))?;
 
         // Eviction removes the first chunk, which must therefore be the oldest.
-        let times = log.kept.iter().flat_map(TombstoneChunk::iter).map(TombstoneRef::ended_at);
+        let times = log.chunks.iter().flat_map(TombstoneChunk::iter).map(TombstoneRef::ended_at);
         ensure(times.is_sorted(), format_args!("{kind:?} is out of order"))?;
 
-        for tombstone in log.kept.iter().flat_map(TombstoneChunk::iter) {
+        for tombstone in log.chunks.iter().flat_map(TombstoneChunk::iter) {
             self.check_tombstone(kind, tombstone).map_err(|violation| {
                 format!("tombstone of {:?}: {violation}", tombstone.effect())
             })?;

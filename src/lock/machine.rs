@@ -327,7 +327,10 @@ impl Machine {
         match operation {
             Operation::Advance => Ok(Outcome::Done),
             Operation::Acquire(acquire) => self.run_acquire(acquire, ctx),
-            Operation::Attach { lease_id } => self.resume(*lease_id, true, ctx),
+            Operation::Attach { lease_id } => {
+                let attaches = true;
+                self.resume(*lease_id, attaches, ctx)
+            }
             Operation::Detach { lease_id } => Ok(self.detach(*lease_id)),
             Operation::DetachClosed { lease_id } => Ok(self.detach_closed(*lease_id)),
             Operation::DetachAll => Ok(self.detach_all(ctx)),

@@ -334,7 +334,8 @@ fn tls_error(error: &io::Error) -> Option<&Error> {
 /// Returns whether a listener serves plaintext HTTP, or `None` if it is too slow to tell. Sends no
 /// credentials.
 async fn serves_plaintext(address: &str) -> Option<bool> {
-    let response = timeout(NODE_DEADLINE, probe::get(address, "/livez", false)).await.ok()?;
+    let uses_tls = false;
+    let response = timeout(NODE_DEADLINE, probe::get(address, "/livez", uses_tls)).await.ok()?;
 
     // Require success: some TLS servers send a plaintext error to a plaintext request.
     Some(response.is_ok_and(|response| response.status() == StatusCode::OK))

@@ -12,6 +12,7 @@
 use oarlock_client::Client;
 use oarlock_client::wire::{Lock, Metadata};
 
+use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::cluster::ci_build::PIPELINE_KEY;
 use crate::cli::cluster::legacy::{self, RequestForm};
 use crate::cli::cluster::lock_request::LockRequest;
@@ -139,7 +140,7 @@ impl SeenBuilds {
 
         // The queue is read before the history, so that a build that is granted in between appears
         // in at least one of the responses.
-        let Ok(inspected) = client.inspect_all(lock, false).await else { return seen };
+        let Ok(inspected) = client.inspect_all(lock, LINEARIZABLE).await else { return seen };
         let Lock { waiters, holders, .. } = &inspected.lock;
         seen.newest = inspected.newest_build;
         seen.waiting.extend(waiters.iter().filter_map(|waiter| build_of(&waiter.metadata)));

@@ -27,3 +27,8 @@ pub(super) mod named_holder;
 pub(super) mod nesting;
 pub(super) mod probe;
 pub(super) mod waiting;
+
+/// The `stale` argument of a client's read that must reflect every completed write.
+pub(super) const LINEARIZABLE: bool = false;
+/// The `stale` argument of a read that a node may serve from its local state.
+pub(super) const STALE: bool = true;

@@ -21,6 +21,7 @@ use rustix::process::{Pid, getpid};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
+use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::cluster::lock_request::{HolderLeaseKind, LockRequest};
 use crate::cli::cluster::named_holder::OtherLeases;
 use crate::cli::flags::holder::NESTING_ADVICE;
@@ -162,7 +163,7 @@ fn has_room(request: &LockRequest, lock: &str, grants: &[EnclosingGrant]) -> boo
     }
 }
 
-/// Whether the holders of a lock may admit a request of a named holder. The server decides that,
+/// Whether the holders of a lock may let a named holder's request join. The server decides that,
 /// because it also depends on the identity and on the enclosing leases.
 async fn may_join(client: &Client, request: &LockRequest, lock: &str) -> bool {
     request.holder.is_some() && !has_obstacle(client, request, lock, "held").await
@@ -171,7 +172,7 @@ async fn may_join(client: &Client, request: &LockRequest, lock: &str) -> bool {
 /// Whether a command with an explicit holder name has to send that name as inherited.
 ///
 /// If a parallel job keeps a lock after a failure, the holder loses the lock, and its name alone no
-/// longer joins it. An enclosing run that is still working does admit its nested commands, but only
+/// longer joins it. An enclosing run that is still working lets its nested commands join, but only
 /// a request with an inherited name tells the server which leases enclose it.
 pub(crate) async fn needs_inherited_name(client: &Client, request: &LockRequest) -> bool {
     let Some(holder_name) = &request.holder else { return false };
@@ -230,7 +231,7 @@ impl EnclosingGrant {
 
         // Another cluster can have granted the same lock with the same token. Its holder then
         // differs, which only a caller with the `inspect` permission can see.
-        let Ok(lock) = client.inspect(&self.lock, false).await else { return true };
+        let Ok(lock) = client.inspect(&self.lock, LINEARIZABLE).await else { return true };
         let holder = lock.holders.iter().find(|holder| holder.token == self.token);
         holder.is_none_or(|holder| held_as(&holder.owner, &holder.metadata) == self.held_as)
     }

@@ -367,6 +367,7 @@ async fn cancel(client: &Client, request: &LockRequest, positions: &QueuePositio
     // Releasing a waiter's lease id removes it from the queue, and each position contains that id.
     // The retry also reports the positions that are not known yet. A request that may only join the
     // grants of its holder waits for just those locks of its pool.
+    // Such a request is narrowed: only its first position is certain to come.
     let is_narrowed = request.must_be_held && request.pool().is_some();
     let expected_count = if is_narrowed { 1 } else { request.names.len() };
     let mut known_positions = positions.subscribe();

@@ -124,6 +124,7 @@ fn split_annotation(text: &str) -> (&str, Option<&str>) {
 /// Parses the date and time of day at the start of the text, and returns the remainder. Returns
 /// `None` if they are invalid or ambiguous.
 fn split_local(text: &str) -> Option<(LocalTime, &str)> {
+    // A leading weekday must be followed by a time of day. `24:00` belongs to the next day.
     if let Some((word, after_word)) = text.split_once(' ')
         && let Some(day) = parse_day(&word.to_ascii_lowercase())
     {

@@ -16,6 +16,7 @@ use oarlock_client::wire::{FailedLeaseStatus, FailureResponse, Lease, WorkResult
 use oarlock_client::{Client, ClientError, LockGuard};
 use tokio::time::timeout_at;
 
+use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::flags::holder::{self, quoted};
 use crate::cli::output::time_format::span;
 use crate::cli::run::finish::{
@@ -164,7 +165,7 @@ impl Failure {
     /// response to the report does not mention it.
     async fn log_inherited_delays(&self, client: &Client, lock: &LockGuard) {
         for lease in lock.leases() {
-            if let Ok(inspected) = client.inspect_all(&lease.lock, false).await
+            if let Ok(inspected) = client.inspect_all(&lease.lock, LINEARIZABLE).await
                 && let Some(delay_ms) = inspected.lock_delay_ms.filter(|delay_ms| *delay_ms > 0)
             {
                 self.log_delay(&lease.lock, Duration::from_secs(delay_ms.div_ceil(1_000)));

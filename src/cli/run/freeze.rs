@@ -16,6 +16,7 @@ use oarlock_core::limits::TTL_MS_MAX;
 use tokio::time::sleep;
 
 use crate::cli::CliError;
+use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::named_holder::enclosing_leases;
 use crate::cli::commands::freezes::scope::warn_of_missing_slash;
@@ -235,7 +236,7 @@ impl Drain<'_> {
             if !busy.is_empty() {
                 break;
             }
-            let inspected = self.client.inspect_all(name, false).await?;
+            let inspected = self.client.inspect_all(name, LINEARIZABLE).await?;
             busy.extend(describe_busy(&inspected.lock, is_in_lock_delay(&inspected), &own_tokens));
         }
         Ok(busy)

@@ -44,6 +44,9 @@ impl<'a> Retrier<'a> {
                 Err(error) if is_temporary(&error) => error,
                 result => return result,
             };
+
+            // After a signal, the process must exit soon. Without time for a pause, the lease would
+            // expire before the next attempt.
             let has_time_left = lock.trust().left().is_some_and(|left| left > BACKOFF);
             if self.signal.is_some() || !has_time_left {
                 return Err(error);

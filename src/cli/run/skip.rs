@@ -12,6 +12,7 @@ use oarlock_client::wire::{Metadata, PastGrant, Problem, Tick, WorkResult, who};
 use oarlock_core::history;
 use tokio::time::timeout;
 
+use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::flags::holder::quoted;
 use crate::cli::output::escape::escape_line;
 use crate::cli::output::owners::BUILD_KEY;
@@ -79,7 +80,7 @@ pub(super) async fn is_in_minimum_hold(client: &Client, rejection: &Problem) -> 
     }
 
     // If the lock cannot be read, there is no evidence that the work was done.
-    client.inspect_all(lock, false).await.is_ok_and(|inspected| inspected.in_shortest_hold)
+    client.inspect_all(lock, LINEARIZABLE).await.is_ok_and(|inspected| inspected.in_shortest_hold)
 }
 
 /// Describes the client that holds a lock, or that released it within its minimum hold time.
@@ -109,7 +110,7 @@ pub(super) async fn describe_newer_build(client: &Client, lock: &str, build: u64
     let subject = format!("the newer build {build}");
 
     // The queue is read first, so that a build that is granted in between is found in the history.
-    if let Ok(Ok(state)) = timeout(LOOKUP_TIMEOUT, client.inspect(lock, false)).await
+    if let Ok(Ok(state)) = timeout(LOOKUP_TIMEOUT, client.inspect(lock, LINEARIZABLE)).await
         && let Some(waiter) = state.waiters.iter().find(|waiter| has_build(&waiter.metadata, build))
     {
         let name = who(&waiter.owner, &waiter.metadata);

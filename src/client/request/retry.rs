@@ -195,7 +195,7 @@ impl Client {
         request: &ApiRequest<'_>,
     ) -> Result<(RawResponse, bool), ClientError> {
         let deadline = deadline_after(self.options.deadline);
-        let _admission_guard = self.nodes.request_budget.admit(request.lane, deadline).await?;
+        let _permit = self.nodes.request_budget.wait_for_permit(request.lane, deadline).await?;
 
         let mut hedge_config =
             self.hedge_config(deadline, request.hedge_delay, IDLE_TIMEOUT, request.is_write());
@@ -365,7 +365,7 @@ impl Client {
 
         // Limit the concurrent requests of this kind (lane), so that a burst cannot starve
         // renewals.
-        let _admission_guard = self.nodes.request_budget.admit(request.lane, deadline).await?;
+        let _permit = self.nodes.request_budget.wait_for_permit(request.lane, deadline).await?;
 
         let mut attempt_log = AttemptLog::default();
         let mut backoff = Backoff::new();

@@ -75,7 +75,7 @@ impl RequestBudget {
 
     /// Waits until a request may start. The request counts against its lane until the permit is
     /// dropped.
-    pub(crate) async fn admit(
+    pub(crate) async fn wait_for_permit(
         &self,
         lane: Lane,
         deadline: Instant,

@@ -42,9 +42,9 @@ impl Machine {
         }
 
         // The eviction order also includes the build numbers that are charged to nobody.
-        for (kept_until, sequence) in self.deadlines.builds() {
+        for (retained_until, sequence) in self.deadlines.builds() {
             let account = accounts.charged.get(&QuotaItem::Build(sequence.clone())).copied();
-            accounts.builds.insert(account, *kept_until, sequence);
+            accounts.builds.insert(account, *retained_until, sequence);
         }
         accounts
     }

@@ -65,8 +65,8 @@ impl Machine {
             self.dirty.created(RowKey::of_build(sequence.clone()));
         }
 
-        self.deadlines.add(latest.kept_until, DeadlineKind::Build(sequence.clone().into()));
-        self.accounts.builds.insert(account, latest.kept_until, sequence);
+        self.deadlines.add(latest.retained_until, DeadlineKind::Build(sequence.clone().into()));
+        self.accounts.builds.insert(account, latest.retained_until, sequence);
         // Not every lease has an account, and older feature levels charge no build.
         if let Some(account) = account {
             self.charge(QuotaItem::Build(sequence.clone().into()), account);
@@ -86,22 +86,22 @@ impl Machine {
 
     /// Removes a build number from the deadlines and from its account.
     fn unindex_build(&mut self, sequence: &BuildSequence, build: LatestBuild) {
-        self.deadlines.remove(build.kept_until, DeadlineKind::Build(sequence.clone().into()));
+        self.deadlines.remove(build.retained_until, DeadlineKind::Build(sequence.clone().into()));
         let account = self.discharge(&QuotaItem::Build(sequence.clone().into()));
-        self.accounts.builds.remove(account, build.kept_until, sequence);
+        self.accounts.builds.remove(account, build.retained_until, sequence);
     }
 
     /// Stores or replaces the run of a lock's last tick.
     pub(crate) fn store_tick(&mut self, lock_slot: SlotId, name: &LockName, run: Box<TickRun>) {
-        let kept_until = run.kept_until;
+        let retained_until = run.retained_until;
         let Some(lock) = self.lock_mut(lock_slot) else { return };
         match lock.update_extras(|extras| extras.tick.replace(run)) {
             Some(previous) => {
-                self.deadlines.remove(previous.kept_until, DeadlineKind::Tick(name.clone()));
+                self.deadlines.remove(previous.retained_until, DeadlineKind::Tick(name.clone()));
             }
             None => self.tick_count = self.tick_count.saturating_add(1),
         }
-        self.deadlines.add(kept_until, DeadlineKind::Tick(name.clone()));
+        self.deadlines.add(retained_until, DeadlineKind::Tick(name.clone()));
         self.dirty.changed(RowKey::Tick(name.clone()));
     }
 
@@ -131,16 +131,16 @@ impl Machine {
         let Some(lock) = self.lock_mut(lock_slot) else { return };
         let retention = lock.update_extras(|extras| {
             let run = extras.tick.as_deref_mut().must_exist()?;
-            let previous = run.kept_until;
+            let previous = run.retained_until;
             change(run);
-            Some((previous, run.kept_until))
+            Some((previous, run.retained_until))
         });
 
-        // The deadline index removes the record at `kept_until`, so it has to follow a change.
+        // The deadline index removes the record at `retained_until`, so it has to follow a change.
         // The deadline is added even if it is unchanged: an expiry has already removed it.
-        if let Some((previous, kept_until)) = retention {
+        if let Some((previous, retained_until)) = retention {
             self.deadlines.remove(previous, DeadlineKind::Tick(name.clone()));
-            self.deadlines.add(kept_until, DeadlineKind::Tick(name.clone()));
+            self.deadlines.add(retained_until, DeadlineKind::Tick(name.clone()));
         }
         self.dirty.changed(RowKey::Tick(name.clone()));
     }
@@ -153,7 +153,7 @@ impl Machine {
             return;
         };
 
-        self.deadlines.remove(run.kept_until, DeadlineKind::Tick(name.clone()));
+        self.deadlines.remove(run.retained_until, DeadlineKind::Tick(name.clone()));
         self.tick_count = self.tick_count.saturating_sub(1);
         self.dirty.deleted(RowKey::Tick(name.clone()));
         self.discharge(&QuotaItem::Tick(name.clone()));

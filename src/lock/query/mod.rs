@@ -206,7 +206,7 @@ pub enum SessionView {
 impl Machine {
     /// The record under that key.
     pub fn cluster_record(&self, key: &RecordKey) -> Option<&Record> {
-        self.records().kept.get(key)
+        self.records().by_key.get(key)
     }
 
     /// All records whose key begins with `prefix`, in key order.
@@ -215,7 +215,7 @@ impl Machine {
         prefix: &'a str,
     ) -> impl Iterator<Item = (&'a RecordKey, &'a Record)> {
         let range = (Bound::Included(prefix), Bound::Unbounded);
-        let records = self.records().kept.range::<str, _>(range);
+        let records = self.records().by_key.range::<str, _>(range);
         records.take_while(move |(key, _)| key.as_str().starts_with(prefix))
     }
 
@@ -251,7 +251,7 @@ impl Machine {
         let LeaseState::Held(held) = &lease.state else { return false };
 
         // A lease without a TTL may still expire with its named holder.
-        if lease.lifetime != LeaseLifetime::Forever || self.kept_until(lease).is_some() {
+        if lease.lifetime != LeaseLifetime::Forever || self.persists_until(lease).is_some() {
             return false;
         }
 
@@ -517,7 +517,7 @@ impl Machine {
         // The lease also expires with them.
         let shared_deadline = match session {
             Some(session) => Some(session.deadline),
-            None => self.kept_until(lease),
+            None => self.persists_until(lease),
         };
 
         Some(Holder {
@@ -578,7 +578,7 @@ impl Machine {
                     Some(attached) => attached.ttl.map(PayloadTtl::ms),
                     None => self.holder_ttl(lease).map(HolderTtl::ms),
                 };
-                (ttl_ms, self.kept_until(lease))
+                (ttl_ms, self.persists_until(lease))
             }
             LeaseLifetime::Session(session_id) => match self.sessions().get(session_id) {
                 Some(session) => (Some(session.ttl.ms()), Some(session.deadline)),

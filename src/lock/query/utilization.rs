@@ -77,7 +77,7 @@ impl Machine {
             },
             values: LimitUsage::of(self.value_count(), limits.values_max),
             builds: LimitUsage::of(self.build_count(), limits.builds_max),
-            records: LimitUsage::of(self.records().kept.len(), limits.records_max),
+            records: LimitUsage::of(self.records().by_key.len(), limits.records_max),
             lacks_tokens: self.tokens_left() == 0,
         }
     }

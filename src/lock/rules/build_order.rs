@@ -69,7 +69,7 @@ impl Machine {
     /// only.
     pub fn newest_build(&self, name: &LockName) -> Option<u64> {
         let stored = self.locks().get(name)?.stored_builds().map(|(_, latest)| latest);
-        Some(stored.max_by_key(|latest| latest.kept_until)?.build)
+        Some(stored.max_by_key(|latest| latest.retained_until)?.build)
     }
 
     /// Returns the highest waiting build that is newer than the last grant of its pipeline. For
@@ -372,10 +372,10 @@ impl Machine {
         lease_id: LeaseId,
         ctx: &ApplyContext,
     ) {
-        let kept_until = self.now().plus_ms(self.limits().build_retention_ms);
+        let retained_until = self.now().plus_ms(self.limits().build_retention_ms);
         let account =
             if ctx.rules.charges_builds() { self.account_of(lease_id, ctx) } else { None };
-        self.store_build(lock_slot, sequence, LatestBuild { build, kept_until }, account);
+        self.store_build(lock_slot, sequence, LatestBuild { build, retained_until }, account);
         self.evict_surplus_builds();
     }
 

@@ -163,7 +163,7 @@ impl Machine {
         grant.into_iter().flatten()
     }
 
-    /// Follows the end of a kept lease whose grant continues under other leases.
+    /// Handles the end of a kept lease whose grant continues under other leases.
     pub(crate) fn leave_kept_grant(
         &mut self,
         lease_id: LeaseId,

@@ -210,7 +210,7 @@ impl Machine {
 
     /// Whether a queued thaw has yet to reach this lock.
     pub(crate) fn is_thawing(&self, name: &LockName) -> bool {
-        let mut thaws = self.thaws().kept.iter();
+        let mut thaws = self.thaws().by_prefix.iter();
         thaws.any(|(prefix, thaw)| prefix.covers(name) && thaw.after.as_ref() < Some(name))
     }
 }

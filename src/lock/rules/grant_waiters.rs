@@ -143,8 +143,10 @@ impl Machine {
         let grace_until = representative.and_then(|lease| lease.grace_until());
 
         // A waiter without a group needs only this lock.
-        let Some(group) = self.table().group(lease_id).cloned() else {
-            self.grant_waiter(lease_id, grace_until, false, ctx);
+        let group = self.table().group(lease_id).cloned();
+        let is_in_group = group.is_some();
+        let Some(group) = group else {
+            self.grant_waiter(lease_id, grace_until, is_in_group, ctx);
             return Vec::new();
         };
 
@@ -159,7 +161,7 @@ impl Machine {
             if let Some(member) = self.group_member(member_id) {
                 affected.push((member.lock, member.name.clone()));
             }
-            self.grant_waiter(member_id, grace_until, true, ctx);
+            self.grant_waiter(member_id, grace_until, is_in_group, ctx);
         }
         affected
     }

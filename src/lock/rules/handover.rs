@@ -54,8 +54,9 @@ impl Machine {
         let mut extras = LeaseExtras::with_options(options);
         if let Some(holder) = &hand_over.holder {
             self.open_holder(&holder.id, holder.ttl, core::slice::from_ref(&claim));
-            // The lease may be exempt from its holder's TTL. It is not a background waiter.
-            let role = HolderRole::persistent(holder.ttl == NewHolderTtl::Exempt, false);
+            let is_pinned = holder.ttl == NewHolderTtl::Exempt;
+            let is_background = false;
+            let role = HolderRole::persistent(is_pinned, is_background);
             extras.link = Some(Box::new(HolderLink { holder: holder.id.clone(), role }));
         }
         let successor = Lease {
@@ -67,7 +68,8 @@ impl Machine {
             extras: extras.boxed(),
             ..Lease::granted(&claim, &hand_over.owner, held)
         };
-        let grant = self.start_grant(successor_id, successor, false, ctx);
+        let is_in_group = false;
+        let grant = self.start_grant(successor_id, successor, is_in_group, ctx);
         Ok(grant.map_or(Outcome::Done, Outcome::granted))
     }
 

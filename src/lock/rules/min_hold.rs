@@ -92,7 +92,8 @@ impl Machine {
         let extras = LeaseExtras { is_placeholder: true, ..LeaseExtras::default() }.boxed();
         let placeholder = Lease { metadata, extras, ..Lease::granted(&claim, &ended.owner, held) };
 
-        self.start_grant(lease_id, placeholder, false, ctx);
+        let is_in_group = false;
+        self.start_grant(lease_id, placeholder, is_in_group, ctx);
         if let Some(account) = account {
             self.charge(QuotaItem::Lease(lease_id), account);
         }

@@ -9,7 +9,7 @@
 //! Each run takes the tick of one period, and no tick is taken twice. That is the period of its
 //! start, or the next one if the start is early. N periods therefore have at most N + 1 runs.
 //!
-//! The record is kept for one period of lease time, for two after an early start, or while the run
+//! The record lasts for one period of lease time, for two after an early start, or while the run
 //! lasts. That bounds the damage of a wrong clock.
 
 use alloc::boxed::Box;
@@ -33,7 +33,7 @@ const CLOCK_CHANGE_PERIOD_MS_MIN: u64 = 2 * 3_600_000;
 const CLOCK_CHANGE_MS: u64 = 65 * 60_000;
 
 /// By how much the record of a run is extended each time that it would expire while the run lasts.
-const RUNNING_KEPT_MS: u64 = 60_000;
+const RUNNING_RETENTION_MS: u64 = 60_000;
 
 /// The tick that a start of a scheduled job takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -233,14 +233,14 @@ impl Machine {
         // The record has to outlast the period whose tick the run takes. Older feature levels do
         // not remember which that is.
         let is_early = tick == Tick::OfNextPeriod && self.rules().counts_early_ticks();
-        let kept_ms = start.period.ms().saturating_mul(if is_early { 2 } else { 1 });
+        let retention_ms = start.period.ms().saturating_mul(if is_early { 2 } else { 1 });
 
         let run = TickRun {
             owner: lease.owner.clone(),
             token,
             started_wall_ms: start.wall_ms,
             granted_at: self.now(),
-            kept_until: self.now().plus_ms(kept_ms),
+            retained_until: self.now().plus_ms(retention_ms),
             end_reason: None,
         };
         let lock_slot = lease.lock;
@@ -267,8 +267,8 @@ impl Machine {
 
         let is_running = lock.extras().tick.as_ref().is_some_and(|run| run.end_reason.is_none());
         if is_running {
-            let kept_until = self.now().plus_ms(RUNNING_KEPT_MS);
-            self.update_tick(lock_slot, name, |run| run.kept_until = kept_until);
+            let retained_until = self.now().plus_ms(RUNNING_RETENTION_MS);
+            self.update_tick(lock_slot, name, |run| run.retained_until = retained_until);
         } else {
             self.remove_tick(lock_slot, name);
             self.remove_if_idle(lock_slot, name);

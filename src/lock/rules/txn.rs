@@ -158,7 +158,7 @@ impl Machine {
                 // A write emits no event, like a renewal.
                 (TxnEffect::Write { payload, ttl }, Some(lease_id)) => {
                     let token = self.write_payload(lease_id, payload, ttl);
-                    token.map_or(TxnOpResult::Unchanged, TxnOpResult::Kept)
+                    token.map_or(TxnOpResult::Unchanged, TxnOpResult::Continued)
                 }
                 (TxnEffect::Release, Some(lease_id)) => {
                     if let Some(lease) = self.leases().get(&lease_id) {

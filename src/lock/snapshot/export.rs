@@ -186,13 +186,13 @@ impl Machine {
             Box::new(self.names_with(|lock| lock.extras().value.is_some()).map(RowKey::Value)),
             Box::new(self.history().ring.numbered().map(|(number, _)| RowKey::History(number))),
             Box::new(has_record_revision.then_some(RowKey::RecordRevision).into_iter()),
-            Box::new(self.records().kept.keys().cloned().map(RowKey::Record)),
+            Box::new(self.records().by_key.keys().cloned().map(RowKey::Record)),
             Box::new(self.account_keys(|item| {
                 !matches!(item, QuotaItem::Holder(_) | QuotaItem::Tick(_) | QuotaItem::Build(_))
             })),
             Box::new(deferred.into_iter().map(RowKey::DeferredGrants)),
             Box::new(self.names_with(|lock| lock.newest_build(None).is_some()).map(RowKey::Build)),
-            Box::new(self.thaws().kept.keys().cloned().map(RowKey::Thaw)),
+            Box::new(self.thaws().by_prefix.keys().cloned().map(RowKey::Thaw)),
             Box::new(holders.keys().map(|id| RowKey::Holder(id.clone().into()))),
             Box::new(self.account_keys(|item| matches!(item, QuotaItem::Holder(_)))),
             Box::new(
@@ -250,7 +250,7 @@ impl Machine {
             RowKey::HolderDelay(id) => {
                 self.named_holders().get(id)?.delay_until.map(RowValue::LockDelay)
             }
-            RowKey::Thaw(prefix) => self.thaws().kept.get(prefix).cloned().map(RowValue::Thaw),
+            RowKey::Thaw(prefix) => self.thaws().by_prefix.get(prefix).cloned().map(RowValue::Thaw),
 
             // A lock and its optional parts.
             RowKey::Lock(name) => self.locks().get(name).map(lock_row),

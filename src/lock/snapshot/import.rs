@@ -381,7 +381,7 @@ impl Machine {
     ) -> Result<(), InvalidSnapshotError> {
         let log = TombstoneLog::from_rows(chunks)
             .map_err(|number| invalid(format!("{kind:?} is corrupt at chunk {number}")))?;
-        let numbers = (log.first..).take(log.kept.len());
+        let numbers = (log.first..).take(log.chunks.len());
         self.load_tombstones(kind, log);
 
         // Index one tombstone at a time, so that each is checked against all earlier ones.

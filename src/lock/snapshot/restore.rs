@@ -15,7 +15,7 @@ impl Machine {
     pub fn latest_grant_wall_ms(&self) -> Option<u64> {
         let held = self.leases().iter().filter_map(|(_, lease)| lease.held());
         let held = held.map(|grant| (grant.token, grant.since_wall_ms));
-        let ended = self.history().ring.kept.iter().flatten();
+        let ended = self.history().ring.chunks.iter().flatten();
         let ended = ended.map(|grant| (grant.token, grant.granted_wall_ms));
 
         let (_, wall_ms) = held.chain(ended).max()?;

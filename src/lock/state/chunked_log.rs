@@ -52,26 +52,26 @@ impl<T> Chunk for Vec<T> {
 pub(crate) struct ChunkedLog<C> {
     /// The number of the oldest chunk.
     pub(crate) first: u64,
-    pub(crate) kept: VecDeque<C>,
+    pub(crate) chunks: VecDeque<C>,
     /// The number of items.
     pub(crate) len: usize,
 }
 
 impl<C> Default for ChunkedLog<C> {
     fn default() -> Self {
-        Self { first: 0, kept: VecDeque::new(), len: 0 }
+        Self { first: 0, chunks: VecDeque::new(), len: 0 }
     }
 }
 
 impl<C: Chunk> ChunkedLog<C> {
     pub(crate) fn chunk(&self, number: u64) -> Option<&C> {
         let offset = number.checked_sub(self.first)?;
-        self.kept.get(usize::try_from(offset).ok()?)
+        self.chunks.get(usize::try_from(offset).ok()?)
     }
 
     /// The chunks with their numbers, the oldest first.
     pub(crate) fn numbered(&self) -> impl Iterator<Item = (u64, &C)> {
-        (self.first..).zip(&self.kept)
+        (self.first..).zip(&self.chunks)
     }
 
     /// Appends an item, starting a new chunk if the last one has `chunk_size` items. Returns the
@@ -83,19 +83,19 @@ impl<C: Chunk> ChunkedLog<C> {
         row_key: impl Fn(u64) -> RowKey,
         dirty: &mut DirtyRows,
     ) -> (u64, u8) {
-        let is_new_chunk = self.kept.back().is_none_or(|chunk| chunk.len() >= chunk_size);
+        let is_new_chunk = self.chunks.back().is_none_or(|chunk| chunk.len() >= chunk_size);
         if is_new_chunk {
             // A snapshot of an empty log has no row with a chunk number. Numbering restarts here
             // too, so that a replica that was loaded from one agrees.
-            if self.kept.is_empty() {
+            if self.chunks.is_empty() {
                 self.first = 0;
             }
-            self.kept.push_back(C::with_capacity(chunk_size));
+            self.chunks.push_back(C::with_capacity(chunk_size));
         }
 
-        let number = self.first.saturating_add(count(self.kept.len()).saturating_sub(1));
+        let number = self.first.saturating_add(count(self.chunks.len()).saturating_sub(1));
         let mut offset = 0;
-        if let Some(chunk) = self.kept.back_mut() {
+        if let Some(chunk) = self.chunks.back_mut() {
             offset = u8::try_from(chunk.len()).unwrap_or(u8::MAX);
             chunk.push(item);
             self.len = self.len.saturating_add(1);
@@ -116,7 +116,7 @@ impl<C: Chunk> ChunkedLog<C> {
         row_key: impl Fn(u64) -> RowKey,
         dirty: &mut DirtyRows,
     ) -> Option<C> {
-        let chunk = self.kept.pop_front()?;
+        let chunk = self.chunks.pop_front()?;
         dirty.deleted(row_key(self.first));
         self.first = self.first.saturating_add(1);
         self.len = self.len.saturating_sub(chunk.len());
@@ -137,7 +137,7 @@ impl<C: Chunk> ChunkedLog<C> {
 
             expected = number.saturating_add(1);
             log.len = log.len.saturating_add(chunk.len());
-            log.kept.push_back(chunk);
+            log.chunks.push_back(chunk);
         }
         Ok(log)
     }

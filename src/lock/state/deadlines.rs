@@ -148,10 +148,10 @@ impl Deadlines {
         {
             first = Some(other);
         }
-        if let Some((kept_until, sequence)) = self.builds.first()
-            && first.is_none_or(|(deadline, _)| kept_until < deadline)
+        if let Some((retained_until, sequence)) = self.builds.first()
+            && first.is_none_or(|(deadline, _)| retained_until < deadline)
         {
-            return Some((*kept_until, DeadlineKind::Build(sequence.clone())));
+            return Some((*retained_until, DeadlineKind::Build(sequence.clone())));
         }
         first.cloned()
     }

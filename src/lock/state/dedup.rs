@@ -51,9 +51,9 @@ pub(crate) type TombstoneLog = ChunkedLog<TombstoneChunk>;
 
 impl TombstoneLog {
     /// Returns the end of the retention time of the oldest chunk.
-    fn kept_until(&self, retention_ms: u64) -> Option<LeaseTime> {
+    fn retained_until(&self, retention_ms: u64) -> Option<LeaseTime> {
         // A chunk is evicted as a whole, so its newest tombstone decides.
-        let newest = self.kept.front()?.iter().next_back()?;
+        let newest = self.chunks.front()?.iter().next_back()?;
         Some(newest.ended_at().plus_ms(retention_ms))
     }
 
@@ -235,13 +235,13 @@ impl DedupTable {
     /// Returns the earliest time at which [`Self::forget`] can evict a chunk.
     pub(crate) fn next_eviction_at(&self, limits: &Limits) -> Option<LeaseTime> {
         let retention_ms = limits.tombstone_retention_ms;
-        let LeaseTime(kept_until) = earlier(
-            self.with_request_id.kept_until(retention_ms),
-            self.without_request_id.kept_until(retention_ms),
+        let LeaseTime(retained_until) = earlier(
+            self.with_request_id.retained_until(retention_ms),
+            self.without_request_id.retained_until(retention_ms),
         )?;
 
         // A chunk is still retained at that very microsecond.
-        Some(LeaseTime(kept_until.saturating_add(1)))
+        Some(LeaseTime(retained_until.saturating_add(1)))
     }
 
     /// Evicts at most `chunks` chunks whose tombstones have all passed their retention time.
@@ -255,8 +255,9 @@ impl DedupTable {
         let mut budget = chunks;
         for kind in [LogKind::RequestTombstones, LogKind::PlainTombstones] {
             while budget > 0
-                && let Some(kept_until) = self.log(kind).kept_until(limits.tombstone_retention_ms)
-                && kept_until < clock
+                && let Some(retained_until) =
+                    self.log(kind).retained_until(limits.tombstone_retention_ms)
+                && retained_until < clock
             {
                 self.evict_chunk(kind, dirty);
                 budget = budget.saturating_sub(1);

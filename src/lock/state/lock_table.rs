@@ -57,7 +57,7 @@ pub(crate) struct LockBuilds {
 pub struct LatestBuild {
     pub(crate) build: u64,
     /// The end of its retention.
-    pub(crate) kept_until: LeaseTime,
+    pub(crate) retained_until: LeaseTime,
 }
 
 /// The state of one lock: its holders, its queue and optional extras. A lock without any state is

@@ -140,7 +140,7 @@ impl NamedHolder {
     }
 
     /// The persistent leases that hold a lock, in the order of their ids.
-    pub(crate) fn kept_at(&self, name: &LockName) -> impl Iterator<Item = LeaseId> + use<'_> {
+    pub(crate) fn persistent_at(&self, name: &LockName) -> impl Iterator<Item = LeaseId> + use<'_> {
         let all = (name.clone(), LeaseId(0))..=(name.clone(), LeaseId(u128::MAX));
         self.persistent.range(all).map(|(_, lease_id)| *lease_id)
     }

@@ -15,7 +15,7 @@ use crate::state::dirty_rows::DirtyRows;
 use crate::state::row_key::RowKey;
 use crate::types::command::RecordPrecondition;
 use crate::types::ids::{RecordKey, RecordValue, Revision};
-use crate::types::limits::{CREDENTIAL_RECORDS, KEPT_RECORDS, RECORD_CHANGES_KEPT, count};
+use crate::types::limits::{CREDENTIAL_RECORDS, KEPT_RECORDS, RECORD_CHANGES_MAX, count};
 use crate::types::outcome::{CommandResult, Outcome, Rejection};
 
 /// A system record: a value in the cluster's internal key-value store, with its revision.
@@ -32,7 +32,7 @@ pub struct Record {
 /// credentials, join tokens and scheduled freezes.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SystemRecords {
-    pub(crate) kept: BTreeMap<RecordKey, Record>,
+    pub(crate) by_key: BTreeMap<RecordKey, Record>,
     pub(crate) revision: Revision,
     /// The most recently changed keys, each with the revision after the change. Not part of the
     /// replicated state.
@@ -42,9 +42,9 @@ pub(crate) struct SystemRecords {
 }
 
 impl SystemRecords {
-    pub(crate) fn new(kept: BTreeMap<RecordKey, Record>, revision: Revision) -> Self {
+    pub(crate) fn new(by_key: BTreeMap<RecordKey, Record>, revision: Revision) -> Self {
         let complete_from = Revision(revision.0.saturating_add(1));
-        Self { kept, revision, changed: VecDeque::new(), complete_from }
+        Self { by_key, revision, changed: VecDeque::new(), complete_from }
     }
 
     /// See [`Machine::records_changed_since`](crate::machine::Machine::records_changed_since).
@@ -61,7 +61,7 @@ impl SystemRecords {
     }
 
     fn record_change(&mut self, key: &RecordKey) {
-        if self.changed.len() >= RECORD_CHANGES_KEPT
+        if self.changed.len() >= RECORD_CHANGES_MAX
             && let Some((evicted_revision, _)) = self.changed.pop_front()
         {
             self.complete_from = Revision(evicted_revision.0.saturating_add(1));
@@ -73,9 +73,9 @@ impl SystemRecords {
     /// [`KEPT_RECORDS`] and [`CREDENTIAL_RECORDS`]. Their revisions are not reused.
     pub(crate) fn forget(&mut self, dirty: &mut DirtyRows) {
         let obsolete_keys: Vec<_> =
-            self.kept.keys().filter(|key| !survives_restore(key)).cloned().collect();
+            self.by_key.keys().filter(|key| !survives_restore(key)).cloned().collect();
         for key in obsolete_keys {
-            self.kept.remove(&key);
+            self.by_key.remove(&key);
             self.record_change(&key);
             dirty.deleted(RowKey::Record(key));
         }
@@ -90,7 +90,7 @@ impl SystemRecords {
         limit: usize,
         dirty: &mut DirtyRows,
     ) -> CommandResult {
-        let current_revision = self.kept.get(key).map(|record| record.revision);
+        let current_revision = self.by_key.get(key).map(|record| record.revision);
         let is_met = match precondition {
             RecordPrecondition::Anything => true,
             RecordPrecondition::Absent => current_revision.is_none(),
@@ -102,7 +102,7 @@ impl SystemRecords {
 
         // No value means a deletion, which also succeeds if the record does not exist.
         let Some(value) = value else {
-            if self.kept.remove(key).is_some() {
+            if self.by_key.remove(key).is_some() {
                 self.record_change(key);
                 dirty.deleted(RowKey::Record(key.clone()));
             }
@@ -110,7 +110,7 @@ impl SystemRecords {
         };
 
         // An existing record can be updated even if the store is full.
-        if current_revision.is_none() && self.kept.len() >= limit {
+        if current_revision.is_none() && self.by_key.len() >= limit {
             return Err(Rejection::RecordsFull { limit: count(limit) });
         }
 
@@ -126,7 +126,7 @@ impl SystemRecords {
             Some(_) => dirty.changed(row_key),
             None => dirty.created(row_key),
         }
-        self.kept.insert(key.clone(), Record { value: value.clone(), revision });
+        self.by_key.insert(key.clone(), Record { value: value.clone(), revision });
         Ok(Outcome::RecordPut(Some(revision)))
     }
 }

@@ -99,7 +99,7 @@ impl Tables {
     }
 
     /// Adds a lease that is in `leases` to its lock and to the indexes. Returns `false` and changes
-    /// nothing if the lock does not admit it.
+    /// nothing if the lock does not allow it.
     fn join(&mut self, lease_id: LeaseId, slot_id: SlotId) -> bool {
         let Some(lease) = self.leases.at(slot_id) else { return false };
         let Some(lock) = self.locks.at_mut(lease.lock) else { return false };

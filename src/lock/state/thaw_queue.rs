@@ -19,14 +19,14 @@ pub struct PendingThaw {
 /// The pending thaws, by prefix and by age. A client may lift thousands of freezes at once.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ThawQueue {
-    pub(crate) kept: BTreeMap<LockName, PendingThaw>,
-    /// The prefixes of `kept`, oldest first.
+    pub(crate) by_prefix: BTreeMap<LockName, PendingThaw>,
+    /// The prefixes of `by_prefix`, oldest first.
     order: BTreeSet<(LeaseTime, LockName)>,
 }
 
 impl ThawQueue {
     pub(crate) fn is_empty(&self) -> bool {
-        self.kept.is_empty()
+        self.by_prefix.is_empty()
     }
 
     /// Returns the time at which the oldest thaw was queued.
@@ -36,19 +36,19 @@ impl ThawQueue {
 
     pub(crate) fn first(&self) -> Option<(LockName, PendingThaw)> {
         let (_, covered) = self.order.first()?;
-        Some((covered.clone(), self.kept.get(covered)?.clone()))
+        Some((covered.clone(), self.by_prefix.get(covered)?.clone()))
     }
 
     /// Inserts or replaces a thaw. Returns whether the prefix is new.
     pub(crate) fn insert(&mut self, covered: LockName, thaw: PendingThaw) -> bool {
         let is_new = !self.remove(&covered);
         self.order.insert((thaw.since, covered.clone()));
-        self.kept.insert(covered, thaw);
+        self.by_prefix.insert(covered, thaw);
         is_new
     }
 
     pub(crate) fn remove(&mut self, covered: &LockName) -> bool {
-        let Some(thaw) = self.kept.remove(covered) else { return false };
+        let Some(thaw) = self.by_prefix.remove(covered) else { return false };
         self.order.remove(&(thaw.since, covered.clone()))
     }
 }

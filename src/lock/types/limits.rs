@@ -116,7 +116,7 @@ pub const KEPT_RECORDS: &str = "keep/";
 pub const CREDENTIAL_RECORDS: &str = "auth/";
 /// Record changes that are retained for incremental readers. A reader that is further behind must
 /// reload all records.
-pub(crate) const RECORD_CHANGES_KEPT: usize = 256;
+pub(crate) const RECORD_CHANGES_MAX: usize = 256;
 /// Longest key of a system record, in bytes of UTF-8.
 pub const RECORD_KEY_BYTES_MAX: usize = 128;
 /// Longest record of the cluster itself, in bytes.

@@ -218,7 +218,7 @@ impl Audit {
         match request.budget {
             AuditBudget::Within => records.push(record),
             AuditBudget::Unauthenticated => {
-                if requests.rejections.admit(UNAUTHENTICATED) {
+                if requests.rejections.may_write_line(UNAUTHENTICATED) {
                     records.push(record);
                 } else {
                     requests.rejections.count(UNAUTHENTICATED, record);
@@ -346,11 +346,11 @@ impl EntryQueue {
         records.retain(|record| {
             // Changes are never aggregated, so that no load can hide a grant.
             let Some(prefix) = record.rejected_under() else { return true };
-            let is_admitted = self.rejections.admit(prefix);
-            if !is_admitted {
+            let may_write = self.rejections.may_write_line(prefix);
+            if !may_write {
                 self.rejections.count(prefix, record.clone());
             }
-            is_admitted
+            may_write
         });
 
         records.splice(..0, previous_counts);

@@ -18,7 +18,7 @@ use crate::audit::record::AuditRecord;
 
 /// Counts are written at the end of each window of this length.
 const WINDOW_MS: u64 = 10_000;
-/// Number of lines per window that [`RejectionCounts::admit`] allows for one source.
+/// Number of lines per window that [`RejectionCounts::may_write_line`] allows for one source.
 const LINES_PER_WINDOW: u32 = 100;
 /// Maximum number of different lines that are counted for one source. Further lines are counted
 /// without their details, because a loop may use a new lock name or owner for each request.
@@ -37,7 +37,7 @@ pub(super) struct RejectionCounts {
 
 #[derive(Default)]
 struct SourceCounts {
-    admitted: u32,
+    lines_requested: u32,
     counts: BTreeMap<AuditRecord, u64>,
 }
 
@@ -56,10 +56,10 @@ impl RejectionCounts {
     }
 
     /// Whether a source without an account may write one more line in this window.
-    pub(super) fn admit(&mut self, source: &str) -> bool {
+    pub(super) fn may_write_line(&mut self, source: &str) -> bool {
         let (_, source) = self.source(source);
-        source.admitted = source.admitted.saturating_add(1);
-        source.admitted <= LINES_PER_WINDOW
+        source.lines_requested = source.lines_requested.saturating_add(1);
+        source.lines_requested <= LINES_PER_WINDOW
     }
 
     /// Counts a rejection instead of writing its line.

@@ -192,7 +192,8 @@ impl Worker {
     pub(super) async fn read(&self, client_index: usize, lock: &str) {
         self.throttle().await;
         let called_at = self.now();
-        let result = self.clients[client_index].inspect(lock, false).await;
+        let allows_stale = false;
+        let result = self.clients[client_index].inspect(lock, allows_stale).await;
 
         // Record the read for the checker. Each owner name encodes the number of its request. A
         // node may truncate the list of holders, and only a `complete` list proves an absence.

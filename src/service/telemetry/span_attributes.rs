@@ -82,7 +82,10 @@ pub(crate) fn of_forward_result(
     record: impl Fn(SpanAttribute<'_>),
 ) {
     match result {
-        Ok(response) => of_reply(response, false, record),
+        Ok(response) => {
+            let has_lock_name = false;
+            of_reply(response, has_lock_name, record);
+        }
         Err(ForwardError::NotSent(_)) => record(SpanAttribute::Outcome("not-sent")),
         Err(ForwardError::Broken(_) | ForwardError::Remote(ServiceError::Unknown(_))) => {
             record(SpanAttribute::Outcome("unknown"));

@@ -19,6 +19,7 @@ use oarlock_prove::workload::{self, CleanupError, Locks, Plan, Workload};
 use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
+use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::flags::duration::{self, ms};
 use crate::cli::output::time_format::{span, span_ms};
@@ -229,7 +230,7 @@ async fn check_prefix_unused(globals: &GlobalArgs, plan: &Plan) -> Result<(), Cl
     // Inspecting one test lock shows whether the cluster accepts names with this prefix.
     let client = globals.client();
     if let Some(name) = plan.locks.names().first()
-        && let Err(ClientError::Refused(problem)) = client.inspect(name, false).await
+        && let Err(ClientError::Refused(problem)) = client.inspect(name, LINEARIZABLE).await
     {
         return Err(CliError::usage(format!("--prefix: {}", problem.detail)));
     }

@@ -124,9 +124,10 @@ pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Resu
         return Err(needed_by(if args.held { "--held" } else { "--background" }));
     }
 
-    // The wait is capped at the cluster's limit. `false` requests leases that are not persistent.
+    // The wait is capped at the cluster's limit.
     args.wait = args.wait.min(Duration::from_millis(limits::LONG_WAIT_MS_MAX));
-    let request = args.into_request(false)?;
+    let is_persistent = false;
+    let request = args.into_request(is_persistent)?;
     let joined = match holder_name {
         Some(name) => join(globals, &client, name, request.clone()).await?,
         None => None,
@@ -156,7 +157,8 @@ async fn acquire_persistent(
     name: &str,
 ) -> Result<(), CliError> {
     let caller = Caller::new(globals, args.owner.clone(), Some(name.to_owned()));
-    let mut request = args.into_request(true)?;
+    let is_persistent = true;
+    let mut request = args.into_request(is_persistent)?;
     request.set_caller(&caller);
 
     let undo_advice = format!("`oarlock release --as {}` releases all of them", quoted(name));

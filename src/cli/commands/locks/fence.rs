@@ -6,6 +6,7 @@ use oarlock_client::Client;
 use oarlock_core::limits::TOKEN_MAX;
 
 use crate::cli::CliError;
+use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::flags::parsers::lock_name;
 use crate::cli::output::time_format::span_ms;
@@ -81,7 +82,7 @@ async fn invalid_token_error(client: &Client, name: &str, token_text: &str) -> C
     let message = format!("the fencing token for {name} {problem}: pass it with --token");
 
     // The latest token is only a hint, so the usage error is reported even if this request fails.
-    if let Ok(lock) = client.inspect(name, false).await
+    if let Ok(lock) = client.inspect(name, LINEARIZABLE).await
         && let Some(latest) = lock.last_token
     {
         return CliError::usage(format!("{message}; the latest token is {latest}"));

@@ -12,6 +12,7 @@ use oarlock_text::text;
 use tokio::time::timeout;
 
 use crate::cli::CliError;
+use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::flags::duration;
 use crate::cli::flags::duration::ms;
@@ -79,7 +80,7 @@ pub(crate) async fn force_release(
     // The state is read only for that message, so a failure does not stop the force release.
     let mut before = None;
     if lock_delay.is_some()
-        && let Ok(result) = timeout(INSPECT_TIMEOUT, client.inspect_all(name, false)).await
+        && let Ok(result) = timeout(INSPECT_TIMEOUT, client.inspect_all(name, LINEARIZABLE)).await
     {
         before = result.ok();
     }
@@ -91,7 +92,7 @@ pub(crate) async fn force_release(
     let forced = result.map_err(|error| with_retry_advice(error, &args))?;
 
     // Show the resulting state, because the lock-delay may be longer than the operator expects.
-    let after = client.inspect_all(name, false).await.ok();
+    let after = client.inspect_all(name, LINEARIZABLE).await.ok();
     globals.show(&forced, |forced| describe(&args, forced, before.as_ref(), after.as_ref()));
     Ok(())
 }

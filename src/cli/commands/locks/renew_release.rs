@@ -12,6 +12,7 @@ use oarlock_core::limits::{MAX_HOLD_MS_MAX, TTL_MS_MIN};
 use tokio::time::timeout;
 
 use crate::cli::CliError;
+use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::locks::acquire::describe_grant;
 use crate::cli::flags::duration::{self, ms};
@@ -128,7 +129,7 @@ async fn advice_for_lock_name(client: &Client, name: &str, for_reservation: &str
     let if_lost = "If the lease ID is lost, wait for the TTL or use";
 
     // If the lookup fails, the general advice follows.
-    if let Ok(Ok(lock)) = timeout(LOOKUP_TIMEOUT, client.inspect(name, false)).await {
+    if let Ok(Ok(lock)) = timeout(LOOKUP_TIMEOUT, client.inspect(name, LINEARIZABLE)).await {
         if let Some(advice_for_kept_lock) = release_advice(name, &lock.holders) {
             return advice_for_kept_lock;
         }
@@ -292,7 +293,7 @@ pub(super) async fn show_released(
 
     if result.released.is_empty()
         && let Some(name) = name
-        && let Ok(lock) = client.inspect(name, false).await
+        && let Ok(lock) = client.inspect(name, LINEARIZABLE).await
     {
         // `text` hints that holder names are scoped to the identity. That explains the result only
         // if another client uses the same name, so the hint is dropped otherwise.
@@ -317,7 +318,7 @@ pub(super) async fn show_released(
         text.push_str(KEPT_LOCK_HINT);
     } else if result.running > 0
         && let Some(name) = name
-        && let Ok(lock) = client.inspect(name, false).await
+        && let Ok(lock) = client.inspect(name, LINEARIZABLE).await
         && let Some(advice) = release_advice(name, &lock.holders)
     {
         // The holder's other commands were still running when one of them failed.

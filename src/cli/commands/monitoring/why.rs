@@ -9,6 +9,7 @@ use oarlock_client::{Client, ClientError};
 use serde::Serialize;
 
 use crate::cli::CliError;
+use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::ci_build;
 use crate::cli::cluster::global_args::GlobalArgs;
@@ -200,7 +201,7 @@ async fn add_delay_advice(client: &Client, result: &mut DryRun) {
 
     // The command needs the last fencing token, which a dry run does not report. The advice is
     // optional, so it is omitted if the token cannot be read.
-    let Ok(inspected) = client.inspect_all(&result.lock, false).await else { return };
+    let Ok(inspected) = client.inspect_all(&result.lock, LINEARIZABLE).await else { return };
     let Some(token) = inspected.lock.last_token else { return };
     // With holders, the command would revoke the grant that has this token.
     if inspected.lock.held {
@@ -223,7 +224,7 @@ async fn add_delay_advice(client: &Client, result: &mut DryRun) {
 /// Adds the command that releases a lock which a failed job has kept.
 async fn add_release_advice(client: &Client, result: &mut DryRun) {
     if let Some(obstacle) = result.obstacles.iter_mut().find(|obstacle| obstacle.kind == "held")
-        && let Ok(lock) = client.inspect(&result.lock, false).await
+        && let Ok(lock) = client.inspect(&result.lock, LINEARIZABLE).await
         && let Some(advice) = rejection::release_advice(&result.lock, &lock.holders)
     {
         let _ = write!(obstacle.text, "; {advice}");

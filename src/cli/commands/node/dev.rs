@@ -300,7 +300,8 @@ async fn wait_ready(nodes: &mut [Node]) -> Result<(), CliError> {
 }
 
 async fn is_ready(address: &str) -> bool {
-    timeout(Duration::from_secs(2), probe::is_ready(address, false)).await.unwrap_or(false)
+    let uses_tls = false;
+    timeout(Duration::from_secs(2), probe::is_ready(address, uses_tls)).await.unwrap_or(false)
 }
 
 fn last_lines(log_file: &Path) -> String {

@@ -61,7 +61,7 @@ impl Machine {
         holder: &NamedHolder,
         name: &LockName,
     ) -> Option<LeaseId> {
-        let leases = holder.kept_at(name);
+        let leases = holder.persistent_at(name);
         leases.max_by_key(|lease_id| self.live_lease(*lease_id).map(|lease| lease.acquired_at))
     }
 
@@ -115,7 +115,7 @@ impl Machine {
     ) -> Option<&Lease> {
         // A holder does not exist before its first request is accepted.
         let holder = self.named_holders().get(id)?;
-        // A persistent lease persists between the holder's commands, and every role may join it.
+        // A persistent lease outlives the holder's commands, and every role may join it.
         if let Some(persistent_id) = self.newest_persistent_lease(holder, name) {
             return Some(self.live_lease(persistent_id)?);
         }

@@ -98,8 +98,8 @@ impl Machine {
 
     /// Applies a duplicate to the persistent leases that it repeats.
     ///
-    /// Those are persistent leases that the request's named holder already has or awaits. A
-    /// duplicate is a new request for them, whereas a retry has the ids of an earlier one.
+    /// Those are leases that the request's named holder already has or awaits. A duplicate is a new
+    /// request for them, whereas a retry has the ids of an earlier one.
     pub(super) fn update_persistent_leases(
         &mut self,
         request: &FingerprintedAcquire<'_>,
@@ -231,7 +231,9 @@ impl Machine {
                 }
             });
         }
-        self.resume(first_id, false, ctx)
+
+        let attaches = false;
+        self.resume(first_id, attaches, ctx)
     }
 
     /// The rejection of a request that does not wait, for the first lock that its holder lacks.

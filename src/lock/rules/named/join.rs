@@ -57,7 +57,7 @@ impl Lease {
         self.set_latest_end(max_hold.map_or(NewEnd::Never, NewEnd::After), now);
 
         // A command must not outlast the maximum hold time of the grant that it joins. A persistent
-        // (persistent) lease is meant to outlive commands, and has only its own limit.
+        // lease is meant to outlive commands, and has only its own limit.
         if self.is_command_scoped()
             && let Some(end) = anchor.latest_end
         {
@@ -265,7 +265,7 @@ impl Machine {
         let Some(holder) = self.named_holders().get(id) else { return Vec::new() };
 
         let mut by_age = BTreeSet::new();
-        for lease_id in holder.kept_at(name) {
+        for lease_id in holder.persistent_at(name) {
             if let Some(lease) = self.live_lease(lease_id)
                 && lease.is_claimed()
             {
@@ -317,10 +317,9 @@ impl Machine {
         let Some(heir_id) = self.table().holder(lock, token).must_exist() else { return };
 
         // The leases of running commands have read their maximum hold time from the holder's
-        // persistent (persistent) lease, and now need their own copy. Older feature levels do not
-        // limit them.
+        // persistent lease, and now need their own copy. Older feature levels do not limit them.
         let was_last_persistent =
-            lease.is_persistent() && holder.kept_at(&lease.name).next().is_none();
+            lease.is_persistent() && holder.persistent_at(&lease.name).next().is_none();
         if was_last_persistent
             && self.rules().checks_joins()
             && let Some(end) = lease.latest_end()

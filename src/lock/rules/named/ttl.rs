@@ -28,7 +28,7 @@ impl Machine {
     }
 
     /// The earliest time at which the TTL of its holder can end a persistent lease.
-    pub(crate) fn kept_until(&self, lease: &Lease) -> Option<LeaseTime> {
+    pub(crate) fn persists_until(&self, lease: &Lease) -> Option<LeaseTime> {
         self.ttl_holder(lease)?.lives_until(self.now())
     }
 

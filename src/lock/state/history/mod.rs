@@ -197,8 +197,8 @@ impl EndedGrants {
     ) -> Result<Self, u64> {
         let ring = ChunkedLog::from_rows(chunks)?;
 
-        let mut filters = VecDeque::with_capacity(ring.kept.len());
-        for chunk in &ring.kept {
+        let mut filters = VecDeque::with_capacity(ring.chunks.len());
+        for chunk in &ring.chunks {
             let mut filter = ChunkFilter::default();
             for grant in chunk {
                 filter.add(grant);
@@ -206,14 +206,14 @@ impl EndedGrants {
             filters.push_back(filter);
         }
 
-        let archive = Archive::from_rows(archived, ring.kept.iter().flatten());
-        let ring_bytes = ring.kept.iter().map(|chunk| bytes_of(chunk)).sum();
+        let archive = Archive::from_rows(archived, ring.chunks.iter().flatten());
+        let ring_bytes = ring.chunks.iter().map(|chunk| bytes_of(chunk)).sum();
         Ok(Self { ring, ring_bytes, filters, archive })
     }
 
     /// Whether the counted bytes are those of the grants in the ring.
     pub(crate) fn has_counted_bytes(&self) -> bool {
-        self.ring_bytes == self.ring.kept.iter().map(|chunk| bytes_of(chunk)).sum::<usize>()
+        self.ring_bytes == self.ring.chunks.iter().map(|chunk| bytes_of(chunk)).sum::<usize>()
     }
 
     /// Iterates backwards over the chunks before `end`, or over all chunks, with their numbers and
@@ -229,7 +229,7 @@ impl EndedGrants {
             None => usize::MAX,
         };
 
-        let chunks = self.filters.iter().zip(&self.ring.kept).enumerate();
+        let chunks = self.filters.iter().zip(&self.ring.chunks).enumerate();
         chunks.take(chunk_count).rev().map(move |(offset, (filter, chunk))| {
             (first.saturating_add(count(offset)), filter, chunk.as_slice())
         })
@@ -287,10 +287,10 @@ impl EndedGrants {
         ring.push(grant, limits.tombstones_per_chunk, RowKey::History, dirty);
 
         // Each chunk has a filter that lets searches skip it. The push may have started a chunk.
-        if filters.len() < ring.kept.len() {
+        if filters.len() < ring.chunks.len() {
             filters.push_back(ChunkFilter::default());
         }
-        let newest = ring.kept.back().and_then(|chunk| chunk.last());
+        let newest = ring.chunks.back().and_then(|chunk| chunk.last());
         debug_assert!(newest.is_some(), "the ring must end with the grant that was just pushed");
         if let Some(filter) = filters.back_mut()
             && let Some(grant) = newest

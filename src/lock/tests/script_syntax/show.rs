@@ -196,7 +196,7 @@ fn step_done(done: &TxnOpResult) -> String {
     match done {
         TxnOpResult::Unchanged => "unchanged".to_string(),
         TxnOpResult::Granted(token) => format!("granted token {}", token.0),
-        TxnOpResult::Kept(token) => format!("kept token {}", token.0),
+        TxnOpResult::Continued(token) => format!("kept token {}", token.0),
         TxnOpResult::Released(token) => format!("released token {}", token.0),
     }
 }

@@ -109,7 +109,7 @@ pub enum TxnOpResult {
     /// A grant began, with this token.
     Granted(Token),
     /// The grant with this token continues, with the requested payload and TTL.
-    Kept(Token),
+    Continued(Token),
     /// The grant with this token ended.
     Released(Token),
 }
@@ -389,7 +389,7 @@ pub struct TickRun {
     /// Lease time of the grant.
     pub granted_at: LeaseTime,
     /// The end of the record's retention.
-    pub kept_until: LeaseTime,
+    pub retained_until: LeaseTime,
     /// The cause of the grant's end; `None` while it is held. A kept grant counts as handed
     /// over.
     pub end_reason: Option<EndReason>,

@@ -16,7 +16,7 @@ pub(crate) async fn get(request: ApiRequest) -> Result<Response, ApiError> {
 
     // Rendering thousands of series takes milliseconds, so it runs on the work pool. The summaries
     // are already computed, so a quota must not reject this last step.
-    let work = app.service.work.admit_over_quota(app.caller(), None);
+    let work = app.service.work.start_over_quota(app.caller(), None);
     let text = work.run_short(move || lock_metrics::render(summaries)).await?;
     Ok(typed_response(StatusCode::OK, METRICS_TEXT, text))
 }

@@ -61,7 +61,7 @@ pub(crate) async fn get(request: ApiRequest) -> Result<Response, ApiError> {
         json_response(&body)
     };
     // The overview is already computed, so a quota must not reject this last step.
-    Ok(service.work.admit_over_quota(caller, None).run_short(respond).await?)
+    Ok(service.work.start_over_quota(caller, None).run_short(respond).await?)
 }
 
 fn translate_overview(overview: Overview, now: LeaseTime) -> wire::Overview {

@@ -77,6 +77,8 @@ impl Service {
 
         let replicator = self.replicator.as_ref();
         let schedule_count = count_records(replicator, &key_of(""));
+        // The status shows the limits of ordinary callers, without the reserve for operators.
+        let has_force = false;
         let identity_count = count_records(replicator, identity::RECORDS);
         let issuer_record_count = count_records(replicator, issuer::RECORDS);
 
@@ -104,8 +106,8 @@ impl Service {
                 ("waiting-calls", calls_waiting),
                 ("streams", self.streams_open()),
                 ("builds", fills.builds),
-                ("freezes", limits::freezes(replicator, false)),
-                ("scheduled-freezes", limits::schedules(replicator, schedule_count, false)),
+                ("freezes", limits::freezes(replicator, has_force)),
+                ("scheduled-freezes", limits::schedules(replicator, schedule_count, has_force)),
                 ("identities", LimitUsage::of(identity_count, IDENTITIES_MAX)),
                 ("issuer-keys", LimitUsage::of(issuer_record_count, ISSUER_RECORDS_MAX)),
             ],

@@ -37,13 +37,13 @@ pub struct AcquireIds {
 }
 
 impl Service {
-    /// Whether an acquire that exceeds the rate quota is admitted, because it is the retry of a
+    /// Whether an acquire that exceeds the rate quota is allowed, because it is the retry of a
     /// waiter or a grant. It cannot start new work: the state machine answers a known request id
     /// with the original's state, or rejects it if the content differs.
     ///
     /// This node does not catch up first, because that would delay every rate rejection. If it
-    /// lags, the client's next retry is admitted.
-    pub fn admits_retry(&self, caller: &Caller, acquire: AcquireIds) -> bool {
+    /// lags, the client's next retry is allowed.
+    pub fn allows_retry(&self, caller: &Caller, acquire: AcquireIds) -> bool {
         let AcquireIds { request_id, holder } = acquire;
         let holder_id = holder.map(|name| caller.holder(name));
         let budget_key = self.replicator.with_machine(|machine| {
@@ -63,7 +63,7 @@ impl Service {
         budget_key.is_some_and(|key| caller.account().is_some_and(|account| account.try_retry(key)))
     }
 
-    /// Admits a request that renews or releases `target`. It can fail only if the target does not
+    /// Allows a request that renews or releases `target`. It can fail only if the target does not
     /// exist, and the caller has sent more such requests than its rate quota allows.
     pub async fn count_upkeep(
         &self,

@@ -389,7 +389,7 @@ impl Service {
 
         // The outer error is the reason why the gateway has stopped waiting for the leader.
         let completed = if may_wait {
-            let _waiting_guard = caller.admit(Resource::Waiting, self.leader.calls_waiting())?;
+            let _waiting_guard = caller.charge(Resource::Waiting, self.leader.calls_waiting())?;
             tokio::select! {
                 biased;
                 result = timeout(deadline, self.retry_at_leader(&mut pending)) => {

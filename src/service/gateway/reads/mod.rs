@@ -240,7 +240,7 @@ impl Service {
 
         // Taken before the read, so that it is an upper bound.
         let age = self.replicator.staleness();
-        let work = self.work.admit(caller, None)?;
+        let work = self.work.start(caller, None)?;
         let mut runs = RunsByLock::new();
         if params.includes_runs {
             runs = self.last_runs(&work, prefixes.clone()).await;
@@ -261,7 +261,7 @@ impl Service {
         self.permit(&context.caller, Action::Inspect, Scope::Prefix(prefix))?;
         self.catch_up_within(context).await?;
 
-        let work = self.work.admit(&context.caller, None)?;
+        let work = self.work.start(&context.caller, None)?;
         let runs = self.last_runs(&work, vec![prefix.to_owned()]).await;
         let search = SummarySearch::new(prefix.to_owned(), runs, SUMMARIZED_LOCKS_MAX);
         Ok(self.search(&work, search, CLIENTS_PER_CHUNK, Machine::search_summaries).await)
@@ -316,7 +316,7 @@ impl Service {
 
         // Taken before the read, so that it is an upper bound.
         let age = self.replicator.staleness();
-        let work = self.work.admit(caller, None)?;
+        let work = self.work.start(caller, None)?;
         let mut merged: Option<RecentGrants> = None;
         for scope in visible_scopes {
             let search = RecentSearch::new(scope, after, grants_max, bytes_max);

@@ -36,7 +36,7 @@ impl Service {
         }
 
         // The caller's quota and share apply first, and then the limit of the node.
-        let charge = caller.admit(Resource::Streams, self.streams_open())?;
+        let charge = caller.charge(Resource::Streams, self.streams_open())?;
         let Ok(slot) = Arc::clone(&self.free_streams).try_acquire_owned() else {
             let limit = self.options.streams_max;
             return Err(ServiceError::Overloaded(format!(

@@ -168,21 +168,21 @@ impl WorkPool {
         }
     }
 
-    /// Admits the work of one request, unless the caller has used up its CPU quota. The quota is
+    /// Starts the work of one request, unless the caller has used up its CPU quota. The quota is
     /// not checked again, so a request that costs more than one second's quota can still finish.
     ///
     /// `connection` separates anonymous callers. Those without it share one tenant.
-    pub fn admit(
+    pub fn start(
         &self,
         caller: &Caller,
         connection: Option<i64>,
     ) -> Result<Work<'_>, ServiceError> {
         caller.check_cpu()?;
-        Ok(self.admit_over_quota(caller, connection))
+        Ok(self.start_over_quota(caller, connection))
     }
 
-    /// Like [`Self::admit`], for work that a quota must not reject. It is still charged.
-    pub fn admit_over_quota(&self, caller: &Caller, connection: Option<i64>) -> Work<'_> {
+    /// Like [`Self::start`], for work that a quota must not reject. It is still charged.
+    pub fn start_over_quota(&self, caller: &Caller, connection: Option<i64>) -> Work<'_> {
         let id = match caller.account() {
             Some(account) => TenantId::Identity(account.id()),
             None => TenantId::Connection(connection.unwrap_or_default()),

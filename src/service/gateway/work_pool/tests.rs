@@ -47,7 +47,7 @@ async fn tenant_with_least_cpu_runs_first() {
     for (heavy, light) in [(caller("heavy"), caller("light")), Default::default()] {
         let pool = pool();
         let [heavy, light] = [(heavy, 1), (light, 2)]
-            .map(|(caller, id)| pool.admit(&caller, Some(id)).expect("no quota applies"));
+            .map(|(caller, id)| pool.start(&caller, Some(id)).expect("no quota applies"));
         heavy.run(|| burn(Duration::from_millis(1))).await.expect("the work finishes");
         let (release, _running) = occupy(&heavy);
         let order = Arc::new(Mutex::new(Vec::new()));
@@ -64,7 +64,7 @@ async fn tenant_with_least_cpu_runs_first() {
 #[tokio::test]
 async fn full_queue_rejects_only_its_tenant() {
     let pool = pool();
-    let [full, other] = ["full", "other"].map(|name| pool.admit_over_quota(&caller(name), None));
+    let [full, other] = ["full", "other"].map(|name| pool.start_over_quota(&caller(name), None));
     let (release, _running) = occupy(&full);
     let mut jobs: Vec<_> = (0..QUEUED_JOBS_MAX).map(|_| queued(full.run(|| ()))).collect();
     assert!(matches!(full.run(|| ()).await, Err(ServiceError::Overloaded(_))));
@@ -77,7 +77,7 @@ async fn full_queue_rejects_only_its_tenant() {
 async fn short_job_leaves_runtime_thread_until_budget_is_repaid() {
     let (pool, noisy) = (pool(), caller("noisy"));
     let [work, other] =
-        [&noisy, &caller("other")].map(|caller| pool.admit_over_quota(caller, None));
+        [&noisy, &caller("other")].map(|caller| pool.start_over_quota(caller, None));
     let here = thread::current().id();
     let is_inline = move || thread::current().id() == here;
     work.run_short(|| burn(Duration::from_millis(6))).await.expect("the work finishes");
@@ -91,7 +91,7 @@ async fn short_job_leaves_runtime_thread_until_budget_is_repaid() {
 #[tokio::test(start_paused = true)]
 async fn new_anonymous_connection_gets_no_new_inline_budget() {
     let pool = pool();
-    let [first, second] = [1, 2].map(|id| pool.admit_over_quota(&Caller::default(), Some(id)));
+    let [first, second] = [1, 2].map(|id| pool.start_over_quota(&Caller::default(), Some(id)));
     let here = thread::current().id();
     first.run_short(|| burn(Duration::from_millis(6))).await.expect("the work finishes");
     assert_eq!(second.run_short(move || thread::current().id() == here).await, Ok(false));
@@ -100,7 +100,7 @@ async fn new_anonymous_connection_gets_no_new_inline_budget() {
 #[tokio::test(start_paused = true)]
 async fn endless_or_panicking_job_does_not_block_other_jobs() {
     let pool = pool();
-    let work = pool.admit_over_quota(&Caller::default(), None);
+    let work = pool.start_over_quota(&Caller::default(), None);
     let _endless = queued(work.run_in_steps(|| ControlFlow::<()>::Continue(())));
     assert!(work.run::<()>(|| std::panic::resume_unwind(Box::new(()))).await.is_err());
     assert_eq!(work.run(|| 7).await, Ok(7));
@@ -109,7 +109,7 @@ async fn endless_or_panicking_job_does_not_block_other_jobs() {
 #[tokio::test(start_paused = true)]
 async fn searches_of_one_tenant_take_one_turn_together() {
     let pool = pool();
-    let [many, one] = ["many", "one"].map(|name| pool.admit_over_quota(&caller(name), None));
+    let [many, one] = ["many", "one"].map(|name| pool.start_over_quota(&caller(name), None));
     let order = Mutex::new(Vec::new());
     let chunks = [&many; 20].map(|work| (work, "many")).into_iter().chain([(&one, "one")]);
     let chunks = chunks.map(|(work, name)| {
@@ -126,7 +126,7 @@ async fn searches_of_one_tenant_take_one_turn_together() {
 #[tokio::test(start_paused = true)]
 async fn slow_search_chunk_delays_next_chunk_only_briefly() {
     let pool = pool();
-    let work = pool.admit_over_quota(&Caller::default(), None);
+    let work = pool.start_over_quota(&Caller::default(), None);
     work.search_chunk(|| burn(SEARCH_PAUSE_MAX)).await;
     assert!(timeout(2 * SEARCH_PAUSE_MAX, work.search_chunk(|| ())).await.is_ok());
 }

@@ -238,16 +238,20 @@ impl Caller {
     }
 
     /// Charges one unit of a resource of this node, such as a connection, until the charge is
-    /// dropped. Fails if the caller has reached its quota or its share. `shared` is the usage of
-    /// all callers, without this unit.
-    pub fn admit(&self, resource: Resource, shared: LimitUsage) -> Result<Charge, ServiceError> {
+    /// dropped. Fails if the caller has reached its quota or its share. `node_usage` is the usage
+    /// of all callers, without this unit.
+    pub fn charge(
+        &self,
+        resource: Resource,
+        node_usage: LimitUsage,
+    ) -> Result<Charge, ServiceError> {
         // An anonymous caller has no account, and therefore neither a quota nor a share.
         let Some(identity) = &self.identity else { return Ok(Charge::default()) };
 
         // Charge before the check, so that concurrent requests cannot pass it together. A rejection
         // drops the charge again.
         let (charge, held_before) = identity.account.hold(resource, 1);
-        identity.check(resource, held_before, 1, shared)?;
+        identity.check(resource, held_before, 1, node_usage)?;
         Ok(charge)
     }
 
@@ -266,7 +270,7 @@ impl Caller {
     /// Applies the caller's rate quota to a request that renews or releases a lease.
     ///
     /// A retry loop can use up the quota of an identity, and must not end that identity's running
-    /// jobs. The request is therefore always admitted if `is_live` finds the lease in this node's
+    /// jobs. The request is therefore always allowed if `is_live` finds the lease in this node's
     /// state. That state may lag behind the leader's, so requests for unknown leases have a
     /// separate budget of the same size.
     pub fn count_upkeep(&self, is_live: impl FnOnce() -> bool) -> Result<(), ServiceError> {

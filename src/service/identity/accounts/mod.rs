@@ -13,7 +13,7 @@
 //!
 //! ```text
 //!  resource                    counted by                       checked by
-//!  per node, held              Account::hold                    Caller::admit
+//!  per node, held              Account::hold                    Caller::charge
 //!  per node, rate              Account::spend                   Caller::count_request, check_cpu
 //!  replicated                  the state machine                leader/quota, before the proposal
 //! ```
@@ -63,7 +63,7 @@ pub fn is_within_share(used: u64, amount: u64, shared: LimitUsage) -> bool {
 
 /// Returns how many more units an identity that uses `used` units could take, one at a time.
 pub(crate) fn share_left(used: u64, shared: LimitUsage) -> u64 {
-    // `is_within_share` admits the nth unit if `used + n - 1 <= (free - n) * SHARE_FACTOR`. This is
+    // `is_within_share` allows the nth unit if `used + n - 1 <= (free - n) * SHARE_FACTOR`. This is
     // the largest such n.
     let free = shared.limit.saturating_sub(shared.used);
     (free.saturating_mul(SHARE_FACTOR) + 1).saturating_sub(used) / (SHARE_FACTOR + 1)
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn share_left_predicts_what_is_admitted() {
+    fn share_left_predicts_what_is_allowed() {
         for limit in 0..200 {
             let mut shared = LimitUsage::of(limit / 3, limit);
             assert_eq!(share_left(0, shared), fill(&mut shared), "limit {limit}");
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn small_user_is_admitted_while_large_user_is_rejected() {
+    fn small_user_is_allowed_while_large_user_is_rejected() {
         let shared = LimitUsage::of(950, 1_000);
         assert!(!is_within_share(600, 1, shared));
         assert!(is_within_share(350, 1, shared));

@@ -1,4 +1,4 @@
-//! Bounds the retries of running acquires that are admitted although the rate quota is used up.
+//! Bounds the retries of running acquires that are allowed although the rate quota is used up.
 
 use std::collections::BTreeMap;
 

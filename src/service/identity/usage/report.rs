@@ -62,7 +62,9 @@ impl UsageReport {
         let utilization = replicator.with_machine(Machine::fills);
         // Some capacity for freezes is reserved, so the limits are higher with the `force`
         // permission.
-        let limits_with_force = replicated_limits(replicator, &utilization, schedule_count, true);
+        let has_force = true;
+        let limits_with_force =
+            replicated_limits(replicator, &utilization, schedule_count, has_force);
         // Without access control, every caller may force.
         let everyone_has_force = !access.credentials.is_required();
         let limits =

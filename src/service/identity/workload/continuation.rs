@@ -374,8 +374,8 @@ impl Continuation<'_> {
 
         let mut join_request = request.clone();
         let kind = match kind {
-            // An inherited holder name could queue behind a parallel command, whereas `Inside`
-            // joins.
+            // An inherited holder name could queue behind a parallel command, whereas a
+            // command-scoped lease joins.
             LeaseKind::CommandScoped | LeaseKind::Inherited { .. } => LeaseKind::CommandScoped,
             // This restates the persistent lease that the run has, and must not prolong it.
             LeaseKind::Persistent { ttl, is_background: _ } => {

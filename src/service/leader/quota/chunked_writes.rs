@@ -9,12 +9,12 @@
 use oarlock_core::command::{Command, Mutation, NewTtl, Txn, TxnOp};
 use oarlock_core::ids::AccountId;
 use oarlock_core::query::KeyView;
-use oarlock_core::query::utilization::LimitUsage;
 
 use crate::identity::access::caller::Identity;
-use crate::identity::accounts::{Charge, Resource};
+use crate::identity::accounts::Charge;
 use crate::leader::LeaderService;
 use crate::leader::latched_txn::txn_of;
+use crate::leader::quota::Increase;
 use crate::rpc::error::ServiceError;
 
 fn is_chunk(op: &TxnOp) -> bool {
@@ -24,34 +24,31 @@ fn is_chunk(op: &TxnOp) -> bool {
 }
 
 impl LeaderService {
-    /// Checks and reserves the `amount` of bytes that a command adds to the identity's `used` bytes.
-    /// Returns `None` if the identity has no quota or the command involves no chunk.
+    /// Checks and reserves the payload bytes that a command adds. Returns `None` if the ordinary
+    /// rule applies instead, because the command involves no chunk or the identity has no quota.
     ///
     /// A large value is uploaded in chunks while its old chunks still exist, and a commit then
     /// deletes the old ones. An upload may therefore use twice the quota. Otherwise a value above
     /// half the quota could never be replaced.
-    pub(crate) fn reserve_chunked_write(
+    pub(super) fn reserve_chunked_write(
         &self,
         identity: &Identity,
         command: &Command,
-        used: u64,
-        amount: u64,
-        shared: LimitUsage,
-        quota_factor: u32,
+        bytes: &Increase,
     ) -> Result<Option<Charge>, ServiceError> {
-        const BYTES: Resource = Resource::PayloadBytes;
+        let Increase { resource, amount, account_used, cluster_usage, quota_factor } = *bytes;
 
         let Some(txn) = txn_of(command) else { return Ok(None) };
         let chunks = txn.ops.iter().filter(|op| is_chunk(op));
         if chunks.clone().next().is_none() {
             return Ok(None);
         }
-        let Some(quota) = identity.quota(BYTES) else { return Ok(None) };
+        let Some(quota) = identity.quota(resource) else { return Ok(None) };
         let bytes_max = u64::from(quota) * u64::from(quota_factor);
 
         // `in_flight` is what concurrent commands have reserved, which the state does not show yet.
-        let (charge, in_flight) = identity.account.hold(BYTES, amount);
-        let total = used + in_flight + amount;
+        let (charge, in_flight) = identity.account.hold(resource, amount);
+        let total = account_used + in_flight + amount;
 
         // Only the chunks of an upload are put with a TTL.
         let is_upload = chunks.clone().filter_map(TxnOp::put).any(|put| put.ttl != NewTtl::Never);
@@ -63,16 +60,16 @@ impl LeaderService {
             let is_release = |op: &&TxnOp| op.mutation == Mutation::Release;
             let deleted = self.charged_bytes(account, chunks.clone().filter(is_release))
                 + self.bytes_freed_by_puts(account, txn);
-            let kept = self.charged_bytes(account, chunks.filter(|op| !is_release(op)));
-            kept + amount <= deleted || total.saturating_sub(deleted) <= bytes_max
+            let remaining = self.charged_bytes(account, chunks.filter(|op| !is_release(op)));
+            remaining + amount <= deleted || total.saturating_sub(deleted) <= bytes_max
         };
         if !is_allowed {
-            return Err(identity.over_quota(BYTES, quota));
+            return Err(identity.over_quota(resource, quota));
         }
 
         // New bytes must also fit into the identity's share of the cluster-wide limit.
         if amount > 0 {
-            identity.check_share(BYTES, used + in_flight, amount, shared)?;
+            identity.check_share(resource, account_used + in_flight, amount, cluster_usage)?;
         }
         Ok(Some(charge))
     }

@@ -23,7 +23,6 @@ use oarlock_core::query::utilization::{LimitUsage, Utilization};
 use crate::identity::access::caller::Identity;
 use crate::identity::accounts::account::digest;
 use crate::identity::accounts::{Charge, Resource};
-use crate::identity::usage::limits;
 use crate::leader::LeaderService;
 use crate::leader::latched_txn::txn_of;
 use crate::rpc::command_info::CommandInfo;
@@ -49,6 +48,18 @@ pub(super) struct Receipt {
     /// concurrent commands could otherwise exceed a quota together.
     _in_flight: [Charge; 2],
     has_new_request_id: bool,
+}
+
+/// What a command adds to the usage of one resource, and what that is checked against.
+struct Increase {
+    resource: Resource,
+    amount: u64,
+    /// What the identity already uses according to the state, without its commands in flight.
+    account_used: u64,
+    /// The usage of all identities and the cluster-wide limit, which determine the share.
+    cluster_usage: LimitUsage,
+    /// The multiple of the identity's quota that applies. It is 1, except for [`state_writes`].
+    quota_factor: u32,
 }
 
 impl LeaderService {
@@ -199,21 +210,30 @@ impl LeaderService {
         // Payload bytes and freezes stay reserved until the command is applied. Otherwise
         // concurrent commands could exceed a quota together. A value that is written in chunks has
         // a rule of its own.
-        let bytes = demand.payload_bytes;
-        let shared = cluster.payload_bytes;
-        let payload = match self.reserve_chunked_write(
-            identity,
-            command,
-            usage.payload_bytes,
-            bytes,
-            shared,
+        let bytes = Increase {
+            resource: Resource::PayloadBytes,
+            amount: demand.payload_bytes,
+            account_used: usage.payload_bytes,
+            cluster_usage: cluster.payload_bytes,
             quota_factor,
-        )? {
-            Some(charge) => charge,
-            None => reserve(identity, &usage, Resource::PayloadBytes, bytes, shared, quota_factor)?,
         };
+        let payload = match self.reserve_chunked_write(identity, command, &bytes)? {
+            Some(charge) => charge,
+            None => reserve(identity, &bytes)?,
+        };
+
+        // Only a command that creates a freeze has a limit.
         let freeze = match self.limit_of_new_freeze(Some(&identity.credential.id), command) {
-            Some(shared) => reserve(identity, &usage, Resource::Freezes, 1, shared, 1)?,
+            Some(cluster_usage) => {
+                let one_freeze = Increase {
+                    resource: Resource::Freezes,
+                    amount: 1,
+                    account_used: usage.freezes,
+                    cluster_usage,
+                    quota_factor: 1,
+                };
+                reserve(identity, &one_freeze)?
+            }
             None => Charge::default(),
         };
         Ok(Receipt { _in_flight: [payload, freeze], has_new_request_id })
@@ -276,42 +296,39 @@ fn check_stored_shares(
     demand: &AccountUsage,
     cluster: &Utilization,
 ) -> Result<(), ServiceError> {
-    for (resource, used, amount, shared) in [
+    for (resource, used, amount, cluster_usage) in [
         (Resource::Locks, usage.locks, demand.locks, cluster.leases),
         (Resource::Sessions, usage.sessions, demand.sessions, cluster.sessions),
         (Resource::Values, usage.values, demand.values, cluster.values),
     ] {
         // An identity that is above its share may still send commands that add nothing.
         if amount > 0 {
-            identity.check_share(resource, used, amount, shared)?;
+            identity.check_share(resource, used, amount, cluster_usage)?;
         }
     }
     Ok(())
 }
 
-/// Reserves `amount` of a resource if it fits into the identity's share and into `quota_factor` times
-/// its quota, together with the identity's other commands in flight.
-fn reserve(
-    identity: &Identity,
-    usage: &AccountUsage,
-    resource: Resource,
-    amount: u64,
-    mut shared: LimitUsage,
-    quota_factor: u32,
-) -> Result<Charge, ServiceError> {
+/// Reserves an increase if it fits into the identity's quota and share, together with the
+/// identity's other commands in flight.
+fn reserve(identity: &Identity, increase: &Increase) -> Result<Charge, ServiceError> {
+    let Increase { resource, amount, account_used, mut cluster_usage, quota_factor } = *increase;
+
+    // An identity that is above its limits may still send commands that add nothing.
     if amount == 0 {
         return Ok(Charge::default());
     }
 
     // Reserve before the check, so that a concurrent command sees this one.
     let (charge, in_flight) = identity.account.hold(resource, amount);
-    let used = limits::amount_in(resource, usage).unwrap_or_default() + in_flight;
-    shared.used += in_flight;
+    let used = account_used + in_flight;
+    cluster_usage.used += in_flight;
+
     if let Some(quota) = identity.quota(resource)
         && used.saturating_add(amount) > u64::from(quota) * u64::from(quota_factor)
     {
         return Err(identity.over_quota(resource, quota));
     }
-    identity.check_share(resource, used, amount, shared)?;
+    identity.check_share(resource, used, amount, cluster_usage)?;
     Ok(charge)
 }

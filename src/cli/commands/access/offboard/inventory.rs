@@ -10,6 +10,7 @@ use oarlock_client::wire::{Freeze, InspectedLock, Plan};
 use oarlock_client::{Client, ClientError};
 
 use super::scope::Scope;
+use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::commands::locks::protection::{RUNNING_KEY, is_in_lock_delay};
 use crate::cli::note;
 
@@ -74,7 +75,7 @@ impl Inventory {
 
             // A listing omits values, lock-delays and the ids of waiters.
             let inspected: Vec<InspectedLock> = stream::iter(&page.locks)
-                .map(|listed| client.inspect_all(&listed.lock, false))
+                .map(|listed| client.inspect_all(&listed.lock, LINEARIZABLE))
                 .buffered(CONCURRENCY)
                 .try_collect()
                 .await?;
@@ -164,7 +165,7 @@ async fn remove_waiters(
         }
 
         // If a client keeps adding waiters, the queue does not shrink, and this would never end.
-        let current = client.inspect_all(name, false).await?;
+        let current = client.inspect_all(name, LINEARIZABLE).await?;
         if current.lock.queue_length >= queue_length {
             break;
         }

@@ -122,6 +122,7 @@ pub(super) fn unless_incomplete(
         return finding;
     }
 
+    // A node that responded without the data either withholds it or is too old to report it.
     let advice = if cluster_views(reports).any(|view| unchecked.contains(&view.node_id)) {
         "use the admin_address of each node as an endpoint and an access token with the `inspect` \
          permission, or finish the upgrade"

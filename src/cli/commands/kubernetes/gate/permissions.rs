@@ -15,6 +15,7 @@ use tokio::time::sleep;
 
 use super::{CONCURRENCY_MAX, GatedNamespace};
 use crate::cli::CliError;
+use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::kubernetes::api_client::ApiServer;
 use crate::cli::output::rejection::PERMANENT;
@@ -58,7 +59,7 @@ async fn run_checks<T>(checks: impl Iterator<Item = impl Future<Output = T>>) ->
 
 /// Returns the problem that permanently keeps the gate from inspecting the lock, if there is one.
 async fn check_lock(globals: &GlobalArgs, client: &Client, lock: &str) -> Option<String> {
-    match client.inspect(lock, false).await {
+    match client.inspect(lock, LINEARIZABLE).await {
         Ok(_) => None,
         Err(ClientError::Refused(problem)) if problem.kind == "forbidden" => {
             Some(format!("its oarlock credential needs the permission inspect:{lock}"))

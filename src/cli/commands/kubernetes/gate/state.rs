@@ -7,6 +7,7 @@ use oarlock_client::wire::{Freeze, Metadata, who};
 use oarlock_client::{Client, ClientError};
 use oarlock_core::command::KEPT_KEY;
 
+use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::output::escape::escape_line;
 
 /// Maximum length of the description of one freeze. The longest name, owner and reason fit, unless
@@ -38,7 +39,7 @@ impl GateState {
         // The argument `false` forbids a stale read.
         let mut requests = Vec::new();
         for lock in locks {
-            requests.push(client.inspect_all(lock, false));
+            requests.push(client.inspect_all(lock, LINEARIZABLE));
         }
         let responses: Vec<_> = stream::iter(requests).buffered(READS_MAX).try_collect().await?;
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use oarlock_client::wire::{Freeze, Lock, PastGrant, RecentGrants};
 
 use crate::cli::CliError;
+use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::freezes::scope::blocks;
 use crate::cli::commands::monitoring::history::failure;
@@ -55,7 +56,7 @@ pub(crate) async fn show(
         let prefix = if name == "/" { "" } else { name };
         client.list_visible(prefix, LOCKS_MAX, None).await?.page.locks
     } else {
-        vec![client.inspect(name, false).await?]
+        vec![client.inspect(name, LINEARIZABLE).await?]
     };
     let freezes = client.freezes("").await?.freezes;
     let recent = client.recent_grants(name).await?;

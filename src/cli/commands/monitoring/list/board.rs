@@ -14,6 +14,7 @@ use oarlock_core::command::KEPT_KEY;
 use tokio::time::timeout;
 
 use crate::cli::CliError;
+use crate::cli::cluster::STALE;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::freezes::scope::{blocks, overlaps};
 use crate::cli::commands::freezes::table::{effective_window, format_scope, plan_times};
@@ -332,7 +333,7 @@ async fn find_fresh_overview(globals: &GlobalArgs, args: &ListArgs) -> Option<Ov
 async fn read_delays(client: &Client, overview: &Overview) -> BTreeMap<String, DelayCause> {
     let requests = delayed_locks(overview).take(INSPECTED_MAX).map(async |entry| {
         let name = &entry.lock.lock;
-        (name, timeout(STALE_READ_TIMEOUT, client.inspect_all(name, true)).await)
+        (name, timeout(STALE_READ_TIMEOUT, client.inspect_all(name, STALE)).await)
     });
 
     let mut delays = BTreeMap::new();

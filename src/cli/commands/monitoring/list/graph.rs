@@ -10,6 +10,7 @@ use oarlock_client::wire::{InspectedLock, ListedLocks};
 use serde::Serialize;
 
 use crate::cli::CliError;
+use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::output::escape::partial_view_note;
 use crate::cli::output::rejection::{DelayCause, frozen};
@@ -50,7 +51,7 @@ pub(crate) async fn show(globals: &GlobalArgs, prefix: &str) -> Result<(), CliEr
 
     let mut graph = Graph { edges: Vec::new(), is_incomplete: contended.is_incomplete };
     for name in &contended.names {
-        let inspected = client.inspect_all(name, false).await?;
+        let inspected = client.inspect_all(name, LINEARIZABLE).await?;
         graph.edges.extend(edges_of(globals, &inspected));
 
         // A response lists only the start of a long queue.

@@ -6,6 +6,7 @@ use std::cell::Cell;
 use oarlock_client::{Client, ClientError};
 use serde::{Deserialize, Serialize};
 
+use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::{CliError, note};
 
 /// The cursor as it is stored in the lock's value, in JSON. Earlier releases reject additional
@@ -76,7 +77,7 @@ impl<'a> Cursor<'a> {
     pub(super) async fn without_lock(lock: &'a CursorLock<'a>) -> Result<Self, CliError> {
         let mut record = read_progress(lock).await?;
         if record.revision.is_none() {
-            record.revision = lock.client.inspect(lock.name, false).await?.revision;
+            record.revision = lock.client.inspect(lock.name, LINEARIZABLE).await?.revision;
         }
 
         // Keep the start, so that a retry does not begin later and skip the events in between.

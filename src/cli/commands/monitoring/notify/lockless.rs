@@ -13,6 +13,7 @@ use tokio::time::sleep;
 use super::cursor::{self, Cursor};
 use super::watcher::EventWatcher;
 use super::{TTL, log_retry, message};
+use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::flags::duration::ms;
 use crate::cli::output::escape::escape_line;
 use crate::cli::output::rejection::PERMANENT;
@@ -101,7 +102,7 @@ async fn wait_until_unblocked(watcher: &EventWatcher<'_>, instance_id: &str) {
 /// Inspects the lock after one poll interval. Returns `None` if the request fails.
 async fn poll_lock(watcher: &EventWatcher<'_>) -> Option<InspectedLock> {
     sleep(POLL_INTERVAL).await;
-    watcher.client.inspect_all(watcher.lock.name, false).await.ok()
+    watcher.client.inspect_all(watcher.lock.name, LINEARIZABLE).await.ok()
 }
 
 /// Returns the reason why the lock is blocked, if this instance is the one that has to post in the

@@ -8,6 +8,7 @@ use oarlock_client::{Client, ClientError};
 
 use super::{LOCK_PREFIX, NotifyArgs, TTL};
 use crate::cli::CliError;
+use crate::cli::cluster::LINEARIZABLE;
 use crate::cli::flags::duration::ms;
 
 /// The error for a credential that would miss the events of some locks under the prefix.
@@ -72,7 +73,7 @@ async fn may_use(client: &Client, name: &str) -> Result<bool, ClientError> {
 
 /// Exercises both permissions for a lock, without changing it.
 async fn inspect_and_dry_run(client: &Client, name: &str) -> Result<DryRun, ClientError> {
-    client.inspect(name, false).await?;
+    client.inspect(name, LINEARIZABLE).await?;
 
     let owner = Some("oarlock notify".to_owned());
     let request = AcquireRequest { owner, ttl_ms: TtlMs::Ms(ms(TTL)), ..AcquireRequest::default() };

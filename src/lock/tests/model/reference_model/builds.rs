@@ -17,7 +17,7 @@ use super::request::Options;
 pub(super) struct StoredBuild {
     pub(super) pipeline: Option<Pipeline>,
     number: u64,
-    pub(super) kept_until: LeaseTime,
+    pub(super) retained_until: LeaseTime,
     pub(super) account: Option<AccountId>,
 }
 
@@ -34,7 +34,7 @@ impl ReferenceModel {
     /// Returns the most recently granted build of any pipeline. The last pipeline wins a tie.
     pub(crate) fn newest_build(&self, name: &LockName) -> Option<u64> {
         let builds = self.lock(name).builds.iter();
-        Some(builds.max_by_key(|build| (build.kept_until, &build.pipeline))?.number)
+        Some(builds.max_by_key(|build| (build.retained_until, &build.pipeline))?.number)
     }
 
     /// Returns the highest waiting build that is newer than the last grant of its pipeline.
@@ -203,7 +203,7 @@ impl ReferenceModel {
         let Some(number) = options.build else { return };
         let name = self.lease(id).name.clone();
         let account = if self.level >= 7 { self.account_of(id) } else { None };
-        let kept_until = self.clock.plus_ms(self.limits.build_retention_ms);
+        let retained_until = self.clock.plus_ms(self.limits.build_retention_ms);
 
         let builds = &mut self.lock_mut(&name).builds;
         builds.retain(|build| build.pipeline != options.pipeline);
@@ -211,7 +211,7 @@ impl ReferenceModel {
         builds.push(StoredBuild {
             pipeline: options.pipeline.clone(),
             number,
-            kept_until,
+            retained_until,
             account,
         });
         self.reach_if(follows_higher, "followed a higher build of another pipeline");
@@ -228,7 +228,7 @@ impl ReferenceModel {
             let evicted = self.stored_builds().min_by_key(|(name, build)| {
                 let of_account =
                     self.stored_builds().filter(|(_, other)| other.account == build.account);
-                (Reverse(of_account.count()), build.kept_until, *name, &build.pipeline)
+                (Reverse(of_account.count()), build.retained_until, *name, &build.pipeline)
             });
             let (name, build) = evicted.expect("a build is stored");
             let (name, pipeline) = (name.clone(), build.pipeline.clone());

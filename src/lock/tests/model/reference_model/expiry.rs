@@ -83,10 +83,13 @@ impl ReferenceModel {
                 all.push((closure.until, Expiring::Closure(name.clone())));
             }
             for build in &lock.builds {
-                all.push((build.kept_until, Expiring::Build(name.clone(), build.pipeline.clone())));
+                all.push((
+                    build.retained_until,
+                    Expiring::Build(name.clone(), build.pipeline.clone()),
+                ));
             }
             if let Some(tick) = &lock.tick {
-                all.push((tick.item.run.kept_until, Expiring::Tick(name.clone())));
+                all.push((tick.item.run.retained_until, Expiring::Tick(name.clone())));
             }
         }
         all

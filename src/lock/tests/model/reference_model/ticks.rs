@@ -137,7 +137,7 @@ impl ReferenceModel {
                 token: self.lease(claim.lease_id).held().token,
                 started_wall_ms: start.wall_ms,
                 granted_at: self.clock,
-                kept_until: self.clock.plus_ms(periods * start.period.ms()),
+                retained_until: self.clock.plus_ms(periods * start.period.ms()),
                 end_reason: None,
             };
 
@@ -183,7 +183,7 @@ impl ReferenceModel {
         let extended_until = self.clock.plus_ms(MINUTE_MS);
         let lock = self.lock_mut(name);
         match lock.tick.as_mut().map(|tick| &mut tick.item.run) {
-            Some(run) if run.end_reason.is_none() => run.kept_until = extended_until,
+            Some(run) if run.end_reason.is_none() => run.retained_until = extended_until,
             _ => lock.tick = None,
         }
         self.remove_if_idle(name);

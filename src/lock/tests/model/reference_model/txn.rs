@@ -229,7 +229,7 @@ impl ReferenceModel {
             Mutation::Write { payload, ttl } => self.write_key(id, payload.as_ref(), *ttl),
             Mutation::Put(put) => self.write_key(id, None, put.ttl),
         }
-        TxnOpResult::Kept(token)
+        TxnOpResult::Continued(token)
     }
 
     fn grant_key(
