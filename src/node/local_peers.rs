@@ -1,4 +1,4 @@
-//! Admits peers on loopback only if they run as the same user as this node, or as root.
+//! Accepts peers on loopback only if they run as the same user as this node, or as root.
 //!
 //! Without TLS, any process that can reach `peer_address` can act as a node and bypass access
 //! tokens. On loopback that includes all users of the host, and all containers of a pod.
@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 /// A loopback peer listener that closes connections from processes of other users.
 pub(super) struct SameUserListener {
     listener: TcpListener,
-    /// Returns whether the connection between these addresses belongs to an admitted user.
+    /// Returns whether the connection between these addresses belongs to this user or root.
     is_own: fn(SocketAddr, SocketAddr) -> bool,
     has_warned: bool,
 }
@@ -38,8 +38,8 @@ impl Acceptor for SameUserListener {
                 let is_own = self.is_own;
                 let check =
                     tokio::task::spawn_blocking(move || is_own(remote_address, local_address));
-                let is_admitted = check.await.map_err(io::Error::other)?;
-                if is_admitted {
+                let is_trusted = check.await.map_err(io::Error::other)?;
+                if is_trusted {
                     return Ok((stream, from));
                 }
 
@@ -79,7 +79,7 @@ mod tests {
         let mut strange = TcpStream::connect(at).await.expect("the connection opens");
         let mut byte = [0];
         tokio::select! {
-            _ = listener.accept() => panic!("the connection was admitted"),
+            _ = listener.accept() => panic!("the connection was accepted"),
             end = strange.read(&mut byte) => assert_eq!(end.expect("the connection closes"), 0),
         }
     }

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn exhausted_rate_quota_admits_upkeep_over_mounted_protocols() {
+    async fn exhausted_rate_quota_allows_upkeep_over_mounted_protocols() {
         let client = Client::new().await;
         let info = r#"{"ID":"one","Who":"me"}"#;
         client.send("LOCK /terraform/a", info).await;

@@ -658,7 +658,7 @@ impl Replicator for RaftReplicator {
 
         let local = &self.peers.local;
         let stalled_recently = lock(&self.stall_detector).stalled_recently();
-        let conflicting = local.admission.conflicting_peers();
+        let conflicting = local.verifier.conflicting_peers();
         // Read this before the borrow as well: it may wait for the log.
         let cluster_id = local.identity().map(|identity| identity.cluster_id);
         let level = local.levels.status(self.node_id, members.iter().map(|member| member.id));

@@ -293,7 +293,7 @@ impl RunningNode {
     /// Returns the members for which this node has detected a clone.
     pub(crate) fn conflicting_peers(&self) -> Vec<u64> {
         let _inside = self.handle.enter();
-        self.local.admission.conflicting_peers()
+        self.local.verifier.conflicting_peers()
     }
 
     /// The node's voter sets: two during a joint configuration, otherwise one.

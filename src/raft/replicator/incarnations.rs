@@ -38,9 +38,9 @@ impl RaftReplicator {
                 continue;
             }
 
-            let unrecorded = self.peers.local.admission.incarnations_to_record(self.node_id);
+            let unrecorded = self.peers.local.verifier.incarnations_to_record(self.node_id);
             for (member, incarnation) in unrecorded {
-                // The handshake also admits a node that is not in the membership.
+                // The handshake also accepts a node that is not in the membership.
                 if !self.is_member(member) {
                     continue;
                 }
@@ -105,7 +105,7 @@ impl RaftReplicator {
                 continue;
             }
 
-            let mark = self.peers.local.admission.durable_mark();
+            let mark = self.peers.local.verifier.durable_mark();
             if reported_mark != Some(mark) {
                 reported_mark = Some(mark);
                 self.peers.report();

@@ -98,8 +98,8 @@ impl StartingNode<'_> {
             // durable before it is sent.
             let dir = &*self.dir;
             let identity = save_pending_identity(dir, &token, &address, self.number, self.random)?;
-            let admission = await_admission(dir, peers, &token, &address, identity);
-            return bootstrap::accept_offers_during(admission, &params, peers, handlers).await;
+            let joining = await_join(dir, peers, &token, &address, identity);
+            return bootstrap::accept_offers_during(joining, &params, peers, handlers).await;
         }
 
         let node_id = peers.local.node_id;
@@ -144,7 +144,7 @@ async fn check_address_not_taken(
 }
 
 /// Sends join requests until the cluster adds this node or rejects it permanently.
-async fn await_admission(
+async fn await_join(
     dir: &dyn Files,
     peers: &Peers,
     token: &JoinToken,

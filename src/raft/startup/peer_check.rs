@@ -65,7 +65,7 @@ pub fn register_disk(
     incarnations: IncarnationLog,
 ) {
     let disk = LogAndSnapshots { log: log.observer(), snapshots };
-    local.admission.set_own(incarnations, disk);
+    local.verifier.set_own(incarnations, disk);
 }
 
 /// The cluster rejects this node, and a restart will not change that. The message includes the
@@ -120,7 +120,7 @@ pub(crate) fn sync_member_records(peers: &Peers, machine: &MachineHandle) {
         }
     }
 
-    peers.local.admission.set_recorded(machine.with(recorded_incarnations));
+    peers.local.verifier.set_recorded(machine.with(recorded_incarnations));
     peers.local.set_replaced_clusters(machine.with(replaced_clusters));
     peers.set_removed(removed_members.into_iter().map(|(id, _)| id).collect());
 }

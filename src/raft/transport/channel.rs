@@ -349,7 +349,7 @@ impl RemoteEnd {
         if self.sets_incumbent()
             && self.attempts_since_welcome.load(Ordering::Relaxed) >= SILENT_ATTEMPTS
         {
-            self.local.admission.processes.clear_incumbent(self.peer);
+            self.local.verifier.processes.clear_incumbent(self.peer);
         }
         Err(Arc::new(error))
     }
@@ -379,9 +379,9 @@ impl RemoteEnd {
         let mut errors = Vec::new();
         for (address, is_fallback) in candidates {
             let error = match self.open_at(address, purpose).await {
-                Ok(admitted) => {
+                Ok(verified) => {
                     lock(&self.location).has_moved = is_fallback;
-                    return Ok(admitted);
+                    return Ok(verified);
                 }
                 Err(error) => error,
             };
@@ -467,13 +467,13 @@ impl RemoteEnd {
 
         // The member responds at its address, which makes its process the incumbent: the one that
         // may act as that member. Record it before the reports, because the peer may be waiting to
-        // admit this node in the same way. A welcome has no incarnation number, hence the zero.
+        // accept this node in the same way. A welcome has no incarnation number, hence the zero.
         self.attempts_since_welcome.store(0, Ordering::Relaxed);
         if let Some(state) = welcome.mark
             && self.sets_incumbent()
         {
             let incarnation = Incarnation { number: 0, process: state.process };
-            local.admission.processes.set_incumbent(self.peer, incarnation);
+            local.verifier.processes.set_incumbent(self.peer, incarnation);
         }
 
         // Members exchange reports on their disks, to detect copied or reverted ones. An older
@@ -481,7 +481,7 @@ impl RemoteEnd {
         if handshake::has_reports(&hello, &welcome) {
             handshake::dial(local, &hello, &welcome, self.sets_incumbent(), reader, writer).await
         } else {
-            Ok(handshake::admit_legacy(local, self.peer, welcome.mark).await)
+            Ok(handshake::verify_legacy(local, self.peer, welcome.mark).await)
         }
     }
 

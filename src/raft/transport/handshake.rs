@@ -1,4 +1,4 @@
-//! The second half of the handshake, in which two nodes apply the [admission
+//! The second half of the handshake, in which two nodes apply the [verification
 //! rule](super::verification) to each other.
 //!
 //! ```text
@@ -35,11 +35,11 @@ use crate::transport::wire::{
 /// The reason for rejecting a peer with another committed history. Part of the peer protocol.
 pub(super) const DIVERGED: &str = "the two nodes have committed different entries";
 
-/// The admitted connection, or the reason for rejecting it. There is no guard for a node that is
+/// The accepted connection, or the reason for rejecting it. There is no guard for a node that is
 /// not a member yet.
 pub(super) type HandshakeResult<T = Option<ConnectionGuard>> = Result<T, String>;
 
-/// A peer that the listener has admitted, and that has not accepted the listener yet.
+/// A peer that the listener has accepted, and that has not accepted the listener yet.
 pub(super) struct InboundPeer {
     pub(super) guard: ConnectionGuard,
     durable: DurableMark,
@@ -54,8 +54,8 @@ impl InboundPeer {
     /// Trusts the report of the peer, which has shown that it accepted this node.
     pub(super) fn confirm(&self, local: &LocalNode, peer: NodeId) {
         self.guard.confirm();
-        local.admission.memory.raise(peer, self.durable);
-        local.admission.conflicts.resolve(peer, self.guard.process);
+        local.verifier.memory.raise(peer, self.durable);
+        local.verifier.conflicts.resolve(peer, self.guard.process);
     }
 }
 
@@ -85,13 +85,13 @@ pub(super) async fn dial(
     writer: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<HandshakeResult> {
     let peer = hello.to;
-    let admission = &local.admission;
+    let verifier = &local.verifier;
 
     // Exchange reports. An older peer can decode neither `ReportWithIncarnations` nor `Diverged`.
     let supports_incumbents = common_level(hello, welcome) >= LEVEL_OF_INCUMBENTS;
-    let own_report = admission.report(peer);
+    let own_report = verifier.report(peer);
     let request = if supports_incumbents {
-        Request::ReportWithIncarnations(own_report, admission.known_incarnations())
+        Request::ReportWithIncarnations(own_report, verifier.known_incarnations())
     } else {
         Request::Report(own_report)
     };
@@ -103,12 +103,12 @@ pub(super) async fn dial(
 
     // The report adds the incarnation number, which the welcome does not have.
     if sets_incumbent {
-        admission.processes.set_incumbent(peer, report.incarnation);
+        verifier.processes.set_incumbent(peer, report.incarnation);
     }
 
     // The report of a peer with another history must not be checked: it could make this node exit.
     if rejection.as_deref() == Some(DIVERGED) {
-        admission.conflicts.diverged(peer, report.incarnation.process);
+        verifier.conflicts.diverged(peer, report.incarnation.process);
         return Ok(Err(DIVERGED.to_owned()));
     }
 
@@ -126,7 +126,7 @@ pub(super) async fn dial(
     }
 
     // Reject the peer if another process already acts as that member.
-    let guard = match admit(local, peer, report.incarnation, &[]).await {
+    let guard = match register_process(local, peer, report.incarnation, &[]).await {
         Ok(guard) => guard,
         Err(reason) => return Ok(Err(reason)),
     };
@@ -134,13 +134,13 @@ pub(super) async fn dial(
     // Both sides have accepted, so the report can be trusted. Remember what the peer has synced, to
     // detect a later rollback of its disk.
     guard.confirm();
-    admission.memory.raise(peer, report.durable);
-    admission.conflicts.resolve(peer, guard.process);
+    verifier.memory.raise(peer, report.durable);
+    verifier.conflicts.resolve(peer, guard.process);
     Ok(Ok(Some(guard)))
 }
 
 /// Runs the listener's side. A node that `is_starting` has not loaded the recorded incarnations
-/// yet, so it admits no peer.
+/// yet, so it accepts no peer.
 ///
 /// Each side sends a report on its process and its disk, which exposes a copied or reverted data
 /// directory. An incarnation is one run of a node's process. The inner error is the reason for
@@ -162,59 +162,59 @@ pub(super) async fn accept(
     let verdict = match check_report(local, peer, &report) {
         Err(reason) => Err(reason),
         Ok(()) if is_starting => Err(STARTING.to_owned()),
-        Ok(()) => admit(local, peer, report.incarnation, &known_incarnations).await,
+        Ok(()) => register_process(local, peer, report.incarnation, &known_incarnations).await,
     };
 
     // A rejected dialer gets the report too, because it may show that the dialer has to exit.
     let rejection = verdict.as_ref().err().cloned();
-    let response = Response::Report(local.admission.report(peer), rejection);
+    let response = Response::Report(local.verifier.report(peer), rejection);
     frame::write_all(writer, &wire::response(id, &response)).await?;
 
     // A rejected dialer closes the connection, after reporting a divergence that only it can see.
     if verdict.is_err()
         && let Ok((_, Request::Diverged)) = reader.next::<Request>(KIND_REQUEST).await
     {
-        local.admission.conflicts.diverged(peer, report.incarnation.process);
+        local.verifier.conflicts.diverged(peer, report.incarnation.process);
     }
     Ok(verdict.map(|guard| InboundPeer { guard, durable: report.durable }))
 }
 
-/// Admits a peer that exchanges no reports, by the state in its hello or welcome.
-pub(super) async fn admit_legacy(
+/// Accepts a peer that exchanges no reports, by the state in its hello or welcome.
+pub(super) async fn verify_legacy(
     local: &LocalNode,
     peer: NodeId,
     state: Option<HelloState>,
 ) -> HandshakeResult {
     // A node that is not a member yet describes neither its process nor its disk.
     let Some(state) = state else { return Ok(None) };
-    local.admission.check_legacy_peer(peer, state)?;
+    local.verifier.check_legacy_peer(peer, state)?;
 
     // Only a report has the incarnation number.
     let incarnation = Incarnation { number: 0, process: state.process };
-    let guard = admit(local, peer, incarnation, &[]).await?;
+    let guard = register_process(local, peer, incarnation, &[]).await?;
     Ok(Some(guard))
 }
 
 /// Checks a peer's report, and rejects this node permanently if a genuine peer proves it stale.
 fn check_report(local: &LocalNode, peer: NodeId, report: &PeerReport) -> Result<(), String> {
-    let admission = &local.admission;
+    let verifier = &local.verifier;
     let process = report.incarnation.process;
-    match admission.check_peer(local.node_id, peer, report) {
+    match verifier.check_peer(local.node_id, peer, report) {
         Ok(()) => Ok(()),
         // The committed histories differ. Neither node can tell which one is the copy, so this node
         // only records the conflict for the operator.
         Err(Contradiction::Diverged) => {
-            admission.conflicts.diverged(peer, process);
+            verifier.conflicts.diverged(peer, process);
             Err(DIVERGED.to_owned())
         }
         // The peer remembers a vote, an entry or a restart of this node that its disk lacks.
         Err(Contradiction::RolledBack(reason)) => {
             // Only the process at a member's address can make this node exit. Any other process
             // may be a clone.
-            if admission.processes.is_incumbent(peer, process) {
+            if verifier.processes.is_incumbent(peer, process) {
                 local.reject(&reason);
             } else {
-                admission.conflicts.duplicate(peer, process);
+                verifier.conflicts.duplicate(peer, process);
             }
             Err(format!(
                 "node {peer} has recorded a different state for node {}; one of the two runs on a \
@@ -225,8 +225,8 @@ fn check_report(local: &LocalNode, peer: NodeId, report: &PeerReport) -> Result<
     }
 }
 
-/// Admits a connection of the peer's process, unless another process acts as that member.
-async fn admit(
+/// Accepts a connection of the peer's process, unless another process acts as that member.
+async fn register_process(
     local: &LocalNode,
     peer: NodeId,
     incarnation: Incarnation,
@@ -239,15 +239,15 @@ async fn admit(
 
     // An incarnation is one run of a node's process. Those that the peer knows can reveal that it
     // belongs to a cluster of copies.
-    let admission = &local.admission;
-    let own = (local.node_id, admission.incarnation());
-    let guard = admission.processes.admit(peer, incarnation, known_incarnations, own).await;
+    let verifier = &local.verifier;
+    let own = (local.node_id, verifier.incarnation());
+    let guard = verifier.processes.register(peer, incarnation, known_incarnations, own).await;
     if let Some(guard) = guard {
         return Ok(guard);
     }
 
     // Record the duplicate, so that the operator is alerted if it keeps connecting.
-    admission.conflicts.duplicate(peer, incarnation.process);
+    verifier.conflicts.duplicate(peer, incarnation.process);
     Err(format!(
         "another process is already connected as node {peer}. If one of them runs on a copied data \
          directory, stop the copy, empty its directory, and join it with a join token from \

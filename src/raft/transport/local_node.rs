@@ -18,7 +18,7 @@ use crate::transport::foreign_cluster::{ForeignCluster, ForeignClusterSlot};
 use crate::transport::late_requests::TimedIds;
 use crate::transport::reachability::Reachability;
 use crate::transport::rejection::{REMOVED, REPLACED, Rejection};
-use crate::transport::verification::Admission;
+use crate::transport::verification::ProcessVerifier;
 use crate::transport::wire::{Hello, PROTOCOL, ProbeReply, Purpose, Welcome};
 
 /// Suffix of a transient rejection: one of the two nodes has no identity yet. Part of the peer
@@ -43,14 +43,14 @@ pub(super) fn is_transient(reason: &str) -> bool {
 }
 
 /// The state of this node that all its peer connections share: its identity, and the information
-/// with which it admits or rejects peers.
+/// with which it accepts or rejects peers.
 #[derive(Default)]
 pub struct LocalNode {
     pub node_id: NodeId,
     /// The initial members from the configuration, with their peer addresses.
     pub first_members: Vec<(NodeId, String)>,
     identity: Mutex<Option<Identity>>,
-    pub admission: Admission,
+    pub verifier: ProcessVerifier,
     pub rejection: Rejection,
     pub levels: FeatureLevels,
     /// The first other cluster that connected to this node.
@@ -129,7 +129,7 @@ impl LocalNode {
             cluster_id: identity.as_ref().map(|identity| identity.cluster_id),
             node_id: self.node_id,
             instance_id: identity.as_ref().map_or(0, Identity::instance_id),
-            mark: self.admission.hello_state(),
+            mark: self.verifier.hello_state(),
             level: self.levels.own(),
         }
     }
@@ -149,7 +149,7 @@ impl LocalNode {
 
     /// Validates the hello of an inbound connection, and returns the reason for rejecting it.
     /// `member` is the sender's entry in the membership.
-    pub(super) fn admit(&self, hello: &Hello, member: Option<&Member>) -> Result<(), String> {
+    pub(super) fn check_hello(&self, hello: &Hello, member: Option<&Member>) -> Result<(), String> {
         if hello.protocol != PROTOCOL {
             return Err(format!(
                 "peer protocol mismatch: the connecting node uses version {}, the listening node \
@@ -240,12 +240,12 @@ impl LocalNode {
         self.levels.forget(&removed);
         self.reachability.forget(&removed);
         for id in &removed {
-            self.admission.processes.clear_incumbent(*id);
+            self.verifier.processes.clear_incumbent(*id);
         }
         self.removed.send_replace(removed);
     }
 
-    /// Starts to send requests on an admitted stream. See [`PeerConnection::spawn`].
+    /// Starts to send requests on an accepted stream. See [`PeerConnection::spawn`].
     pub(super) fn spawn_connection(
         &self,
         peer: NodeId,
@@ -366,7 +366,7 @@ mod tests {
     #[test]
     fn hello_for_another_id_is_rejected_with_actual_id_at_the_end() {
         let hello = LocalNode::new(1, Vec::new(), None).hello(2, Purpose::Bootstrap);
-        let reason = LocalNode::new(14, Vec::new(), None).admit(&hello, None);
+        let reason = LocalNode::new(14, Vec::new(), None).check_hello(&hello, None);
         assert_eq!(reason, Err("it looks for node 2, this is node 14".to_owned()));
     }
 }

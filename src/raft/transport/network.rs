@@ -331,7 +331,7 @@ where
         // it shows nothing about the disk.
         let network = self.network;
         if response == AppendResponse::Success && !network.is_heartbeat_client {
-            network.local.admission.memory.acknowledged(network.target, append.acknowledged);
+            network.local.verifier.memory.acknowledged(network.target, append.acknowledged);
             network.channels.append_timeout.responded_after(waited);
             self.pacer.stored(append.prev, append.last);
         }
@@ -418,7 +418,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
             Response::Vote(response) => {
                 // The voter has synced this vote. If it ever lacks it, its disk was reverted.
                 if response.vote_granted {
-                    self.local.admission.memory.voted(self.target, vote);
+                    self.local.verifier.memory.voted(self.target, vote);
                 }
                 Ok(response.into())
             }

@@ -122,7 +122,7 @@ impl Peers {
         let mut channels: Vec<_> = lock(&self.removed_members).values().cloned().collect();
         channels.retain(|channel| !in_use.contains(&channel.address()));
 
-        // Only the hello matters, so an admitted connection is closed immediately.
+        // Only the hello matters, so an accepted connection is closed immediately.
         let handshakes = channels.into_iter().map(|channel| async move {
             if let Ok(connection) = channel.connection().await {
                 connection.close();
@@ -266,7 +266,7 @@ impl Peers {
     pub fn report(&self) {
         for (id, peer) in self.others() {
             if self.local.levels.of(id) >= Some(LEVEL_OF_REPORTS) {
-                peer.control.notify(&Request::Report(self.local.admission.report(id)));
+                peer.control.notify(&Request::Report(self.local.verifier.report(id)));
             }
         }
     }

@@ -15,7 +15,7 @@
 //! which works with every release. The requests do not share the leader's control connection,
 //! because large responses would delay the heartbeats.
 //!
-//! The handshake is the usual one, and the roles change after it. The rules for admitting a process
+//! The handshake is the usual one, and the roles change after it. The rules for accepting a process
 //! depend on who has dialed, and thus apply unchanged.
 
 use std::collections::BTreeMap;
@@ -84,7 +84,7 @@ async fn serve_peer(
     session::run(local, handlers, Purpose::Reverse, peer_id, peer, stream).await
 }
 
-/// Makes a reverse connection that the listener has admitted available for forwarding, until it
+/// Makes a reverse connection that the listener has accepted available for forwarding, until it
 /// closes or the peer is removed.
 pub(super) async fn adopt(
     local: Arc<LocalNode>,

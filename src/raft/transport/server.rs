@@ -1,4 +1,4 @@
-//! The peer listener: admits connections, and passes each to a `session`.
+//! The peer listener: accepts connections, and passes each to a `session`.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -29,7 +29,7 @@ use crate::transport::wire::{
 /// Timeout for the hello of a new connection.
 const HELLO_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Maximum size of a hello. It is small, because the sender is not admitted yet.
+/// Maximum size of a hello. It is small, because the sender is not accepted yet.
 const HELLO_BYTES_MAX: usize = 1024;
 
 /// Maximum number of concurrent connections. Each peer needs four, plus some for reconnects.
@@ -110,7 +110,7 @@ fn log_connection_end(end: ConnectionEnd, from: &str, rejections: &Mutex<Rejecti
     }
 }
 
-/// Admits an inbound connection, and handles its requests until it ends.
+/// Accepts an inbound connection, and handles its requests until it ends.
 async fn serve(
     stream: Stream,
     local: Arc<LocalNode>,
@@ -136,7 +136,7 @@ async fn serve(
     if let Err(reason) = check_hello(&hello, certified_id, &local, &handlers) {
         return Err(reject_hello(writer, reason).await);
     }
-    let peer = admit_process(&hello, &local, &handlers, reader, writer).await?;
+    let peer = verify_peer(&hello, &local, &handlers, reader, writer).await?;
 
     let Hello { purpose, from: peer_id, .. } = hello;
     if purpose == Purpose::Reverse {
@@ -164,15 +164,15 @@ fn check_hello(
         ));
     }
 
-    local.admit(hello, handlers.member(hello.from).as_ref())
+    local.check_hello(hello, handlers.member(hello.from).as_ref())
 }
 
-/// Responds to a valid hello, and applies the admission rule to the peer's process. Returns `None`
+/// Responds to a valid hello, and applies the verification rule to the peer's process. Returns `None`
 /// if the peer did not identify its process.
 ///
-/// The rule admits one process per member, and rejects copied or reverted data directories. Members
+/// The rule accepts one process per member, and rejects copied or reverted data directories. Members
 /// check this by exchanging reports on their disks. Older (legacy) releases send no report.
-async fn admit_process(
+async fn verify_peer(
     hello: &Hello,
     local: &LocalNode,
     handlers: &Handlers,
@@ -195,7 +195,7 @@ async fn admit_process(
     if is_starting {
         return Err(reject_hello(writer, STARTING.to_owned()).await);
     }
-    match handshake::admit_legacy(local, hello.from, hello.mark).await {
+    match handshake::verify_legacy(local, hello.from, hello.mark).await {
         Ok(guard) => {
             send_hello_reply(writer, &Ok(welcome)).await?;
             Ok(guard.map(InboundPeer::without_report))

@@ -1,4 +1,4 @@
-//! The responding end of an admitted connection, which dispatches requests to Raft or the service.
+//! The responding end of an accepted connection, which dispatches requests to Raft or the service.
 //!
 //! ```text
 //! reader ─ append ───> in order, pipelined ─────┐
@@ -79,7 +79,7 @@ pub(super) async fn run(
     stream: FramedStream,
 ) -> Result<(), ConnectionEnd> {
     let FramedStream { mut reader, writer } = stream;
-    // The peer is admitted, so it may send larger frames than a hello.
+    // The peer is accepted, so it may send larger frames than a hello.
     reader.set_bounds(purpose.frame_bytes_max(), SILENCE_MAX);
 
     let (responses, response_queue) = mpsc::channel(QUEUED_RESPONSES_MAX);
@@ -110,7 +110,7 @@ pub(super) async fn run(
 
 type OrderedQueue = mpsc::Receiver<(u64, Request)>;
 
-/// An admitted connection. Each of its tasks holds a clone.
+/// An accepted connection. Each of its tasks holds a clone.
 #[derive(Clone)]
 struct PeerSession {
     purpose: Purpose,
@@ -171,7 +171,7 @@ impl PeerSession {
                 // The peer has found that the two nodes have committed different entries.
                 (_, Request::Diverged) => {
                     let process = self.peer.as_ref().map_or(0, |peer| peer.guard.process);
-                    self.local.admission.conflicts.diverged(self.peer_id, process);
+                    self.local.verifier.conflicts.diverged(self.peer_id, process);
                     return Err(io::Error::other(DIVERGED));
                 }
 
@@ -190,7 +190,7 @@ impl PeerSession {
                 }
                 // Remember what the peer has synced, to detect a later rollback of its disk.
                 (Purpose::Control, Request::Report(report)) => {
-                    self.local.admission.memory.raise(self.peer_id, report.durable);
+                    self.local.verifier.memory.raise(self.peer_id, report.durable);
                 }
                 // The leader's periodic status. It has no handler while this node is starting.
                 (Purpose::Control, Request::Beacon(beacon)) => {

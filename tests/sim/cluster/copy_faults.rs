@@ -7,7 +7,7 @@
 //! - A clone reaches only the nodes that are in contact with its original.
 //! - A reverted node reaches only a process that saw it with a longer log, its *witness*.
 //!
-//! Within these limits a copy must never be admitted, and no healthy node may exit. A revert ends as
+//! Within these limits a copy must never be accepted, and no healthy node may exit. A revert ends as
 //! the manual advises: the operator puts the latest disks back.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -151,13 +151,13 @@ impl Cluster {
             self.common.coverage.mark_triggered(clone.fault);
         }
         self.common.net.set_firewall(place, Some(reachable));
-        self.check_not_admitted(place, clone.last_index);
+        self.check_not_accepted(place, clone.last_index);
     }
 
     fn move_revert(&self, member: u64, revert: &mut RunningRevert, now: u64) {
         revert.witness.take_if(|witness| self.nodes[witness].running().is_none());
         self.common.net.set_firewall(member, Some(revert.witness.into_iter().collect()));
-        self.check_not_admitted(member, revert.last_index);
+        self.check_not_accepted(member, revert.last_index);
         if self.nodes[&member].is_rejected {
             self.common.coverage.mark_triggered(revert.fault);
         }
@@ -224,8 +224,8 @@ impl Cluster {
         self.start_at(member, self.now.ms() + 1);
     }
 
-    /// A copy that was admitted would soon receive entries, or append them as leader.
-    fn check_not_admitted(&self, place: u64, image_index: u64) {
+    /// A copy that was accepted would soon receive entries, or append them as leader.
+    fn check_not_accepted(&self, place: u64, image_index: u64) {
         if last_log_index(&self.nodes[&place]).is_some_and(|index| index > image_index) {
             let why = format!("copies: the copy at address {place} takes part in Raft");
             lock(&self.common.oracle).report_violation(why);

@@ -396,7 +396,7 @@ fn survivor(network: &Arc<Network>, id: NodeId, knows: NodeId) -> Arc<Peers> {
     let leader = openraft::impls::leader_id_adv::LeaderId::new_committed(1, 1);
     let last = Some(LogId::new(leader, 7));
     let disk = DurableState { vote: None, last, committed: last };
-    local.admission.set_own(IncarnationLog::default(), disk);
+    local.verifier.set_own(IncarnationLog::default(), disk);
     Peers::new(local, Arc::new(MemoryConnector(Arc::clone(network))))
 }
 

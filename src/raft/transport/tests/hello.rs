@@ -114,7 +114,7 @@ fn process(number: u64, to: &Node) -> Arc<Peers> {
     let peers = peers(to);
     let incarnations =
         IncarnationLog::begin(&MemoryFiles::new(), number).expect("the incarnation is saved");
-    peers.local.admission.set_own(incarnations, DurableState::default());
+    peers.local.verifier.set_own(incarnations, DurableState::default());
     peers
 }
 
@@ -145,7 +145,7 @@ async fn rejected_clone_cannot_change_member_address() {
 async fn stale_clone_detects_rollback_from_rejecting_peer() {
     let node = Node::start(2).await;
     let own = IncarnationLog::begin(&MemoryFiles::new(), 5).expect("the incarnation is saved");
-    node.local.admission.set_own(own, DurableState::default());
+    node.local.verifier.set_own(own, DurableState::default());
     let original = process(11, &node);
     let sent = original.forward(2, None, call()).await;
     assert!(matches!(sent, Err(ForwardError::Remote(_))), "{sent:?}");
@@ -154,7 +154,7 @@ async fn stale_clone_detects_rollback_from_rejecting_peer() {
     assert_eq!(copy.local.rejection.reason(), None, "as far as anybody knows it has all");
 
     let granted = Vote::new(3, 2);
-    node.local.admission.memory.voted(1, granted);
+    node.local.verifier.memory.voted(1, granted);
     rejection_reason(&copy).await;
     assert!(
         copy.local
@@ -312,24 +312,24 @@ async fn divergence_alarm_ends_on_both_sides_with_its_evidence() {
         IncarnationLog::begin(&MemoryFiles::new(), process).expect("the incarnation is saved")
     };
     let node = Node::start(2).await;
-    node.local.admission.set_own(incarnations(20), committed(log_id(9)));
+    node.local.verifier.set_own(incarnations(20), committed(log_id(9)));
     let other_entry = LogId::new(Vote::new(2, 1).leader_id().to_committed(), 9);
     let disk = Arc::new(Mutex::new(committed(other_entry)));
     let peers = peers(&node);
-    peers.local.admission.set_own(incarnations(10), ChangingDisk(Arc::clone(&disk)));
+    peers.local.verifier.set_own(incarnations(10), ChangingDisk(Arc::clone(&disk)));
 
     let why = rejection_reason(&peers).await;
     assert!(why.contains("committed different entries"), "{why}");
-    assert_eq!(node.local.admission.conflicting_peers(), [1]);
-    assert_eq!(peers.local.admission.conflicting_peers(), [2]);
+    assert_eq!(node.local.verifier.conflicting_peers(), [1]);
+    assert_eq!(peers.local.verifier.conflicting_peers(), [2]);
 
     *disk.lock().expect("no thread panicked") = committed(log_id(9));
     let sent = peers.forward(2, None, call()).await;
     assert!(matches!(sent, Err(ForwardError::Remote(_))), "{sent:?}");
-    assert_eq!(peers.local.admission.conflicting_peers(), [0; 0]);
+    assert_eq!(peers.local.verifier.conflicting_peers(), [0; 0]);
     // The listener learns from the first ping that the dialer has accepted it.
     let is_resolved = async {
-        while !node.local.admission.conflicting_peers().is_empty() {
+        while !node.local.verifier.conflicting_peers().is_empty() {
             tokio::task::yield_now().await;
         }
     };

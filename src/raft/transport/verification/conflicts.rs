@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::clock;
 
-/// A conflict ends when its process is admitted, or has not been seen for this long.
+/// A conflict ends when its process is accepted, or has not been seen for this long.
 const RETENTION: Duration = Duration::from_mins(1);
 
 /// A duplicate is reported only after it has been rejected for this long. A node that restarts

@@ -18,7 +18,7 @@
 //!                          │                          the process at its member's address
 //!                   does another process
 //!                   answer at its address?   ── yes > reject the peer as a duplicate
-//!                          └─> admit it, and remember what it has
+//!                          └─> accept it, and remember what it has
 //! ```
 //!
 //! The address is what separates production from its clones. Clones know the addresses of
@@ -92,7 +92,7 @@ pub struct PeerReport {
     pub your_incarnation: Option<Incarnation>,
 }
 
-/// Read access to the vote and log entries that this node has synced. Peer admission uses it to
+/// Read access to the vote and log entries that this node has synced. Peer verification uses it to
 /// detect a data directory that was copied or rolled back.
 pub trait OwnDisk: Send + Sync {
     /// Returns the synced vote and entries, whether they are in the log or in a snapshot.
@@ -117,7 +117,7 @@ impl OwnDisk for DurableState {
 
 /// The state that a node tracks about the processes and disks of the members, itself included.
 #[derive(Default)]
-pub struct Admission {
+pub struct ProcessVerifier {
     /// This node's incarnations and disk. Not set until startup has opened the log.
     own: OnceLock<(IncarnationLog, Box<dyn OwnDisk>)>,
     /// The latest incarnation of each member according to the replicated state.
@@ -127,7 +127,7 @@ pub struct Admission {
     pub(super) conflicts: Conflicts,
 }
 
-impl Admission {
+impl ProcessVerifier {
     /// Sets this node's incarnations and disk. Call it before the node dials a member.
     pub fn set_own(&self, incarnations: IncarnationLog, disk: impl OwnDisk + 'static) {
         let _ = self.own.set((incarnations, Box::new(disk)));

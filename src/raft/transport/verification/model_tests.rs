@@ -1,4 +1,4 @@
-//! Checks the admission rule by enumerating all states of a small cluster.
+//! Checks the verification rule by enumerating all states of a small cluster.
 //!
 //! The model has three production nodes, clones of two of them, one revert, restarts, and arbitrary
 //! partitions. Raft is reduced to one step: two processes that have accepted each other commit an
@@ -449,7 +449,7 @@ impl World {
     }
 }
 
-/// `OARLOCK_MODEL=COMMITS,RESTARTS` raises the bounds. `just long admission` runs that in a release build.
+/// `OARLOCK_MODEL=COMMITS,RESTARTS` raises the bounds. `just long verification` runs that in a release build.
 #[test]
 #[ignore = "slow: enumerates every state"]
 fn rule_allows_no_second_holder_and_no_exit_of_a_healthy_node() {

@@ -1,4 +1,4 @@
-//! Admits at most one process per member at a time.
+//! Accepts at most one process per member at a time.
 //!
 //! Each node keeps a control connection to every member, so it knows which process answers at each
 //! address. That process is the *incumbent*. It remains so until dialing its address fails or
@@ -23,7 +23,7 @@ const REDIAL_WAIT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The process whose connections are currently accepted for a member.
-struct AdmittedProcess {
+struct ActingProcess {
     incarnation: Incarnation,
     connections: usize,
     /// Whether the process has accepted this node, too. Until then it may still find out that it is
@@ -32,21 +32,21 @@ struct AdmittedProcess {
     displaced: CancellationToken,
 }
 
-/// The mutex-protected table of which process represents each cluster member. Peer admission uses
+/// The mutex-protected table of which process represents each cluster member. Peer verification uses
 /// it to reject a second process with the same node ID, such as one started from a copied disk.
 #[derive(Default)]
 struct ProcessTable {
     /// The process that answers at each member's address. Absent if the address is silent.
     incumbents: BTreeMap<NodeId, Incarnation>,
-    admitted: BTreeMap<NodeId, AdmittedProcess>,
+    acting: BTreeMap<NodeId, ActingProcess>,
 }
 
-/// Tracks which process answers at each member's address (the incumbent) and which was admitted, so
+/// Tracks which process answers at each member's address (the incumbent) and which was accepted, so
 /// that two processes never act as the same Raft member at once.
 #[derive(Default)]
 pub(in crate::transport) struct Processes(Mutex<ProcessTable>);
 
-/// Counts one connection of an admitted process until it is dropped.
+/// Counts one connection of an accepted process until it is dropped.
 pub(in crate::transport) struct ConnectionGuard {
     processes: Arc<Processes>,
     peer: NodeId,
@@ -58,25 +58,25 @@ impl ConnectionGuard {
     /// Records that the peer has accepted this node.
     pub(in crate::transport) fn confirm(&self) {
         let mut table = lock(&self.processes.0);
-        if let Some(admitted) = self.admitted(&mut table) {
-            admitted.is_confirmed = true;
+        if let Some(acting) = self.acting(&mut table) {
+            acting.is_confirmed = true;
         }
     }
 
     /// Returns the table's entry for this connection's process. After the process was displaced,
     /// the member's entry belongs to its successor.
-    fn admitted<'a>(&self, table: &'a mut ProcessTable) -> Option<&'a mut AdmittedProcess> {
-        if self.displaced.is_cancelled() { None } else { table.admitted.get_mut(&self.peer) }
+    fn acting<'a>(&self, table: &'a mut ProcessTable) -> Option<&'a mut ActingProcess> {
+        if self.displaced.is_cancelled() { None } else { table.acting.get_mut(&self.peer) }
     }
 }
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         let mut table = lock(&self.processes.0);
-        if let Some(admitted) = self.admitted(&mut table) {
-            admitted.connections -= 1;
-            if admitted.connections == 0 {
-                table.admitted.remove(&self.peer);
+        if let Some(acting) = self.acting(&mut table) {
+            acting.connections -= 1;
+            if acting.connections == 0 {
+                table.acting.remove(&self.peer);
             }
         }
     }
@@ -111,10 +111,10 @@ impl Processes {
         table.incumbents.get(&peer).is_some_and(|incumbent| incumbent.process == process)
     }
 
-    /// Admits a connection of a process, or returns `None` if the process is a duplicate.
+    /// Accepts a connection of a process, or returns `None` if the process is a duplicate.
     ///
     /// `known_incarnations` are those that the process knows, and `own` is this node's.
-    pub(in crate::transport) async fn admit(
+    pub(in crate::transport) async fn register(
         self: &Arc<Self>,
         peer: NodeId,
         incarnation: Incarnation,
@@ -124,7 +124,7 @@ impl Processes {
         // A peer that has restarted looks like a duplicate until its address was redialed.
         let deadline = clock::timer_now() + REDIAL_WAIT;
         loop {
-            if let Some(displaced) = self.try_admit(peer, incarnation, known_incarnations, own) {
+            if let Some(displaced) = self.try_register(peer, incarnation, known_incarnations, own) {
                 return Some(ConnectionGuard {
                     processes: Arc::clone(self),
                     peer,
@@ -146,7 +146,7 @@ impl Processes {
     /// At most one process may act as each member, so that a copy of a node cannot vote as well.
     /// The *incumbent* is the process that answers at the member's address. An incarnation is one
     /// run of a process, and `known_incarnations` are those that the connecting process knows of.
-    fn try_admit(
+    fn try_register(
         &self,
         peer: NodeId,
         incarnation: Incarnation,
@@ -162,48 +162,48 @@ impl Processes {
             return None;
         }
 
-        // Only the incumbent displaces an admitted process. Of two processes that are both not at
+        // Only the incumbent displaces an accepted process. Of two processes that are both not at
         // the member's address, the first one stays.
-        if let Some(rival) = table.admitted.get(&peer)
+        if let Some(rival) = table.acting.get(&peer)
             && rival.incarnation.process != incarnation.process
         {
             if !incumbents.contains_key(&peer) {
                 return None;
             }
             rival.displaced.cancel();
-            table.admitted.remove(&peer);
+            table.acting.remove(&peer);
         }
 
         // A new process is unconfirmed until it has accepted this node too.
-        let admitted = table.admitted.entry(peer).or_insert_with(|| AdmittedProcess {
+        let acting = table.acting.entry(peer).or_insert_with(|| ActingProcess {
             incarnation,
             connections: 0,
             is_confirmed: false,
             displaced: CancellationToken::new(),
         });
-        admitted.connections += 1;
-        Some(admitted.displaced.clone())
+        acting.connections += 1;
+        Some(acting.displaced.clone())
     }
 
     /// Closes the connections of each process that a recorded incarnation supersedes.
     pub(super) fn disconnect_superseded(&self, recorded: &BTreeMap<NodeId, Incarnation>) {
-        lock(&self.0).admitted.retain(|peer, admitted| {
+        lock(&self.0).acting.retain(|peer, acting| {
             if let Some(latest) = recorded.get(peer)
-                && rule::supersedes(*latest, admitted.incarnation)
+                && rule::supersedes(*latest, acting.incarnation)
             {
-                admitted.displaced.cancel();
+                acting.displaced.cancel();
             }
-            !admitted.displaced.is_cancelled()
+            !acting.displaced.is_cancelled()
         });
     }
 
     /// Returns the incarnation of each process with which both sides completed the handshake.
     pub(super) fn confirmed(&self) -> Vec<(NodeId, Incarnation)> {
         lock(&self.0)
-            .admitted
+            .acting
             .iter()
-            .filter(|(_, admitted)| admitted.is_confirmed)
-            .map(|(peer, admitted)| (*peer, admitted.incarnation))
+            .filter(|(_, acting)| acting.is_confirmed)
+            .map(|(peer, acting)| (*peer, acting.incarnation))
             .collect()
     }
 }
@@ -218,24 +218,24 @@ mod tests {
         Incarnation { number, process }
     }
 
-    async fn admit(
+    async fn register(
         processes: &Arc<Processes>,
         incarnation: Incarnation,
     ) -> Option<ConnectionGuard> {
-        processes.admit(2, incarnation, &[], OWN).await
+        processes.register(2, incarnation, &[], OWN).await
     }
 
     #[tokio::test(start_paused = true)]
     async fn incumbent_is_not_displaced_however_long_it_was_silent() {
         let processes = Arc::<Processes>::default();
         processes.set_incumbent(2, incarnation(1, 20));
-        let original = admit(&processes, incarnation(1, 20)).await.expect("the incumbent");
+        let original = register(&processes, incarnation(1, 20)).await.expect("the incumbent");
         sleep(Duration::from_hours(1)).await;
-        assert!(admit(&processes, incarnation(2, 21)).await.is_none());
+        assert!(register(&processes, incarnation(2, 21)).await.is_none());
         assert!(!original.displaced.is_cancelled());
         drop(original);
         assert!(
-            admit(&processes, incarnation(2, 21)).await.is_none(),
+            register(&processes, incarnation(2, 21)).await.is_none(),
             "the original may reconnect"
         );
     }
@@ -244,12 +244,12 @@ mod tests {
     async fn restarted_process_displaces_its_predecessor_once_it_answers_at_the_address() {
         let processes = Arc::<Processes>::default();
         processes.set_incumbent(2, incarnation(1, 20));
-        let old = admit(&processes, incarnation(1, 20)).await.expect("the incumbent");
+        let old = register(&processes, incarnation(1, 20)).await.expect("the incumbent");
         let redial = async {
             sleep(REDIAL_WAIT / 2).await;
             processes.set_incumbent(2, incarnation(0, 21));
         };
-        let (new, ()) = tokio::join!(admit(&processes, incarnation(2, 21)), redial);
+        let (new, ()) = tokio::join!(register(&processes, incarnation(2, 21)), redial);
         let new = new.expect("the new process is the incumbent");
         displaced(Some(&old)).await;
         drop(old);
@@ -261,10 +261,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn first_process_from_another_address_stays_while_the_address_is_silent() {
         let processes = Arc::<Processes>::default();
-        let moved = admit(&processes, incarnation(2, 21)).await.expect("the member may have moved");
-        assert!(admit(&processes, incarnation(2, 22)).await.is_none());
+        let moved =
+            register(&processes, incarnation(2, 21)).await.expect("the member may have moved");
+        assert!(register(&processes, incarnation(2, 22)).await.is_none());
         drop(moved);
-        assert!(admit(&processes, incarnation(2, 22)).await.is_some());
+        assert!(register(&processes, incarnation(2, 22)).await.is_some());
     }
 
     #[tokio::test(start_paused = true)]
@@ -274,10 +275,13 @@ mod tests {
         processes.set_incumbent(1, incarnation(0, 10));
         let starting_node = incarnation(2, 21);
         for clone in [(1, incarnation(5, 11)), (1, incarnation(4, 11)), (3, incarnation(2, 31))] {
-            assert!(processes.admit(2, starting_node, &[clone], OWN).await.is_none(), "{clone:?}");
+            assert!(
+                processes.register(2, starting_node, &[clone], OWN).await.is_none(),
+                "{clone:?}"
+            );
         }
         let outdated = [(1, incarnation(3, 9)), (1, incarnation(4, 10)), OWN];
-        assert!(processes.admit(2, starting_node, &outdated, OWN).await.is_some());
+        assert!(processes.register(2, starting_node, &outdated, OWN).await.is_some());
     }
 
     #[tokio::test(start_paused = true)]
@@ -285,9 +289,9 @@ mod tests {
         let processes = Arc::<Processes>::default();
         let cases = [(0, 9, false), (4, 11, true), (5, 12, true), (5, 13, false), (6, 14, false)];
         for (number, process, is_displaced) in cases {
-            let guard = admit(&processes, incarnation(number, process))
+            let guard = register(&processes, incarnation(number, process))
                 .await
-                .expect("the process is admitted");
+                .expect("the process is accepted");
             processes.disconnect_superseded(&[(2, incarnation(5, 13))].into());
             assert_eq!(guard.displaced.is_cancelled(), is_displaced, "start {number}");
         }

@@ -1,4 +1,4 @@
-//! The decisions of the admission rule, as pure functions.
+//! The decisions of the verification rule, as pure functions.
 
 use std::collections::BTreeMap;
 

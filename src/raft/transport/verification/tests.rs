@@ -27,15 +27,15 @@ fn vote(term: u64) -> Option<Vote> {
 }
 
 /// Returns a node whose last entry is committed.
-fn node(vote: Option<Vote>, last: Option<LogId>) -> Admission {
-    let admission = Admission::default();
-    admission
+fn node(vote: Option<Vote>, last: Option<LogId>) -> ProcessVerifier {
+    let verifier = ProcessVerifier::default();
+    verifier
         .set_own([INCARNATION].into_iter().collect(), DurableState { vote, last, committed: last });
-    admission
+    verifier
 }
 
 /// Returns whether `own`, as node 2, finds from the report of `peer` that it was rolled back.
-fn is_rolled_back(own: &Admission, peer: &Admission) -> bool {
+fn is_rolled_back(own: &ProcessVerifier, peer: &ProcessVerifier) -> bool {
     matches!(own.check_report(2, &peer.report(2)), Err(Contradiction::RolledBack(_)))
 }
 
@@ -149,7 +149,7 @@ async fn longer_log_detects_divergence_by_looking_up_the_peers_commit_position()
     log.synced()().await.expect("the sync succeeds");
     let local = LocalNode::new(2, Vec::new(), None);
     peer_check::register_disk(&log, open_snapshots(&dir), &local, IncarnationLog::default());
-    let is_diverged = |last| local.admission.check_report(2, &node(None, last).report(2)).is_err();
+    let is_diverged = |last| local.verifier.check_report(2, &node(None, last).report(2)).is_err();
     assert!(is_diverged(entry(1, 2)) && is_diverged(entry(2, 3)));
     assert!(!is_diverged(entry(1, 1)) && !is_diverged(entry(3, 3)));
     assert!(!is_diverged(entry(6, 5)), "entry 5 is not committed here");
@@ -189,5 +189,5 @@ fn snapshot_ahead_of_the_log_is_not_a_rollback() {
     leader.memory.raise(2, leader.durable_mark());
     let local = LocalNode::new(2, Vec::new(), None);
     peer_check::register_disk(&log, snapshots, &local, IncarnationLog::default());
-    assert_eq!(local.admission.check_report(2, &leader.report(2)), Ok(()));
+    assert_eq!(local.verifier.check_report(2, &leader.report(2)), Ok(()));
 }
