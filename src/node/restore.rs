@@ -105,7 +105,9 @@ pub(crate) async fn install_restored_state(
         );
         forget_replaced_clusters(&mut seed.machine);
     }
+
     seed.install(dir, &identity, log).await.map_err(context(action))?;
+
     // Saving this before Raft writes to the log ensures that a restart never installs the seed over
     // entries of the new cluster.
     let saved = Disk::open(dir).and_then(|files| save_joined(&identity, &files, local));

@@ -44,12 +44,13 @@ impl Store {
             .map_err(context("start from the restored state"))?;
 
         // A node that its cluster has rejected permanently stores the reason, and must not start
-        // again. The `true` selects the advice for a node that has data.
+        // again.
         let rejection_reason =
             rejection::load(&*root).map_err(context("read the file `rejected`"))?;
         if let Some(reason) = rejection_reason {
             let file = config.data_dir.join(rejection::FILE_NAME);
-            let explanation = explain_rejection(&reason, true);
+            let has_data = true;
+            let explanation = explain_rejection(&reason, has_data);
             return Err(NodeError::Refused(format!("{} exists: {explanation}", file.display())));
         }
 

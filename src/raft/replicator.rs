@@ -583,6 +583,7 @@ impl Replicator for RaftReplicator {
             let snapshots = self.machine.snapshots();
             let _wait_guard = self.machine.await_snapshot();
             loop {
+                // The check reads the whole file. A damaged one is replaced by the next snapshot.
                 if let Some(file) = snapshots.current()
                     && has_reached(file.meta().last_log_id, applied_index)
                     && let Ok(file) = blocking(move || file.check().map(|()| file)).await

@@ -135,8 +135,10 @@ impl RaftReplicator {
             let silence = clock::age_of(follower_state.contact_at);
             let is_on_time = silence < slot + self.heartbeat_interval;
             if is_on_time && lock(&self.election_blocks).may_campaign() {
-                // This fails only if the node is stopping.
-                let _ = self.raft.trigger().elect(true).await;
+                // A pre-vote keeps a node that cannot win from raising the term. The call fails
+                // only if the node is stopping.
+                let with_pre_vote = true;
+                let _ = self.raft.trigger().elect(with_pre_vote).await;
             }
         }
     }

@@ -120,18 +120,31 @@ fn any_differs(leader: NodeId, hashes: &MemberHashes) -> bool {
     hashes.keys().any(|&id| agree(hashes, leader, id) == Some(false))
 }
 
-/// Selects either the summaries or the hashes of the rows.
-fn select(responses: &MemberHashes, summaries: bool) -> MemberHashes {
+/// What a state hash covers.
+#[derive(Clone, Copy)]
+enum HashKind {
+    /// All rows, at a checkpoint of the state store.
+    Rows,
+    /// Only the state's counters.
+    Summary,
+}
+
+/// Selects the hashes of one kind.
+fn select(responses: &MemberHashes, kind: HashKind) -> MemberHashes {
     let mut selected = responses.clone();
     for hashes in selected.values_mut() {
-        hashes.retain(|(key, _)| (key & SUMMARY_FLAG != 0) == summaries);
+        hashes.retain(|(key, _)| match kind {
+            HashKind::Rows => key & SUMMARY_FLAG == 0,
+            HashKind::Summary => key & SUMMARY_FLAG != 0,
+        });
     }
     selected
 }
 
 /// Returns the hashes that decide a check: those of the rows, unless only the summaries differ.
 fn deciding_hashes(leader: NodeId, responses: &MemberHashes) -> MemberHashes {
-    let (rows, summaries) = (select(responses, false), select(responses, true));
+    let rows = select(responses, HashKind::Rows);
+    let summaries = select(responses, HashKind::Summary);
     if any_differs(leader, &summaries) && !any_differs(leader, &rows) { summaries } else { rows }
 }
 
@@ -226,7 +239,7 @@ impl RaftReplicator {
     async fn check_hashes(&self, scope: CheckScope) -> bool {
         let voters = self.voter_ids();
         let responses = self.collect_hashes(&voters, scope).await;
-        let rows = select(&responses, false);
+        let rows = select(&responses, HashKind::Rows);
         let is_comparable = rows.keys().all(|&id| agree(&rows, self.node_id, id).is_some());
         self.record_comparisons(&rows);
 

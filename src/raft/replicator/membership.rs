@@ -185,7 +185,8 @@ impl RaftReplicator {
 
         // If `new` already votes, only the removal is left, and it must leave enough voters.
         if is_voter(membership, new) {
-            return self.remove(membership, old, false).await;
+            let force = false;
+            return self.remove(membership, old, force).await;
         }
 
         // The number of voters does not shrink, so only check that a quorum is responsive.
@@ -313,7 +314,8 @@ impl RaftReplicator {
     }
 
     async fn write(&self, change: ChangeMembers<NodeId, Member>) -> ChangeResult {
-        match self.raft.change_membership(change, false).await {
+        let keep_removed_voters_as_learners = false;
+        match self.raft.change_membership(change, keep_removed_voters_as_learners).await {
             Ok(_) => Ok(Ok(())),
             Err(error) => map_write_error(error),
         }
@@ -329,6 +331,7 @@ impl RaftReplicator {
         let mut leadership = self.leadership.subscribe();
         loop {
             let is_joint = self.settled_membership().is_none();
+            // Without a change to complete as the leader, wait until either fact may have changed.
             if !is_joint || !self.leadership.borrow().serving_here {
                 tokio::select! {
                     // An error means that Raft has stopped.

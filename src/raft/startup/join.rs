@@ -132,8 +132,9 @@ async fn check_address_not_taken(
     }
     let Some(listed) = initial_members.get(&configured_id) else { return Ok(()) };
 
+    let is_restore = false;
     // If the address is this node's own, the probe is rejected, because the id differs.
-    let Ok(reply) = replaced_members::probe(peers, configured_id, false).await else {
+    let Ok(reply) = replaced_members::probe(peers, configured_id, is_restore).await else {
         return Ok(());
     };
     Err(rejected(format!(

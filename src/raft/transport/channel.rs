@@ -160,14 +160,10 @@ impl PeerChannel {
 
     /// Queues a request for sending. If this fails or is cancelled, nothing was sent. The error
     /// kind is `QuotaExceeded` if too many requests are in flight.
-    pub(super) async fn start(
-        &self,
-        request: &Request,
-        cancel_on_drop: bool,
-    ) -> io::Result<PendingResponse> {
+    pub(super) async fn start(&self, request: &Request) -> io::Result<PendingResponse> {
         let connection = self.connection().await?;
         let id = self.next_id();
-        connection.start(id, self.encode(id, request)?, cancel_on_drop).await
+        connection.start(id, self.encode(id, request)?).await
     }
 
     fn next_id(&self) -> u64 {
@@ -199,7 +195,7 @@ impl PeerChannel {
         // Only the sending has a deadline. The response to an acquire can take hours.
         let sending = async {
             let connection = self.forwarding_connection().await?;
-            connection.start(id, self.encode(id, request)?, true).await
+            connection.start(id, self.encode(id, request)?).await
         };
         let mut pending = match timeout(SEND_DEADLINE, sending).await {
             Ok(Ok(pending)) => pending,
@@ -211,6 +207,7 @@ impl PeerChannel {
                 return Err(ForwardError::NotSent(io::Error::from(elapsed).to_string()));
             }
         };
+        pending.cancel_on_drop();
 
         // The request may have reached the peer, so a failure now means an unknown outcome.
         match pending.wait().await {
@@ -226,7 +223,7 @@ impl PeerChannel {
         request: &Request,
         deadline: Duration,
     ) -> io::Result<Response> {
-        let response = async { self.start(request, false).await?.wait().await };
+        let response = async { self.start(request).await?.wait().await };
         timeout(deadline, response).await?
     }
 

@@ -131,12 +131,7 @@ impl PeerConnection {
 
     /// Queues the frame of the request `id`. If this fails or is cancelled, nothing was sent. The
     /// error kind is `QuotaExceeded` if too many requests are in flight.
-    pub(super) async fn start(
-        self,
-        id: u64,
-        frame: Vec<u8>,
-        cancel_on_drop: bool,
-    ) -> io::Result<PendingResponse> {
+    pub(super) async fn start(self, id: u64, frame: Vec<u8>) -> io::Result<PendingResponse> {
         // Register the request before it is queued, so that the reader finds it for the response.
         let (reply, reply_rx) = oneshot::channel();
         match &mut *lock(&self.inflight) {
@@ -150,10 +145,9 @@ impl PeerConnection {
             None => return Err(broken()),
         };
 
-        // Until the frame is queued, the peer has no request that could be cancelled.
-        let mut pending = PendingResponse { reply_rx, id, connection: self, cancel_on_drop: false };
+        // If the frame cannot be queued, dropping this value unregisters the request.
+        let pending = PendingResponse { reply_rx, id, connection: self, cancel_on_drop: false };
         pending.connection.frames.send(frame).await.map_err(|_| broken())?;
-        pending.cancel_on_drop = cancel_on_drop;
         Ok(pending)
     }
 
@@ -202,8 +196,7 @@ impl ReverseConnections {
     }
 }
 
-/// A request in flight. With `cancel_on_drop`, dropping it before the response cancels the request
-/// at the peer.
+/// A request in flight. Dropping it stops the wait for the response.
 pub(super) struct PendingResponse {
     reply_rx: oneshot::Receiver<Response>,
     id: u64,
@@ -212,6 +205,11 @@ pub(super) struct PendingResponse {
 }
 
 impl PendingResponse {
+    /// Makes a drop before the response also cancel the request at the peer.
+    pub(super) fn cancel_on_drop(&mut self) {
+        self.cancel_on_drop = true;
+    }
+
     /// Waits for the response. Fails if the connection closes first.
     pub(super) async fn wait(&mut self) -> io::Result<Response> {
         let result = (&mut self.reply_rx).await;

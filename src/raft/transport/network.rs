@@ -74,12 +74,13 @@ impl NetworkFactory {
         Self { peers, log }
     }
 
-    fn client(&self, target: NodeId, member: &Member, is_heartbeat_client: bool) -> Network {
+    /// Returns a client for entries, votes and snapshots.
+    fn client(&self, target: NodeId, member: &Member) -> Network {
         Network {
             local: Arc::clone(&self.peers.local),
             target,
             channels: self.peers.upsert(target, &member.peer_address, member.instance_id),
-            is_heartbeat_client,
+            is_heartbeat_client: false,
             log: self.log.clone(),
         }
     }
@@ -89,11 +90,11 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     type Network = Network;
 
     async fn new_client(&mut self, target: NodeId, node: &Member) -> Network {
-        self.client(target, node, false)
+        self.client(target, node)
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, node: &Member) -> Network {
-        self.client(target, node, true)
+        Network { is_heartbeat_client: true, ..self.client(target, node) }
     }
 }
 
@@ -134,7 +135,7 @@ impl Network {
         let total_bytes = file.bytes();
 
         let header = Request::SnapshotBegin { vote, meta: snapshot.meta, bytes: total_bytes };
-        let mut inflight = VecDeque::from([channel.start(&header, false).await?]);
+        let mut inflight = VecDeque::from([channel.start(&header).await?]);
         let mut offset = 0;
         while let Some(mut pending) = inflight.pop_front() {
             // The response to the last chunk is the result of the installation.
@@ -149,7 +150,7 @@ impl Network {
                 let chunk = read_chunk(file.clone(), offset).await?;
                 let chunk_bytes = chunk.len() as u64;
                 let request = Request::SnapshotChunk { offset, bytes: Bytes(chunk) };
-                inflight.push_back(channel.start(&request, false).await?);
+                inflight.push_back(channel.start(&request).await?);
                 offset += chunk_bytes;
             }
         }
@@ -284,7 +285,7 @@ where
 
         let request = Request::Append(request.into());
         let channel = self.network.append_channel();
-        let response = match timeout(self.deadline(), channel.start(&request, false)).await {
+        let response = match timeout(self.deadline(), channel.start(&request)).await {
             Ok(Ok(response)) => response,
             Ok(Err(error)) => return Err(unreachable(&error)),
             Err(elapsed) => return Err(unreachable(&elapsed.into())),
@@ -412,7 +413,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
     ) -> RpcResult<VoteResponse<TypeConfig>> {
         let vote = rpc.vote;
         let request = Request::Vote(rpc.into());
-        let response = async { self.channels.control.start(&request, false).await?.wait().await };
+        let response = async { self.channels.control.start(&request).await?.wait().await };
 
         match response.await.map_err(|error| unreachable(&error))? {
             Response::Vote(response) => {

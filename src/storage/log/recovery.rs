@@ -155,7 +155,8 @@ pub(super) fn read_all(
         }
         Some(last_scan)
     } else {
-        is_torn = recovered.replay_segment(last_scan, true)?;
+        let is_final = true;
+        is_torn = recovered.replay_segment(last_scan, is_final)?;
         // A segment is sealed only after the file of its successor is durable.
         if recovered.is_sealed {
             let reason = format!("this segment is missing: {} is sealed", segment_name(last));
@@ -304,11 +305,12 @@ impl RecoveredLog {
         is_tail_torn: bool,
     ) -> io::Result<()> {
         if self.is_sealed {
-            // Nothing is written after a seal, so that tail cannot be torn.
-            self.sync_tail(false)?;
+            debug_assert!(!is_tail_torn, "replay must reject a torn tail after a seal");
+            self.sync_tail(is_tail_torn)?;
             // The crash tore the spare's header. Fill the file with zeros again.
-            if spare.end == SegmentEnd::Torn {
-                rewrite(&*spare.file, 0, 0, true)?;
+            let is_spare_torn = spare.end == SegmentEnd::Torn;
+            if is_spare_torn {
+                rewrite(&*spare.file, 0, 0, is_spare_torn)?;
             }
             let file = Arc::clone(&spare.file);
             self.spare = Some(Box::new(move || Ok(file)));

@@ -21,6 +21,15 @@ const DUPLICATE_GRACE: Duration = Duration::from_secs(15);
 /// Maximum number of tracked processes. One is enough to raise the alert.
 const PROCESSES_MAX: usize = 256;
 
+/// Why a process is rejected.
+#[derive(Clone, Copy)]
+enum Cause {
+    /// It has committed different entries than this node.
+    Diverged,
+    /// Another process already acts as the same member.
+    Duplicate,
+}
+
 /// The record of a peer process that this node rejects as a cluster member, for example because it
 /// runs on a copied data directory. It is kept to tell the operator which process to stop.
 struct Conflict {
@@ -44,7 +53,7 @@ pub(in crate::transport) struct Conflicts(Mutex<BTreeMap<(NodeId, u64), Conflict
 impl Conflicts {
     /// Records a process whose committed history differs from this node's.
     pub(in crate::transport) fn diverged(&self, peer: NodeId, process: u64) {
-        if self.record(peer, process, true) {
+        if self.record(peer, process, Cause::Diverged) {
             tracing::error!(
                 peer,
                 "a process that claims to be node {peer} has committed other entries than this \
@@ -56,7 +65,7 @@ impl Conflicts {
 
     /// Records a process that contradicts the processes at the members' addresses.
     pub(in crate::transport) fn duplicate(&self, peer: NodeId, process: u64) {
-        if self.record(peer, process, false) {
+        if self.record(peer, process, Cause::Duplicate) {
             tracing::error!(
                 peer,
                 "a process that claims to be node {peer} keeps connecting, and is rejected. It \
@@ -67,10 +76,7 @@ impl Conflicts {
     }
 
     /// Records that a process was rejected. Returns true if the conflict has to be reported now.
-    ///
-    /// `is_diverged` means that the process has committed different entries than this node.
-    /// Otherwise it is a duplicate: a second process that claims to be `peer`.
-    fn record(&self, peer: NodeId, process: u64, is_diverged: bool) -> bool {
+    fn record(&self, peer: NodeId, process: u64, cause: Cause) -> bool {
         let now = clock::timer_now();
         let mut conflicts = lock(&self.0);
 
@@ -90,6 +96,7 @@ impl Conflicts {
             is_diverged: false,
         });
         conflict.last_seen = now;
+        let is_diverged = matches!(cause, Cause::Diverged);
         conflict.is_diverged |= is_diverged;
 
         // A node that has only restarted can look like a duplicate for a while.
