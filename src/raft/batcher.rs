@@ -185,6 +185,11 @@ impl PendingCommands {
     }
 
     fn push(&mut self, item: QueuedCommand) {
+        debug_assert!(self.leader.is_some(), "only a leader may queue a command");
+        debug_assert!(
+            self.items.back().is_none_or(|last| last.at.0 <= item.at.0),
+            "timestamps must not decrease along the queue"
+        );
         self.bytes += item.bytes;
         self.items.push_back(item);
     }
@@ -210,9 +215,15 @@ impl PendingCommands {
             count += 1;
             bytes += item.bytes;
         }
+        debug_assert!(count > 0, "an entry must have a command");
 
         let taken = self.items.drain(..count).collect();
         self.bytes -= bytes;
+        debug_assert_eq!(
+            self.bytes,
+            self.items.iter().map(|item| item.bytes).sum::<usize>(),
+            "the size of the queue must be that of its commands"
+        );
 
         // Keep capacity for the next entry, but release the memory of a burst.
         self.items.shrink_to(COMMANDS_PER_ENTRY_MAX);
@@ -514,12 +525,23 @@ impl Batcher {
     /// Removes the commands of the next entry from the queue, if that entry is due.
     fn take(&self) -> NextEntry {
         let mut pending = lock(&self.pending);
-        let Some(leader) = pending.leader else { return NextEntry::Wait(None) };
+        let Some(leader) = pending.leader else {
+            debug_assert!(pending.items.is_empty(), "no command may outlive its leadership");
+            debug_assert!(!pending.is_open, "only a leader may accept commands");
+            return NextEntry::Wait(None);
+        };
         let delay = pending.next_entry_after();
         if delay != Some(Duration::ZERO) {
             return NextEntry::Wait(delay);
         }
 
+        debug_assert!(
+            pending
+                .items
+                .iter()
+                .all(|item| item.command.level() <= pending.level.max(feature_levels::FIRST)),
+            "the log's feature level must be raised before a command that needs it is proposed"
+        );
         pending.in_flight += 1;
         pending.last_proposed_at = Some(clock::now());
         NextEntry::Due(leader, pending.take_entry())

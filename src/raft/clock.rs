@@ -69,6 +69,10 @@ impl LeaseClock {
         let elapsed = now.min(state.lease_end).saturating_duration_since(state.read_at);
         let step_us = u64::try_from(elapsed.min(self.step_max).as_micros()).unwrap_or(u64::MAX);
 
+        debug_assert!(
+            u128::from(step_us) <= now.saturating_duration_since(state.read_at).as_micros(),
+            "lease time must not pass faster than monotonic time"
+        );
         state.lease_time = LeaseTime(state.lease_time.0.saturating_add(step_us));
         state.read_at = state.read_at.max(now);
         state.lease_end = lease_end;

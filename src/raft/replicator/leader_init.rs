@@ -27,6 +27,10 @@ impl RaftReplicator {
         loop {
             let last_applied = metrics.borrow_watched().last_applied;
             if last_applied.is_some_and(|log_id| *log_id.committed_leader_id() == leader) {
+                debug_assert!(
+                    self.machine.with_position(|_, position| position.last_log_id >= last_applied),
+                    "the state machine must contain what Raft reports as applied"
+                );
                 break;
             }
             // Raft has stopped, which the caller notices too. Returning would mean success.

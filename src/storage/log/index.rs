@@ -16,7 +16,7 @@ use openraft::EntryPayload;
 use crate::codec::invalid;
 use crate::log::metadata::LogMetadata;
 use crate::log::segment::EntryLocation;
-use crate::types::LogEntry;
+use crate::types::{LogEntry, LogId};
 
 /// The index slot of one entry. It has a cached `entry`, a `location`, or both. A slot with neither
 /// represents an entry from a missing segment.
@@ -89,6 +89,11 @@ impl EntryIndex {
         self.first + self.slots.len() as u64
     }
 
+    /// Returns whether the index is empty, or `last` has its last slot.
+    pub(super) fn ends_at(&self, last: Option<LogId>) -> bool {
+        self.slots.is_empty() || last.is_some_and(|last| last.index + 1 == self.end())
+    }
+
     fn position(&self, index: u64) -> Option<usize> {
         let position = usize::try_from(index.checked_sub(self.first)?).ok()?;
         (position < self.slots.len()).then_some(position)
@@ -102,6 +107,7 @@ impl EntryIndex {
     /// Appends a placeholder for an entry whose segment no longer exists. Recovery fails unless a
     /// later purge record removes the placeholder.
     pub(super) fn push_missing(&mut self, index: u64) {
+        debug_assert_eq!(self.memory_bytes, 0, "missing entries must precede all cached ones");
         self.push_slot(index, None, 0);
         self.memory_from = index + 1;
     }
@@ -127,6 +133,7 @@ impl EntryIndex {
         if let Some(position) = self.position(index)
             && self.slots[position].ticket == ticket
         {
+            debug_assert!(self.slots[position].location.is_none(), "an entry must be written once");
             self.slots[position].location = Some(location);
         }
         self.evict();
@@ -141,6 +148,7 @@ impl EntryIndex {
             if slot.location.is_none() {
                 return;
             }
+            debug_assert!(slot.entry.is_some(), "slots from `memory_from` on must be cached");
             slot.entry = None;
             self.memory_bytes -= std::mem::take(&mut slot.memory_bytes);
             self.memory_from += 1;
@@ -154,6 +162,7 @@ impl EntryIndex {
             self.truncate_from(last.index + 1);
         } else {
             self.truncate_from(0);
+            debug_assert_eq!(self.memory_bytes, 0, "an empty index must count no memory");
         }
     }
 

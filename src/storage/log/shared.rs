@@ -144,6 +144,10 @@ impl SharedLog {
         state.entry_index.trim_to(&metadata);
         self.publish(&metadata);
 
+        debug_assert!(
+            state.entry_index.ends_at(metadata.last),
+            "the index must end where the log ends"
+        );
         state.queue.push(LogOperation { records: vec![record], completion });
         drop(state);
         self.work.notify_one();
@@ -174,6 +178,10 @@ impl SharedLog {
         for (record, entry) in records.iter_mut().zip(entries) {
             record.ticket = state.entry_index.push(entry, record.bytes());
         }
+        debug_assert!(
+            state.entry_index.ends_at(metadata.last),
+            "the index must end where the log ends"
+        );
         state.queue.push(LogOperation { records, completion });
         drop(state);
         self.work.notify_one();

@@ -116,10 +116,30 @@ impl LogWriter {
             self.failed_operations = operations;
             return Err(error);
         }
+
+        debug_assert!(self.pending.is_empty(), "a group must be written before it is acknowledged");
+        debug_assert_eq!(
+            self.shared.state().durable,
+            self.metadata,
+            "a group must be published as durable before it is acknowledged"
+        );
+        debug_assert!(
+            self.agrees_with_readers(),
+            "the written log must be the one that readers see"
+        );
         for operation in operations {
             operation.completion.report(None);
         }
         Ok(())
+    }
+
+    /// Returns whether the written records yield the vote and the range of entries that readers
+    /// see. While operations are queued, readers are ahead, and nothing can be compared.
+    fn agrees_with_readers(&self) -> bool {
+        let state = self.shared.state();
+        // The commit position changes without an operation.
+        let visible = LogMetadata { committed: self.metadata.committed, ..state.metadata };
+        !state.queue.is_empty() || visible == self.metadata
     }
 
     /// Writes a witness record after the last group, unless another group is already queued. This
@@ -129,6 +149,7 @@ impl LogWriter {
             return Ok(());
         }
         let Some(segment) = self.segments.back() else { return Ok(()) };
+        debug_assert!(self.pending.is_empty(), "a witness must follow only synced records");
         let mut bytes = Vec::new();
         LogRecord::witness().write(segment.sequence, self.offset, self.offset, &mut bytes);
         segment.file.write_at(&bytes, self.offset)
@@ -192,6 +213,11 @@ impl LogWriter {
         // from corruption.
         let durable_upto = self.offset;
         record.write(segment.sequence, offset, durable_upto, &mut self.pending);
+        debug_assert_eq!(
+            self.offset + self.pending.len() as u64,
+            offset + bytes as u64,
+            "a record must take exactly the space that was reserved for it"
+        );
         self.metadata.apply(record.effect)?;
 
         // The highest index decides when the segment can be deleted. The location is published once
@@ -253,6 +279,10 @@ impl LogWriter {
             self.is_sealed = true;
         }
 
+        debug_assert!(
+            self.pending.is_empty(),
+            "a segment must be synced before its successor starts"
+        );
         let size = file.size()?;
         let header = LogRecord::header(&SegmentHeader { sequence, metadata: self.metadata });
         self.segments.push_back(Segment { sequence, file, size, index_max: None });
@@ -299,10 +329,21 @@ impl LogWriter {
     /// after each removal, because a crash could otherwise keep a later removal and lose an earlier
     /// one, leaving a gap.
     pub(super) fn remove_purged_segments(&mut self) -> io::Result<()> {
+        debug_assert_eq!(
+            self.shared.state().durable.purged,
+            self.metadata.purged,
+            "a purge must be durable before its segments are deleted"
+        );
+
         let purged = self.metadata.purged.map(|id| id.index);
         // The last segment always stays: it is being written, and its header preserves the vote.
         while self.segments.len() > 1 && self.segments[0].index_max <= purged {
             let Some(segment) = self.segments.pop_front() else { break };
+            debug_assert_eq!(
+                self.segments[0].sequence,
+                segment.sequence + 1,
+                "segments must be consecutive"
+            );
             self.shared.state().segments = sizes(&self.segments);
             self.files.remove(&segment_name(segment.sequence))?;
             self.files.sync_dir()?;

@@ -235,7 +235,11 @@ impl MachineState {
     /// This must be the only function that collects rows. If rows reached the store by two paths or
     /// out of order, an older version could overwrite a newer one, and no checksum would reveal it.
     fn take_batch(&mut self) {
+        debug_assert!(!self.is_failed(), "the rows of a partly applied entry must not be flushed");
+
         let mut rows = self.machine.take_some_changes(self.batch_rows_max);
+        debug_assert!(rows.len() <= self.batch_rows_max, "a batch must not exceed its limit");
+
         // Any request stays open, so further batches follow until one is a checkpoint.
         if self.machine.changed_row_count() > 0 {
             self.batches.push_back(RowBatch { rows, checkpoint: None });
@@ -244,6 +248,11 @@ impl MachineState {
 
         // Only the `Meta` row is left, which is the first in key order.
         rows.splice(..0, self.machine.take_changes());
+        debug_assert_eq!(
+            self.machine.changed_row_count(),
+            0,
+            "a checkpoint must leave no dirty row"
+        );
         let position = self.position.clone();
         let replies = std::mem::take(&mut self.replies);
         let checkpoint = Some(BatchCheckpoint { position, replies });
@@ -297,7 +306,10 @@ impl MachineState {
         }
         match self.batches.pop_front() {
             Some(batch) => Some(FlushTask::Flush(batch)),
-            None if is_stopping => Some(FlushTask::Stop),
+            None if is_stopping => {
+                debug_assert!(!self.is_changed, "a clean shutdown must flush all changes");
+                Some(FlushTask::Stop)
+            }
             None => None,
         }
     }
@@ -356,6 +368,11 @@ impl MachineState {
     /// Schedules a compaction: the flusher creates a new store from `file`, which is a snapshot of
     /// the current store. Queued batches are then written to the new store.
     pub(crate) fn compact_store(&mut self, file: SnapshotFile) {
+        debug_assert!(
+            !matches!(self.store, StoreStatus::Creating),
+            "a store must be complete before it is compacted"
+        );
+
         // If a snapshot was installed in the meantime, a new store is already scheduled.
         if matches!(self.store, StoreStatus::Ready) {
             self.store = StoreStatus::Missing(Some(file));
@@ -384,6 +401,11 @@ impl MachineState {
     /// Records the result of creating a store: `Ready`, or `Missing` to retry from the same
     /// snapshot.
     pub(crate) fn finish_store_creation(&mut self, store: StoreStatus) {
+        debug_assert!(
+            !matches!(self.store, StoreStatus::Ready),
+            "a store must not be ready before its creation has finished"
+        );
+
         // If a snapshot was installed in the meantime, the new store is already outdated.
         if matches!(self.store, StoreStatus::Creating) {
             self.store = store;

@@ -110,7 +110,11 @@ impl Flusher {
     /// until the new one is complete. Returns zero on success, and otherwise the backoff before the
     /// retry.
     fn create_store(&mut self, file: Option<SnapshotFile>) -> Duration {
+        debug_assert!(self.failures < CREATE_ATTEMPTS_MAX, "no attempt may follow the last one");
+
         let Err(error) = self.try_create_store(file.as_ref()) else {
+            debug_assert!(self.store.is_some(), "a created store must be open");
+            debug_assert!(self.retired_store.is_none(), "a new store must replace the retired one");
             self.failures = 0;
             self.is_disk_full = false;
             self.shared.lock().finish_store_creation(StoreStatus::Ready);
@@ -236,7 +240,10 @@ impl Flusher {
     /// state at one log entry.
     fn write(&mut self, RowBatch { rows, checkpoint }: RowBatch) -> Duration {
         let started = Instant::now();
-        // Batches are handed out only while the store is ready.
+        debug_assert!(
+            self.store.is_some() || self.shared.lock().is_stopping(),
+            "a batch must have a store to be written to"
+        );
         let Some(store) = &mut self.store else { return Duration::ZERO };
 
         let rows = rows.into_iter().map(|row| Ok(encoded(row)));
@@ -271,6 +278,10 @@ impl Flusher {
             return Duration::ZERO;
         };
 
+        debug_assert_eq!(
+            store.position.last_log_id, checkpoint.position.last_log_id,
+            "a state hash must be recorded at the position of its checkpoint"
+        );
         self.shared.record_hash(&store.position, store.row_sum());
         self.shared.set_rows_remaining(store.row_count());
         if !checkpoint.replies.is_empty() {

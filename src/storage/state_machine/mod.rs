@@ -193,11 +193,15 @@ impl SharedMachine {
 
     fn apply(&self, entry: &LogEntry) -> io::Result<ApplyResult> {
         let mut state = self.lock();
-        let period_before = state.machine.now().0 / SUMMARY_PERIOD_US;
+        let time_before = state.machine.now().0;
         match apply_to(&mut state, entry) {
             Ok(applied) => {
+                let time_after = state.machine.now().0;
+                debug_assert!(time_after >= time_before, "an entry must not turn lease time back");
+
                 // A leadership starts with a blank entry, and compares the states before it serves.
-                let is_new_period = state.machine.now().0 / SUMMARY_PERIOD_US != period_before;
+                let is_new_period =
+                    time_after / SUMMARY_PERIOD_US != time_before / SUMMARY_PERIOD_US;
                 if is_new_period || matches!(entry.payload, EntryPayload::Blank) {
                     self.record_summary(&state.machine, entry.log_id.index);
                 }
@@ -536,6 +540,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 responder.send(Outcomes(applied.outcomes));
             }
 
+            debug_assert!(
+                self.shared.applied.borrow().is_none_or(|last| last.index < entry.log_id.index),
+                "subscribers must see the applied index only advance"
+            );
             // This comes last, so that subscribers can rely on the entry's events being delivered.
             self.shared.applied.send_replace(Some(entry.log_id));
         }

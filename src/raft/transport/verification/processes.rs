@@ -66,7 +66,15 @@ impl ConnectionGuard {
     /// Returns the table's entry for this connection's process. After the process was displaced,
     /// the member's entry belongs to its successor.
     fn acting<'a>(&self, table: &'a mut ProcessTable) -> Option<&'a mut ActingProcess> {
-        if self.displaced.is_cancelled() { None } else { table.acting.get_mut(&self.peer) }
+        if self.displaced.is_cancelled() {
+            return None;
+        }
+        debug_assert_eq!(
+            table.acting.get(&self.peer).map(|acting| acting.incarnation.process),
+            Some(self.process),
+            "a process must act as its member until it is displaced or disconnects"
+        );
+        table.acting.get_mut(&self.peer)
     }
 }
 
@@ -181,6 +189,11 @@ impl Processes {
             is_confirmed: false,
             displaced: CancellationToken::new(),
         });
+        debug_assert_eq!(
+            acting.incarnation.process, incarnation.process,
+            "at most one process may act as a member"
+        );
+        debug_assert!(!acting.displaced.is_cancelled(), "a displaced process must leave the table");
         acting.connections += 1;
         Some(acting.displaced.clone())
     }
