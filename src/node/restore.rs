@@ -90,10 +90,12 @@ pub(crate) async fn install_restored_state(
     local: &LocalNode,
     connector: Arc<dyn Connector>,
 ) -> Result<Identity, NodeError> {
+    // The seed is the state that a restore has prepared. Its source is the cluster of the backup.
     let action = "start from the restored state";
     let Some(mut seed) = restore::load_seed(dir, &identity).map_err(context(action))? else {
         return Ok(identity);
     };
+
     // The record of a replaced cluster makes its nodes exit. It is dropped if that cluster is still
     // running, so that a restore does not stop a working cluster.
     let replaces_source = replaced_clusters(&seed.machine).contains(&seed.source.cluster_id);

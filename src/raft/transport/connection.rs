@@ -1,4 +1,5 @@
-//! The requesting end of an accepted connection, which multiplexes requests and detects a dead peer.
+//! The requesting end of an accepted connection, which multiplexes requests and detects a dead
+//! peer.
 //!
 //! ```text
 //! start             -> frame queue         -> writer

@@ -167,11 +167,11 @@ fn check_hello(
     local.check_hello(hello, handlers.member(hello.from).as_ref())
 }
 
-/// Responds to a valid hello, and applies the verification rule to the peer's process. Returns `None`
-/// if the peer did not identify its process.
+/// Responds to a valid hello, and applies the verification rule to the peer's process. Returns
+/// `None` if the peer did not identify its process.
 ///
-/// The rule accepts one process per member, and rejects copied or reverted data directories. Members
-/// check this by exchanging reports on their disks. Older (legacy) releases send no report.
+/// The rule accepts one process per member, and rejects copied or reverted data directories.
+/// Members check this by exchanging reports on their disks. Older (legacy) releases send no report.
 async fn verify_peer(
     hello: &Hello,
     local: &LocalNode,

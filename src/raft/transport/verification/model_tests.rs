@@ -449,7 +449,8 @@ impl World {
     }
 }
 
-/// `OARLOCK_MODEL=COMMITS,RESTARTS` raises the bounds. `just long verification` runs that in a release build.
+/// `OARLOCK_MODEL=COMMITS,RESTARTS` raises the bounds. `just long verification` runs that in a
+/// release build.
 #[test]
 #[ignore = "slow: enumerates every state"]
 fn rule_allows_no_second_holder_and_no_exit_of_a_healthy_node() {

@@ -32,8 +32,9 @@ struct ActingProcess {
     displaced: CancellationToken,
 }
 
-/// The mutex-protected table of which process represents each cluster member. Peer verification uses
-/// it to reject a second process with the same node ID, such as one started from a copied disk.
+/// The mutex-protected table of which process represents each cluster member. Peer verification
+/// uses it to reject a second process with the same node ID, such as one started from a copied
+/// disk.
 #[derive(Default)]
 struct ProcessTable {
     /// The process that answers at each member's address. Absent if the address is silent.
