@@ -60,7 +60,7 @@ impl Client {
             (Failure::Failed, "exit code 1")
         };
         let reason = Reason::new(reason).expect("the reason is valid");
-        ReportFailure { lease_ids, failure, reason, keeps }.into()
+        ReportFailure { lease_ids, failure, reason, keeps_locks }.into()
     }
 
     /// Runs migrations that fail.
@@ -110,8 +110,8 @@ impl Client {
         lease_id: LeaseId,
         last_release: &Command,
     ) -> Option<LeaseId> {
-        let keeps = self.random.per_mille(800);
-        let report = self.failure_report(vec![lease_id], keeps);
+        let keeps_locks = self.random.per_mille(800);
+        let report = self.failure_report(vec![lease_id], keeps_locks);
         let is_kept = match self.propose(report.clone()).await {
             Some(Outcome::FailureReported(results)) => {
                 matches!(results[0], FailedLease::Kept(_))

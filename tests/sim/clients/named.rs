@@ -64,7 +64,7 @@ impl Client {
         let random = &mut self.random;
         let inherited = LeaseKind::Inherited { enclosing: Vec::new() };
         let acquire = match random.within(0, 26) {
-            0..6 => deployment(name, kept(random.per_mille(250)), self.env.now.ms(), random),
+            0..6 => deployment(name, persistent(random.per_mille(250)), self.env.now.ms(), random),
             6..10 => deployment(name, LeaseKind::CommandScoped, self.env.now.ms(), random),
             10..13 => deployment(name, inherited, self.env.now.ms(), random),
             13..17 => {

@@ -40,7 +40,7 @@ pub(crate) async fn probe(env: ClientEnv, number: u64, mut random: Random) {
             return crate::trace::lock(&env.oracle).report_violation(why);
         }
     };
-    let (lease_id, grants) = (grant.lease_id, vec![*grant]);
+    let (lease_id, grants) = (grant.lease_id, vec![grant]);
     let observed = Observation::Granted { label, first_sent_at: sent_at, repeats: false, grants };
     env.report(number, sent_at, observed);
     env.report(number, env.now.ms(), Observation::Releasing { lease_id });
