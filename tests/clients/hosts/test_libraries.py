@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -17,6 +16,7 @@ import trio
 
 from oarlock import AsyncClient, Client, LockLost, WaitTimeout
 from oarlock.testing import DevCluster, FakeCluster
+from testbed import markdown
 
 HERE = Path(__file__).parent
 #: The timeout of every wait, in seconds. It is generous, for slow hosts.
@@ -89,8 +89,7 @@ def test_pytest_plugin_does_not_import_the_client() -> None:
 
 @pytest.mark.parametrize("fixture", ["oarlock_fake", "oarlock_cluster"])
 def test_readme_tests_pass(fixture: str, tmp_path: Path) -> None:
-    readme = (HERE / "../../../clients/python/README.md").read_text()
-    (example,) = re.findall(r"^```python\n(# test_.*?)^```", readme, re.DOTALL | re.MULTILINE)
+    example = markdown.code_containing("clients/python/README.md", None, "# test_", "python")
     (tmp_path / "test_report.py").write_text(example.replace("oarlock_fake", fixture))
     command = [sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "pytest_oarlock"]
     subprocess.run(command, cwd=tmp_path, timeout=TIMEOUT, check=True)

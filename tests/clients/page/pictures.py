@@ -14,8 +14,6 @@ import random
 import subprocess
 import sys
 import time
-import urllib.error
-import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
@@ -26,7 +24,7 @@ from urllib.parse import quote
 sys.path.append(str(Path(__file__).resolve().parents[2] / "support"))
 
 from browser import Browser
-from testbed import ALL_PROTOCOLS, Cluster
+from testbed import ALL_PROTOCOLS, Cluster, RejectedError, send_http
 
 MANUAL = {"five-locks": "page", **{name: f"page-{name}" for name in ("lock", "phone", "no-quorum", "usage")}}
 IMAGES = Path(__file__).resolve().parents[3] / "docs/images"
@@ -87,11 +85,7 @@ class Screenshots:
         self.find_leader()
 
     def call(self, method: str, path: str, body: object = None, token: str = "") -> dict[str, Any]:
-        data = None if body is None else json.dumps(body).encode()
-        headers = {"Authorization": f"Bearer {token}"} if token else {}
-        request = urllib.request.Request(self.node + path, data, headers, method=method)
-        with urllib.request.urlopen(request, timeout=60) as response:
-            result: dict[str, Any] = json.load(response)
+        result: dict[str, Any] = send_http(self.leader, method, path, body, token).expect_success()
         return result
 
     def find_leader(self) -> None:
@@ -99,7 +93,8 @@ class Screenshots:
         members.
         """
         self.cluster.wait_until_ready()
-        self.node = self.page = f"http://{self.cluster.leader().endpoint}"
+        self.leader = self.cluster.leader().endpoint
+        self.page = f"http://{self.leader}"
 
     def acquire(self, lock: str, name: str, reason: str = "", **fields: object) -> None:
         """Acquires a lock under a holder name, or joins its queue."""
@@ -275,7 +270,7 @@ def thirty_teams(screenshots: Screenshots) -> None:
     for name in TEAMS.split():
         token = screenshots.call("POST", "/v1/tokens", {"name": name}, root)["access_token"]
         rng = random.Random(name)
-        with suppress(urllib.error.HTTPError):
+        with suppress(RejectedError):
             for batch in range(101 if name == "shop" else rng.randrange(1, 6)):
                 session = screenshots.call("POST", "/v1/sessions", {"owner": "ci", "ttl_ms": 600_000}, token)
                 count = 50 if name == "shop" else rng.randrange(1, 40)

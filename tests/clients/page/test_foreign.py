@@ -11,12 +11,11 @@ import os
 import re
 import threading
 import unittest
-import urllib.error
-import urllib.request
 from collections import Counter
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from browser import Browser
+from testbed import send_http
 
 NODE = os.environ["OARLOCK_NODE"]
 REDIS = os.environ["OARLOCK_REDIS"]
@@ -87,20 +86,9 @@ class Foreign(BaseHTTPRequestHandler):
         pass
 
 
-def send_direct(path: str, body: bytes | None = None, token: str = "") -> tuple[int, str]:
-    """Sends a request directly, without the browser."""
-    headers = {"Authorization": f"Bearer {token}"} if token else {}
-    request = urllib.request.Request(f"http://{NODE}{path}", body, headers)
-    try:
-        with urllib.request.urlopen(request, timeout=60) as response:
-            return response.status, response.read().decode()
-    except urllib.error.HTTPError as error:
-        return error.code, error.read().decode()
-
-
 def status_counts(token: str) -> Counter[tuple[str, str]]:
     """Returns the node's request counters, by route and status."""
-    text = send_direct("/metrics", token=token)[1]
+    text = send_http(NODE, "GET", "/metrics", token=token).body
     line = r'^oarlock_http_requests_total\{route="(.*?)",status="(\d+)"\} (\d+)'
     found = re.findall(line, text, re.MULTILINE)
     return Counter({(route, status): int(count) for route, status, count in found})
@@ -115,7 +103,7 @@ class ForeignPages(unittest.TestCase):
         self.addCleanup(server.shutdown)
         threading.Thread(target=server.serve_forever, daemon=True).start()
         self.port = server.server_port
-        paths = json.loads(send_direct("/openapi.json")[1])["paths"]
+        paths = send_http(NODE, "GET", "/openapi.json").body["paths"]
         native = [path.replace("{name}", "a").replace("{id}", ID) for path in paths]
         self.paths = [path.replace("{file}", "main.js") for path in native] + COMPATIBILITY_PATHS
 
@@ -160,10 +148,10 @@ class ForeignPages(unittest.TestCase):
         self.browser.evaluate(f"void (location = 'http://{NODE}/')")
         self.browser.until("document.querySelector('#status.live')")
 
-        self.assertEqual(json.loads(send_direct("/v1/locks")[1])["locks"], [])
-        self.assertEqual(send_direct("/terraform/a")[0], 204, "no state was written")
+        self.assertEqual(send_http(NODE, "GET", "/v1/locks").body["locks"], [])
+        self.assertEqual(send_http(NODE, "GET", "/terraform/a").status, 204, "no state was written")
 
-        token = json.loads(send_direct("/v1/tokens/init", b'{"name":"admin"}')[1])["access_token"]
+        token = send_http(NODE, "POST", "/v1/tokens/init", {"name": "admin"}).body["access_token"]
         self.assert_rejects_foreign_origins(token)
         self.browser.open(f"http://{NAME}:{NODE.split(':')[1]}/")
         self.assertEqual(self.send([("GET", "/v1/locks", "cors")], ""), [401])

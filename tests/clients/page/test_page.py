@@ -17,6 +17,7 @@ from urllib.parse import quote
 
 from browser import Browser
 from contrast import LOW_CONTRAST
+from testbed import send_http
 
 ADDRESS = os.environ["OARLOCK_NODE"]
 NODE = f"http://{ADDRESS}"
@@ -34,11 +35,7 @@ REPLACE_ESTIMATE = """(() => {
 
 
 def call(method: str, path: str, body: object = None, token: str = "") -> dict[str, Any]:
-    data = None if body is None else json.dumps(body).encode()
-    headers = {"Authorization": f"Bearer {token}"} if token else {}
-    request = urllib.request.Request(NODE + path, data, headers, method=method)
-    with urllib.request.urlopen(request, timeout=60) as response:
-        result: dict[str, Any] = json.load(response)
+    result: dict[str, Any] = send_http(ADDRESS, method, path, body, token).expect_success()
     return result
 
 

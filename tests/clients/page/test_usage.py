@@ -6,11 +6,11 @@ import json
 import os
 import subprocess
 import unittest
-import urllib.error
 
 from contrast import LOW_CONTRAST
 from test_looks import CONTROLS
 from test_page import ADDRESS, HOSTILE, Page, call
+from testbed import RejectedError
 
 LONG = "AVeryLongNameWithoutASpace" * 2
 QUOTAS = {"locks": 5, "requests_per_second": 500, "payload_bytes": 8 << 20}
@@ -87,7 +87,7 @@ class Usage(Page):
     def check_operator_sees_rejected_and_largest(self, shop: str) -> None:
         # The count for the last minute is an estimate, which can round a single rejection down.
         for _ in range(10):
-            with self.assertRaisesRegex(urllib.error.HTTPError, "429"):
+            with self.assertRaisesRegex(RejectedError, "status 429"):
                 call("POST", "/v1/locks/shop/more", {"owner": "ci", "ttl_ms": 600_000}, shop)
         self.refresh()
         self.shows("#rejected", r"^shop: \d+ rejections? for Locks \(1 used, quota 1\)$")

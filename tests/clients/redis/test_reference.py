@@ -22,7 +22,7 @@ from typing import NamedTuple
 import pytest
 
 from conftest import ADDRESSES, TEST_TIMEOUT
-from testbed import eventually
+from testbed import encode_redis, eventually
 
 HOST, PORT = os.environ["OARLOCK_REFERENCE"].rsplit(":", 1)
 REFERENCE = (HOST, int(PORT))
@@ -40,7 +40,7 @@ class Connection:
             assert self.execute(b"HELLO", b"3").startswith(b"%")
 
     def send(self, *calls: list[bytes]) -> None:
-        self.socket.sendall(b"".join(map(encoded, calls)))
+        self.socket.sendall(b"".join(encode_redis(*call) for call in calls))
 
     def reply(self) -> bytes:
         """Reads one raw reply. Returns empty bytes at the end of the connection."""
@@ -59,7 +59,7 @@ class Connection:
         """Sends raw bytes and a final PING. Returns all data up to its reply or the end of the
         connection.
         """
-        self.socket.sendall(sent + encoded([b"PING", b"the end"]))
+        self.socket.sendall(sent + encode_redis("PING", "the end"))
         received = b""
         while not received.endswith(b"the end\r\n") and (more := self.replies.read1()):
             received += more
@@ -68,11 +68,6 @@ class Connection:
     def close(self) -> None:
         self.replies.close()
         self.socket.close()
-
-
-def encoded(call: list[bytes]) -> bytes:
-    parts = (b"$%d\r\n%b\r\n" % (len(part), part) for part in call)
-    return b"*%d\r\n%b" % (len(call), b"".join(parts))
 
 
 def parsed(line: str, texts: dict[str, bytes]) -> list[bytes]:

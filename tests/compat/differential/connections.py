@@ -6,7 +6,7 @@ request waiting for a lock, and send many requests in one write.
 
 import json
 import socket
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from messages import Event, Json, Request, Response, Transport
 from testbed import HOST
@@ -107,11 +107,6 @@ class HttpConnection(Connection):
                     # The keep-alive comments prevent the timeout of the socket.
                     raise TimeoutError("the stream has only keep-alive comments")
         raise ConnectionError("the node ended the stream")
-
-
-def encode_redis(command: Sequence[str]) -> bytes:
-    words = [word.encode() for word in command]
-    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
 
 
 class RedisConnection(Connection):

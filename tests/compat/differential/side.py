@@ -5,9 +5,9 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from connections import Connection, HttpConnection, RedisConnection, encode_http, encode_redis
+from connections import Connection, HttpConnection, RedisConnection, encode_http
 from messages import Json, Request, Response, Transport
-from testbed import Cluster, Node, eventually
+from testbed import Cluster, Node, encode_redis, eventually
 
 #: A connection is not reused after this idle time, because the node may be about to close it.
 IDLE_MAX_S = 2.0
@@ -46,9 +46,6 @@ class Side:
         if self.gateway is not self.leader:
             index = self._applied_index(self.leader)
             eventually("the gateway has caught up", lambda: self._applied_index(self.gateway) >= index)
-
-    def use_leader_as_gateway(self) -> None:
-        self.gateway = self.leader
 
     def _applied_index(self, node: Node) -> int:
         request = Request("GET", "/v1/cluster", access_token=self.cluster.admin_token)
@@ -133,11 +130,11 @@ class Side:
             self._redis[key] = RedisConnection(self.gateway.redis_port)
             self._open.append(self._redis[key])
             if access_token:
-                self._redis[key].send(self.translate(encode_redis(["AUTH", access_token])))
+                self._redis[key].send(self.translate(encode_redis("AUTH", access_token)))
                 self._redis[key].receive()
 
         connection = self._redis[key]
-        connection.send(b"".join(map(encode_redis, commands)))
+        connection.send(b"".join(encode_redis(*command) for command in commands))
         return lambda: [connection.receive() for _ in commands]
 
     def _connect(self, node: Node) -> HttpConnection:

@@ -22,7 +22,7 @@ from typing import Any
 sys.path.append(str(Path(__file__).resolve().parents[2] / "support"))
 
 import testbed
-from testbed import HOST, TIMEOUT_S, Node, eventually
+from testbed import HOST, TIMEOUT_S, Node, encode_redis, eventually
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
@@ -88,12 +88,9 @@ class Cluster(testbed.Cluster):
                     raise RuntimeError(f"POST {path}: {response.status} {response.read()!r}")
 
     def redis_set(self, *arguments: bytes) -> None:
-        words = (b"SET", *arguments)
-        command = b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
-
         def is_set() -> bool:
             with socket.create_connection((HOST, self.node(1).redis_port), TIMEOUT_S) as connection:
-                connection.sendall(command)
+                connection.sendall(encode_redis("SET", *arguments))
                 return connection.makefile("rb").readline() == b"+OK\r\n"
 
         eventually("node 1 accepts SET", is_set)

@@ -1,29 +1,15 @@
-"""Reads the commands of the manual, and the recipes that it links to."""
+"""The pages of the manual about JWTs, their commands, and the recipes that they link to."""
 
-import re
 import shlex
-from pathlib import Path
 from typing import Any
 
 import yaml
 
-ROOT = Path(__file__).resolve().parents[3]
+from testbed.markdown import ROOT
+
 GUIDE = "docs/guides/workload-identity.md"
 REFERENCE = "docs/reference/jwts.md"
 RECIPES = ROOT / "docs/recipes/jobs"
-
-
-def blocks(heading: str, language: str = "sh", page: str = GUIDE) -> list[str]:
-    """Returns the code blocks between a heading and the next one of any level."""
-    sections = re.split(r"^##+ (.*)\n", (ROOT / page).read_text(), flags=re.MULTILINE)
-    section = sections[sections.index(heading) + 1]
-    return re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)
-
-
-def block(heading: str, containing: str, page: str = GUIDE) -> str:
-    """Returns the only shell block of a section that contains a text."""
-    [found] = [code for code in blocks(heading, page=page) if containing in code]
-    return found
 
 
 def commands(code: str) -> list[list[str]]:

@@ -10,13 +10,11 @@ import subprocess
 import time
 import unittest
 import uuid
-from pathlib import Path
 from typing import Any
 
-import github
 import lab
-from github import AUDIENCE, SUBJECT, encode
-from testbed import HOST, TIMEOUT_S, Node, eventually
+from testbed import HOST, TIMEOUT_S, Node, eventually, markdown
+from testbed.issuer import AUDIENCE, SUBJECT, Issuer, Key, encode
 
 LEASE = {"owner": "job", "ttl_ms": 600_000}
 RUN = "run 17 attempt 1"
@@ -24,9 +22,9 @@ RUN = "run 17 attempt 1"
 
 class Case(unittest.TestCase):
     def start(self, *credential_flags: str) -> None:
-        self.github = self.enterContext(github.serving())
+        self.github = self.enterContext(Issuer())
         self.cluster = self.enterContext(lab.running())
-        self.github.register(self.cluster, *credential_flags)
+        self.github.add_to(self.cluster, *credential_flags)
         self.request = self.cluster.request
 
     def status(
@@ -46,7 +44,7 @@ class Case(unittest.TestCase):
 class Verification(Case):
     def test_audit_line_of_rejected_jwt_has_subject_only_after_valid_signature(self) -> None:
         self.start()
-        forged = github.Key(self.github.directory).sign(self.github.claims(sub="forged"))
+        forged = Key(self.github.directory).sign(self.github.claims(sub="forged"))
         for jwt in [self.github.jwt(environment="staging"), forged]:
             self.assertEqual(self.status(jwt, node=1), 401)
 
@@ -65,7 +63,7 @@ class Verification(Case):
         issuer = self.github
         payload = encode(issuer.claims())
         message = f"{encode({'alg': 'HS256', 'kid': issuer.key.kid})}.{payload}"
-        stranger = github.Key(issuer.directory)
+        stranger = Key(issuer.directory)
         invalid = {
             f"{encode({'alg': 'none'})}.{payload}.": "`alg`",
             f"{message}.{encode(hmac.digest(issuer.key.public_pem, message.encode(), 'sha256'))}": "`alg`",
@@ -218,7 +216,7 @@ class Expiry(Case):
         eventually("a job waits", lambda: self.lock("deploy")["waiters"])
         self.github.are_keys_down = True
         # The new key even has the same ID, so a client cannot see the change in its JWTs.
-        self.github.key = github.Key(self.github.directory, self.github.key.kid)
+        self.github.key = Key(self.github.directory, self.github.key.kid)
         former = self.github.issued
         eventually("the JWTs of the former key have expired", lambda: self.status(former) == 401)
         eventually("a job has a JWT of the new key", lambda: self.github.issued != former)
@@ -248,12 +246,12 @@ class Expiry(Case):
 
     def test_terraform_waits_longer_than_its_jwt_in_oarlock_run(self) -> None:
         self.start()
-        manual = Path(__file__).parents[3].joinpath("docs/protocols/terraform.md").read_text()
-        [command] = [line for line in manual.splitlines() if "oarlock id-token" in line]
+        page = "docs/protocols/terraform.md"
+        [command] = [line for code in markdown.code(page) for line in code.splitlines() if "oarlock id-token" in line]
         programs = self.cluster.directory / "bin"
         programs.mkdir()
         (programs / "oarlock").symlink_to(lab.PROGRAM)
-        backend = manual.split("```hcl\n")[1].split("```")[0].replace(":7400", f":{self.cluster.node(1).port}")
+        backend = markdown.code(page, language="hcl")[0].replace(":7400", f":{self.cluster.node(1).port}")
         (self.cluster.directory / "main.tf").write_text(backend + 'resource "terraform_data" "network" {}\n')
         terraform = {"TF_HTTP_USERNAME": "ci", "TF_CLI_ARGS_apply": "-auto-approve", "CHECKPOINT_DISABLE": "1"}
         in_directory = {"cwd": self.cluster.directory, "stdout": subprocess.DEVNULL}
@@ -436,7 +434,7 @@ class ClusterEvents(Case):
         self.assertEqual([restored.request(jwt, "POST", f"/v1/locks/{it}", LEASE, 2)[0] for it in "ab"], [200, 429])
 
     def test_issuers_need_all_members_at_level_7(self) -> None:
-        issuer = self.enterContext(github.serving())
+        issuer = self.enterContext(Issuer())
         cluster = self.enterContext(lab.running(behaviour_level_max=6))
         body = {"name": "github", "url": issuer.url, "keys": {"keys": [issuer.key.entry]}}
         for node in cluster.nodes:
@@ -447,5 +445,5 @@ class ClusterEvents(Case):
             del node.settings["behaviour_level_max"]
             cluster.heal()
         cluster.wait_for_highest_level()
-        issuer.register(cluster)
+        issuer.add_to(cluster)
         self.assertEqual(cluster.request(issuer.jwt(), "GET", "/v1/whoami")[1]["name"], "shop")

@@ -6,8 +6,8 @@ import unittest
 
 import lab
 import manual
-from github import openssl
-from testbed import ENVIRONMENT, TIMEOUT_S, Response, eventually, reserve_port
+from testbed import ENVIRONMENT, TIMEOUT_S, Response, eventually, markdown, reserve_port
+from testbed.issuer import openssl
 
 LEASE = {"owner": "pod", "ttl_ms": 600_000}
 #: The URL that stands for the issuer in the manual.
@@ -119,19 +119,21 @@ class ApiServer(unittest.TestCase):
             "kubectl config set-context test --cluster test --user test && kubectl config use-context test\n"
             "kubectl create namespace shop"
         )
-        find_issuer = manual.blocks("Kubernetes")[0].splitlines()[0]
+        find_issuer = markdown.code(manual.GUIDE, "Kubernetes")[0].splitlines()[0]
         printed = self.shell(f'{find_issuer} && echo "$issuer"')
         self.assertEqual(printed.stdout.strip(), self.url)
-        fetch_keys = manual.block("Keys of a private Kubernetes cluster", "--issuer-ca", manual.REFERENCE)
+        fetch_keys = markdown.code_containing(manual.REFERENCE, "Keys of a private Kubernetes cluster", "--issuer-ca")
         *prepare, add = fetch_keys.replace("\\\n", "").splitlines()
         self.shell("\n".join(prepare))
         eventually("discovery is public", lambda: self.shell(add, check=False).returncode == 0)
         other_address = add.replace(EXAMPLE_URL, f"https://localhost:{self.port}")
         self.assertIn("must be exactly the same", self.shell(other_address, check=False).stderr)
 
-        self.shell(manual.block("Kubernetes", "tokens create nightly"))
-        self.assertIn("as nightly", self.shell(manual.block("Kubernetes", "oarlock whoami")).stdout)
-        self.shell(manual.block("On Kubernetes", "tokens create worker", "docs/guides/leader-election.md"))
+        self.shell(markdown.code_containing(manual.GUIDE, "Kubernetes", "tokens create nightly"))
+        self.assertIn(
+            "as nightly", self.shell(markdown.code_containing(manual.GUIDE, "Kubernetes", "oarlock whoami")).stdout
+        )
+        self.shell(markdown.code_containing("docs/guides/leader-election.md", "On Kubernetes", "tokens create worker"))
         for name in ["cronjob.yaml", "deployment.yaml", "sidecar.yaml"]:
             with self.subTest(name):
                 self.run_pod(name)
@@ -141,7 +143,7 @@ class ApiServer(unittest.TestCase):
 
         # With another key, the API server stands for a rotation, and for a second cluster with the same URL.
         first = self.jwt("oarlock:locks/nightly", "nightly")
-        supply_keys = manual.block("Kubernetes", "--keys")
+        supply_keys = markdown.code_containing(manual.GUIDE, "Kubernetes", "--keys")
         self.shell(supply_keys.splitlines()[0] + " && mv jwks.json first.json")
         lab.stop(server)
         self.start_api_server("second.key")

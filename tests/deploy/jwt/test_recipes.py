@@ -11,10 +11,10 @@ from typing import Any
 
 import yaml
 
-import github
 import lab
 import manual
-from testbed import ENVIRONMENT, TIMEOUT_S, eventually
+from testbed import ENVIRONMENT, TIMEOUT_S, eventually, markdown
+from testbed.issuer import Issuer
 
 #: The claims of a push to the main branch, as GitHub and GitLab document them.
 GITHUB_PUSH = {
@@ -66,7 +66,7 @@ def with_defaults(declared: dict[str, Any], given: dict[str, Any]) -> dict[str, 
 
 class Case(unittest.TestCase):
     def setUp(self) -> None:
-        self.issuer = self.enterContext(github.serving())
+        self.issuer = self.enterContext(Issuer())
         self.cluster = self.enterContext(lab.running())
         self.directory = self.cluster.directory
         self.keys = self.directory / "jwks.json"
@@ -74,7 +74,7 @@ class Case(unittest.TestCase):
 
     def follow(self, heading: str) -> None:
         """Runs the commands of a section of the guide."""
-        for command in manual.commands(manual.blocks(heading)[0]):
+        for command in manual.commands(markdown.code(manual.GUIDE, heading)[0]):
             keys = ["--keys", self.keys] if command[0] == "issuers" else []
             self.assertNotIn("warning", self.cluster.cli(*command, *keys).stdout)
 
@@ -204,11 +204,11 @@ class Recipes(Case):
         self.assertEqual(self.cluster.request(review, "POST", "/v1/locks/deploy/prod", lease)[0], 403)
 
         # The guide for CI jobs and the access file define the same credential.
-        setup = manual.blocks("Set it up", page="docs/guides/run.md")[0]
-        self.assertEqual(manual.commands(setup), manual.commands(manual.blocks("GitHub Actions")[0]))
+        setup = markdown.code("docs/guides/run.md", "Set it up")[0]
+        self.assertEqual(manual.commands(setup), manual.commands(markdown.code(manual.GUIDE, "GitHub Actions")[0]))
         created = self.credentials()
         self.cluster.cli("tokens", "revoke", "shop")
-        self.apply(manual.blocks("Conditions", "toml", manual.REFERENCE)[0])
+        self.apply(markdown.code(manual.REFERENCE, "Conditions", "toml")[0])
         eventually("the file has created the credential", lambda: self.credentials() == created)
 
     def test_gitlab_recipes_run_with_credential_of_guide(self) -> None:
@@ -235,7 +235,7 @@ class OpenCredentials(Case):
         monitor = self.cluster.request(
             self.cluster.admin_token, "POST", "/v1/tokens", {"name": "m", "rights": ["inspect"]}
         )[1]
-        safe = manual.blocks("Conditions", "toml", manual.REFERENCE)[0]
+        safe = markdown.code(manual.REFERENCE, "Conditions", "toml")[0]
         unsafe = safe.replace('repository_id = "456789", ', "")
         for flags in [["--dry-run"], [], ["--dry-run"]]:
             self.assertEqual(self.apply(unsafe, *flags).count(OPEN), 1, flags)

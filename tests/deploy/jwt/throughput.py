@@ -20,9 +20,9 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "support"))
 
-import github
 import lab
 from testbed import TIMEOUT_S
+from testbed.issuer import Issuer
 
 #: On a shared host, this many rounds give a 95 % confidence interval of about 1.3 percentage points each way.
 ROUNDS = 30
@@ -60,8 +60,8 @@ def measure(cluster: lab.Cluster, tokens: list[str]) -> dict[str, float]:
 
 
 def main() -> None:
-    with github.serving() as issuer, lab.running(audit_file="", worker_threads=1) as cluster:
-        issuer.register(cluster)
+    with Issuer() as issuer, lab.running(audit_file="", worker_threads=1) as cluster:
+        issuer.add_to(cluster)
         body = {"name": "shop", "rights": ["acquire", "inspect"]}
         access_token = cluster.request(cluster.admin_token, "POST", "/v1/tokens", body)[1]["access_token"]
         # GitHub's JWTs have about 30 claims.

@@ -4,12 +4,12 @@ import subprocess
 from pathlib import Path
 
 from plane import LAB
+from testbed import markdown
 
 
 def block(page: str, heading: str, index: int = 0, language: str = "sh") -> str:
     """Returns a code block from a section of a page under docs/."""
-    section = Path("docs", page).read_text().split(f"\n## {heading}\n")[1]
-    return section.split(f"```{language}\n")[index + 1].split("```")[0]
+    return markdown.code(f"docs/{page}", heading, language)[index]
 
 
 class Shell:

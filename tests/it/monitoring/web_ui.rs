@@ -22,6 +22,7 @@ fn passes_at(node: &str, class: &str, variables: &[(&str, &str)]) {
         .args(["-m", "unittest", class])
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients/page"))
         .envs(PYTHON_BYTECODE_CACHE)
+        .env("PYTHONPATH", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support"))
         .env("OARLOCK_NODE", node)
         .env("OARLOCK_BIN", env!("CARGO_BIN_EXE_oarlock"))
         .envs(variables.iter().copied())

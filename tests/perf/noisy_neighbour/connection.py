@@ -7,7 +7,8 @@ import json
 from dataclasses import dataclass
 from typing import Any
 
-HOST = "127.0.0.1"
+from testbed import HOST, encode_redis
+
 #: The time limit of one connection attempt or request.
 TIMEOUT_S = 30
 #: The errors of a connection that fails, is closed by the node, or does not respond.
@@ -72,13 +73,9 @@ class Connection:
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 if self._streams is None:
-                    await (await self._send(_command("AUTH", self._token or ""))).readuntil(b"\r\n")
-                reader = await self._send(_command(*words))
+                    await (await self._send(encode_redis("AUTH", self._token or ""))).readuntil(b"\r\n")
+                reader = await self._send(encode_redis(*words))
                 return "" if blocks else (await reader.readuntil(b"\r\n")).decode(errors="replace").strip()
         except CONNECTION_ERRORS:
             self.close()
             raise
-
-
-def _command(*words: str) -> bytes:
-    return (f"*{len(words)}\r\n" + "".join(f"${len(word)}\r\n{word}\r\n" for word in words)).encode()

@@ -11,6 +11,9 @@ All calls block. Asynchronous tests wrap them in `in_thread`, and poll with `eve
     cluster.py    a group of nodes, its credentials and the CLI
     node.py       one process: its configuration, signals and HTTP API
     balancer.py   HAProxy in front of a cluster
+    protocols.py  one HTTP request, and the encoding of a Redis command
+    issuer.py     a stand-in for GitHub as the issuer of JWTs
+    markdown.py   the code blocks of the manual
     ports.py      ports that no concurrent test run uses
     waiting.py    polling for conditions
     strict.py     unittest, with a failure for each test that does not run
@@ -20,8 +23,9 @@ Shell scripts source `../prelude.sh` and call `use_cluster`, which runs `../with
 
 from .balancer import LoadBalancer
 from .cluster import ALL_PROTOCOLS, ONE_THREAD, STABLE_TIMEOUTS, Cluster, create_certificates
-from .node import ENVIRONMENT, Node, RejectedError, Response, Settings, binary
+from .node import ENVIRONMENT, Node, Settings, binary
 from .ports import HOST, reserve_port
+from .protocols import RejectedError, Response, encode_redis, send_http
 from .waiting import TIMEOUT_S, eventually, eventually_async, in_thread
 
 __all__ = [
@@ -39,8 +43,10 @@ __all__ = [
     "Settings",
     "binary",
     "create_certificates",
+    "encode_redis",
     "eventually",
     "eventually_async",
     "in_thread",
     "reserve_port",
+    "send_http",
 ]

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import http.client
 import json
 import os
 import signal
 import subprocess
 from collections.abc import Mapping, Sequence
-from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING
 
 from .ports import HOST, reserve_port
+from .protocols import Response, send_http
 from .waiting import TIMEOUT_S
 
 if TYPE_CHECKING:
@@ -32,25 +31,6 @@ def binary() -> str:
     if not path:
         raise SystemExit("set OARLOCK_BIN to the path of the `oarlock` binary, such as target/debug/oarlock")
     return str(Path(path).resolve())
-
-
-class RejectedError(Exception):
-    """The cluster rejected a request, and a retry would not help."""
-
-
-class Response(NamedTuple):
-    """An HTTP response. Its body is a JSON object, or else text."""
-
-    status: int
-    body: Any
-
-    def expect_success(self) -> Any:  # noqa: ANN401
-        """Returns the body. Raises `RejectedError`, or `OSError` if the node cannot serve the request."""
-        if self.status >= 500:
-            raise OSError(f"status {self.status}: {self.body}")
-        if self.status >= 300:
-            raise RejectedError(f"status {self.status}: {self.body}")
-        return self.body
 
 
 class Node:
@@ -160,20 +140,7 @@ class Node:
         """Sends one request, by default as the administrator. Raises `OSError` if no response arrives."""
         if token is None:
             token = self._cluster.admin_token
-        headers = {"Authorization": f"Bearer {token}"} if token else {}
-
-        if self._cluster.tls is None:
-            connection = http.client.HTTPConnection(HOST, self.port, timeout=timeout_s)
-        else:
-            connection = http.client.HTTPSConnection(HOST, self.port, timeout=timeout_s, context=self._cluster.tls)
-        try:
-            with closing(connection):
-                connection.request(method, path, None if body is None else json.dumps(body), headers)
-                response = connection.getresponse()
-                text = response.read().decode()
-        except http.client.HTTPException as error:
-            raise OSError(f"{method} {path} at node {self.id}: {error!r}") from error
-        return Response(response.status, json.loads(text) if text.startswith("{") else text)
+        return send_http(self.endpoint, method, path, body, token, tls=self._cluster.tls, timeout_s=timeout_s)
 
     def log_tail(self, lines: int = 20) -> str:
         """Returns the end of the log, under a heading."""

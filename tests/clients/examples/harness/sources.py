@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import re
-import textwrap
-from pathlib import Path
+from testbed import markdown
 
-ROOT = Path(__file__).resolve().parents[4]
+ROOT = markdown.ROOT
 
 
 class SourceError(Exception):
@@ -21,19 +19,8 @@ def read(path: str) -> str:
 def blocks_by_section(page: str) -> dict[str, list[str]]:
     """Returns the fenced code blocks of a page, by the heading above them."""
     sections: dict[str, list[str]] = {}
-    heading = ""
-    open_block: list[str] | None = None
-    for line in read(page).splitlines(keepends=True):
-        is_fence = line.lstrip().startswith("```")
-        if open_block is not None and is_fence:
-            sections.setdefault(heading, []).append(textwrap.dedent("".join(open_block)))
-            open_block = None
-        elif open_block is not None:
-            open_block.append(line)
-        elif is_fence:
-            open_block = []
-        elif re.match("#+ ", line):
-            heading = line.lstrip("#").strip()
+    for found in markdown.blocks(page):
+        sections.setdefault(found.headings[-1], []).append(found.code)
     return sections
 
 

@@ -11,10 +11,11 @@ import threading
 import time
 import urllib.parse
 import uuid
-from collections.abc import Iterator
 from pathlib import Path
+from typing import Self
 
-from lab import Cluster
+from .cluster import Cluster
+from .ports import HOST
 
 AUDIENCE = "oarlock:locks/shop"
 SUBJECT = "repo:acme/shop:environment:production"
@@ -49,22 +50,16 @@ class Key:
         return f"{message}.{encode(openssl(f'dgst -sha256 -sign {self.file}', self.directory, message.encode()))}"
 
 
-class GitHub(http.server.ThreadingHTTPServer):
-    """Serves discovery, the keys and JWTs over HTTPS."""
+class Issuer:
+    """Serves discovery, the keys and JWTs over HTTPS, until the end of a `with` block."""
 
-    def __init__(self, directory: Path) -> None:
-        super().__init__(("127.0.0.1", 0), Handler)
-        new = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30"
-        openssl(f"{new} -subj /CN=ca -keyout ca.key -out ca.pem", directory)
-        extensions = "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
-        openssl(f"{new} -subj /CN=issuer {extensions} -CA ca.pem -CAkey ca.key -keyout key -out pem", directory)
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(directory / "pem", directory / "key")
-        self.socket = context.wrap_socket(self.socket, server_side=True)
-        self.directory = directory
-        self.ca = directory / "ca.pem"
-        self.url = f"https://127.0.0.1:{self.server_port}"
-        self.key = Key(directory)
+    def __init__(self) -> None:
+        self._cleanup = contextlib.ExitStack()
+        self.directory = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory()))
+        self.ca = self.directory / "ca.pem"
+        self.key = Key(self.directory)
+        self.audience = AUDIENCE
+        self.subject = SUBJECT
         self.is_down = False
         #: Whether only discovery and the keys are down, while the token service works.
         self.are_keys_down = False
@@ -75,6 +70,35 @@ class GitHub(http.server.ThreadingHTTPServer):
         self.issued = ""
         #: Changes to the claims of all new JWTs.
         self.job_claims: dict[str, object] = {}
+        self.url = self.listen(self._create_certificate())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._cleanup.close()
+
+    def _create_certificate(self) -> ssl.SSLContext:
+        new = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30"
+        openssl(f"{new} -subj /CN=ca -keyout ca.key -out ca.pem", self.directory)
+        extensions = f"-addext subjectAltName=IP:{HOST} -addext basicConstraints=CA:FALSE"
+        openssl(f"{new} -subj /CN=issuer {extensions} -CA ca.pem -CAkey ca.key -keyout key -out pem", self.directory)
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(self.directory / "pem", self.directory / "key")
+        return context
+
+    def listen(self, tls: ssl.SSLContext | None = None) -> str:
+        """Serves on another port, and returns its URL."""
+        server = self._cleanup.enter_context(_Server((HOST, 0), _Handler))
+        server.issuer = self
+        if tls is not None:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, args=[0.05], daemon=True).start()
+        self._cleanup.callback(server.shutdown)
+        return f"{'http' if tls is None else 'https'}://{HOST}:{server.server_port}"
+
+    def on_failed_request(self) -> None:
+        """Called on a thread of the server for each request that fails because of an outage."""
 
     def claims(self, valid_for_s: int = 300, **changes: object) -> dict[str, object]:
         """Returns claims that nodes treat as expired after this time. `None` removes a claim."""
@@ -82,8 +106,8 @@ class GitHub(http.server.ThreadingHTTPServer):
         issued = expiry - abs(valid_for_s)
         claims = {
             "iss": self.url,
-            "aud": AUDIENCE,
-            "sub": SUBJECT,
+            "aud": self.audience,
+            "sub": self.subject,
             "jti": str(uuid.uuid4()),
             "iat": issued,
             "nbf": issued - 300,
@@ -102,41 +126,47 @@ class GitHub(http.server.ThreadingHTTPServer):
         return self.key.sign(self.claims(valid_for_s, **changes))
 
     def job_variables(self) -> dict[str, str]:
+        """Returns the environment of a GitHub Actions job."""
         return {
-            "OARLOCK_AUDIENCE": AUDIENCE,
+            "OARLOCK_AUDIENCE": self.audience,
             "ACTIONS_ID_TOKEN_REQUEST_URL": f"{self.url}/token?api-version=2.0",
             "ACTIONS_ID_TOKEN_REQUEST_TOKEN": "request-token",
             "SSL_CERT_FILE": str(self.ca),
         }
 
-    def register(self, cluster: Cluster, *flags: str) -> None:
+    def add_to(self, cluster: Cluster, *flags: str) -> None:
         """Adds the issuer `github`, and the credential `shop` for its JWTs."""
-        cluster.cli("issuers", "add", "github", "--url", self.url, "--issuer-ca", self.ca)
-        conditions = f"--issuer github --audience {AUDIENCE} --claim repository_id=456789"
+        cluster.oarlock("issuers", "add", "github", "--url", self.url, "--issuer-ca", self.ca)
+        conditions = f"--issuer github --audience {self.audience} --claim repository_id=456789"
         rights = "--claim environment=production --right acquire --right inspect"
-        cluster.cli("tokens", "create", "shop", *conditions.split(), *rights.split(), *flags)
+        cluster.oarlock("tokens", "create", "shop", *conditions.split(), *rights.split(), *flags)
 
 
-class Handler(http.server.BaseHTTPRequestHandler):
-    server: GitHub
+class _Server(http.server.ThreadingHTTPServer):
+    issuer: Issuer
+
+
+class _Handler(http.server.BaseHTTPRequestHandler):
+    server: _Server
 
     def do_GET(self) -> None:
-        github = self.server
+        issuer = self.server.issuer
         url = urllib.parse.urlsplit(self.path)
         base, is_discovery, _ = url.path.partition("/.well-known/openid-configuration")
-        github.discoveries += bool(is_discovery)
-        if github.is_down or (github.are_keys_down and url.path != "/token"):
+        issuer.discoveries += bool(is_discovery)
+        if issuer.is_down or (issuer.are_keys_down and url.path != "/token"):
+            issuer.on_failed_request()
             self.respond(503, {})
         elif base == "/moved":
-            self.respond(302, {}, Location=github.url + is_discovery)
+            self.respond(302, {}, Location=issuer.url + is_discovery)
         elif is_discovery:
             padding = "x" * 300_000 if base == "/huge" else ""
-            self.respond(200, {"issuer": github.url, "jwks_uri": f"{github.url}/keys", "padding": padding})
+            self.respond(200, {"issuer": issuer.url, "jwks_uri": f"{issuer.url}/keys", "padding": padding})
         elif url.path == "/keys":
-            self.respond(200, {"keys": [github.key.entry]})
+            self.respond(200, {"keys": [issuer.key.entry]})
         elif self.headers["Authorization"].lower() == "bearer request-token":
-            github.issued = github.jwt(github.validity_s, aud=urllib.parse.parse_qs(url.query)["audience"][0])
-            self.respond(200, {"value": github.issued})
+            issuer.issued = issuer.jwt(issuer.validity_s, aud=urllib.parse.parse_qs(url.query)["audience"][0])
+            self.respond(200, {"value": issuer.issued})
         else:
             self.respond(401, {})
 
@@ -152,13 +182,3 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
     def log_message(self, *_: object) -> None:
         pass
-
-
-@contextlib.contextmanager
-def serving() -> Iterator[GitHub]:
-    with tempfile.TemporaryDirectory() as directory, GitHub(Path(directory)) as github:
-        threading.Thread(target=github.serve_forever, args=[0.05], daemon=True).start()
-        try:
-            yield github
-        finally:
-            github.shutdown()
