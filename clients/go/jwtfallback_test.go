@@ -1,14 +1,12 @@
 package oarlock
 
 import (
-	"errors"
-	"net/http"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
-	"time"
 )
+
+// The cases in this file need a race or the client's internals. The conformance suite has the others.
 
 // newJWT and newerJWT have another signing key than oldJWT.
 var oldJWT, newJWT, newerJWT = testJWT(0), ofNewKey(testJWT(1)), ofNewKey(testJWT(2))
@@ -77,20 +75,14 @@ func tokensOf(requests []*received) string {
 	return strings.Join(tokens, " ")
 }
 
-// presented sends one request, and returns the token of each attempt.
-func (r *keyRotation) presented(isRejected bool) string {
+// expect sends one request, and checks the token of each attempt.
+func (r *keyRotation) expect(tokens ...string) {
 	r.t.Helper()
 	before := len(r.requests("GET", "/locks/"))
-	var rejection *Refused
-	if _, err := r.client.Inspect(ctx, "a"); isRejected && !errors.As(err, &rejection) || !isRejected && err != nil {
-		r.t.Fatalf("unexpected result: %v", err)
+	if _, err := r.client.Inspect(ctx, "a"); err != nil {
+		r.t.Fatal(err)
 	}
-	return tokensOf(r.requests("GET", "/locks/")[before:])
-}
-
-func (r *keyRotation) expect(isRejected bool, tokens ...string) {
-	r.t.Helper()
-	if found := r.presented(isRejected); found != strings.Join(tokens, " ") {
+	if found := tokensOf(r.requests("GET", "/locks/")[before:]); found != strings.Join(tokens, " ") {
 		r.t.Fatalf("presented %s; expected %v", found, tokens)
 	}
 }
@@ -120,94 +112,24 @@ func (r *keyRotation) slowRequest(response responder, meanwhile func()) {
 	}
 }
 
-func TestJWTFallbackAfterIDTokenRefresh(t *testing.T) {
-	github := newGitHub(t, issues(0))
-	r := &keyRotation{node: newNode(t, accepts(oldJWT, healthy)), t: t}
-	var err error
-	if r.client, err = newOnGitHub(t, github, r.node); err != nil {
-		t.Fatal(err)
-	}
-	r.expect(false, oldJWT)
-	github.set(func(*received) responder { return sends(200, "application/json", fields{"value": newJWT}) })
-	eventually(t, "the client falls back", func() bool { return r.presented(false) == newJWT+" "+oldJWT })
-	r.expect(false, oldJWT)
-}
-
-func TestJWTFallbackAfterTokenFileReload(t *testing.T) {
-	r := newKeyRotation(t)
-	r.rotate(newJWT)
-	if err := mustLock(t, r.client).Release(ctx); err != nil {
-		t.Fatal(err)
-	}
-	if found := tokensOf(r.requests("POST", "/locks/")); found != newJWT+" "+oldJWT {
-		t.Fatal(found)
-	}
-}
-
-func TestJWTFallbackFollowsReload(t *testing.T) {
-	r := newKeyRotation(t)
-	r.rotate(newJWT)
-	replace(t, r.path, newerJWT)
-	r.expect(false, newJWT, newerJWT, oldJWT)
-}
-
 func TestJWTFallbackReturnsToLatestJWT(t *testing.T) {
 	r := newKeyRotation(t)
 	r.rotate(newJWT)
-	r.expect(false, newJWT, oldJWT)
+	r.expect(newJWT, oldJWT)
 	r.rotate(newJWT)
-	r.expect(false, oldJWT)
+	r.expect(oldJWT)
 	r.endFallback()
-	r.expect(false, newJWT, oldJWT)
+	r.expect(newJWT, oldJWT)
 	r.endFallback()
 	r.set(accepts(newJWT, healthy))
-	r.expect(false, newJWT)
-}
-
-func TestJWTFallbackEndsWithNewToken(t *testing.T) {
-	r := newKeyRotation(t)
-	r.rotate(newJWT)
-	r.expect(false, newJWT, oldJWT)
-	r.rotate(newerJWT)
-	r.expect(false, newerJWT, oldJWT)
-}
-
-func TestJWTFallbackDoesNotOutlastRevocation(t *testing.T) {
-	r := newKeyRotation(t)
-	r.rotate(newJWT)
-	r.set(accepts("nothing", healthy))
-	r.expect(true, newJWT, oldJWT)
-	r.expect(true, oldJWT)
-}
-
-func TestJWTFallbackWhenNewKeyHasSameID(t *testing.T) {
-	r := newKeyRotation(t)
-	r.rotate(testJWT(1))
-	r.expect(false, testJWT(1), oldJWT)
-}
-
-func TestJWTFallbackUsesSecondKeyAfterSecondRotation(t *testing.T) {
-	r := newKeyRotation(t)
-	r.set(accepts(newJWT, healthy))
-	r.rotate(newJWT)
-	r.expect(false, newJWT)
-	r.rotate(thirdJWT)
-	r.expect(false, thirdJWT, newJWT)
+	r.expect(newJWT)
 }
 
 func TestJWTFallbackSkipsUnusedJWT(t *testing.T) {
 	r := newKeyRotation(t)
 	r.rotate(testJWT(1))
 	r.rotate(newJWT)
-	r.expect(false, newJWT, oldJWT)
-}
-
-func TestJWTFallbackSkipsRejectedJWT(t *testing.T) {
-	r := newKeyRotation(t)
-	r.rotate(testJWT(1))
-	r.expect(false, testJWT(1), oldJWT)
-	r.rotate(newJWT)
-	r.expect(false, newJWT, oldJWT)
+	r.expect(newJWT, oldJWT)
 }
 
 func TestJWTFallbackRecordsJWTOfSlowSuccess(t *testing.T) {
@@ -215,10 +137,10 @@ func TestJWTFallbackRecordsJWTOfSlowSuccess(t *testing.T) {
 	r.rotate(newJWT)
 	r.slowRequest(sends(200, "application/json", grant(1000)), func() {
 		r.rotate(thirdJWT)
-		r.expect(false, thirdJWT, oldJWT)
+		r.expect(thirdJWT, oldJWT)
 	})
 	r.set(accepts(newJWT, healthy))
-	r.expect(false, newJWT)
+	r.expect(newJWT)
 }
 
 func TestJWTFallbackKeepsLaterJWTAfterSlowSuccess(t *testing.T) {
@@ -226,17 +148,17 @@ func TestJWTFallbackKeepsLaterJWTAfterSlowSuccess(t *testing.T) {
 	r.slowRequest(sends(200, "application/json", grant(1000)), func() {
 		r.set(accepts(newJWT, healthy))
 		r.rotate(newJWT)
-		r.expect(false, newJWT)
+		r.expect(newJWT)
 	})
 	r.rotate(thirdJWT)
-	r.expect(false, thirdJWT, newJWT)
+	r.expect(thirdJWT, newJWT)
 }
 
 func TestJWTFallbackRetriesSlow401AfterRefresh(t *testing.T) {
 	r := newKeyRotation(t)
 	r.rotate(newJWT)
 	r.slowRequest(rejects(problem(typeUnauthenticated, 401)), func() {
-		r.expect(false, newJWT, oldJWT)
+		r.expect(newJWT, oldJWT)
 		r.rotate(newerJWT)
 	})
 	if found := tokensOf(r.requests("GET", "/slow")); found != newJWT+" "+newerJWT+" "+oldJWT {
@@ -249,41 +171,8 @@ func TestJWTFallbackRetriesSlow401OnceItsJWTIsAccepted(t *testing.T) {
 	r.rotate(newJWT)
 	r.slowRequest(rejects(problem(typeUnauthenticated, 401)), func() {
 		r.set(accepts(newJWT, healthy))
-		r.expect(false, newJWT)
+		r.expect(newJWT)
 	})
-}
-
-func TestJWTFallbackCountsEventStreamAsAccepted(t *testing.T) {
-	r := newKeyRotation(t)
-	r.rotate(newJWT)
-	r.set(func(*received) responder { return r.queues(placeOne) })
-	watcher, err := r.client.Watch(ctx, "a")
-	if err != nil {
-		t.Fatal(err)
-	}
-	watcher.Close()
-	r.set(accepts(newJWT, healthy))
-	r.rotate(thirdJWT)
-	r.expect(false, thirdJWT, newJWT)
-}
-
-func TestJWTFallbackIgnoresForbiddenRequest(t *testing.T) {
-	r := newKeyRotation(t)
-	r.rotate(newJWT)
-	r.set(func(*received) responder { return rejects(problem("forbidden", 403)) })
-	r.expect(true, newJWT)
-}
-
-func TestJWTFallbackEndsWithAccessToken(t *testing.T) {
-	r := newKeyRotation(t)
-	r.rotate(newJWT)
-	r.expect(false, newJWT, oldJWT)
-	r.rotate("access-token")
-	r.expect(true, "access-token")
-	r.set(accepts("access-token", healthy))
-	r.expect(false, "access-token")
-	r.rotate(newerJWT)
-	r.expect(true, newerJWT)
 }
 
 func TestJWTFallbackRetriesConcurrentRequests(t *testing.T) {
@@ -311,46 +200,4 @@ func TestJWTFallbackRetriesConcurrentRequests(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-}
-
-func TestJWTFallbackWhenWaitReconnects(t *testing.T) {
-	r := newKeyRotation(t)
-	var isQueued atomic.Bool
-	r.set(accepts(oldJWT, func(request *received) responder {
-		if isQueued.Swap(true) {
-			return healthy(request)
-		}
-		r.rotate(newJWT)
-		return streams("queued", placeOne)
-	}))
-	defer mustLock(t, r.client, Wait(time.Minute)).Release(ctx)
-	found := tokensOf(r.requests("POST", "/locks/"))
-	if found != oldJWT+" "+newJWT+" "+oldJWT || len(requestIDs(r.node)) != 1 {
-		t.Fatal(found)
-	}
-}
-
-func TestJWTFallbackWhenWatchOpens(t *testing.T) {
-	r := newKeyRotation(t)
-	r.rotate(newJWT)
-	r.set(accepts(oldJWT, func(*received) responder { return sends(http.StatusOK, eventStreamType, ": ping\n\n") }))
-	watcher, err := r.client.Watch(ctx, "a")
-	if err != nil {
-		t.Fatal(err)
-	}
-	watcher.Close()
-}
-
-func TestRunningKeyFetchStartsFallback(t *testing.T) {
-	r := newKeyRotation(t)
-	r.rotate(newJWT)
-	r.set(func(request *received) responder {
-		if tokenOf(request) == oldJWT {
-			return healthy(request)
-		}
-		fetching := problem("jwt-undecided", 503)
-		fetching["detail"] = "the keys are being fetched"
-		return rejects(fetching)
-	})
-	r.expect(false, newJWT, oldJWT)
 }

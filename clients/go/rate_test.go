@@ -3,11 +3,12 @@ package oarlock
 import (
 	"context"
 	"errors"
-	"reflect"
 	"sync/atomic"
 	"testing"
 	"time"
 )
+
+// The conformance suite has the cases that all clients share.
 
 func limited(retryAfter time.Duration) responder {
 	return rejects(problem("quota-exceeded", 429).with(fields{"retry_after_ms": retryAfter.Milliseconds()}))
@@ -24,95 +25,18 @@ func scripted(t testing.TB, responses ...responder) *node {
 	})
 }
 
-func wantsRejection(t testing.TB, err error, kind string) {
-	t.Helper()
-	var rejection *Refused
-	if !errors.As(err, &rejection) || rejection.Type != kind {
-		t.Fatalf("got `%v`; want a rejection of the type %s", err, kind)
-	}
-}
-
-func TestRateRejectionIsRetriedAtTheSameNodeAfterTheGivenTime(t *testing.T) {
-	const delay = 100 * time.Millisecond
-	node, other := scripted(t, limited(delay), limited(delay)), newNode(t, healthy)
-	mustLock(t, newClient(t, node.endpoint, other.endpoint))
-	sent := node.requests("POST", "/locks/")
-	if len(sent) != 3 || len(requestIDs(node)) != 1 || other.connected() > 0 {
-		t.Fatalf("sent %v", sent)
-	}
-	if gap := minDuration(sent[1].at.Sub(sent[0].at), sent[2].at.Sub(sent[1].at)); gap < delay {
-		t.Fatal("retried after", gap)
-	}
-}
-
-func TestRateRejectionIsRetriedForEveryKindOfRequest(t *testing.T) {
-	body := fields{"lock": "a", "members": []fields{}, "released": []fields{}}
-	for name, call := range map[string]func(*Client) (any, error){
-		"inspect": func(c *Client) (any, error) { return c.Inspect(ctx, "a") },
-		"status":  func(c *Client) (any, error) { return c.Status(ctx) },
-		"force":   func(c *Client) (any, error) { return c.ForceRelease(ctx, "a", Force{Reason: "r", All: true}) },
-		"holder":  func(c *Client) (any, error) { return c.Holder("b").ReleaseAll(ctx) },
-	} {
-		node := scripted(t, limited(time.Millisecond), limited(time.Millisecond), sends(200, "application/json", body))
-		if _, err := call(newClient(t, node.endpoint)); err != nil {
-			t.Fatal(name, err)
-		}
-	}
-	node := scripted(t, limited(time.Millisecond), streams("granted", fields{"lock": "a", "revision": 1}))
-	watcher, err := newClient(t, node.endpoint).Watch(ctx, "a")
-	wantsEvents(t, watcher, err, "granted a 1")
-}
-
-func TestRateLimitedOnceKeepsItsTick(t *testing.T) {
-	node := scripted(t, limited(20*time.Millisecond))
-	if ran, err := newClient(t, node.endpoint).Once(ctx, "a", time.Hour, nothing); !ran || err != nil {
-		t.Fatal(ran, err)
-	}
-	if sent := node.requests("POST", "/locks/"); !reflect.DeepEqual(sent[0].body, sent[1].body) {
-		t.Fatal(sent[0].body, sent[1].body)
-	}
-}
-
-func TestRateRejectionIsNoCopyOfTheRequest(t *testing.T) {
-	node := scripted(t, limited(time.Millisecond), rejects(heldByB))
-	_, err := newClient(t, node.endpoint).Lock(ctx, "a")
-	wants(t, err, ErrHeld, "")
-}
-
-func TestRateRejectionIsReturnedAtTheDeadline(t *testing.T) {
+func TestRateRejectionIsReturnedAtTheDeadlineOfTheContext(t *testing.T) {
 	withEscalation(t, []float64{0.6, 3, 15}, func(t testing.TB, limit time.Duration) {
 		node := newNode(t, func(*received) responder { return limited(time.Millisecond) })
-		patient, hasty := newClient(t, node.endpoint), newClient(t, node.endpoint)
-		hasty.timeout = limit
-		for name, call := range map[string]func() (any, error){
-			"timeout": func() (any, error) { return hasty.Lock(ctx, "a") },
-			"wait":    func() (any, error) { return patient.Lock(ctx, "a", Wait(limit)) },
-			"context": func() (any, error) {
-				short, cancel := context.WithTimeout(ctx, limit)
-				defer cancel()
-				return patient.Inspect(short, "a")
-			},
-		} {
-			began := time.Now()
-			_, err := call()
-			wantsRejection(t, err, "quota-exceeded")
-			if took := time.Since(began); took < limit/2 || took > 2*limit {
-				t.Fatal(name, "took", took)
-			}
+		client, began := newClient(t, node.endpoint), time.Now()
+		short, cancel := context.WithTimeout(ctx, limit)
+		defer cancel()
+		var rejection *Refused
+		if _, err := client.Inspect(short, "a"); !errors.As(err, &rejection) || rejection.Type != "quota-exceeded" {
+			t.Fatalf("got `%v`; want the rate rejection", err)
 		}
-	})
-}
-
-func TestRateLimitedWaitOutlastsTheTimeoutAndSendsOnlyItsRest(t *testing.T) {
-	withEscalation(t, []float64{0.3, 2, 8}, func(t testing.TB, timeout time.Duration) {
-		node := scripted(t, limited(timeout*11/10))
-		client := newClient(t, node.endpoint)
-		client.timeout = timeout
-		mustLock(t, client, Wait(time.Minute))
-		sent := node.requests("POST", "/locks/")
-		rest := time.Duration(sent[1].body["wait_ms"].(float64)) * time.Millisecond
-		if !sent[1].isStream() || rest > time.Minute-timeout || len(requestIDs(node)) != 1 {
-			t.Fatal(sent[1].header, sent[1].body)
+		if took := time.Since(began); took < limit/2 || took > 2*limit {
+			t.Fatalf("took %v; want about %v", took, limit)
 		}
 	})
 }
@@ -140,14 +64,6 @@ func TestRateLimitedCallIsCanceledWithoutAnotherRequest(t *testing.T) {
 			t.Fatal(name, count)
 		}
 	}
-}
-
-func TestRateRejectionAfterAnAmbiguousAttemptIsUnknownUntilAResponse(t *testing.T) {
-	mustLock(t, newClient(t, scripted(t, cut, limited(time.Millisecond)).endpoint))
-	client := newClient(t, scripted(t, cut, limited(retryAfterMax)).endpoint)
-	client.timeout = retryAfterMax
-	_, err := client.Lock(ctx, "a")
-	wants(t, err, ErrUnknown, "quota-exceeded")
 }
 
 func TestRetryAfterNeedsTheMarkerAndIsBounded(t *testing.T) {

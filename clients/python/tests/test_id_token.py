@@ -1,18 +1,15 @@
-"""JWTs as tokens, and the ID token of GitHub Actions, against a mock of GitHub's token service."""
+"""JWTs as tokens, and the ID token of GitHub Actions. The conformance suite tests its fetches."""
 
 from __future__ import annotations
 
 import asyncio
 import base64
-import os
 from unittest import mock
 
-from mock_node import HANG, Handler, Node, ReceivedRequest, Reply, eventually, problem
+from mock_node import problem
 from test_credentials import WithFiles
-from test_faults import healthy
 
 from oarlock import Client, Refused, SettingsError, Unreachable, _id_token, _settings
-from oarlock._engine import engine
 
 #: A lifetime of one second, at a time that is unrelated to the local clock.
 CLAIMS = base64.urlsafe_b64encode(b'{"iat":1000,"exp":1001}').decode().rstrip("=")
@@ -25,10 +22,6 @@ GITHUB = {
 
 def jwt(number: int) -> str:
     return f"eyJhbGciOiJSUzI1NiJ9.{CLAIMS}.signature-{number}"
-
-
-def issued(number: int) -> Reply:
-    return Reply(200, {"value": jwt(number)})
 
 
 def read(token: str | None = None, **variables: str) -> _settings.Settings:
@@ -66,64 +59,8 @@ class Settings(WithFiles):
             self.assertEqual(request.proxy is not None, is_proxied, exempt)
 
 
-class Fetching(WithFiles):
-    """The first fetch and the refreshes."""
-
-    def client(self, issuer: Handler, handler: Handler = healthy) -> tuple[Client, Node, Node]:
-        github, node = self.node(issuer), self.node(handler)
-        url = f"http://{github.endpoint}/token?v=2"
-        self.addCleanup(engine().call, lambda: engine().disconnect(node.endpoint))
-        with mock.patch.dict(os.environ, {**GITHUB, "ACTIONS_ID_TOKEN_REQUEST_URL": url}):
-            return Client(node.endpoint, timeout=60), github, node
-
-    def test_first_id_token_is_retried(self) -> None:
-        replies = iter([Reply(503), Reply(200, "<html>")])
-        client, github, node = self.client(lambda _: next(replies, issued(1)))
-        with client.lock("a"):
-            self.assertEqual(node.received[0].headers["authorization"], f"Bearer {jwt(1)}")
-        self.assertEqual(github.received[0].path, "/token?v=2&audience=oarlock%3Aa%2Fb%20%26c")
-        self.assertEqual(github.received[0].headers["authorization"], "Bearer request-secret")
-
-    def test_rejected_id_token_request_is_not_retried(self) -> None:
-        client, github, _ = self.client(lambda _: Reply(403, "request-secret"))
-        with self.assertRaisesRegex(SettingsError, "status 403.*id-token: write`$"):
-            client.lock("a").acquire()
-        self.assertEqual(len(github.received), 1)
-
-    def test_hung_refresh_does_not_block_requests(self) -> None:
-        replies = iter([issued(0), issued(1)])
-        client, github, node = self.client(lambda _: next(replies, HANG))
-        with client.lock("a"):
-            eventually("the second refresh hangs", lambda: len(github.received) >= 3)
-        self.assertEqual(node.received[-1].headers["authorization"], f"Bearer {jwt(1)}")
-
-    def test_request_with_expired_id_token_outlasts_issuer_outage(self) -> None:
-        def handler(request: ReceivedRequest) -> Reply:
-            if jwt(0) in request.headers["authorization"]:
-                return problem("unauthenticated", 401, detail="the JWT has expired")
-            return healthy(request)
-
-        replies = iter([issued(0), Reply(500)])
-        client, _, node = self.client(lambda _: next(replies, issued(1)), handler)
-        with client.lock("a"):
-            self.assertIn(jwt(1), node.received[-1].headers["authorization"])
-
-    def test_id_token_of_retired_key_is_replaced_early(self) -> None:
-        claims = base64.urlsafe_b64encode(b'{"iat":0,"exp":7200}').decode().rstrip("=")
-        lasting = jwt(0).replace(CLAIMS, claims)
-        retired = problem("unauthenticated", 401, auth_error="jwt-expired")
-        replies = iter([Reply(200, {"value": lasting})])
-        client, _, node = self.client(
-            lambda _: next(replies, issued(1)),
-            lambda sent: retired if lasting in sent.headers["authorization"] else healthy(sent),
-        )
-        with client.lock("a"):
-            self.assertIn(jwt(1), node.received[-1].headers["authorization"])
-
-    def test_auth_error_overrides_phrase_in_detail(self) -> None:
-        final = problem("unauthenticated", 401, detail="the JWT has expired", auth_error="other")
-        client, _, _ = self.client(lambda _: issued(0), lambda _: final)
-        self.assertRaises(Refused, client.lock("a").acquire)
+class Outages(WithFiles):
+    """An issuer that is down, and a credential that is revoked."""
 
     def test_id_token_is_fetched_soon_after_long_issuer_outage(self) -> None:
         refresher = _id_token.IdTokenRefresher(mock.Mock(), mock.Mock())
@@ -135,9 +72,8 @@ class Fetching(WithFiles):
         longest_backoff = max(call.args[0] for call in timers.sleep.call_args_list)
         self.assertLess(_id_token.FETCH_SECONDS_MAX + longest_backoff, 10)
 
-    def test_revoked_credential_is_rejected_without_retries(self) -> None:
-        revoked = problem("unauthenticated", 401, detail=f"{jwt(0)} is revoked")
-        client, _, _ = self.client(lambda _: issued(0), lambda _: revoked)
+    def test_jwt_in_rejection_is_masked(self) -> None:
+        node = self.node(lambda _: problem("unauthenticated", 401, detail=f"{jwt(0)} is revoked"))
         with self.assertRaises(Refused) as caught:
-            client.lock("a").acquire()
+            Client(node.endpoint).lock("a").acquire()
         self.assertEqual(caught.exception.problem["detail"], "[JWT] is revoked")

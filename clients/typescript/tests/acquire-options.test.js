@@ -39,6 +39,7 @@ test("invalid deployment options are rejected locally", async (t) => {
     [{ priority: 10 }, RangeError, /at most 9/],
     [{ build: -1 }, RangeError, /at least 0/],
     [{ build: "7" }, TypeError, /an integer/],
+    [{ pipeline: "main" }, Error, /requires build/],
     [{ maxHold: 0.5 }, RangeError, /maxHold/],
     [{ minHold: -1 }, RangeError, /minHold/],
     [{ any: "1" }, TypeError, /any/],

@@ -1,4 +1,5 @@
 // Fallback to the accepted JWT while the cluster does not know the issuer's new signing key.
+// The cases here need a race or the client's internals. The conformance suite has the others.
 
 import assert from "node:assert/strict";
 import { mkdtempSync, renameSync, rmSync, writeFileSync } from "node:fs";
@@ -6,18 +7,9 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { test } from "node:test";
 
-import { IdTokenRefresher } from "../src/idtoken.js";
 import { Client, Refused } from "../src/index.mjs";
 import { fallbackTimes, JwtFallback } from "../src/jwtfallback.js";
-import {
-  events,
-  eventually,
-  healthy,
-  lease,
-  overrideTimeouts,
-  problem,
-  start,
-} from "./mock-node.js";
+import { eventually, healthy, lease, overrideTimeouts, problem, start } from "./mock-node.js";
 
 /** A lifetime of one second. */
 const CLAIMS = Buffer.from('{"iat":1000,"exp":1001}').toString("base64url");
@@ -32,8 +24,7 @@ const UNAUTHENTICATED = problem("unauthenticated", 401);
 const HOUR = 3_600_000;
 
 const tokenOf = ({ headers }) => headers.authorization.slice("Bearer ".length);
-const accepts = (token, handler = healthy) => (it) =>
-  tokenOf(it) === token ? handler(it) : UNAUTHENTICATED;
+const accepts = (token) => (it) => tokenOf(it) === token ? healthy(it) : UNAUTHENTICATED;
 
 /** Starts a node that accepts only `OLD`, and a client with these environment variables. */
 async function setUp(t, variables) {
@@ -46,9 +37,9 @@ async function setUp(t, variables) {
   const client = new Client({ endpoints: node.endpoint, timeout: 60 });
   Object.keys(variables).forEach((name) => delete process.env[name]);
   /** Sends one request, and returns the token of each attempt. */
-  const presented = async ({ isRejected = false } = {}) => {
+  const presented = async () => {
     node.received.length = 0;
-    await (isRejected ? assert.rejects(client.inspect("a"), Refused) : client.inspect("a"));
+    await client.inspect("a");
     return node.received.map(tokenOf);
   };
   return { client, node, presented };
@@ -83,41 +74,8 @@ async function withFile(t) {
     };
     await found.client.inspect("slow").finally(() => finished);
   };
-  return { ...found, rotate, slowRequest, write };
+  return { ...found, rotate, slowRequest };
 }
-
-test("ID token of an unknown key falls back", async (t) => {
-  t.after(() => IdTokenRefresher.stopAll());
-  let value = OLD;
-  const github = await start(t, () => ({ status: 200, body: { value } }));
-  const { presented } = await setUp(t, {
-    ACTIONS_ID_TOKEN_REQUEST_URL: `http://${github.endpoint}/token?v=2`,
-    ACTIONS_ID_TOKEN_REQUEST_TOKEN: "request-secret",
-    OARLOCK_AUDIENCE: "a",
-  });
-  assert.deepEqual(await presented(), [OLD]);
-  value = NEW;
-  await eventually("the client falls back", async () => (await presented())[0] === NEW);
-  assert.deepEqual(await presented(), [OLD]);
-});
-
-test("token file of an unknown key falls back", async (t) => {
-  const { client, node, rotate } = await withFile(t);
-  await rotate(NEW);
-  node.received.length = 0;
-  await client.lock("a", () => {});
-  assert.deepEqual(node.received.map(tokenOf), [NEW, OLD, OLD]);
-});
-
-test("reload precedes the fallback", async (t) => {
-  const { node, presented, rotate, write } = await withFile(t);
-  await rotate(NEW);
-  node.handler = (received) => {
-    write(NEWER);
-    return accepts(OLD)(received);
-  };
-  assert.deepEqual(await presented(), [NEW, NEWER, OLD]);
-});
 
 test("latest JWT is presented after the fallback", async (t) => {
   const { node, presented, rotate } = await withFile(t);
@@ -129,29 +87,6 @@ test("latest JWT is presented after the fallback", async (t) => {
   assert.deepEqual(await presented(), [NEW]);
 });
 
-test("new token ends the fallback", async (t) => {
-  const { presented, rotate } = await withFile(t);
-  await rotate(NEW);
-  assert.deepEqual(await presented(), [NEW, OLD]);
-  await rotate(NEWER);
-  assert.deepEqual(await presented(), [NEWER, OLD]);
-});
-
-test("new key with the same ID falls back", async (t) => {
-  const { presented, rotate } = await withFile(t);
-  await rotate(SAME_ID);
-  assert.deepEqual(await presented(), [SAME_ID, OLD]);
-});
-
-test("second rotation falls back to the second key", async (t) => {
-  const { node, presented, rotate } = await withFile(t);
-  node.handler = accepts(NEW);
-  await rotate(NEW);
-  assert.deepEqual(await presented(), [NEW]);
-  await rotate(THIRD);
-  assert.deepEqual(await presented(), [THIRD, NEW]);
-});
-
 test("unused JWT does not displace the accepted JWT", () => {
   // Each way to trigger a reload also presents the token, so this test needs no client.
   const tokens = new JwtFallback(OLD);
@@ -159,14 +94,6 @@ test("unused JWT does not displace the accepted JWT", () => {
   tokens.replace(NEW);
   tokens.onNotAccepted(NEW);
   assert.equal(tokens.presented().value, OLD);
-});
-
-test("rejected JWT does not displace the accepted JWT", async (t) => {
-  const { presented, rotate } = await withFile(t);
-  await rotate(SAME_ID);
-  assert.deepEqual(await presented(), [SAME_ID, OLD]);
-  await rotate(NEW);
-  assert.deepEqual(await presented(), [NEW, OLD]);
 });
 
 test("slow success records the JWT of its request", async (t) => {
@@ -210,38 +137,6 @@ test("slow 401 is retried once its JWT is accepted", async (t) => {
   });
 });
 
-test("event stream counts as accepted", async (t) => {
-  const { client, node, presented, rotate } = await withFile(t);
-  await rotate(NEW);
-  node.handler = () => events([["granted", { lock: "a", revision: 7 }]], "hang");
-  for await (const _ of client.watch("a")) {
-    break;
-  }
-  node.handler = accepts(NEW);
-  await rotate(THIRD);
-  assert.deepEqual(await presented(), [THIRD, NEW]);
-});
-
-test("revocation ends access after one extra request", async (t) => {
-  const { node, presented, rotate } = await withFile(t);
-  await rotate(NEW);
-  node.handler = () => UNAUTHENTICATED;
-  assert.deepEqual(await presented({ isRejected: true }), [NEW, OLD]);
-  assert.deepEqual(await presented({ isRejected: true }), [OLD]);
-});
-
-test("access token discards the accepted JWT", async (t) => {
-  const { node, presented, rotate } = await withFile(t);
-  await rotate(NEW);
-  assert.deepEqual(await presented(), [NEW, OLD]);
-  await rotate("access-token");
-  assert.deepEqual(await presented({ isRejected: true }), ["access-token"]);
-  node.handler = accepts("access-token");
-  assert.deepEqual(await presented(), ["access-token"]);
-  await rotate(NEWER);
-  assert.deepEqual(await presented({ isRejected: true }), [NEWER]);
-});
-
 test("concurrent requests all fall back", async (t) => {
   const { client, node, rotate } = await withFile(t);
   await rotate(NEW);
@@ -252,45 +147,4 @@ test("concurrent requests all fall back", async (t) => {
   };
   await Promise.all(["a", "b", "c"].map((name) => client.inspect(name)));
   assert.deepEqual(node.received.map(tokenOf), [NEW, NEW, NEW, OLD, OLD, OLD]);
-});
-
-test("wait reconnects with the accepted JWT", async (t) => {
-  const { client, node, rotate } = await withFile(t);
-  node.handler = async () => {
-    await rotate(NEW);
-    node.handler = accepts(OLD, () => events([["granted", lease()]]));
-    return events([["queued", { lock: "a", lease_id: "2e".repeat(16), position: 1 }]], "cut");
-  };
-  const lock = await client.acquire("a", { wait: 60 });
-  node.handler = healthy;
-  await lock.release();
-  const sent = node.requests("POST", "/locks/");
-  assert.deepEqual(sent.map(tokenOf), [OLD, NEW, OLD]);
-  assert.equal(new Set(sent.map(({ body }) => body.request_id)).size, 1);
-});
-
-test("watch falls back", async (t) => {
-  const { client, node, rotate } = await withFile(t);
-  await rotate(NEW);
-  node.handler = accepts(OLD, () => events([["granted", { lock: "a", revision: 7 }]], "hang"));
-  for await (const { revision } of client.watch("a")) {
-    assert.equal(revision, 7);
-    break;
-  }
-});
-
-test("running key fetch starts a fallback", async (t) => {
-  const { node, presented, rotate } = await withFile(t);
-  await rotate(NEW);
-  const fetching = problem("jwt-undecided", 503, { detail: "the keys are being fetched" });
-  node.handler = (it) => (tokenOf(it) === OLD ? healthy(it) : fetching);
-  assert.deepEqual(await presented(), [NEW, OLD]);
-});
-
-test("pending key starts a fallback", async (t) => {
-  const { node, presented, rotate } = await withFile(t);
-  await rotate(NEW);
-  const pending = problem("jwt-undecided", 503, { auth_error: "jwt-key-pending" });
-  node.handler = (sent) => (tokenOf(sent) === OLD ? healthy(sent) : pending);
-  assert.deepEqual(await presented(), [NEW, OLD]);
 });

@@ -35,7 +35,9 @@ func main() {
 		serveFake()
 		return
 	}
-	client, err := oarlock.New(oarlock.Options{})
+	// Without the variable, the timeout is zero, which selects the default.
+	timeout, _ := strconv.ParseFloat(os.Getenv("OARLOCK_DRIVER_TIMEOUT"), 64)
+	client, err := oarlock.New(oarlock.Options{Timeout: seconds(timeout)})
 	driver := &driver{client: client, clientErr: err, holds: map[string]*hold{}}
 	lines := bufio.NewScanner(os.Stdin)
 	for lines.Scan() && strings.TrimSpace(lines.Text()) != "quit" {
@@ -93,6 +95,8 @@ func (d *driver) execute(words []string) bool {
 		delete(d.holds, words[1])
 	case len(words) == 3 && words[0] == "inspect":
 		d.start(func() { d.inspect(words[1], words[2]) })
+	case len(words) == 4 && words[0] == "call" && methods[words[2]] != nil:
+		d.start(func() { d.call(words[1], words[2], words[3]) })
 	default:
 		return false
 	}
@@ -143,6 +147,10 @@ func parseLock(names, words []string) ([]oarlock.Claim, []oarlock.LockOption, bo
 			claim.Shared = true
 		case key != name:
 			options = append(options, oarlock.Metadata(map[string]string{key: value}))
+		case name == "pipeline":
+			options = append(options, oarlock.Pipeline(value))
+		case word == "wait=Infinity":
+			options = append(options, oarlock.Wait(oarlock.Forever))
 		case err != nil:
 			return nil, nil, false
 		case name == "ttl":

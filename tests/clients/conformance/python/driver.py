@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import _thread
 import asyncio
+import os
 import sys
 import threading
 import time
@@ -32,6 +33,10 @@ from oarlock.testing import FakeCluster
 
 #: The number of threads that the command `compute` starts.
 BUSY_THREADS = 4
+#: The methods of the command `call`.
+METHODS = ("once", "watch", "status", "force-release", "release-holder", "renew-holder")
+#: The client's timeout, in seconds.
+TIMEOUT = float(os.environ.get("OARLOCK_DRIVER_TIMEOUT", "15"))
 
 _writing = threading.Lock()
 
@@ -140,6 +145,8 @@ def parse_options(options: list[str]) -> dict[str, Any]:
             found[name] = int(value)
         elif name == "build":
             terms["build"] = int(value)
+        elif name == "pipeline":
+            terms["pipeline"] = value
         elif name == "max-hold":
             terms["max_hold"] = float(value)
         elif option == "shared":
@@ -153,17 +160,42 @@ def parse_options(options: list[str]) -> dict[str, Any]:
 
 def make_lock(names: list[str], options: dict[str, Any]) -> Lock:
     """Returns the lock object for one or multiple names."""
-    return Client().lock(names[0], **options) if len(names) == 1 else Client().locks(names, **options)
+    client = Client(timeout=TIMEOUT)
+    return client.lock(names[0], **options) if len(names) == 1 else client.locks(names, **options)
 
 
 def inspect(label: str, name: str) -> None:
     """Reports the holders of a lock."""
     try:
-        holders = Client().inspect(name)["holders"]
+        holders = Client(timeout=TIMEOUT).inspect(name)["holders"]
     except (OarlockError, ValueError) as error:
         emit(label, "refused", kind(error), now(), *str(error).split())
     else:
         emit(label, "sees", ",".join(holder["owner"] for holder in holders) or "nobody")
+
+
+def call(label: str, method: str, name: str) -> None:
+    """Reports the result of another method of the client."""
+    try:
+        client, result = Client(timeout=TIMEOUT), "ok"
+        match method:
+            case "once":
+                result = "ran" if client.once(name, 600, bool) else "skipped"
+            case "watch":
+                with client.watch(name) as watch:
+                    result = str(watch.next().revision)
+            case "status":
+                client.status()
+            case "force-release":
+                client.force_release(name, reason="a test", all=True)
+            case "release-holder":
+                client.holder(name).release()
+            case "renew-holder":
+                client.holder(name).renew(ttl=60)
+    except (OarlockError, ValueError) as error:
+        emit(label, "refused", kind(error), now(), *str(error).split())
+    else:
+        emit(label, "returned", result)
 
 
 def compute(seconds: float) -> None:
@@ -207,6 +239,8 @@ def main() -> None:
                 threading.Thread(target=holds.pop(label).release).start()
             case ["inspect", label, name]:
                 threading.Thread(target=inspect, args=[label, name], daemon=True).start()
+            case ["call", label, method, name] if method in METHODS:
+                threading.Thread(target=call, args=[label, method, name], daemon=True).start()
             case ["compute", seconds]:
                 for _ in range(BUSY_THREADS):
                     _thread.start_new_thread(compute, (float(seconds),))

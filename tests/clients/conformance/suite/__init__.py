@@ -14,5 +14,6 @@ considered themselves holders of one lock at the same time.
     checker.py        mutual exclusion and token order
     secure_cluster.py a cluster with TLS and access tokens
     fake_cluster.py   the in-memory fake of a library, in place of a cluster
+    mock_server.py    a node or a token service with scripted responses
     proxy.py          network faults between a client and a node
 """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import signal
 import time
@@ -46,6 +47,11 @@ class Event:
             raise ConformanceError(f"`{self}` lacks the timestamp that the protocol requires") from None
 
     @property
+    def outcome(self) -> str:
+        """The event without its details, such as `held`, `refused forbidden` or `returned ran`."""
+        return f"{self.kind} {self.rest[0]}" if self.kind in ("refused", "returned") else self.kind
+
+    @property
     def tokens(self) -> list[int]:
         """The fencing tokens of a grant."""
         return [int(token) for token in self.rest[0].split(",")]
@@ -61,6 +67,7 @@ class LockOptions:
     permits: int = 0
     limit: int = 0
     build: int = 0
+    pipeline: str = ""
     max_hold: float = 0.0
     #: The seconds for which the first call of the queue callback blocks.
     busy: float = 0.0
@@ -70,7 +77,7 @@ class LockOptions:
         """Formats the options for the line protocol."""
         yield f"ttl={self.ttl:g}"
         if self.wait:
-            yield f"wait={self.wait:g}"
+            yield "wait=Infinity" if self.wait == math.inf else f"wait={self.wait:g}"
         if self.shared:
             yield "shared"
         if self.limit:
@@ -78,6 +85,8 @@ class LockOptions:
             yield f"limit={self.limit}"
         if self.build:
             yield f"build={self.build}"
+        if self.pipeline:
+            yield f"pipeline={self.pipeline}"
         if self.max_hold:
             yield f"max-hold={self.max_hold:g}"
         if self.busy:
@@ -142,6 +151,12 @@ class Lock:
         for event in self.events.unseen:
             if event.kind in ("lost", "refused") and self.release_requested_at is None:
                 raise self._unexpected(event, ["held"])
+
+    async def waiting(self) -> None:
+        """Waits until the driver reports that the request is queued."""
+        event = await self.events.next()
+        if event is None or event.kind != "waiting":
+            raise ConformanceError(f"{self}: reported `{event}`; expected waiting")
 
     async def held(self) -> Event:
         """Waits until the driver reports that it holds the lock."""
@@ -241,14 +256,29 @@ class Client:
         self.send(" ".join(["lock", lock.label, ",".join(names), *options.words()]))
         return lock
 
+    async def lock_and_release(self, name: str, options: LockOptions | None = None) -> Event:
+        """Returns the result of an acquire, after the release of the lock if it was granted."""
+        lock = self.lock(name, options=options or LockOptions())
+        event = await lock.next("held", "refused")
+        if event.kind == "held":
+            await lock.release()
+        return event
+
     async def inspect(self, name: str) -> Event:
         """Returns the driver's report of the holders of a lock."""
+        return await self._query("inspect", name)
+
+    async def call(self, method: str, name: str) -> Event:
+        """Returns the result of another method of the library. The README lists them."""
+        return await self._query("call", method, name)
+
+    async def _query(self, command: str, *arguments: str) -> Event:
         label = f"l{len(self._events) + 1}"
         events = self._events[label] = EventLog()
-        self.send(f"inspect {label} {name}")
+        self.send(" ".join([command, label, *arguments]))
         event = await events.next()
         if event is None:
-            raise ConformanceError(f"{self}: the driver exited before it responded to `inspect`")
+            raise ConformanceError(f"{self}: the driver exited before it responded to `{command}`")
         return event
 
     async def compute(self, seconds: float) -> None:

@@ -17,6 +17,7 @@ from testbed import Cluster, RejectedError, eventually_async, in_thread
 from .client import Client, Lock
 from .drivers import Driver
 from .failure import ConformanceError, TimingError
+from .mock_server import Handler, MockServer, healthy, run_mock_server
 from .name_server import NameServer, run_name_server
 from .proxy import Proxy
 
@@ -95,9 +96,14 @@ class Context:
         """Starts a client that resolves host names with this server."""
         return await self._start_client({"ENDPOINTS": endpoints}, name_server.launcher)
 
-    async def job_client(self, environment: dict[str, str]) -> Client:
+    async def job_client(self, environment: dict[str, str], endpoints: str | None = None) -> Client:
         """Starts a client in the environment of a CI job."""
-        return await self._start_client({"ENDPOINTS": self.cluster.endpoints}, (), **environment)
+        return await self._start_client({"ENDPOINTS": endpoints or self.cluster.endpoints}, (), **environment)
+
+    async def mock_client(self, handler: Handler = healthy, **variables: str) -> tuple[Client, MockServer]:
+        """Starts a mock node, and a client of that node."""
+        node = await self.mock_server(handler)
+        return await self.client(node.endpoint, **variables), node
 
     async def _start_client(self, variables: dict[str, str], launcher: Sequence[str], **others: str) -> Client:
         named = {f"OARLOCK_{name}": text for name, text in variables.items()}
@@ -112,6 +118,10 @@ class Context:
         proxy = Proxy(port)
         self._servers.push_async_callback(proxy.end)
         return proxy, await proxy.start(host, own_port)
+
+    async def mock_server(self, handler: Handler = healthy) -> MockServer:
+        """Starts a server with scripted responses."""
+        return await self._servers.enter_async_context(run_mock_server(handler))
 
     async def name_server(self) -> NameServer:
         """Starts a name server, or skips the scenario if the suite lacks the privileges."""
@@ -209,29 +219,34 @@ class Scenario:
     on_fake: bool
     #: Whether it also applies to the CLI, and not only to the libraries.
     on_command: bool
-    #: The only language to which it applies, if any.
-    language: str | None
+    #: The only languages to which it applies. If it is empty, there is no such restriction.
+    languages: Sequence[str]
 
     def applies_to(self, driver: Driver) -> bool:
         """Returns whether this driver runs the scenario."""
-        if self.language is not None:
-            return self.language == driver.name.partition(":")[0]
+        if self.languages:
+            return driver.name.partition(":")[0] in self.languages
         return self.on_command or driver.is_library
 
 
 #: The clusters without node faults: one in plaintext, and one with TLS and access control.
 SHARED, SECURE = "shared", "certified"
+#: No cluster. The scenario starts mock nodes, and checks the requests that a library sends to them.
+MOCK = "mock"
+#: The languages whose drivers implement the optional part of the line protocol, such as `call`.
+WITH_CALLS = ("python", "go", "typescript")
 
 SCENARIOS: list[Scenario] = []
 
 
 def scenario(
-    title: str, cluster: str = SHARED, *, on_fake: bool = True, on_command: bool = True, language: str | None = None
+    title: str, cluster: str = SHARED, *, on_fake: bool = True, on_command: bool = True, languages: Sequence[str] = ()
 ) -> Callable[[Callable[[Context], Awaitable[None]]], Callable[[Context], Awaitable[None]]]:
     """Registers a function as a scenario."""
 
     def add(act: Callable[[Context], Awaitable[None]]) -> Callable[[Context], Awaitable[None]]:
-        SCENARIOS.append(Scenario(title, act, cluster, on_fake and cluster == SHARED, on_command, language))
+        is_on_fake, is_on_command = on_fake and cluster == SHARED, on_command and cluster != MOCK
+        SCENARIOS.append(Scenario(title, act, cluster, is_on_fake, is_on_command, languages))
         return act
 
     return add

@@ -16,3 +16,9 @@ class TimingError(ConformanceError):
 
 class UnsupportedHostError(Exception):
     """The scenario cannot run on this host. It is reported as skipped, and does not count as passed."""
+
+
+def expect(what: str, actual: object, expected: object) -> None:
+    """Raises unless the two values are equal."""
+    if actual != expected:
+        raise ConformanceError(f"{what}: got {actual!r}; expected {expected!r}")

@@ -10,7 +10,7 @@ import time
 
 from testbed import binary
 
-from .context import Scenario
+from .context import MOCK, Scenario
 from .drivers import LANGUAGES, Driver, driver
 from .runner import Outcome, Runner
 from .scenarios import SCENARIOS
@@ -27,10 +27,11 @@ def main() -> int:
         "--only", action="append", help="run the scenarios whose titles contain this text; may be repeated"
     )
     parser.add_argument("--fake", action="store_true", help="test each library's in-memory fake instead of a cluster")
+    parser.add_argument("--mock", action="store_true", help="run only the scenarios with mock nodes")
     arguments = parser.parse_intermixed_args()
     is_full = arguments.what[:1] == ["full"]
     names = arguments.what[1:] if arguments.what[:1] in (["quick"], ["full"]) else arguments.what
-    if not arguments.fake:
+    if not arguments.fake and not arguments.mock:
         # Fail before the drivers are built if the binary is missing.
         binary()
     if arguments.fake and "command" in names:
@@ -43,6 +44,7 @@ def main() -> int:
         if any(text in scenario.title for text in texts)
         and any(map(scenario.applies_to, drivers))
         and (scenario.on_fake or not arguments.fake)
+        and (scenario.cluster == MOCK or not arguments.mock)
     ]
     for text in texts:
         if not any(text in scenario.title for scenario in chosen):

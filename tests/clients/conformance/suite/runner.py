@@ -13,7 +13,7 @@ from testbed import ONE_THREAD, STABLE_TIMEOUTS, Cluster, in_thread
 
 from .checker import check_history
 from .clock import StallMonitor
-from .context import SECURE, SHARED, Context, FaultBarrier, Scenario
+from .context import MOCK, SECURE, SHARED, Context, FaultBarrier, Scenario
 from .drivers import Driver
 from .failure import ConformanceError, TimingError, UnsupportedHostError
 from .fake_cluster import FakeCluster
@@ -30,6 +30,9 @@ SECONDS_MAX = 900.0
 RUNS_MAX = 8
 #: Maximum number of concurrent clusters. More would saturate two cores by themselves.
 CLUSTERS_MAX = 3
+#: A client sends a second copy of a request that has had no response for 3 s, and waits 2 s for its
+#: token file. On mock nodes, a slow host cannot explain a failure that comes sooner than this.
+MOCK_STALL_SECONDS = 2.0
 #: The number of recent log lines in a failure report.
 LINES = 30
 
@@ -101,12 +104,15 @@ class Runner:
         """
         async with self._clusters:
             with await in_thread(self._create_cluster, kind, jobs[0].driver) as cluster:
-                await in_thread(cluster.start)
+                if kind != MOCK:
+                    await in_thread(cluster.start)
                 return await self._run_on(cluster, kind, jobs, ttl)
 
     def _create_cluster(self, kind: str, driver: Driver) -> Cluster:
         if self._on_fakes:
             return FakeCluster(driver)
+        if kind == MOCK:
+            return Cluster(size=0, program="")
         if kind == SECURE:
             return SecureCluster()
         if kind == SHARED:
@@ -126,7 +132,7 @@ class Runner:
         scenario = job.outcome.scenario
         failure = None
         try:
-            async with self._slots if scenario.cluster in (SHARED, SECURE) else contextlib.nullcontext():
+            async with self._slots if scenario.cluster in (SHARED, SECURE, MOCK) else contextlib.nullcontext():
                 failed = await self._try(scenario, context, contexts)
         except UnsupportedHostError as error:
             failed, job.outcome.skipped = None, str(error)
@@ -142,6 +148,8 @@ class Runner:
         """Runs and checks a scenario, and returns its failure, if any."""
         try:
             async with asyncio.timeout(SECONDS_MAX):
+                if scenario.cluster == MOCK:
+                    return await _try_on_mocks(scenario, context)
                 await scenario.act(context)
                 await context.end()
             # Multiple drivers may use the same lock. The last one to finish checks the events of
@@ -156,6 +164,16 @@ class Runner:
         finally:
             await context.clean_up()
         return None
+
+
+async def _try_on_mocks(scenario: Scenario, context: Context) -> ConformanceError | None:
+    """Runs a scenario and returns its failure, if any. Mock nodes have no locks to check afterwards."""
+    began = time.monotonic()
+    try:
+        await scenario.act(context)
+    except ConformanceError as failed:
+        return failed if time.monotonic() - began < MOCK_STALL_SECONDS else TimingError(str(failed))
+    return None
 
 
 def _last_lines(context: Context) -> str:

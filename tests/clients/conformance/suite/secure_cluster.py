@@ -27,11 +27,6 @@ class SecureCluster(Cluster):
         """The path of the CA certificate."""
         return str(self._pki / "ca.crt")
 
-    @property
-    def loopback_certificate(self) -> tuple[Path, Path]:
-        """The files of a server certificate for 127.0.0.1, and of its key."""
-        return self._pki / "node-1.crt", self._pki / "node-1.key"
-
     def certificate(self, name: str) -> dict[str, str]:
         """Returns the environment variables for a client with this certificate."""
         directory = self._pki if name in (GOOD, EXPIRED) else self.directory / name
@@ -73,7 +68,7 @@ class SecureCluster(Cluster):
 
     async def create_limited_token(self, identity: str, requests_per_second: int) -> str:
         """Creates an identity with a rate quota, and returns the secret of its access token."""
-        options = ("--right", "acquire", "--requests-per-second", str(requests_per_second))
+        options = ("--right", "acquire", "--right", "inspect", "--requests-per-second", str(requests_per_second))
         return str(json.loads(await self._tokens("create", identity, *options))["access_token"])
 
     async def create_certificate(self, name: str) -> dict[str, str]:

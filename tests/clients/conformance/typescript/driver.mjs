@@ -97,6 +97,8 @@ function optionsOf(words) {
       busy = Number(value);
     } else if (name === "build") {
       terms.build = Number(value);
+    } else if (name === "pipeline") {
+      terms.pipeline = value;
     } else if (name === "max-hold") {
       terms.maxHold = Number(value);
     } else if (name === "permits" || name === "limit") {
@@ -181,6 +183,32 @@ async function inspect(label, name) {
   }
 }
 
+/** The methods of the command `call`. */
+const METHODS = {
+  once: async (name) => await client().once(name, 600, () => {}) ? "ran" : "skipped",
+  watch: async (name) => {
+    for await (const { revision } of client().watch(name)) {
+      return revision;
+    }
+  },
+  status: () => client().status().then(() => "ok"),
+  "force-release": (name) =>
+    client().forceRelease(name, { reason: "a test", all: true }).then(() => "ok"),
+  "release-holder": (name) => client().holder(name).release().then(() => "ok"),
+  "renew-holder": (name) => client().holder(name).renew({ ttl: 60 }).then(() => "ok"),
+};
+
+async function call(label, method, name) {
+  if (!Object.hasOwn(METHODS, method)) {
+    fail(`unknown method of call: ${method}`);
+  }
+  try {
+    write(label, "returned", await METHODS[method](name));
+  } catch (error) {
+    write(label, "refused", kindOf(error), sinceBoot(), error.message);
+  }
+}
+
 async function quit() {
   [...acquisitions.keys()].forEach((label) => track(release(label)));
   while (working.size > 0) {
@@ -203,13 +231,13 @@ let made;
  * settings.
  */
 function client() {
-  made ??= new Client();
+  made ??= new Client({ timeout: Number(process.env.OARLOCK_DRIVER_TIMEOUT ?? 15) });
   return made;
 }
 
 function runCommands() {
-  const commands = { lock, release, inspect };
-  const counts = { lock: 2, release: 1, inspect: 2 };
+  const commands = { lock, release, inspect, call };
+  const counts = { lock: 2, release: 1, inspect: 2, call: 3 };
   const input = createInterface({ input: process.stdin });
   input.on("line", (line) => {
     const [name, ...words] = line.trim().split(/\s+/);

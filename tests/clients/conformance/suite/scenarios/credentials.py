@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 
 from ..client import LockOptions
-from ..context import LONG, SECURE, Context, scenario
+from ..context import LONG, SECURE, WITH_CALLS, Context, scenario
+from ..failure import expect
 from ..issuer import trusted_issuer
 from ..secure_cluster import EXPIRED, GOOD, SecureCluster
 
@@ -48,6 +49,26 @@ async def rate_quota(context: Context) -> None:
     await asyncio.gather(*(lock.release() for lock in locks))
 
 
+@scenario("a rate quota slows every kind of request down", cluster=SECURE, languages=WITH_CALLS)
+async def rate_quota_of_calls(context: Context) -> None:
+    cluster = _cluster(context)
+    token = await cluster.create_limited_token(f"limited-{id(context)}", requests_per_second=3)
+    client = await context.client(cluster.nodes[0].endpoint, CA=cluster.ca, ACCESS_TOKEN=token, DRIVER_TIMEOUT="60")
+
+    async def work(name: str) -> None:
+        # The quota can delay the start of the watch, so cause events until it reports one.
+        watch = asyncio.ensure_future(client.call("watch", name))
+        while not watch.done():
+            lock = client.lock(name, options=LockOptions(LONG, wait=60))
+            await lock.held()
+            expect("the result of `inspect`", (await client.inspect(name)).outcome, "sees")
+            await lock.release()
+        expect("the result of the watch", watch.result().kind, "returned")
+        expect("the result of `once`", (await client.call("once", name)).outcome, "returned ran")
+
+    await asyncio.gather(*(work(context.name(part)) for part in "abc"))
+
+
 @scenario("a client certificate has expired, or is from an unknown CA", cluster=SECURE)
 async def certificates(context: Context) -> None:
     cluster, name = _cluster(context), context.name()
@@ -79,7 +100,7 @@ async def _renew(
     await waiter.release()
 
 
-def _replace(path: str, text: str) -> None:
+def replace_file(path: str, text: str) -> None:
     """Replaces a file atomically, as a tool that rotates credentials does."""
     Path(f"{path}.new").write_text(text)
     _move(f"{path}.new", path)
@@ -94,11 +115,11 @@ async def token_renewed(context: Context) -> None:
     cluster, prefix = _cluster(context), context.name("team")
     path = f"{cluster.directory}/token-{id(context)}"
     old_id, text = await cluster.create_token(prefix)
-    _replace(path, text)
+    replace_file(path, text)
 
     async def renew() -> None:
         _, text = await cluster.create_token(prefix)
-        _replace(path, text)
+        replace_file(path, text)
         await cluster.revoke(old_id)
 
     await _renew(context, f"{prefix}/lock", {"CA": cluster.ca, "TOKEN_FILE": path}, renew)

@@ -60,6 +60,6 @@ async def burst_while_throttled(context: Context) -> None:
     await _burst(context, Client.throttle)
 
 
-@scenario("a burst of acquires beside busy threads", on_fake=False, language="python")
+@scenario("a burst of acquires beside busy threads", on_fake=False, languages=["python"])
 async def burst_beside_threads(context: Context) -> None:
     await _burst(context, Client.compute)

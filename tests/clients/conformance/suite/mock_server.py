@@ -1,0 +1,170 @@
+"""An HTTP server with scripted responses, in place of a node or a token service. It records the requests."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass
+from typing import Any
+
+from .clock import now
+
+JSON, PROBLEM, STREAM = "application/json", "application/problem+json", "text/event-stream"
+
+
+@dataclass(frozen=True)
+class Request:
+    """A request that the server has received."""
+
+    method: str
+    path: str
+    #: The names are in lower case.
+    headers: dict[str, str]
+    body: dict[str, Any]
+    #: The time of its arrival, in milliseconds since boot.
+    at: int
+
+    @property
+    def token(self) -> str:
+        """The bearer token."""
+        return self.headers.get("authorization", "").removeprefix("Bearer ")
+
+    @property
+    def is_stream(self) -> bool:
+        """Whether the client requests server-sent events."""
+        return self.headers.get("accept") == STREAM
+
+    @property
+    def is_acquire(self) -> bool:
+        """Whether the client requests a lock."""
+        return self.method == "POST" and self.path.startswith("/v1/locks")
+
+
+@dataclass(frozen=True)
+class Response:
+    """A scripted response. With the status 0, nothing is sent."""
+
+    status: int
+    #: A string is sent as it is, and anything else as JSON.
+    body: object = ""
+    content_type: str = JSON
+    #: Whether the server closes the connection afterwards.
+    closes: bool = False
+
+    def encode(self) -> bytes:
+        """Returns the bytes to send. An event stream has no last chunk, so it stays open."""
+        if not self.status:
+            return b""
+        body = (self.body if isinstance(self.body, str) else json.dumps(self.body)).encode()
+        head = f"HTTP/1.1 {self.status} Scripted\r\nContent-Type: {self.content_type}\r\n".encode()
+        if self.content_type == STREAM:
+            return head + b"Transfer-Encoding: chunked\r\n\r\n%x\r\n%s\r\n" % (len(body), body)
+        return head + b"Content-Length: %d\r\n\r\n%s" % (len(body), body)
+
+
+Handler = Callable[[Request], Response]
+
+#: Never responds, and keeps the connection open.
+HANG = Response(0)
+#: Closes the connection without a response.
+CUT = Response(0, closes=True)
+
+
+def problem(kind: str, status: int, **fields: object) -> Response:
+    """Returns the rejection of a request that was not applied."""
+    body = {"type": kind, "title": kind, "status": status, "detail": kind, "outcome": "not_done"}
+    return Response(status, body | fields, PROBLEM)
+
+
+def event_stream(kind: str, data: object) -> Response:
+    """Returns a stream with one event."""
+    return Response(200, f"event: {kind}\ndata: {json.dumps(data)}\n\n", STREAM)
+
+
+def healthy(request: Request) -> Response:
+    """Responds like a node at which every lock is free. A watch reports an event with the revision 7."""
+    name = request.path.rpartition("/")[2]
+    lease = {"lease_id": "1e" * 16, "lock": name, "token": 7}
+    if request.is_acquire:
+        ttl_ms = request.body["ttl_ms"]
+        lease |= {"mode": "exclusive", "owner": "a", "ttl_ms": ttl_ms, "remaining_ms": ttl_ms, "waited_ms": 0}
+        return event_stream("granted", lease) if request.is_stream else Response(200, lease)
+    if request.is_stream:
+        return event_stream("granted", {"type": "granted", "lock": "a", "revision": 7})
+    if request.path.startswith("/v1/leases"):
+        return Response(200, lease | {"released": True})
+    if request.path.startswith("/v1/cluster"):
+        return Response(200, {"members": [], "ready": True, "leader_id": 1})
+    if request.method != "GET":
+        return Response(200, {"released": []})
+    counts = {"holder_count": 0, "queue_length": 0, "token_ceiling": 7}
+    return Response(200, {"lock": name, "held": False, "holders": [], "waiters": [], **counts})
+
+
+def scripted(*responses: Response, then: Handler = healthy) -> Handler:
+    """Returns a handler that sends these responses in order, and passes later requests to `then`."""
+    left = iter(responses)
+    return lambda request: next(left, None) or then(request)
+
+
+def always(response: Response) -> Handler:
+    """Returns a handler that sends the same response to every request."""
+    return lambda _: response
+
+
+class MockServer:
+    """Responds through `handler`, which a scenario may replace at any time."""
+
+    def __init__(self, handler: Handler) -> None:
+        self.handler = handler
+        self.endpoint = ""
+        self.requests: list[Request] = []
+        self._streams: list[asyncio.StreamWriter] = []
+
+    @property
+    def acquires(self) -> list[Request]:
+        """The requests for a lock."""
+        return [request for request in self.requests if request.is_acquire]
+
+    def reset(self, handler: Handler) -> None:
+        """Replaces the handler, and discards the recorded requests."""
+        self.handler, self.requests = handler, []
+
+    def cut_streams(self) -> None:
+        """Closes the connections of all event streams."""
+        for writer in self._streams:
+            writer.close()
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Responds to the requests of one connection."""
+        # Nothing awaits this task, so asyncio would log its cancellation.
+        with contextlib.closing(writer), contextlib.suppress(OSError, EOFError, asyncio.CancelledError):
+            while True:
+                request = await _read_request(reader)
+                self.requests.append(request)
+                response = self.handler(request)
+                if response.content_type == STREAM:
+                    self._streams.append(writer)
+                writer.write(response.encode())
+                await writer.drain()
+                if response.closes:
+                    return
+
+
+async def _read_request(reader: asyncio.StreamReader) -> Request:
+    first_line, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().strip().splitlines()
+    method, path, _ = first_line.split()
+    headers = {name.lower(): value.strip() for name, value in (line.split(":", 1) for line in lines)}
+    body = await reader.readexactly(int(headers.get("content-length", 0)))
+    return Request(method, path, headers, json.loads(body or "{}"), now())
+
+
+@contextlib.asynccontextmanager
+async def run_mock_server(handler: Handler) -> AsyncIterator[MockServer]:
+    """Runs a server on a free loopback port."""
+    server = MockServer(handler)
+    with contextlib.closing(await asyncio.start_server(server.serve, "127.0.0.1", 0)) as listener:
+        server.endpoint = f"127.0.0.1:{listener.sockets[0].getsockname()[1]}"
+        yield server
