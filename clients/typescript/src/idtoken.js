@@ -46,7 +46,6 @@ const refreshers = new Map();
 
 class IdTokenRefresher {
   #request;
-  #stop = new AbortController();
   /** Aborted to end the wait for the next refresh. Each token has its own. */
   #wake = new AbortController();
   /** @type {Promise<void> | undefined} */
@@ -75,15 +74,6 @@ class IdTokenRefresher {
     const refresher = refreshers.get(key) ?? new IdTokenRefresher(request);
     refreshers.set(key, refresher);
     return refresher;
-  }
-
-  /** Stops all refreshers, so that a test leaves no requests behind. */
-  static stopAll() {
-    for (const refresher of refreshers.values()) {
-      refresher.#stop.abort();
-      refresher.#wake.abort();
-    }
-    refreshers.clear();
   }
 
   /** Reports that the cluster has rejected a token as expired, as after a key rotation. */
@@ -128,9 +118,10 @@ class IdTokenRefresher {
         return;
       } catch (error) {
         const isLast = attempt === FIRST_ATTEMPTS_MAX || performance.now() + backoff > ends;
-        if (isLast || error instanceof SettingsError || !await this.#pause(backoff)) {
+        if (isLast || error instanceof SettingsError) {
           throw error;
         }
+        await sleep(backoff, { ref: false });
       }
     }
   }
@@ -139,12 +130,10 @@ class IdTokenRefresher {
   async #refresh(delay) {
     let backoff = BACKOFF_MIN;
     let pause = REFRESH_MIN;
-    while (await this.#pause(Math.min(delay, pause))) {
+    for (;;) {
+      await sleep(Math.min(delay, pause), { ref: false });
       const { signal } = this.#wake;
       await (delay > pause && sleep(delay - pause, { signal, ref: false }));
-      if (this.#stop.signal.aborted) {
-        return;
-      }
       try {
         delay = await this.#fetch();
         backoff = BACKOFF_MIN;
@@ -158,15 +147,6 @@ class IdTokenRefresher {
         backoff = Math.min(2 * backoff, BACKOFF_MAX);
       }
     }
-  }
-
-  /**
-   * Sleeps, and returns whether to continue.
-   * @param {number} span
-   */
-  async #pause(span) {
-    await sleep(span, { signal: this.#stop.signal, ref: false });
-    return !this.#stop.signal.aborted;
   }
 
   /**
