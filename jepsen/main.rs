@@ -89,9 +89,6 @@ enum Command {
     /// The clients of `hold`
     #[command(hide = true)]
     HoldClients(hold::ClientsArgs),
-    /// The counters of a program of `hold` in another language
-    #[command(hide = true)]
-    HoldCounters(hold::CounterServerArgs),
 }
 
 #[expect(clippy::print_stdout, clippy::print_stderr, reason = "the verdict is what this prints")]
@@ -146,7 +143,6 @@ fn start(command: &Command) -> Result<RunOutcome, String> {
             Command::Hold(hold) => hold.measure().await,
             Command::UnderLock(command) => command.work().await,
             Command::HoldClients(clients) => clients.work().await,
-            Command::HoldCounters(counters) => counters.serve().await,
         }
     });
     ended.map(RunOutcome::Here)

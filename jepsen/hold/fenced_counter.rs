@@ -96,22 +96,12 @@ impl FencedCounter {
     }
 
     /// Increments the counter with a separate read and write. Only the distributed lock makes this
-    /// atomic.
-    pub(super) async fn count(&self, token: u64) -> io::Result<()> {
-        if let Some(value) = self.read(token).await? {
-            self.write(token, value).await?;
+    /// atomic. Returns false if the token is stale.
+    pub(super) async fn count(&self, token: u64) -> io::Result<bool> {
+        match self.change(|record| record.read(token)).await? {
+            Some(was) => self.change(|record| record.write(token, was)).await,
+            None => Ok(false),
         }
-        Ok(())
-    }
-
-    /// Returns the value, or `None` if the token is stale.
-    pub(super) async fn read(&self, token: u64) -> io::Result<Option<u64>> {
-        self.change(|record| record.read(token)).await
-    }
-
-    /// Sets the value to `was + 1`. Returns false if the token is stale.
-    pub(super) async fn write(&self, token: u64, was: u64) -> io::Result<bool> {
-        self.change(|record| record.write(token, was)).await
     }
 
     /// The current content of the file.

@@ -25,13 +25,13 @@ pub(super) const LOCKS: [&str; 4] = ["a", "b", "c", "d"];
 /// How long a command runs if nothing stops it.
 const COMMAND_LENGTH: Duration = Duration::from_secs(8);
 /// Delay between two journal entries of a command, or two critical sections of a client.
-const PAUSE: Duration = Duration::from_millis(2);
+pub(super) const PAUSE: Duration = Duration::from_millis(2);
 /// Number of clients per process.
-const CLIENTS: u64 = 4;
+pub(super) const CLIENTS: u64 = 4;
 /// TTL of the clients' locks. It is short, so that faults outlast a lease.
-const TTL: Duration = Duration::from_secs(2);
+pub(super) const TTL: Duration = Duration::from_secs(2);
 /// Maximum number of critical sections per grant.
-const SECTIONS_MAX: u64 = 50;
+pub(super) const SECTIONS_MAX: u64 = 50;
 
 /// A command under `oarlock run`.
 #[derive(Debug, Args)]

@@ -1,20 +1,21 @@
-//! Builds the Python, Go and TypeScript clients of the `hold` test. Their source paths are relative
-//! to the repository root, which must be the working directory.
+//! Builds the Python, Go and TypeScript clients of the `hold` test, which are the drivers of the
+//! conformance suite. Their paths are relative to the repository root, which must be the working
+//! directory.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use clap::ValueEnum;
 
-const GO_SOURCE: &str = "jepsen/hold/go";
-const TYPESCRIPT_SOURCE: &str = "jepsen/hold/typescript/holder.mjs";
-const PYTHON_SOURCE: &str = "jepsen/hold/python/holder.py";
+const GO_SOURCE: &str = "tests/clients/conformance/go";
+const TYPESCRIPT_SOURCE: &str = "tests/clients/conformance/typescript/driver.mjs";
+const PYTHON_SOURCE: &str = "tests/clients/conformance/python/driver.py";
 
 /// A script that succeeds on the Node versions that the client library supports.
 const NODE_VERSION_CHECK: &str = "process.exit(parseInt(process.versions.node) < 20 ? 1 : 0)";
 
-/// A script that succeeds on the Python versions that the client library supports.
-const PYTHON_VERSION_CHECK: &str = "import sys; sys.exit(sys.version_info < (3, 9))";
+/// A script that succeeds on the Python versions that the driver supports.
+const PYTHON_VERSION_CHECK: &str = "import sys; sys.exit(sys.version_info < (3, 11))";
 
 /// A language other than Rust that has a client library.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -24,10 +25,10 @@ pub(super) enum Language {
     Python,
 }
 
-/// A lock-holding test program in a language other than Rust.
+/// The conformance driver of a language other than Rust.
 pub(super) struct ForeignClient {
     pub(super) language: &'static str,
-    /// The start of its command line. The caller appends the arguments.
+    /// Its command line.
     pub(super) start: Vec<String>,
 }
 
@@ -56,7 +57,7 @@ fn go_client(dir: &Path) -> Result<ForeignClient, String> {
         return Err("Go is missing: install it, or pass `--without go`".to_owned());
     }
 
-    let program = dir.join("holder-go").display().to_string();
+    let program = dir.join("driver-go").display().to_string();
     let mut build = Command::new("go");
     build.args(["build", "-o", &program, "."]).current_dir(GO_SOURCE).env("GOPROXY", "off");
     if !build.status().is_ok_and(|status| status.success()) {
@@ -75,7 +76,7 @@ fn typescript_client() -> Result<ForeignClient, String> {
 
 fn python_client() -> Result<ForeignClient, String> {
     if !succeeds("python3", &["-c", PYTHON_VERSION_CHECK]) {
-        return Err("Python 3.9 is missing: install it, or pass `--without python`".to_owned());
+        return Err("Python 3.11 is missing: install it, or pass `--without python`".to_owned());
     }
     let start = ["env", "PYTHONPATH=clients/python/src", "python3", PYTHON_SOURCE];
     Ok(ForeignClient { language: "Python", start: start.map(str::to_owned).into() })

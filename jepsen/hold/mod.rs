@@ -8,7 +8,7 @@
 //! ```text
 //! 5 x oarlock run turns -- command    each command appends its fencing token to a journal
 //! 4 x 4 Rust clients                  increment 4 fenced counters, each under its own lock
-//! 2 x 4 Go clients                    the same locks and counters
+//! 2 x 4 Go clients                    the same locks and counters, through the conformance driver
 //! 2 x 4 TypeScript clients            the same
 //! 2 x 4 Python clients                the same
 //! ```
@@ -21,7 +21,7 @@
 //! counters: a guard in a suspended process cannot detect in time that its lease has expired, so
 //! only fencing protects the data.
 
-mod counter_server;
+mod driver_workload;
 mod environment;
 mod fenced_counter;
 mod holders;
@@ -32,6 +32,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
@@ -42,7 +43,7 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::{Cluster, ClusterConfig};
 use crate::nemesis::{self, Kind};
 use crate::print_progress;
-pub(crate) use counter_server::CounterServerArgs;
+use driver_workload::DriverWorkload;
 use environment::Environment;
 use fenced_counter::FencedCounter;
 pub(crate) use holders::{ClientsArgs, CommandArgs};
@@ -151,7 +152,7 @@ impl HoldArgs {
         let client = Client::new(Options { endpoints, identity, ..Options::default() });
         let mut programs = Programs::new(cluster.endpoints(), environment.files.clone());
         start_programs(&binary, dir.path(), &mut programs, self.seed).await?;
-        start_foreign(&foreign, dir.path(), &mut programs).await?;
+        let workloads = start_drivers(&foreign, dir.path(), &mut programs).await?;
         let rng = Rng::new(self.seed);
         let counts = BTreeMap::new();
         let dir_path = dir.path().to_owned();
@@ -161,8 +162,9 @@ impl HoldArgs {
             let summary = rounds.next(fault).await?;
             print_progress(&format!("round {number} of {}: {summary}", self.rounds));
         }
-        rounds.until_all_wrote(&foreign).await?;
+        rounds.until_all_wrote(&workloads).await?;
         rounds.programs.stop().await?;
+        workloads.iter().try_for_each(|workload| workload.check())?;
         let counts: Vec<String> =
             rounds.counts.iter().map(|(fault, count)| format!("{fault:?} {count}")).collect();
         let commands = check_commands(dir.path()).await?;
@@ -206,7 +208,7 @@ async fn start_programs(
             line.extend(["--", "sh", "-c", command, "sh", &*this, "hold-command", &*dir]);
             line.into_iter().map(str::to_owned).collect()
         };
-        programs.add(line, RUN_CODES).await?;
+        programs.add(line, RUN_CODES, None).await?;
     }
     for number in 0..PROCESSES {
         let seed = (seed * PROCESSES as u64 + number as u64).to_string();
@@ -214,28 +216,30 @@ async fn start_programs(
             let line = [&*this, "hold-clients", &dir, "--seed", &seed, "--endpoints", endpoints];
             line.map(str::to_owned).into()
         };
-        programs.add(line, &[]).await?;
+        programs.add(line, &[], None).await?;
     }
     Ok(())
 }
 
-async fn start_foreign(
+/// Starts the clients in other languages than Rust, and returns the workload of each language.
+async fn start_drivers(
     foreign: &[ForeignClient],
     dir: &Path,
     programs: &mut Programs,
-) -> Result<(), String> {
-    let this = std::env::current_exe().map_err(|error| format!("find this program: {error}"))?;
-    let (this, dir) = (this.display().to_string(), dir.display().to_string());
+) -> Result<Vec<Arc<DriverWorkload>>, String> {
+    let mut workloads = Vec::new();
     for ForeignClient { language, start } in foreign {
+        let workload = DriverWorkload::new(language, dir);
         for _ in 0..FOREIGN_PROCESSES {
             let line = |endpoints: &str| {
-                let counters = [&*this, "hold-counters", &*dir, *language, endpoints];
-                start.iter().cloned().chain(counters.map(str::to_owned)).collect()
+                let prefix = ["env".to_owned(), format!("OARLOCK_ENDPOINTS={endpoints}")];
+                prefix.into_iter().chain(start.iter().cloned()).collect()
             };
-            programs.add(line, &[]).await?;
+            programs.add(line, &[], Some(Arc::clone(&workload))).await?;
         }
+        workloads.push(workload);
     }
-    Ok(())
+    Ok(workloads)
 }
 
 /// The cluster, client programs and fault counts of a running `hold` test.
@@ -331,12 +335,12 @@ impl Rounds {
     }
 
     /// Waits until a program in each language has held a lock.
-    async fn until_all_wrote(&mut self, foreign: &[ForeignClient]) -> Result<(), String> {
+    async fn until_all_wrote(&mut self, workloads: &[Arc<DriverWorkload>]) -> Result<(), String> {
         let until = Instant::now() + TIMEOUT;
-        for ForeignClient { language, .. } in foreign {
-            while !counter_server::evidence(&self.dir, language).exists() {
+        for workload in workloads {
+            while !workload.has_written() {
                 if Instant::now() > until {
-                    return Err(format!("waited in vain for a holder in {language}"));
+                    return Err(format!("waited in vain for a holder in {}", workload.language));
                 }
                 self.programs.restart_exited()?;
                 sleep(POLL_INTERVAL).await;

@@ -2,10 +2,12 @@
 //! the nodes through dedicated proxies so that it can be partitioned.
 
 use std::process::{ExitStatus, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::process::{Child, Command};
 
+use super::driver_workload::DriverWorkload;
 use super::environment::Files;
 use crate::proxy::Proxies;
 
@@ -19,6 +21,8 @@ struct Program {
     proxies: Proxies,
     /// Exit codes that an injected fault can cause.
     expected: &'static [i32],
+    /// The source of the commands, if the program is a conformance driver.
+    workload: Option<Arc<DriverWorkload>>,
     child: Child,
 }
 
@@ -29,13 +33,22 @@ pub(super) struct Programs {
     files: Files,
 }
 
-fn start(line: &[String], files: &Files) -> Result<Child, String> {
+fn start(
+    line: &[String],
+    files: &Files,
+    workload: Option<&Arc<DriverWorkload>>,
+) -> Result<Child, String> {
     let (program, arguments) = line.split_first().ok_or("no program")?;
     let mut command = Command::new(program);
     // Standard error is inherited, so that a program's fatal error is visible.
     command.args(arguments).envs(files.variables());
-    command.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true);
-    command.spawn().map_err(|error| format!("start {program}: {error}"))
+    let stream = || if workload.is_some() { Stdio::piped() } else { Stdio::null() };
+    command.stdin(stream()).stdout(stream()).kill_on_drop(true);
+    let mut child = command.spawn().map_err(|error| format!("start {program}: {error}"))?;
+    if let Some(workload) = workload {
+        workload.attach(&mut child)?;
+    }
+    Ok(child)
 }
 
 /// Runs a signalling tool and ignores its exit code, because the target may have exited already.
@@ -56,11 +69,12 @@ impl Programs {
         &mut self,
         line: impl FnOnce(&str) -> Vec<String>,
         expected: &'static [i32],
+        workload: Option<Arc<DriverWorkload>>,
     ) -> Result<(), String> {
         let (proxies, endpoints) = Proxies::for_program(&self.nodes).await?;
         let line = line(&endpoints.join(","));
-        let child = start(&line, &self.files)?;
-        self.all.push(Program { line, proxies, expected, child });
+        let child = start(&line, &self.files, workload.as_ref())?;
+        self.all.push(Program { line, proxies, expected, workload, child });
         Ok(())
     }
 
@@ -73,12 +87,16 @@ impl Programs {
     pub(super) fn restart_exited(&mut self) -> Result<(), String> {
         for program in &mut self.all {
             let ended = program.child.try_wait();
+            // A workload that fails closes the driver's input, so its failure explains the exit.
+            if let Some(workload) = &program.workload {
+                workload.check()?;
+            }
             let Some(status) = ended.map_err(|error| format!("wait for a program: {error}"))?
             else {
                 continue;
             };
             program.check_exit(status)?;
-            program.child = start(&program.line, &self.files)?;
+            program.child = start(&program.line, &self.files, program.workload.as_ref())?;
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ fi
 
 export DENO_NO_UPDATE_CHECK=1 DENO_DIR="$venv/cache" NO_COLOR=1
 client=clients/typescript
-ours=("$client"/src "$client"/tests "$client"/types "$client"/examples tests/clients/conformance/typescript jepsen/hold/typescript)
+ours=("$client"/src "$client"/tests "$client"/types "$client"/examples tests/clients/conformance/typescript)
 "$venv/bin/deno" fmt --quiet --check --line-width 100 "${ours[@]}"
 "$venv/bin/deno" lint --quiet --rules-exclude=no-explicit-any "${ours[@]}"
 tsc --project "$client" --typeRoots "$venv/debian/usr/share/nodejs/@types"
