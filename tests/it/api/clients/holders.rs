@@ -195,7 +195,7 @@ fn start_python(
     let root = env!("CARGO_MANIFEST_DIR");
     let path = cluster.dir.path().join(format!("holder{number}"));
     let child = Command::new("python3")
-        .arg(format!("{root}/tests/it/api/clients/holder.py"))
+        .arg(format!("{root}/tests/clients/conformance/python/holder.py"))
         .args([PYTHON_MODES[number % PYTHON_MODES.len()], &endpoints.join(","), LOCK])
         .args([TTL.as_secs().to_string(), until.as_secs().to_string()])
         .env("PYTHONPATH", format!("{root}/clients/python/src"))
